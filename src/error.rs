@@ -47,7 +47,7 @@ pub enum ErrorKind {
     LeaseNotFound,
     /// A lease with this id already exists.
     LeaseExists,
-    /// The key of a put with `ignore_value` or `ignore_lease` does not exist.
+    /// A put with `ignore_value` or `ignore_lease` names a key that does not exist.
     KeyNotFound,
     /// A transaction writes the same key twice.
     DuplicateKey,
@@ -140,7 +140,7 @@ impl Error {
         Self::new(ErrorKind::PermissionDenied, message)
     }
 
-    /// Returns the error for a request to a member that has diverged.
+    /// Returns the error for requests to a member whose state differs from the majority's state.
     pub(crate) fn diverged() -> Self {
         let text = "the state of this member differs from that of a majority: use another member \
                     until this one has healed";
@@ -182,7 +182,7 @@ impl Error {
         )
     }
 
-    /// Returns the error of every call on a node that has halted because of `cause`.
+    /// Returns the error with which all calls fail after `cause` has halted the node.
     pub(crate) fn halted(cause: &Arc<Self>) -> Self {
         Self::new(ErrorKind::Halted, "the node has halted").because(Arc::clone(cause))
     }
@@ -321,7 +321,7 @@ impl Error {
         matches!(self.0.kind, ErrorKind::FutureRevision(_))
     }
 
-    /// Returns whether the lease does not exist, or not in this [scope](crate::Store::scoped).
+    /// Returns whether the lease does not exist or is outside this [scope](crate::Store::scoped).
     pub fn is_lease_not_found(&self) -> bool {
         self.0.kind == ErrorKind::LeaseNotFound
     }
@@ -331,7 +331,7 @@ impl Error {
         self.0.kind == ErrorKind::LeaseExists
     }
 
-    /// Returns whether the key of a put that keeps its old value or lease does not exist.
+    /// Returns whether a put tried to keep the old value or lease of a key that does not exist.
     pub fn is_key_not_found(&self) -> bool {
         self.0.kind == ErrorKind::KeyNotFound
     }
@@ -348,8 +348,8 @@ impl Error {
     }
 
     /// Returns whether a [lock](crate::lock::LockGuard), a
-    /// [leadership](crate::election::Leadership) or the session that holds it has been lost. The
-    /// call changed nothing.
+    /// [leadership](crate::election::Leadership), or the session that held one of them has been
+    /// lost. The call changed nothing.
     pub fn is_lost(&self) -> bool {
         self.0.kind == ErrorKind::Lost
     }
@@ -377,8 +377,8 @@ impl Error {
 
     /// Returns whether the members [refuse](crate::client::ConnectionState::Refused) this client.
     ///
-    /// Calls work again when the cause in the text is gone. If the cluster was restored from a
-    /// backup, only a new client can use it.
+    /// The error's text names the cause. Calls work again once that cause is gone. If the cluster
+    /// was restored from a backup, only a new client can use the cluster.
     pub fn is_refused(&self) -> bool {
         self.0.kind == ErrorKind::Refused
     }
@@ -408,8 +408,8 @@ impl Error {
         self.0.kind == ErrorKind::MemberExists
     }
 
-    /// Returns whether a change of the members was refused because the voters that respond would
-    /// have no quorum after it. The text names the missing members.
+    /// Returns whether a membership change was refused because too few voters respond to form a
+    /// quorum after the change. The text names the missing members.
     pub fn is_no_quorum(&self) -> bool {
         self.0.kind == ErrorKind::NoQuorum
     }
@@ -421,15 +421,17 @@ impl Error {
         self.root_kind() == ErrorKind::Removed
     }
 
-    /// Returns whether [`Node::found`](crate::Node::found) has met the data of a cluster.
+    /// Returns whether [`Node::found`](crate::Node::found) failed because the data of a cluster
+    /// already exists.
     pub fn is_cluster_exists(&self) -> bool {
         self.0.kind == ErrorKind::ClusterExists
     }
 
     /// Returns whether the data directory is an old copy, and the member cannot heal by itself.
     ///
-    /// The member is the only voter in its own data, or has healed within the last hour. Find out
-    /// why the directory went back in time. Then move it away, and open the node again.
+    /// A member cannot heal if its own data lists it as the only voter, or if it has already healed
+    /// within the last hour. Find out why the directory went back in time. Then move the directory
+    /// away, and open the node again.
     pub fn is_data_lost(&self) -> bool {
         self.root_kind() == ErrorKind::DataLost
     }
@@ -445,7 +447,7 @@ impl Error {
         self.find_cause().is_some_and(crate::base::vfs::disk::is_full)
     }
 
-    /// Returns the first of the causes that has this type.
+    /// Returns the first error of type `T` in the chain of causes.
     pub(crate) fn find_cause<T: std::error::Error + 'static>(&self) -> Option<&T> {
         self.0.cause.as_deref()?.downcast_ref().or_else(|| self.inner_error()?.find_cause())
     }
@@ -455,7 +457,7 @@ impl Error {
         self.0.cause.as_deref()?.downcast_ref()
     }
 
-    /// Returns the kind of the error that has halted the node, or else the kind of this error.
+    /// Returns this error's kind. For a `Halted` error, returns the kind of its cause instead.
     fn root_kind(&self) -> ErrorKind {
         let cause = self.0.cause.as_deref().and_then(|cause| cause.downcast_ref::<Arc<Self>>());
         match cause {
@@ -491,7 +493,7 @@ impl Error {
     /// Returns whether this release does not support the [format](crate::Format) of a file, of the
     /// cluster or of a client.
     ///
-    /// The text names the format and the supported ones. If a running node has learned of the
+    /// The text names that format and the supported formats. If a running node encountered the
     /// format, [`is_halted`](Self::is_halted) is true as well.
     pub fn is_unsupported_format(&self) -> bool {
         self.root_kind() == ErrorKind::UnsupportedFormat

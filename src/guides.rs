@@ -8,11 +8,11 @@
 // can link to them. Links to a hosted repository would not work offline, and rustdoc could not
 // check them.
 
-/// Declares a module for each page, and the targets of the links between the pages.
+/// Declares a module for each page, and defines the targets of the links between the pages.
 ///
-/// The targets precede the text of each page. Markdown uses the first definition of a reference, so
-/// they override the file paths that the page itself defines. Doctests skip these modules: `pages`
-/// in the crate root compiles the complete programs.
+/// The macro puts the targets before the text of each page. They override the file paths that the
+/// page itself defines, because Markdown uses the first definition of a reference. Doctests skip
+/// these modules: `pages` in the crate root compiles the complete programs.
 macro_rules! guides {
     ($($module:ident $folder:literal $page:literal $($anchor:literal)*;)*) => {
         #[cfg(all(doc, not(doctest)))]
@@ -40,8 +40,8 @@ macro_rules! guides {
     };
 }
 
-// Each entry has the module, the folder in `docs/`, the name of the page, and the anchors of that
-// page to which other guides link.
+// Each entry lists the module, the folder in `docs/` and the name of the page. It ends with the
+// page's anchors that other guides link to.
 guides! {
     administration "guides/" "administration" "find-a-fault" "slow-calls" "the-page-and-the-probes"
         "the-right-to-administer";

@@ -146,7 +146,8 @@ pub trait Transport: Send + Sync + 'static {
     /// can be in the list for a short time, so that this node can verify or reject it.
     fn members_changed(&self, peers: &[Peer]);
 
-    /// Sends an envelope to the member `to` without blocking, or drops it if its queue is full.
+    /// Sends an envelope to the member `to` without blocking. Drops the envelope if the queue for
+    /// that member is full.
     ///
     /// The node calls this on its own threads and on callers' threads, but never on two threads at
     /// once. `send` may call [`Inbox::deliver`] of another node in the same process, which may in
@@ -220,7 +221,7 @@ pub(crate) trait EnvelopeReceiver: Send + Sync {
     fn address(&self) -> String;
 }
 
-/// The ids of a node and of its cluster, which its inboxes share.
+/// A node's id and its cluster's id, shared by all of the node's `Inbox` handles.
 #[derive(Debug, Default)]
 pub(crate) struct SharedIds {
     cluster: AtomicU64,

@@ -14,7 +14,7 @@
 //! ```
 
 // `live/` talks to a running node. `stopped/` reads the files of a stopped member or a backup, and
-// is public as `quorate::inspect`. `view.rs` has the queries that both run.
+// is public as `quorate::inspect`. Both use the queries in `view.rs`.
 mod live;
 pub(crate) mod stopped;
 mod view;

@@ -39,7 +39,8 @@ pub enum StateQuery {
     History(Bytes),
     /// Lists all holders and waiters.
     Locks,
-    /// Sums up the sizes of a range by prefix, up to a number of slashes.
+    /// Sums up the sizes in a range by key prefix. The number is the maximum number of slashes in a
+    /// prefix.
     Usage(KeyRange, usize),
 }
 
@@ -50,7 +51,7 @@ pub enum StateRow {
     Key(StoredKey),
     /// A result of [`StateQuery::Get`] or [`StateQuery::History`].
     Version(BackupVersion),
-    /// Takes the place of a version in the history whose value is damaged.
+    /// Takes the place of a history version whose value is damaged.
     Lost(Error),
     /// A result of [`StateQuery::Locks`].
     Lock(LockEntry),
@@ -65,10 +66,10 @@ impl_encode!(enum StateRow {
     1: Key(key), 2: Version(version), 3: Lost(error), 4: Lock(entry), 5: Usage(usage)
 });
 
-/// Returns the names of the clients that have granted these leases.
+/// A callback that maps each given lease to the name of the client that granted it.
 pub(super) type ClientsOfLeases<'a> = &'a dyn Fn(&[LeaseId]) -> BTreeMap<LeaseId, String>;
 
-/// The size that a row counts toward a limit of memory, in addition to its key and its value.
+/// The estimated memory overhead of one result row, in addition to its key and its value.
 pub(super) const ROW_BYTES: usize = 200;
 
 /// A state at one revision. Queries need no lock, and a running node continues meanwhile.
@@ -77,11 +78,12 @@ pub(super) struct StateView {
     pub(super) pin: RevisionPin,
     history: PinnedHistory,
     member_names: VecMap<NodeId, String>,
-    /// The keys among which a query looks for locks. All by default.
+    /// The key ranges in which a query may look for locks. By default, all keys.
     pub(super) readable: RangeSet,
-    /// The size of the rows that a query may hold at once. Unlimited by default.
+    /// The maximum total size of the result rows that a query holds in memory. Unlimited by
+    /// default.
     pub(super) max_bytes: usize,
-    /// The file with the values, if the state is that of a backup.
+    /// The backup file from which values are read, if the state was loaded from a backup.
     pub(super) backup: Option<(Arc<ReadOnlyVfs>, PathBuf)>,
 }
 
@@ -105,7 +107,7 @@ impl StateView {
         })
     }
 
-    /// Calls `visit` with each result of a query, until it breaks.
+    /// Calls `visit` with each result of a query, until `visit` returns `Break`.
     pub(super) fn query(
         &self,
         query: &StateQuery,
@@ -140,7 +142,8 @@ impl StateView {
 
     /// Returns the live keys of a range in order.
     ///
-    /// On a running node, the iterator ends with an error if its revision is compacted meanwhile.
+    /// On a running node, the iterator ends with an error if its revision is compacted and has also
+    /// fallen too far behind.
     pub(super) fn live(
         &self,
         range: KeyRange,
@@ -158,7 +161,7 @@ impl StateView {
                         chunk = next.into_iter();
                     }
                     Err(error) => {
-                        // Without the pin, the iterator ends after this error.
+                        // Drop the pin, so that the next call returns `None` and the iterator ends.
                         pin = None;
                         return Some(Err(error));
                     }
@@ -215,7 +218,7 @@ impl StateView {
 
     /// Converts the keys of [contenders](is_contender) to entries with the names of their owners.
     ///
-    /// The caller has loaded the values of the keys, or has removed them.
+    /// The caller must already have loaded or stripped the values of `entries`.
     pub(super) fn list_locks(
         &self,
         entries: Vec<KeyValue>,
@@ -248,7 +251,8 @@ impl StateView {
             usage.history_bytes += record.size() as u64;
         }
 
-        // Move the sizes of the live keys from the history to the live bytes.
+        // The pass above counted every version as history. Move each live key's size from
+        // `history_bytes` to `live_bytes`.
         for kv in self.live(range.clone(), None)? {
             let kv = kv?;
             let usage = by_prefix.get_mut(&kv.key()[..prefix_len(kv.key())]);
@@ -278,15 +282,16 @@ impl StateView {
 
     /// Returns each record with its value, or the error of reading that value.
     ///
-    /// The records must be in the order of their positions, because a backup is read only once.
+    /// The records must be sorted by position, because a backup file is read in a single pass.
     pub(super) fn with_values(
         &self,
         records: Vec<Record>,
     ) -> impl Iterator<Item = Result<Record>> + use<> {
         let backup = self.backup.clone();
         let mut in_backup = None;
-        // A running node may have evicted more values since the state was pinned. Those values are
-        // only in its current files.
+        // Look in the pinned files first, and then in the node's current files. A running node may
+        // have evicted more values since the state was pinned, and those are only in the current
+        // files.
         let files = [self.history.files().cloned(), self.reader.files()];
         let mut read = move |stub: &Record| -> Result<Option<Record>> {
             let Some((vfs, path)) = &backup else {

@@ -1,8 +1,8 @@
-//! What a restricted handle or a client may read and write, and the check of its requests.
+//! Access rights: what a restricted handle or a client may read and write.
 //!
-//! All checks of keys are here. They run on the caller's thread, and for a client again on the
-//! member. Leases and [conditions](Access::only_while) can change until a write is applied, so the
-//! state machine checks them (`state_machine/restriction.rs`).
+//! This module has all access checks for keys. They run on the caller's thread. A member checks the
+//! requests of its clients a second time. Leases and [conditions](Access::only_while) can change
+//! until a write is applied, so the state machine checks them (`state_machine/restriction.rs`).
 
 use bytes::Bytes;
 
@@ -66,10 +66,10 @@ pub struct Access {
     writable: RangeSet,
     has_maintenance: bool,
     has_administration: bool,
-    /// The keys of attributes, with the values that they must have when a write is applied. `None`
-    /// means that the attribute must not exist.
+    /// Conditions for writes: attribute keys, each with the value that it must have when a write is
+    /// applied. `None` means that the attribute must not exist.
     conditions: Vec<(Bytes, Option<Bytes>)>,
-    /// On a member, the name of the client that has this access.
+    /// The client's name, if a member uses this access to serve a client.
     client: Option<Bytes>,
 }
 
@@ -114,8 +114,9 @@ impl Access {
 
     /// Allows all calls of the [schedules](crate::Store::schedules).
     ///
-    /// To run or trigger a schedule, a handle also needs its [queue](Self::queue). A party that
-    /// may write schedules can let a runner enqueue into every queue that the runner may write.
+    /// To run or trigger a schedule, a handle also needs access to the schedule's
+    /// [queue](Self::queue). Anyone who may write schedules can make a runner enqueue jobs into any
+    /// queue that the runner may write.
     pub fn schedules(self) -> Self {
         self.read_write(KeyRange::prefix(ReservedKind::Schedule.prefix()))
     }
@@ -168,7 +169,7 @@ impl Access {
     fn reserved(self, kind: ReservedKind, name: &[u8]) -> Self {
         match kind.directory(name) {
             Ok(directory) => self.read_write(KeyRange::prefix(directory)),
-            // All calls with an invalid name fail anyway.
+            // The name is invalid, so add no rights. Every call that uses this name fails anyway.
             Err(_) => self,
         }
     }
@@ -207,11 +208,16 @@ impl Access {
 
     /// Applies writes only while an [attribute](crate::kv::Attributes) has `value`.
     ///
-    /// `None` means that the attribute does not exist. The cluster checks this together with each
-    /// write, which otherwise fails with [`is_conflict`](Error::is_conflict). So if permissions are
-    /// stored with a version, no write uses them after they have changed. Every log entry contains
-    /// the key and the value. Reads do not check the condition. Neither does a client that gives up
-    /// its own lease, lock or claim, nor a background write of a node for a session or a guard.
+    /// `None` means that the attribute does not exist. The cluster checks the condition together
+    /// with each write. If the condition is false, the write fails with
+    /// [`is_conflict`](Error::is_conflict). So if permissions are stored with a version, no write
+    /// uses them after they have changed. Every log entry contains the key and the value.
+    ///
+    /// The condition does not apply to:
+    /// - reads
+    /// - a client that gives up its own lease, lock or claim
+    /// - a node's background writes for a session or a guard
+    ///
     /// When the attribute changes, end the links of the clients that have the old value.
     pub fn only_while(mut self, key: impl IntoBytes, value: Option<Bytes>) -> Self {
         self.conditions.push((key.into_bytes(), value));
@@ -228,12 +234,12 @@ impl Access {
         self.writable.covers(range)
     }
 
-    /// Returns the access with which a member serves the client `name`.
+    /// Marks this access as belonging to the client `name`. A member uses it to serve that client.
     pub(crate) fn of_client(self, name: Bytes) -> Self {
         Self { client: Some(name), ..self }
     }
 
-    /// Returns the name of the client that a member serves with this access.
+    /// Returns the client's name, if a member uses this access to serve a client.
     pub(super) fn client(&self) -> Option<&Bytes> {
         self.client.as_ref()
     }
@@ -250,7 +256,7 @@ impl Access {
         self
     }
 
-    /// Returns what both accesses allow.
+    /// Returns an access that allows only what both `self` and `inner` allow.
     ///
     /// The result of a write reveals whether the conditions on attributes hold. So if `self` may
     /// not read attributes, an `inner` access with conditions allows nothing.
@@ -291,8 +297,8 @@ impl Access {
 
     pub(super) fn check_command(&self, command: &Command) -> Result<()> {
         match command {
-            // A client may always release a lock or a claim of its own lease. The state machine
-            // checks that the client owns the lease.
+            // A client may always release a lock or a job claim that is attached to its own lease.
+            // The state machine checks that the client owns the lease.
             _ if self.client.is_some() && command.released_lease().is_some() => Ok(()),
             Command::Grant { lease, .. }
                 if lease.get() != 0 && self.client.is_some() && !self.owns_all_leases() =>
@@ -324,8 +330,8 @@ impl Access {
         }
     }
 
-    /// Checks a command of a queue. An enqueue only writes the keys of the queue, while all other
-    /// commands also read them.
+    /// Checks the access for a job queue command. An enqueue only writes the keys of the queue,
+    /// while all other commands also read them.
     fn check_job(&self, job: &JobCommand) -> Result<()> {
         self.check_write(&KeyRange::prefix(&job.queue), job.new_job().is_none())
     }
@@ -357,12 +363,13 @@ impl Access {
         Restriction { attributes: self.conditions.clone(), lease_keys, ..Restriction::default() }
     }
 
-    /// Returns whether a client with this access sees the leases of all other names too.
+    /// Returns whether a client with this access also sees the leases of other clients.
     pub(crate) fn owns_all_leases(&self) -> bool {
         self.writable.is_all()
     }
 
-    /// Returns the filter that selects the leases of `scope` that this access may list.
+    /// Returns a filter for listing the leases in `scope`. It hides those that this access may not
+    /// see.
     pub(super) fn lease_filter(&self, scope: Bytes) -> LeaseFilter {
         let owner = self.client.clone().filter(|_| !self.owns_all_leases());
         let checks_keys = self.client.is_none() && !self.readable.is_all();

@@ -65,7 +65,7 @@ impl Attributes {
         Call::new(&self.store, async move |context| list(&context, range).await)
     }
 
-    /// Returns this member's copy of the attributes with a prefix, without a quorum.
+    /// Returns the attributes with a prefix from this member's own copy. The read needs no quorum.
     pub fn list_local(&self, prefix: impl IntoBytes) -> Call<Vec<(Bytes, Bytes)>> {
         let range = KeyRange::prefix(prefix);
         Call::new(&self.store, async move |context| list_local(&context, range).await)
@@ -128,7 +128,7 @@ async fn list_local(context: &CallContext, range: KeyRange) -> Result<Vec<(Bytes
     Ok(found.into_iter().map(|(key, value)| (scope.strip_key(&key), value)).collect())
 }
 
-/// Waits until the attributes of a node have a higher version than `after`.
+/// Waits until the version number of the node's attributes exceeds `after`.
 pub(crate) fn attributes_changed(store: &Store, after: u64) -> Call<()> {
     let changed = Call::new(store, async move |context| {
         context.store.start(Request::AttributesChanged(after), Duration::MAX)?.await?;

@@ -36,7 +36,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{Request, Scheduler};
 use crate::state_machine::{Command, CommandResponse};
 
-/// How much longer than its timeout a blocking call waits for the timeout error of the node.
+/// The extra time that a blocking call waits after its timeout, so that the node's own timeout
+/// error can arrive.
 ///
 /// The call prefers the error of the node, because that error says whether a write can still be
 /// applied. The error usually arrives within a millisecond.
@@ -72,7 +73,7 @@ pub struct Call<T> {
     /// What the call waits for, as in the error "the deadline passed before {goal}". With a goal,
     /// `timeout` applies to the whole call. Without a goal, it applies to each request.
     goal: Option<&'static str>,
-    /// Returns the end of the timeout error, which tells why the call still waits.
+    /// Describes why the call is still waiting. The description is appended to the timeout error.
     obstacle: Option<Box<dyn Fn() -> String + Send>>,
     state: CallState<T>,
 }
@@ -85,12 +86,13 @@ enum CallState<T> {
 
 type StepFuture<T> = Pin<Box<dyn Future<Output = Result<T>> + Send>>;
 
-/// The store of a [`Call`], and how the call makes its requests.
+/// The store handle and the settings that a [`Call`] uses for its requests.
 pub(crate) struct CallContext {
     pub(crate) store: Store,
     /// The timeout of each request. `None` for the `request_timeout` of the node.
     timeout: Option<Duration>,
-    /// Whether the calling thread blocks without a timeout, and so can write the log for the node.
+    /// Whether the calling thread writes the node's log while it waits. This is true only for a
+    /// blocking call without a timeout.
     runs_log_io: bool,
 }
 
@@ -112,7 +114,8 @@ impl<T> Call<T> {
         }
     }
 
-    /// Applies the timeout to the whole call, which may wait for other clients.
+    /// Applies the timeout to the whole call instead of each request. This suits calls that wait
+    /// for other clients.
     ///
     /// `goal` is the end of the timeout error: "the deadline passed before {goal}".
     pub(crate) fn waits_until(mut self, goal: &'static str) -> Self {
@@ -176,7 +179,7 @@ impl<T> Call<T> {
         self.timeout(timeout).wait()
     }
 
-    /// Creates the future of the steps, unless the call has started already.
+    /// Creates the future that runs the call's steps, unless the call has started already.
     fn start(&mut self, is_blocking: bool) -> Result<()> {
         if !matches!(self.state, CallState::New(_)) {
             return Ok(());
@@ -193,7 +196,8 @@ impl<T> Call<T> {
 
         if let CallState::New(steps) = std::mem::replace(&mut self.state, CallState::Ended) {
             let timeout = if limits_whole_call { None } else { self.timeout };
-            // Log I/O could block the thread beyond the timeout.
+            // A call with a timeout must not write the log, because the disk could block its thread
+            // beyond the timeout.
             let runs_log_io = is_blocking && self.timeout.is_none();
             let steps = steps(CallContext { store: self.store.clone(), timeout, runs_log_io });
             self.state = CallState::Running { steps, timer };
@@ -261,7 +265,7 @@ impl CallContext {
         Self { store, timeout: None, runs_log_io: false }
     }
 
-    /// Makes a request that has its own type, such as a [`Get`](crate::kv::Get).
+    /// Runs a request builder, such as a [`Get`](crate::kv::Get).
     pub(crate) async fn run<R: BuiltRequest>(&self, request: R) -> Result<R::Response> {
         let request = match self.timeout {
             Some(timeout) => request.with_timeout(timeout),
@@ -287,7 +291,7 @@ impl CallContext {
     }
 }
 
-/// A request with its own type, for [`CallContext::run`]. [`impl_call`] implements this trait.
+/// A request builder that [`CallContext::run`] can run. [`impl_call`] implements this trait.
 pub(crate) trait BuiltRequest: Future<Output = Result<Self::Response>> + Sized {
     type Response;
 
@@ -336,7 +340,8 @@ pub(crate) fn block_on<T>(
         if let Poll::Ready(value) = poll(&mut Context::from_waker(&waker)) {
             return Some(value);
         }
-        // `park` returns at once if the future always wakes itself, so check the deadline here too.
+        // Check the deadline here as well as in `park`. If the future wakes itself on every poll,
+        // `park` always returns at once and never reports the timeout.
         if deadline.is_some_and(|deadline| deadline <= scheduler.now()) {
             return None;
         }

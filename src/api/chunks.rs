@@ -1,8 +1,8 @@
 //! Reads a range in chunks at one revision, for ranges that are too large to hold in memory.
 //!
-//! On a node, the request only determines the revision of all chunks. They are read on the caller's
-//! thread, and a pin prevents the garbage collection of versions that are still to be read. On a
-//! client, each chunk is a request, and the first one determines the revision.
+//! On a node, the initial request only chooses the revision. The caller's thread then reads the
+//! chunks, and a `RevisionPin` keeps garbage collection from freeing that revision. On a client,
+//! each chunk is a separate request, and the first request chooses the revision.
 //!
 //! The first chunk is small, so that it is available soon. The size then doubles with every chunk
 //! up to a limit.
@@ -128,7 +128,7 @@ enum ChunksState {
     Idle,
     /// A client waits for the next page from its member.
     Requested(PendingResponse),
-    /// The node reads the values that the page lacks from the disk.
+    /// Some values of the page are not in memory, and the node is reading them from disk.
     Loading(ChunkPage, PendingResponse),
     Received(ChunkPage),
     Ended,
@@ -236,8 +236,8 @@ impl RangeChunks {
 
     /// Returns the next page, or `None` after the end.
     ///
-    /// Whenever this returns `Ready`, it leaves the state `Ended`. [`advance`](Self::advance)
-    /// then changes the state if more chunks follow.
+    /// Whenever this returns `Ready`, `self.state` is `Ended`. [`advance`](Self::advance) then
+    /// changes the state if more chunks follow.
     fn poll_page(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<ChunkPage>>> {
         loop {
             self.state = match mem::replace(&mut self.state, ChunksState::Ended) {
@@ -294,8 +294,8 @@ impl RangeChunks {
     fn advance(&mut self, page: ChunkPage) -> Option<Vec<KeyValue>> {
         self.query.after = Some(Bytes::copy_from_slice(page.kvs.last()?.key()));
         self.query.max_keys = if page.kvs.len() < self.query.max_keys {
-            // The limit in bytes has cut the page short, or the range has ended. Later keys are
-            // probably as large as these, so request fewer keys next time.
+            // The page is short because it hit the byte limit, or because the range has ended.
+            // Later entries probably have a similar size, so request only this many keys next time.
             page.kvs.len()
         } else {
             self.query.max_keys.saturating_mul(2).min(self.max_keys)
@@ -307,7 +307,7 @@ impl RangeChunks {
     }
 }
 
-/// Reads one chunk at the pinned revision. Returns it with the values that it lacks.
+/// Reads one chunk at the pinned revision. Also returns which values must still be read from disk.
 pub(crate) fn read_chunk(
     reader: &MvccReader,
     pin: &RevisionPin,
@@ -325,7 +325,7 @@ pub(crate) fn read_chunk(
     Ok((ChunkPage { revision: pin.revision(), kvs, more }, missing))
 }
 
-/// Returns how many of the keys fit into `bytes`. At least 1, unless there are no keys.
+/// Returns how many leading `kvs` fit into `bytes`, but at least 1 unless `kvs` is empty.
 fn count_fitting(kvs: &[KeyValue], bytes: usize) -> usize {
     let mut total = 0;
     for (index, kv) in kvs.iter().enumerate() {

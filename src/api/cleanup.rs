@@ -15,9 +15,9 @@ use crate::state_machine::{Command, CommandResponse};
 
 /// The deletion of a key that its caller no longer needs.
 ///
-/// Its conditions make the deletion safe to repeat: it never deletes a key that was created again,
-/// or that is attached to another lease. Because of the condition on the lease, a client can delete
-/// its own entry in a wait queue even if it has lost the access to that key.
+/// The deletion is conditional, which makes it safe to repeat: it never deletes a key that was
+/// created again, or that is attached to another lease. The lease condition also allows a client to
+/// delete its own wait queue entry after it has lost access to that key.
 #[derive(Clone)]
 pub(crate) struct KeyDeletion {
     store: Store,
@@ -26,7 +26,7 @@ pub(crate) struct KeyDeletion {
     age: KeyAge,
 }
 
-/// The version of a key that a [`KeyDeletion`] concerns.
+/// Identifies the version of the key that a [`KeyDeletion`] may delete.
 #[derive(Clone, Copy)]
 pub(crate) enum KeyAge {
     /// The key was created at this revision.
@@ -57,7 +57,7 @@ impl KeyDeletion {
     ///
     /// The backend waits until no delayed write can create the key any more.
     pub(crate) fn run_later(&self) {
-        // This fails only for an empty key, which cannot exist.
+        // `to_command` fails only for an empty key, and then there is nothing to delete.
         let Ok(txn) = self.txn().call.to_command() else { return };
         let key_exists = !matches!(self.age, KeyAge::CreatedAfter(_));
         let pending = PendingDeletion { command: Command::Txn(txn), key_exists };
@@ -66,14 +66,14 @@ impl KeyDeletion {
 
     /// Submits the deletion without waiting. If it fails, the backend retries it.
     pub(crate) fn run_in_background(self) {
-        // This fails only for an empty key, which cannot exist.
+        // `to_command` fails only for an empty key, and then there is nothing to delete.
         let Ok(txn) = self.txn().call.to_command() else { return };
         self.store.write_in_background(Command::Txn(txn));
     }
 }
 
 impl Store {
-    /// Submits a write that is safe to repeat, without the restriction of this handle.
+    /// Submits a write that is safe to repeat, bypassing this handle's access checks and fences.
     ///
     /// If the write fails, the backend repeats it until it is applied. The command must be valid,
     /// because nothing checks it before it reaches the log.
@@ -93,7 +93,7 @@ impl Store {
         });
     }
 
-    /// Makes the backend apply a write when no earlier write can take effect any more.
+    /// Makes the backend submit `command` later, once no earlier write can still take effect.
     pub(crate) fn write_after_pending(&self, command: Command) {
         let pending = PendingDeletion { command, key_exists: false };
         self.backend().lease_releases().delete_later(pending);
@@ -109,11 +109,12 @@ impl Store {
 
 type Cleanup = Box<dyn FnOnce(Result<&TxnResponse, &Error>) + Send>;
 
-/// A transaction that writes, and calls `cleanup` if it fails or if it is dropped while pending.
+/// A write transaction with a `cleanup` callback. The callback runs if the transaction fails, or if
+/// it is dropped while pending.
 ///
 /// After a drop, `cleanup` runs when the result arrives, and receives that result. If the backend
-/// ends first, `cleanup` does not run. The backend then no longer renews the lease, so a key that
-/// the transaction has attached to the lease expires.
+/// ends first, `cleanup` does not run. In that case the backend also stops renewing its leases. So
+/// if the transaction has attached a key to such a lease, the key expires.
 ///
 /// The keys in the response have no values.
 pub(crate) struct TrackedTxn {
@@ -124,7 +125,7 @@ pub(crate) struct TrackedTxn {
 
 /// What a [`TrackedTxn`] needs when its response arrives.
 struct PendingTxn {
-    /// The builder of the transaction, which converts the response.
+    /// The builder of the transaction. It converts the response.
     txn: Txn,
     cleanup: Cleanup,
 }

@@ -1,4 +1,4 @@
-//! Calls that concern the members and not the data.
+//! Calls that manage the cluster: founding it, transferring leadership, and waiting for readiness.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -58,8 +58,9 @@ async fn wait_for_final_role(store: &Store, deadline: Instant) -> Result<()> {
             return Err(Error::new(ErrorKind::Timeout, text));
         }
 
-        // The reports of the leader about a standby do not change the version of the list, so the
-        // watcher misses them. Therefore read the list again at short intervals too.
+        // Read the list again after a short interval even if `changes` reports nothing. The
+        // leader's reports about a standby do not change the list's version, so the watcher misses
+        // them.
         let interval = left.min(store.limits().election_timeout / 10);
         if let Err(error) = changes.next().timeout(interval).await
             && !error.is_timeout()

@@ -1,7 +1,7 @@
-//! The direct path of reads, which is where a handle distinguishes a node from a client.
+//! Reads that bypass the event loop. Here a handle behaves differently on a node and on a client.
 //!
-//! On a node, the caller's task reads the published state, so the event loop has no work that grows
-//! with the data. A client sends a [`Lookup`], which its member runs with [`Store::look_up`].
+//! On a node, the caller's task reads the published state, so even a large read adds no work to the
+//! event loop. A client sends a [`Lookup`], which its member runs with [`Store::look_up`].
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -51,7 +51,7 @@ impl<Q: ReadQuery> Method for Read<Q> {
 }
 
 impl Store {
-    /// Begins a lookup on any backend, and returns the steps that are left.
+    /// Starts a lookup on a node or a client, and returns the remaining steps.
     ///
     /// This does not check whether the handle may read the keys: the caller must do that.
     pub(crate) async fn look_up(
@@ -78,7 +78,7 @@ impl Store {
         }
     }
 
-    /// Returns the reader of the node when its state is recent enough.
+    /// Waits until the node's state satisfies `freshness`, and returns the node's reader.
     async fn fresh_reader(&self, freshness: Freshness, timeout: Duration) -> Result<&MvccReader> {
         if !is_fresh(self.local_data(), &freshness)? {
             self.submit::<()>(Request::Read, timeout).await?;
@@ -89,7 +89,7 @@ impl Store {
     /// Waits until this node has reached `revision`. The handle must cover the whole store.
     async fn await_revision(self, revision: Revision) -> Result<Response> {
         while self.info().revision < revision {
-            // The next change of any key may be the one that reaches the revision.
+            // Watch all keys, because a change to any key can advance the store to `revision`.
             let mut watcher = self.watch(KeyRange::all()).from_revision(revision).start()?;
             poll_fn(|context| watcher.poll_event(context, &|_| true)).await?;
         }
@@ -117,7 +117,7 @@ impl Store {
         }
     }
 
-    /// Starts a request of a client that completes when a key is gone.
+    /// On a client, starts a request that completes when `key` is gone.
     ///
     /// Returns `None` on a node. There the caller reads the key directly, which needs no watcher.
     pub(super) fn monitor_key(&self, key: &KeyIdentity) -> Result<Option<PendingResponse>> {
@@ -153,7 +153,7 @@ impl Store {
         }
     }
 
-    /// Returns the reader of the node on which a direct read has begun.
+    /// Returns the node's reader. Must not be called on a client.
     pub(super) fn reader(&self) -> Result<&MvccReader> {
         self.local_data().reader()
     }
@@ -185,7 +185,7 @@ fn is_fresh(local: &dyn LocalData, freshness: &Freshness) -> Result<bool> {
     Ok(has_reached && freshness.max_staleness.is_none_or(|age| local.is_current_within(age)))
 }
 
-/// Returns `reader`, unless its state lacks the required revision.
+/// Returns `reader`, or an error if it has not reached the revision that `freshness` requires.
 #[inline]
 fn check_reached<'a>(reader: &'a MvccReader, freshness: &Freshness) -> Result<&'a MvccReader> {
     let current = reader.revision();

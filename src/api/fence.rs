@@ -1,4 +1,4 @@
-//! Keys that a session holds, and the handles that write only while it does.
+//! Fences: a fenced handle can write only while a session holds a certain key, such as a lock.
 //!
 //! A fence is part of the [`Scope`](super::Scope) of a handle, so every derived handle has it.
 //! `encode_command` adds it to the restriction of a command, which the state machine checks.
@@ -39,7 +39,9 @@ pub(super) fn check_fence_count(count: usize) -> Result<()> {
     )))
 }
 
-/// Runs steps that wait for other clients. Fails as soon as a fence of `store` is lost.
+/// Runs `steps`, and fails as soon as `store` loses a fence.
+///
+/// The steps may wait for other clients.
 pub(crate) async fn run_fenced<T>(
     store: &Store,
     steps: impl Future<Output = Result<T>>,
@@ -57,7 +59,8 @@ pub(crate) async fn run_fenced<T>(
     .await
 }
 
-/// One generation of a key on the lease of a session, such as the key of a lock.
+/// A key that a session holds through its lease, such as a lock key. If the key is deleted and
+/// created again, the new key does not count.
 ///
 /// The holder can check without I/O whether the key is lost. On a node, the check reads the state
 /// of the node. A client keeps a request pending, to which its member responds when the key is
@@ -68,14 +71,14 @@ pub(crate) struct Fence {
     pub(crate) session_ref: SessionRef,
     /// The key without the prefix of `store`.
     pub(crate) key: Bytes,
-    /// The key with the prefix of `store`, its create revision and its lease.
+    /// The key (including the prefix of `store`), and the key's create revision and lease.
     pub(super) identity: KeyIdentity,
     /// Whether the key is known to be gone or is being deleted. Never becomes false again.
     is_removed: AtomicBool,
-    /// The tasks to wake when `is_removed` becomes true, or when the member responds.
+    /// The tasks to wake when `is_removed` becomes true, or when the response to `lookup` arrives.
     removal_wakers: Arc<WakerSet>,
-    /// The request of a client for the loss of the key. `None` on a node, and if the holder
-    /// watches the key.
+    /// On a client, the request that completes when the key is gone. `None` on a node, and if the
+    /// holder watches the key.
     lookup: Option<Mutex<KeyLookup>>,
     /// Whether the holder watches the key itself, and reports its loss with `mark_removed`.
     is_watched_by_holder: bool,
@@ -91,7 +94,7 @@ enum KeyLookup {
 }
 
 impl Fence {
-    /// Creates the fence of a key whose creation the handle has seen.
+    /// Creates a fence for `key`. `store` must already have seen the creation of the key.
     ///
     /// Fails if the handle has too many fences, or if a client has too many pending requests.
     pub(crate) fn new(
@@ -149,15 +152,14 @@ impl Fence {
         self.identity.create_revision
     }
 
-    /// Returns whether `kv`, a version of the key, has this generation and the lease.
+    /// Returns whether `kv`, a version of the key, has this fence's create revision and lease.
     pub(crate) fn matches(&self, kv: &KeyValue) -> bool {
         self.identity.matches(kv)
     }
 
     /// Returns whether the key is lost: it is gone, or its session or an outer fence has ended.
     ///
-    /// The check of the session is exact. The check of the key uses the state of a member, which
-    /// may be old.
+    /// The session check is exact. The key check uses a member's state, which may be out of date.
     pub(crate) fn is_lost(&self) -> bool {
         self.is_removed()
             || self.session_ref.is_lost()
@@ -165,7 +167,9 @@ impl Fence {
             || self.outer().is_some_and(|outer| outer.is_lost())
     }
 
-    /// Returns whether the key exists as far as this process knows, and records a loss if not.
+    /// Returns whether the key exists, as far as this process knows.
+    ///
+    /// If the key does not exist, records the loss.
     fn key_exists(&self) -> bool {
         if self.store.check_open().is_err() {
             return false;
@@ -185,7 +189,7 @@ impl Fence {
         exists
     }
 
-    /// Returns the time until which the key exists, unless another client removes it.
+    /// Returns the time until which the key is certain to exist, unless another client removes it.
     ///
     /// This needs no I/O. After the key is lost, the returned time is never in the future.
     pub(crate) fn valid_until(&self) -> Instant {
@@ -193,7 +197,7 @@ impl Fence {
         self.outer().map_or(own, |outer| own.min(outer.valid_until()))
     }
 
-    /// Returns the error for operations after the loss.
+    /// Returns the error with which operations fail after the key is lost.
     pub(crate) fn lost_error(&self) -> Error {
         if let Err(error) = self.store.scope().check_fences() {
             return error;
@@ -226,7 +230,9 @@ impl Fence {
         self.session_ref.lost_error(format!("\"{name}\" is no longer held, because {cause}"))
     }
 
-    /// Returns a future that completes when the key, which existed at `revision`, may be gone.
+    /// Returns a future that completes when the key may be gone.
+    ///
+    /// The key must have existed at `revision`.
     pub(crate) fn changed_after(self: &Arc<Self>, revision: Revision) -> Result<FenceChanged> {
         let removal_waker = WakerSlot::new(&self.removal_wakers);
         let watcher = if self.lookup.is_none() && !self.is_watched_by_holder {
@@ -254,7 +260,8 @@ impl Fence {
                     if fence.is_lost() {
                         return Ok(());
                     }
-                    // An error only ends the wait. The next iteration checks the key again.
+                    // Ignore an error from the wait, because the next iteration checks the key
+                    // again.
                     let _ = fence.changed_after(revision)?.await;
                 }
             };
@@ -269,12 +276,15 @@ impl Fence {
         self.store.with_scope(self.store.scope().with_fence(Some(Arc::clone(self))))
     }
 
-    /// Returns the fence of the handle through which the key was created.
+    /// Returns the enclosing fence, if the key was created through a handle that was already
+    /// fenced.
     pub(super) fn outer(&self) -> Option<&Arc<Self>> {
         self.store.scope().fence()
     }
 
-    /// Fails if the cluster has rejected a write because of this fence, and records the loss.
+    /// Fails if the cluster has rejected a write because of this fence.
+    ///
+    /// In that case, also records that the key is lost.
     pub(super) fn check_response(&self, response: &Response) -> Result<()> {
         match response {
             Response::Applied(CommandResponse::Rejected(Rejection::FenceLost(token)))
@@ -302,14 +312,15 @@ impl fmt::Debug for Fence {
             .field("key", &format_args!("\"{}\"", self.key.escape_ascii()))
             .field("create_revision", &self.identity.create_revision)
             .field("lease", &self.identity.lease)
-            // A full check could record a loss and wake tasks, which printing must not do.
+            // Do not call `self.is_lost()`: it can record a loss and wake tasks, which formatting
+            // must not do.
             .field("is_lost", &(self.is_removed() || self.session_ref.is_lost()))
             .finish_non_exhaustive()
     }
 }
 
 impl KeyLookup {
-    /// Returns whether the member has not responded yet. Its response then wakes `wakers`.
+    /// Returns whether the request is still pending. If so, the response will wake `wakers`.
     fn is_pending(&mut self, wakers: &Arc<WakerSet>) -> bool {
         let Self::Pending(response) = self else { return false };
         let waker = Waker::from(Arc::clone(wakers));
@@ -333,8 +344,8 @@ impl KeyLookup {
 
 /// A future that completes when the key of a [`Fence`] may be gone.
 ///
-/// It does not detect the end of the session, because everything that waits runs in
-/// [`SessionRef::run`].
+/// It does not detect the end of the session. Callers await it inside [`SessionRef::run`], which
+/// does.
 pub(crate) struct FenceChanged {
     fence: Arc<Fence>,
     removal_waker: WakerSlot,

@@ -21,13 +21,13 @@ use crate::requests::Limits;
 use crate::state_machine::txn::{DeleteCommand, ExtendedPutCommand, PutCommand};
 use crate::state_machine::{Command, CommandResponse, Restriction};
 
-/// The maximum number of bytes that the stamp of a client adds to a command.
+/// The maximum size of the stamp that a client adds to each command.
 ///
 /// The stamp identifies the origin of the write, with a name and three numbers. It does not count
 /// towards `max_request_bytes`.
 const MAX_STAMP_BYTES: usize = 320;
 
-/// The number of operations that a member accepts in a client's transaction, even if `max_txn_ops`
+/// A member accepts a client's transaction with up to this many operations, even if `max_txn_ops`
 /// is lower.
 pub(crate) const MIN_RELAYED_TXN_OPS: usize = 8;
 
@@ -76,7 +76,7 @@ pub(crate) struct PutMethod {
     put: PutCommand,
     ttl: Option<Duration>,
     if_absent: bool,
-    /// The error of the codec, if it could not encode the value. The put fails with it.
+    /// The codec's error, if the value could not be encoded. The put then fails with this error.
     encoding_error: Option<Box<Error>>,
 }
 
@@ -132,15 +132,16 @@ impl Put {
         self
     }
 
-    /// Writes the key only if it does not exist. [`PutResponse::written`] tells whether it did.
+    /// Writes the key only if it does not exist. [`PutResponse::written`] tells whether the key was
+    /// written.
     ///
     /// If the key exists, the put succeeds and changes nothing, and
     /// [`prev_value`](Self::prev_value) returns the existing key. The handle needs the
     /// [access](crate::Access) to read the key. In a transaction, the put counts as a nested
-    /// transaction towards the limits, and does not affect the other operations.
+    /// transaction towards the transaction's limits, and does not affect the other operations.
     ///
-    /// The put fails with [`is_invalid`](Error::is_invalid) if
-    /// [`ignore_value`](Self::ignore_value) or [`ignore_lease`](Self::ignore_lease) is set too.
+    /// The put fails with [`is_invalid`](Error::is_invalid) if [`ignore_value`](Self::ignore_value)
+    /// or [`ignore_lease`](Self::ignore_lease) is set too.
     pub fn if_absent(mut self) -> Self {
         self.call.method_mut().if_absent = true;
         self
@@ -178,7 +179,8 @@ impl Method for PutMethod {
     const IS_WRITE: bool = true;
 
     fn start(&mut self, context: &SubmitContext<'_>) -> Result<Submitted<Self>> {
-        // Move the key and the value, because the first clone of a `Bytes` can allocate.
+        // Move the key and the value instead of cloning them, because the first clone of a `Bytes`
+        // can allocate.
         let mut put = mem::replace(&mut self.put, PutCommand::new(Bytes::new(), Bytes::new()));
         put.key = context.store.scope().full_key(put.key)?;
         put.check()?;
@@ -314,11 +316,14 @@ impl From<Delete> for Op {
     }
 }
 
-/// Encodes a command, with the restriction of the handle.
+/// Encodes a command together with the handle's `Restriction`, which the state machine checks.
 ///
-/// Fails if the handle lacks the access or has a lost fence, if the command is invalid or too
-/// large, or if the data that it adds exceeds the quota. The quota of a client is checked when its
-/// member encodes the command again.
+/// Fails in these cases:
+///
+/// - The handle lacks the access, or has a lost fence.
+/// - The command is invalid or too large.
+/// - The data that the command adds exceeds the quota. For a client, the quota is checked when its
+///   member encodes the command again.
 pub(crate) fn encode_command(store: &Store, command: &Command) -> Result<BytesMut> {
     command.check()?;
     let mut payload = command.encode();
@@ -348,7 +353,8 @@ fn check_request_size(bytes: usize, limits: &Limits) -> Result<()> {
     Err(Error::new(ErrorKind::TooLarge, text))
 }
 
-/// Encodes the command of a client for its member, with the same checks as [`encode_command`].
+/// Encodes a command that this member has received from a client, with the same checks as
+/// [`encode_command`].
 ///
 /// `store` is the restricted handle that serves the client. `sent` is the restriction that the
 /// client has sent, with its stamp. `sent` can only narrow the access of `store`.
@@ -369,7 +375,8 @@ pub(crate) fn encode_relayed(
         store.scope().check_read_key(&fence.key)?;
     }
     if let Command::Txn(txn) = command {
-        // Locks must work with every `max_txn_ops`, and their transactions have several operations.
+        // Allow at least `MIN_RELAYED_TXN_OPS` operations. Locks use transactions with several
+        // operations, and must work however low `max_txn_ops` is.
         txn.check(limits.max_txn_ops.max(MIN_RELAYED_TXN_OPS), 0)?;
     }
     store.backend().check_quota(command)?;

@@ -173,7 +173,8 @@ impl Method for HashMethod {
             _ => return Err(unexpected_response()),
         };
 
-        // A node only pins its history. The caller's thread computes the hash.
+        // The node has not computed the hash. It has only protected its history from garbage
+        // collection. Compute the hash here, on the caller's thread.
         let header = Header::new(store, history.revision());
         let at = self.at;
         Ok(Steps::of(async move {

@@ -89,23 +89,24 @@ impl Members {
         MemberWatcher { store: self.store.clone(), seen: Arc::new(AtomicU64::new(0)) }
     }
 
-    /// Adds a member for the node that will search from `address`, and returns its id.
+    /// Adds a member for a new node at `address`, and returns the member's id.
     ///
-    /// That node needs an empty directory, exactly this [address](crate::Config::address), and a
-    /// [seed](crate::Config::seeds). The invitation expires after
-    /// [`invitation_ttl`](crate::Config::invitation_ttl).
+    /// The node needs an empty directory, exactly this [address](crate::Config::address), and a
+    /// [seed](crate::Config::seeds) through which it searches for the cluster. The invitation
+    /// expires after [`invitation_ttl`](crate::Config::invitation_ttl).
     ///
     /// The new member is a learner: it receives all data, but does not count for the quorum. A
-    /// member that never starts therefore does no harm. Without the autopilot, the leader makes it
-    /// a voter when it has kept up for [`promotion_delay`](crate::Config::promotion_delay). With
-    /// the autopilot, it becomes a voter or a standby like every other replica.
+    /// member that never starts therefore does no harm. Without the autopilot, the leader promotes
+    /// the member to a voter once the member has kept up for
+    /// [`promotion_delay`](crate::Config::promotion_delay). With the autopilot, the member becomes
+    /// a voter or a standby like every other replica.
     ///
     /// `name` may be empty. The member then gets the name from its [`Config`](crate::Config) when
-    /// it starts. If another member has that name, its node waits, and reports this.
+    /// it starts. If another member has that name, the new node waits and reports the conflict.
     ///
-    /// Until the member has started, the same call returns the same id, and restarts the time
-    /// until the invitation expires. At most two members can join at the same time: the call
-    /// for a third one fails with [`is_overloaded`](Error::is_overloaded).
+    /// Until the member has started, repeating the call returns the same id and restarts the
+    /// invitation's expiry timer. At most two members can join at the same time: the call for a
+    /// third one fails with [`is_overloaded`](Error::is_overloaded).
     pub fn invite(&self, name: impl Into<String>, address: impl Into<String>) -> Call<NodeId> {
         self.add(InviteCommand {
             name: name.into(),
@@ -131,13 +132,14 @@ impl Members {
 
     /// Adds a member that replaces `old`, and returns its id. See [`invite`](Self::invite).
     ///
-    /// The new member joins as a learner. One change then makes it a voter and removes `old`, so
-    /// the quorum never grows, and `old` may be down all the time. The new member may have the name
-    /// and the address of the old one. It always has a new id, and needs an empty directory.
+    /// The new member joins as a learner. A single change then makes it a voter and removes `old`.
+    /// The quorum therefore never grows, and `old` may be down the whole time. The new member may
+    /// have the name and the address of the old one. It always has a new id, and needs an empty
+    /// directory.
     ///
-    /// A member has one replacement at a time: one with another name or address withdraws the
-    /// earlier one, and the same call returns the same member again. If `old` is a learner, it is
-    /// removed at once.
+    /// A member has only one replacement at a time. A call with a different name or address
+    /// withdraws the earlier replacement. Repeating the same call returns the same member again. If
+    /// `old` is a learner, it is removed at once.
     pub fn replace(
         &self,
         old: NodeId,
@@ -154,47 +156,53 @@ impl Members {
 
     /// Removes a member permanently, or withdraws its invitation.
     ///
-    /// A leader transfers its leadership first. The node of the member then halts, and its calls
-    /// fail with [`is_removed`](Error::is_removed). Removing a member again succeeds. With the
-    /// autopilot, its replica can still join as a new member, but only with an empty directory.
+    /// If the member is the leader, it transfers its leadership first. The member's node then
+    /// halts, and calls on that node fail with [`is_removed`](Error::is_removed). Removing the same
+    /// member again succeeds. With the autopilot, the removed replica can still join as a new
+    /// member, but only with an empty directory.
     pub fn remove(&self, id: NodeId) -> Call<()> {
         Call::new(&self.store, async move |context| {
             let is_own = context.store.info().member == id;
             match change(&context, MemberChange::Remove { id }).await {
                 Ok(_) => Ok(()),
-                // A member learns of its own removal only from the reply that halts it.
+                // This member has removed itself. It learns of the removal only from a reply that
+                // halts the member, so this error means success.
                 Err(error) if is_own && error.is_removed() => Ok(()),
                 Err(error) => Err(error),
             }
         })
     }
 
-    /// Makes a voter a learner, until it is [promoted](Self::promote).
+    /// Demotes a voter to a learner. The member stays a learner until it is
+    /// [promoted](Self::promote).
     ///
-    /// A leader transfers its leadership first. For a learner, this only prevents its promotion.
+    /// If the member is the leader, it transfers its leadership first. If it is already a learner,
+    /// this call only prevents its promotion.
     pub fn demote(&self, id: NodeId) -> Call<()> {
         self.change(MemberChange::Demote { id })
     }
 
-    /// Makes a learner a voter now. For a voter, this changes nothing.
+    /// Promotes a learner to a voter now. Does nothing if the member is already a voter.
     ///
     /// Fails with [`is_unavailable`](Error::is_unavailable) if the learner does not catch up within
-    /// two election timeouts, and with [`is_invalid`](Error::is_invalid) if it is set
-    /// [never to vote](crate::Config::may_vote).
+    /// two election timeouts. Fails with [`is_invalid`](Error::is_invalid) if the learner is
+    /// configured [never to vote](crate::Config::may_vote).
     ///
-    /// The autopilot keeps the number of voters. It then makes another voter a standby, unless that
-    /// would leave the zones uneven.
+    /// The autopilot keeps the number of voters constant. After the promotion, it therefore makes
+    /// another voter a standby, unless that would leave the zones uneven.
     pub fn promote(&self, id: NodeId) -> Call<()> {
         self.change(MemberChange::Promote { id })
     }
 
-    /// Changes the address of a member that is running, and reachable at the new address.
+    /// Changes the address of a member. The member must be running, and must be reachable at the
+    /// new address.
     ///
     /// The leader tries the address first. If the member does not respond there within two election
     /// timeouts, the call fails with [`is_unavailable`](Error::is_unavailable). The other voters
-    /// must have a quorum meanwhile, so this works for a voter only if there are at least three.
+    /// must have a quorum meanwhile, so you can change a voter's address only if there are at least
+    /// three voters.
     ///
-    /// A member that you restart anyway can name its new address itself: see
+    /// If you restart the member anyway, you can instead set the new address in its
     /// [`Config::address`](crate::Config::address). That setting takes effect at every start.
     pub fn set_address(&self, id: NodeId, address: impl Into<String>) -> Call<()> {
         let address = address.into();
@@ -262,8 +270,8 @@ impl Members {
 
     /// Returns whether a member can stop now while the cluster keeps its quorum.
     ///
-    /// This is true if a quorum of the other voters acknowledges a new log entry, so they are
-    /// running and have caught up. A negative result can take two election timeouts.
+    /// The result is true if a quorum of the other voters acknowledges a new log entry. That shows
+    /// that they are running and have caught up. A negative result can take two election timeouts.
     ///
     /// The result reserves nothing. If several processes may stop members at the same time, they
     /// must take turns, for example with a [lock](crate::Store::lock).
@@ -314,16 +322,17 @@ impl fmt::Debug for Members {
 /// ```
 pub struct MemberWatcher {
     store: Store,
-    /// The version of the list that was returned last.
+    /// The version of the member list that `next` returned most recently.
     seen: Arc<AtomicU64>,
 }
 
 impl MemberWatcher {
-    /// Waits for a list with a higher [`version`](MemberList::version) than the last one.
+    /// Waits for a member list whose [`version`](MemberList::version) is higher than that of the
+    /// last list returned.
     ///
-    /// The first call returns the current list of this member, as soon as it has one. If several
-    /// changes happen between two calls, the watcher returns only the result. The call has no
-    /// timeout unless you set one. If it is dropped or times out, no change is missed.
+    /// The first call returns this member's current list, as soon as the member has one. If several
+    /// changes happen between two calls, the watcher returns only the resulting list. The call has
+    /// no timeout unless you set one. If the call is dropped or times out, no change is missed.
     pub fn next(&self) -> Call<MemberList> {
         let seen = Arc::clone(&self.seen);
         let next = Call::new(&self.store, async move |context| {
@@ -343,14 +352,14 @@ impl fmt::Debug for MemberWatcher {
     }
 }
 
-/// Requests a change, and returns the member that it concerns.
+/// Requests a membership change, and returns the id of the affected member.
 async fn change(context: &CallContext, change: MemberChange) -> Result<NodeId> {
     // This bypasses `encode_command`: the size limit and the quota apply only to the caller's data.
     let payload = Command::ChangeMembers(Box::new(change)).encode();
     changed_member(context.submit_write(Request::Write(payload)).await?)
 }
 
-/// Returns the member that a change concerns, or the reason why the change was refused.
+/// Returns the id of the member that a change affected, or the reason why the change was refused.
 pub(crate) fn changed_member(response: CommandResponse) -> Result<NodeId> {
     match response {
         CommandResponse::MemberChanged(id) => Ok(id),

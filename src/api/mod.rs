@@ -57,7 +57,7 @@ pub(crate) mod watch;
 
 pub(crate) use self::members::changed_member;
 pub use access::Access;
-// `coordination/` sees the data types only through this module.
+// Re-exported because `coordination/` does not import from `mvcc` directly.
 pub(crate) use crate::mvcc::{Event, IntoBytes, KeyRange, KeyValue, Order, SortBy, decode_text};
 pub use attributes::Attributes;
 pub(crate) use attributes::attributes_changed;

@@ -158,12 +158,13 @@ impl ReadQuery for GetQuery {
         let (read_revision, kv, missing) = loop {
             let (revision, mut kv) = reader.get(&self.key, self.at)?;
             // `fill_cached` fails if garbage collection has just freed the revision. The next
-            // attempt then reads a newer revision, or fails if the caller has requested this one.
+            // attempt then reads a newer revision, or fails if the caller asked for the freed
+            // revision with `at`.
             if let Ok(missing) = reader.fill_cached(revision, &mut kv) {
                 break (revision, kv, missing);
             }
         };
-        // The header has the current revision, also for a read of an older one.
+        // The header reports the current revision, even if the read was at an older revision.
         let header = Header::new(store, self.at.map_or(read_revision, |_| reader.revision()));
         Ok(store.finish_read(kv, missing, deadline, move |store, kv| GetResponse {
             header,
@@ -255,11 +256,11 @@ impl RangeRead {
         self
     }
 
-    /// Sorts the response by another property of the keys, such as the version.
+    /// Sorts the response by a property other than the key, such as the version.
     ///
-    /// If this property is the same for several keys, these keys are in ascending order, even if
-    /// the [`order`](Self::order) is descending. The read examines all keys of the range,
-    /// regardless of the limit.
+    /// Keys with the same value of this property are in ascending order, even if the
+    /// [`order`](Self::order) is descending. The read examines all keys of the range, regardless of
+    /// the `limit` option.
     pub fn sort_by(mut self, by: SortBy) -> Self {
         self.query().sort = by;
         self
@@ -321,7 +322,7 @@ pub(super) fn range_response(store: &Store, revision: Revision, page: RangePage)
     RangeResponse { header, kvs, more: page.more, count: page.count }
 }
 
-/// Converts the response to the lookup of one range.
+/// Extracts the `RangeResponse` from the response that a range lookup has received.
 fn convert_range(store: &Store, response: Response) -> Result<RangeResponse> {
     match TxnCommandResponse::from_response(response)?.responses.pop() {
         Some(OpCommandResponse::Range { revision, page }) => {
@@ -355,7 +356,7 @@ impl ReadQuery for Query {
         reader: &MvccReader,
         deadline: Option<Instant>,
     ) -> Result<Steps<RangeResponse>> {
-        // The header has the current revision, also for a read of an older one.
+        // The header reports the current revision, even if the read was at an older revision.
         let current = self.at.map(|_| reader.revision());
         read_in_steps(store, reader, self, deadline, move |store, page| {
             range_response(store, page.revision.max(current.unwrap_or_default()), page)
@@ -373,7 +374,7 @@ impl From<RangeRead> for Op {
 impl ReadQuery for TxnCommand {
     type Response = TxnCommandResponse;
 
-    /// Only checks the access, because the keys have the prefix of the scope already.
+    /// Checks the access, and changes nothing: the keys already have the prefix of the scope.
     fn prepare(&mut self, store: &Store) -> Result<()> {
         store.scope().check_txn(self)
     }

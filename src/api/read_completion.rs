@@ -1,7 +1,7 @@
-//! Completes the results of reads on a node with the values that are not in memory.
+//! Adds the values that are not in memory to the result of a read on a node.
 //!
-//! A few values come from the page cache, on the caller's thread. For all others, a call sends a
-//! request to its node, so it never waits for the disk itself.
+//! A few values come from the page cache, on the caller's thread. The call requests all other
+//! values from its node, so the caller's thread never blocks on the disk.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -16,7 +16,8 @@ use crate::mvcc::{KeyValue, KeyValues, MissingValues, NeedsValues};
 use crate::requests::{Backend, Request, Submission, SubmitMode, check_response_size};
 
 impl Store {
-    /// Asks the node for values. The response has the same keys, in the same order.
+    /// Asks the node to load the `missing` values. The response has the same keys, in the same
+    /// order.
     ///
     /// Without a `deadline`, the request has the `request_timeout` of the node.
     pub(crate) fn request_values(
@@ -28,7 +29,8 @@ impl Store {
         submit(&**self.backend(), Request::Values { missing, is_limited: true }, timeout)
     }
 
-    /// Fails if the handle serves a client, and a response of `bytes` is too large for it.
+    /// Fails if the handle serves a client and the response is too large for that client. `bytes`
+    /// returns the size of the response.
     pub(crate) fn check_response_size(&self, bytes: impl FnOnce() -> usize) -> Result<()> {
         if self.scope().access().is_some_and(|access| access.client().is_some()) {
             check_response_size(bytes(), self.limits().max_request_bytes)?;
@@ -47,7 +49,8 @@ impl Store {
         self.fill_stubs(response, missing, deadline).await
     }
 
-    /// Requests the `missing` values from the node, and puts them in place of their stubs.
+    /// Requests the `missing` values from the node, and replaces the stubs (records without their
+    /// value) in `result`.
     async fn fill_stubs<T: KeyValues>(
         &self,
         mut result: T,
@@ -61,7 +64,7 @@ impl Store {
         Ok(result)
     }
 
-    /// Returns the steps that load the `missing` values of `result`, and then convert it.
+    /// Returns the steps that load the `missing` values into `result` and then convert `result`.
     pub(crate) fn finish_read<T: KeyValues + Send + 'static, R>(
         &self,
         result: T,
@@ -97,7 +100,7 @@ impl Store {
         Ok(())
     }
 
-    /// Returns the function with which the watchers of this node request values from the disk.
+    /// Returns the function that this node's watchers call to load values from disk.
     pub(crate) fn value_loader(&self) -> ValueLoader {
         let backend = Arc::downgrade(self.backend());
         Box::new(move |missing| {
@@ -112,7 +115,7 @@ impl Store {
     }
 }
 
-/// Submits a request without running the event loop on this thread, which may hold locks.
+/// Submits a request without running the event loop, because the calling thread may hold locks.
 fn submit(backend: &dyn Backend, request: Request, timeout: Duration) -> Result<PendingResponse> {
     let (submission, receiver) = Submission::new(request, timeout);
     backend.submit(submission, SubmitMode::Deferred)?;

@@ -11,12 +11,12 @@ use crate::error::Result;
 use crate::mvcc::{LongRead, MissingValues, MvccReader, ReadInSteps, STEP_KEYS};
 use crate::requests::{Freshness, Lookup, Response};
 
-/// The method of all reads. By default a read is linearizable.
+/// The `Method` implementation that all reads share. By default a read is linearizable.
 #[derive(Clone, Debug)]
 pub(crate) struct Read<Q> {
     pub(crate) query: Q,
     pub(super) freshness: Freshness,
-    /// Set when the read starts, if it has a timeout of its own.
+    /// The read's deadline, if the caller has set a timeout. It is computed when the read starts.
     pub(super) deadline: Option<Instant>,
 }
 
@@ -40,7 +40,7 @@ pub(crate) trait ReadQuery: Unpin {
     /// Returns the request that a client sends instead of running the query.
     fn to_lookup(&self, freshness: Freshness) -> Lookup;
 
-    /// Converts the response to the request of [`to_lookup`](Self::to_lookup).
+    /// Converts the response that a client receives for its [`to_lookup`](Self::to_lookup) request.
     fn convert(&mut self, store: &Store, response: Response) -> Result<Steps<Self::Response>>;
 }
 
@@ -74,7 +74,8 @@ where
     }))
 }
 
-/// Runs one step of a read. Returns the result if it is complete, and the values that it lacks.
+/// Runs one step of a read. After the last step, returns the result and which of its values must
+/// still be read from disk.
 fn step<Q: ReadInSteps>(
     read: &mut LongRead<Q>,
     query: &Q,

@@ -118,18 +118,19 @@ impl DeleteResponse {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EnqueueResponse {
-    /// The member that has responded. The revision is that of the job, or the current one if the
-    /// job is a duplicate.
+    /// The member that has responded. The revision is that of the new job. If the job is a
+    /// duplicate, it is the current revision.
     pub header: Header,
-    /// The id of the job, which was either chosen or generated.
+    /// The id of the job. Either the caller chose it, or the cluster generated it.
     pub id: String,
     /// Whether the id was in use, so that no job was added.
     pub is_duplicate: bool,
 }
 
 impl EnqueueResponse {
-    /// Creates the response. `id` is the job id in the command, which is empty if the cluster
-    /// generates the id.
+    /// Creates the response.
+    ///
+    /// `id` is the job id from the command. If `id` is empty, the cluster has generated an id.
     pub(crate) fn new(store: &Store, id: &[u8], outcome: JobOutcome) -> Self {
         let JobOutcome { revision, position, has_changed } = outcome;
         let id = match id {
@@ -169,7 +170,7 @@ pub struct CompactResponse {
 pub struct GrantResponse {
     /// The member that has responded, and the current revision. A grant creates no revision.
     pub header: Header,
-    /// The id of the lease, which was either requested or generated.
+    /// The id of the lease. Either the caller requested this id, or the cluster generated it.
     pub id: LeaseId,
     /// The effective TTL, which may be longer than the requested one.
     pub ttl: Duration,

@@ -32,7 +32,7 @@ pub(crate) struct Scope {
 #[derive(Clone, Default, PartialEq, Eq)]
 struct ScopeBounds {
     prefix: Bytes,
-    /// `None` if the handle is not restricted. The ranges of the access include the prefix.
+    /// `None` if the handle is not restricted. The keys of the ranges in `Access` include `prefix`.
     access: Option<Arc<Access>>,
     /// The name that [`Store::with_share`](crate::Store::with_share) has set. A busy node gives
     /// the writes of each name an equal share.
@@ -42,7 +42,7 @@ struct ScopeBounds {
 }
 
 impl Scope {
-    /// Returns a copy of this scope to which `change` was applied.
+    /// Returns a copy of this scope, modified by `change`.
     fn with(&self, change: impl FnOnce(&mut ScopeBounds)) -> Self {
         let mut bounds = self.bounds.as_deref().cloned().unwrap_or_default();
         change(&mut bounds);
@@ -82,7 +82,7 @@ impl Scope {
         self.bounds.as_ref()?.share.clone()
     }
 
-    /// Returns a narrower scope: the prefix of this one, followed by `prefix`.
+    /// Returns a narrower scope: its prefix is this scope's prefix followed by `prefix`.
     pub(crate) fn nested(&self, prefix: Bytes) -> Self {
         self.with(|bounds| bounds.prefix = self.add_prefix(prefix))
     }
@@ -108,7 +108,7 @@ impl Scope {
         self.bounds.as_ref()?.access.as_ref()
     }
 
-    /// Fails unless the handle may read a range, which includes the prefix.
+    /// Fails unless the handle may read `full_range`, whose keys must already include the prefix.
     pub(crate) fn check_read(&self, full_range: &KeyRange) -> Result<()> {
         self.access().map_or(Ok(()), |access| access.check_read(full_range))
     }
@@ -128,7 +128,8 @@ impl Scope {
         self.access().map_or(Ok(()), |access| access.check_command(command))
     }
 
-    /// Fails unless the handle may maintain the store. In the error, `action` follows "may not".
+    /// Fails unless the handle may maintain the store. The error message says "may not", followed
+    /// by `action`.
     pub(crate) fn check_maintenance(&self, action: &str) -> Result<()> {
         self.access().map_or(Ok(()), |access| access.check_maintenance(action))
     }
@@ -137,7 +138,8 @@ impl Scope {
         self.access().map_or(Ok(()), |access| access.check_administration(action))
     }
 
-    /// Returns the keys that the access of the handle may read. They include the prefix.
+    /// Returns the key ranges that the handle's `Access` allows it to read. The keys of these
+    /// ranges include the scope's prefix.
     pub(crate) fn readable(&self) -> RangeSet {
         self.access()
             .map_or_else(|| RangeSet::of(&KeyRange::all()), |access| access.readable.clone())
@@ -147,7 +149,7 @@ impl Scope {
         self.check_administration("").is_ok()
     }
 
-    /// Returns the filter that selects the leases that the handle may list.
+    /// Returns a filter that matches only the leases that the handle may list.
     pub(crate) fn lease_filter(&self) -> LeaseFilter {
         let scope = self.lease_scope();
         match self.access() {
@@ -164,7 +166,7 @@ impl Scope {
         Ok(self.add_prefix(key))
     }
 
-    /// Adds the prefix to a range, which then contains no key outside of the scope.
+    /// Adds the prefix to a range. The result contains no key outside of the scope.
     ///
     /// Fails if the range starts with an empty key.
     pub(crate) fn full_range(&self, range: KeyRange) -> Result<KeyRange> {

@@ -73,7 +73,7 @@ pub(crate) struct OpenMethod {
     adopted: Option<LeaseId>,
     /// Whether the lease is tied to this process: see [`OpenSession::end_on_crash`].
     is_tied: bool,
-    /// The deadline of the call, after it has started.
+    /// The call's deadline. It is set when the call starts.
     deadline: crate::base::time::Instant,
 }
 
@@ -86,22 +86,23 @@ impl OpenMethod {
 impl OpenSession {
     /// Adopts an existing lease instead of granting a new one.
     ///
-    /// The lease keeps the TTL that it was granted with, and closing the session revokes it. If the
-    /// TTL is below the minimum of sessions, the session may be lost when the cluster elects a new
-    /// leader. A client that adopts the lease of another name needs
-    /// [`administration`](crate::Access::administration) to close the session.
+    /// The lease keeps the TTL that it was granted with. Closing the session revokes the lease. If
+    /// the TTL is below the minimum TTL for sessions, the session may be lost when the cluster
+    /// elects a new leader. If a client adopts a lease that belongs to another client name, it
+    /// needs [`administration`](crate::Access::administration) to close the session.
     ///
-    /// Adopt a lease only if the process that used it before has certainly ended. If it is only
-    /// paused, both processes hold the locks that were acquired with the lease, and the cluster
-    /// cannot distinguish them.
+    /// Adopt a lease only if the process that used it before has certainly ended. If that process
+    /// is only paused, both processes hold the locks that were acquired with the lease, and the
+    /// cluster cannot distinguish them.
     ///
-    /// The session also keeps the keys of the old process in wait queues alive. So a request for a
-    /// lock that the old process held or waited for never completes. To continue a leadership, use
+    /// The session also keeps alive the keys that the old process left in wait queues. So if the
+    /// old process held or waited for a lock, a new request for that lock never completes. To
+    /// continue as the leader of an election, use
     /// [`Election::resume`](crate::election::Election::resume). For all other types with a wait
     /// queue, delete the old key first, or revoke the lease instead of adopting it.
     ///
-    /// The request fails with [`is_invalid`](crate::Error::is_invalid) if the lease
-    /// [ends on a crash](Self::end_on_crash).
+    /// The request fails with [`is_invalid`](crate::Error::is_invalid) if the lease [ends on a
+    /// crash](Self::end_on_crash).
     pub fn lease(mut self, id: LeaseId) -> Self {
         self.call.method_mut().adopted = Some(id);
         self
@@ -186,8 +187,9 @@ impl Method for OpenMethod {
 
                 let owner = Arc::new(SessionOwner(session_ref.clone()));
                 let session = Session { session_ref, _owner: Some(owner) };
-                // The TTL counts from the request, which may have waited long for a leader. If too
-                // little of it is left, drop this session and open another one.
+                // The TTL started when the request was made, and the request may have waited a long
+                // time for a leader. If less than a third of the TTL is left, drop this session and
+                // open a new session.
                 if self.adopted.is_none() && session.session_ref.remaining() < session.ttl() / 3 {
                     let timeout = self.deadline.since(store.now());
                     let mut again = store.session(self.ttl).timeout(timeout);
@@ -237,7 +239,7 @@ pub struct Session {
     _owner: Option<Arc<SessionOwner>>,
 }
 
-/// Ends a session when it is dropped. All clones of a [`Session`] share one owner.
+/// Ends a session when this owner is dropped. All clones of a [`Session`] share one owner.
 struct SessionOwner(SessionRef);
 
 impl Session {
@@ -290,7 +292,8 @@ impl Session {
     pub fn lost(&self) -> Notice {
         let session_ref = self.session_ref.clone();
         Notice::new(&self.session_ref.store, async move {
-            // The steps never complete, so the only result is the error for the end of the session.
+            // `pending` never completes, so `run` returns only when the session ends. Its error is
+            // expected.
             let _ = session_ref.run(pending::<Result<()>>()).await;
         })
     }
@@ -300,7 +303,7 @@ impl Session {
     /// The keys that are attached to the lease stay until then. Use this to hand the lease over to
     /// a session that [adopts](OpenSession::lease) it.
     pub fn orphan(self) {
-        // Dropping a session that has ended does not revoke its lease.
+        // Mark the session as ended, so that dropping it does not revoke the lease.
         self.session_ref.end();
     }
 
@@ -343,13 +346,13 @@ impl Session {
         }
     }
 
-    /// Returns the state of the lease that the node shares with this session.
+    /// Returns the lease's state, which this session shares with the node.
     #[cfg(any(test, feature = "internals"))]
     pub(crate) fn managed_lease(&self) -> &Arc<ManagedLease> {
         &self.session_ref.managed_lease
     }
 
-    /// Returns a second handle to a session, which does not end the session when it is dropped.
+    /// Returns a second handle to a session. Dropping this handle does not end the session.
     pub(crate) fn shared(session_ref: &SessionRef) -> Self {
         Self { session_ref: session_ref.clone(), _owner: None }
     }
@@ -391,7 +394,7 @@ pub(crate) struct SessionRef {
 }
 
 impl SessionRef {
-    /// Returns a reference to a session that can attach keys in the scope of `store` to its lease.
+    /// Returns a reference to `session`, after checking that `store` can attach keys to its lease.
     ///
     /// Fails if the session belongs to another backend, or if its lease belongs to another scope.
     pub(crate) fn new(store: &Store, session: &Session) -> Result<Self> {
@@ -429,20 +432,22 @@ impl SessionRef {
         self.managed_lease.has_ended(self.store.now())
     }
 
-    /// Returns the time until the session ends without a renewal.
+    /// Returns how long the session still lasts if it is not renewed.
     fn remaining(&self) -> Duration {
         let lease = &self.managed_lease;
         let now = self.store.now();
         if lease.has_ended(now) { Duration::ZERO } else { lease.deadline().since(now) }
     }
 
-    /// Returns the deadline of the session, for a key that is attached to its lease.
+    /// Returns the session's deadline. Until then, a key that is attached to its lease does not
+    /// expire.
     ///
-    /// If the key is lost, or if the session ends on a crash, the time is never in the future.
+    /// `is_lost` reports whether that key is lost. If it is, or if the session was opened with
+    /// `end_on_crash`, the returned time is never in the future.
     pub(crate) fn valid_until(&self, is_lost: impl FnOnce() -> bool) -> Instant {
         let deadline = self.managed_lease.deadline();
-        // Read the clock only after this check. Otherwise the key could be lost in between, and the
-        // result would be a time before the loss.
+        // Call `is_lost` before reading the clock. In the opposite order, the key could be lost
+        // between the two steps, and the result would be earlier than the loss.
         let has_passed = self.managed_lease.is_tied || is_lost();
         let until = if has_passed { deadline.min(self.store.now()) } else { deadline };
         self.store.system_time(until)
@@ -484,10 +489,10 @@ pub(crate) fn session_lease(store: &Store, session: &Session) -> Result<LeaseId>
     Ok(session_ref.managed_lease.lease())
 }
 
-/// Converts the error for a missing lease to the error for a session that has ended.
+/// Converts a "lease not found" error into a "session has ended" error.
 ///
-/// The caller therefore receives the same error, whether this member or the cluster detects that
-/// the session has ended.
+/// Either this member or the cluster can detect that the session has ended. The caller receives the
+/// same error in both cases.
 pub(crate) fn map_missing_lease(error: Error) -> Error {
     if error.is_lease_not_found() { ended_session_error() } else { error }
 }

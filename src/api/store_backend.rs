@@ -1,4 +1,4 @@
-//! How the calls of this module reach the backend of a handle.
+//! The internal methods through which a `Store` reaches its backend, a node or a client.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -25,8 +25,9 @@ impl Store {
 
     /// Returns this handle without its fences.
     ///
-    /// A release uses such a handle, because it must work after a fence is lost. So do the reads
-    /// within a call, because a fenced handle would turn a read-only transaction into a write.
+    /// Releasing a lock uses an unfenced handle, because the release must work after a fence is
+    /// lost. A call's internal reads are unfenced too, because a fence turns a read-only
+    /// transaction into a write.
     pub(crate) fn unfenced(&self) -> Self {
         self.with_scope(self.scope.with_fence(None))
     }
@@ -53,7 +54,7 @@ impl Store {
         &self.scope
     }
 
-    /// Submits a request that is not a write, in a batch with those of other tasks.
+    /// Submits a request that is not a write, batched with the requests of other tasks.
     pub(crate) async fn submit<R: FromResponse>(
         &self,
         request: Request,
@@ -64,7 +65,8 @@ impl Store {
         poll_fn(|context| call.poll(context)).await
     }
 
-    /// Submits a request at once. Dropping the result cancels a request that only waits.
+    /// Submits a request at once. If the request only waits for an event, dropping the returned
+    /// future cancels it.
     pub(crate) fn start(&self, request: Request, timeout: Duration) -> Result<PendingResponse> {
         let (submission, receiver) = Submission::new(request, timeout);
         self.backend.submit(submission, SubmitMode::Async)?;
@@ -105,16 +107,16 @@ impl Store {
         self.backend.system_time(at)
     }
 
-    /// Returns a number that no pending request of this backend has.
+    /// Returns a tag that differs from the tags of all pending requests on this backend.
     pub(crate) fn unique_tag(&self) -> u32 {
         let number = self.backend.lease_releases().unique_number(self.info().revision.get());
         u32::try_from(number % (1 << 32)).expect("the remainder has 32 bits")
     }
 
-    /// Returns a new name: the id of the member or the client, "-" and a number, in hexadecimal.
+    /// Returns a new name of the form `<member or client id>-<counter>`, in hexadecimal.
     ///
-    /// The name of a client begins with 0, so it differs from all names of members. The number is
-    /// at least the current revision, which is where the numbers start again after a restart.
+    /// The name of a client begins with 0, so it differs from all names of members. The counter is
+    /// never below the current revision, so after a restart it resumes from that revision.
     pub(crate) fn unique_name(&self) -> String {
         let info = self.info();
         let number = self.backend.lease_releases().unique_number(info.revision.get());

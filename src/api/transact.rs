@@ -6,7 +6,7 @@
 //! caller never receives a value or an error that is based on an old state, except with
 //! [`Isolation::ReadCommitted`], which disables the checks.
 //!
-//! The response that reports a conflict has a revision after the conflicting write, so the next
+//! After a conflict, the handle learns a revision that includes the conflicting write, so the next
 //! attempt sees that write. If several transactions conflict, one of them commits, so there is
 //! always progress.
 
@@ -51,7 +51,8 @@ const MAX_ATTEMPTS: u32 = 256;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Isolation {
-    /// Checks that no key that the function reads or writes has changed since it started.
+    /// Checks every key that the function reads or writes. None of them may have changed since the
+    /// function started.
     ///
     /// A restricted handle must therefore be allowed to read the keys that it writes.
     #[default]
@@ -114,7 +115,8 @@ pub enum Isolation {
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct Transact<F> {
     store: Store,
-    /// The future in `attempts` is created before the caller sets the options, so it shares them.
+    /// The options, shared with the future in `attempts`. They must be shared because the caller
+    /// sets them after that future is created.
     options: Arc<Mutex<TransactOptions>>,
     /// `None` after the request has completed. A completed request never starts again.
     attempts: Option<Pin<Box<F>>>,
@@ -144,8 +146,8 @@ pub struct TransactResponse<T> {
 
 /// Creates a request that runs `body`.
 ///
-/// The bound is not `AsyncFnMut`, because the compiler cannot prove that the future of such a
-/// closure is `Send` if it captures a reference.
+/// `F` is bound by `AsyncFnOnce + Clone` instead of `AsyncFnMut`, because the compiler cannot prove
+/// that the future of an `AsyncFnMut` closure is `Send` if the closure captures a reference.
 pub(super) fn transact<F, T, E>(
     store: &Store,
     body: F,

@@ -159,9 +159,11 @@ pub struct TypedRangeResponse<T> {
     pub kvs: Vec<Typed<T>>,
     /// Whether the limit has cut off some keys.
     pub more: bool,
-    /// The number of keys in the range, regardless of the limit and the filters. It includes the
-    /// [reserved](KeyValue::is_reserved) keys only if `more` is true, because a page does not
-    /// examine the keys after it. [`count_only`](TypedRead::count_only) examines all keys.
+    /// The number of keys in the range, regardless of the limit and the filters.
+    ///
+    /// If `more` is true, the count includes the [reserved](KeyValue::is_reserved) keys, because a
+    /// page does not examine the keys after it. Otherwise the count excludes them.
+    /// [`count_only`](TypedRead::count_only) examines all keys.
     pub count: u64,
 }
 

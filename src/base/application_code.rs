@@ -12,26 +12,28 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 type LogEvent = Box<dyn FnOnce()>;
 
 thread_local! {
-    /// Most iterations of the event loop log nothing, and access only this variable. It is faster
-    /// to access than `DELAYED_EVENTS`, because it has no destructor.
+    /// Whether this thread delays log events, and whether it has any delayed events. Most
+    /// iterations of the event loop log nothing, and so access only this variable. It has no
+    /// destructor, which makes it faster to access than `DELAYED_EVENTS`.
     static EVENT_DELAY: Cell<EventDelay> = const { Cell::new(EventDelay::Off) };
     static DELAYED_EVENTS: RefCell<Vec<LogEvent>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Whether this thread delays events, because it holds the driver lock.
+/// Whether this thread delays its log events. It does while it holds the event loop's lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum EventDelay {
     Off,
     On,
-    /// `DELAYED_EVENTS` contains events.
+    /// Like `On`, and `DELAYED_EVENTS` contains at least one event.
     Used,
 }
 
-/// Calls application code, and logs a panic in it. `name` describes the code in the log.
+/// Calls application code. If the code panics, this catches the panic and logs it. `name` describes
+/// the code in the log.
 pub(crate) fn contain_panic(name: &str, application_code: impl FnOnce()) {
     if let Err(panic) = catch_unwind(AssertUnwindSafe(application_code)) {
         let panic = panic_text(&*panic);
-        // This calls the `tracing` subscriber, which may be the code that has panicked.
+        // Logging can panic too: it calls the `tracing` subscriber, which may be the faulty code.
         let log =
             || tracing::error!(panic, code = name, "application code panicked: the node continues");
         // A second panic cannot be reported anywhere.
@@ -67,7 +69,7 @@ pub(crate) fn log_event(event: impl FnOnce() + 'static) {
         return;
     }
     EVENT_DELAY.set(EventDelay::Used);
-    // While a thread ends, its list may be gone already. The event is then lost.
+    // During thread exit, `DELAYED_EVENTS` may be destroyed already. The event is then lost.
     let _ = DELAYED_EVENTS.try_with(|delayed| delayed.borrow_mut().push(Box::new(event)));
 }
 
@@ -76,7 +78,9 @@ pub(crate) fn start_event_delay() {
     EVENT_DELAY.set(EventDelay::On);
 }
 
-/// Returns the delayed events. The caller must drop them after it has released the driver lock.
+/// Stops delaying this thread's log events, and returns those delayed so far.
+///
+/// Dropping the result logs them, so the caller must release the driver lock first.
 pub(crate) fn stop_event_delay() -> DelayedEvents {
     let has_events = EVENT_DELAY.replace(EventDelay::Off) == EventDelay::Used;
     if !has_events {

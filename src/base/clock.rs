@@ -1,7 +1,7 @@
 //! The monotonic clock, which nodes and clients alike use for their timeouts and deadlines.
 //!
-//! Each node and each client starts its own clock, so an [`Instant`] of one means nothing to
-//! another. No other code reads the system's monotonic clock.
+//! Each node and each client starts its own clock, so an [`Instant`] is meaningful only to the node
+//! or client that created it. No other code reads the system's monotonic clock.
 
 use std::time::Duration;
 
@@ -21,12 +21,12 @@ impl MonotonicClock {
         self.local_time(Self::start().0)
     }
 
-    /// Converts a time of the system's clock to one of this clock.
+    /// Converts a `std::time::Instant` to this clock's `Instant`.
     pub(crate) fn local_time(&self, at: std::time::Instant) -> Instant {
         Instant::from_nanos(nanos(at.saturating_duration_since(self.0)))
     }
 
-    /// Converts a time of this clock to one of the system's clock.
+    /// Converts this clock's `Instant` to a `std::time::Instant`.
     ///
     /// Returns the time of this clock's creation if the system cannot represent the result.
     pub(crate) fn system_time(&self, at: Instant) -> std::time::Instant {

@@ -28,8 +28,8 @@ pub struct Malformed {
 /// How a value stores its integers and lengths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IntegerFormat {
-    /// Each byte has 7 bits of the number, the lowest first. Its highest bit is set if another
-    /// byte follows.
+    /// Each byte holds 7 bits of the number, starting with the lowest bits. A byte's highest bit is
+    /// set if another byte follows.
     Compact,
     /// Little-endian: 8 bytes for an integer, and 4 for a length.
     FixedWidth,
@@ -73,7 +73,7 @@ pub struct ByteReader {
     format: IntegerFormat,
     /// The number of list items that may still be decoded, in all lists together.
     max_items: usize,
-    /// The number of levels that may still be nested in the current value.
+    /// The remaining nesting depth. Each call of `nested` uses one level while it runs.
     max_levels: usize,
 }
 
@@ -88,9 +88,11 @@ impl ByteReader {
         Self { format: IntegerFormat::FixedWidth, ..Self::new(bytes) }
     }
 
-    /// Limits the number of items in all lists together, and the depth of [`nested`](Self::nested).
+    /// Creates a reader that limits the total number of list items and the nesting depth.
     ///
-    /// An item can take a few bytes when encoded and hundreds of bytes in memory.
+    /// The input's size alone does not limit memory use well, because an item can take a few bytes
+    /// when encoded and hundreds of bytes in memory. `max_levels` applies to
+    /// [`nested`](Self::nested).
     pub fn with_limits(bytes: Bytes, max_items: usize, max_levels: usize) -> Self {
         Self { rest: bytes, format: IntegerFormat::Compact, max_items, max_levels }
     }
@@ -125,7 +127,7 @@ impl ByteReader {
         self.take(usize::try_from(len).map_err(|_| Malformed { what })?, what)
     }
 
-    /// Takes the number of the items that follow. Each item has at least `min_item_bytes` bytes.
+    /// Reads a list's 32-bit item count. Each item must take at least `min_item_bytes` bytes.
     ///
     /// Fails if the remaining bytes cannot hold that many items, so callers can safely allocate
     /// memory for all of them.
@@ -137,7 +139,7 @@ impl ByteReader {
         Ok(count)
     }
 
-    /// Decodes a value that can contain values of its own type.
+    /// Calls `decode` for one level of a recursive type. Fails if the nesting is too deep.
     pub fn nested<T>(
         &mut self,
         what: &'static str,
@@ -182,10 +184,11 @@ pub fn byte_strings(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Computes the CRC-32 of `bytes`, starting from `seed`, which is 0 for the first record.
+/// Computes the CRC-32 of `bytes`, starting from `seed`.
 ///
-/// Each later record uses the checksum of the previous record as its seed. The check therefore
-/// detects stale records that remain in the file after an incomplete write.
+/// The checksums of a file's records are chained: the first record uses seed 0, and each later
+/// record uses the previous record's checksum. The check therefore detects stale records that
+/// remain in the file after an incomplete write.
 pub fn checksum(seed: u32, bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new_with_initial(seed);
     hasher.update(bytes);
@@ -219,11 +222,11 @@ pub fn read_conf(reader: &mut ByteReader) -> Result<ConfState, Malformed> {
 
 /// A type with exactly one encoding for each value, in each [`IntegerFormat`].
 ///
-/// Decoding accepts nothing else, so a decoded value always has its original bytes when it is
-/// encoded again.
+/// Decoding accepts only that encoding. So encoding a decoded value always reproduces the original
+/// bytes.
 pub trait Encode: Sized {
-    /// A lower bound for the size of a value in the fixed-width format. It limits the items for
-    /// which a list allocates memory.
+    /// A lower bound for a value's size in the fixed-width format. A list's decoder uses it to
+    /// reject an impossible item count before allocating memory.
     const MIN_BYTES: usize = 1;
 
     fn encode_to(&self, out: &mut impl ByteWriter);
@@ -325,7 +328,7 @@ impl Encode for u64 {
             let bits = Self::from(byte & 0x7f);
             number |= bits << shift;
             if byte < 0x80 {
-                // Reject a needless zero byte at the end, and bits beyond the 64th. Otherwise a
+                // Reject a redundant trailing zero byte, and bits beyond the 64th. Otherwise a
                 // number would have several encodings.
                 let is_valid = (byte > 0 || shift == 0) && bits << shift >> shift == bits;
                 return if is_valid { Ok(number) } else { Err(Malformed { what }) };
@@ -337,8 +340,8 @@ impl Encode for u64 {
 
 /// Implements [`Encode`] for types that are encoded as another type.
 ///
-/// Each line has a type, a name for the value, the conversion to the other type, and the conversion
-/// back, which returns `None` for an invalid value.
+/// The syntax is `Other: Type: value => to, from;`. The expression `to` converts `value` from
+/// `Type` to `Other`. The expression `from` converts it back, and yields `None` if it is invalid.
 macro_rules! impl_encode_as {
     ($as:ty: $($type:ty: $value:ident => $to:expr, $from:expr;)+) => {$(
         impl Encode for $type {
@@ -465,7 +468,8 @@ fn decode_items<T: Encode>(
     what: &'static str,
 ) -> Result<Vec<T>, Malformed> {
     let (count, capacity) = match reader.format {
-        // Compact items can be far larger in memory, so allocate only for those that exist.
+        // Do not preallocate: the count is unchecked, and an item can be far larger in memory than
+        // in its compact encoding.
         IntegerFormat::Compact => (usize::decode_from(reader, what)?, 0),
         IntegerFormat::FixedWidth => {
             let count = reader.count(T::MIN_BYTES, what)?;
@@ -522,7 +526,7 @@ macro_rules! impl_encode_map {
 
 impl_encode_map!(BTreeMap, VecMap);
 
-/// A configuration has the same format as in file headers.
+/// A `ConfState` is encoded as in file headers, regardless of the `IntegerFormat`.
 impl Encode for ConfState {
     fn encode_to(&self, out: &mut impl ByteWriter) {
         put_conf(out.buffer(), self);

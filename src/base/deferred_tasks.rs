@@ -2,10 +2,11 @@
 
 use super::sync::Mutex;
 
-/// A task that cleans up after an abandoned call, once the response to this call has arrived.
+/// A cleanup task for a call that its caller has abandoned. It runs after the call's response
+/// arrives.
 type DeferredTask = Box<dyn FnOnce() + Send>;
 
-/// The queue of tasks of a backend: a node or a client. `None` after the backend has shut down.
+/// The task queue of a backend (a node or a client). It holds `None` after the backend shuts down.
 ///
 /// A task may submit requests, and it is created while a thread delivers responses. That thread
 /// does not run the task itself, for two reasons. The task could deliver responses that create
@@ -35,7 +36,8 @@ impl DeferredTasks {
         drop(task);
     }
 
-    /// Runs the queued tasks without holding the lock, but not the tasks that they create.
+    /// Runs the queued tasks without holding the lock. Tasks queued meanwhile wait for the next
+    /// call.
     pub fn run(&self) {
         let tasks = self.0.lock().as_mut().map(std::mem::take);
         for task in tasks.unwrap_or_default() {
@@ -47,9 +49,9 @@ impl DeferredTasks {
         self.0.lock().as_ref().is_none_or(Vec::is_empty)
     }
 
-    /// Drops the queued tasks and all later ones.
+    /// Drops the queued tasks, and makes `push` drop all future tasks.
     ///
-    /// A task may hold a reference to the backend, which owns this queue and would never be freed.
+    /// This breaks a reference cycle: the backend owns this queue, and a task may own the backend.
     pub fn close(&self) {
         let tasks = self.0.lock().take();
         drop(tasks);

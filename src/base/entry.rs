@@ -41,7 +41,7 @@ impl Entry {
     }
 }
 
-/// Shared memory for the data of small entries, which saves an allocation for each.
+/// Memory pages that hold the data of many small log entries, to save one allocation per entry.
 ///
 /// A page is freed when all copies in it are dropped, so the copies should have similar lifetimes.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -54,10 +54,10 @@ impl EntryPages {
     /// The size of a page.
     pub const PAGE_BYTES: usize = 64 << 10;
 
-    /// Data of at least this length has its own allocation. There are never many such entries.
+    /// Data of at least this length is not copied into a page, but has its own allocation.
     pub const LARGE_BYTES: usize = 4 << 10;
 
-    /// Copies the data into a page. Returns `None` if it is empty or large.
+    /// Copies `data` into a page. Returns `None` if `data` is empty or has at least `LARGE_BYTES`.
     pub fn copy(&mut self, data: &[u8]) -> Option<BytesMut> {
         if data.is_empty() || data.len() >= Self::LARGE_BYTES {
             return None;
@@ -69,7 +69,7 @@ impl EntryPages {
         Some(self.free.split())
     }
 
-    /// Moves data that may be in a page to an allocation of its own.
+    /// Copies small `data` to its own allocation, so that it no longer keeps a page in memory.
     pub fn detach(data: &mut BytesMut) {
         if data.len() < Self::LARGE_BYTES {
             *data = BytesMut::from(&data[..]);
@@ -115,7 +115,7 @@ impl ConfState {
         self.voters.contains(&id) || self.voters_outgoing.contains(&id)
     }
 
-    /// Returns whether the members that `counts` selects are a quorum.
+    /// Returns whether the members for which `counts` returns true form a quorum.
     ///
     /// A joint configuration requires a majority of both the old and the new voters.
     pub fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
@@ -126,7 +126,7 @@ impl ConfState {
     }
 }
 
-/// One step of a configuration change. Several steps go through a joint configuration.
+/// One step of a configuration change. A change with several steps uses a joint configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfStep {
     /// Promotes a learner.

@@ -4,10 +4,10 @@ use std::fmt;
 use std::num::ParseIntError;
 use std::str::FromStr;
 
-/// The exclusive upper bound of indexes, revisions and other counters that are read from a file.
+/// The exclusive upper bound for a counter that is read from a file, such as an index or revision.
 ///
-/// No cluster counts this far. A file with a higher counter is rejected as damaged, so counting on
-/// from an accepted one never overflows.
+/// No cluster counts this far. A file with a higher counter is rejected as damaged, so incrementing
+/// an accepted counter never overflows.
 pub(crate) const COUNTER_LIMIT: u64 = 1 << 62;
 
 /// Defines an identifier type that wraps a `u64`, and is printed with the trait `$format`.
@@ -91,9 +91,9 @@ id! {
     NodeId in hexadecimal
 }
 id! {
-    /// The id of a cluster, which never changes.
+    /// The id of a cluster. The id never changes.
     ///
-    /// The founder chooses it at random. A node that has not found its cluster yet reports 0.
+    /// The founder chooses it at random. A node that has not discovered its cluster yet reports 0.
     ClusterId in hexadecimal
 }
 id! {
@@ -127,8 +127,8 @@ id! {
 
 /// Identifies one opening of a data directory.
 ///
-/// A directory that went back in time, such as a restored image of a machine, repeats a count. The
-/// random number reveals this.
+/// If the directory is reset to an older copy, for example from a machine image, `count` repeats an
+/// earlier value. `random` then differs, which reveals the reset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BootId {
     /// How many times the directory has been opened.
@@ -137,7 +137,7 @@ pub struct BootId {
 }
 
 impl BootId {
-    /// Unpacks the number that [`get`](Self::get) returns. A small number is only a count.
+    /// Unpacks the number that [`get`](Self::get) returns. The low 32 bits are `count`.
     pub const fn new(packed: u64) -> Self {
         let [a, b, c, d, e, f, g, h] = packed.to_le_bytes();
         Self { count: u32::from_le_bytes([a, b, c, d]), random: u32::from_le_bytes([e, f, g, h]) }
@@ -147,7 +147,9 @@ impl BootId {
         u64::from(self.random) << 32 | u64::from(self.count)
     }
 
-    /// Returns whether this boot, seen after `earlier`, shows that the directory went back in time.
+    /// Returns whether this id proves that the directory was reset to an older copy.
+    ///
+    /// `earlier` is an id that the same directory has reported before this one.
     pub fn contradicts(self, earlier: Self) -> bool {
         self.count <= earlier.count && self != earlier
     }
@@ -175,7 +177,8 @@ impl Index {
 impl Revision {
     /// Returns the next revision.
     ///
-    /// `u64::MAX` stays the same. No store reaches it, so as a bound it is after all revisions.
+    /// Saturates at `u64::MAX`. No store reaches that value, so it works as a bound that lies after
+    /// all revisions.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))

@@ -1,17 +1,19 @@
-//! A limit on the work in flight that follows the speed of the receiver.
+//! A send window: a limit on the work in flight. The limit adapts to the receiver's speed.
 
 use std::time::Duration;
 
 use crate::base::time::Instant;
 
-/// Allows as much work in flight as was sent and delivered in the last half election timeout.
+/// Limits the work in flight to about the amount that was both sent and delivered recently.
+///
+/// "Recently" means within the last half of an election timeout.
 ///
 /// Urgent work therefore waits less than half an election timeout for earlier work, even on a slow
 /// link or disk. With a fast receiver, the window doubles with each round trip, like the slow start
 /// of TCP.
 ///
-/// The delivery of older work does not count. Acknowledgements that have waited in a queue arrive
-/// together, and would make a slow link look fast.
+/// A delivery enlarges the window only if the work was sent recently. Acknowledgements can wait in
+/// a queue and then arrive together. Counting them all would make a slow link look fast.
 #[derive(Debug)]
 pub struct SendWindow {
     min: usize,
@@ -32,7 +34,8 @@ impl SendWindow {
 
     /// Returns how much more work may be sent now.
     pub fn room(&self) -> usize {
-        // Work is delivered in about the order in which it was sent.
+        // Estimate how much recently sent work was delivered. Delivery is roughly in order, so the
+        // work in flight is the newest.
         let delivered =
             self.sent_now.saturating_add(self.sent_before).saturating_sub(self.in_flight);
         self.min.saturating_add(delivered).min(self.max).saturating_sub(self.in_flight)
@@ -54,7 +57,7 @@ impl SendWindow {
         self.sent_before = self.sent_before.saturating_sub(amount);
     }
 
-    /// Forgets the work that was sent too long ago.
+    /// Starts a new period if the current one is over, so that older work no longer counts.
     pub fn advance(&mut self, now: Instant, election_timeout: Duration) {
         let age = now.since(self.since);
         if age >= election_timeout / 4 {

@@ -1,7 +1,7 @@
-//! The status of a node, and its groups.
+//! A node's `Status`, and the structs that group its fields, such as `RaftStatus`.
 //!
-//! These are plain types, so that each layer can fill in what it knows: the core builds the groups,
-//! the driver adds its queued writes, and the node adds its files, threads and counters.
+//! These are plain types, so that each layer can fill in what it knows: the core creates the
+//! structs, the driver adds its queued writes, and the node adds its files, threads and counters.
 
 use std::time::Duration;
 
@@ -47,20 +47,23 @@ pub struct Status {
     pub state: MemberState,
     /// Why the node is not ready, and what to do about it. It is set whenever `is_ready` is false.
     ///
-    /// Examples are seeds that do not answer or lead to another cluster, a name that is in use, and
-    /// a lost quorum. The text is for people, and can change in any release.
+    /// For example, the seeds do not answer or lead to another cluster, the node's name is in use,
+    /// or the quorum is lost. The text is for people, and can change in any release.
     pub obstacle: Option<String>,
     /// How often this node has taken the place of its former member since it was opened.
     ///
-    /// Its directory was empty, damaged or an old copy, its state had diverged, or the member had
-    /// been removed. A disk that is not mounted looks like an empty one, so alert on this.
+    /// This happens if the node's directory is empty, damaged or an old copy. It also happens if
+    /// its state has diverged, or if the member was removed. A disk that is not mounted looks like
+    /// an empty one, so alert on this.
     pub healings: u64,
     /// The format of the cluster, as far as this member has applied the log.
     pub format: Format,
     /// Whether the node is running, knows a leader and counts for the quorum.
     ///
-    /// A standby whose vote is not needed, and a member that is meant to stay a learner, need not
-    /// count. This is what the member knows by itself:
+    /// Two kinds of members are ready without counting for the quorum: a standby whose vote is not
+    /// needed, and a member that is meant to stay a learner.
+    ///
+    /// This field uses only the member's own knowledge.
     /// [`Node::wait_ready`](crate::Node::wait_ready) also asks a quorum.
     pub is_ready: bool,
     /// The reason why the node has halted, if it has.
@@ -134,9 +137,11 @@ pub struct StoreStatus {
     pub value_bytes: u64,
     /// The setting [`quota_bytes`](crate::Config::quota_bytes) of this member.
     pub quota_bytes: u64,
-    /// Whether the quota of this member rejects every put without a lease, however small it is.
+    /// Whether this member has reached its quota, and so rejects even the smallest put without a
+    /// lease.
     ///
-    /// A larger put fails with [`is_no_space`](crate::Error::is_no_space) before this is true.
+    /// A larger put can fail with [`is_no_space`](crate::Error::is_no_space) while this is still
+    /// false.
     pub is_at_quota: bool,
     /// The number of leases in the cluster.
     pub leases: u64,
@@ -151,11 +156,12 @@ pub struct StoreStatus {
 pub struct DiskStatus {
     /// Whether a disk of this member has no room for more data.
     ///
-    /// A member keeps room for its next snapshot, and [a margin](crate::Config::segment_bytes).
-    /// Writes that add data then fail with [`is_no_space`](crate::Error::is_no_space), until a
-    /// deletion, a compaction or the operator has freed space.
+    /// A member reserves room for its next snapshot, plus [a margin](crate::Config::segment_bytes).
+    /// While the disk is full, writes that add data fail with
+    /// [`is_no_space`](crate::Error::is_no_space). They succeed again after a deletion, a
+    /// compaction or the operator has freed space.
     ///
-    /// This is also true while too many new values wait for a snapshot that fails or is slow.
+    /// This field is also true while too many new values wait for a snapshot that fails or is slow.
     pub is_full: bool,
     /// The number of log segments on disk.
     pub segments: u64,
@@ -173,10 +179,11 @@ pub struct DiskStatus {
     pub history_file_bytes: u64,
     /// How often this node has found new damage in its snapshot or history files since it opened.
     ///
-    /// The node repairs it if it can. Damage usually means that the disk is failing, so alert on
-    /// this.
+    /// The node repairs the damage if it can. Damage usually means that the disk is failing, so
+    /// alert on this.
     pub damages: u64,
-    /// The number of damaged values that other members have supplied since this node was opened.
+    /// The number of damaged values that were restored from other members since this node was
+    /// opened.
     pub restored_values: u64,
 }
 
@@ -185,15 +192,18 @@ pub struct DiskStatus {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct CheckStatus {
-    /// Whether the state of this member differs from that of a voter, and no majority confirms it.
+    /// Whether this member's state differs from a voter's state, and no majority confirms this
+    /// member's state.
     ///
     /// If a majority agrees on another state, this member rejects reads with
     /// [`is_unavailable`](crate::Error::is_unavailable) until it has healed. Otherwise it continues
     /// to serve but sends no snapshots, and an operator must decide which state is right. The alarm
-    /// ends when a [check](crate::Config::state_check_interval) finds a majority for this member.
+    /// ends when a [check](crate::Config::state_check_interval) finds that a majority agrees with
+    /// this member.
     pub divergence_alarm: bool,
     /// The log index of the last [state check](crate::Config::state_check_interval) in which all
-    /// voters had the state of this member, or 0 if there was none since this node was opened.
+    /// voters had the same state as this member. It is 0 if no such check has happened since this
+    /// node was opened.
     pub checked_index: Index,
     /// The number of state checks that lacked the hash of a voter, since this node was opened.
     ///

@@ -31,7 +31,8 @@ impl Instant {
     }
 }
 
-/// Converts a duration to nanoseconds, but at most `u64::MAX`, which is about 584 years.
+/// Converts a duration to nanoseconds. The result saturates at `u64::MAX`, which is about 584
+/// years.
 pub fn nanos(span: Duration) -> u64 {
     u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
 }

@@ -1,12 +1,12 @@
 //! An ordered map and an ordered set for few items, such as one for each member or file.
 //!
 //! They iterate like `BTreeMap` and `BTreeSet`, but take a fraction of the time to compile. An
-//! insertion or a removal moves all later items, so a collection that grows with keys, leases,
-//! clients or requests is a B-tree.
+//! insertion or a removal moves all later items, so use a B-tree for any collection that grows with
+//! the number of keys, leases, clients or requests.
 //!
-//! The compiler generates a whole B-tree for each pair of key and value types. With B-trees for all
-//! maps, they are 30 % of the library's machine code in a test build. Hash maps are no alternative,
-//! because the core needs a fixed order to be deterministic.
+//! The compiler generates a whole B-tree for each pair of key and value types. If all maps are
+//! B-trees, that code makes up 30 % of the library's machine code in a test build. Hash maps are no
+//! alternative, because the core needs a fixed order to be deterministic.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -127,7 +127,7 @@ impl<K, V> Default for VecMap<K, V> {
     }
 }
 
-/// Of several entries with the same key, the last one stays.
+/// If several entries have the same key, the map keeps the last one.
 impl<K: Ord, V> FromIterator<(K, V)> for VecMap<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let mut map = Self::new();

@@ -16,7 +16,7 @@ pub struct WakerSet {
 #[derive(Debug, Default)]
 struct WakerSetState {
     wakers: BTreeMap<u64, Waker>,
-    /// The number of the newest [`WakerSlot`].
+    /// The last `number` assigned to a [`WakerSlot`]. These numbers are the keys of `wakers`.
     last: u64,
 }
 

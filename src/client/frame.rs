@@ -1,4 +1,4 @@
-//! The frames of a link, and the limits that both ends know.
+//! The frames that a client and a member exchange, and the limits that both sides must agree on.
 //!
 //! A frame is a value in the compact format of `codec.rs`, and `stream.rs` carries it. The
 //! transport protects the bytes, so a frame has no checksum.
@@ -18,25 +18,29 @@ use crate::requests::{Limits, Response};
 use crate::state_machine::LeaseKeys;
 use crate::state_machine::txn::MAX_DEPTH;
 
-/// What a frame of a client may contain in addition to the largest request.
+/// A client's frame may be this many bytes larger than `max_request_bytes`.
 pub(super) const FRAME_OVERHEAD_BYTES: usize = 256;
 
-/// The size of the largest frame of any member: an event with two of the largest values.
+/// The maximum size of a frame from a member. It fits an event with a new and a previous value,
+/// both of the maximum size.
 pub const MAX_MEMBER_FRAME_BYTES: usize = 2 * MAX_REQUEST_BYTES + (2 << 20);
 
-/// The most reads that a client has in flight. Its writes have their own window.
+/// The maximum number of reads that a client can have in flight. Its writes have their own window.
 pub(super) const MAX_READS: usize = 256;
 
-/// The limit for the size of the reads that a client has in flight, and separately of its writes.
+/// The maximum total size of a client's reads in flight. The same limit applies separately to its
+/// writes.
 pub(super) const MAX_FLIGHT_BYTES: usize = 4 << 20;
 
-/// The limit for the size of all watchers and waiting lookups of a client.
+/// The maximum total size of a client's watchers and waiting lookups.
 pub(super) const MAX_WAIT_BYTES: usize = 16 << 20;
 
-/// The bytes that a watcher or a waiting lookup counts in addition to its keys.
+/// The fixed size that each watcher or waiting lookup counts towards `MAX_WAIT_BYTES`. The size of
+/// its keys is added to this.
 pub(super) const WAIT_OVERHEAD_BYTES: usize = 1 << 10;
 
-/// What a client sends. It chooses the ids, which are below 2^63 and never repeat.
+/// A frame from a client to a member. The client chooses each `id`. Ids are below 2^63 and never
+/// repeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientFrame {
     /// The first frame. `cluster` is 0 until a member has welcomed the client.
@@ -50,7 +54,7 @@ pub enum ClientFrame {
     Ping {
         number: u64,
     },
-    /// Requests an origin for the client's writes.
+    /// Requests an origin, the id under which the cluster deduplicates the client's writes.
     OpenOrigin,
     Write(RelayedWrite),
     /// Runs an encoded `Lookup`. `None` requests a linearizable read that returns no data.
@@ -75,8 +79,8 @@ pub enum ClientFrame {
     Cancel {
         id: u64,
     },
-    /// The first frame of an administrator, in place of `Hello`. `admin/live/frame.rs` has the
-    /// others.
+    /// The first frame that an administrator sends, in place of `Hello`. The administrator's later
+    /// frames are defined in `admin/live/frame.rs`.
     Administer {
         formats: FormatRange,
     },
@@ -94,23 +98,23 @@ impl_encode!(enum ClientFrame {
     9: Administer { formats },
 });
 
-/// Identifies a link in the reports about its client (`server/presence.rs`).
+/// Identifies a link when a member reports its client as connected or gone (`server/presence.rs`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkIdentity {
     /// Each link of a client has a higher number than the previous one.
     pub number: u64,
-    /// The id of the client, if it has ever requested a tied lease.
+    /// The client's id, if it has ever requested a lease that is tied to its process.
     pub process: Option<u64>,
 }
 
 impl_encode!(struct LinkIdentity { number, process });
 
-/// One attempt of a write of a client.
+/// One attempt to send a client's write. The member relays it to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RelayedWrite {
     pub origin: Index,
     pub sequence: u64,
-    /// The lowest sequence that the client still waits for.
+    /// The lowest sequence number whose response the client still waits for.
     pub watermark: u64,
     pub timeout: Duration,
     /// Whether the response to a compaction waits until the member has freed the memory.
@@ -121,7 +125,7 @@ pub struct RelayedWrite {
 
 impl_encode!(struct RelayedWrite { origin, sequence, watermark, timeout, is_physical, command });
 
-/// What a member sends.
+/// A frame from a member to a client.
 #[derive(Debug)]
 pub struct MemberFrame {
     pub term: Term,
@@ -135,7 +139,8 @@ impl_encode!(struct MemberFrame { term, revision, message });
 
 #[derive(Debug)]
 pub enum MemberMessage {
-    /// The member serves the client. It has reached the revision that the client has seen.
+    /// The member accepts the client. The member's revision is at least the highest revision that
+    /// the client has seen.
     Welcome {
         /// The format of all further frames.
         format: Format,
@@ -147,13 +152,15 @@ pub enum MemberMessage {
     },
     /// The member does not serve the client, and closes the link.
     Refused(Error),
-    /// Answers a ping, or with the number 0 reports that a large frame is arriving.
+    /// Answers the ping `number`. A pong with the number 0 answers no ping: it shows that the
+    /// member is alive while a large frame from the client is still arriving.
     Pong {
         number: u64,
-        /// Whether a quorum has confirmed the state of the member within an election timeout.
+        /// Whether a quorum has confirmed the state of the member within the last election timeout.
         is_current: bool,
         has_leader: bool,
-        /// The watchers that wait for a page have no events up to this revision. 0 if unknown.
+        /// The watchers that wait for a page have no events up to this revision. 0 if no such
+        /// revision is known.
         watched: Revision,
         clients: u64,
     },
@@ -168,7 +175,8 @@ pub enum MemberMessage {
         id: u64,
         response: Response,
     },
-    /// All further events of a watcher that are before the position `next`.
+    /// The next events of watcher `id`. The page contains all remaining events before position
+    /// `next`.
     Page {
         id: u64,
         events: Vec<Event>,
@@ -256,7 +264,8 @@ impl ClientFrame {
 
 impl MemberFrame {
     pub fn decode(frame: Bytes) -> Result<Self, Malformed> {
-        // A repeated response contains that of a transaction.
+        // Allow extra depth, because the response to a repeated write wraps a whole transaction
+        // response.
         decode_all(ByteReader::with_limits(frame, usize::MAX, MAX_DEPTH + 2), "frame of a member")
     }
 

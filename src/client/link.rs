@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::base::application_code::panic_text;
 
-/// The number of election timeouts after which a transport closes a link without progress.
+/// A transport closes a link that has made no progress for this many election timeouts.
 const IDLE_TIMEOUTS: u32 = 10;
 
 /// Connects the links of a client to members. The crate `quorate-tcp` has one for TCP with TLS.
@@ -34,11 +34,11 @@ const IDLE_TIMEOUTS: u32 = 10;
 /// # fn carry(_: Link, _: std::net::TcpStream) {}
 /// ```
 pub trait Connector: Send + Sync + 'static {
-    /// Connects a link to the member at its [position](Link::position). It must not block.
+    /// Connects a link to the member at the link's [position](Link::position). It must not block.
     ///
-    /// The client calls this whenever it has given up its previous link, with pauses if that
-    /// happens often. From time to time, it also opens a short second link, to look for a member
-    /// with fewer clients.
+    /// The client calls this whenever it has given up its previous link. If that happens often, the
+    /// client pauses between the calls. From time to time, it also opens a short-lived second link,
+    /// to look for a member with fewer clients.
     fn open(&self, link: Link);
 }
 
@@ -68,12 +68,12 @@ pub trait Connector: Send + Sync + 'static {
 /// }
 /// ```
 pub struct Link {
-    /// `None` after a panic.
+    /// The client's or the member's side of the link. `None` after that side has panicked.
     end: Option<Box<dyn LinkEnd>>,
     position: usize,
 }
 
-/// The end of a link on a client or on a member. See [`Link`] for the methods.
+/// The client's or the member's side of a link. [`Link`] documents the methods.
 pub(crate) trait LinkEnd: Send {
     fn receive(&mut self, bytes: &[u8]);
     fn wants_input(&self) -> bool;
@@ -83,7 +83,8 @@ pub(crate) trait LinkEnd: Send {
     fn fail(&mut self, failure: LinkFailure);
     fn report_closed(&mut self) {}
 
-    /// Returns the end that continues the link in place of this one, after `poll_output`.
+    /// Returns the `LinkEnd` that takes over the link from `self`, if any. Called after
+    /// `poll_output`.
     fn take_successor(&mut self) -> Option<Box<dyn LinkEnd>> {
         None
     }
@@ -92,7 +93,8 @@ pub(crate) trait LinkEnd: Send {
 /// Why a link has ended.
 pub(crate) struct LinkFailure {
     pub(crate) reason: String,
-    /// Whether the same member will end the next link for the same reason.
+    /// Whether the failure is a refusal: a new link to the same member would fail for the same
+    /// reason.
     pub(super) is_refusal: bool,
 }
 
@@ -111,10 +113,11 @@ impl Link {
         Self { position, ..self }
     }
 
-    /// Returns the member to connect to: a position in the list of addresses, modulo its length.
+    /// Returns the position of the member to connect to. Use it as an index into the list of
+    /// addresses, modulo the list's length.
     ///
-    /// A client begins at a random position, and continues at the next one if a link fails. Behind
-    /// a load balancer, a connector can ignore it. On a member, it is 0.
+    /// A client begins at a random position, and moves to the next one if a link fails. Behind a
+    /// load balancer, a connector can ignore the position. On a member, the position is 0.
     pub fn position(&self) -> usize {
         self.position
     }
@@ -128,7 +131,7 @@ impl Link {
 
     /// Returns whether the transport should read. This bounds the memory of the link.
     ///
-    /// It becomes true again only in [`poll_output`](Self::poll_output).
+    /// Once the result is false, only [`poll_output`](Self::poll_output) can make it true again.
     pub fn wants_input(&self) -> bool {
         self.end.as_ref().is_some_and(|end| end.wants_input())
     }
@@ -151,8 +154,9 @@ impl Link {
 
     /// Waits until the library has given up the link.
     ///
-    /// Call this instead of [`poll_output`](Self::poll_output) while the transport connects, or
-    /// waits for a write. It also does the work for which other clients wait.
+    /// Call this instead of [`poll_output`](Self::poll_output) while the transport is connecting or
+    /// waiting for a write. Polling also continues any work on this link that other clients are
+    /// waiting for.
     pub fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()> {
         self.call(|end| end.poll_closed(context)).unwrap_or(Poll::Ready(()))
     }
@@ -167,14 +171,15 @@ impl Link {
 
     /// Reports that the other side has closed or reset the connection. End the link afterwards.
     ///
-    /// Unless the client returns, a member then ends its sessions that
-    /// [end on a crash](crate::lease::OpenSession::end_on_crash). Without the report, they expire.
-    /// Do not call this after a timeout, or if this side closes the connection.
+    /// After this report, a member ends the client's sessions that [end on a
+    /// crash](crate::lease::OpenSession::end_on_crash), unless the client reconnects. Without the
+    /// report, those sessions expire. Do not call this after a timeout, or if this side closes the
+    /// connection.
     pub fn report_closed(&mut self) {
         self.call(|end| end.report_closed());
     }
 
-    /// Ends the link. On a client, the timeout errors of calls contain the reason.
+    /// Ends the link. On a client, calls that time out include `reason` in their error.
     pub fn fail(mut self, reason: impl fmt::Display) {
         self.call(|end| end.fail(LinkFailure::temporary(reason)));
     }
@@ -186,7 +191,8 @@ impl Link {
         self.call(|end| end.fail(LinkFailure { reason: reason.to_string(), is_refusal: true }));
     }
 
-    /// Runs `method` on the end of the link. A panic ends only the link, and results in `None`.
+    /// Runs `method` on the `LinkEnd`. If `method` panics, only this link fails, and the call
+    /// returns `None`.
     fn call<T>(&mut self, method: impl FnOnce(&mut dyn LinkEnd) -> T) -> Option<T> {
         let end = self.end.as_deref_mut()?;
         match catch_unwind(AssertUnwindSafe(|| method(end))) {

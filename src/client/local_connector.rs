@@ -31,7 +31,7 @@ pub struct LocalConnector {
     links: Arc<Mutex<Vec<Weak<LocalLinkControl>>>>,
 }
 
-/// The faults of one link, and the waker of its thread.
+/// The faults injected into one link, and the handle that wakes the link's thread.
 struct LocalLinkControl {
     is_cut: AtomicBool,
     is_muted: AtomicBool,
@@ -85,7 +85,7 @@ impl Connector for LocalConnector {
 }
 
 impl LocalLinkControl {
-    /// Passes bytes between both ends until one of them ends the link, or it is cut.
+    /// Copies bytes between `client` and `member` until either ends the link, or the link is cut.
     fn carry(self: Arc<Self>, mut client: Link, mut member: Link, parker: &Parker) {
         let waker = Waker::from(Arc::clone(&self));
         let context = &mut Context::from_waker(&waker);

@@ -10,14 +10,14 @@ use crate::requests::ConnectionState;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The name of the recorder in the log, if it panics.
+/// The name of the metrics recorder in the message that is logged if the recorder panics.
 const RECORDER: &str = "the metrics recorder";
 
 pub(crate) const CLIENTS: &str = "quorate_clients";
 pub(crate) const CLIENTS_DESCRIPTION: &str =
     "clients in this process: connected, reconnecting or refused";
 
-/// Counts a client in the gauge of its connection state, until it is dropped.
+/// Counts one client in the gauge for its current connection state, until this value is dropped.
 #[derive(Default)]
 pub(crate) struct ClientGauge {
     counted_in: Option<Gauge>,

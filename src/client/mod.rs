@@ -21,18 +21,18 @@
 //            agent                                     one for each client
 // ```
 //
-// A client uses one link at a time, to any member. It keeps everything that outlives a link: its
-// pending requests, the positions of its watchers, and the deadlines of its leases. A member
-// keeps only what the next member can do without. `frame.rs` lists what they send to each other.
+// A client uses one link at a time, to any member. The client keeps everything that must outlive a
+// link: its pending requests, its watchers' positions, and its leases' deadlines. A member keeps
+// nothing that the next member would need. `frame.rs` lists the messages that they exchange.
 //
 // Invariants:
-// - A write is applied at most once, through however many members the client sends it
+// - A write is applied at most once, even if the client sends it through several members
 //   (`backend/writes.rs`).
 // - The revisions that a client sees never fall: a member welcomes a client only after the member
 //   has reached the highest revision that the client has seen.
-// - A member checks every request against the access of the client, with the same code as a
-//   restricted handle. It trusts nothing that the client has checked.
-// - A member does work for a link only while the client takes the results, so a client that never
+// - A member checks every request against the client's access rights, with the same code as a
+//   restricted handle. It never relies on the client's own checks.
+// - A member does work for a link only while the client reads the results, so a client that never
 //   reads costs bounded memory.
 
 pub(crate) mod backend;

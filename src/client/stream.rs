@@ -10,10 +10,11 @@
 //! | 2 | an urgent frame, also between the parts of a bulk one | the length that follows |
 //! | 3 | an acknowledgement | the bytes received since the last one |
 //!
-//! Only renewals and their responses are urgent. Nothing can overtake the bytes in the buffers of a
-//! network, so bulk frames wait at their sender while a [`SendWindow`] of bytes is not
-//! acknowledged. A receiver acknowledges nothing while it has bulk frames to process. It therefore
-//! buffers at most one window of them, and can always continue to read up to the next urgent frame.
+//! Only lease renewals and their responses are urgent. An urgent frame cannot overtake bytes that
+//! are already in the network's buffers. So the sender holds bulk frames back while a full
+//! [`SendWindow`] of bytes is unacknowledged. The receiver sends no acknowledgement while it has
+//! unprocessed bulk frames. It therefore buffers at most one window of them, and can always keep
+//! reading until it reaches the next urgent frame.
 //!
 //! Without this flow control, the buffers of TCP would hold seconds of data on a slow link, and the
 //! session of a healthy process would expire. A second connection for renewals would double the
@@ -38,10 +39,10 @@ const EARLIER_PART: usize = 1;
 const URGENT_FRAME: usize = 2;
 const ACKNOWLEDGEMENT: usize = 3;
 
-/// A receiver acknowledges at least this many bytes at once.
+/// A receiver sends an acknowledgement only once this many received bytes are unacknowledged.
 const ACKNOWLEDGED_BYTES: usize = 16 << 10;
 
-/// A sender produces no further bulk frames while this many bytes wait.
+/// A sender stops producing bulk frames while this many bytes of them are queued and unsent.
 pub(super) const MAX_UNSENT_BYTES: usize = 64 << 10;
 
 const MIN_WINDOW_BYTES: usize = 4 * ACKNOWLEDGED_BYTES;
@@ -80,11 +81,11 @@ impl IncomingPiece {
     const START: Self = Self::Header { header: [0; HEADER_BYTES], len: 0 };
 }
 
-/// Frames, each after its length. The last one can be incomplete.
+/// A buffer of frames, each preceded by its length. The last frame can be incomplete.
 #[derive(Debug, Default)]
 struct FrameQueue {
     bytes: BytesMut,
-    /// The size of the complete frames.
+    /// How many bytes at the start of `bytes` belong to complete frames, including their lengths.
     complete: usize,
 }
 
@@ -131,8 +132,8 @@ impl LinkStream {
         self.window.advance(now, election_timeout);
         let room = self.window.room();
         if out.is_empty() && bulk.bytes.len() <= room {
-            // The length before each frame is also a valid `LAST_PART` header, so the whole queue
-            // is sent without a copy.
+            // All queued bulk frames fit in the window. Each frame's length prefix is also a valid
+            // `LAST_PART` header, so the buffer can be sent as it is, without a copy.
             out = std::mem::take(bulk).bytes;
         }
         while out.len() < room
@@ -209,11 +210,13 @@ impl LinkStream {
     /// Returns the next frame that has arrived in a lane.
     pub fn next_frame(&mut self, lane: Lane) -> Option<Bytes> {
         let queue = &mut self.input[lane as usize];
-        // Copy the frame. A key that is sliced from it would otherwise keep the whole buffer alive.
+        // Copy the frame instead of slicing the buffer. Otherwise a key decoded from the frame
+        // would keep the whole buffer alive.
         Some(queue.pop(queue.first_len()?, Bytes::copy_from_slice))
     }
 
-    /// Takes bytes of any frames, and returns those that are complete.
+    /// Receives `bytes` without a limit on the frame size, and returns the complete frames of both
+    /// lanes.
     #[cfg(any(test, feature = "internals"))]
     pub fn receive_frames(&mut self, bytes: &[u8]) -> Vec<Bytes> {
         self.receive(bytes, MAX_NUMBER);
@@ -227,7 +230,7 @@ impl LinkStream {
     }
 }
 
-/// Returns the bytes of a frame for a sender that ignores the window.
+/// Encodes `frame` as a single piece, for tests that bypass the send window.
 #[cfg(any(test, feature = "internals"))]
 pub fn whole_frame(lane: Lane, frame: &[u8]) -> Bytes {
     let kind = if lane == Lane::Urgent { URGENT_FRAME } else { LAST_PART };
@@ -248,7 +251,7 @@ fn header(kind: usize, number: usize) -> [u8; HEADER_BYTES] {
 }
 
 impl FrameQueue {
-    /// Begins a frame unless one is incomplete, and returns its length so far.
+    /// Starts a new frame, or continues the incomplete one. Returns that frame's length so far.
     fn begin_frame(&mut self) -> usize {
         if self.bytes.len() == self.complete {
             self.bytes.put_bytes(0, HEADER_BYTES);
@@ -271,13 +274,14 @@ impl FrameQueue {
     fn pop<T>(&mut self, len: usize, read: impl FnOnce(&[u8]) -> T) -> T {
         let rest = self.first_len().expect("a frame is complete") - len;
         let result = read(&self.bytes[HEADER_BYTES..][..len]);
-        // Write the length of the rest of the frame directly before that rest.
+        // The remainder of the frame needs its own length prefix. Write it over the last bytes that
+        // were just consumed.
         self.bytes[len..][..HEADER_BYTES].copy_from_slice(&header(LAST_PART, rest));
         let removed = if rest == 0 { HEADER_BYTES + len } else { len };
         self.bytes.advance(removed);
         self.complete -= removed;
         if self.bytes.is_empty() {
-            // An idle link holds no buffer.
+            // Free the buffer, so that an idle link takes little memory.
             self.bytes = BytesMut::new();
         }
         result

@@ -13,7 +13,7 @@ use crate::client::{Client, ClientHost, Connector};
 use crate::error::Error;
 use crate::requests::Scheduler;
 
-/// The name of the connector in the log, if it panics.
+/// The name of the connector in the message that is logged if the connector panics.
 const CONNECTOR: &str = "the connector";
 
 struct ClientThread {
@@ -43,7 +43,8 @@ pub fn connect(connector: impl Connector) -> Call<Store> {
     let clock = MonotonicClock::start();
     let unparker = parker.unparker().clone();
     let host = Arc::new(ClientThread { clock, unparker, deferred_tasks: DeferredTasks::default() });
-    // If there is no random id, the call fails before the client uses the placeholder.
+    // If no random id could be generated, use 0 as a placeholder. It is never sent, because `id?`
+    // below fails the call before the thread starts.
     let (client, store) = Client::create(Arc::clone(&host) as _, *id.as_ref().unwrap_or(&0));
     Client::connect(&store, move || {
         id?;

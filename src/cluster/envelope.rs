@@ -8,8 +8,8 @@
 //! ```
 //!
 //! `size` is the size of the largest envelope that the sender accepts, in KiB. The checksum covers
-//! everything except itself. An envelope for another node is rejected before its body is decoded.
-//! A hello always has the first format.
+//! everything except itself. An envelope for another node is rejected before its body is decoded. A
+//! hello is always encoded in `Format::FIRST`.
 
 use std::fmt::Display;
 
@@ -35,9 +35,9 @@ use crate::transport::Lane;
 
 /// The length of the header, in bytes.
 pub const HEADER_BYTES: usize = 48;
-/// The offset of the checksum, which also covers the bytes before it.
+/// The offset of the checksum. The checksum covers the bytes both before and after it.
 const CHECKSUM_OFFSET: usize = 4;
-/// The offset of the first byte after the checksum.
+/// The offset of the first byte that follows the checksum.
 const CHECKSUM_END: usize = 8;
 
 const KIND_RAFT: u8 = 1;
@@ -49,7 +49,7 @@ const KIND_PROGRESS: u8 = 11;
 /// The maximum number of records that one request asks for.
 pub const MAX_FETCHED_RECORDS: usize = 8192;
 
-/// The maximum number of items in all lists of a hello or a progress report.
+/// The maximum total number of list items in one hello or progress report.
 const MAX_LIST_ITEMS: usize = 4 * MAX_LISTED_MEMBERS;
 
 /// The fields of an envelope header that describe one member.
@@ -84,7 +84,7 @@ pub struct Envelope {
 pub enum EnvelopeBody {
     /// A message of the Raft protocol.
     Raft(Message),
-    /// Writes of the sender that the leader must propose.
+    /// Writes that a follower forwards to the leader, which proposes them.
     Forward(Vec<Bytes>),
     /// Asks the leader for the index that the sender must apply before a linearizable read.
     ReadIndex { request: u64 },
@@ -101,16 +101,17 @@ pub enum EnvelopeBody {
     /// The requested records in order, as many as fit, each with its length in front. A record that
     /// the sender does not have is empty.
     Records { request: u64, records: Bytes },
-    /// A part of a message that is too large for one envelope.
+    /// A part of a message. A message is cut into pieces if it is too large for one envelope.
     Piece(MessagePiece),
-    /// From a member to its leader: its disk is full. From the leader: no majority has disk space.
+    /// Reports a full disk. A follower sends it to the leader about its own disk. The leader sends
+    /// it to all members if no majority has disk space.
     DiskFull {
         /// Whether the writes that add no data still fit.
         allows_cleanup: bool,
     },
-    /// Introduces the sender, and responds to an introduction of the receiver.
+    /// Introduces the sender, and may also reply to an earlier hello from the receiver.
     Hello(Box<Hello>),
-    /// From the leader: what it knows about each member.
+    /// The leader's report on the progress and health of each member.
     Progress(ProgressReport),
     /// The sender's hash in a state check, and whether the sender needs the receiver's hash.
     Hash { report: HashReport, wants_reply: bool },
@@ -130,7 +131,8 @@ pub enum TransferStage {
 }
 
 impl Envelope {
-    /// Checks a header. `from` is the member from which the transport received the bytes.
+    /// Checks an envelope's header. `to` describes this member, and `from` is the sender according
+    /// to the transport.
     pub fn open(to: &EnvelopeAddress, from: NodeId, mut bytes: Bytes) -> Result<Self, Error> {
         let Some(mut header) = bytes.get(..CHECKSUM_END) else {
             return Err(invalid_envelope(format!(
@@ -164,8 +166,8 @@ impl Envelope {
             let text = format!("it is from cluster {cluster}, this node is in {}", to.cluster);
             return Err(Error::new(ErrorKind::Foreign, format!("envelope rejected: {text}")));
         }
-        // A hello may name another receiver, because a member that was down may know only the
-        // former id of the node at this address.
+        // Accept a hello even if it names another receiver id. A member that was down for a while
+        // may still know this node under a former id.
         let is_for_other = receiver != to.node && kind != KIND_HELLO;
         if is_for_other || sender != from || sender == to.node {
             return Err(invalid_envelope(format!(
@@ -254,7 +256,9 @@ bodies! {
 }
 
 impl EnvelopeBody {
-    /// Returns whether bodies of this kind have the compact encoding, as rare messages do.
+    /// Returns whether this kind of body uses the compact encoding instead of the fixed-width one.
+    ///
+    /// Only rare messages use the compact encoding.
     fn is_compact(kind: u8) -> bool {
         matches!(kind, KIND_HELLO | KIND_PROGRESS)
     }
@@ -289,7 +293,8 @@ impl EnvelopeBody {
 impl_encode!(enum TransferStage { 0: Receiving, 1: Done, 2: Rejected });
 impl_encode!(struct SnapshotFile { format, metadata, file_bytes, hash });
 
-/// A part of a message that is too large for one envelope (see `peers.rs`).
+/// A part of a message. A message is cut into pieces if it is too large for one envelope (see
+/// `peers.rs`).
 #[derive(Clone, Debug)]
 pub struct MessagePiece {
     /// The kind of the envelope that would contain the whole message.
@@ -298,8 +303,8 @@ pub struct MessagePiece {
     pub total_bytes: u32,
     /// The size of each piece, except for the last one.
     pub piece_bytes: u32,
-    /// The hash of everything after the first piece. Together with the fields above it identifies
-    /// the message.
+    /// The hash of the message without its first piece. Together with `kind`, `total_bytes` and
+    /// `piece_bytes`, it identifies the message.
     pub hash: u64,
     /// The position of this piece in the message, from 0.
     pub number: u32,
@@ -330,7 +335,7 @@ impl MessagePiece {
             == (other.kind, other.total_bytes, other.piece_bytes, other.hash)
     }
 
-    /// Returns whether the number and the size of this piece fit the size of its message.
+    /// Returns whether this piece's `number` and length are consistent with `total_bytes`.
     fn is_valid(&self) -> bool {
         let start = self.number.checked_mul(self.piece_bytes);
         let rest = start.and_then(|start| self.total_bytes.checked_sub(start));
@@ -362,7 +367,8 @@ impl Encode for MessagePiece {
             bytes: reader.take(reader.remaining(), what)?,
         };
         let is_small = u64::from(piece.total_bytes) <= MAX_LARGE_MESSAGE_BYTES as u64;
-        // A piece of a piece would make the receiver call itself again and again.
+        // Reject a piece whose reassembled message is itself a piece. Such nesting would make the
+        // receiver recurse without a limit.
         let is_nested = piece.kind == KIND_PIECE;
         if is_small && !is_nested && piece.is_valid() { Ok(piece) } else { Err(Malformed { what }) }
     }
@@ -393,7 +399,7 @@ fn invalid_envelope(reason: impl Display) -> Error {
 }
 
 impl EnvelopeBody {
-    /// Returns a number that identifies a large message, and stays the same when it is repeated.
+    /// Returns a number that identifies a large message. A repeated message has the same number.
     pub fn large_message_key(&self) -> u64 {
         match self {
             Self::Raft(message) => message.log_position(),
@@ -429,7 +435,8 @@ impl EnvelopeBody {
         let mut out = BytesMut::with_capacity(HEADER_BYTES + self.size_hint());
         out.put_u8(if self.kind() == KIND_HELLO { Format::FIRST } else { from.format }.get());
         out.put_u8(self.kind());
-        // The highest setting, 64 MiB, is announced as 1 KiB less.
+        // The size is sent in KiB as a `u16`, so the highest `max_message_bytes`, 64 MiB, is
+        // announced as 1 KiB less.
         out.put_u16_le(u16::try_from(from.max_message_bytes >> 10).unwrap_or(u16::MAX));
         out.put_u32_le(0);
         out.put_u64_le(from.cluster.get());

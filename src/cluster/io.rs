@@ -35,7 +35,8 @@ pub struct SnapshotFile {
     pub hash: u64,
 }
 
-/// An event that the core handles. The variants group the events by the part that handles them.
+/// An event that the core handles. The variants group the events by the component that handles
+/// them.
 #[derive(Debug)]
 pub enum Input {
     /// Time has passed.
@@ -47,7 +48,7 @@ pub enum Input {
 }
 
 impl Input {
-    /// Returns whether the input only moves a write or a read along, or passes the time.
+    /// Returns whether the input only advances a write, a read or the time.
     pub fn serves_requests(&self) -> bool {
         matches!(
             self,
@@ -86,7 +87,7 @@ pub enum DiskInput {
     Persisted(Ticket),
     /// The running log sync is overdue (true), or an overdue sync has completed (false).
     Overdue(bool),
-    /// The disk has no room for the whole reserve of the log (true), or has room again (false).
+    /// The disk has no room for the log's whole reserve of space (true), or has room again (false).
     Full(bool),
     /// The free space has changed. If the log and the snapshots are on different disks, this is the
     /// smaller of the two amounts.
@@ -106,9 +107,10 @@ pub enum ReplicaInput {
     Gone { member: NodeId, ended_at: Instant },
     /// The result of a job that concerns a snapshot.
     Snapshot(SnapshotInput),
-    /// A `ReadValues` has ended. After an error, some values are still missing.
+    /// An `Output::ReadValues` job has finished. If `result` is an error, some values are still
+    /// missing.
     ValuesRead { read: Box<ValueRead>, result: Result<()> },
-    /// A `Scrub` has ended.
+    /// An `Output::Scrub` job has finished.
     Scrubbed,
 }
 
@@ -118,8 +120,8 @@ pub enum SnapshotInput {
     /// The snapshot of a `TakeSnapshot` is durable. `oldest_retained` is the index of the oldest
     /// snapshot on disk.
     Taken { file: Box<SnapshotFile>, files: Arc<dyn ValueFiles>, oldest_retained: Index },
-    /// The disk could not store the snapshot of a `TakeSnapshot`, or the received snapshot with the
-    /// hash `received`. The log is not affected.
+    /// The disk could not store a snapshot. `received` is the hash of the incoming snapshot that
+    /// failed, or `None` if a `TakeSnapshot` failed. The log is not affected.
     Failed { received: Option<u64>, reason: String },
     /// The bytes that a `ReadChunk` requested.
     ChunkRead { to: NodeId, transfer: u64, offset: u64, bytes: Bytes },
@@ -134,7 +136,7 @@ pub enum SnapshotInput {
     StageReady { hash: u64, file: Box<SnapshotFile>, machine: Box<StateMachine> },
     /// A staged snapshot is invalid.
     StageFailed { hash: u64, reason: String },
-    /// The records that a `ReadRecords` requested, or `None` if they cannot be read for now.
+    /// The records that a `ReadRecords` requested, or `None` if they currently cannot be read.
     RecordsRead { to: NodeId, request: u64, records: Option<Bytes> },
 }
 
@@ -149,7 +151,8 @@ impl From<SnapshotInput> for Input {
 pub enum Output {
     /// Pass an envelope to the transport.
     Send { to: NodeId, lane: Lane, envelope: Bytes },
-    /// Pass a message of the search to the transport.
+    /// Pass a probe or its answer to the transport. Nodes exchange these by address to find a
+    /// cluster.
     SendTo { address: String, message: Bytes },
     /// Write to the log, in the order of tickets.
     Persist(LogWrite),
@@ -167,11 +170,12 @@ pub enum Output {
     Stage(Box<SnapshotFile>),
     /// Write a chunk to the staging file, then pass [`SnapshotInput::Staged`].
     StageChunk { hash: u64, offset: u64, bytes: Bytes },
-    /// Verify the staging file, and find the records that the history `base` lacks. Then pass
-    /// [`SnapshotInput::RecordsWanted`], [`SnapshotInput::StageReady`] or
-    /// [`SnapshotInput::StageFailed`].
+    /// Verify the staging file, and find the snapshot's records that `base` lacks. `base` is this
+    /// member's own history. Then pass [`SnapshotInput::RecordsWanted`],
+    /// [`SnapshotInput::StageReady`] or [`SnapshotInput::StageFailed`].
     StageFinish { hash: u64, base: Option<Box<PinnedHistory>> },
-    /// Store the next records of the staged snapshot, then pass an input as after `StageFinish`.
+    /// Store the next records of the staged snapshot. Then pass one of the inputs that are listed
+    /// at `StageFinish`.
     StageRecords { hash: u64, records: Bytes },
     /// Read records for another member, then pass [`SnapshotInput::RecordsRead`].
     ReadRecords(Box<RecordsRead>),
@@ -179,7 +183,7 @@ pub enum Output {
     ReadValues(Box<ValueRead>),
     /// Check one part of the history files, then pass [`ReplicaInput::Scrubbed`].
     Scrub { files: Arc<dyn ValueFiles>, step: u64 },
-    /// Remove the history files that only replaced states and snapshots have needed.
+    /// Remove the history files that no current state or snapshot needs any more.
     RemoveUnused,
     /// Delete a staged snapshot that will not be installed.
     Unstage { hash: u64 },
@@ -190,19 +194,23 @@ pub enum Output {
     /// Release the log segments that have only entries up to this index. Every retained snapshot
     /// covers these entries.
     ReleaseLog(Index),
-    /// Record that the data of this member is an old copy, then pass `MemberInput::Marked`.
+    /// Record on disk that this member's data directory is an old copy, then pass
+    /// `MemberInput::Marked`.
     MarkOutdated(NodeId),
     /// Record that the state of this member has diverged, then pass `MemberInput::Marked`.
     MarkDiverged(NodeId),
-    /// Remove the mark of a recent healing from the directory, so that the node may heal again.
+    /// Remove the directory's "recently healed" marker, so that the node may heal again. To heal is
+    /// to rejoin as a new member after a fault.
     ForgetHealing,
-    /// Replace the files with the files of a new member, then pass [`MemberInput::Created`].
+    /// Replace the data directory's files with those of a new member, then pass
+    /// [`MemberInput::Created`].
     CreateMember(Box<MemberPlan>),
     /// Pass the list of the other members to the transport.
     Members(Vec<Peer>),
 }
 
-// Each request moves through both types several times, and a larger value would need `memcpy`.
+// Keep `Input` and `Output` small. Each request is moved through them several times, and moving a
+// larger value would need a call of `memcpy`.
 const _: () = assert!(size_of::<Input>() <= 128 && size_of::<Output>() <= 128);
 
 /// A write to the log. The log must always be synced after it.
@@ -217,7 +225,7 @@ pub struct LogWrite {
     pub install_snapshot: Option<Box<SnapshotMetadata>>,
 }
 
-/// A response that lacks values, and the files from which to read them.
+/// A response that lacks values, together with the files that contain those values.
 #[derive(Debug)]
 pub struct ValueRead {
     pub(super) id: u64,
@@ -242,7 +250,8 @@ impl ValueRead {
     }
 }
 
-/// The request of another member for records, and the places from which to read them.
+/// Another member's request for records. It includes the history files and the store from which the
+/// records are read.
 #[derive(Debug)]
 pub struct RecordsRead {
     pub to: NodeId,
@@ -250,6 +259,6 @@ pub struct RecordsRead {
     pub positions: PositionList,
     pub files: Option<Arc<dyn ValueFiles>>,
     pub reader: MvccReader,
-    /// The maximum size of the response. Only its first record may exceed it.
+    /// The maximum size of the response. Only the first record may exceed this size.
     pub max_bytes: usize,
 }

@@ -1,7 +1,7 @@
 //! Reads a [`Config`] from a file in any format that `serde` supports (feature `serde`).
 //!
-//! The fields have the names of the methods of [`Config`]. Durations are whole numbers with a unit
-//! (`"100ms"`, `"5s"`, `"2m"`, `"1h"`). Sizes are numbers of bytes, with or without a unit
+//! Each field is named after the [`Config`] method that sets it. Durations are whole numbers with a
+//! unit (`"100ms"`, `"5s"`, `"2m"`, `"1h"`). Sizes are numbers of bytes, with or without a unit
 //! (`65536`, `"64KiB"`, `"1MiB"`, `"1GiB"`). An unknown field is an error. This module does not
 //! check the values: [`Config::validate`] does.
 //!

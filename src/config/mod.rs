@@ -75,12 +75,14 @@ impl Config {
         self
     }
 
-    /// Sets the address at which the other members reach this one. It has 1 to 1,024 bytes.
+    /// Sets the address at which the other members reach this one. The address has 1 to 1,024
+    /// bytes.
     ///
-    /// The address may change with each start: the member keeps its id and its data, and the
-    /// cluster records the address once the member has responded there. Default: the address that
-    /// the cluster has recorded, or else the name, which suits a
-    /// [`LocalNetwork`](crate::LocalNetwork).
+    /// The address may change with each start. The member keeps its id and its data, and the
+    /// cluster records the new address once the member has responded there.
+    ///
+    /// Default: the address that the cluster has recorded, or else the member's name. The name is a
+    /// suitable address on a [`LocalNetwork`](crate::LocalNetwork).
     #[must_use]
     pub fn address(mut self, address: impl Into<String>) -> Self {
         self.address = Some(address.into());
@@ -104,10 +106,11 @@ impl Config {
         self
     }
 
-    /// Sets a label of the cluster. A node joins only a cluster whose members have the same label.
+    /// Sets the cluster token, a label for the cluster. A node joins only a cluster whose members
+    /// have the same label.
     ///
-    /// It protects against seeds that lead to the wrong cluster, and is no secret. It has 1 to 255
-    /// bytes. The label "*" matches every label. Default: "quorate".
+    /// The label protects against seeds that lead to the wrong cluster. It is not a secret. It has
+    /// 1 to 255 bytes. The label "*" matches every label. Default: "quorate".
     #[must_use]
     pub fn cluster_token(mut self, token: impl Into<String>) -> Self {
         self.cluster_token = token.into();
@@ -134,7 +137,7 @@ impl Config {
         self.check_settings()
     }
 
-    /// Returns the minimum number of voters of a cluster that this node founds.
+    /// Returns the `voters` setting or its default. It applies if this node founds a cluster.
     pub(crate) fn effective_voters(&self) -> usize {
         self.voters.unwrap_or(if self.seeds.is_empty() { 1 } else { DEFAULT_VOTERS })
     }
@@ -147,8 +150,8 @@ impl Config {
         self.heartbeat_interval / TICKS_PER_HEARTBEAT
     }
 
-    /// Returns the disk space that a member keeps free, for writes that are already accepted and
-    /// for the work that frees space.
+    /// Returns the disk space that a member keeps free. The space is reserved for writes that are
+    /// already accepted, and for the work that frees space.
     pub(crate) fn disk_margin_bytes(&self) -> u64 {
         self.segment_bytes.saturating_mul(4).min(MAX_DISK_MARGIN_BYTES)
     }
@@ -158,12 +161,12 @@ impl Config {
         self.election_timeout * 3 / 2
     }
 
-    /// Returns the minimum TTL of a session, which survives an ordinary election.
+    /// Returns the minimum session TTL, which is long enough to outlast an ordinary election.
     ///
     /// A session is renewed after a third of its TTL. If the leader fails just before a renewal,
-    /// two thirds are left. These are 2 election timeouts, within which another member campaigns,
-    /// and more than 6 heartbeat intervals for the syncs and round trips of the election and the
-    /// renewal.
+    /// two thirds are left. That remainder covers 2 election timeouts, within which another member
+    /// starts an election. It also covers more than 6 heartbeat intervals, for the disk syncs and
+    /// round trips that the election and the renewal need.
     pub(crate) fn min_session_ttl(&self) -> Duration {
         self.election_timeout * 3 + self.heartbeat_interval * 10
     }
@@ -181,9 +184,9 @@ impl Config {
 
     /// Returns the maximum size of the entries in one append message, in bytes.
     ///
-    /// This is half of the maximum envelope, because the `raft` crate measures the entries in its
-    /// own encoding, which takes a few bytes less for each entry than ours. A larger entry is sent
-    /// alone, if necessary in several envelopes.
+    /// This is only half of `max_message_bytes`, because the `raft` crate underestimates the size:
+    /// it measures entries in its own encoding, which is a few bytes shorter per entry than ours. A
+    /// larger entry is sent alone, if necessary in several envelopes.
     pub(crate) fn max_append_bytes(&self) -> usize {
         self.max_message_bytes / 2
     }

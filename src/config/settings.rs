@@ -1,8 +1,9 @@
 //! The settings that are numbers, durations or flags, in one table.
 //!
-//! An entry contains the documentation, the name, the types of the parameter and of the field, and
-//! the default value. If the limits are constant, it also contains their range. `validation.rs`
-//! checks the limits that depend on other settings, and `file.rs` reads the values in files.
+//! Each table entry has the setting's documentation, its name, the setter's parameter type, the
+//! field type and the default value. If the setting has constant limits, the entry also has a
+//! `range`. `validation.rs` checks the limits that depend on other settings, and `file.rs` reads
+//! the values in files.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -64,7 +65,8 @@ macro_rules! define_config {
             pub(crate) address: Option<String>,
             pub(crate) zone: Option<String>,
             pub(crate) vfs: VfsSetting,
-            /// The formats that the node supports. Only tests change this.
+            /// The versions of the storage and wire format that the node supports. Only tests
+            /// change this.
             pub(crate) formats: FormatRange,
             $(pub(crate) $name: $field,)*
         }
@@ -112,7 +114,8 @@ macro_rules! define_config {
             }
         }
 
-        /// The content of a file. Missing settings have their defaults.
+        /// The content of a configuration file. A setting that the file omits has its default
+        /// value.
         #[cfg(feature = "serde")]
         #[derive(serde::Deserialize)]
         #[serde(deny_unknown_fields)]
@@ -177,34 +180,37 @@ define_config! {
     request_timeout(Duration): Option<Duration> = None,
         range (ms(1), Duration::MAX);
 
-    /// Sets the duration from which a call is logged as
-    /// [slow](crate::guides::administration#slow-calls).
-    /// It also applies to the clients of this member. Default: 500 ms. Zero logs no call.
+    /// Sets how long a call must take to be logged as
+    /// [slow](crate::guides::administration#slow-calls). The threshold also applies to the clients
+    /// of this member. Default: 500 ms. With zero, no call is logged as slow.
     slow_call_threshold(Duration): Duration = ms(500), range (ms(0), Duration::MAX);
 
     /// Sets the number of voters of the cluster. Further replicas are standbys.
     ///
     /// A new cluster accepts writes once a majority of this number have joined it. The leader then
     /// [moves the votes](crate::guides::life_of_a_member#voters-and-standbys) as replicas come and
-    /// go. Without the [autopilot](Self::autopilot), only the opening depends on this number.
+    /// go. Without the [autopilot](Self::autopilot), this number only determines when a new cluster
+    /// starts to accept writes.
     ///
-    /// The cluster keeps the value of its founder, and a replica with another value logs a warning:
-    /// change it with [`Members::set_voters`](crate::members::Members::set_voters).
-    /// Default: 3 with [seeds](Self::seeds), and 1 without. Minimum: 1. Maximum: 32.
+    /// The cluster keeps the value of its founder, and a replica with another value logs a warning.
+    /// To change the cluster's value, call
+    /// [`Members::set_voters`](crate::members::Members::set_voters). Default: 3 with
+    /// [seeds](Self::seeds), and 1 without. Minimum: 1. Maximum: 32.
     voters(usize): Option<usize> = None, range (1, MAX_MEMBERS);
 
     /// Sets whether this replica may become a voter.
     ///
-    /// Set `false` for each replica without a persistent volume. It serves all calls, and its loss
-    /// never affects the quorum. It cannot found a cluster. A voter that restarts with `false`
-    /// keeps its vote until a standby can take it. Default: `true`.
+    /// Set `false` for each replica without a persistent volume. Such a replica serves all calls,
+    /// and its loss never affects the quorum. It cannot found a cluster. A voter that restarts with
+    /// `false` keeps its vote until a standby can take it. Default: `true`.
     may_vote(bool): bool = true;
 
-    /// Sets whether the replicas found a cluster by themselves when all of them are empty.
+    /// Sets whether the replicas create a new cluster by themselves when all of them are empty.
     ///
-    /// The replica with the lowest name calls [`found`](crate::Node::found) once every address of
-    /// its [seeds](Self::seeds), and at least [`voters`](Self::voters) replicas in all, have
-    /// answered that they are empty. Without seeds, a single voter does so while it opens.
+    /// The replica with the lowest name calls [`found`](crate::Node::found) once two conditions
+    /// hold. Every address of its [seeds](Self::seeds) has answered that it is empty, and so have
+    /// at least [`voters`](Self::voters) replicas in total. Without seeds, a single voter founds
+    /// the cluster while it opens.
     ///
     /// **This can begin an empty cluster although the data exists elsewhere**: if all disks are
     /// missing or not mounted, or if no seed leads to the replicas with data. The new cluster then
@@ -215,29 +221,30 @@ define_config! {
     /// Sets whether the cluster adds and removes members by itself.
     ///
     /// With `true`, each replica that the transport authenticates may join, move, or take the place
-    /// of a silent member with its name. The leader also chooses the [voters](Self::voters), and
-    /// [removes](Self::remove_after) silent members.
+    /// of a silent member that has the same name. The leader also chooses the
+    /// [voters](Self::voters), and [removes](Self::remove_after) silent members.
     ///
-    /// With `false`, a new name joins only at an address that
+    /// With `false`, a replica with a new name joins only at an address that
     /// [`Members::invite`](crate::members::Members::invite) has reserved. A founder reserves the
     /// addresses of its seeds, so each seed must be the exact address of one replica. A replica
-    /// that has lost its data returns only with its recorded address, and silent members stay. Use
-    /// the same value on all members. Default: `true`.
+    /// that has lost its data can return only at its recorded address. Silent members are not
+    /// removed. Use the same value on all members. Default: `true`.
     autopilot(bool): bool = true;
 
     /// Sets how long a member may be silent before the leader removes it.
     ///
-    /// A voter stays until a standby has taken its vote, and a learner that is meant to stay one is
-    /// never removed. Time without a leader does not count. If the replica starts again later, it
-    /// joins as a new member. Use the same value on all members. Default: 5 minutes. Minimum: 1 ms.
+    /// A voter stays until a standby has taken its vote. A member that is meant to stay a learner
+    /// is never removed. Time without a leader does not count. If a removed replica starts again
+    /// later, it joins as a new member. Use the same value on all members. Default: 5 minutes.
+    /// Minimum: 1 ms.
     remove_after(Duration): Duration = ms(300_000), range (ms(1), Duration::MAX);
 
     /// Sets how long a member must keep up with the leader before a non-urgent promotion.
     ///
-    /// The delay keeps a member that fails soon after its start out of the quorum. It applies when
-    /// the leader spreads the voters over [zones](Self::zone), to the replacement of a running
-    /// voter, and to additional voters without the [autopilot](Self::autopilot). Only the setting
-    /// of the leader counts, so use the same value on all members. Default: 10 s.
+    /// The delay prevents the promotion of a member that fails soon after its start. It applies in
+    /// three cases: when the leader spreads the voters over [zones](Self::zone), when a running
+    /// voter is replaced, and when voters are added without the [autopilot](Self::autopilot). Only
+    /// the setting of the leader counts, so use the same value on all members. Default: 10 s.
     promotion_delay(Duration): Duration = ms(10_000);
 
     /// Sets the time after which the leader withdraws an unused
@@ -247,41 +254,43 @@ define_config! {
     /// members. Default: 10 minutes. Minimum: 1 s.
     invitation_ttl(Duration): Duration = ms(600_000), range (ms(1_000), Duration::MAX);
 
-    /// Sets how often the members compare hashes of their states, also while the cluster is idle.
+    /// Sets how often the members compare hashes of their states. They do so even while the cluster
+    /// is idle.
     ///
     /// A member that differs from a majority of the voters stops serving, and continues as a new
     /// member with the state of the leader. Without a majority for one hash, no data is replaced:
     /// see [`CheckStatus::divergence_alarm`](crate::CheckStatus::divergence_alarm). A check adds
-    /// one log entry, and reads no keys. The leader also starts one before it sends a snapshot.
+    /// one log entry, and reads no keys. The leader also starts a check before it sends a snapshot.
     ///
-    /// With zero, this member starts no checks and ignores their results. Use the same value on all
-    /// members. Default: 1 minute. Minimum: [`election_timeout`](Self::election_timeout), or zero.
+    /// With zero, this member starts no checks and ignores the results of checks. Use the same
+    /// value on all members. Default: 1 minute. Minimum:
+    /// [`election_timeout`](Self::election_timeout), or zero.
     state_check_interval(Duration): Duration = ms(60_000);
 
     /// Keeps the [format](crate::Format) of the cluster from rising above this number.
     ///
-    /// The format rises as soon as all members run a release that supports the next one. The
-    /// previous release can then no longer start. To keep a rollback possible, set this to the
-    /// current [`Status::format`](crate::Status::format) on at least one member, until you trust
-    /// the new release. The setting never lowers the format.
+    /// The cluster moves to the next format as soon as all members run a release that supports that
+    /// format. The previous release can then no longer start. To keep a rollback possible, set this
+    /// to the current [`Status::format`](crate::Status::format) on at least one member, until you
+    /// trust the new release. The setting never lowers the format.
     ///
     /// Default: no limit. Minimum: 1.
     max_format(u8): Option<u8> = None, range (1, u8::MAX);
 
     /// Sets the number of applied log entries after which the member takes a snapshot.
     ///
-    /// With a smaller number, the member opens faster but writes more. A snapshot appends the new
+    /// The member postpones this snapshot until the log is as large as the last snapshot file. With
+    /// a smaller number, the member opens faster but writes more. A snapshot appends the new
     /// versions to the history files, and writes a snapshot file with the rest of the state, such
-    /// as the leases. The member also waits until the log is as large as the last snapshot file.
-    /// Default: 100,000. Minimum: 1.
+    /// as the leases. Default: 100,000. Minimum: 1.
     snapshot_count(u64): u64 = 100_000, range (1, u64::MAX);
 
     /// Sets the size of the log after which the member takes a snapshot.
     ///
-    /// The member then takes a snapshot even if the log has fewer entries than
-    /// [`snapshot_count`](Self::snapshot_count). It does so too when the new values have this size.
-    /// This limits the disk space of the log, the memory for values that no snapshot has saved, and
-    /// the memory for entries that another member lacks.
+    /// At this size, the member takes a snapshot even if the log has fewer entries than
+    /// [`snapshot_count`](Self::snapshot_count). It also takes one when the values written since
+    /// the last snapshot reach this size. This limits the disk space of the log, the memory for
+    /// values that no snapshot has saved, and the memory for entries that another member lacks.
     /// Default: 32 MiB. Minimum: 1 KiB.
     snapshot_log_bytes(u64): u64 = 32 << 20, range (1 << 10, u64::MAX);
 
@@ -289,49 +298,51 @@ define_config! {
     ///
     /// A member that needs older entries receives the snapshot. Entries are discarded earlier if
     /// all members have them. For a member that is down, entries stay for 15 to 30 election
-    /// timeouts, but at most 30 s. After that, the newest 8 MiB stay, or an eighth of the data.
-    /// Default: 5,000. Maximum: 1,000,000.
+    /// timeouts, but at most 30 s. After that, the newest 8 MiB stay, but at most a quarter of
+    /// `snapshot_log_bytes`. Default: 5,000. Maximum: 1,000,000.
     snapshot_catchup_entries(u64): u64 = 5_000, range (0, 1_000_000);
 
     /// Sets the number of snapshots to keep on disk.
     ///
     /// The log entries after the oldest of these snapshots are kept too. If the newest snapshot
     /// file is damaged, the member opens with an older one. The snapshots share their history
-    /// files, so an older one is no second copy of the keys and values.
+    /// files, so an older snapshot is not a second copy of the keys and values.
     ///
-    /// The member removes the older snapshots early if the files that only they need are larger
-    /// than those of the newest one, and than twice `value` times
-    /// [`snapshot_log_bytes`](Self::snapshot_log_bytes).
-    /// Default: 2. Minimum: 1. Maximum: 100.
+    /// Some files may be needed only by the older snapshots. The member removes the older snapshots
+    /// early if these files exceed both the size of the newest snapshot's files and 2 × `value` ×
+    /// [`snapshot_log_bytes`](Self::snapshot_log_bytes). Default: 2. Minimum: 1. Maximum: 100.
     max_snapshots(usize): usize = 2, range (1, 100);
 
-    /// Sets the memory for values of more than 64 bytes.
+    /// Sets how much memory the member uses for values of more than 64 bytes.
     ///
-    /// Beyond this size, the oldest values that a snapshot has saved leave the memory. They are
-    /// then read from the history files, through the page cache of the operating system. There is
-    /// no other cache. Keys, smaller values, and values that no snapshot has saved yet always stay
-    /// in memory, and have no limit of their own. While the member installs a snapshot from the
-    /// leader, it needs up to twice this size. Members can have different values.
+    /// Beyond this size, the member removes the oldest values from memory, provided that a snapshot
+    /// has saved them. They are then read from the history files, through the page cache of the
+    /// operating system. There is no other cache. Keys, smaller values, and values that no snapshot
+    /// has saved yet always stay in memory, and have no limit of their own. While the member
+    /// installs a snapshot from the leader, it needs up to twice this size. This setting can differ
+    /// between members.
     ///
-    /// Default: 256 MiB. With 0, each such value leaves the memory once a snapshot has saved it.
+    /// Default: 256 MiB. With 0, each value of more than 64 bytes is removed from memory once a
+    /// snapshot has saved it.
     value_memory_bytes(u64): u64 = 256 << 20;
 
-    /// Sets the time in which the member checks all its history files once for damage.
+    /// Sets how long the member takes to check all its history files once for damage.
     ///
-    /// The member checks at most about 1 MiB in half a
-    /// [heartbeat interval](Self::heartbeat_interval), so large files can take longer.
-    /// Default: 1 hour. Minimum: 1 ms.
+    /// The member checks at most about 1 MiB in half a [heartbeat
+    /// interval](Self::heartbeat_interval), so large files can take longer. Default: 1 hour.
+    /// Minimum: 1 ms.
     scrub_interval(Duration): Duration = ms(3_600_000), range (ms(1), Duration::MAX);
 
     /// Sets whether the history files are mapped into memory.
     ///
-    /// A value beyond [`value_memory_bytes`](Self::value_memory_bytes) that is in the page cache is
-    /// then read without a system call. It is still checked against its checksum. A file that the
-    /// system cannot map is read as usual. Mapping has these costs:
+    /// Values beyond [`value_memory_bytes`](Self::value_memory_bytes) are read from these files.
+    /// With the mapping, such a read needs no system call if the value is in the page cache. The
+    /// value is still checked against its checksum. A file that the system cannot map is read as
+    /// usual. Mapping has these costs:
     ///
     /// - **If the device fails, or another program truncates a file, the process is killed** with
     ///   `SIGBUS`. Without the mapping, only the read fails.
-    /// - If a value is not in the page cache, a future blocks its thread until it is read.
+    /// - If a value is not in the page cache, a future blocks its thread until the value is read.
     /// - The mapped pages count as resident memory of the process.
     ///
     /// `true` cannot be combined with [`vfs`](Self::vfs). Default: `false`.
@@ -339,8 +350,8 @@ define_config! {
 
     /// Sets the size of each log file.
     ///
-    /// The disk space of old entries is freed one file at a time. A member also keeps four times
-    /// this size free on its [disk](crate::DiskStatus::is_full), but at most 16 MiB.
+    /// The disk space of old entries is freed one file at a time. A member also keeps a reserve
+    /// free on its [disk](crate::DiskStatus::is_full): four times this size, but at most 16 MiB.
     /// Default: 16 MiB. Minimum: 64 KiB. Maximum: 1 GiB.
     segment_bytes(u64): u64 = 16 << 20, range (64 << 10, 1 << 30);
 
@@ -377,11 +388,12 @@ define_config! {
     /// Default: 64 MiB. Minimum: [`max_request_bytes`](Self::max_request_bytes). Maximum: 2 GiB.
     max_pending_bytes(usize): usize = 64 << 20, range (0, 1 << 31);
 
-    /// Sets the maximum number of unacknowledged messages with log entries to each member.
+    /// Sets the maximum number of unacknowledged append messages to each member. These are the
+    /// messages that carry log entries.
     ///
     /// If a member is slow, the transport may have to queue this many messages, each with up to
-    /// half of [`max_message_bytes`](Self::max_message_bytes).
-    /// Default: 128. Minimum: 1. Maximum: 4,096.
+    /// half of [`max_message_bytes`](Self::max_message_bytes). Default: 128. Minimum: 1. Maximum:
+    /// 4,096.
     max_inflight_appends(usize): usize = 128, range (1, 4_096);
 
     /// Compacts automatically, keeping the last `value` revisions readable.
@@ -394,15 +406,16 @@ define_config! {
     /// Default: no limit. Minimum: 1.
     retain_revisions(u64): Option<u64> = None, range (1, u64::MAX);
 
-    /// Compacts automatically, keeping all revisions readable that were current within `value`.
+    /// Compacts automatically. A revision stays readable if it was current within the last `value`.
     ///
     /// Revisions can stay readable up to 10% longer. A leader compacts for the first time when its
-    /// node has been open for that long. The time is measured with a monotonic clock. If the
-    /// history is larger than [`retain_bytes`](Self::retain_bytes), it is compacted earlier.
-    /// Default: no limit. Minimum: 1 s.
+    /// node has been open for `value`. The time is measured with a monotonic clock. If the history
+    /// is larger than [`retain_bytes`](Self::retain_bytes), it is compacted earlier. Default: no
+    /// limit. Minimum: 1 s.
     retain_time(Duration): Option<Duration> = None, range (ms(1_000), Duration::MAX);
 
-    /// Sets the maximum size of the history: of all overwritten and deleted versions.
+    /// Sets the maximum size of the history, which consists of all overwritten and deleted
+    /// versions.
     ///
     /// When the history is larger, the leader compacts it to three quarters of `value`. This takes
     /// precedence over [`retain_revisions`](Self::retain_revisions) and

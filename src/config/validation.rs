@@ -27,7 +27,8 @@ impl Config {
             check_min("state_check_interval", interval, self.election_timeout, reason)?;
         }
 
-        // With a lower limit, a write of the maximum size could never be accepted.
+        // Both limits must be at least `max_request_bytes`, or the largest write could never be
+        // accepted.
         let largest_write = self.max_request_bytes as u64;
         let reason = " (max_request_bytes)";
         check_min("max_pending_bytes", self.max_pending_bytes as u64, largest_write, reason)?;
@@ -137,7 +138,7 @@ fn check_min<T: Copy + Debug + PartialOrd>(
     Ok(())
 }
 
-/// Returns the unit of a number in an error message. Durations have their own format.
+/// Returns the unit to print after the value of `setting`. Durations print their own unit.
 fn unit(setting: &str) -> &'static str {
     if is_size(setting) { " bytes" } else { "" }
 }

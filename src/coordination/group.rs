@@ -1,7 +1,8 @@
 //! Groups: processes register under a name, and others list and watch them.
 //!
-//! A registration is an entry (`wait_queue/`) in the subdirectory of the member's name. A process
-//! that restarts therefore neither waits for its old key nor overwrites it: the newest key counts.
+//! Each process name has its own subdirectory, and a registration is a wait queue entry
+//! (`wait_queue/`) in it. A process that restarts therefore neither waits for its old key nor
+//! overwrites it. If a name has several keys, the newest key counts.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -191,7 +192,7 @@ pub struct GroupWatcher {
 }
 
 impl GroupWatcher {
-    /// Returns a future for the next list. It returns `None` after the watcher has ended.
+    /// Returns a future for the next list. The future yields `None` after the watcher has ended.
     ///
     /// Await the future, or block with [`wait`](Next::wait). Dropping it loses no item.
     #[expect(clippy::should_implement_trait, reason = "returns a future, as for streams")]

@@ -1,4 +1,4 @@
-//! The guard of everything that is acquired through a wait queue.
+//! `LockGuard`, the guard for locks and everything else that is acquired through a wait queue.
 
 use std::fmt;
 use std::future::{Future, pending};
@@ -43,8 +43,8 @@ use crate::error::{Error, ErrorKind, Result};
 pub struct LockGuard {
     entry: Arc<WaitQueueEntry>,
     store: Store,
-    /// Set if this guard was passed to the work of a role. The `RoleLoop` then owns the entry, and
-    /// dropping this guard releases nothing.
+    /// The stop signal, if a `RoleLoop` has passed this guard to the user's work closure. The
+    /// `RoleLoop` then owns the entry, and dropping this guard releases nothing.
     stop: Option<StopSignal>,
 }
 
@@ -53,7 +53,9 @@ impl LockGuard {
         Self { store: entry.fenced_store(), entry: Arc::new(entry), stop: None }
     }
 
-    /// Guards a key that the caller has just created. After an error, the key is deleted.
+    /// Creates a guard for a key that the caller has just created.
+    ///
+    /// If the guard cannot be created, deletes the key.
     pub(super) fn created(
         store: &Store,
         session_ref: SessionRef,
@@ -71,20 +73,22 @@ impl LockGuard {
         }
     }
 
-    /// Creates a guard for the work of a role. Dropping it releases nothing.
+    /// Creates the guard that a `RoleLoop` passes to the user's work closure. Dropping this guard
+    /// releases nothing.
     pub(super) fn for_work(entry: Arc<WaitQueueEntry>, stop: &StopSignal) -> Self {
         Self { store: entry.fenced_store(), entry, stop: Some(stop.clone()) }
     }
 
-    /// Returns a second guard, [for the work](Self::for_work) of a role.
+    /// Returns a second guard for the same entry, of the kind that [`for_work`](Self::for_work)
+    /// creates.
     pub(super) fn share(&self, stop: &StopSignal) -> Self {
         Self::for_work(Arc::clone(&self.entry), stop)
     }
 
     /// Runs `work`. Fails if `over` completes first, or if the guard is lost when `work` completes.
     ///
-    /// If the work releases the guard itself, that is no loss, and the work runs to its end.
-    /// Otherwise the loop of its role would run it again.
+    /// If `work` releases the guard itself, the guard does not count as lost, and `work` runs to
+    /// its end. Reporting a loss would make the `RoleLoop` run `work` again.
     pub(super) async fn run_unless<T>(
         &self,
         over: Notice,
@@ -104,7 +108,7 @@ impl LockGuard {
         }
     }
 
-    /// Returns whether this is the guard [for the work](Self::for_work) of a role.
+    /// Returns whether this guard was created by [`for_work`](Self::for_work), for a `RoleLoop`.
     pub(super) fn is_of_work(&self) -> bool {
         self.stop.is_some()
     }
@@ -183,16 +187,22 @@ impl LockGuard {
 
     /// Waits until the guard is lost.
     ///
-    /// This is when the deadline of the session passes, when the node or the client learns that
-    /// the lease or the key is gone, when the guard is released, or when the node ends.
+    /// The guard is lost in these cases:
+    ///
+    /// - The deadline of the session passes.
+    /// - The node or the client learns that the lease or the key is gone.
+    /// - The guard is released.
+    /// - The node ends.
     pub fn lost(&self) -> Notice {
         self.entry.lost()
     }
 
-    /// Returns whether the holder should finish: its loop asks it to stop, or the guard is lost.
+    /// Returns whether the holder should finish, because its loop has asked it to stop or the guard
+    /// is lost.
     ///
-    /// Only the work of a [`RoleLoop`](crate::role::RoleLoop) is asked to stop. It still holds its
-    /// role during the [`grace`](crate::role::RoleLoop::grace) period, so it can save its state.
+    /// Only the work of a [`RoleLoop`](crate::role::RoleLoop) is asked to stop. The work still
+    /// holds its role during the [`grace`](crate::role::RoleLoop::grace) period, so it can save its
+    /// state.
     pub fn is_stopping(&self) -> bool {
         self.stop.as_ref().is_some_and(StopSignal::is_raised) || self.is_lost()
     }

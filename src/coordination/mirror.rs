@@ -21,7 +21,7 @@ pub(super) struct DirectoryMirror {
     kvs: BTreeMap<Vec<u8>, KeyValue>,
     /// The mirror has all changes up to this revision.
     pub(super) revision: Revision,
-    /// Whether the keys have changed since the last item.
+    /// Whether the keys have changed since the mirror last yielded an item.
     is_changed: bool,
     end_state: WatchEndState,
 }
@@ -125,7 +125,8 @@ impl Pull for DirectoryMirror {
     }
 }
 
-/// Reads the range of a watcher again, after a compaction has removed its changes.
+/// Reads the watcher's range again. This is needed after a compaction has removed changes that the
+/// watcher had not read yet.
 pub(super) fn poll_relist(
     watcher: &mut Watcher,
     waker: Option<&Waker>,

@@ -11,8 +11,8 @@
 //! ```
 //!
 //! These types are built on the requests of `api/`. A lock, for example, is a key that is attached
-//! to the lease of a session, and a caller that waits for the lock watches the keys before its own.
-//! A call therefore consists of several requests, one after the other (`api/call.rs`).
+//! to the lease of a session, and a caller that waits for the lock watches the keys of earlier
+//! callers. A call therefore consists of several requests, one after the other (`api/call.rs`).
 //!
 //! This module reaches the store only through a `Store`, so every type works on a client as it does
 //! on a node.
@@ -62,7 +62,7 @@ impl Store {
         Queue::new(self, name.into_bytes())
     }
 
-    /// Returns the schedules of this scope, which enqueue jobs at their times: see [`Schedules`].
+    /// Returns the [`Schedules`] of this scope. A schedule enqueues jobs at set times.
     #[must_use]
     pub fn schedules(&self) -> Schedules {
         Schedules::new(self)

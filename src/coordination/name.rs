@@ -12,8 +12,8 @@ use crate::error::Result;
 pub(super) struct ObjectName {
     name: Bytes,
     kind: ReservedKind,
-    /// Whether the keys are ordinary keys below `name/`, as etcd's clients expect, and not
-    /// reserved.
+    /// Whether the object uses ordinary keys with the prefix `name/`, as etcd's clients expect.
+    /// Otherwise it uses reserved keys.
     pub(super) has_etcd_layout: bool,
 }
 

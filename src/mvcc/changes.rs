@@ -1,4 +1,4 @@
-//! Queries for the changes of a key range, in order. Watchers read their events with them.
+//! Queries for the changes of a key range, in order. Watchers use them to read events.
 //!
 //! A query runs on any thread, concurrently with the writer. For a single key, it reads the
 //! versions in the index, and its cost depends on how often that key has changed. For a range, it
@@ -126,7 +126,7 @@ impl Event {
         self.kv.position()
     }
 
-    /// Hides the first bytes of the key. The key must start with `prefix`.
+    /// Hides `prefix` at the start of the key. The key must start with `prefix`.
     pub(crate) fn without_prefix(self, prefix: &[u8]) -> Self {
         let hide = |kv: KeyValue| kv.without_prefix(prefix);
         Self { kv: hide(self.kv), prev: self.prev.map(hide) }
@@ -183,7 +183,7 @@ pub struct EventFilter {
 impl_encode!(struct EventFilter { no_puts, no_deletes, no_reserved });
 
 impl EventFilter {
-    /// Returns whether a watcher of `range` leaves out `key`, in its events and in its listing.
+    /// Returns whether a watcher of `range` omits `key`, both from events and from key listings.
     pub fn skips_key(self, range: &KeyRange, key: &[u8]) -> bool {
         self.no_reserved && super::is_skipped(range, key)
     }
@@ -213,13 +213,14 @@ pub struct ChangesQuery<'a> {
 pub struct ChangesPage {
     /// Ascending by position.
     pub events: Vec<Event>,
-    /// The position to continue at: every requested change before it is in `events`. If no
-    /// published changes are left, this is the start of the revision after the published one.
+    /// The position at which the next query should start. All requested changes before it are in
+    /// `events`. If the query has reached the published revision, this is the start of the
+    /// following revision.
     pub next: Position,
 }
 
 impl MvccReader {
-    /// Returns the changes of a key range from a position on.
+    /// Returns the changes that `query` requests, starting at `query.from`.
     ///
     /// # Errors
     ///
@@ -234,10 +235,10 @@ impl MvccReader {
         Ok(ChangesPage { events: collector.events, next: next.max(query.from) })
     }
 
-    /// Calls `visit` for up to `max_records` published records, from a position on.
+    /// Calls `visit` for up to `max_records` published records, starting at `from`.
     ///
-    /// Reads a few records at a time. Returns the position to continue at. If no published records
-    /// are left, this is the start of the revision after the published one.
+    /// Reads a few records at a time. Returns the position to continue at. If the call has reached
+    /// the published revision, that position is the start of the following revision.
     ///
     /// # Errors
     ///
@@ -261,7 +262,7 @@ impl MvccReader {
         Ok(from)
     }
 
-    /// Collects the changes of one key, within the limits. Returns the position to continue at.
+    /// Collects the changes of `key`, up to the query's limits. Returns the position to resume at.
     fn collect_key_changes(
         &self,
         key: &[u8],
@@ -287,7 +288,7 @@ impl MvccReader {
         Ok(from)
     }
 
-    /// Collects the changes of a range, within the limits. Returns the position to continue at.
+    /// Collects a range's changes, up to the query's limits. Returns the position to resume at.
     fn collect_range_changes(
         &self,
         collector: &mut ChangeCollector<'_>,
@@ -307,7 +308,7 @@ impl MvccReader {
         }
     }
 
-    /// Checks that all changes from a revision on are still available.
+    /// Checks that all changes at or after revision `from` are still available.
     ///
     /// This is for callers that use a cached result instead of a new query.
     ///
@@ -318,7 +319,7 @@ impl MvccReader {
         if self.is_available(from) { Ok(()) } else { Err(self.oldest_available()) }
     }
 
-    /// Returns up to `max` published records from a position on, and the published revision.
+    /// Returns up to `max` published records starting at `from`, and the published revision.
     ///
     /// Fails with the compacted revision if some of the records are no longer available.
     fn history_chunk(
@@ -334,18 +335,18 @@ impl MvccReader {
         Err(self.oldest_available())
     }
 
-    /// Returns whether all changes from a revision on are still available.
+    /// Returns whether all changes at or after revision `from` are still available.
     ///
-    /// Garbage collection raises the GC bound (`pins.rs`) before it frees anything. So check this
-    /// after the read, or while holding the lock of the history.
+    /// Garbage collection marks revisions as unavailable (`pins.rs`) before it frees their records.
+    /// So call this after reading the records, or while holding the history's lock.
     fn is_available(&self, from: Revision) -> bool {
         self.index.pins.is_available(from)
     }
 
     /// Returns the compacted revision to report when changes are no longer available.
     fn oldest_available(&self) -> Revision {
-        // While the content is being replaced, the compacted revision or the GC bound may still be
-        // the old one.
+        // While a snapshot replaces the store's content, either of these two revisions may still
+        // belong to the old content, so report the greater.
         self.compacted().unwrap_or_default().max(self.index.pins.collected())
     }
 }
@@ -384,11 +385,12 @@ impl ChangeCollector<'_> {
         Event { kv: KeyValue::new(record.clone()), prev }
     }
 
-    /// Returns the key of `record` as it was before its transaction, if that is still available.
+    /// Returns the version that the key had before `record`'s transaction, if still available.
     fn prev_version(&self, record: &Record) -> Option<KeyValue> {
         let before = Revision::new(record.main().get() - 1);
         let prev = self.index.get(record.key(), before)?;
-        // Check after the read: the GC bound is raised before anything is freed.
+        // Check availability after the read, because GC marks a revision as unavailable before it
+        // frees the revision's records.
         self.index.pins.is_available(before).then(|| KeyValue::new(prev))
     }
 }

@@ -9,13 +9,13 @@
 //!
 //! [`Mvcc::compact`] only raises the compacted revision, which is the oldest readable one.
 //! [`Mvcc::collect_garbage`] frees the records later, a few per call. Each GC step continues
-//! through the history where the previous one stopped. For every record that it finds there, it
-//! removes the version that the record supersedes, and the record itself if it is a discarded
-//! tombstone. Before the position that the step reaches, only records that the compaction keeps are
-//! left. After it, nothing has changed yet.
+//! through the history where the previous one stopped. For each record, the step removes the key's
+//! previous version. It also removes the record itself if that is a tombstone that the compaction
+//! discards. So the history has no garbage before the position that GC has reached, and is
+//! unchanged after that position.
 //!
-//! Records share pages, and a page is freed when all of its records are. GC therefore also
-//! *repacks* records: it copies the remaining ones of a page to a new page.
+//! Records share memory pages, and a page is freed only when all of its records are freed. GC
+//! therefore also *repacks* records: it copies a page's remaining records to a new page.
 //!
 //! The progress of GC is local to each member. Reads do not depend on it, because reads before the
 //! compacted revision fail. Backups and hashes leave out the records that are still to be
@@ -29,13 +29,15 @@ use super::{Mvcc, PREFETCH_KEYS, Revision};
 use crate::base::ids::COUNTER_LIMIT;
 use crate::error::{Error, Result};
 
-/// Copying a block that a state snapshot still uses costs as much as examining this many records.
+/// The cost of copying a history block, counted in examined records. GC must copy a block before
+/// changing it if a state snapshot still uses the block.
 const BLOCK_COPY_WORK: usize = 32;
 
-/// While there is garbage, this many sparse blocks can wait to be repacked.
+/// The number of sparse history blocks that may wait for repacking while GC is still freeing
+/// records.
 ///
-/// A waiting block loses more records, so repacking it later copies fewer. The pages of one block
-/// take at most 2 MiB.
+/// GC removes more records from a block while the block waits, so a later repacking has fewer
+/// records to copy. The pages of one block take at most 2 MiB.
 const MAX_WAITING_BLOCKS: usize = 48;
 
 /// The limits of a GC step.
@@ -51,28 +53,29 @@ pub struct GcLimits {
     /// The oldest revision that a watcher still has to receive. Watchers before
     /// [`Mvcc::min_protected_revision`] are ignored.
     pub oldest_watched: Option<Revision>,
-    /// Whether to repack the blocks that have lost only a few records, once all garbage is freed.
+    /// Whether GC, after freeing all garbage, also repacks blocks that lost only a few records.
     pub defragments: bool,
 }
 
 /// The progress of garbage collection.
 #[derive(Debug, Default)]
 pub(super) struct GcProgress {
-    /// GC has freed, or is freeing, the records that a compaction at this revision discards. Never
-    /// after the compacted revision, and never decreases.
+    /// The revision that GC works towards: it frees the records that a compaction at this revision
+    /// discards. The goal never exceeds the compacted revision, and never decreases.
     goal: Option<Revision>,
-    /// GC has freed all records before this position that a compaction at `goal` discards.
+    /// The position at which GC continues. Before it, all garbage for `goal` is already freed.
     next: Position,
-    /// The ids of the blocks to repack, in this order. A merge can remove a block while it waits.
+    /// The queue of history blocks to repack, by id. A queued block may no longer exist, because it
+    /// can be merged with a neighbor.
     sparse_blocks: VecDeque<Position>,
-    /// Where repacking continues in the first of these blocks.
+    /// The position at which repacking continues in the first block of `sparse_blocks`.
     next_repacked: Position,
     /// Where the search for fragmented blocks continues, or `None` if no search is running.
     next_fragmented: Option<Position>,
 }
 
 impl GcProgress {
-    /// Creates the progress of a store that has no garbage at or before `compacted`.
+    /// Returns the state of a finished GC: the store has no garbage at or before `compacted`.
     pub(super) fn complete(compacted: Option<Revision>) -> Self {
         Self {
             goal: compacted,
@@ -92,7 +95,8 @@ impl GcProgress {
 
     fn raise_goal(&mut self, goal: Revision) {
         if self.goal.is_none_or(|before| before < goal) {
-            // A tombstone exactly at the previous goal was kept. Go back to it, to discard it now.
+            // GC has kept the tombstones exactly at the previous goal. The new goal discards them,
+            // so rewind to the previous goal.
             self.next = self.next.min((self.goal.unwrap_or_default(), 0));
             self.goal = Some(goal);
         }
@@ -105,10 +109,11 @@ impl GcProgress {
 }
 
 impl Mvcc {
-    /// Discards all versions that no read at `at` or later can see.
+    /// Discards the versions that are invisible to every read at `at` or later.
     ///
-    /// The records stay in memory until [`collect_garbage`](Self::collect_garbage) frees them. Also
-    /// publishes everything written so far, so that readers always have a readable revision.
+    /// The records stay in memory until [`collect_garbage`](Self::collect_garbage) frees them. This
+    /// method also publishes everything written so far, so that readers always have a readable
+    /// revision.
     pub fn compact(&mut self, at: Revision) -> Result<()> {
         if let Some(compacted) = self.compacted().filter(|compacted| at <= *compacted) {
             return Err(Error::compacted(at, compacted));
@@ -137,9 +142,10 @@ impl Mvcc {
         self.compact(target)
     }
 
-    /// Returns the oldest revision for which GC keeps records that a pin or a watcher needs.
+    /// Returns the oldest revision that a pin or a watcher can protect from GC.
     ///
-    /// Pins and watchers at older revisions are too far behind, or their records are freed already.
+    /// GC ignores pins and watchers at older revisions: either they lag by more than
+    /// `max_pinned_revisions`, or their records are already freed.
     pub fn min_protected_revision(&self, max_pinned_revisions: u64) -> Revision {
         let oldest = Revision::new(self.revision.get().saturating_sub(max_pinned_revisions));
         oldest.max(self.index.pins.collected())
@@ -176,8 +182,8 @@ impl Mvcc {
 
         let mut dropped = Vec::new();
         for batch in candidates.chunks(PREFETCH_KEYS) {
-            // Skip first versions before the goal. They supersede at most a tombstone, which GC
-            // has removed when it reached that tombstone.
+            // Skip a record that created its key (version 1) before `goal`. Only a tombstone can
+            // precede such a record, and GC has already removed that tombstone.
             let superseding =
                 batch.iter().filter(|record| record.version() != 1 || record.main() == goal);
             self.index.compact(&superseding.collect::<Batch<_>>(), goal, &mut dropped);
@@ -202,7 +208,7 @@ impl Mvcc {
 
     /// Repacks the queued blocks a few records at a time, until only `waiting` blocks are left.
     ///
-    /// Returns the part of `work` that is left.
+    /// `work` is the budget, in records. Returns the unused budget.
     fn repack_sparse_blocks(&mut self, work: usize, waiting: usize) -> usize {
         let gc = &mut self.gc;
         let mut left = work;
@@ -223,9 +229,9 @@ impl Mvcc {
 
     /// Repacks fragmented blocks after all garbage is freed.
     ///
-    /// While there is garbage, only blocks that use at most half of their pages are repacked.
-    /// After that, no block loses more records, so it is enough to repack the other blocks once.
-    /// Returns whether there are more blocks to examine.
+    /// While there is garbage, GC repacks only the blocks whose pages are at least half unused.
+    /// Once all garbage is freed, no block loses more records, so one pass over the other blocks is
+    /// enough. Returns whether there are more blocks to examine.
     fn repack_fragmented_blocks(&mut self, work: usize) -> bool {
         let mut left = work;
         while left > 0
@@ -239,9 +245,10 @@ impl Mvcc {
         !self.gc.sparse_blocks.is_empty() || self.gc.next_fragmented.is_some()
     }
 
-    /// Removes the `dropped` records from the history. They are no longer in the index.
+    /// Removes the `dropped` records from the history. They must already be out of the index.
     ///
-    /// Returns the cost of all copied blocks: [`BLOCK_COPY_WORK`] for each.
+    /// A removal can require copying a block. Returns the cost of these copies: [`BLOCK_COPY_WORK`]
+    /// for each.
     fn remove_from_history(&mut self, dropped: &mut Vec<Record>) -> usize {
         if dropped.is_empty() {
             return 0;

@@ -1,4 +1,4 @@
-//! Eviction: beyond a budget, the oldest values leave the memory.
+//! Eviction: drops the oldest values from memory when the values exceed their memory budget.
 //!
 //! ```text
 //!                      next            revision of the files
@@ -7,8 +7,9 @@
 //!      whole records     │                      │
 //! ```
 //!
-//! Eviction copies the records to new pages, the large ones as stubs. Like garbage collection, it
-//! runs in steps, and its progress is local to each member.
+//! Eviction copies the records to new pages. A record with a large value becomes a *stub*, which
+//! has only the value's length and CRC. Like garbage collection, eviction runs in steps, and its
+//! progress is local to each member.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,14 +22,15 @@ const STEP_RECORDS: usize = 64;
 /// The progress of eviction.
 #[derive(Default)]
 pub(super) struct Eviction {
-    /// The records before this position are evicted, except those in `reloaded` and `held`.
+    /// The position at which eviction continues. Earlier records are already evicted, except those
+    /// in `reloaded` and `held`.
     pub(super) next: Position,
     /// The positions before `next` where [`Mvcc::reload`] has replaced a stub by its whole record.
     reloaded: Vec<Position>,
     /// The positions of values whose copy on disk is damaged. These values stay in memory until
     /// the store gets new history files.
     held: Vec<Position>,
-    /// The memory of the copies that eviction makes.
+    /// The memory pages into which eviction copies records.
     pages: RecordPages,
 }
 
@@ -38,7 +40,7 @@ impl Mvcc {
         self.index.files.read().clone()
     }
 
-    /// Sets the history files, after a snapshot of this store has become durable.
+    /// Sets the history files. Call this after a snapshot of this store has become durable.
     pub fn set_files(&mut self, files: Arc<dyn ValueFiles>) {
         // The lock is released before the old files are closed.
         let old = self.index.files.write().replace(files);
@@ -61,7 +63,9 @@ impl Mvcc {
         self.written_value_bytes
     }
 
-    /// Evicts saved values until at most `budget` bytes are left. Examines up to `work` records.
+    /// Evicts values until at most `budget` bytes of them remain in memory.
+    ///
+    /// Evicts only values that are saved in history files, and examines up to `work` records.
     ///
     /// Returns whether more can be evicted now.
     pub fn evict(&mut self, budget: u64, mut work: usize) -> bool {
@@ -93,8 +97,7 @@ impl Mvcc {
 
     /// Evicts up to `max` records in `range`, and stops when the values fit into `budget`.
     ///
-    /// Returns the position after the last record that it has processed, or `None` if there is no
-    /// such record.
+    /// Returns the position after the last processed record, or `None` if no record was processed.
     fn evict_range(&mut self, range: Range<Position>, max: usize, budget: u64) -> Option<Position> {
         let index = &self.index;
         let files = self.files()?;
@@ -121,9 +124,10 @@ impl Mvcc {
         records.take(max).cloned().collect()
     }
 
-    /// Replaces a stub by its whole record, which `bytes` encode. Returns whether it has done so.
+    /// Puts an evicted value back into memory. Returns whether a stub was replaced.
     ///
-    /// Anything that is not the whole record of a stub in this store is ignored.
+    /// `bytes` is the encoded record, with its value. The call does nothing if `bytes` matches no
+    /// stub in this store.
     pub fn reload(&mut self, bytes: &[u8]) -> bool {
         let Some((main, sub)) = Record::encoded_position(bytes) else { return false };
         let index = &self.index;
@@ -133,7 +137,8 @@ impl Mvcc {
         if after_replaced.is_none() {
             return false;
         }
-        // Eviction does not return to a position that it has passed, unless that is in this list.
+        // Eviction only moves forward. If it has already passed this record, list the record in
+        // `reloaded`, so that its value can be evicted again.
         if (main, sub) < self.eviction.next {
             self.eviction.reloaded.push((main, sub));
         }

@@ -1,4 +1,4 @@
-//! The fence keys of an inner node: the lower bounds of its children.
+//! The fence keys of an inner tree node. A fence key is the lower bound for a child's keys.
 //!
 //! They are stored in one buffer, so a search reads few cache lines. Many small allocations could
 //! also keep otherwise free memory pages in use.
@@ -10,9 +10,10 @@ use super::leaf::key_head;
 
 /// A non-empty list of fence keys in ascending order.
 ///
-/// A search compares the *heads* of the keys first: the eight bytes after the common prefix of all
-/// fence keys except the first. The first is excluded because it is empty in the root, the node
-/// that is searched most often, and would leave no common prefix.
+/// All fence keys except the first share a common prefix. A key's *head* is the eight bytes after
+/// that prefix, and a search compares heads before it compares whole keys. The prefix ignores the
+/// first fence key, because that key is empty in the root. Otherwise the root, which is searched
+/// most often, would have no common prefix.
 #[derive(Default)]
 pub(super) struct FenceKeys {
     bytes: Vec<u8>,
@@ -82,8 +83,8 @@ impl FenceKeys {
         }
         let head = key_head(key, self.prefix_len);
         let mut at = self.heads.partition_point(|&other| other < head);
-        // Usually at most one iteration, because few heads are equal: a fence key ends at the first
-        // byte that differs from the previous key.
+        // This loop usually runs at most once. Few heads are equal, because a fence key ends at the
+        // first byte that differs from the previous key.
         while self.heads.get(at).is_some_and(|&other| other == head) && self[at + 1] <= *key {
             at += 1;
         }
@@ -111,7 +112,7 @@ impl FenceKeys {
         right
     }
 
-    /// Appends the fence keys of `right`, the next node.
+    /// Appends `right`, the fence keys of this node's right neighbor.
     pub(super) fn append(&mut self, right: &Self) {
         self.extend(right.iter());
         self.rebuild_heads();
@@ -124,7 +125,7 @@ impl FenceKeys {
         }
     }
 
-    /// Recomputes the length of the common prefix and the heads.
+    /// Recomputes `prefix_len` and `heads`.
     fn rebuild_heads(&mut self) {
         self.prefix_len =
             self.get(1).map_or(0, |first| common_prefix_len(first, &self[self.len() - 1]));

@@ -6,10 +6,10 @@ use crate::base::codec::checksum;
 use crate::base::ids::Revision;
 use crate::error::Result;
 
-/// Deciding whether a record is garbage costs as much as examining this many keys.
+/// The cost of deciding whether one record is garbage. A step's budget counts examined keys.
 const SEARCH_COST: usize = 8;
 
-/// The number of hashed bytes that cost as much as one key.
+/// Hashing this many bytes uses as much of a step's budget as examining one key.
 const HASHED_BYTES_PER_KEY: usize = 256;
 
 /// The hash of a member's data, with the revisions that it covers.
@@ -41,7 +41,7 @@ impl PinnedHistory {
         })
     }
 
-    /// Returns the hash of [`start_hash`](Self::start_hash) at once.
+    /// Computes the same hash as [`start_hash`](Self::start_hash), but in a single call.
     #[cfg(any(test, feature = "internals"))]
     pub fn hash(&self, at: Option<Revision>) -> Result<DataHash> {
         let mut progress = self.start_hash(at)?;
@@ -53,20 +53,23 @@ impl PinnedHistory {
     }
 }
 
-/// A hash that is computed in steps: first the search for garbage, then the records in order.
+/// A hash that is computed in steps.
+///
+/// The first steps find out which records are garbage, and the later steps hash the other records.
 pub struct HashProgress<'a> {
     hash: DataHash,
     /// Yields whether each record is garbage, from the newest record to the oldest.
     search: Box<dyn Iterator<Item = bool> + Send + 'a>,
-    /// The results of `search` so far. Once `search` has ended, the last item belongs to the next
-    /// item of `records`.
+    /// The results of `search` so far. `search` and `records` run in opposite directions, so after
+    /// `search` has ended, `pop` returns the result for the next record in `records`.
     garbage: Vec<bool>,
     /// The records that are not hashed yet, from the oldest to the newest.
     records: Box<dyn Iterator<Item = &'a Record> + Send + 'a>,
 }
 
 impl HashProgress<'_> {
-    /// Does as much work as examining `budget` keys. Returns the hash if it is complete.
+    /// Hashes more records, doing about as much work as examining `budget` keys. Returns the hash
+    /// when it is complete.
     pub fn step(&mut self, mut budget: usize) -> Option<DataHash> {
         let DataHash { revision, compacted, .. } = self.hash;
         while budget > 0 {

@@ -1,4 +1,4 @@
-//! All records by revision, for state snapshots, hashes and watchers that catch up.
+//! The history: all records in revision order. Snapshots, hashes and lagging watchers read it.
 
 mod block;
 
@@ -14,10 +14,11 @@ use crate::base::ids::Revision;
 
 /// The number of records in a full block.
 ///
-/// Pinning the history copies one reference per full block, and up to this many other records.
+/// Pinning the history copies one reference per block, plus the records of the tail (the unfinished
+/// last block). The tail has at most this many records.
 const BLOCK_RECORDS: usize = 1024;
 
-/// A block is checked for a merge with a neighbor whenever it has lost this many records.
+/// Each time a block has lost this many records, it is merged with a neighbor if possible.
 const MERGE_CHECK_INTERVAL: usize = BLOCK_RECORDS / 8;
 
 /// The maximum number of records that one call of [`MvccHistory::repack`] copies.
@@ -26,10 +27,11 @@ const MERGE_CHECK_INTERVAL: usize = BLOCK_RECORDS / 8;
 /// records usually fill several memory pages.
 pub(super) const REPACK_RECORDS: usize = 64;
 
-/// The tail becomes a block before it is full if its removed records took this many bytes.
+/// The maximum number of unused bytes that removed records may leave in the tail (the unfinished
+/// last block). At this limit, the tail becomes a regular block even though it is not full.
 ///
-/// Only blocks are repacked. With frequent compactions, each record that remains in the tail could
-/// otherwise keep a whole page in memory.
+/// The tail is never repacked. Without this limit, each record that remains in the tail after
+/// frequent compactions could keep a whole page in memory.
 const MAX_TAIL_GAP_BYTES: usize = 256 << 10;
 
 /// A position after all records.
@@ -72,11 +74,12 @@ pub(super) struct FragmentationScan {
     pub(super) next: Option<Position>,
 }
 
-/// All records, ascending by position: blocks, then the tail, which receives new records.
+/// All records, in ascending order of position. The blocks come first. The tail follows them and
+/// receives new records.
 #[derive(Default)]
 pub(super) struct MvccHistory {
-    /// The blocks by id. The id of a block is the position of its original first record. It
-    /// stays the same when that record is removed.
+    /// The blocks by id. A block's id is the position of its first record when the block was
+    /// created. The id stays the same when that record is removed.
     ///
     /// Pinned histories share blocks. GC copies a shared block before it changes it.
     blocks: BTreeMap<Position, Arc<HistoryBlock>>,
@@ -91,7 +94,7 @@ impl MvccHistory {
         if !self.tail.reaches(position) {
             self.seal_tail();
         }
-        // The tail checks the order of its own records.
+        // Compare only with the last block. `self.tail.push` checks the order within the tail.
         debug_assert!(
             self.blocks
                 .last_key_value()
@@ -125,7 +128,8 @@ impl MvccHistory {
     /// The chunk is empty only if there are no such records. It does not borrow the history, and it
     /// stays the same when records are removed later.
     pub(super) fn chunk(&self, first: Position, last: Revision, max: usize) -> HistoryChunk {
-        // Returns the slots of the chunk in a block, or `None` if it has no record from `first` on.
+        // Returns the range of `block`'s slots that forms the chunk, or `None` if `block` has no
+        // record at or after `first`.
         let span = |block: &HistoryBlock| {
             let begin = block.slot_from(first);
             let begin = begin + block.slots()[begin..].iter().position(Option::is_some)?;
@@ -161,7 +165,7 @@ impl MvccHistory {
         self.tail.position(0).is_some_and(|first| first <= position)
     }
 
-    /// Speeds up the removal of these records (`prefetch.rs`).
+    /// Loads `records` and their slots into the processor's cache, to speed up their removal.
     pub(super) fn prefetch(&self, records: &[Record]) {
         for record in records {
             black_box(record.as_bytes().first().copied());
@@ -204,7 +208,7 @@ impl MvccHistory {
 
     /// Copies some records of a block into `pages`, starting at position `from`.
     ///
-    /// This frees the pages of the old records when no other records are left in them.
+    /// The purpose is to free the old pages: a page is freed once it has no records left.
     pub(super) fn repack(
         &mut self,
         block_id: Position,
@@ -302,8 +306,8 @@ impl MvccHistory {
         let after = self.blocks.range(block_id..).nth(1).map(|after| (own, after));
         let pair = before.into_iter().chain(after).find(|((_, left), (_, right))| {
             left.totals().records + right.totals().records <= BLOCK_RECORDS
-                // The merged block has the id of the left one, so the queue of blocks to repack
-                // would no longer find the right one.
+                // Do not merge if `right` is queued for repacking. The merged block keeps the id of
+                // `left`, so the queued id would no longer match a block.
                 && !right.is_queued
                 && right.last_position().is_some_and(|last| left.reaches(last))
         });
@@ -320,7 +324,7 @@ impl MvccHistory {
         self.blocks.values().filter(|block| block.has_gaps(2)).count()
     }
 
-    /// Returns the records at or before a revision. Later changes do not affect them.
+    /// Returns the records up to revision `upto`, as a copy that later changes do not affect.
     pub(super) fn pin(&self, upto: Revision) -> PinnedRecords {
         let end = (upto.next(), 0);
         let mut blocks: Vec<_> =
@@ -328,7 +332,7 @@ impl MvccHistory {
         if self.is_in_tail((upto, u32::MAX)) {
             blocks.push(Arc::new(self.tail.clone()));
         }
-        // Only the last of these blocks can also contain later records.
+        // Cut off the records after `upto`. Only the last block can contain any.
         if let Some(last) = blocks.last_mut().filter(|last| last.last_position() >= Some(end)) {
             Arc::make_mut(last).truncate(end);
         }

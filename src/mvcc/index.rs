@@ -6,15 +6,16 @@
 //! changes a key in the same leaf.
 //!
 //! No thread holds two tree locks at once, and a leaf lock is held only under a tree lock. Only the
-//! writer holds several leaf locks, and only shared ones (`prefetch.rs`). So these locks cannot
-//! deadlock, and a thread that holds the tree lock exclusively has exclusive access to every leaf.
+//! writer holds several leaf locks at once, and then all of them are read locks (`prefetch.rs`). So
+//! these locks cannot deadlock, and a thread that holds the tree lock exclusively has exclusive
+//! access to every leaf.
 //!
-//! Reads run on the callers' threads while the event loop writes. With one lock around one map, a
-//! get beside a busy writer takes 64 µs instead of 1 µs. Two levels of ordinary locks are enough,
-//! because a read fixes its revision first and ignores later versions: a range read that moves from
-//! leaf to leaf still returns one state. `scc::TreeIndex`, the best of the existing concurrent
-//! maps, scans ranges at half the speed of a standard map. A persistent map makes writes five times
-//! slower.
+//! Reads run on the callers' threads while the event loop writes. With one lock around one map,
+//! reading a key takes 64 µs instead of 1 µs while the writer is busy. Two levels of ordinary locks
+//! are enough, because a read fixes its revision first and ignores later versions: a range read
+//! that moves from leaf to leaf still returns one state. `scc::TreeIndex`, the best of the existing
+//! concurrent maps, scans ranges at half the speed of a standard map. A persistent map makes writes
+//! five times slower.
 
 use std::borrow::Cow;
 use std::ops::{ControlFlow, Range};
@@ -42,31 +43,32 @@ pub(super) struct KeyIndex {
     pub(super) tree: RwLock<KeyTree>,
     /// The newest readable revision. Raised only after all records up to it are in the tree.
     published: AtomicU64,
-    /// The compacted revision plus one, or 0 if the store was never compacted. Stored before
-    /// anything is discarded, and never above `published` plus one.
+    /// The compacted revision plus one, or 0 if the store was never compacted. The writer updates
+    /// it before it discards records. It never exceeds `published` plus one.
     compacted: AtomicU64,
     /// The revisions that long reads protect from garbage collection.
     pub(super) pins: RevisionPins,
     /// The same records as in the tree, by revision. While a thread holds the read lock, no record
-    /// is removed and the content is not replaced. The history then matches `published` and the GC
-    /// bound in `pins`.
+    /// is removed and the content is not replaced. The history is then consistent with `published`,
+    /// and with the revisions that `pins` reports as available.
     pub(super) history: RwLock<MvccHistory>,
     /// The sizes of the records in `history`.
     pub(super) sizes: RecordSizes,
-    /// The files with the values of all stubs in `history`. Set before a value is evicted.
+    /// The files that hold the evicted values of `history`. The writer sets them before it evicts.
     pub(super) files: RwLock<Option<Arc<dyn ValueFiles>>>,
-    /// Set before the first stub enters the tree, and never cleared.
+    /// Whether the tree may contain stubs (records whose value is only on disk). The writer sets it
+    /// before it adds the first stub, and never clears it.
     has_stubs: AtomicBool,
 }
 
-/// The error of a walk during which the whole tree was replaced.
+/// The error that a walk over the leaves returns if the whole tree was replaced meanwhile.
 #[derive(Debug)]
 pub(super) struct IndexReplaced;
 
 /// The range, starting point and direction of a walk over the leaves, see [`KeyIndex::walk`].
 pub(super) struct WalkRange<'a> {
     range: &'a KeyRange,
-    /// The keys up to and including this one, in the order of the walk, are skipped.
+    /// If set, the walk starts after this key. "After" refers to the direction in `order`.
     after: Option<&'a [u8]>,
     /// The order in which the keys are visited.
     order: Order,
@@ -109,13 +111,14 @@ impl KeyIndex {
         self.compacted.load(Ordering::Acquire).checked_sub(1).map(Revision::new)
     }
 
-    /// Returns the revision to read if `at` is requested.
+    /// Converts the requested revision `at` into the revision to read.
     ///
     /// `None` and revision 0 request the newest published revision. Fails if `at` is compacted or
     /// is not published yet.
     pub(super) fn resolve_revision(&self, at: Option<Revision>) -> Result<Revision> {
         let Some(at) = at.filter(|at| at.get() > 0) else { return Ok(self.published()) };
-        // Load the compacted revision first: the published revision, loaded later, is never lower.
+        // Load the compacted revision before the published one, so that `published` cannot be lower
+        // than `compacted`.
         if let Some(compacted) = self.compacted().filter(|compacted| at < *compacted) {
             return Err(Error::compacted(at, compacted));
         }
@@ -128,9 +131,10 @@ impl KeyIndex {
 
     /// Calls `read` with the revision to read, and checks afterwards that it is still readable.
     ///
-    /// A compaction raises the compacted revision before it discards anything, so a read that
-    /// missed a record sees the new bound and fails. A read of the newest state is repeated
-    /// instead. This happens at most once per compaction or replacement, so the loop ends.
+    /// A compaction raises the compacted revision before it discards anything. So if `read` has
+    /// missed a record, the check sees the new compacted revision, and the call fails. If `at`
+    /// requests the newest state, the call retries instead. It retries at most once per compaction
+    /// or replacement of the tree, so the loop ends.
     pub(super) fn read<T>(
         &self,
         at: Option<Revision>,
@@ -168,9 +172,9 @@ impl KeyIndex {
 
     /// Visits the leaves of `span` in order, and may skip those without live keys at revision `at`.
     ///
-    /// The tree lock is released from time to time, always at a fence key (the lower bound of a
-    /// leaf). The walk continues at the same fence key, in the leaf that covers it by then. Splits
-    /// and merges in between therefore neither hide a key nor show one twice.
+    /// The walk releases the tree lock from time to time, always at a fence key (the lower bound of
+    /// a leaf). It then looks up which leaf now covers that key, and continues there. Splits and
+    /// merges in between therefore neither hide a key nor show one twice.
     pub(super) fn walk(
         &self,
         span: &WalkRange<'_>,
@@ -234,7 +238,7 @@ impl KeyIndex {
     }
 }
 
-/// Methods for the writer. Only the writer changes the index, so what it has read stays valid.
+/// Methods for the writer. No other thread changes the index, so the writer's reads stay valid.
 impl KeyIndex {
     /// Adds a version of `key`: the record that `build` returns.
     ///
@@ -247,7 +251,7 @@ impl KeyIndex {
         let tree = self.tree.read();
         let mut needs_split = false;
         let update = tree.update_leaf(key, |leaf| {
-            // Readers can use the leaf while the record is allocated and filled.
+            // Take an upgradable lock, so that readers can use the leaf while `build` runs.
             let leaf = leaf.upgradable_read();
             let found = leaf.find(key);
             let slot = found.ok().map(|at| leaf.slot(at));
@@ -305,8 +309,8 @@ impl KeyIndex {
 
     /// Removes the versions that `records` supersede, for a compaction at `at`.
     ///
-    /// None of `records` is after `at`. A tombstone among them is removed too if it is before `at`.
-    /// Appends every removed version to `dropped`.
+    /// All of `records` must be at or before `at`. A tombstone in `records` is itself removed if it
+    /// is before `at`. Appends every removed version to `dropped`.
     ///
     /// Reads before `at` must already fail when this is called.
     pub(super) fn compact(&self, records: &[&Record], at: Revision, dropped: &mut Vec<Record>) {
@@ -318,7 +322,8 @@ impl KeyIndex {
             let mut leaf = leaf.write();
             let before = leaf.len();
             leaf.compact(record, is_discarded, dropped);
-            // Retry the merge after every fourth removal: the neighbors may have no room at first.
+            // Try to merge a sparse leaf with a neighbor. The neighbors may have no room at first,
+            // so try again after every fourth removed key.
             if leaf.len() < before && leaf.len() <= SPARSE_SLOTS && leaf.len().is_multiple_of(4) {
                 sparse.push(key);
             }
@@ -340,14 +345,14 @@ impl KeyIndex {
         }
     }
 
-    /// Replaces `old` in the tree by its copy `new`, which can be whole or a stub. Returns `new`.
+    /// Replaces `old` in the tree by its copy `new`, and returns `new`. The copy can be a stub.
     pub(super) fn replace(&self, old: &Record, new: Record) -> Record {
         self.tree.read().leaf_of(old.key()).write().relocate(old, new.clone());
         self.sizes.change_values(new.evictable_bytes(), old.evictable_bytes());
         new
     }
 
-    /// Announces to readers that they can meet stubs from now on.
+    /// Tells readers that the tree may contain stubs (records without their value) from now on.
     pub(super) fn expect_stubs(&self) {
         self.has_stubs.store(true, Ordering::Release);
     }
@@ -361,8 +366,9 @@ impl KeyIndex {
             self.expect_stubs();
         }
 
-        // Exchange the trees while the files are locked. A reader that gets the new files then also
-        // sees the new GC bound, and a reader that has seen the new tree never gets the old files.
+        // Swap the trees while `files` is locked. Then a reader that gets the new files also sees
+        // the new GC bound (`pins.rs`), and a reader that has seen the new tree never gets the old
+        // files.
         let mut files = self.files.write();
         self.swap_trees(other);
         std::mem::swap(&mut *files, &mut *other.files.write());
@@ -381,7 +387,8 @@ impl KeyIndex {
         let mut own_tree = self.tree.write();
         tree.epoch = own_tree.epoch + 1;
         std::mem::swap(&mut *own_tree, &mut tree);
-        // Change the bounds under the tree lock, so that a reader of the new tree also sees them.
+        // Swap the revisions and GC bounds while the tree is locked, so that a reader of the new
+        // tree also sees their new values.
         other.publish(self.published());
         other.set_compacted(self.compacted());
         self.pins.swap_gc_bounds(&other.pins);

@@ -11,9 +11,9 @@ use crate::error::{Error, ErrorKind, Result};
 
 /// A key and its value at some revision.
 ///
-/// It never changes, and it is cheap to clone. It keeps up to 64 KiB of other keys and values in
-/// memory, which are stored next to it. If you keep many of them for a long time, copy their keys
-/// and values.
+/// It never changes, and it is cheap to clone. A `KeyValue` shares its allocation with up to 64 KiB
+/// of other keys and values, and keeps them in memory. If you keep many `KeyValue`s for a long
+/// time, copy their keys and values instead.
 #[derive(Clone)]
 pub struct KeyValue {
     record: Record,
@@ -24,14 +24,15 @@ pub struct KeyValue {
 }
 
 impl KeyValue {
-    /// Wraps a record. It can be a tombstone only in an event that reports a deletion.
+    /// Wraps a record. The record may be a tombstone only in an event that reports a deletion.
     pub(crate) fn new(record: Record) -> Self {
         Self { record, hidden_prefix_len: 0, hides_value: false }
     }
 
-    /// Copies the key and the value, so that a cache can keep them without other records.
+    /// Returns a copy with its own allocation, so that caching it keeps no shared page in memory.
     pub(crate) fn detached(&self) -> Self {
-        // Do not copy a large hidden value: `value_len` reports 0, so a cache would not count it.
+        // Leave a large hidden value out of the copy. `value_len` reports 0 for a hidden value, so
+        // a cache would hold the bytes without counting them.
         let record = if self.hides_value { self.record.to_stub() } else { self.record.detached() };
         Self { record, ..*self }
     }
@@ -42,9 +43,10 @@ impl KeyValue {
         self
     }
 
-    /// Hides the first bytes of the key, which are `prefix`.
+    /// Hides `prefix` at the start of the key.
     ///
-    /// Any other key stays whole. Only a faulty member sends such a key to a client.
+    /// A key that does not start with `prefix` is left unchanged. Only a faulty member sends such a
+    /// key to a client.
     pub(crate) fn without_prefix(mut self, prefix: &[u8]) -> Self {
         let len = if self.record.key().starts_with(prefix) { prefix.len() } else { 0 };
         self.hidden_prefix_len = u32::try_from(len).expect("a key is shorter than 4 GiB");
@@ -62,7 +64,7 @@ impl KeyValue {
         !self.hides_value && self.record.is_stub()
     }
 
-    /// Returns the length of [`value`](Self::value), also if it must still be read.
+    /// Returns the length of [`value`](Self::value), even if the value is still on disk.
     pub(crate) fn value_len(&self) -> usize {
         if self.hides_value { 0 } else { self.record.value_len() }
     }
@@ -71,7 +73,7 @@ impl KeyValue {
         &self.record
     }
 
-    /// Replaces the record by a copy, for example a stub by its whole record.
+    /// Replaces the record by an equivalent one, for example after its value was read from disk.
     pub(super) fn set_record(&mut self, record: Record) {
         self.record = record;
     }
@@ -231,7 +233,7 @@ pub(crate) fn decode_text<'a>(bytes: &'a [u8], what: fmt::Arguments<'_>) -> Resu
     })
 }
 
-/// The encoding is a byte string with a record of the visible key and value.
+/// A `KeyValue` is encoded as a byte string that holds a record. Hidden parts are left out.
 impl Encode for KeyValue {
     const MIN_BYTES: usize = 14;
 

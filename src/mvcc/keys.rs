@@ -39,8 +39,9 @@ pub(super) const MIN_KEY: &[u8] = &[0];
 pub struct KeyRange {
     /// Empty only if the caller passed an empty key, which [`KeyRange::check`] rejects.
     start: Bytes,
-    /// As in etcd's requests: empty for the single key `start`, [`MIN_KEY`] for a range without an
-    /// end, or else the first key after the range.
+    /// The end of the range, encoded as in etcd's requests. It is empty if the range is the single
+    /// key `start`, and [`MIN_KEY`] if the range has no end. Otherwise it is the first key after
+    /// the range.
     end: Bytes,
 }
 
@@ -94,9 +95,9 @@ impl KeyRange {
         if end.as_ref() > MIN_KEY {
             return Self { start, end };
         }
-        // No key is before `end`, so the range is empty. But an empty end means a single key, and
-        // `MIN_KEY` means no end, so use the empty range `start..start` instead. For the same
-        // reason, replace a `start` that is `MIN_KEY` by a larger key.
+        // No key is before `end`, so the range is empty. Store it as `start..start`, because `end`
+        // has a special meaning here: an empty `end` means a single key, and `MIN_KEY` means no
+        // end. If `start` is `MIN_KEY`, `start..start` would also have no end, so use a larger key.
         let start = if start == MIN_KEY { Bytes::from_static(&[0, 0]) } else { start };
         Self { end: start.clone(), start }
     }
@@ -191,8 +192,9 @@ pub trait IntoBytes {
 
 /// Implements [`IntoBytes`] and the conversion into the range of a single key.
 ///
-/// The types are listed, because an implementation for every `Into<Bytes>` would conflict with the
-/// conversions of `Range`, `RangeFrom`, `RangeTo` and `RangeFull`.
+/// The macro is called with an explicit list of types, because an implementation for every
+/// `Into<Bytes>` would conflict with the conversions of `Range`, `RangeFrom`, `RangeTo` and
+/// `RangeFull`.
 macro_rules! impl_into_bytes {
     ($($key:ty: $value:ident => $bytes:expr),+ $(,)?) => {$(
         impl IntoBytes for $key {

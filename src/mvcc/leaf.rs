@@ -11,15 +11,15 @@ use crate::base::ids::Revision;
 
 /// The maximum number of keys in a leaf.
 ///
-/// More keys would make the index flatter, but readers of a leaf wait while the writer moves up to
-/// this many slots.
+/// More keys would make the index flatter, but would block readers for longer. Readers of a leaf
+/// wait while the writer shifts its slots, and the writer may have to shift all of them.
 pub(super) const LEAF_SLOTS: usize = 64;
 
 /// A key and its newest version.
 struct KeySlot {
     newest: Record,
-    /// A copy of the tag of `newest`. With it, a count or a read of the current state can skip
-    /// the record without fetching it from memory.
+    /// A copy of `newest.tag()`: the record's main revision and whether it is live. Counts and
+    /// reads of the current state check this copy, which avoids a cache miss on the record.
     tag: RecordTag,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct KeyVersions<'a> {
     slot: &'a KeySlot,
     /// The older versions of all keys in the leaf.
     older: &'a OlderVersions,
-    /// The index of the slot.
+    /// The index of `slot` in the leaf.
     at: usize,
 }
 
@@ -72,7 +72,7 @@ impl<'a> KeyVersions<'a> {
         older.get(visible.checked_sub(1)?).filter(|record| !record.is_tombstone())
     }
 
-    /// Returns the version that a read at `at` sees, which can be in the middle of a revision.
+    /// Returns the version that a read at `at` sees. `at` can be in the middle of a transaction.
     fn live_at_point(self, at: ReadPoint) -> Option<&'a Record> {
         if at.changes == 0 {
             return self.live_at(at.revision);
@@ -101,7 +101,7 @@ impl<'a> KeyVersions<'a> {
     }
 }
 
-/// A key and its versions, from which a leaf is built.
+/// A key and its versions, as input for building a leaf during a restore.
 pub(super) struct RestoredKey {
     newest: Record,
     older: Option<KeyHistory>,
@@ -152,7 +152,7 @@ pub(super) struct Leaf {
 struct VersionLocation {
     /// The index of the slot of the record's key.
     at: usize,
-    /// The number of versions of that key before the record.
+    /// The number of the key's versions that are older than the record.
     before: usize,
 }
 
@@ -163,9 +163,9 @@ pub(super) struct LivenessChange {
     pub(super) is_live: bool,
 }
 
-/// Returns the eight bytes of `key` after the first `prefix_len`, as a number.
+/// Returns the *head* of `key`: the eight bytes after the first `prefix_len` bytes, as a number.
 ///
-/// These numbers have the order of the keys. A key that is too short is padded with zeros.
+/// Heads sort in the same order as their keys. A key that is too short is padded with zeros.
 pub(super) fn key_head(key: &[u8], prefix_len: usize) -> u64 {
     let rest = key.get(prefix_len..).unwrap_or_default();
     if let Some(bytes) = rest.first_chunk() {
@@ -246,7 +246,9 @@ impl Leaf {
         black_box((self.len, lines.fold(0, |all, head| all | head)));
     }
 
-    /// Returns the slot in which `key` usually is, if the leaf has it. Reads no record.
+    /// Guesses the slot of `key` from the heads alone, without reading a record.
+    ///
+    /// The guess can be wrong if another key has the same head.
     pub(super) fn likely_slot(&self, key: &[u8]) -> Option<KeyVersions<'_>> {
         let head = key_head(key, self.prefix_len);
         self.heads[..self.len].binary_search(&head).ok().map(|at| self.slot(at))
@@ -285,9 +287,10 @@ impl Leaf {
         self.slot(self.find(key).ok()?).live_at(at)
     }
 
-    /// Adds a version at the index that [`Leaf::find`] returned for its key.
+    /// Adds `record` as the newest version of its key. `found` is the result of [`Leaf::find`] for
+    /// that key.
     ///
-    /// Returns the change if it created or deleted the key.
+    /// Returns `Some` if the record creates or deletes the key.
     pub(super) fn put(
         &mut self,
         found: Result<usize, usize>,
@@ -339,7 +342,7 @@ impl Leaf {
         Revision::new(newest.unwrap_or(0))
     }
 
-    /// Returns the index of a key that the leaf has. Usually reads no record.
+    /// Returns the slot index of `key`, which must be in the leaf. Usually reads no record.
     fn find_present(&self, key: &[u8]) -> usize {
         let head = key_head(key, self.prefix_len);
         let heads = &self.heads[..self.len];
@@ -368,7 +371,7 @@ impl Leaf {
         VersionLocation { at, before }
     }
 
-    /// Moves the versions before `record` to `dropped`.
+    /// Removes the key's versions that are older than `record`, and appends them to `dropped`.
     ///
     /// If `is_discarded`, the record is a tombstone and is dropped too. Removes the slot if no
     /// version is left.
@@ -405,14 +408,14 @@ impl Leaf {
         self.split_off(if slot_index >= self.len { self.len } else { self.len / 2 })
     }
 
-    /// Moves the slots from index `from` on to a new leaf.
+    /// Moves `slots[from..]` to a new leaf.
     fn split_off(&mut self, from: usize) -> Self {
         let mut right = Self { prefix_len: self.prefix_len, ..Self::new() };
         right.append_from(self, from);
         right
     }
 
-    /// Moves slots between this leaf and `right`, the next one, until each has half of them.
+    /// Moves slots between this leaf and `right`, the next one, until both are equally full.
     pub(super) fn balance(&mut self, right: &mut Self) {
         let half = (self.len + right.len) / 2;
         if self.len > half {
@@ -431,7 +434,7 @@ impl Leaf {
         self.append_from(right, 0);
     }
 
-    /// Moves the slots of `other` from index `from` on to the end of this leaf. They must fit.
+    /// Moves `other.slots[from..]` to the end of this leaf. They must fit.
     fn append_from(&mut self, other: &mut Self, from: usize) {
         let taken = &mut other.slots[from..other.len];
         let room = &mut self.slots[self.len..self.len + taken.len()];
@@ -444,7 +447,9 @@ impl Leaf {
         self.rebuild_heads();
     }
 
-    /// Returns the last main revision that created or deleted a key, based on remaining versions.
+    /// Returns the last main revision that created or deleted a key in this leaf.
+    ///
+    /// Only the versions that are still in the leaf are considered.
     pub(super) fn last_change(&self) -> u64 {
         let last_change = |key: KeyVersions<'_>| {
             let mut live = false;
@@ -476,7 +481,7 @@ impl Leaf {
 
 #[cfg(test)]
 impl Leaf {
-    /// Asserts the invariants of a leaf between these fence keys.
+    /// Asserts the leaf's invariants. Its keys must be at least `fence` and less than `next`.
     pub(super) fn verify(&self, fence: &[u8], next: Option<&[u8]>) {
         assert!(self.slots.iter().take(self.len).all(Option::is_some));
         assert!(self.slots.iter().skip(self.len).all(Option::is_none));

@@ -8,8 +8,9 @@ use crate::base::ids::Revision;
 
 /// The number of live keys below a node, and the revision that last changed this number.
 ///
-/// The writer updates the count while readers load it, and both hold the tree lock shared. This is
-/// safe because a reader at revision `at` uses the count only if it includes no change after `at`:
+/// The writer updates the count while readers load it, and both hold only the tree's read lock.
+/// This is safe because a reader at revision `at` uses the count only if it includes no change
+/// after `at`:
 ///
 /// - The writer stores `last_change` and then `live` with release ordering. A reader loads `live`
 ///   with acquire ordering and then `last_change`. A reader that sees a change in the count
@@ -21,8 +22,9 @@ use crate::base::ids::Revision;
 pub(super) struct LiveCount {
     /// The number of keys whose newest version is not a tombstone.
     live: AtomicUsize,
-    /// No key below the node was created or deleted after this main revision. A put on a live key
-    /// does neither. Decreases only when nodes are split or merged, under the exclusive tree lock.
+    /// An upper bound for the last main revision that created or deleted a key below the node.
+    /// Overwriting a live key does not change it. It decreases only when nodes are split or merged,
+    /// under the exclusive tree lock.
     last_change: AtomicU64,
 }
 
@@ -56,7 +58,9 @@ impl LiveCount {
         (last_change <= at.get()).then_some(live)
     }
 
-    /// Adds a change to the count. Only the single writer calls this, so no update is lost.
+    /// Updates the count for a created or deleted key.
+    ///
+    /// Only the single writer calls this, so the separate load and store cannot lose an update.
     pub(super) fn apply(&self, change: LivenessChange) {
         let live = self.live.load(Relaxed);
         let live = if change.is_live {

@@ -14,12 +14,13 @@ use crate::error::Result;
 /// sockets again, and the transport may use the same runtime.
 pub const STEP_KEYS: usize = 4096;
 
-/// A read fails when it has lost its pin this many times.
+/// The number of attempts before a read fails. An attempt is lost if the read lags so far behind
+/// that GC ignores its pin and frees records that the read needs.
 const MAX_ATTEMPTS: u32 = 3;
 
-/// Work that compares values, and pauses when they must be read from disk.
+/// A computation that compares values, and pauses when it needs values that are only on disk.
 pub trait NeedsValues {
-    /// Returns the stubs whose values the next step needs, up to a full batch.
+    /// Returns up to one batch of keys whose values must be read from disk for the next step.
     fn missing(&self) -> Vec<KeyValue>;
 
     /// Receives the keys that [`missing`](Self::missing) has returned, now with their values.
@@ -65,8 +66,9 @@ impl ReadInSteps for Query {
 
 /// The progress of a read of the published state.
 ///
-/// Most reads need one step. The others pin their revision after it, so that a compaction does not
-/// disturb them. If the pin falls too far behind, the read starts again, up to [`MAX_ATTEMPTS`].
+/// Most reads need one step. A longer read pins its revision after the first step, so that GC keeps
+/// the records it needs. If the pin falls too far behind, the read starts again. It makes up to
+/// [`MAX_ATTEMPTS`] attempts.
 pub struct LongRead<R: ReadInSteps> {
     started: Option<StartedRead<R::Progress>>,
     /// The number of attempts that have failed because GC ignored their pin.
@@ -77,10 +79,10 @@ pub struct LongRead<R: ReadInSteps> {
 
 /// The current attempt of a [`LongRead`].
 struct StartedRead<P> {
-    /// The newest and the compacted revision when the read started.
+    /// The newest revision when this attempt started. `compacted` is from the same moment.
     revision: Revision,
     compacted: Option<Revision>,
-    /// `None` during the first step.
+    /// The pin that protects the read's revisions from GC. `None` during the first step.
     pin: Option<RevisionPin>,
     progress: P,
 }
@@ -92,7 +94,7 @@ impl<R: ReadInSteps> Default for LongRead<R> {
 }
 
 impl<R: ReadInSteps> LongRead<R> {
-    /// Returns the oldest revision that the read has seen since it has last started.
+    /// Returns the oldest revision that the current attempt has read.
     pub fn oldest_revision(&self) -> Revision {
         self.oldest
     }
@@ -121,7 +123,7 @@ impl<R: ReadInSteps> LongRead<R> {
             let oldest = read.oldest_revision().unwrap_or(started.revision);
             oldest.min(started.revision).max(started.compacted.unwrap_or_default())
         };
-        // Check that GC has freed nothing that this step has needed.
+        // The step's result is valid only if GC has not freed any record that the step needed.
         let is_intact = match &started.pin {
             Some(pin) => match pin.check(pin.revision()) {
                 Ok(()) => true,
@@ -159,9 +161,9 @@ impl<R: ReadInSteps> NeedsValues for LongRead<R> {
     }
 }
 
-/// A range read of a write transaction that the writer leaves to the caller's thread.
+/// A range read that is part of a write transaction, but runs later on the caller's thread.
 ///
-/// It sees the changes that the transaction has made before the read, and no later ones. A pin
+/// The read sees the transaction's earlier changes, but not its later changes. A pin
 /// keeps that state readable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeferredRange {
@@ -181,7 +183,8 @@ impl DeferredRange {
     /// Fails if the pin has fallen too far behind.
     pub fn step(&self, scan: &mut RangeScan, budget: &mut usize) -> Result<Option<RangePage>> {
         let page = scan.step(self.pin.index(), &self.query, self.at, budget);
-        // The pin can be older than the read, because only published revisions can be pinned.
+        // Check the read's own revision. The pinned revision can be older, because only published
+        // revisions can be pinned.
         self.pin.check(self.at.revision)?;
         match page {
             Ok(page) => Ok(page),

@@ -74,7 +74,7 @@
 //!
 //! # Compaction
 //!
-//! A compaction at revision R discards what no read at R or later can see. Of each key, it keeps
+//! A compaction at revision R discards what no read at R or later can see. For each key, it keeps
 //! the last record at or before R, and all records after R. If that last record is a tombstone, it
 //! is discarded too, unless it is exactly at R: a watcher that starts at R must still receive the
 //! deletion. In the example, a compaction at 4 leaves b, c, `(4,2) a deleted` and `(5,0)`.
@@ -90,9 +90,10 @@
 //!
 //! # Values on disk
 //!
-//! A snapshot saves the records in history files. Beyond a budget, the oldest saved values then
-//! leave the memory (`evict.rs`), and their records become *stubs*. Keys and metadata always stay,
-//! so only a read that returns or compares such a value needs a file (`value_files.rs`).
+//! A snapshot saves the records in history files. When the values in memory exceed their budget,
+//! the store drops the oldest saved values from memory (`evict.rs`), and their records become
+//! *stubs*. Keys and metadata always stay, so only a read that returns or compares such a value
+//! needs a file (`value_files.rs`).
 //!
 //! # Watchers
 //!
@@ -191,11 +192,12 @@ const INITIAL_REVISION: Revision = Revision::new(1);
 /// The greatest valid revision. The index stores revisions in 63 bits.
 const MAX_REVISION: Revision = Revision::new(u64::MAX >> 1);
 
-/// The store, as its only writer uses it. Other threads read it through a [`MvccReader`].
+/// The writer's side of the store. There is only one writer. Other threads read the store through a
+/// [`MvccReader`].
 pub struct Mvcc {
     index: Arc<KeyIndex>,
-    /// The newest revision written, published or not. Never decreases, except when a transaction is
-    /// suspended: its revision does not count until it continues.
+    /// The newest revision written, published or not. It decreases only when a transaction is
+    /// suspended: the transaction's revision is then excluded until the transaction continues.
     revision: Revision,
     /// The suspended write transaction, if there is one. It must end before another one can begin.
     suspended: Option<SuspendedTxn>,
@@ -210,17 +212,18 @@ pub struct Mvcc {
     /// The progress of garbage collection.
     gc: GcProgress,
     eviction: Eviction,
-    /// The total size of the values written so far that can be evicted.
+    /// The total size of the evictable values that were written so far.
     written_value_bytes: u64,
-    /// The memory of new records.
+    /// The memory pages in which new records are allocated.
     pages: RecordPages,
-    /// The memory of the records that garbage collection copies.
+    /// The memory pages into which garbage collection copies the records that it repacks.
     packed_pages: RecordPages,
 }
 
 /// The size of the store, including the values that are only on disk.
 ///
-/// Compacted records count until they are garbage collected, so members can differ.
+/// Compacted records count until they are garbage collected, so the numbers can differ between
+/// members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MvccStats {
     /// The number of live keys.
@@ -264,10 +267,10 @@ impl Mvcc {
         MvccView::new(&self.index, self.revision, self.compacted())
     }
 
-    /// Returns the number of live keys in a range, with the changes of a suspended transaction.
+    /// Returns the number of live keys in `range`, including a suspended transaction's changes.
     ///
-    /// This takes logarithmic time, because the stored counts of the tree describe the newest
-    /// state, so the query can use all of them.
+    /// This takes logarithmic time. Each tree node stores its number of live keys in the newest
+    /// state, so the query adds up these numbers instead of visiting the keys.
     pub fn count_newest(&self, range: &KeyRange) -> usize {
         let view = MvccView::new(&self.index, self.revision.next(), self.compacted());
         let page = view.query(&Query { count_only: true, ..Query::new(range.clone()) });
@@ -312,7 +315,9 @@ impl Mvcc {
         MvccStats { keys, versions, bytes: sizes.all(), live_bytes: sizes.live() }
     }
 
-    /// Counts records as superseded at revision `at`: only reads before it need them.
+    /// Updates the sizes and the hash for `records`, which revision `at` overwrites or deletes.
+    ///
+    /// A deletion also passes its own tombstone, which counts as history from the start.
     fn supersede<'r>(&mut self, at: Revision, records: impl IntoIterator<Item = &'r Record>) {
         for record in records {
             self.superseded.add(at, record.size());
@@ -355,7 +360,8 @@ impl Mvcc {
         self.index.sizes.live() as u64
     }
 
-    /// Returns the size of all records that only reads of past revisions need, in bytes.
+    /// Returns the total size in bytes of the records that are kept only for reads of past
+    /// revisions.
     ///
     /// Compacted records do not count, because no new read can see them.
     pub fn history_bytes(&self) -> u64 {
@@ -369,12 +375,12 @@ impl Mvcc {
         (sizes.all() - sizes.readable()) as u64
     }
 
-    /// Returns the oldest revision that can stay readable if the history has at most `bytes`.
+    /// Returns the oldest revision that can stay readable if `history_bytes` is limited to `bytes`.
     pub fn oldest_within(&self, bytes: u64) -> Revision {
         self.superseded.oldest_within(bytes)
     }
 
-    /// Returns the oldest revision that can stay in memory if the garbage has at most `bytes`.
+    /// Returns the oldest revision that can stay in memory if garbage is limited to `bytes`.
     pub fn oldest_within_garbage(&self, bytes: u64) -> Revision {
         let readable = self.superseded.after(self.compacted().unwrap_or_default());
         self.oldest_within(readable.saturating_add(bytes))
@@ -411,8 +417,9 @@ impl Mvcc {
     /// Every read sees either the old or the new content. Returns the old content: freeing it takes
     /// a while, so the caller can do that on another thread.
     pub fn replace(&mut self, other: Self) -> Self {
-        // The readers hold this store's `Arc` of the index. So the contents of the two indexes are
-        // exchanged, and each `Arc` is swapped twice, which leaves it where it was.
+        // Existing readers share `self.index`, so that `Arc` must stay in `self`. First exchange
+        // the contents of the two indexes. Then swap the `Arc`s, so that the final swap of the
+        // whole structs puts each `Arc` back.
         let mut old = other;
         self.index.swap(&old.index);
         std::mem::swap(&mut self.index, &mut old.index);

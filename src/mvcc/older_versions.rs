@@ -8,17 +8,17 @@ use super::record::Record;
 
 /// The maximum number of versions that [`VersionQueue`] stores inline.
 ///
-/// With seven, the type is larger than 120 bytes, which avoids long pauses with glibc. glibc keeps
-/// freed chunks of up to that size in separate lists and merges all of them at the next large
-/// allocation. After a compaction of a million keys, that took up to 170 ms.
+/// Seven versions make `VersionQueue` larger than 120 bytes, which avoids long pauses with glibc.
+/// glibc keeps freed chunks of up to that size in separate lists and merges all of them at the next
+/// large allocation. After a compaction of a million keys, that took up to 170 ms.
 const MAX_INLINE: usize = 7;
 
-/// The number of keys by which the capacity of [`OlderVersions`] grows.
+/// The capacity of [`OlderVersions`] grows in steps of this many keys.
 ///
-/// This many items take more than 120 bytes, for the reason given at [`MAX_INLINE`].
+/// This makes each allocation larger than 120 bytes. [`MAX_INLINE`] explains why that matters.
 const GROWTH: usize = 8;
 
-/// The older versions of all keys in a leaf. A key without any takes only one bit.
+/// The older versions of all keys in a leaf. A key with no older version takes only one bit.
 #[derive(Default)]
 pub(super) struct OlderVersions {
     /// Bit `n` is set if the key in slot `n` has older versions.
@@ -30,15 +30,15 @@ pub(super) struct OlderVersions {
 /// The older versions of one key, in ascending order. There is at least one.
 pub(super) enum KeyHistory {
     One(Record),
-    /// Boxed, because few keys have several.
+    /// Two or more versions. They are boxed because this case is rare.
     Several(Box<VersionQueue>),
 }
 
 /// Several versions of a key, in ascending order.
 pub(super) enum VersionQueue {
-    /// The versions are part of this value. This suffices for most keys.
+    /// Up to `MAX_INLINE` versions, without a separate allocation. This suffices for most keys.
     Inline(SmallVec<[Record; MAX_INLINE]>),
-    /// A queue, because garbage collection removes versions from the front and many can remain.
+    /// More versions. A `VecDeque` lets GC remove the oldest versions without moving the others.
     Queue(VecDeque<Record>),
 }
 
@@ -48,7 +48,8 @@ fn mask(count: usize) -> u64 {
 }
 
 impl OlderVersions {
-    /// Returns the index in `items` for a slot: the number of set bits before its own.
+    /// Returns the index of `slot` in `items`. The index equals the number of set bits below bit
+    /// `slot`.
     ///
     /// The index is `Ok` if the slot has older versions, or else `Err`, as in a binary search.
     fn index_of(&self, slot: usize) -> Result<usize, usize> {
@@ -66,7 +67,7 @@ impl OlderVersions {
         Some(&mut self.items[at])
     }
 
-    /// Adds a version, which is newer than the others of its key.
+    /// Appends `record` to the older versions of `slot`. It must be newer than all of them.
     pub(super) fn push(&mut self, slot: usize, record: Record) {
         match self.index_of(slot) {
             Ok(at) => self.items[at].push(record),
@@ -118,23 +119,24 @@ impl OlderVersions {
         }
     }
 
-    /// Inserts a slot without older versions, and moves the ones after it.
+    /// Inserts a slot without older versions, and shifts the following slots up by one.
     pub(super) fn insert_slot(&mut self, slot: usize) {
         let before = self.slots & mask(slot);
         self.slots = before | (self.slots & !mask(slot)) << 1;
     }
 
-    /// Removes a slot, which has no older versions, and moves the ones after it.
+    /// Removes a slot, which must have no older versions, and shifts the following slots down.
     pub(super) fn remove_slot(&mut self, slot: usize) {
         assert!(self.index_of(slot).is_err(), "a removed slot has no older versions");
         let before = self.slots & mask(slot);
         self.slots = before | (self.slots & !mask(slot)) >> 1;
     }
 
-    /// Moves the versions of the slots from `from` on to `target`, where they start at slot `to`.
+    /// Moves the versions of slots `from..` to the slots `to..` of `target`.
     pub(super) fn move_to(&mut self, from: usize, target: &mut Self, to: usize) {
         let (Ok(at) | Err(at)) = self.index_of(from);
-        // If nothing moves, `from` and `to` can be 64, which is no valid shift.
+        // Skip the shift if nothing moves. In that case `from` or `to` can be 64, and a shift by 64
+        // overflows.
         if at < self.items.len() {
             target.slots |= self.slots >> from << to;
         }
@@ -194,7 +196,8 @@ impl KeyHistory {
     pub(super) fn push(&mut self, record: Record) {
         match self {
             Self::One(_) => {
-                // Move the first version, because a clone would fetch its page from memory.
+                // Move the existing record instead of cloning it. A clone would touch the record's
+                // page, which is probably not in the processor's cache.
                 let queue = Box::new(VersionQueue::Inline(SmallVec::new()));
                 if let Self::One(first) = std::mem::replace(self, Self::Several(queue)) {
                     self.push(first);

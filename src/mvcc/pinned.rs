@@ -1,8 +1,8 @@
-//! The history at one moment, from which state snapshots and hashes are made.
+//! A pinned history: a frozen copy of the history, used to make state snapshots and hashes.
 //!
-//! It is the same on all members that have applied the same entries, regardless of how far garbage
-//! collection (GC) has come on each of them. For this, it leaves out the records that a complete GC
-//! would have freed. The thread that reads the history finds these records in one pass over it.
+//! The copy is the same on all members that have applied the same entries, regardless of each
+//! member's progress in garbage collection (GC). To achieve this, it leaves out the records that a
+//! complete GC would have freed. The reading thread finds these records in one pass over the copy.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,7 +21,8 @@ const BATCH_RECORDS: usize = 1024;
 /// The history at one moment. See the module documentation.
 #[derive(Clone)]
 pub struct PinnedHistory {
-    /// All records at that moment, including garbage.
+    /// All records that existed when the history was pinned. They include garbage: records that are
+    /// compacted, but not yet freed.
     records: PinnedRecords,
     revision: Revision,
     compacted: Option<Revision>,
@@ -47,12 +48,12 @@ impl PinnedHistory {
         }
     }
 
-    /// Returns [`Mvcc::collected`] as it was at that moment.
+    /// Returns [`Mvcc::collected`] as it was when the history was pinned.
     pub fn collected(&self) -> Option<Revision> {
         self.collected
     }
 
-    /// Returns [`Mvcc::live_hash`] as it was at that moment.
+    /// Returns [`Mvcc::live_hash`] as it was when the history was pinned.
     pub fn live_hash(&self) -> u64 {
         self.live_hash
     }
@@ -67,7 +68,7 @@ impl PinnedHistory {
         self.records.iter_in(range)
     }
 
-    /// Returns the records in a range, without keeping all the others in memory.
+    /// Returns the records in `range`. The result does not keep the whole history in memory.
     pub fn part(&self, range: Range<Position>) -> HistoryPart {
         HistoryPart { records: self.records.part(&range), range, files: self.files.clone() }
     }
@@ -87,7 +88,8 @@ impl PinnedHistory {
         self.records.large_value_bytes()
     }
 
-    /// Returns `records` with their values. They must be from this history, ascending by position.
+    /// Returns `records` with their values. The records must come from this history, in ascending
+    /// order of position.
     ///
     /// The iterator blocks while it reads the values of stubs from disk.
     pub fn whole<'a>(
@@ -112,10 +114,11 @@ impl PinnedHistory {
         self.records().count()
     }
 
-    /// Returns the records by position, without garbage. The first call can scan all records.
+    /// Returns the records in order of position, without garbage. The first call may scan all
+    /// records.
     ///
-    /// These are all records after the compacted revision, and the older ones that the compaction
-    /// keeps.
+    /// The result has all records after the compacted revision, and the older records that the
+    /// compaction keeps.
     pub fn records(&self) -> impl Iterator<Item = &Record> {
         let garbage = self.garbage();
         let records = self.records.iter().zip(0..);
@@ -135,15 +138,17 @@ impl PinnedHistory {
         })
     }
 
-    /// Returns all records by position, including garbage.
+    /// Returns all records in order of position, including garbage.
     pub fn all_records(&self) -> impl Iterator<Item = &Record> {
         self.records.iter()
     }
 
-    /// Returns whether each record is garbage, from the newest on. Empty if there is no garbage.
+    /// Yields, for each record, whether it is garbage. The newest record comes first. Yields
+    /// nothing if GC was complete when the history was pinned.
     ///
-    /// At or before the compacted revision, only the newest record of each key is kept, unless it
-    /// is a tombstone before that revision.
+    /// Only records at or before the compacted revision can be garbage. Of these, each key keeps
+    /// only its newest record. That record is garbage too if it is a tombstone before the compacted
+    /// revision.
     pub(super) fn find_garbage(&self) -> impl Iterator<Item = bool> {
         let uncollected = self.compacted.filter(|_| self.collected != self.compacted);
         let mut seen_keys = BTreeSet::new();
@@ -172,7 +177,7 @@ impl HistoryPart {
     }
 }
 
-/// Returns `records` with their values, which it reads from `files` one batch at a time.
+/// Returns `records` with their values. Reads the values from `files`, one batch at a time.
 fn whole<'a>(
     files: Option<&dyn ValueFiles>,
     mut records: impl Iterator<Item = &'a Record>,

@@ -6,9 +6,9 @@
 //! configured number of revisions, GC ignores it, and its reads fail like any read of a compacted
 //! revision.
 //!
-//! A pinned read returns either exactly the state at its revision or an error. For this, the writer
-//! raises the *GC bound*, the revision up to which compacted records may be freed, before it frees
-//! anything. A read checks that bound after it has read.
+//! A pinned read returns either exactly the state at its revision or an error. The *GC bound*
+//! ensures this. It is the revision up to which compacted records may be freed. The writer raises
+//! the bound before it frees anything, and a reader checks the bound after reading.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,19 +24,20 @@ use crate::error::{Error, Result};
 /// The pins of a store, and the bound up to which records may be freed.
 #[derive(Default)]
 pub(super) struct RevisionPins {
-    /// The number of pins per revision. Never contains 0.
+    /// The number of pins on each revision. A revision without pins has no entry.
     counts: Mutex<BTreeMap<Revision, usize>>,
-    /// The GC bound plus one, or 0 if nothing may be freed. Stored before anything is freed. The
-    /// bound is never after the compacted revision.
+    /// The GC bound plus one, or 0 if nothing may be freed. The writer updates it before it frees
+    /// records. The bound never exceeds the compacted revision.
     gc_bound: AtomicU64,
 }
 
 impl RevisionPins {
     /// Raises the GC bound and returns it.
     ///
-    /// The new bound is `compacted`, or an earlier revision if a pin or the watcher at `watched`
-    /// still needs it. Pins and watchers before `min_protected` are ignored. From now on, all reads
-    /// before the new bound fail, pinned or not.
+    /// The new bound is `compacted`, or an earlier revision that a pin or a watcher still needs.
+    /// `watched` is the oldest revision that a watcher has yet to read. Pins and watchers before
+    /// `min_protected` are ignored. From now on, all reads before the new bound fail, pinned or
+    /// not.
     pub(super) fn advance_gc_bound(
         &self,
         compacted: Revision,
@@ -45,20 +46,21 @@ impl RevisionPins {
     ) -> Revision {
         let counts = self.counts.lock();
         let oldest_pin = counts.range(min_protected..).next().map(|(revision, _)| *revision);
-        // A watcher can request previous values, so keep the state before its first change too.
+        // Also keep the state before a watcher's first unread change, because the watcher can
+        // request previous values.
         let before = |revision: Revision| Revision::new(revision.get().saturating_sub(1));
         let watched = watched.filter(|watched| *watched >= min_protected);
         let watched = watched.map(|watched| before(watched).max(min_protected));
         let goal = oldest_pin.into_iter().chain(watched).fold(compacted, Revision::min);
-        // Store the bound while the pins are locked. A pin that is created afterwards cannot be
-        // before the bound, because it cannot be before the compacted revision.
+        // Store the bound while `counts` is locked, so that no pin is added in between. A later pin
+        // is safe: it is at or after the compacted revision, and so at or after the bound.
         self.gc_bound.fetch_max(goal.get() + 1, Ordering::AcqRel);
         goal
     }
 
     /// Returns the GC bound: compacted records up to this revision may be freed already.
     ///
-    /// After the content is replaced, this is the bound of the new content.
+    /// After a snapshot has replaced the store's content, this is the new content's bound.
     pub(super) fn collected(&self) -> Revision {
         Revision::new(self.gc_bound.load(Ordering::Acquire).saturating_sub(1))
     }
@@ -69,7 +71,7 @@ impl RevisionPins {
         self.gc_bound.store(stored, Ordering::Release);
     }
 
-    /// Exchanges the GC bounds of two stores whose contents are exchanged. The pins stay.
+    /// Swaps the GC bounds when two stores swap their contents. Each store keeps its own pins.
     pub(super) fn swap_gc_bounds(&self, other: &Self) {
         let ours = self.gc_bound.swap(other.gc_bound.load(Ordering::Acquire), Ordering::AcqRel);
         other.gc_bound.store(ours, Ordering::Release);

@@ -1,7 +1,8 @@
-//! A compact list of positions, which tells which records exist or are requested.
+//! A compact list of record positions, used to describe a set of existing or requested records.
 //!
-//! The list consists of *runs*. A run has either the first changes of consecutive revisions, or
-//! consecutive changes of one revision. Each run is two or three compact numbers:
+//! The list consists of *runs*. A run either steps through main revisions, as in `(5,0) (6,0)`, or
+//! through sub-revisions, as in `(5,1) (5,2)`. Each run is encoded as two or three variable-length
+//! integers:
 //!
 //! ```text
 //!   1. (length - 1) * 4, plus 2 if the run is within one revision, plus 1 if number 3 follows
@@ -27,7 +28,7 @@ pub struct PositionList {
 struct PositionRun {
     first: Position,
     len: u64,
-    /// Whether the sub-revision counts up, and not the main revision.
+    /// True if the run steps through sub-revisions, false if it steps through main revisions.
     is_within_revision: bool,
 }
 
@@ -107,7 +108,7 @@ impl PositionRun {
         self.nth(self.len - 1)
     }
 
-    /// Adds a position if it continues the run, and returns whether it does.
+    /// Appends `position` if it directly continues the run. Returns whether it was appended.
     fn extend(&mut self, position: Position) -> bool {
         let (main, sub) = self.last();
         let is_within = position == (main, sub + 1);
@@ -121,7 +122,9 @@ impl PositionRun {
         fits
     }
 
-    /// Appends the run. `last_main` is the last main revision of the previous run, and is updated.
+    /// Encodes the run into `out`.
+    ///
+    /// `last_main` is the previous run's last main revision. The call sets it to this run's last.
     fn write(self, last_main: &mut u64, out: &mut BytesMut) {
         let (main, sub) = self.first;
         let flags = u64::from(self.is_within_revision) << 1 | u64::from(sub > 0);
@@ -135,7 +138,7 @@ impl PositionRun {
         *last_main = self.last().0.get();
     }
 
-    /// Reads a run. Returns `None` if it is truncated, or has a position that no store reaches.
+    /// Reads a run. Returns `None` if it is truncated, or if a position is out of range.
     fn read(reader: &mut ByteReader, last_main: &mut u64) -> Option<Self> {
         let head = u64::decode_from(reader, "run").ok()?;
         let distance = u64::decode_from(reader, "run").ok()?;
@@ -159,7 +162,7 @@ impl PositionRun {
     }
 }
 
-/// An iterator over a [`PositionList`], which can skip whole runs.
+/// An iterator over a [`PositionList`]. The iterator can skip whole runs.
 #[derive(Clone, Debug)]
 pub struct PositionCursor {
     reader: ByteReader,
@@ -169,7 +172,7 @@ pub struct PositionCursor {
 }
 
 impl PositionCursor {
-    /// Skips all positions before `target`, and returns whether the next one is `target`.
+    /// Skips all positions before `target`, and returns whether the list contains `target`.
     pub fn seek(&mut self, target: Position) -> bool {
         while self.run.is_some_and(|run| run.last() < target) {
             self.next_run();

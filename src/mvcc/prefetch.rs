@@ -1,9 +1,10 @@
 //! Loads the index entries of several keys into the processor's cache, before the keys change.
 //!
-//! The lookup of a key follows about six pointers, and waits for the memory at each. The processor
-//! can wait for several loads at once if they do not depend on each other. Each loop below
-//! therefore takes one step for all keys. Taking a lock makes the processor wait for its pending
-//! loads, so the leaves are locked once, in a loop of their own.
+//! The lookup of a key follows about six pointers, and each of them can be a cache miss. The
+//! processor can wait for several loads at once if they do not depend on each other. Each loop
+//! below therefore follows one pointer for all keys, before the next loop follows the next pointer.
+//! Taking a lock makes the processor wait for its pending loads, so the leaves are locked once, in
+//! a loop of their own.
 
 use std::hint::black_box;
 
@@ -50,10 +51,10 @@ pub(super) fn leaves_of<'t, 'r>(
     find_leaves(tree, &records.map(Record::key).collect::<Batch<_>>(), |_| ())
 }
 
-/// Returns the leaf of each key. Loads the slots of the keys into the cache, and visits them.
+/// Returns the leaf of each key. Also prefetches the keys' slots and passes them to `visit`.
 ///
-/// Only the writer may call this, because it locks several leaves at once. It cannot block, since
-/// no other thread locks a leaf exclusively.
+/// This function locks several leaves at once, so only the writer may call it. The call cannot
+/// block, because no other thread locks a leaf exclusively.
 fn find_leaves<'t>(
     tree: &'t KeyTree,
     keys: &[&[u8]],

@@ -64,8 +64,9 @@ pub struct Query {
     pub keys_only: bool,
     /// Whether to return only the count. Takes precedence over `keys_only`.
     pub count_only: bool,
-    /// Whether to [skip](super::is_skipped) reserved keys. The count leaves them out too, unless
-    /// the limit has cut off keys: the scan then counts the others without examining them.
+    /// Whether to [skip](super::is_skipped) reserved keys. The result's `count` normally excludes
+    /// them too. But if `limit` cuts off keys, the scan counts the remaining keys without examining
+    /// them, so `count` includes reserved keys.
     pub skips_reserved: bool,
 }
 
@@ -115,7 +116,7 @@ impl Query {
         self.skips_reserved || self.mod_revision != none || self.create_revision != none
     }
 
-    /// Returns whether the record passes the filters on its revisions.
+    /// Returns whether `record` passes the `mod_revision` and `create_revision` filters.
     pub(super) fn matches_filters(&self, record: &Record) -> bool {
         self.mod_revision.contains(record.main())
             && self.create_revision.contains(record.create_revision())
@@ -127,9 +128,9 @@ impl Query {
     }
 }
 
-/// Returns the revision to read if `at` is requested.
+/// Converts the requested revision `at` into the revision to read.
 ///
-/// `None` and revision 0 request the newest revision, `current`. Fails if `at` is later than that,
+/// `None` and revision 0 request the newest revision, `current`. Fails if `at` is after `current`,
 /// or before `compacted`, the oldest readable revision.
 pub fn resolve_revision(
     at: Option<Revision>,

@@ -11,8 +11,9 @@ use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode}
 /// A set of keys: the union of some ranges. The default is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeSet {
-    /// In ascending order. No interval is empty, and no two intervals overlap or touch. So equal
-    /// sets have equal intervals, and the set covers a range only if one interval does.
+    /// The set's intervals, in ascending order. No interval is empty, and no two intervals overlap
+    /// or touch. So equal sets have equal intervals, and the set covers a range only if one
+    /// interval does.
     intervals: Vec<KeyInterval>,
 }
 
@@ -87,7 +88,9 @@ impl RangeSet {
         self.find(key).is_some()
     }
 
-    /// Returns whether the set has all keys of a range. For an empty range, it must have the start.
+    /// Returns whether the set contains all keys of `range`.
+    ///
+    /// An empty range is covered only if the set contains the range's start key.
     pub fn covers(&self, range: &KeyRange) -> bool {
         if let Some(key) = range.single() {
             return self.contains(key.max(MIN_KEY));
@@ -98,7 +101,7 @@ impl RangeSet {
 
     /// Returns whether the set has all of `keys`, and adds the number of searches to `lookups`.
     ///
-    /// It searches at most once for each key and for each range, whichever are fewer.
+    /// Makes at most one search per key, and at most one per range.
     pub fn contains_all(&self, keys: &BTreeSet<Box<[u8]>>, lookups: &mut usize) -> bool {
         let mut next = keys.first();
         while let Some(key) = next {
@@ -135,7 +138,7 @@ impl Encode for RangeSet {
 /// The keys from `start`, inclusive, to `end`, exclusive. An `end` of `None` means no end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct KeyInterval {
-    /// Never empty.
+    /// The interval's first key. It is never the empty byte string.
     start: Bytes,
     end: Option<Bytes>,
 }
@@ -161,7 +164,7 @@ impl KeyInterval {
         self.end.as_ref().is_some_and(|end| *end < other.start)
     }
 
-    /// Returns a value that orders intervals by their end. One without an end is last.
+    /// Returns a value that orders intervals by their end. Unbounded intervals sort last.
     fn end_order(&self) -> (bool, Option<&Bytes>) {
         (self.end.is_none(), self.end.as_ref())
     }

@@ -55,7 +55,7 @@ impl MvccReader {
         Ok((revision, record.map(KeyValue::new)))
     }
 
-    /// Runs a range query at once. [`LongRead`](super::LongRead) runs it in steps.
+    /// Runs a range query in one call. [`LongRead`](super::LongRead) runs it in steps.
     pub fn query(&self, query: &Query) -> Result<RangePage> {
         let (_, page) = self.index.read(query.at, |at| RangeScan::run(&self.index, query, at))?;
         Ok(page)

@@ -1,14 +1,14 @@
 //! A record: one version of a key, as shared bytes that never change.
 //!
 //! A new record is appended to a *page*, which it shares with the records before it. A page is
-//! freed with its last record, so garbage collection copies the remaining records of a sparse part
-//! of the history to new pages. The crate `append-only-bytes` provides the pages, and contains the
+//! freed only when all of its records are freed. So where few records remain, garbage collection
+//! copies them to new pages. The crate `append-only-bytes` provides the pages, and contains the
 //! `unsafe` code that lets one owner extend a buffer while other threads read it.
 //!
-//! An allocation for each record would cost about 32 bytes more, and after a deletion of most keys,
-//! the remaining records would keep almost all memory in use. With pages and a header of variable
-//! length, a million keys with values of 256 bytes take 358 MiB instead of 413. A slice of `Bytes`
-//! could share a page too, but takes four words instead of two.
+//! A separate allocation would cost about 32 bytes more per record. Also, after most keys are
+//! deleted, the remaining allocations would keep almost all memory in use. With pages and a header
+//! of variable length, a million keys with values of 256 bytes take 358 MiB instead of 413. A slice
+//! of `Bytes` could share a page too, but takes four words instead of two.
 
 mod stub;
 
@@ -23,17 +23,17 @@ use crate::base::ids::{LeaseId, Revision};
 /// The offset of the tag in a record.
 const TAG_AT: usize = 1;
 
-/// The offset of the first number of variable length.
+/// The offset at which the variable-length numbers start in a record's header.
 const NUMBERS_AT: usize = 9;
 
-/// The numbers of variable length, by their position in the record.
+/// This and the next four constants are the indexes of the header's variable-length numbers.
 const KEY_LEN: usize = 0;
 const AGE: usize = 1;
 const UPDATES: usize = 2;
 const SUB: usize = 3;
 const LEASE: usize = 4;
 
-/// The maximum size of the part before the key. Each number has up to 10 bytes.
+/// The maximum size of a record's header. Each variable-length number takes up to 10 bytes.
 const MAX_HEADER_BYTES: usize = NUMBERS_AT + 10 * (LEASE + 1);
 
 /// The position of a change in the history: main revision and index within the transaction.
@@ -42,32 +42,33 @@ pub type Position = (Revision, u32);
 /// Values of up to this size always stay in memory, so locks and counters never need the disk.
 pub const MAX_PINNED_VALUE_BYTES: usize = 64;
 
-/// The bit in the first byte that marks a stub.
+/// The bit that is set in a record's first byte if the record is a stub: its value is only on disk.
 const STUB_FLAG: u8 = 0x80;
 
-/// The size of the *tail* of a stub: the length and the CRC that it has in place of its value.
+/// The size of a stub's *tail*. The tail replaces the value, and holds the value's length and CRC.
 const STUB_TAIL_BYTES: usize = 8;
 
 /// The size of a page.
 ///
-/// A reference to one record keeps its whole page in memory, so a caller that keeps a few records
-/// would need much memory with larger pages. With smaller pages, their headers and unused ends
-/// would take more than 5 bytes for each record of 300 bytes.
+/// Larger pages would cost much memory if a caller keeps a few records, because a reference to one
+/// record keeps its whole page in memory. Smaller pages would waste more than 5 bytes per 300-byte
+/// record on page headers and unused page ends.
 const PAGE_BYTES: usize = 16 << 10;
 
 /// The maximum size of a page that garbage collection fills with copies.
 ///
-/// Most memory around such a page is free. The allocator can return it to the system, except for
-/// some 4 KiB at each page, so smaller pages would waste more.
+/// After GC, most memory around such a page is free. The allocator can return that memory to the
+/// system, except for about 4 KiB next to each page. So smaller pages would waste more.
 const MAX_PACKED_BYTES: usize = 64 << 10;
 
 /// Records of at least this size have their own allocation.
 const LARGE_BYTES: usize = 2 << 10;
 
-/// The size of a record beyond its key and value, as the quota and the statistics count it.
+/// The fixed overhead that the quota and the statistics add to each record's key and value.
 ///
-/// The real size is larger, because the index and the history refer to the record. It also depends
-/// on the numbers in the header. The counted size is equal for all versions with an equal value.
+/// The real overhead is larger, because the index and the history refer to the record, and it
+/// varies with the header's length. With a fixed overhead, two versions with the same key and value
+/// always count the same.
 const OVERHEAD_BYTES: usize = 40;
 
 /// One stored version of a key.
@@ -106,9 +107,10 @@ pub struct RecordFields<'a> {
     pub lease: LeaseId,
 }
 
-/// The main revision of a record, and whether it is a put rather than a deletion, in one word.
+/// One word that holds a record's main revision, and a bit that says whether the record is a put or
+/// a deletion.
 ///
-/// 63 bits last for 290,000 years at one change per microsecond.
+/// The 63 bits of the revision last for 290,000 years at one change per microsecond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordTag(u64);
 
@@ -126,9 +128,9 @@ impl RecordTag {
     }
 }
 
-/// The memory of new records: pages that are filled one after the other.
+/// An allocator for records. It fills one memory page after the other.
 ///
-/// A page is freed when all of its records are dropped. After dropping many of them, the caller
+/// A page is freed when all of its records are dropped. After dropping many records, the caller
 /// should therefore [copy](Self::copy) the remaining ones.
 pub struct RecordPages {
     /// The size of the next page.
@@ -145,16 +147,16 @@ impl Default for RecordPages {
 }
 
 impl RecordPages {
-    /// Chooses the size of the next pages, so that copies of these records just fill them.
+    /// Sets the size of the next pages so that copies of `records` fill them with little waste.
     pub(super) fn expect_copies_of<'r>(&mut self, records: impl Iterator<Item = &'r Record>) {
         let bytes: usize = records.map(Record::page_bytes).sum();
         let pages = bytes.div_ceil(MAX_PACKED_BYTES).max(1);
-        // The end of a page stays empty if the next record does not fit.
+        // Add some slack, because a page's end stays unused if the next record does not fit.
         let unused = if pages > 1 { LARGE_BYTES } else { 0 };
         self.page_bytes = bytes / pages + unused;
     }
 
-    /// Stores the concatenation of these parts. They are far shorter than 4 GiB.
+    /// Stores the concatenation of `parts` as a record. The total must be far less than 4 GiB.
     fn store(&mut self, parts: &[&[u8]]) -> Record {
         let len: usize = parts.iter().map(|part| part.len()).sum();
         let mut own;
@@ -182,14 +184,14 @@ impl RecordPages {
         self.store(&[&[head[0] | STUB_FLAG], &head[1..], &tail])
     }
 
-    /// Copies a record to the current page. Large records are only referenced.
+    /// Copies a record to the current page. A large record is shared instead of copied.
     pub(super) fn copy(&mut self, record: &Record) -> Record {
         let bytes = record.as_bytes();
         if bytes.len() < LARGE_BYTES { self.store(&[bytes]) } else { record.clone() }
     }
 }
 
-/// Decodes numbers of variable length. [`Record::checked`] rejects those that are too long.
+/// Decodes variable-length numbers without validation. [`Record::checked`] rejects overlong ones.
 fn decode_numbers(bytes: &[u8]) -> impl Iterator<Item = u64> {
     let mut bytes = bytes.iter();
     std::iter::from_fn(move || {
@@ -355,7 +357,7 @@ impl Record {
         usize::from(self.as_bytes()[0] & !STUB_FLAG)
     }
 
-    /// Returns the numbers of variable length that are not omitted.
+    /// Returns the variable-length numbers in the header. The header does not store trailing zeros.
     #[inline]
     fn numbers(&self) -> impl Iterator<Item = u64> {
         decode_numbers(&self.as_bytes()[NUMBERS_AT..self.key_at()])
@@ -369,7 +371,7 @@ impl Record {
         numbers
     }
 
-    /// Returns a number of variable length. Omitted numbers are 0.
+    /// Returns the header's `nth` variable-length number, or 0 if the header omits it.
     #[inline(always)]
     fn number(&self, nth: usize) -> u64 {
         self.numbers().nth(nth).unwrap_or(0)
@@ -393,7 +395,7 @@ impl Record {
         &self.as_bytes()[..self.key_at() + self.key_len()]
     }
 
-    /// Returns the value of a whole record.
+    /// Returns the value. Panics if the record is a stub, whose value is only on disk.
     pub fn value(&self) -> &[u8] {
         assert!(!self.is_stub(), "a stub is filled in before its value is used");
         &self.as_bytes()[self.key_at() + self.key_len()..]

@@ -2,12 +2,12 @@
 
 use super::KeyRange;
 
-/// Follows the scope in every reserved key.
+/// The bytes that mark a key as reserved. They follow the scope, which is the key's prefix.
 pub const RESERVED_MARKER: &[u8] = b"\xffquorate/";
 
-/// Returns the length of the scope and the marker, or `None` if the key is not reserved.
+/// Returns the length of `key` up to the end of the marker, or `None` if the key is not reserved.
 pub fn reserved_prefix_len(key: &[u8]) -> Option<usize> {
-    // Few keys have the first byte of the marker, and the search for one byte is fast.
+    // Fast path: few keys contain the marker's first byte, and searching for one byte is cheap.
     if !key.contains(&RESERVED_MARKER[0]) {
         return None;
     }
@@ -15,9 +15,9 @@ pub fn reserved_prefix_len(key: &[u8]) -> Option<usize> {
     Some(at + RESERVED_MARKER.len())
 }
 
-/// Returns whether a read of `range` that skips reserved keys skips `key`.
+/// Returns whether to leave out `key` when reading `range` without reserved keys.
 ///
-/// A range that starts at a reserved key is meant for such keys, and skips nothing.
+/// If `range` itself starts at a reserved key, the caller wants such keys, so none is left out.
 pub fn is_skipped(range: &KeyRange, key: &[u8]) -> bool {
     reserved_prefix_len(key).is_some() && reserved_prefix_len(range.start()).is_none()
 }

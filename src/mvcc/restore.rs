@@ -34,9 +34,10 @@ impl Mvcc {
         Self::restore_with_garbage(compacted, compacted, revision, records)
     }
 
-    /// Like [`restore`](Self::restore), but the garbage is freed only up to `collected`.
+    /// Like [`restore`](Self::restore), but `records` can include garbage after `collected`.
     ///
-    /// After that revision, any number of the oldest compacted versions of a key can be missing.
+    /// Between `collected` and `compacted`, GC may have freed any number of a key's oldest
+    /// versions.
     pub fn restore_with_garbage(
         collected: Option<Revision>,
         compacted: Option<Revision>,
@@ -168,20 +169,22 @@ impl<I: Iterator<Item = Record>> Iterator for KeyReader<'_, I> {
 }
 
 impl<I: Iterator<Item = Record>> KeyReader<'_, I> {
-    /// Checks and counts a record. `previous` is the record of the same key before it.
+    /// Checks and counts a record. `previous` is the same key's preceding record.
     ///
     /// Returns `None` and sets `error` if the record contradicts the previous one.
     fn add_record(&mut self, previous: Option<&Record>, record: &Record) -> Option<()> {
         let live = previous.filter(|previous| !previous.is_tombstone());
         let is_consistent = match live {
-            // Up to `collected`, a key has one record, which is a tombstone only exactly there.
+            // GC is complete up to `collected`, so a key has at most one record at or before that
+            // revision. That record can be a tombstone only if its revision equals `collected`.
             _ if Some(record.main()) <= self.collected => {
                 previous.is_none()
                     && (!record.is_tombstone() || Some(record.main()) == self.collected)
             }
-            // GC may have freed the versions before the first compacted one.
+            // A key's first record can be any version if it is at or before `compacted`, because GC
+            // may have freed the earlier versions.
             None if previous.is_none() && Some(record.main()) <= self.compacted => true,
-            // A put on a live key continues its generation.
+            // A put on a live key keeps the create revision and increments the version.
             Some(live) if !record.is_tombstone() => {
                 record.create_revision() == live.create_revision()
                     && live.version().checked_add(1) == Some(record.version())

@@ -4,8 +4,8 @@
 //! it may examine. Deleted keys that the index still holds count too. The scan then remembers the
 //! last key, and the next step continues after it.
 //!
-//! A query that sorts by another field than the key passes its keys through a heap, so that the
-//! sort takes steps too. With a limit, the heap holds only that many keys.
+//! A query that sorts by any field but the key uses a heap, so that sorting can be split into steps
+//! too. If the query has a limit, the heap holds at most that many keys.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -24,12 +24,13 @@ use crate::base::ids::Revision;
 /// Adding a key to the heap, or taking one out, costs as much as examining this many keys.
 const HEAP_COST: usize = 8;
 
-/// The number of sorted bytes that cost as much as one key.
+/// In a sort by value, this many value bytes use as much budget as examining one key.
 const SORTED_BYTES_PER_KEY: usize = 64;
 
-/// The state that a scan reads: a revision, and the first `changes` changes of the next one.
+/// The state that a scan reads: a revision, plus the first few changes of the next revision.
 ///
-/// `changes` is 0, except for a read that a transaction makes after its first write.
+/// `changes` is the number of these changes. It is 0, unless a transaction reads after it has
+/// written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ReadPoint {
     pub(super) revision: Revision,
@@ -45,23 +46,26 @@ impl From<Revision> for ReadPoint {
 /// The progress of a query. The default value is a query that has not started.
 #[derive(Default)]
 pub struct RangeScan {
-    /// The last key that the walk has examined.
+    /// The last key examined. The next step continues the walk over the index after this key.
     last_key: Option<Vec<u8>>,
     is_walk_complete: bool,
     /// The number of live keys so far.
     count: usize,
     /// The number of reserved keys that the query has skipped so far.
     skipped: usize,
-    /// The number of keys so far that pass the filters. It can stop at one more than the limit.
+    /// The number of keys that have passed the filters so far. The scan may stop counting them at
+    /// one more than the query's limit.
     matches: usize,
     /// The result so far. A sort fills it from the last key to the first.
     kvs: Vec<KeyValue>,
     /// The keys that a sort has not added to `heap` yet.
     unsorted: Vec<SortedKey>,
-    /// The keys of a sort by value whose values are not in memory. Their ranks are not set.
+    /// In a sort by value, the keys that wait for their values from disk. Their `rank` is not yet
+    /// valid.
     stubs: Vec<SortedKey>,
-    /// The keys that come first in the order of the sort, up to the limit. The top of the heap is
-    /// the last of them, which an earlier key displaces.
+    /// The best candidates so far: the first keys in sort order, up to the query's limit. The
+    /// heap's top is the last of them. When the heap is full, a key that sorts earlier replaces the
+    /// top.
     heap: BinaryHeap<SortedKey>,
 }
 
@@ -109,7 +113,7 @@ impl RangeScan {
         self.is_walk_complete && unsorted.is_empty() && stubs.is_empty() && heap.is_empty()
     }
 
-    /// Runs a whole query in one step. It must not sort by values that are not in memory.
+    /// Runs a whole query in one step. Panics if it must sort by a value that is only on disk.
     pub(super) fn run(
         index: &KeyIndex,
         query: &Query,
@@ -199,15 +203,15 @@ struct ScanVisitor<'a> {
 }
 
 impl ScanVisitor<'_> {
-    /// Returns how many more keys that pass the filters the scan needs.
+    /// Returns how many more matches the scan needs. A match is a key that passes the filters.
     ///
     /// Once this is 0, the scan only counts the remaining keys, and does not examine them.
     fn needed_matches(&self) -> usize {
         if self.query.skips_reserved && self.query.count_only {
             return usize::MAX;
         }
-        // With filters, the count cannot tell whether the limit has cut off keys. The scan must
-        // find one more match to know that.
+        // The result reports whether the limit has cut off keys. The total count ignores the
+        // filters, so a filtered scan must look for one extra match to find that out.
         let extra = usize::from(self.query.has_filters() && !self.query.count_only);
         self.wanted.saturating_add(extra).saturating_sub(self.scan.matches)
     }
@@ -237,8 +241,9 @@ impl ScanVisitor<'_> {
         scan.matches += records.len();
         records.truncate(self.wanted.saturating_sub(first));
 
-        // A slice has a known length, so `extend` builds each `KeyValue` in place. From the leaf's
-        // iterator, `extend` would copy each one from the stack, which takes longer than the clone.
+        // Going through `records` is faster than using the leaf's iterator directly. A slice has a
+        // known length, so `extend` builds each `KeyValue` in place instead of copying it from the
+        // stack.
         let kvs = records.iter().map(|&record| KeyValue::new(record.clone()));
         match query.sorts_by() {
             SortBy::Key if query.keys_only => scan.kvs.extend(kvs.map(KeyValue::without_value)),
@@ -284,13 +289,14 @@ impl Visitor for ScanVisitor<'_> {
     }
 }
 
-/// A key in a sort. It is ordered as the query requests, and ties ascend by key.
+/// A key that is being sorted. `Ord` gives the query's order, and breaks ties by ascending key.
 struct SortedKey {
-    /// The field to sort by, or the first bytes of the value. Inverted in a descending sort.
+    /// The number to sort by: the query's sort field, or the value's first eight bytes in a sort by
+    /// value. Its bits are inverted in a descending sort.
     rank: u64,
-    /// The order of the values, in a sort by value.
+    /// The sort direction if the query sorts by value, otherwise `None`.
     value_order: Option<Order>,
-    /// The position of the key in the range.
+    /// The key's index among the matches, in ascending key order. It breaks ties.
     nth: usize,
     kv: KeyValue,
 }

@@ -1,4 +1,4 @@
-//! How much space the records take, and how much of it only reads of past revisions need.
+//! Size accounting for records, divided into live keys, readable history and garbage.
 //!
 //! ```text
 //!   all records   = live keys + readable history + garbage
@@ -13,16 +13,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::record::Record;
 use crate::base::ids::Revision;
 
-/// The total sizes of the records in bytes, with evicted values. Any thread can read them.
+/// The total sizes of the records in bytes, including evicted values. Any thread can read them.
 ///
-/// Only the writer changes them, so it needs no atomic additions.
+/// Only the writer changes them, so it can use a load and a store instead of an atomic addition.
 #[derive(Debug, Default)]
 pub(super) struct RecordSizes {
     all: AtomicUsize,
     live: AtomicUsize,
-    /// The live keys and the history, without garbage.
+    /// The size of the live keys and the history, without garbage.
     readable: AtomicUsize,
-    /// The values that an eviction can remove from memory.
+    /// The size of the values that are in memory and can be evicted.
     values: AtomicUsize,
 }
 
@@ -64,7 +64,7 @@ impl RecordSizes {
         }
     }
 
-    /// Counts a live record as history from now on.
+    /// Moves an overwritten or deleted record's size from the live keys to the history.
     pub(super) fn supersede(&self, record: &Record) {
         subtract(&self.live, record);
     }
@@ -81,12 +81,12 @@ impl RecordSizes {
         self.readable.store(self.live().saturating_add(bytes), Ordering::Relaxed);
     }
 
-    /// Records that all garbage is freed.
+    /// Sets the size of the garbage to 0. Call this when GC is complete.
     pub(super) fn mark_clean(&self) {
         self.readable.store(self.all(), Ordering::Relaxed);
     }
 
-    /// Exchanges the sizes of two stores whose contents are exchanged.
+    /// Swaps all sizes with `other`, when two stores swap their contents.
     pub(super) fn swap(&self, other: &Self) {
         let Self { all, live, readable, values } = self;
         exchange(all, &other.all);
@@ -113,11 +113,12 @@ fn subtract(size: &AtomicUsize, record: &Record) {
 /// The resolution of [`SupersededSizes`]: about one sample for each 1/128 of the history's size.
 const SAMPLES: u64 = 128;
 
-/// The total size of superseded records, by the revision that superseded them.
+/// The total size of superseded (overwritten or deleted) records, by superseding revision.
 ///
 /// A compaction at a revision discards the records that were superseded up to that revision. This
-/// type finds the revision for a given size, and the size for a given revision, with an error of
-/// less than 1%. It needs a few hundred samples, whatever the size of the history.
+/// type estimates how much history a given compaction keeps, and where to compact to keep a given
+/// size. The error is less than 1%. It needs a few hundred samples, whatever the size of the
+/// history.
 #[derive(Debug)]
 pub(super) struct SupersededSizes {
     /// The total size of all records ever overwritten or deleted, tombstones included.
@@ -166,7 +167,7 @@ impl SupersededSizes {
         self.total - sample.map_or(0, |sample| sample.total)
     }
 
-    /// Returns the oldest revision after which at most `bytes` were superseded.
+    /// Returns the oldest revision at which a compaction would keep at most `bytes` of history.
     pub(super) fn oldest_within(&self, bytes: u64) -> Revision {
         let is_larger = |sample: &SizeSample| self.total - sample.total > bytes;
         let first = self.samples.partition_point(is_larger);

@@ -7,9 +7,9 @@ use super::record::Record;
 /// Sorts records by key. The records of a key stay in the order in which they were added.
 ///
 /// A comparison of two keys would fetch both of them from memory. Each record is therefore sorted
-/// with a *part* of its key, which is a number. Keys often have long common prefixes, such as the
-/// name of an application, so the part begins after the common prefix. Records with equal parts are
-/// then sorted in the same way by the rest of their keys.
+/// by a *part* of its key: a few bytes, packed into a `u64`. Keys often have long common prefixes,
+/// such as the name of an application, so the part begins after the common prefix. Records with
+/// equal parts are then sorted in the same way by the rest of their keys.
 #[derive(Default)]
 pub(super) struct KeySorter {
     items: Vec<SortItem>,
@@ -26,14 +26,14 @@ const PART_BYTES: usize = 7;
 
 /// Returns the part of `key` that begins at byte `from`.
 ///
-/// The lowest byte of the part is the number of bytes that the key has from there on, but at most
-/// eight. Only keys that continue after the part can have equal parts and still differ.
+/// The high seven bytes of the result are key bytes. The lowest byte is the key's remaining length,
+/// capped at eight. So two keys with equal parts can differ only if both continue after the part.
 fn key_part(key: &[u8], from: usize) -> u64 {
     let left = (key.len() - from).min(PART_BYTES + 1);
     key_head(key, from) & !0xff | left as u64
 }
 
-/// Returns whether the key of a part has more bytes after that part.
+/// Returns whether the key from which `part` was taken has more bytes after that part.
 fn continues(part: u64) -> bool {
     part & 0xff > PART_BYTES as u64
 }
@@ -44,8 +44,8 @@ impl KeySorter {
     }
 
     pub(super) fn into_sorted(mut self) -> impl Iterator<Item = Record> {
-        // The ranges of `items` that are still to be sorted, each with the number of leading bytes
-        // in which all of its keys are equal.
+        // Each group is a range of `items` that still needs sorting, together with the length of a
+        // prefix that all of its keys share.
         let mut groups = vec![(0..self.items.len(), 0)];
         while let Some((group, equal_bytes)) = groups.pop() {
             let mut start = group.start;
@@ -68,7 +68,8 @@ impl KeySorter {
     }
 }
 
-/// Returns the length of the common prefix of all keys, which is at least `known`.
+/// Returns the length of the common prefix of all keys. The first `known` bytes must already be
+/// known to match.
 fn common_prefix(items: &[SortItem], known: usize) -> usize {
     let Some((first, others)) = items.split_first() else { return known };
     let mut prefix = &first.record.key()[known..];

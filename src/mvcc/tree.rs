@@ -12,8 +12,8 @@
 //!
 //! To count the live keys of a range, the tree adds up the stored counts ([`LiveCount`]) of the
 //! children inside the range. It visits only the nodes at the two ends of the range, so the cost
-//! grows with the depth of the tree. A stored count that includes changes after the revision to
-//! read cannot be used, so the tree also visits that child.
+//! grows with the depth of the tree. If a child's stored count includes changes that are newer than
+//! the revision being read, the tree cannot use the count and visits that child too.
 //!
 //! A walk, which reads the leaves of a range in order, skips nodes without live keys. Locks and
 //! queues create and delete keys all the time: their deleted keys do not slow down a walk, even
@@ -39,15 +39,15 @@ const INNER_CHILDREN: usize = 32;
 /// An inner node with at most this many children is merged with a neighbor, if both fit into one.
 const SPARSE_CHILDREN: usize = INNER_CHILDREN / 4;
 
-/// The number of leaves by which the capacity of a full node grows.
+/// When a node's vector of leaves is full, its capacity grows by this many leaves.
 ///
 /// Doubling the capacity would leave about a third of it unused.
 const GROWTH_LEAVES: usize = INNER_CHILDREN / 8;
 
-/// A full leaf moves keys to a neighbor that has at least this many free slots, instead of a split.
+/// If a neighbor has at least this many free slots, a full leaf moves keys there and is not split.
 ///
-/// Leaves are then 83 % full after random inserts instead of 69 %, and over 90 % full after almost
-/// ordered ones instead of 50 %.
+/// This raises the leaves' fill level from 69 % to 83 % after random inserts, and from 50 % to over
+/// 90 % after almost ordered inserts.
 const MIN_FREE_SLOTS: usize = LEAF_SLOTS / 8;
 
 /// If a compaction reduces a leaf to this many keys or fewer, it is merged with a neighbor.
@@ -61,13 +61,14 @@ const MAX_MERGED_CHILDREN: usize = INNER_CHILDREN * 3 / 4;
 
 /// The number of leaves that a walk reads before it releases the tree lock.
 ///
-/// This limits how long a split waits.
+/// This limits how long the writer waits for the lock when it must split a leaf.
 const LEAVES_PER_LOCK: usize = 8;
 
-/// The lower bound of a node: all keys of earlier nodes are smaller, and its own keys are not.
+/// The lower bound of a node. The node's own keys are greater than or equal to it, and all keys of
+/// earlier nodes are smaller.
 pub(super) type FenceKey = Box<[u8]>;
 
-/// Receives the nodes of a walk.
+/// The callbacks of a walk, which traverses the tree's leaves in a key range.
 pub(super) trait Visitor {
     /// Visits a leaf. `slots` are the slots inside the range of the walk.
     fn visit_leaf(&mut self, leaf: &Leaf, slots: Range<usize>) -> ControlFlow<()>;
@@ -88,7 +89,7 @@ impl<F: FnMut(&Leaf, Range<usize>) -> ControlFlow<()>> Visitor for F {
 
 /// The part of a walk that runs without releasing the tree lock.
 pub(super) struct Walk<'a, V> {
-    /// The first key.
+    /// The first key of the range.
     start: &'a [u8],
     /// The first key after the range, or `None` if the range has no end.
     end: Option<&'a [u8]>,
@@ -127,10 +128,11 @@ fn lower_bound(leaf: &Leaf, key: &[u8]) -> usize {
     leaf.find(key).unwrap_or_else(|index| index)
 }
 
-/// Prepares two neighboring leaves for a new fence key between them. Returns their counts.
+/// Updates two neighboring leaves after their boundary has moved. Returns their live key counts.
 ///
-/// `first` is the fence key of `left`, `fence` is the new one of `right`, and `next` is that of the
-/// leaf after `right`. `last_change` is the last revision that created or deleted a key in either.
+/// The fence keys (lower bounds) are `first` for `left`, `fence` for `right`, and `next` for the
+/// leaf after `right`. `last_change` is the last revision that created or deleted a key in either
+/// leaf.
 fn set_fence(
     left: &mut Leaf,
     right: &mut Leaf,
@@ -141,8 +143,8 @@ fn set_fence(
 ) -> (LiveCount, LiveCount) {
     left.set_prefix_len(common_prefix_len(first, fence));
     right.set_prefix_len(next.map_or(0, |next| common_prefix_len(fence, next)));
-    // The last change in a single leaf is not known, so use an upper bound: it is not after
-    // `last_change`, and not after the newest version in that leaf.
+    // `last_change` covers both leaves, and the exact value for each leaf is unknown. Use an upper
+    // bound: the smaller of `last_change` and the leaf's newest revision.
     let count = |leaf: &Leaf| {
         LiveCount::new(leaf.count_live_now(), last_change.min(leaf.newest_revision().get()))
     };
@@ -151,8 +153,8 @@ fn set_fence(
 
 /// The inner nodes and the leaves. All leaves have the same depth.
 pub(super) struct KeyTree {
-    /// Increases when the whole content is replaced. If a walk finds another epoch after it has
-    /// released the tree lock, it must start again.
+    /// A counter that increases whenever the tree's whole content is replaced. If it has changed
+    /// while a walk was not holding the tree lock, the walk must start again.
     pub(super) epoch: u64,
     root: InnerNode,
 }
@@ -160,8 +162,8 @@ pub(super) struct KeyTree {
 /// An inner node of the tree.
 #[derive(Default)]
 struct InnerNode {
-    /// One fence key per child. The first equals the fence key that the parent has for this node.
-    /// It is empty at the left edge of the tree, so that every key has a leaf.
+    /// One fence key per child. The first key equals the fence key that the parent has for this
+    /// node. At the left edge of the tree, the first key is empty, so that every key has a leaf.
     fences: FenceKeys,
     /// One count per child.
     counts: Vec<LiveCount>,
@@ -252,7 +254,9 @@ impl InnerNode {
         &self.fences[0]
     }
 
-    /// Returns the last child that can have keys before `end`, which is after the first fence key.
+    /// Returns the index of the last child that can have keys before `end`.
+    ///
+    /// `end` must be greater than this node's first fence key.
     fn child_before(&self, end: &[u8]) -> usize {
         let at = self.fences.find(end);
         at - usize::from(self.fences[at] >= *end)
@@ -288,7 +292,7 @@ impl InnerNode {
             let next_fence = self.fences.get(at + 1).or(next);
             let fence = &self.fences[at];
             let count = &self.counts[at];
-            // Deleted keys that are not yet compacted must not slow down every reader.
+            // Skip a child without live keys, so that uncompacted tombstones do not slow readers.
             if count.live_at(walk.at) == Some(0) {
                 continue;
             }
@@ -420,7 +424,7 @@ impl InnerNode {
         }
     }
 
-    /// Merges the leaf of `key` with a neighbor in the same node, then nodes that became sparse.
+    /// Merges sparse nodes with a sibling along the path to `key`, from the leaf upwards.
     ///
     /// `next` is the fence key of the node after this one.
     fn merge_sparse(&mut self, key: &[u8], next: Option<&[u8]>) {
@@ -448,7 +452,10 @@ impl InnerNode {
         smaller == 0 || (smaller <= sparse && left_len + right_len <= max_merged)
     }
 
-    /// Returns the number of children or keys of the child at index `at`, if there is one.
+    /// Returns the size of child `at`: the number of keys for a leaf, or the number of children for
+    /// an inner node.
+    ///
+    /// Returns `None` if there is no such child.
     fn child_len(&self, at: usize) -> Option<usize> {
         match &self.children {
             Children::InnerNodes(nodes) => nodes.get(at).map(|inner| inner.fences.len()),
@@ -456,7 +463,7 @@ impl InnerNode {
         }
     }
 
-    /// Merges the child after index `left` into the child at that index.
+    /// Merges child `left + 1` into child `left`.
     fn merge_pair(&mut self, left: usize, next: Option<&[u8]>) {
         let right = left + 1;
         let next = self.fences.get(right + 1).or(next);
@@ -514,7 +521,9 @@ impl<V: Visitor> Walk<'_, V> {
         }
     }
 
-    /// Pauses the walk if enough leaves were read. The last leaf lies between `fence` and `next`.
+    /// Counts a visited leaf, and pauses the walk if it is time to release the tree lock.
+    ///
+    /// `fence` and `next` are the visited leaf's lower and upper bounds.
     fn pause(&mut self, fence: &[u8], next: Option<&[u8]>) -> ControlFlow<WalkStop> {
         self.leaves_left = self.leaves_left.saturating_sub(1);
         let next_fence = if self.backward { Some(fence) } else { next };

@@ -1,8 +1,8 @@
-//! Values that are not in memory, and how a result that refers to them is completed.
+//! Loads evicted values from disk into the results of reads.
 //!
-//! A read of the index can return *stubs* (`record.rs`). They never reach the application: the
-//! reader first takes the [`ValueFiles`] of the revision that it has read, and then *fills in* the
-//! stubs, after it has left the index.
+//! A read of the index can return *stubs*: records whose value is only on disk (`record.rs`). Stubs
+//! never reach the application. After releasing the index's locks, the reader gets the
+//! [`ValueFiles`] that cover its revision and *fills in* the stubs with their values.
 
 use std::any::Any;
 use std::fmt;
@@ -16,11 +16,11 @@ use crate::error::{Error, ErrorKind, Result};
 /// The maximum size of the values that one response loads from the disk.
 const MAX_LOADED_BYTES: usize = 1 << 30;
 
-/// The size at which a batch of values is full, for work that reads one batch after the other.
+/// The target size of a batch, for operations that read many values from disk in batches.
 pub const VALUE_BATCH_BYTES: usize = 4 << 20;
 
-/// The maximum number and total size of the values that one result reads from the page cache on the
-/// caller's thread.
+/// For one result, the caller's own thread reads at most this many values from the page cache.
+/// `MAX_CACHED_BYTES` limits their total size.
 const MAX_CACHED_READS: usize = 64;
 const MAX_CACHED_BYTES: usize = 256 << 10;
 
@@ -29,7 +29,9 @@ pub trait ValueFiles: Any + fmt::Debug + Send + Sync {
     /// Returns the revision up to which every record of the history is saved in the files.
     fn revision(&self) -> Revision;
 
-    /// Returns the [size](Record::size) of the records in the undamaged files, freed ones included.
+    /// Returns the total [size](Record::size) of the records in the undamaged files.
+    ///
+    /// This includes records that GC has freed in memory.
     fn record_bytes(&self) -> u64;
 
     /// Returns the size of the files.
@@ -37,15 +39,16 @@ pub trait ValueFiles: Any + fmt::Debug + Send + Sync {
 
     fn largest_file_bytes(&self) -> u64;
 
-    /// Returns the number of steps in which the scrub checks all files once.
+    /// Returns how many steps the scrub (the background check for damage) needs for all files.
     fn scrub_steps(&self) -> u64;
 
     /// Returns the whole record for a stub, if that is possible without waiting for the disk.
     fn try_read(&self, stub: &Record) -> Option<Record>;
 
-    /// Replaces the stubs among `records`, which ascend by position, by whole records. Blocks.
+    /// Replaces each stub in `records` by the record with its value. Blocks on disk reads.
     ///
-    /// If some values cannot be read, this replaces all others, and returns the first error.
+    /// `records` must be sorted by position. If some values cannot be read, the call still replaces
+    /// the other stubs, and returns the first error.
     fn read(&self, records: &mut [Record], pattern: ReadPattern) -> Result<()>;
 
     /// Returns the damage that any thread has found since the last call. Touches no file.
@@ -64,9 +67,9 @@ pub trait ValueFiles: Any + fmt::Debug + Send + Sync {
 /// How values are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadPattern {
-    /// For a request: from files that stay open, and may be mapped.
+    /// Reads that serve a request. They use files that stay open and may be memory-mapped.
     Random,
-    /// For a pass over the history: never through a mapping.
+    /// Reads that scan the history. They never use a memory mapping.
     Sequential,
 }
 
@@ -75,7 +78,7 @@ pub enum ReadPattern {
 pub struct FileDamage {
     /// The positions whose values cannot be read.
     pub ranges: Vec<Range<Position>>,
-    /// The description of a damage that was not known before, if there is one.
+    /// A description of newly found damage, if there is any.
     pub new: Option<String>,
 }
 
@@ -98,7 +101,8 @@ pub trait KeyValues {
         bytes
     }
 
-    /// Replaces each key that lacks its value by the next item of `whole`.
+    /// Fills in the keys that lack their values. Each such key is replaced with the next item of
+    /// `whole`.
     fn replace_stubs(&mut self, whole: Vec<KeyValue>) {
         let mut whole = whole.into_iter();
         self.for_each_kv(&mut |kv| {
@@ -137,7 +141,7 @@ impl KeyValues for RangePage {
     }
 }
 
-/// Stubs whose values only a thread that may block can read, and the files that have them.
+/// Keys whose values need a blocking disk read, and the files that contain those values.
 #[derive(Debug)]
 pub struct MissingValues {
     pub files: Arc<dyn ValueFiles>,
@@ -164,7 +168,9 @@ impl MvccReader {
         self.index.has_stubs()
     }
 
-    /// Fills in a few stubs from the page cache, and returns the others. Never blocks.
+    /// Fills in a few of `result`'s missing values from the page cache. Never blocks.
+    ///
+    /// Returns the keys that still lack their values.
     ///
     /// `oldest` is the oldest revision that the read has seen.
     ///
@@ -216,13 +222,17 @@ impl MvccReader {
 
     /// Returns the current files, unless they may lack values that a read at `at` has seen.
     fn files_at(&self, at: Revision) -> Option<Arc<dyn ValueFiles>> {
-        // The files of a snapshot lack only the records that GC had freed by then. GC raises its
-        // bound before it frees anything, so check the bound after taking the files.
+        // A snapshot's files lack only the records that GC had freed before the snapshot. GC marks
+        // a revision as unavailable before it frees anything, so take the files first and check
+        // `at` afterwards.
         let files = self.index.files.read().clone();
         files.filter(|_| self.index.pins.is_available(at))
     }
 
-    /// Fills in all stubs, from `files` or else from what a repair has restored. Blocks.
+    /// Fills in all values that `result` lacks. Blocks on disk reads.
+    ///
+    /// Each value comes from `files`, or from memory if a repair has fetched it from another
+    /// member.
     ///
     /// # Errors
     ///
@@ -246,14 +256,15 @@ impl MvccReader {
         }
 
         let cause = files.read(&mut records, ReadPattern::Random).err();
-        // A repair may have restored to memory the values that could not be read.
+        // Look in memory for the values that could not be read. A repair may have restored them.
         for stub in records.iter_mut().filter(|record| record.is_stub()) {
             let restored = self.record_at(stub.position());
             if let Some(whole) = restored.and_then(|record| stub.with_value(record.as_bytes())) {
                 *stub = whole;
             }
         }
-        // A restored value may have been evicted again, but only after newer files have saved it.
+        // A restored value may have been evicted again. That happens only after newer files have
+        // saved it, so try the newest files too.
         let newest = self.index.files.read().clone();
         if let Some(newest) = newest
             && cause.is_some()
@@ -279,7 +290,7 @@ impl MvccReader {
     }
 }
 
-/// Fails with an error that names the keys, if there are stubs among the records.
+/// Fails if any of `records` still lacks its value. The error names the keys and wraps `cause`.
 pub(super) fn check_whole(records: &[Record], cause: Error) -> Result<()> {
     const MAX_KEYS: usize = 3;
     const MAX_KEY_BYTES: usize = 200;

@@ -55,7 +55,7 @@ impl<'a> MvccView<'a> {
         self.at
     }
 
-    /// Returns the revision to read if `at` is requested.
+    /// Converts the requested revision `at` into the revision to read.
     ///
     /// `None` and revision 0 request the revision of this view.
     pub fn resolve_revision(&self, at: Option<Revision>) -> Result<Revision> {
@@ -73,7 +73,7 @@ impl<'a> MvccView<'a> {
         Ok(RangeScan::run(self.index, query, at)?)
     }
 
-    /// Calls `visit` with the live keys of a range after the key `after`, until it breaks.
+    /// Calls `visit` with each live key in `range` that follows `after`, until `visit` breaks.
     pub fn for_each_live(
         &self,
         range: &KeyRange,

@@ -19,14 +19,14 @@ pub struct WriteTxn<'a> {
     mvcc: &'a mut Mvcc,
     /// The main revision of all changes in this transaction.
     main: Revision,
-    /// The sub-revision of the next change, which counts from 0.
+    /// The sub-revision of the next change. Sub-revisions count from 0.
     sub: u32,
     /// The number of live keys before the transaction, and their hash.
     live_keys_before: usize,
     live_hash_before: u64,
 }
 
-/// A write transaction that is not finished.
+/// The saved state of a suspended `WriteTxn`, from which `Mvcc::begin` continues it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SuspendedTxn {
     main: Revision,
@@ -49,12 +49,13 @@ impl<'a> WriteTxn<'a> {
         Self { mvcc, main, sub: 0, live_keys_before, live_hash_before }
     }
 
-    /// Puts a key and returns its previous version. An equal value also creates a new version.
+    /// Puts a key and returns its previous version. Creates a version even if the value is the
+    /// same.
     pub fn put(&mut self, key: &[u8], value: &[u8], lease: LeaseId) -> Option<KeyValue> {
         let position = (self.main, self.sub);
         let pages = &mut self.mvcc.pages;
         let KeyUpdate { record, before } = self.mvcc.index.update(key, |before| {
-            // A put on a live key adds a version. Any other put starts a new generation.
+            // A put on a live key adds a version. Any other put creates the key, at version 1.
             let (create, version) = match before {
                 Some(before) => (before.create_revision(), before.version() + 1),
                 None => (position.0, 1),
@@ -115,7 +116,7 @@ impl<'a> WriteTxn<'a> {
         self.mvcc.view()
     }
 
-    /// Returns a read of the state as it is now, which another thread can run later.
+    /// Prepares `query` so that another thread can run it later and still see the current state.
     ///
     /// Fails if the query requests a revision that cannot be read.
     pub fn defer(&self, query: Query) -> Result<DeferredRange> {
@@ -131,7 +132,9 @@ impl<'a> WriteTxn<'a> {
         Ok(DeferredRange { query, at, pin })
     }
 
-    /// Ends the transaction. Returns its revision, or the previous one if it changed nothing.
+    /// Ends the transaction and returns its revision.
+    ///
+    /// If the transaction changed nothing, returns the previous revision.
     pub fn finish(self) -> Revision {
         self.mvcc.revision
     }

@@ -18,7 +18,8 @@ use crate::requests::{
     Scheduler, Submission, SubmitMode,
 };
 
-/// How long a caller's thread polls for its response after its own sync, before it blocks.
+/// How long a caller's thread polls for its response before it blocks. This applies after the
+/// thread has synced the log itself.
 const POLL_AFTER_SYNC: Duration = Duration::from_micros(60);
 
 impl Backend for NodeShared {
@@ -101,7 +102,7 @@ impl Scheduler for NodeShared {
     }
 
     fn process_submitted(&self) {
-        // If the mailbox is empty, another thread has taken the input and processes it already.
+        // If the mailbox is empty, another thread has taken the input and is already processing it.
         if self.mailbox.has_input() {
             self.run_event_loop();
         }
@@ -116,9 +117,9 @@ impl Scheduler for NodeShared {
                     synced_at = Some(self.clock.now());
                 }
                 Ok(false) => {
-                    // After this thread's own sync, its request waits only for the sync of another
-                    // member. That sync began at about the same time, so a short wait costs less
-                    // than blocking and being woken.
+                    // This thread has synced the local log, so its request now waits only for
+                    // another member's sync. Both syncs began at about the same time, so polling
+                    // briefly costs less than blocking and being woken.
                     if synced_at.is_none_or(|at| self.clock.now().since(at) >= POLL_AFTER_SYNC) {
                         break;
                     }
@@ -130,7 +131,8 @@ impl Scheduler for NodeShared {
                 }
             }
         }
-        // Other threads may have queued writes after the last batch of this thread.
+        // Other threads may have queued writes after this thread's last batch. Wake the log thread
+        // to write them.
         self.log.wake_log_thread();
     }
 
@@ -142,8 +144,8 @@ impl Scheduler for NodeShared {
 impl LocalData for NodeShared {
     fn reader(&self) -> Result<&MvccReader> {
         self.watch_hub.check_not_diverged()?;
-        // A node that a disk failure has halted stays readable until it closes. After any other
-        // cause, such as a panic, the state may be inconsistent.
+        // If a disk failure halted the node, its state stays readable until the node closes. After
+        // a halt for any other cause, such as a panic, the state may be inconsistent.
         let is_intact = self.halted.get().is_some_and(|cause| cause.is_io());
         if is_intact && !self.is_closing.load(Ordering::Acquire) {
             return Ok(&self.reader);
@@ -173,7 +175,8 @@ impl LocalData for NodeShared {
     }
 
     fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String> {
-        // Writes wait for the driver lock, so hold it for only a few leases at a time.
+        // `with_core` takes the driver lock, which blocks writes. So look up only a few leases each
+        // time the lock is taken.
         let look_up = |leases| self.with_core(|core| core.machine().leases().clients_of(leases));
         leases.chunks(MAX_NAMED_LEASES).flat_map(look_up).collect()
     }

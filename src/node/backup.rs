@@ -137,7 +137,7 @@ impl Backup {
     ) -> Result<Self> {
         let vfs = Disk::new();
         let path = absolute(path.as_ref())?;
-        // The previous release can read this format too.
+        // Write the oldest supported format, so that the previous release can read the file too.
         let format = FormatRange::SUPPORTED.oldest();
         let (metadata, encoded) = head.encode(format)?;
         let header = storage::SnapshotHeader {
@@ -163,7 +163,9 @@ impl Backup {
         published
     }
 
-    /// Verifies the file `temp` as a founding node would, and then renames it to `path`.
+    /// Verifies the backup file `temp`, and then renames it to `path`.
+    ///
+    /// The checks are the same as when a node founds a cluster from the file.
     fn publish(vfs: &dyn Vfs, temp: &Path, path: &Path) -> Result<Self> {
         let backup = Self::verify(vfs, temp).map_err(|error| match error.kind() {
             ErrorKind::Corrupt => Error::invalid(format!("invalid content of a backup: {error}")),
@@ -179,7 +181,7 @@ impl Backup {
         Ok(Self::new(&header, machine.mvcc().stats().keys, file.file_bytes, file.hash))
     }
 
-    /// Writes a state snapshot to a file, which gets its name only when it is complete.
+    /// Writes `snapshot` to a temporary file, and renames the complete file to `path`.
     ///
     /// The name of the temporary file contains `writer`, so calls with the same `writer` must not
     /// overlap. `pause` is called before each section.

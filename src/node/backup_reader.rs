@@ -12,7 +12,7 @@ use crate::mvcc::Record;
 use crate::state_machine::{BackupHead, BackupVersion, StateSnapshot, decode_sections};
 use crate::storage;
 
-/// The reader of a node pauses each time it has returned this many bytes.
+/// When reading from a running node, the reader pauses each time it has returned this many bytes.
 const PAUSE_BYTES: usize = 256 << 10;
 
 /// Reads the content of a backup, one version at a time. Its calls block.
@@ -59,18 +59,19 @@ impl BackupReader {
         Ok(Self { head: snapshot.backup_head()?, source: BackupSource::Node(shared, snapshot) })
     }
 
-    /// Returns the content besides the versions.
+    /// Returns everything in the backup except the versions.
     pub fn head(&self) -> &BackupHead {
         &self.head
     }
 
     /// Returns every stored version, ordered by revision. Each call starts at the first one.
     ///
-    /// The reader of a node pauses while callers write, so that it delays them little. It
-    /// fails if a value cannot be read from the disk.
+    /// A reader of a running node pauses while callers write, to delay their writes as little as
+    /// possible. It fails if a value cannot be read from the disk.
     ///
-    /// The reader of a file opens it again, and ends after its first error, which is one of
-    /// [`Backup::read`](crate::Backup::read). The versions are complete only if there is no error.
+    /// A reader of a file reopens the file for each call. The iterator ends after its first error,
+    /// which is one of the errors of [`Backup::read`](crate::Backup::read). The versions are
+    /// complete only if there is no error.
     pub fn versions(&self) -> impl Iterator<Item = Result<BackupVersion>> {
         let records: Box<dyn Iterator<Item = Result<Record>>> = match &self.source {
             BackupSource::File(path) => match read_file(path) {

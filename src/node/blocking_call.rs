@@ -29,7 +29,7 @@ pub struct BlockingCall<T>(BlockingCallState<T>);
 
 enum BlockingCallState<T> {
     New(Box<dyn FnOnce() -> Result<T> + Send>),
-    /// The thread, and a channel that reports its end.
+    /// The thread that runs the call, and a channel that signals when the call has returned.
     Running(JoinHandle<Result<T>>, AsyncReceiver<()>),
     Ended,
 }
@@ -63,7 +63,8 @@ fn start<T: Send + 'static>(
     let (end_signal, ended) = oneshot::channel();
     let thread = thread::Builder::new().name("quorate-call".to_owned()).spawn(move || {
         let result = run();
-        // Sending fails if the future was dropped. After a panic, the dropped sender wakes it.
+        // Sending fails only if the future was dropped, which is harmless. If `run` panics,
+        // dropping `end_signal` wakes the future instead.
         let _ = end_signal.send(());
         result
     });

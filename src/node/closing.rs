@@ -34,7 +34,8 @@ impl NodeShared {
             return Ok(());
         }
         let (submission, receiver) = Submission::new(Request::Leave, timeout);
-        // The request has its own deadline, but a transport that blocks can delay the response.
+        // The request has its own deadline, but a blocking transport can delay even the timeout
+        // response. So limit the wait here as well.
         let late = || Error::new(ErrorKind::Timeout, "the member has not left in time");
         let result = match self.submit(submission, SubmitMode::Async) {
             Ok(()) => receiver
@@ -43,14 +44,15 @@ impl NodeShared {
             Err(error) => Err(error),
         };
         match result.and_then(FromResponse::from_response).and_then(changed_member) {
-            // A member learns of its own removal only from the reply that halts it.
+            // This error means success: a member learns that it was removed only from a reply that
+            // also halts it.
             Err(error) if error.is_removed() => Ok(()),
             Err(error) => Err(error),
             Ok(_) => Ok(()),
         }
     }
 
-    /// Completes the pending requests, and gives up the leadership, the sessions and the vote.
+    /// Completes the pending requests, and gives up this member's leadership, sessions and vote.
     fn drain(&self, timeout: Duration) {
         self.mailbox.start_drain();
         // Transfer the leadership before ending the sessions: a leader whose disk hangs cannot
@@ -74,9 +76,10 @@ impl NodeShared {
         }
     }
 
-    /// Submits a request of the node itself, and waits for the response.
+    /// Submits a request on the node's own behalf while it closes, and waits for the response.
     ///
-    /// Ignores a failure, because the other members elect a new leader anyway, and leases expire.
+    /// Ignores a failure. If the leadership transfer fails, the other members elect a new leader
+    /// anyway. If ending the sessions fails, their leases expire.
     fn request(&self, request: Request, timeout: Duration) {
         let (submission, receiver) = Submission::new(request, timeout);
         if self.submit(submission, SubmitMode::Async).is_ok() {
@@ -112,7 +115,8 @@ impl NodeShared {
         self.end_requests();
         self.is_closing.store(true, Ordering::Release);
         self.log.stop();
-        // If the queue is full, the snapshot thread ends after its current job.
+        // `None` wakes the snapshot thread. If the queue is full, no wake-up is needed: the thread
+        // ends after its current job.
         let _ = self.snapshot_jobs.try_send(None);
         self.node_thread.unpark();
     }

@@ -55,7 +55,8 @@ impl Future for Halted {
     type Output = Error;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Error> {
-        // The node sets the flag before it wakes the tasks, so the waker must be set first.
+        // Register the waker before checking `has_ended`. The node sets that flag first and then
+        // wakes the tasks, so this order cannot miss a wake-up.
         self.waker.set(context.waker());
         if self.shared.has_ended() {
             Poll::Ready(self.shared.shutdown_error())

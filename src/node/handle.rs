@@ -27,7 +27,7 @@ use super::snapshot_pace::SnapshotPace;
 use super::status::StateHash;
 use super::threads::Threads;
 
-/// How long dropping a node that was not closed may wait for its threads.
+/// How long `Drop` waits for the threads of a node that was not closed.
 const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running member of a cluster.
@@ -101,7 +101,8 @@ impl Node {
         let mut threads = node.shared.threads.lock();
         let started = threads.as_mut().expect("a new node is not closed").start(&node.shared);
         drop(threads);
-        // After a failure, dropping the node ends the threads that were started.
+        // If a thread failed to start, this returns early and drops `node`, which ends the threads
+        // that did start.
         started?;
         Ok(node)
     }
@@ -430,7 +431,7 @@ impl Node {
         BlockingCall::new(move || shared.leave(timeout))
     }
 
-    /// Ends this node as dropping it does, although other references to it may exist.
+    /// Ends this node in the same way as a drop, even if other references to the node exist.
     #[cfg(feature = "test-util")]
     pub(crate) fn shut_down(&self, timeout: Duration) -> Result<()> {
         self.shared.shut_down(self.shared.clock.now().after(timeout))
@@ -439,9 +440,10 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // If `threads` is locked, a call to `close` is running, and it continues without the node.
+        // If `threads` is locked, a call to `close` is running. That call finishes the shutdown
+        // even after this `Node` is dropped.
         let Some(threads) = self.shared.threads.try_lock() else { return };
-        // Do not wait again if a call to `close` has already waited in vain.
+        // Do not wait for the threads again if a call to `close` has already timed out on them.
         let was_closed = threads.as_ref().is_none_or(Threads::are_joining);
         drop(threads);
         let timeout = if was_closed { Duration::ZERO } else { DROP_TIMEOUT };

@@ -1,8 +1,8 @@
 //! A network for several nodes in one process, with functions that inject faults.
 //!
-//! `send` of one node calls `deliver` of the other on the same thread, or on the thread
-//! `local-delay` after a delay. It uses the real time and the real scheduling of threads, so it is
-//! not a simulator.
+//! A node's `send` calls the receiving node's `deliver` directly, on the same thread. Delayed
+//! envelopes are delivered by the thread `local-delay`. The network uses real time and real thread
+//! scheduling, so it is not a simulator.
 //!
 //! Invariants:
 //!
@@ -94,11 +94,12 @@ struct EndpointAddresses {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Outage {
-    /// The envelopes to the address. A node there still finds its cluster, but receives no data.
+    /// Drops the envelopes to the address. A node there still finds its cluster, but receives no
+    /// data.
     Envelopes,
-    /// All messages to the address. A node there can still send.
+    /// Drops all messages to the address. A node there can still send.
     Incoming,
-    /// All messages to the address, and from the node that has this address.
+    /// Drops all messages to the address, and all messages from the node that has this address.
     Total,
 }
 
@@ -118,7 +119,8 @@ pub struct LinkFaults {
     pub delay: Duration,
     /// Which envelopes are dropped.
     pub drop_every: u64,
-    /// Which of the other envelopes are delivered twice.
+    /// Delivers every n-th envelope twice, counting only the envelopes that are not dropped. 0
+    /// duplicates none.
     pub duplicate_every: u64,
 }
 
@@ -138,16 +140,18 @@ pub struct LinkCounts {
 struct RouteTable {
     /// The ids of all nodes that were opened in this network.
     ids: VecSet<NodeId>,
-    /// The index of each address in `listeners`, so that sending an envelope compares no texts.
+    /// Maps each address to its index in `listeners`. Endpoints keep the index, so that sending an
+    /// envelope needs no string comparison.
     addresses: VecMap<String, usize>,
     /// One listener for each address. Listeners are never removed, so their indexes stay valid.
     listeners: Vec<LocalListener>,
-    /// The seeds that lead to several addresses.
+    /// Maps each seed that resolves to several addresses, as a DNS name can, to those addresses.
     groups: VecMap<String, Vec<String>>,
     /// All links by sender and receiver. They are never removed, so a node that is opened again
     /// keeps its links.
     links: VecMap<(NodeId, NodeId), LocalLink>,
-    /// When each closed node has ended. Nodes that were unreachable then are left out.
+    /// The time at which each closed node ended. A node that was unreachable at that time has no
+    /// entry.
     ended_at: VecMap<NodeId, std::time::Instant>,
     /// The size of all delayed envelopes. It never exceeds [`MAX_DELAYED_BYTES`].
     delayed_bytes: usize,
@@ -165,7 +169,7 @@ struct LocalListener {
 #[derive(Debug, Default)]
 struct LocalLink {
     faults: LinkFaults,
-    /// The number of envelopes since the faults were set.
+    /// The number of envelopes that were submitted to this link since `faults` was last set.
     total: u64,
     /// The number of envelopes in `total` that were not dropped.
     undropped: u64,
@@ -194,22 +198,24 @@ impl LocalNetwork {
         LocalEndpoint { network: self.clone(), inbox: OnceLock::new(), addresses: Mutex::default() }
     }
 
-    /// Lets the node that listens at `old` listen at `new` too, until it is closed.
+    /// Makes the node that listens at `old` also listen at `new`, until the node is closed.
     ///
-    /// A running member needs this before [`set_address`](crate::members::Members::set_address).
+    /// Call this before [`set_address`](crate::members::Members::set_address) for a running member.
     /// If no node listens at `old`, none listens at `new` afterwards.
     pub fn add_address(&self, old: &str, new: &str) {
         let mut routes = self.routes.lock();
         routes.listener(new).inbox = routes.listener(old).inbox.clone();
     }
 
-    /// Lets a [seed](crate::Config::seeds) lead to several addresses, like a DNS name.
+    /// Makes a [seed](crate::Config::seeds) resolve to several addresses, as a DNS name can.
     pub fn set_group(&self, seed: &str, addresses: &[&str]) {
         let addresses = addresses.iter().map(|address| (*address).to_owned()).collect();
         self.routes.lock().groups.insert(seed.to_owned(), addresses);
     }
 
-    /// Drops the messages of an address, also for the nodes that are opened there later.
+    /// Starts an outage, which drops the messages of an address.
+    ///
+    /// The outage also applies to nodes that are opened at that address later.
     pub fn set_outage(&self, address: &str, outage: Outage) {
         self.routes.lock().listener(address).outage = Some(outage);
     }
@@ -224,7 +230,7 @@ impl LocalNetwork {
         self.routes.lock().links.get_or_default((from, to)).set_faults(faults);
     }
 
-    /// Cuts all links from and to `id`, for all nodes that were opened so far.
+    /// Cuts the links in both directions between `id` and every other node that was opened so far.
     pub fn isolate(&self, id: NodeId) {
         let mut routes = self.routes.lock();
         let opened: Vec<NodeId> = routes.ids.iter().copied().collect();
@@ -259,7 +265,7 @@ impl LocalNetwork {
         let bytes = delayed.bytes();
         let mut routes = self.routes.lock();
         let total = routes.delayed_bytes + bytes;
-        // Sending fails if the thread could not be started.
+        // `queue.send` fails if the delay thread could not be started.
         if total <= MAX_DELAYED_BYTES && queue.send(delayed).is_ok() {
             routes.delayed_bytes = total;
         } else {
@@ -287,10 +293,10 @@ impl fmt::Debug for LocalEndpoint {
 impl Transport for LocalEndpoint {
     fn start(&self, inbox: Inbox) {
         let address = inbox.address();
-        // The new node replaces any other one at its address.
+        // Remove any node that listens at this address, so that the new node replaces it.
         self.network.routes.lock().listener(&address).inbox = None;
         self.listen(&inbox, &address);
-        // An endpoint is started only once, because its node owns it.
+        // `set` cannot fail: only the node that owns this endpoint starts it, and only once.
         let _ = self.inbox.set(inbox);
     }
 
@@ -337,7 +343,10 @@ impl Transport for LocalEndpoint {
         self.network.deliver_later(delayed);
     }
 
-    /// Sends a message at once. Only cut links and outages affect it, and it is not counted.
+    /// Delivers `message` without delay.
+    ///
+    /// Cut links and outages are the only faults that apply. `LinkCounts` does not count the
+    /// message.
     fn send_to(&self, address: &str, message: Bytes) {
         let Some(sender) = self.inbox.get() else { return };
         let own_address = sender.address();
@@ -366,9 +375,11 @@ impl Transport for LocalEndpoint {
 }
 
 impl LocalEndpoint {
-    /// Listens at the node's own address, unless another node does, and returns its index.
+    /// Registers `inbox` at `address`, unless another node listens there. Returns the index of the
+    /// address.
     ///
-    /// The id and the address of a node can change when it learns what its cluster has recorded.
+    /// This is called repeatedly, because a node's id and address can change. That happens when the
+    /// node learns what its cluster has recorded about it.
     fn listen(&self, inbox: &Inbox, address: &str) -> usize {
         let mut routes = self.network.routes.lock();
         routes.ids.insert(inbox.id());
@@ -381,7 +392,7 @@ impl LocalEndpoint {
     }
 }
 
-/// Frees the addresses of the node, and tells the nodes that can reach it that it is gone.
+/// Frees the node's addresses, and reports its end to every node that could reach it.
 impl Drop for LocalEndpoint {
     fn drop(&mut self) {
         let Some(own) = self.inbox.get() else { return };
@@ -427,7 +438,8 @@ impl RouteTable {
 }
 
 impl LocalListener {
-    /// Returns the inbox at this address, unless the address has an outage that includes `outage`.
+    /// Returns the inbox at this address, or `None` during an outage at least as severe as
+    /// `outage`.
     fn receiver(&self, outage: Outage) -> Option<Inbox> {
         self.inbox.as_ref().filter(|_| self.outage < Some(outage)).cloned()
     }
@@ -443,7 +455,7 @@ impl LocalLink {
     }
 }
 
-/// Returns whether the envelope with this number is an n-th one. For 0, none is.
+/// Returns whether `number` is a multiple of `n`. Always returns false if `n` is 0.
 fn is_nth(number: u64, n: u64) -> bool {
     n > 0 && number.is_multiple_of(n)
 }
@@ -472,7 +484,8 @@ impl DelayedEnvelope {
             let _ = inbox.deliver(from, envelope.clone());
         }
         let _ = inbox.deliver(from, envelope);
-        // A late envelope makes the receiver believe that the sender runs, so report its end again.
+        // If the sender ended while this envelope was delayed, the envelope makes the sender look
+        // alive again. So report its end once more.
         if let Some(at) = ended_at {
             inbox.report_gone(from, at);
         }
@@ -491,8 +504,8 @@ fn start_delay_thread(routes: Arc<Mutex<RouteTable>>) -> Sender<DelayedEnvelope>
 /// Delivers each delayed envelope when it is due, until the queue is closed.
 fn deliver_delayed(arrivals: &Receiver<DelayedEnvelope>, routes: &Mutex<RouteTable>) {
     let clock = MonotonicClock::start();
-    // The key is the due time and the number of arrival, so that envelopes with equal due times
-    // keep their order.
+    // The key is the due time plus a sequence number, so that envelopes with equal due times keep
+    // their order of arrival.
     let mut waiting: BTreeMap<(Instant, u64), DelayedEnvelope> = BTreeMap::new();
     for number in 0.. {
         let arrival = loop {

@@ -3,12 +3,12 @@
 //! The thread that writes the log takes everything that is queued, and makes it durable with one
 //! sync. `docs/internals/threads.md` describes which thread that is.
 //!
-//! Invariant: one thread uses the log at a time, because it takes the log out of the queue
-//! meanwhile. Batches therefore reach the disk in the order in which the core requested them,
-//! and a report that a write is durable covers all earlier writes.
+//! Invariant: only one thread uses the log at a time, because that thread takes the log out of
+//! `LogQueueState` while it works. Batches therefore reach the disk in the order in which the core
+//! requested them, and a report that a write is durable covers all earlier writes.
 //!
-//! If the disk has no room for a batch, the batch stays in the queue. To the core, this looks
-//! like a slow disk. The node thread lets the log thread try again, with increasing pauses.
+//! If the disk has no room for a batch, the batch stays in the queue. To the core, this looks like
+//! a slow disk. The node thread wakes the log thread to retry, at increasing intervals.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -33,16 +33,18 @@ use super::shared::{NodeShared, panic_error};
 /// received their responses first.
 const CALL_DURATION: Duration = Duration::from_micros(9);
 
-/// The shortest and the longest pause before the log looks for room on a full disk again.
+/// The shortest and the longest pause between two checks of whether a full disk has room again.
 const MIN_ROOM_PAUSE: Duration = Duration::from_millis(20);
 const MAX_ROOM_PAUSE: Duration = Duration::from_secs(1);
 
 /// The queue of log writes, and the log itself.
 pub(super) struct LogQueue {
     state: Mutex<LogQueueState>,
-    /// Notified when the log thread has work, and when the log of a closing node is idle.
+    /// Notified when the log thread has work. While the node closes, it is also notified when a
+    /// thread has finished using the log.
     changed: Condvar,
-    /// Disconnected when the log is closed.
+    /// A channel that carries no messages. It disconnects when the log is closed, so `close` waits
+    /// on it.
     closed: Receiver<()>,
 }
 
@@ -62,16 +64,16 @@ struct RoomCheck {
     pause: Duration,
 }
 
-/// Log segments to release, as soon as no write waits.
+/// A request to release old log segments. It is carried out as soon as no write is waiting.
 #[derive(Clone, Copy, Debug)]
 struct PendingRelease {
     upto: Index,
-    /// The number of batches that were written while this release has waited.
+    /// The number of batches that were written since the release was requested.
     batches: u32,
 }
 
-/// After this many batches, a release no longer waits. Otherwise the log could grow without limit
-/// on a disk that is always busy.
+/// After this many batches, a pending release of log segments runs even if writes are waiting.
+/// Otherwise the log could grow without limit on a disk that is always busy.
 const MAX_BATCHES_BEFORE_RELEASE: u32 = 1_000;
 
 struct LogQueueState {
@@ -81,9 +83,10 @@ struct LogQueueState {
     log: Option<Box<OpenLog>>,
     /// When a thread began to use the log, or `None` if the log is idle or closed.
     busy_since: Option<Instant>,
-    /// The room on the disk after the last use of the log.
+    /// Whether the disk had room for the log when the log was last used.
     room: LogRoom,
-    /// Since when the queued writes have waited for room on the disk.
+    /// When a batch first failed to fit on the disk. `None` unless the queued writes are waiting
+    /// for room.
     blocked_since: Option<Instant>,
     next_check: RoomCheck,
     /// Whether the log thread must look for room on the disk now.
@@ -92,9 +95,11 @@ struct LogQueueState {
     last_batch_duration: Duration,
     /// Whether the log thread must end.
     is_stopped: bool,
-    /// Whether the thread that uses the log must close it afterwards.
+    /// Whether the node is closing. A thread that is using the log must then close the log after
+    /// use.
     is_closing: bool,
-    /// The statistics as of the last batch, so that a query never waits for the disk.
+    /// A copy of the log's statistics, updated after each batch, so that reading them never waits
+    /// for the disk.
     stats: WalStats,
     /// The durations of the batches since the metrics were last published.
     #[cfg(feature = "metrics")]
@@ -125,12 +130,14 @@ impl LogQueue {
         Self { state: Mutex::new(state), changed: Condvar::new(), closed }
     }
 
-    /// Queues a write. The thread that runs the event loop then writes it or wakes the log thread.
+    /// Queues a write, but wakes no thread.
+    ///
+    /// The thread that runs the event loop must then write the log itself or wake the log thread.
     pub(super) fn push(&self, persist: LogWrite) {
         self.state.lock().queue.push(persist);
     }
 
-    /// Lets the log thread release the segments that have no entry after `upto`.
+    /// Asks the log thread to release the segments that have no entry after `upto`.
     pub(super) fn release(&self, upto: Index) {
         let mut state = self.state.lock();
         let batches = state.release.map_or(0, |pending| pending.batches);
@@ -150,10 +157,10 @@ impl LogQueue {
         }
     }
 
-    /// Returns whether to write the next batch before responding to the callers of the last one.
+    /// Returns whether to write the next batch before responding to the previous batch's callers.
     ///
-    /// `pending` is the number of pending requests. If it is small, the callers get their responses
-    /// first: they return at once with new writes, which would otherwise miss the next batch and
+    /// `pending` is the number of pending requests. If it is small, responding first is better. The
+    /// callers immediately submit new writes, which would otherwise miss the next batch and have to
     /// wait for two syncs.
     fn should_write_next_batch(&self, pending: u32) -> bool {
         let state = self.state.lock();
@@ -169,7 +176,7 @@ impl LogQueue {
         state.blocked_since.or(state.busy_since)
     }
 
-    /// Lets the log thread look for room on a full disk, if it is time for that.
+    /// If the disk is full and a check is due, wakes the log thread to check for room again.
     pub(super) fn check_room(&self, now: Instant) {
         let mut state = self.state.lock();
         let RoomCheck { at, pause } = state.next_check;
@@ -190,7 +197,9 @@ impl LogQueue {
         self.changed.notify_all();
     }
 
-    /// Closes the log. If a thread still uses it at the deadline, that thread closes it.
+    /// Closes the log, waiting up to `timeout` if another thread is using it.
+    ///
+    /// After a timeout, that thread closes the log when it is done.
     pub(super) fn close(&self, timeout: Duration) -> Result<()> {
         let log = {
             let mut state = self.state.lock();
@@ -220,8 +229,8 @@ impl LogQueue {
         let written = log.storage.write_hard_state(&hard_state);
         drop(log);
         if let Err(error) = written {
-            // No data is lost. However, the commit index in the log may be older, so after the next
-            // open this member may show an older state until there is a leader.
+            // No data is lost, but the commit index in the log may be out of date. After the next
+            // open, this member may therefore show an older state until it hears from a leader.
             let cluster = shared.ids.cluster();
             let member = &*shared.name;
             tracing::warn!(%cluster, member, %error, "cannot record the last applied entry");
@@ -304,10 +313,10 @@ impl LogQueue {
         Ok(true)
     }
 
-    /// Ends this thread's use of the log, and records `result`.
+    /// Gives `log` back to the queue after this thread has used it, and records `result`.
     ///
-    /// After a success, `update` runs under the lock of the queue.
-    /// After a failure, or if the node closes, this closes the log, so nothing more is written.
+    /// If `result` is `Ok`, `update` runs while the queue is locked. If it is an error, or if the
+    /// node is closing, the log is closed instead of given back, so nothing more is written.
     fn return_log(
         &self,
         shared: &NodeShared,
@@ -318,7 +327,7 @@ impl LogQueue {
         let mut state = self.state.lock();
         assert!(state.busy_since.is_some() && state.log.is_none(), "this thread has the log");
         state.busy_since = None;
-        // Whether the disk is now full, if that has changed.
+        // `Some(is_full)` if the disk has just become full or has just stopped being full.
         let mut full_change = None;
         if let Ok(room) = result {
             state.stats = log.storage.stats();
@@ -366,7 +375,8 @@ impl LogQueueState {
         Some(log)
     }
 
-    /// Returns whether writes are queued that may be tried now.
+    /// Returns whether a write is queued and may be tried now. On a full disk, a write may be tried
+    /// only if `must_check` is set.
     fn can_write(&self) -> bool {
         !self.queue.is_empty() && (self.blocked_since.is_none() || self.must_check)
     }
@@ -375,14 +385,16 @@ impl LogQueueState {
         self.release.is_some_and(|pending| pending.batches >= MAX_BATCHES_BEFORE_RELEASE)
     }
 
-    /// Puts a batch that does not fit on the disk back into the queue. Its write began at `since`.
+    /// Puts `batch` back at the front of the queue, because it does not fit on the disk.
+    ///
+    /// `since` is when the attempt to write it began.
     fn block(&mut self, since: Instant, mut batch: Vec<LogWrite>) {
         batch.append(&mut self.queue);
         self.queue = batch;
         self.blocked_since.get_or_insert(since);
     }
 
-    /// Stores the room on the disk. Returns whether the disk is full, if this has changed.
+    /// Records `room`. Returns `Some(is_full)` if the disk became full or stopped being full.
     fn set_room(&mut self, room: LogRoom) -> Option<bool> {
         let is_full = room != LogRoom::Enough;
         if self.blocked_since.is_some() && room != LogRoom::None {
@@ -397,7 +409,8 @@ impl LogQueueState {
     }
 }
 
-/// Runs the log thread. At the end, the log records what this member has applied.
+/// Runs the log thread. On a clean shutdown, the thread records this member's applied index before
+/// it ends.
 pub(super) fn run_log_thread(shared: &NodeShared) {
     while shared.log.wait_for_work() && !shared.has_ended() {
         if let Err(error) = write_and_process(shared) {
@@ -408,19 +421,22 @@ pub(super) fn run_log_thread(shared: &NodeShared) {
     if shared.halted.get().is_some() {
         return;
     }
-    // The node has shut down, so it applies nothing more.
+    // The node has shut down and applies no more entries, so its hard state is final.
     shared.log.finish(shared);
 }
 
-/// Writes one batch on the log thread, and decides which thread processes its report.
+/// Writes one batch on the log thread. Then decides which thread reports the durable batch to the
+/// core.
 fn write_and_process(shared: &NodeShared) -> Result<()> {
     shared.log.write_batch(shared)?;
     if shared.log.should_write_next_batch(shared.mailbox.pending()) {
-        // Start the next batch at once, and leave the report to the node thread.
+        // Start the next batch at once. The node thread runs the event loop to process this batch's
+        // report.
         shared.node_thread.unpark();
         return Ok(());
     }
-    // Without load, the log thread processes the report, which saves waking another thread.
+    // Under light load, run the event loop here to process the report. That saves waking another
+    // thread.
     shared.run_event_loop();
     shared.log.housekeep(shared)
 }

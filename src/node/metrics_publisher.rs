@@ -152,7 +152,8 @@ pub(super) struct MetricsPublisher<'a> {
     shared: &'a NodeShared,
     labels: Vec<Label>,
     next_at: Instant,
-    /// The published values of [`COUNTERS`].
+    /// The value of each counter in [`COUNTERS`] at the last publication. The recorder is sent only
+    /// the increase.
     published: Vec<u64>,
     /// Whether the recorder has panicked. It is not called again after that.
     has_failed: bool,
@@ -165,7 +166,7 @@ impl<'a> MetricsPublisher<'a> {
         Self { shared, labels, next_at: Instant::default(), published, has_failed: false }
     }
 
-    /// Publishes all metrics, unless the last time was less than a second ago.
+    /// Publishes all metrics, unless they were published less than a second ago.
     pub(super) fn publish_if_due(&mut self) {
         let now = self.shared.clock.now();
         if now >= self.next_at {
@@ -200,7 +201,8 @@ impl<'a> MetricsPublisher<'a> {
 
     /// Switches the labels to the current cluster, if the node has founded or joined one.
     ///
-    /// The gauges with the former labels would otherwise show a running node forever.
+    /// This also resets the liveness and leader gauges that carry the old labels to 0. Otherwise
+    /// those gauges would show a running node forever.
     fn follow_cluster(&mut self, recorder: &dyn Recorder, status: &Status) {
         let current = labels(status.cluster, &status.name);
         if self.labels != current {
@@ -211,9 +213,10 @@ impl<'a> MetricsPublisher<'a> {
         }
     }
 
-    /// Publishes everything to a recorder.
+    /// Publishes all metrics to a recorder.
     ///
-    /// This registers each metric again, so that it reaches a recorder that was installed late.
+    /// This registers each metric on every call, so that the metrics also reach a recorder that was
+    /// installed late.
     fn publish_to(
         &mut self,
         recorder: &dyn Recorder,

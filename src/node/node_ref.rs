@@ -22,8 +22,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{Backend, LocalData, StageTimes};
 use crate::storage::UPLOAD_FILE;
 
-/// The free space that an upload needs, as a multiple of its size. The space holds the uploaded
-/// file and the files of the new member.
+/// An uploaded backup needs this many times its size in free disk space. The space is for the
+/// uploaded file and for the member's files that are created from it.
 const UPLOAD_SPACE_FACTOR: u64 = 3;
 
 /// A reference to a node. Dropping it does not close the node.
@@ -66,14 +66,14 @@ impl NodeRef {
         self.with_state(Core::estimate_clock)
     }
 
-    /// Returns for how long this node has had neither a leader nor the confirmation of a quorum.
+    /// Returns how long this node has been without a leader and without confirmation from a quorum.
     pub(crate) fn unconfirmed_for(&self) -> Duration {
         let confirmed_at = Instant::from_nanos(self.0.current_as_of.load(Ordering::Acquire));
         let outage = self.0.with_core(Core::outage).map(|(since, _)| since);
         self.0.clock.now().since(confirmed_at.max(outage.unwrap_or_default()))
     }
 
-    /// Returns the age of the last slow call, and what it has waited for.
+    /// Returns how long ago the last slow call ended, and how long it waited in each stage.
     pub(crate) fn last_slow_call(&self) -> Option<(Duration, StageTimes)> {
         let (at, stages) = self.0.driver.lock().last_slow_call()?;
         Some((self.0.clock.now().since(at), stages))
@@ -108,7 +108,7 @@ impl NodeRef {
     }
 }
 
-/// The file of an upload. Dropping it removes the file.
+/// The file that receives an uploaded backup. Dropping this value removes the file.
 pub(crate) struct BackupUpload<'a> {
     vfs: &'a dyn Vfs,
     path: PathBuf,

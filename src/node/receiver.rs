@@ -1,4 +1,4 @@
-//! What a transport passes to its node through an [`Inbox`](crate::Inbox).
+//! Handles the messages and reports that a transport passes to its node's [`Inbox`](crate::Inbox).
 
 use bytes::Bytes;
 
@@ -12,11 +12,11 @@ use crate::cluster::members::{Contact, MemberInput, SearchInput, SearchMessage};
 use crate::error::Result;
 use crate::transport::EnvelopeReceiver;
 
-/// The maximum number of characters of a reason from the transport that the node keeps.
+/// When the transport reports a rejection, the node truncates the reason to this many characters.
 const MAX_REASON_CHARS: usize = 2_000;
 
 impl NodeShared {
-    /// Counts an envelope or a message that could not be opened, and returns `opened`.
+    /// Returns `opened` unchanged. If it is an error, counts one rejected envelope or message.
     fn count_if_rejected<T>(&self, opened: Result<T>) -> Result<T> {
         if opened.is_err() {
             self.rejected_envelopes.fetch_add(1, Ordering::Relaxed);
@@ -36,11 +36,11 @@ impl EnvelopeReceiver for NodeShared {
             return Err(self.shutdown_error());
         }
         let own = EnvelopeAddress {
-            // The event loop checks the format.
+            // A placeholder: the format is checked later, in the event loop.
             format: Format::FIRST,
             cluster: self.ids.cluster(),
             node: self.ids.node(),
-            // The event loop checks the incarnation.
+            // A placeholder: the incarnation is checked later, in the event loop.
             incarnation: Incarnation::default(),
             max_message_bytes: self.max_message_bytes,
         };

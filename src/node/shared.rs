@@ -2,12 +2,13 @@
 //!
 //! No thread owns the replica. A thread puts its input into the mailbox, and then *tries* to take
 //! the event-loop lock. The thread that gets the lock processes the whole mailbox as one batch, and
-//! the other threads leave (*flat combining*). A thread that owned the replica would be simpler,
-//! but its wake-up would add about 30 µs to a single durable write of 137 µs. Spinning instead
-//! would take a core from the application, and a blocking lock would form no batches.
+//! the other threads return at once (*flat combining*). A dedicated thread for the replica would be
+//! simpler, but waking it would add about 30 µs to a durable write that takes 137 µs. Letting that
+//! thread spin would take a CPU core from the application. And if callers blocked on the lock,
+//! their requests would not be batched.
 //!
-//! Under load, an iteration takes milliseconds, so callers leave it to the node thread. That gives
-//! about a tenth more puts, and does not hold up the tasks of the application.
+//! Under load, an iteration takes milliseconds, so callers let the node thread run the event loop.
+//! That raises the throughput of puts by about 10%, and does not delay the application's tasks.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
@@ -50,18 +51,19 @@ const MAX_ITERATIONS: usize = 16;
 
 /// With this many pending requests, other threads leave the event loop to the node thread.
 ///
-/// An iteration then takes far longer than a wake-up. It would hold up the other tasks of a
-/// caller's thread, and move the index from the cache of one core to another.
+/// At that load, an iteration takes far longer than waking the node thread. Running it on a
+/// caller's thread would delay that thread's other tasks, and move the key index from one CPU's
+/// cache to another's.
 const MIN_DELEGATED_REQUESTS: u32 = 128;
 
-/// The maximum work for watchers after the event-loop iterations: some tens of microseconds. The
-/// node thread does the rest.
+/// How much work a thread spends on notifying watchers after it has run the event loop. This takes
+/// some tens of microseconds. The node thread does the rest.
 const NOTIFY_BUDGET: NotifyBudget = NotifyBudget { records: 1024, watchers: 64 };
 
-/// The name of the transport in the log, if it panics.
+/// The name of the transport in the message that is logged if the transport panics.
 const TRANSPORT: &str = "the transport";
 
-/// The thread that writes what the iterations add to the log queue.
+/// Which thread performs the log writes that the event loop queues.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LogWriter {
     LogThread,
@@ -85,7 +87,8 @@ pub(super) struct NodeShared {
     /// Held by the thread that runs the event loop, also while it calls the transport. Only the
     /// node thread and the calls that open or close the node wait for this lock.
     event_loop: Mutex<Outbox>,
-    /// Held for one iteration or less, and never while application code runs.
+    /// The driver lock. It is held for at most one event-loop iteration, and never while
+    /// application code runs.
     pub(super) driver: Mutex<Driver>,
     pub(super) log: LogQueue,
     /// The queue of the snapshot thread. `None` wakes the thread, so that it ends.
@@ -104,27 +107,29 @@ pub(super) struct NodeShared {
     pub(super) is_closing: AtomicBool,
     /// Whether the node is closing or halted, and rejects all requests and reads.
     has_ended: AtomicBool,
-    /// The tasks that wait for `has_ended`.
+    /// The wakers of the tasks that wait for `has_ended` to become true.
     pub(super) end_wakers: Arc<WakerSet>,
     pub(super) node_thread: Unparker,
     /// When the next iteration must run at the latest, in nanoseconds.
     pub(super) wake_at: AtomicU64,
-    /// When the node thread wakes by itself, in nanoseconds; 0 while it is awake.
+    /// When the sleeping node thread will wake if it is not unparked, in nanoseconds. 0 while it is
+    /// awake.
     pub(super) parked_until: AtomicU64,
     /// See [`LocalData::leads_alone`](crate::requests::LocalData::leads_alone).
     pub(super) leads_alone: AtomicBool,
     /// See [`Core::is_connected`].
     pub(super) is_connected: AtomicBool,
-    /// The published state contains all writes acknowledged before this time, in nanoseconds. 0 if
-    /// no such time is known.
+    /// A time in nanoseconds. Readers on this node see every write that was acknowledged before
+    /// that time. 0 if no such time is known.
     pub(super) current_as_of: AtomicU64,
     pub(super) term: AtomicU64,
-    /// The number of the format of the cluster.
+    /// The cluster's current format, as a number.
     pub(super) format: AtomicU64,
     /// The number of envelopes that were rejected because of an invalid header.
     pub(super) rejected_envelopes: AtomicU64,
     pub(super) deferred_tasks: DeferredTasks,
-    /// The duration of the longest GC step in nanoseconds. A step holds the driver lock.
+    /// The duration of the longest garbage collection step so far, in nanoseconds. A step holds the
+    /// driver lock.
     pub(super) longest_gc_step: AtomicU64,
     /// `None` once the node is closed.
     pub(super) threads: Mutex<Option<Threads>>,
@@ -138,24 +143,26 @@ pub(super) struct PendingHalt {
     is_first_cause: bool,
 }
 
-/// The transport, and the calls to it that an iteration has requested.
+/// The transport, and the calls to it that the current event-loop iteration has queued.
 ///
-/// The transport is application code. It is called after the iteration, without the driver lock.
-/// `Node::status` therefore never waits for it, and a panic in it does not harm the core.
+/// The transport is application code, so it is called after the iteration, without the driver lock.
+/// `Node::status` therefore never waits for the transport, and a panic in the transport does not
+/// harm the core.
 struct Outbox {
     /// `None` once the node is closed.
     transport: Option<Box<dyn Transport>>,
     /// The new list of the other members, if it has changed.
     peers: Option<Vec<Peer>>,
     envelopes: Vec<(NodeId, Lane, Bytes)>,
-    /// The messages with which the node searches for its cluster, each with its destination.
+    /// The messages that the node sends to find its cluster, each with its destination address.
     messages: Vec<(String, Bytes)>,
 }
 
 impl Outbox {
-    /// Calls the transport. The driver lock must be released.
+    /// Makes the queued calls to the transport. The caller must not hold the driver lock.
     ///
-    /// An envelope whose `send` panics is lost, as in a network, and is sent again if necessary.
+    /// If `send` panics, the envelope is lost. As with any message loss, the protocol resends it if
+    /// necessary.
     fn call_transport(&mut self) {
         let Some(transport) = &self.transport else { return };
         if let Some(peers) = self.peers.take() {
@@ -222,8 +229,8 @@ impl NodeShared {
             term: AtomicU64::new(core.term().get()),
             format: AtomicU64::new(core.format().get().into()),
             driver: Mutex::new(opened.driver),
-            // The member may have been closed before it released the log segments that all
-            // snapshots cover. The log thread releases them now.
+            // All stored snapshots cover the log up to `oldest_index`. The member may have been
+            // closed before it released those log segments, so the log thread releases them now.
             log: LogQueue::new(opened.log, opened.snapshots.oldest_index()),
             snapshot_jobs,
             value_reads: ValueReadQueue::default(),
@@ -296,7 +303,10 @@ impl NodeShared {
         self.process_mailbox_and_notify(|| self.event_loop.try_lock(), LogWriter::LogThread);
     }
 
-    /// Runs the event loop unless another thread runs it, for a thread that writes the log itself.
+    /// Runs the event loop like `run_event_loop`, but does not wake the log thread.
+    ///
+    /// The caller writes the log itself. This tries to run the event loop even if many requests are
+    /// pending.
     pub(super) fn run_event_loop_for_log_io(&self) {
         self.process_mailbox_and_notify(|| self.event_loop.try_lock(), LogWriter::ThisThread);
     }
@@ -335,8 +345,8 @@ impl NodeShared {
             }
 
             start_event_delay();
-            // A panic may leave the core inconsistent. This is safe, because the node then halts
-            // and never uses the core again.
+            // A panic may leave the core inconsistent. `AssertUnwindSafe` is still justified,
+            // because the node then halts and never uses the core again.
             let result = catch_unwind(AssertUnwindSafe(|| {
                 let execute = |output| self.execute(output, &mut outbox);
                 let responses = driver.run_once(|| self.clock.now(), &self.mailbox, execute)?;
@@ -344,7 +354,8 @@ impl NodeShared {
                 Ok(responses)
             }));
             let events = stop_event_delay();
-            // The halt begins under the driver lock, so that no iteration follows the failed one.
+            // On a failure, begin the halt while the driver is still locked, so that no other
+            // thread can start another iteration.
             let result = match result {
                 Ok(Ok(responses)) => Ok(responses),
                 Ok(Err(error)) => Err(self.begin_halt(error)),
@@ -359,7 +370,8 @@ impl NodeShared {
             }
             outbox.call_transport();
             drop(outbox);
-            // Dropping the delayed log events passes them to the subscribers, now without a lock.
+            // `events` holds the log events that were delayed during the iteration. Dropping it
+            // passes them to the `tracing` subscribers, now that no lock is held.
             drop(events);
 
             match result {
@@ -438,15 +450,15 @@ impl NodeShared {
 
     /// Begins to [`halt`](Self::halt) the node: stores the cause, and sets `has_ended`.
     ///
-    /// The caller may hold the driver lock. The cause is stored before the flag, because a thread
-    /// that sees the flag reads the cause.
+    /// The caller may hold the driver lock. The cause is stored first, because a thread that sees
+    /// `has_ended` then reads the cause.
     pub(super) fn begin_halt(&self, cause: Error) -> PendingHalt {
         let is_first_cause = self.halted.set(Arc::new(cause)).is_ok();
         self.has_ended.store(true, Ordering::SeqCst);
         PendingHalt { is_first_cause }
     }
 
-    /// Completes [`halt`](Self::halt). The driver lock must be released.
+    /// Completes [`halt`](Self::halt). The caller must not hold the driver lock.
     pub(super) fn finish_halt(&self, halt: PendingHalt) {
         self.end_requests();
         self.node_thread.unpark();
@@ -474,7 +486,8 @@ impl NodeShared {
         self.watch_hub.shut_down();
         self.deferred_tasks.close();
 
-        // Any later iteration sees `has_ended`, and the mailbox is closed: no request is missed.
+        // Fail the pending requests. None can be missed: the mailbox accepts no new ones, and any
+        // later iteration sees `has_ended` and takes none.
         let mut driver = self.driver.lock();
         let unanswered = driver.take_unanswered(&self.mailbox, || self.shutdown_error());
         drop(driver);

@@ -1,7 +1,8 @@
 //! Limits how much a snapshot or a backup delays the writes of callers.
 //!
-//! Writing a snapshot takes a processor and the disk for seconds. While callers write, the thread
-//! therefore pauses after each section of a backup, and after each group of a history file.
+//! Writing a snapshot occupies a CPU and the disk for seconds. While callers are writing, the
+//! thread that writes the snapshot therefore pauses after each piece of work. A piece is one
+//! section of a backup, or one group of records in a history file.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -16,21 +17,21 @@ const PAUSE_FACTOR: u32 = 6;
 /// The longest pause. A node that closes may have to wait this long for the snapshot thread.
 const MAX_PAUSE: Duration = Duration::from_millis(50);
 
-/// After the log has grown by this much, a backup no longer pauses, so that it ends before the
-/// history that it pins takes much space.
+/// A backup stops pausing once the log has grown by this many bytes since the backup began. The
+/// backup keeps old versions from being freed, so it must finish before they take much space.
 const BACKUP_LOG_GROWTH: u64 = 16 << 20;
 
-/// After the log has grown by this much, a snapshot no longer pauses. New values cannot be evicted
-/// until the snapshot is complete.
+/// A snapshot stops pausing once the log has grown by this many bytes since the snapshot began. New
+/// values cannot be evicted from memory until the snapshot is complete, so it must finish soon.
 const SNAPSHOT_LOG_GROWTH: u64 = 4 << 20;
 
-/// The pace of one snapshot.
+/// Decides when and for how long the writer of one snapshot or backup pauses.
 pub(super) struct SnapshotPace<'a> {
     shared: &'a NodeShared,
-    /// The smallest size of the log since the snapshot began. The log shrinks when old segments are
-    /// removed.
+    /// The smallest size of the log since the snapshot began. Growth is measured from this size,
+    /// because the log shrinks when old segments are removed.
     log_bytes: Cell<u64>,
-    /// The growth of the log after which there are no more pauses.
+    /// Pausing stops once the log has grown by this many bytes.
     max_log_growth: u64,
     section_start: Cell<SectionStart>,
 }
@@ -39,7 +40,7 @@ pub(super) struct SnapshotPace<'a> {
 #[derive(Clone, Copy)]
 struct SectionStart {
     at: Instant,
-    /// The number of log syncs until then.
+    /// The total number of log syncs at the time `at`.
     syncs: u64,
 }
 
@@ -59,7 +60,8 @@ impl<'a> SnapshotPace<'a> {
         }
     }
 
-    /// Pauses between two sections, if the log was written during the last one.
+    /// Pauses after a section if callers are writing, that is, if the log was synced during the
+    /// section.
     pub(super) fn pause(&self) {
         let log = self.shared.log.stats();
         let start = self.section_start.get();
@@ -70,8 +72,9 @@ impl<'a> SnapshotPace<'a> {
         if log.syncs > start.syncs && may_pause && !duration.is_zero() {
             thread::park_timeout((duration * PAUSE_FACTOR).min(MAX_PAUSE));
         } else {
-            // A thread that waits for this processor may hold a lock that others need. Without this
-            // call, it would run only after the next tick of the scheduler, in a few milliseconds.
+            // Yield even without a pause. A thread that is waiting for this CPU may hold a lock
+            // that other threads need. Without the yield, that thread would run only at the next
+            // scheduler tick, a few milliseconds later.
             thread::yield_now();
         }
         self.section_start.set(SectionStart { at: self.shared.clock.now(), syncs: log.syncs });

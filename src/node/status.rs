@@ -10,11 +10,11 @@ use crate::requests::quota::is_at_quota;
 use super::shared::NodeShared;
 
 impl NodeShared {
-    /// Returns the status of the driver, completed with what only the node knows.
+    /// Returns the driver's status, plus the fields that the driver cannot know.
     pub(super) fn status(&self) -> Status {
         let mut status = self.driver.lock().status();
 
-        // Report the same ids as `Node::id` and the headers of responses.
+        // Report the same ids that `Node::id` and the response headers report.
         status.id = self.ids.node();
         status.cluster = self.ids.cluster();
         if self.has_ended() || self.mailbox.is_draining() {

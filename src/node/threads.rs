@@ -27,26 +27,27 @@ use super::shared::{NodeShared, panic_error};
 use super::snapshot_pace::SnapshotPace;
 use super::value_readers::ValueReaders;
 
-/// The maximum work for watchers that the node thread does before it checks the time again.
+/// How much work the node thread spends on notifying watchers before it runs the event loop again.
 const NOTIFY_BUDGET: NotifyBudget = NotifyBudget { records: 4096, watchers: 4096 };
 
-/// The duration after which a garbage collection (GC) step ends, once its current batch is done.
+/// The target duration of a garbage collection (GC) step. A step always finishes its current batch.
 const GC_STEP_DURATION: Duration = Duration::from_micros(200);
 
 /// The approximate number of records in a GC batch. After each batch, the GC step ends if the
 /// mailbox has input.
 const GC_BATCH_RECORDS: usize = 16;
 
-/// The pause after a GC step that delayed other threads, as a multiple of the step's duration.
+/// The pause after a GC step, if the step delayed other threads. It is a multiple of the step's
+/// duration.
 const BUSY_PAUSE_FACTOR: u32 = 4;
 
 /// The shortest pause between two GC steps, in which other threads can take the driver lock.
 const MIN_GC_PAUSE: Duration = Duration::from_micros(50);
 
-/// The pause after freeing a block of discarded log entries.
+/// The pause after one block of discarded log entries is freed.
 ///
-/// The pauses spread a tenth of a second of work over half a second, so that other threads can
-/// use the processor and the allocator in between.
+/// Freeing all entries takes about 0.1 s. The pauses spread that work over 0.5 s, so that other
+/// threads can use the CPU and the allocator in between.
 const FREE_PAUSE: Duration = Duration::from_millis(1);
 
 /// The number of batches of log entries that are read ahead. Each has about 1 MiB.
@@ -54,16 +55,17 @@ const READ_AHEAD_BATCHES: usize = 4;
 
 /// The threads of a node.
 pub(super) struct Threads {
-    /// `None` once the threads have started.
+    /// The values that the threads take over when they start. `None` once they have started.
     parts: Option<ThreadParts>,
     handles: Vec<JoinHandle<()>>,
-    /// Disconnected when the last thread has ended.
+    /// A channel that carries no messages. It disconnects when the last thread has ended.
     all_ended: Receiver<()>,
-    /// `None` once the threads are being joined.
+    /// The guard that each new thread gets a copy of. `join` drops it, so that `all_ended` can
+    /// disconnect.
     guard: Option<ThreadGuard>,
 }
 
-/// The values that move to the node thread and to the snapshot thread when these start.
+/// The values that the node thread and the snapshot thread take over when they start.
 pub(super) struct ThreadParts {
     pub(super) parker: Parker,
     pub(super) worker: SnapshotWorker,
@@ -134,7 +136,7 @@ impl Threads {
             return Err(Error::new(ErrorKind::Timeout, text));
         }
         for handle in self.handles.drain(..) {
-            // The thread has caught its own panic and halted the node.
+            // Ignore the result: each thread catches its own panic and halts the node.
             let _ = handle.join();
         }
         Ok(())
@@ -150,7 +152,8 @@ pub(super) fn read_ahead(read: &mut ReadLog<'_>, receive: &mut dyn FnMut(Vec<Ent
     let has_started = {
         let read = &mut *read;
         let receive = &mut *receive;
-        // If `receive` panics, the channel is closed, so the other thread does not block.
+        // If `receive` panics, `receiver` is dropped. That closes the channel, so the reading
+        // thread does not block forever.
         thread::scope(move |scope| {
             let read = move || {
                 read(&mut |entries| {
@@ -176,7 +179,8 @@ pub(super) fn read_ahead(read: &mut ReadLog<'_>, receive: &mut dyn FnMut(Vec<Ent
 /// watchers and collects garbage.
 fn run_node_thread(shared: &NodeShared, parker: &Parker, readers: &mut ValueReaders<'_, '_>) {
     let mut is_overdue = false;
-    // The earliest time of the next GC step. This thread may wake before that time.
+    // The earliest time of the next GC step. It must be remembered, because this thread may be
+    // woken earlier for other work.
     let mut next_gc = None;
     #[cfg(feature = "metrics")]
     let mut metrics = MetricsPublisher::new(shared);
@@ -206,9 +210,10 @@ fn run_node_thread(shared: &NodeShared, parker: &Parker, readers: &mut ValueRead
 
 /// The work of the node thread.
 impl NodeShared {
-    /// Reports to the core when a log sync exceeds `slow_disk_timeout`, and when it is done.
+    /// Reports to the core when a log sync exceeds `slow_disk_timeout`, and again when that sync
+    /// ends.
     ///
-    /// If the disk is full, this also lets the log thread look for room again.
+    /// If the disk is full, this also asks the log thread to check for room again.
     fn check_disk(&self, is_overdue: &mut bool) {
         let now = self.clock.now();
         self.log.check_room(now);
@@ -222,10 +227,12 @@ impl NodeShared {
 
     /// Collects some garbage.
     ///
-    /// Other threads do this only if too much garbage has accumulated (`GarbageCollector::assist`).
+    /// Normally only the node thread collects garbage. Other threads help only if too much has
+    /// accumulated (`GarbageCollector::assist`).
     ///
-    /// If garbage is left, returns when to continue. The pause lets other threads take the driver
-    /// lock. It is as long as this step, or four times as long if another thread had to wait.
+    /// If garbage is left, returns when to run the next step. The pause until then lets other
+    /// threads take the driver lock. The pause is as long as this step took, or four times as long
+    /// if this step made another thread wait.
     fn run_gc(&self) -> Option<Instant> {
         let mut driver = self.driver.lock();
         if self.has_ended() {
@@ -240,7 +247,8 @@ impl NodeShared {
         let ended = self.clock.now();
         let duration = ended.since(started);
         self.longest_gc_step.fetch_max(nanos(duration), Ordering::Relaxed);
-        // If the mailbox has input, this step has delayed the thread that will process the input.
+        // Input in the mailbox means that another thread is waiting for the driver lock, or is
+        // about to, so this step has delayed it.
         let has_delayed = self.mailbox.has_input();
         drop(driver);
 
@@ -273,8 +281,9 @@ impl NodeShared {
     /// Returns how long the node thread may sleep, or `None` if there is work to do.
     ///
     /// Another thread that runs the event loop can make `wake_at` earlier, and must then wake the
-    /// node thread. This function stores `parked_until` and then loads `wake_at`, and
-    /// `process_mailbox` does the reverse. So at least one of the threads sees the other's value.
+    /// node thread. This function stores `parked_until` and then loads `wake_at`, while
+    /// `process_mailbox` stores `wake_at` and then loads `parked_until`. So at least one of the two
+    /// threads sees the other's new value.
     fn sleep_duration(&self) -> Option<Duration> {
         self.parked_until.store(u64::MAX, Ordering::SeqCst);
         let deadline = self.wake_at.load(Ordering::SeqCst);
@@ -298,8 +307,9 @@ fn run_snapshot_thread(
             return;
         }
         if let Output::DiscardEntries(entries) = job {
-            // The assignment frees the remaining entries of the previous job at once. Usually none
-            // remain, because a whole snapshot has been written since then.
+            // The entries are freed gradually, between jobs. If entries of the previous
+            // `DiscardEntries` job are left, this assignment frees them at once. Usually none are
+            // left, because a whole snapshot was written between the two jobs.
             discarded = entries;
             continue;
         }
@@ -328,7 +338,7 @@ fn run_snapshot_thread(
     }
 }
 
-/// Waits for the next job, and frees discarded entries until it arrives.
+/// Waits for the next job. While waiting, frees the log entries in `discarded`, block by block.
 fn next_snapshot_job(
     jobs: &Receiver<Option<Output>>,
     discarded: &mut EntryBlocks,

@@ -15,11 +15,12 @@ use crate::error::Error;
 
 const THREAD_NAME: &str = "quorate-values";
 
-/// The reads that no thread has taken yet. `None` ends a thread.
+/// The queue of value reads that wait for a reader thread. A thread that receives `None` ends.
 pub(super) struct ValueReadQueue {
     sender: Sender<Option<Box<ValueRead>>>,
     receiver: Receiver<Option<Box<ValueRead>>>,
-    /// Whether a read was ever queued. The node thread then starts the threads.
+    /// Whether a read was ever queued. Once this is true, the node thread starts the reader
+    /// threads.
     is_used: AtomicBool,
 }
 
@@ -42,7 +43,7 @@ impl ValueReadQueue {
     }
 }
 
-/// The handle with which the node thread starts the readers. Dropping it ends them.
+/// Lets the node thread start the reader threads. Dropping this value tells them to end.
 pub(super) struct ValueReaders<'scope, 'env> {
     scope: &'scope thread::Scope<'scope, 'env>,
     shared: &'env NodeShared,
@@ -50,7 +51,8 @@ pub(super) struct ValueReaders<'scope, 'env> {
 }
 
 impl ValueReaders<'_, '_> {
-    /// Runs the node thread, and then waits for the readers that it has started.
+    /// Calls `run`, the body of the node thread, and then joins the reader threads that `run`
+    /// started.
     #[expect(clippy::disallowed_methods, reason = "the threads end before the node thread")]
     pub(super) fn beside(shared: &NodeShared, run: impl FnOnce(&mut ValueReaders<'_, '_>)) {
         thread::scope(|scope| run(&mut ValueReaders { scope, shared, started: 0 }));
@@ -71,7 +73,7 @@ impl ValueReaders<'_, '_> {
 impl Drop for ValueReaders<'_, '_> {
     fn drop(&mut self) {
         for _ in 0..self.started {
-            // The queue always has room for this.
+            // This cannot fail: the queue's capacity includes one `None` for each reader thread.
             let _ = self.shared.value_reads.sender.try_send(None);
         }
     }

@@ -30,14 +30,14 @@ pub trait Backend: Scheduler {
 
     fn watches(&self) -> &dyn WatchSource;
 
-    /// Returns where callers report the keys that the backend must delete for them.
+    /// Returns the queue through which callers ask the backend to release leases and delete keys.
     fn lease_releases(&self) -> &LeaseReleases;
 
     fn info(&self) -> BackendInfo;
 
     fn limits(&self) -> Limits;
 
-    /// Fails after the backend has shut down, with the error for all further requests.
+    /// Fails if the backend has shut down. All further requests get the same error.
     fn check_open(&self) -> Result<()>;
 
     /// Fails if the backend serves no reads. For a node, see [`LocalData::reader`].
@@ -58,7 +58,7 @@ pub trait Backend: Scheduler {
         false
     }
 
-    /// Returns whether the backend learns of new writes.
+    /// Returns whether the backend is in contact with its cluster, and so sees new writes.
     fn connection_state(&self) -> ConnectionState {
         ConnectionState::Connected
     }
@@ -69,9 +69,9 @@ pub trait Backend: Scheduler {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConnectionState {
-    /// The node, or the member that serves the client, learns of new writes.
+    /// The node receives new writes. For a client, the member that serves it receives them.
     Connected,
-    /// The node waits for a leader or for its disk, or the client for a member with a quorum.
+    /// The node waits for a leader or for its disk. A client waits for a member that has a quorum.
     Reconnecting {
         /// When the contact ended.
         since: std::time::Instant,
@@ -106,8 +106,8 @@ pub trait Scheduler: Send + Sync + 'static {
 
     /// Runs `task` later on a thread of the backend. The task may submit requests.
     ///
-    /// Code that runs while a response is delivered must not submit requests itself, and uses this
-    /// instead. After the backend has shut down, `task` is dropped without being run.
+    /// Code that runs while a response is delivered must not submit requests directly, so it calls
+    /// `defer` instead. After the backend has shut down, `task` is dropped without being run.
     fn defer(&self, task: Box<dyn FnOnce() + Send>);
 
     /// Returns whether several callers are active, so that batching their requests is worthwhile.
@@ -128,13 +128,14 @@ pub trait Scheduler: Send + Sync + 'static {
 pub trait LocalData {
     /// Returns a reader of the newest published revision.
     ///
-    /// Fails after the node has shut down, unless a disk failure has halted it, which leaves the
-    /// state in memory intact. Also fails while the member has diverged from a majority.
+    /// Fails while the member has diverged from a majority, and after the node has shut down. A
+    /// halt after a disk failure is an exception, because it leaves the state in memory intact.
     fn reader(&self) -> Result<&MvccReader>;
 
-    /// Returns a reader with which a caller completes a request that the node has responded to.
+    /// Returns a reader for the reads that remain after the node has responded to a request.
     ///
-    /// Unlike [`reader`](Self::reader), this also succeeds if the node has closed since.
+    /// Unlike [`reader`](Self::reader), this succeeds even if the node has closed after its
+    /// response.
     fn response_reader(&self) -> Result<&MvccReader> {
         self.reader()
     }
@@ -154,7 +155,8 @@ pub trait LocalData {
     /// Returns the name of a member, as far as this member knows.
     fn member_name(&self, member: NodeId) -> Option<String>;
 
-    /// Returns the name of the client for each of these leases that a client has granted.
+    /// Maps each of `leases` to the name of the client that granted it. Omits leases without a
+    /// client.
     fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String>;
 }
 
@@ -162,9 +164,11 @@ pub trait LocalData {
 #[derive(Debug)]
 pub struct ResponseSender {
     sender: oneshot::Sender<Result<Response>>,
-    /// The span of the caller of a [timed](Request::is_timed) request, if it has one.
+    /// The caller's current tracing span, if there is one and the request is
+    /// [timed](Request::is_timed).
     pub span: Option<Box<tracing::Span>>,
-    /// When the backend has accepted a timed request. For others, this is in the far future.
+    /// The time at which the backend accepted the request. If the request is not timed, this is in
+    /// the far future, so the request never counts as slow.
     pub started_at: Instant,
 }
 
@@ -224,15 +228,16 @@ pub enum SubmitMode {
     Deferred,
 }
 
-/// The member that serves a handle, and how far the handle has seen the store.
+/// Describes the member that serves a handle, and the newest revision that the backend has seen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackendInfo {
-    /// On a node the format of the cluster, and on a client that of its link.
+    /// On a node, the cluster's format. On a client, the format of the link to its member.
     pub format: Format,
     pub cluster: ClusterId,
     pub member: NodeId,
     pub term: Term,
-    /// No later read sees an older revision. It includes all acknowledged writes of the backend.
+    /// A lower bound on the revision that later reads see. This revision includes all of the
+    /// backend's acknowledged writes.
     pub revision: Revision,
     /// The random id of a client, or `None` on a node.
     pub client: Option<u64>,
@@ -271,7 +276,8 @@ pub fn shutdown_error(backend: &dyn Backend) -> Error {
     backend.check_open().err().unwrap_or_else(Error::closed)
 }
 
-/// The size of the largest response to a client, unless a single value needs more.
+/// The maximum size of a response to a client. `check_response_size` allows more if the member
+/// accepts very large values.
 pub const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// Fails if a response of `bytes` is too large to send to a client.

@@ -1,4 +1,4 @@
-//! A histogram of how long callers wait for their writes, for the metrics.
+//! A histogram of the durations of writes or of log syncs, for the metrics.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ const SUB_BUCKET_BITS: u32 = 3;
 
 const BUCKETS: usize = ((MAX_EXPONENT - MIN_EXPONENT) as usize) << SUB_BUCKET_BITS;
 
-/// Counts durations in buckets of growing width. Recording one is a single addition.
+/// Counts durations in buckets of growing width. Recording a duration is a single addition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DurationHistogram([u64; BUCKETS]);
 

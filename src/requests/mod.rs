@@ -3,10 +3,10 @@
 //! Handles such as [`Store`](crate::Store) submit a [`Request`] to a [`Backend`], which is a node
 //! or a client. The *agent* is the part of a backend that works for its callers until each request
 //! has a [`Response`]. It is a state machine without I/O, and nodes and clients share it.
-//! A client treats a member as a follower treats its leader. The agent of either one numbers each
-//! write once, and sends the write until its outcome is known. The agent also renews the leases of
-//! sessions, and cleans up after dropped calls. Nodes and clients differ only in how a write
-//! travels, and in how its response returns: see [`AgentContext`].
+//! A client treats a member as a follower treats its leader. In both a node and a client, the agent
+//! numbers each write once, and sends the write until its outcome is known. The agent also renews
+//! the leases of sessions, and cleans up after dropped calls. Nodes and clients differ only in how
+//! a write travels, and in how its response returns: see [`AgentContext`].
 //!
 //! The files, roughly in the order in which a request meets them:
 //!
@@ -22,7 +22,7 @@
 //! | `leases/renewals.rs` | when the agent renews each lease |
 //! | `leases/pending_deletions.rs` | the abandoned keys that the agent deletes |
 //! | `slow_calls.rs` | the warning that explains a slow call |
-//! | `duration_histogram.rs` | the durations of writes, for the metrics |
+//! | `duration_histogram.rs` | the durations of writes and of log syncs, for the metrics |
 
 mod backend;
 #[cfg(feature = "metrics")]
@@ -59,11 +59,12 @@ use crate::base::format::Format;
 use crate::base::time::Instant;
 use crate::state_machine::Origin;
 
-/// Identifies a pending request. The owner of the agent chooses it, and the agent only returns it.
+/// Identifies a pending request. The node or client chooses the id, and the agent only passes it
+/// back with the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
-/// What an agent needs from its node or its client. It receives this as the parameter `cx`.
+/// What an agent needs from its node or its client. The agent's methods take it as `cx`.
 pub trait AgentContext {
     /// Returns the time, which never decreases.
     fn now(&self) -> Instant;
@@ -78,20 +79,21 @@ pub trait AgentContext {
 
     /// Returns a number that identifies where writes are sent now, or `None` if they must wait.
     ///
-    /// On a node, this is the term of its leader. On a client, it is the number of its link. When
-    /// the number changes, the agent sends its pending writes again.
+    /// On a node, the number is the current leader's term. On a client, it is the number of the
+    /// current link. When the number changes, the agent sends its pending writes again.
     fn route(&self) -> Option<u64>;
 
     /// Returns why writes make no progress, or `None` if the route is known to work.
     ///
-    /// The text continues the error message "its deadline passed ..".
+    /// The text is appended to the words "its deadline passed" in an error message.
     fn unavailability(&self) -> Option<String>;
 
     fn deadlines(&mut self) -> &mut Deadlines;
 
     fn respond(&mut self, request_id: RequestId, response: Response);
 
-    /// Wakes the waiters of a managed lease that has ended, after all locks are released.
+    /// Wakes the waiters of a managed lease that has ended. They are woken only after all locks are
+    /// released.
     fn report_lost(&mut self, lease: Arc<ManagedLease>);
 
     /// Counts an event for the statistics of the simulator.

@@ -5,8 +5,8 @@
 //! times. So if they checked while applying, one member could reject a write that the others apply,
 //! and its data would then differ.
 //!
-//! A write that has waited for its turn is checked again, so concurrent writes exceed the quota
-//! only by what is in flight (`node/driver/write_queue.rs`).
+//! A write that has waited in the node's queue is checked again when it leaves the queue, so
+//! concurrent writes exceed the quota only by what is in flight (`node/driver/write_queue.rs`).
 //!
 //! A full store must let its users free space, so some writes may exceed the quota:
 //!
@@ -17,12 +17,13 @@
 //! | replaces or deletes at least as much as it adds | a sixteenth more |
 //! | any other | the quota |
 //!
-//! The first row has no limit, because the errors of failed jobs can take the live data beyond all
-//! other limits, and a worker must still be able to open a session then. The "long reason" of the
-//! second row is the error text of a failed job.
+//! The first row has no limit, because the error texts of failed jobs can take the live data beyond
+//! all other limits, and a worker must still be able to open a session then. The "long reason" of
+//! the second row is the error text of a failed job.
 //!
 //! The third row rests on an estimate: concurrent writes can all count the same deleted key as
-//! freed. Its lower limit keeps these writes from using up the reserve of the second row.
+//! freed. The third row's limit is lower than the second row's, which keeps these writes from using
+//! up the reserve of the second row.
 
 use super::Limits;
 use crate::base::vec_map::VecSet;
@@ -38,10 +39,11 @@ use crate::state_machine::{Command, txn};
 const VERSION_BYTES: usize = 256;
 const LEASE_BYTES: usize = 64;
 
-/// The most that a write may add if it uses the reserve of locks and long reasons.
+/// Some space above the quota is reserved for locks and for long error texts of failed jobs. A
+/// write may use that space only if it adds at most this many bytes.
 const MAX_RESERVE_BYTES: usize = 16 << 10;
 
-/// The number of keys of a deleted range that count as freed.
+/// When estimating the space that a range deletion frees, count at most this many keys.
 const MAX_FREED_KEYS: usize = 16;
 
 /// Fails if the data that `command` adds does not fit into the quota.
@@ -76,9 +78,9 @@ pub fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> Result<
 
 /// Returns whether a command helps to free space, and so may run on a disk that is almost full.
 ///
-/// A replaced version stays in the history. A write of data therefore counts only if it frees at
-/// least [`VERSION_BYTES`] more than it adds. Otherwise a caller could repeat it until the disk is
-/// full.
+/// Overwriting a key frees no disk space at once, because the old version stays in the history. A
+/// command that writes data therefore counts as cleanup only if it frees at least [`VERSION_BYTES`]
+/// more than it adds. Otherwise a caller could repeat it until the disk is full.
 pub fn is_cleanup(reader: &MvccReader, command: &Command) -> bool {
     added_bytes(reader, command) <= MAX_RESERVE_BYTES
         && (!command.adds_data() || frees_space(reader, command, VERSION_BYTES))
@@ -119,7 +121,7 @@ fn put_bytes(reader: &MvccReader, put: &txn::PutCommand) -> usize {
 
 /// Returns the bytes that a change of a job adds.
 ///
-/// A change of the state only replaces one record with another. It counts as 0 bytes, so that
+/// Changing a job's state only replaces one record with another. It counts as 0 bytes, so that
 /// consumers can drain a full store.
 fn job_bytes(command: &JobCommand) -> usize {
     let key_bytes = |id: &[u8]| VERSION_BYTES + command.queue.len() + id.len();
@@ -166,7 +168,7 @@ fn job_growth(reader: &MvccReader, command: &JobCommand) -> i128 {
     -(freed.iter().sum::<usize>() as i128)
 }
 
-/// Returns by how many bytes the live data grows at most.
+/// Returns an upper bound on the growth of the live data, in bytes, if `ops` run.
 ///
 /// Deletions can overlap, so `freed` collects the keys that are counted already.
 fn branch_growth(reader: &MvccReader, ops: &[txn::OpCommand], freed: &mut VecSet<Vec<u8>>) -> i128 {
@@ -213,7 +215,7 @@ fn freed_bytes(
     bytes
 }
 
-/// Returns the bytes of the branch that adds more.
+/// Returns the bytes that the transaction adds, assuming that its larger branch runs.
 fn txn_bytes(reader: &MvccReader, txn: &txn::TxnCommand) -> usize {
     branch_bytes(reader, &txn.success).max(branch_bytes(reader, &txn.failure))
 }

@@ -26,28 +26,32 @@ pub enum Request {
     Compact(BytesMut),
     /// Renews a lease, which then has its full TTL again.
     KeepAlive(LeaseId),
-    /// Grants a lease or adopts an existing one, and renews it until its holder releases it.
+    /// Grants a lease or adopts an existing one. The lease is then renewed until its holder
+    /// releases it.
     OpenLease(Box<LeaseOpening>),
     /// A linearizable read. The response is sent when the member's state is recent enough to read.
     Read,
     Lookup(Box<Lookup>),
-    /// The response is sent when the timeout expires. Dropping the receiver cancels it.
+    /// A timer. The response is sent when the timeout expires. Dropping the receiver cancels the
+    /// timer.
     Timer,
-    /// Ends the sessions of the backend before it closes. The response is sent when their leases
-    /// are revoked, and all other requests have their responses or have waited too long.
+    /// Ends the sessions of the backend before it closes. The response waits until the sessions'
+    /// leases are revoked. It also waits until each other request has its response or has waited
+    /// too long.
     EndSessions,
 
     // Only a node accepts the following requests.
-    /// A `Read` with which the library checks for a quorum. It is never logged as slow.
+    /// A `Read` that the library itself makes to check for a quorum. It is never logged as slow.
     Probe,
-    /// Reads values from the disk. If `is_limited` is false, a full node accepts it too.
+    /// Reads values from the disk. If `is_limited` is false, the node accepts the request even when
+    /// it has too many pending requests.
     Values {
         missing: MissingValues,
         is_limited: bool,
     },
     /// Returns the members that this member knows.
     ListMembers,
-    /// The response is sent when the version of the members is higher than this one. Dropping the
+    /// Waits until the member list's version is higher than the given index. Dropping the
     /// receiver cancels the request.
     MembersChanged(Index),
     /// Like `MembersChanged`, for the version of the attributes on this node.
@@ -61,7 +65,8 @@ pub enum Request {
 }
 
 impl Request {
-    /// Returns whether the request is meant to end soon, so that a slow one is a sign of trouble.
+    /// Returns whether the request should complete quickly. If such a request is slow, it is worth
+    /// logging.
     pub fn is_timed(&self) -> bool {
         match self {
             Self::Lookup(lookup) => !lookup.waits(),
@@ -78,7 +83,8 @@ impl Request {
         Self::Lookup(Box::new(lookup))
     }
 
-    /// Returns whether the request changes the store, which it can do even if no response arrives.
+    /// Returns whether the request changes the store. The change may happen even if no response
+    /// arrives.
     pub fn is_write(&self) -> bool {
         matches!(self, Self::Write(_) | Self::Compact(_) | Self::KeepAlive(_) | Self::OpenLease(_))
     }
@@ -117,7 +123,8 @@ pub enum Lookup {
     MemberNames,
     /// Returns the time of the lease clock, as the member estimates it.
     Clock,
-    /// Returns the clients that have granted the leases of up to [`MAX_NAMED_LEASES`] keys.
+    /// Takes up to [`MAX_NAMED_LEASES`] keys. Returns the names of the clients that granted the
+    /// leases of these keys.
     ///
     /// The request names keys instead of leases, because a client could guess the ID of a lease.
     /// The member checks that the client may read the keys.
@@ -134,12 +141,12 @@ pub enum Lookup {
         freshness: Freshness,
     },
 
-    // These have no timeout. Dropping the receiver cancels them.
+    // The following lookups have no timeout. Dropping the receiver cancels them.
     /// Waits until the member has reached a revision.
     AwaitRevision(Revision),
-    /// Waits until the key no longer exists with this identity.
+    /// Waits until no key has this identity.
     AwaitKeyGone(KeyIdentity),
-    /// Waits until the queue in a directory has a ready job for this consumer.
+    /// Waits until the queue with this directory (key prefix) has a ready job for the caller.
     AwaitJob(Bytes),
 }
 
@@ -158,11 +165,12 @@ impl_encode!(enum Lookup {
     12: ClientNames(keys),
 });
 
-/// The number of leases whose clients a member looks up in one step.
+/// The maximum number of leases for which a member looks up client names in one step.
 pub const MAX_NAMED_LEASES: usize = 1_000;
 
 impl Lookup {
-    /// Returns whether the lookup waits for other callers, without a timeout.
+    /// Returns whether the lookup waits for a change that another caller makes. Such a lookup has
+    /// no timeout.
     pub fn waits(&self) -> bool {
         matches!(self, Self::AwaitRevision(_) | Self::AwaitKeyGone(_) | Self::AwaitJob(_))
     }
@@ -188,7 +196,8 @@ pub enum Response {
     Members(Box<MemberList>),
     /// The requested keys with their values.
     Values(Vec<KeyValue>),
-    /// The agent and the replica report errors in this way. A caller receives them as `Err`.
+    /// The request has failed. `into_result` turns this variant into the `Err` that the caller
+    /// sees.
     Failed(Error),
 
     // The results of lookups.

@@ -1,8 +1,9 @@
 //! Explains slow calls: what they have waited for, in a warning that is rate-limited.
 //!
 //! The log is one queue, so all pending writes of a node wait for the same thing: whatever the next
-//! entry to apply waits for. A node therefore needs no times for each entry. The node sums up the
-//! time in each stage, and a call subtracts the sums at its start from those at its end.
+//! entry to apply waits for. A node therefore need not time each entry. It keeps a running total of
+//! the time in each stage. A call's time in a stage is the total at the call's end minus the total
+//! at its start.
 
 use std::fmt;
 use std::time::Duration;
@@ -44,8 +45,8 @@ pub struct StageTimes([Duration; 4]);
 impl StageTimes {
     /// Attributes to `stage` all the time after the call left the queue.
     ///
-    /// This is for a call that does not wait for the log, whose stages therefore say nothing about
-    /// the call.
+    /// Use this for a call that does not wait for the log. The measured stages describe the log, so
+    /// they say nothing about such a call.
     pub fn outside_the_log(mut self, stage: WaitStage) -> Self {
         let admitted: Duration = self.0[..3].iter_mut().map(std::mem::take).sum();
         self.0[stage as usize] += admitted;
@@ -62,14 +63,15 @@ impl StageTimes {
     }
 }
 
-/// The sums of a [`StageClock`] at one moment, in milliseconds. They wrap around.
+/// A reading of a [`StageClock`]: its total for each stage in milliseconds, wrapping on overflow.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StageMark([u32; 3]);
 
-/// Sums up the time that the next entry has waited for the disk, for a quorum and to be applied.
+/// Sums up the time that the next entry to apply spends in each stage: waiting for the disk,
+/// waiting for a quorum, and waiting to be applied.
 #[derive(Debug, Default)]
 pub struct StageClock {
-    /// The stage since `at`. It is never the queue.
+    /// The current stage, which has been in effect since `at`. It is never `WaitStage::Queue`.
     pub stage: WaitStage,
     at: Instant,
     sums: [Duration; 3],
@@ -88,7 +90,8 @@ impl StageClock {
         self.mark
     }
 
-    /// Returns the times of a call that arrived at `received_at`, and left the queue at `start`.
+    /// Returns the time per stage for a call that arrived at `received_at`. `start` is this clock's
+    /// reading when the call left the queue.
     pub fn times(&self, received_at: Instant, start: StageMark) -> StageTimes {
         let [disk, quorum, apply] = std::array::from_fn(|stage| {
             Duration::from_millis(self.mark.0[stage].wrapping_sub(start.0[stage]).into())
@@ -119,7 +122,7 @@ impl SlowCallLog {
         !threshold.is_zero() && now.since(sender.started_at) >= threshold
     }
 
-    /// Counts a slow call. Returns its warning, unless the last one is too recent.
+    /// Counts a slow call. Returns a warning for it, unless the previous warning is too recent.
     pub fn record(&mut self, now: Instant, sender: &mut ResponseSender) -> Option<SlowCall> {
         if now < self.next_at {
             self.suppressed += 1;
@@ -148,7 +151,8 @@ impl SlowCall {
                 quorum_ms, apply_ms, suppressed, "a call was slow"
             );
         };
-        // This thread can have another subscriber, to which the id of the span means nothing.
+        // Log through the span's own subscriber, because this thread may have a different
+        // subscriber that does not know the span's id.
         let in_span = |(id, subscriber): (&Id, &Dispatch)| {
             tracing::dispatcher::with_default(subscriber, || warn(Some(id.clone())));
         };

@@ -11,30 +11,31 @@ const MIN_SWEEP_LEN: usize = 64;
 /// The deadline if nothing is pending.
 const NO_DEADLINE: Instant = Instant::from_nanos(u64::MAX);
 
-/// The pending timers of a node or a client, which end calls with a timeout.
+/// The pending timers of a node or a client. A timer ends a call when the call times out.
 ///
-/// With them, calls do not need the timers of an async runtime. Most callers drop their timer long
-/// before it expires, because the event that they wait for has happened. Dropped timers are removed
-/// when there are many timers, and always before a new one is rejected.
+/// Because of these timers, calls do not need the timers of an async runtime. Most callers drop
+/// their timer long before it expires, because the event that they wait for has happened. Dropped
+/// timers are removed when there are many timers, and always before a new timer is rejected.
 ///
-/// `Due` is usually a time. A node also uses a version number, for callers that wait until the
-/// members or the attributes change.
+/// `Due` is usually a time. A node also uses a version number as `Due`, for callers that wait until
+/// the members or the attributes change.
 #[derive(Debug, Default)]
 pub struct Timers<Due> {
     /// The senders by deadline. Timers with equal deadlines are in the order of creation.
     pending: BTreeMap<(Due, u64), ResponseSender>,
     last_id: u64,
-    /// When there are this many timers, dropped timers are removed.
+    /// The number of timers at which the next sweep removes the dropped timers.
     ///
-    /// Each removal sets this to twice the number of remaining timers. The average cost of adding a
-    /// timer is therefore constant, except near the limit.
+    /// Each sweep sets this field to twice the number of remaining timers. The average cost of
+    /// adding a timer is therefore constant, except near the `limit` on the number of timers.
     sweep_at: usize,
 }
 
 impl<Due: Copy + Ord> Timers<Due> {
     /// Adds a timer that expires at `due`.
     ///
-    /// Returns the sender if there are already `limit` timers whose callers still wait.
+    /// Fails and gives `response` back if there are already `limit` timers whose callers still
+    /// wait.
     pub fn add(
         &mut self,
         due: Due,

@@ -34,17 +34,19 @@ use crate::error::{Error, ErrorKind};
 use crate::requests::Response;
 use crate::state_machine::{Command, CommandResponse, MAX_WINDOW, decode_command, set_header};
 
-/// The delay before a write is sent again grows by one interval per 4 KiB, up to 15 intervals.
+/// A large write waits longer before it is resent: one retry interval per 4 KiB, up to 15
+/// intervals.
 const BYTES_PER_RETRY_INTERVAL: usize = 4 << 10;
 const MAX_SIZE_FACTOR: u32 = 15;
 
 /// The maximum time for which a write stays pending, even if its caller's deadline is later.
 ///
-/// Without this limit, one write could block others forever: the window has [`MAX_WINDOW`] slots
-/// and starts at the oldest pending write, and some deletions wait until earlier writes have ended.
+/// Without this limit, one write could block others forever, in two ways. First, the window has
+/// only [`MAX_WINDOW`] slots, and it starts at the oldest pending write. Second, some deletions
+/// wait until earlier writes have ended.
 pub const MAX_WAIT: Duration = Duration::from_secs(3600);
 
-/// The part of the backend, or the caller, that receives the response to a write.
+/// The recipient of a write's response: a caller, or a part of the backend.
 #[derive(Debug)]
 pub enum WriteOwner {
     /// The backend itself, which ignores the response.
@@ -104,13 +106,15 @@ pub struct PendingWrites {
     window: VecDeque<Option<PendingWrite>>,
     /// All writes before this position in `window` were sent on the current route.
     next_unsent: usize,
-    /// The positions in `window` of the last batch. Writes between them may have been sent before.
+    /// The positions in `window` of the writes in the last batch. They need not be consecutive,
+    /// because a batch skips writes that were already sent.
     last_batch: Vec<usize>,
     /// Whether `window` may contain postponed writes.
     has_postponed: bool,
-    /// The number of writes of callers that have failed before this member applied them.
+    /// The number of callers' writes that failed before this member applied them.
     pub failed: u64,
-    /// How long callers waited for the writes applied since the metrics were last published.
+    /// How long callers waited for their writes. This covers the writes that were applied since the
+    /// metrics were last published.
     #[cfg(feature = "metrics")]
     pub durations: DurationHistogram,
 }
@@ -129,7 +133,7 @@ impl PendingWrites {
         }
     }
 
-    /// Frees the memory that a burst of writes has left.
+    /// Frees the spare capacity that the window has kept after a burst of writes.
     pub fn shrink(&mut self, kept_slots: usize) {
         self.window.shrink_to(kept_slots);
     }
@@ -182,7 +186,7 @@ impl PendingWrites {
         Ok(())
     }
 
-    /// Adds a write of the backend itself. Returns false if the window is full.
+    /// Adds a write that the backend itself makes. Returns false if the window is full.
     pub fn push_internal(
         &mut self,
         cx: &mut impl AgentContext,
@@ -200,11 +204,11 @@ impl PendingWrites {
         self.next_unsent = 0;
     }
 
-    /// Returns the next unsent writes for the current route, of up to `max_bytes` in total.
+    /// Returns the next unsent writes for the current route, up to `max_bytes` in total.
     ///
-    /// A larger write is returned alone. The result is empty if all pending writes have been sent.
-    /// `may_send` receives the position of a write in the window. A write for which it returns
-    /// false waits until the next [`rewind`](Self::rewind).
+    /// A write larger than `max_bytes` is returned alone. The result is empty if all pending writes
+    /// have been sent. `may_send` receives the position of a write in the window. If it returns
+    /// false, that write waits until the next [`rewind`](Self::rewind).
     pub fn next_batch(
         &mut self,
         cx: &mut impl AgentContext,
@@ -240,7 +244,7 @@ impl PendingWrites {
         batch
     }
 
-    /// Fails the callers' writes that were not sent on `route` and for which `fits` returns false.
+    /// Fails each caller's write that `fits` rejects, unless the write was already sent on `route`.
     ///
     /// The error reports a full disk, with `reason` as its text.
     pub fn refuse_unsent(
@@ -274,14 +278,15 @@ impl PendingWrites {
         }
     }
 
-    /// Marks writes as unsent if their last attempt may be lost, because no response has arrived.
+    /// Marks a write as unsent if it has had no response for so long that it may have been lost.
     ///
     /// Only followers need this: a write in the leader's own log cannot be lost on the way.
     pub fn expire_attempts(&mut self, cx: &impl AgentContext) {
         self.resend(|pending| {
             // Exponential backoff: more copies do not make a slow leader faster.
             let factor = 1 << pending.attempts.saturating_sub(1).min(5);
-            // A large write takes long on a slow link, and each copy of it would enter the log.
+            // Wait longer before resending a large write: it takes long to cross a slow link, and
+            // every copy would enter the log.
             let size_factor = u32::try_from(pending.payload.len() / BYTES_PER_RETRY_INTERVAL);
             let size_factor = size_factor.unwrap_or(u32::MAX).clamp(1, MAX_SIZE_FACTOR);
             let timeout = cx.agent_settings().retry_interval * factor * size_factor;
@@ -308,7 +313,7 @@ impl PendingWrites {
         self.has_postponed = has_postponed;
     }
 
-    /// Marks the writes as unsent for which `must_resend` returns true.
+    /// Marks a write as unsent if `must_resend` returns true for it.
     fn resend(&mut self, mut must_resend: impl FnMut(&mut PendingWrite) -> bool) {
         for (at, slot) in self.window.iter_mut().enumerate() {
             if let Some(pending) = slot.as_mut()
@@ -331,8 +336,8 @@ impl PendingWrites {
 
     /// Marks a write as unsent, because its last attempt has ended with an error.
     ///
-    /// `is_unknown` tells whether that attempt may have been applied. If not, it is subtracted from
-    /// the attempts of the write.
+    /// `is_unknown` tells whether that attempt may have been applied. If it is false, the attempt
+    /// no longer counts in `attempts`.
     pub fn retry(&mut self, sequence: u64, is_unknown: bool) {
         let Some(pending) = self.slot(sequence).and_then(Option::as_mut) else { return };
         let last_attempt = pending.sent.take();
@@ -419,7 +424,8 @@ impl PendingWrites {
         })
     }
 
-    /// Stamps the unsent writes of callers with the identity of a new member, and fails all others.
+    /// Rewrites the header of each caller's write that was never sent, and fails all other pending
+    /// writes. Call this after the node has become a new member.
     pub fn restamp(&mut self, cx: &impl AgentContext) -> Vec<(WriteOwner, Response)> {
         let failed = self.fail(|pending| {
             let text = "this node has become a new member meanwhile: retry";

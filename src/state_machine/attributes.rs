@@ -28,10 +28,11 @@ pub(super) const MAX_ATTRIBUTES_BYTES: usize = 4 << 20;
 /// The bytes that count toward the size of an attribute in addition to its key and its value.
 const OVERHEAD_BYTES: usize = 64;
 
-/// The maximum number of changes in one command. No more attributes can exist.
+/// The maximum number of changes in one command. It equals the maximum number of attributes that
+/// can exist.
 const MAX_CHANGED_ATTRIBUTES: usize = MAX_ATTRIBUTES_BYTES / OVERHEAD_BYTES;
 
-/// The new values of attributes. `None` deletes one.
+/// The new values of attributes. `None` deletes the attribute.
 pub type AttributeChanges = BTreeMap<Bytes, Option<Bytes>>;
 
 /// The attributes, in the order of their keys.
@@ -70,7 +71,7 @@ impl AttributeTable {
         }
         self.bytes = bytes;
         for (key, value) in changes {
-            // Copies, because a slice would keep the whole message that contained the command.
+            // Copy the key and the value. A slice would keep the command's whole message in memory.
             let copy = Bytes::copy_from_slice;
             match value {
                 Some(value) => self.by_key.insert(copy(key), copy(value)),
@@ -108,7 +109,8 @@ impl AttributeTable {
 
 /// Counts the changes of the attributes on this node, for readers on other threads.
 ///
-/// It is not replicated. It increases before any later revision is published.
+/// The counter is not replicated. It increases before the node publishes any revision that follows
+/// the attribute change.
 #[derive(Clone, Debug, Default)]
 pub struct AttributesVersion(Arc<AtomicU64>);
 
@@ -122,7 +124,7 @@ impl AttributesVersion {
     }
 }
 
-/// Returns the error for a write after which all attributes would have this size.
+/// Returns the error for a write that would raise the total size of the attributes to `bytes`.
 pub(super) fn attributes_full_error(bytes: usize) -> Error {
     let text = format!(
         "the attributes would have {bytes} bytes (limit {MAX_ATTRIBUTES_BYTES}): delete some first"

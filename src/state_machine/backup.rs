@@ -18,10 +18,11 @@ use crate::base::ids::{COUNTER_LIMIT, Index, LeaseId, Revision, Term};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyRange, KeyValue, Record, RecordFields, RecordPages};
 
-/// The limit of the counters in a written backup. It leaves a new cluster room to advance them.
+/// The largest index, revision or version that may be written to a backup. It leaves room for a
+/// restored cluster to advance these counters.
 const MAX_COUNTER: u64 = COUNTER_LIMIT / 2;
 
-/// The maximum size of a key with its value, which is that of the largest request.
+/// The maximum size of a key plus its value. It equals the size of the largest request.
 const MAX_VERSION_BYTES: usize = 64 << 20;
 
 /// The content of a backup besides the versions of its keys.
@@ -38,7 +39,8 @@ const MAX_VERSION_BYTES: usize = 64 << 20;
 pub struct BackupHead {
     /// The index of the last log entry that the backup contains, at most 2^61.
     ///
-    /// A new cluster continues far above it, and so generates other lease ids than the old one.
+    /// A cluster founded from the backup continues its log far above this index. It therefore
+    /// generates different lease ids than the old cluster.
     pub applied: Index,
     /// The revision of the store, from 1 to 2^61.
     pub revision: Revision,
@@ -191,7 +193,7 @@ impl BackupLease {
 pub struct BackupVersion {
     /// The key, which is not empty.
     pub key: Bytes,
-    /// The value, or empty for a deletion. With the key, it has at most 64 MiB.
+    /// The value, or empty for a deletion. The key and the value together take at most 64 MiB.
     pub value: Bytes,
     /// The revision of the put that created the key, at least 2, or 0 for a deletion.
     pub create_revision: Revision,
@@ -201,7 +203,7 @@ pub struct BackupVersion {
     pub sub_revision: u32,
     /// The number of puts since the key was created, at most 2^61, or 0 for a deletion.
     pub version: u64,
-    /// The lease of the key, or 0 for none and for a deletion.
+    /// The lease of the key. It is 0 if the key has no lease, or if this change is a deletion.
     pub lease: LeaseId,
 }
 
@@ -228,7 +230,8 @@ impl BackupVersion {
         }
     }
 
-    /// Returns the record for a store at `revision`. A restore checks everything else.
+    /// Converts this version to a record, for a store whose current revision is `revision`. The
+    /// checks here are incomplete: a restore of the backup makes the remaining checks.
     pub(crate) fn to_record(&self, pages: &mut RecordPages, revision: Revision) -> Result<Record> {
         let Self { ref key, ref value, create_revision: create, version, lease, .. } = *self;
         let position = (self.mod_revision, self.sub_revision);

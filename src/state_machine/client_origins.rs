@@ -11,9 +11,10 @@
 //!     9    from 2, #9: put a, for origin 7, #1        repeated: put at revision 2
 //! ```
 //!
-//! The id of an origin is the index of the entry that opened it, so no id is used twice. No clock
-//! ends an origin. If there are [`MAX_ORIGINS`], a new one evicts the least recently used one. A
-//! write of an evicted origin is rejected and never creates a window, so it is never applied twice.
+//! The id of an origin is the index of the entry that opened it, so no id is used twice. Origins do
+//! not expire. If [`MAX_ORIGINS`] origins exist, opening another one evicts the least recently used
+//! origin. A write of an evicted origin is rejected and never creates a window, so it is never
+//! applied twice.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,8 @@ use crate::base::members::MAX_NAME_BYTES;
 /// The maximum number of origins. With full windows, they take about 25 MiB.
 pub const MAX_ORIGINS: usize = 4096;
 
-/// The maximum number of sequences in the window of a client, which begins at its watermark.
+/// The maximum number of sequence numbers in a client's dedup window. The window begins at the
+/// watermark: the lowest sequence number for which the client still awaits a response.
 pub const CLIENT_WINDOW: usize = 256;
 
 /// The origins of all clients.
@@ -50,15 +52,16 @@ pub(super) struct ClientOrigin {
 
 impl_encode!(struct ClientOrigin { name, last_use, responses });
 
-/// A write of a client that its origin has accepted, for the first time or as a repeat.
+/// Identifies a client's write that the client's dedup window has accepted, either as a new write
+/// or as a repeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientWrite {
     pub origin: Index,
     pub sequence: u64,
     pub watermark: u64,
-    /// Whether this member's response can contain data that the window does not record.
+    /// Whether this member's response can contain data that the dedup window does not record.
     ///
-    /// False after a restore from a snapshot, which loses that data.
+    /// False after a restore from a snapshot, because the restore loses that data.
     pub returns_data: bool,
 }
 
@@ -70,7 +73,8 @@ impl ClientWrite {
 }
 
 impl ClientOrigins {
-    /// Opens an origin with the id `index`. Adds the cost of an eviction to `examined`.
+    /// Opens an origin with the id `index`. If this evicts another origin, adds the cost of the
+    /// eviction to `examined`.
     pub(super) fn open(
         &mut self,
         name: &[u8],
@@ -85,7 +89,7 @@ impl ClientOrigins {
             *examined += max_origins;
             self.evict(name);
         }
-        // A slice would keep the whole message that contained the command.
+        // Copy the name. A slice would keep the command's whole message in memory.
         let name = Bytes::copy_from_slice(name);
         let responses = ResponseSlots::new(0);
         self.by_id.insert(index, ClientOrigin { name, last_use: index, responses });
@@ -94,8 +98,9 @@ impl ClientOrigins {
 
     /// Removes the least recently used origin.
     ///
-    /// If the name `opener` already has half of all origins, one of these is removed. So a client
-    /// that restarts in a loop cannot evict the origins of all other clients.
+    /// `opener` is the name of the client that opens a new origin. If this name already has half of
+    /// all origins, its own least recently used origin is removed. So a client that restarts in a
+    /// loop cannot evict the origins of all other clients.
     fn evict(&mut self, opener: &[u8]) {
         let owned = self.by_id.values().filter(|origin| origin.name == opener).count();
         let half = self.by_id.len() / 2;
@@ -146,7 +151,7 @@ impl Encode for ClientOrigins {
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
         let mut by_id: BTreeMap<Index, ClientOrigin> = Encode::decode_from(reader, what)?;
         for origin in by_id.values_mut() {
-            // A slice would keep the whole input in memory.
+            // Copy the name. A slice would keep the whole input in memory.
             origin.name = Bytes::copy_from_slice(&origin.name);
         }
         Ok(Self { by_id })

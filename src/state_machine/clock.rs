@@ -6,22 +6,24 @@
 //! and a deposed leader can expire nothing, since its ticks are never committed. Without a quorum,
 //! the clock stands still.
 //!
-//! The clock counts whole milliseconds, but a span can start in the middle of one. So that no span
-//! ends early, a deadline has passed only when the clock is beyond it.
+//! The clock counts whole milliseconds, but a TTL or a delay can start in the middle of a
+//! millisecond. To keep it from ending early, a deadline counts as passed only when the clock is
+//! greater than the deadline.
 //!
-//! The leader puts a tick before each command that reads the clock, in the same batch. So a span
-//! counts from the moment when the leader accepted the command, not from the previous tick. A new
-//! leader cannot do this at first: it does not know the latest tick until it has applied all
+//! The leader puts a tick before each command that reads the clock, in the same batch. So a TTL or
+//! a delay counts from the moment when the leader accepted the command, not from the previous tick.
+//! A new leader cannot do this at first: it does not know the latest tick until it has applied all
 //! entries of earlier terms. Until its first tick, the clock is not
 //! [current](LeaseClock::is_current).
 
 use crate::base::codec::impl_encode;
 use crate::base::ids::Term;
 
-/// The value at which the clock stops: about 146 million years. Adding a span cannot overflow.
+/// The value at which the clock stops: about 146 million years. Adding a TTL or a delay to it
+/// cannot overflow.
 pub(super) const MAX_CLOCK_MS: u64 = 1 << 62;
 
-/// See the module documentation. Neither field ever decreases.
+/// The replicated time by which leases expire and jobs become due. Neither field ever decreases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseClock {
     /// In milliseconds, at most [`MAX_CLOCK_MS`].
@@ -37,13 +39,14 @@ impl LeaseClock {
         self.last_tick_term = self.last_tick_term.max(term);
     }
 
-    /// Returns whether the leader of `term` has ticked, so that its commands follow their ticks.
+    /// Returns whether a tick from the leader of `term` has been applied. From then on, the leader
+    /// puts a tick before each command that reads the clock, so the clock is up to date.
     pub fn is_current(&self, term: Term) -> bool {
         term <= self.last_tick_term
     }
 }
 
-/// What a leader needs to know of the state to plan its ticks.
+/// The part of the state from which the leader decides when to propose the next tick.
 #[derive(Clone, Copy, Debug)]
 pub struct TickDemand {
     pub clock: LeaseClock,

@@ -10,9 +10,9 @@
 //! in the header later, when it proposes the command. The restriction is optional
 //! (`restriction.rs`).
 //!
-//! The format covers all three parts. A member that skipped an unknown field would silently diverge
-//! from the members that apply it, so every new field or variant needs a new format, and decoding
-//! accepts only bytes that encoding writes.
+//! The format number applies to the header, the command and the restriction. A member that skipped
+//! an unknown field would silently diverge from the members that apply it, so every new field or
+//! variant needs a new format, and decoding accepts only bytes that encoding writes.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -47,7 +47,7 @@ pub enum Command {
         revision: Revision,
     },
     Announce(Box<Announcement>),
-    /// Raises the format of the cluster by one, if all members still agree to that.
+    /// Raises the format of the cluster by one, if all members still agree to the new format.
     RaiseFormat {
         format: Format,
     },
@@ -57,9 +57,10 @@ pub enum Command {
     /// log.
     FinishChange {
         requested_at: Index,
-        /// Why the leader has not carried out the change.
+        /// The reason why the leader refused the change, or `None` if the leader carried out the
+        /// change.
         refusal: Option<Box<MemberRejection>>,
-        /// The next secret of the members, if the change removes one of them. Otherwise unused.
+        /// The members' next shared secret. It is used only if the change removes a member.
         secret: u64,
     },
     /// Creates a lease.
@@ -70,8 +71,9 @@ pub enum Command {
         ttl: u64,
         /// The prefix that all keys of the lease must have. Empty for the whole store.
         scope: Bytes,
-        /// Ties the lease to the process of the sender (`processes.rs`). For a client, the number
-        /// is its id. For a member, the number is unused, because the origin identifies it.
+        /// If set, ties the lease to the sender's process (`processes.rs`). A client puts its id
+        /// here. For a member the number is unused, because the command header identifies the
+        /// member.
         process: Option<u64>,
     },
     /// Deletes a lease and its keys.
@@ -85,7 +87,8 @@ pub enum Command {
     },
     /// Restarts the TTL of up to [`MAX_RENEWALS`] leases.
     Renew {
-        /// Each id with the index of its grant, as in [`Revoke`](Self::Revoke).
+        /// Each lease id with the index of the entry that granted the lease, as in
+        /// [`Revoke`](Self::Revoke).
         leases: Vec<(LeaseId, Index)>,
         /// Renews only leases whose scope begins with this prefix.
         scope: Bytes,
@@ -108,15 +111,17 @@ pub enum Command {
     /// Changes nothing: the members compare their states at this entry. Only the leader proposes
     /// it, directly to its own log.
     CheckState,
-    /// Writes a key with a new lease, or only if the key does not exist.
+    /// A put with extra options: it can grant a new lease for the key, and it can require that the
+    /// key does not exist.
     ExtendedPut(Box<ExtendedPutCommand>),
-    /// Ends the tied leases of a process after `grace` milliseconds, unless it has a newer link.
+    /// Reports that `process` has disconnected from the link numbered `link`. The leases tied to
+    /// the process end after `grace` milliseconds, unless it has connected on a newer link.
     ProcessGone {
         process: LeaseProcess,
         link: u64,
         grace: u64,
     },
-    /// Voids the reports about the older links of a process.
+    /// Reports that `process` has connected on `link`. Cancels `ProcessGone` for its older links.
     ProcessConnected {
         process: LeaseProcess,
         link: u64,
@@ -184,7 +189,7 @@ pub struct Origin {
 impl_encode!(struct Origin { node, incarnation, boot, sequence, watermark });
 
 impl Command {
-    /// Rebuilds the response to this command from the part of it that was recorded (`dedup.rs`).
+    /// Rebuilds this command's response from `recorded`, the part that a dedup window keeps.
     ///
     /// Returns `None` if the response contains data that is not recorded: previous key-value pairs,
     /// read results, claimed jobs, and the number of keys that a transaction deleted.
@@ -205,7 +210,7 @@ impl Command {
         }
     }
 
-    /// Returns whether the response can contain more than a dedup window records.
+    /// Returns whether the response can contain data that a dedup window does not keep.
     pub(super) fn returns_data(&self) -> bool {
         match self {
             Self::ExtendedPut(extended) => extended.put.prev,
@@ -223,14 +228,15 @@ impl Command {
             Self::Put(put) => put.key.len() + put.value.len(),
             _ => 0,
         };
-        // With the header, the tag and the other fields of a put.
+        // The extra 64 bytes leave room for the header, the tag and a put's other fields.
         let mut payload = BytesMut::with_capacity(value_bytes + 64);
         payload.put_bytes(0, COMMAND_HEADER_BYTES);
         self.encode_to(&mut payload);
         payload
     }
 
-    /// Checks what the encoding does not ensure. A member halts if a committed command fails this.
+    /// Checks the rules that decoding alone does not enforce. A member halts if a committed command
+    /// violates them.
     pub fn check(&self) -> Result<()> {
         let is_valid = match self {
             Self::ExtendedPut(extended) => return extended.check(),
@@ -261,7 +267,8 @@ impl Command {
 
     /// Returns whether the command can change the keys or the history of the store.
     ///
-    /// Attributes count too: the conditions of an unfinished transaction must hold until its end.
+    /// Setting attributes also counts as a change, because an unfinished transaction may have
+    /// compared attributes, and its conditions must hold until it ends.
     pub(super) fn changes_store(&self) -> bool {
         match self {
             Self::Put(_)
@@ -317,7 +324,7 @@ impl Command {
         is_used
     }
 
-    /// Visits the leases that the command attaches keys to, renews or revokes.
+    /// Visits each lease that the command renews, revokes, or attaches keys to.
     pub(super) fn for_each_lease(&self, visit: &mut dyn FnMut(LeaseId)) {
         let visit = &mut |lease: LeaseId| {
             if lease != LeaseId::new(0) {
@@ -364,13 +371,13 @@ impl Command {
 
     /// Returns whether the command must be postponed until the first tick of the term.
     ///
-    /// Such a command computes a deadline from the lease clock at once. A grant or a renewal need
-    /// not wait, because its TTL can start at that tick.
+    /// Such a command computes a deadline from the lease clock at once. A grant or a renewal of a
+    /// lease need not wait, because the TTL can start at that tick.
     pub(super) fn needs_current_clock(&self) -> bool {
         self.changes_jobs() || matches!(self, Self::ProcessGone { .. })
     }
 
-    /// Returns whether the command can start a span of the lease clock, such as a TTL or a delay.
+    /// Returns whether the command can start a TTL, a delay or another timer on the lease clock.
     ///
     /// Before such a command, the leader advances the lease clock to the current time with a tick.
     pub fn reads_clock(&self) -> bool {
@@ -393,8 +400,8 @@ impl Command {
         }
     }
 
-    /// Returns false if a payload from [`encode`](Self::encode) surely [needs](Self::needed_values)
-    /// no value. This takes less time than decoding.
+    /// Returns whether a payload from [`encode`](Self::encode) may [need](Self::needed_values)
+    /// stored values. The check is faster than decoding, and can return a false positive.
     pub fn encoded_may_need_values(payload: &[u8]) -> bool {
         match payload.get(COMMAND_HEADER_BYTES..) {
             Some([TXN_TAG, ..]) => true,
@@ -413,7 +420,8 @@ impl Command {
         matches!(payload.get(COMMAND_HEADER_BYTES), Some(&(DELETE_TAG | REVOKE_TAG)))
     }
 
-    /// Returns the key of an encoded put, if it is shorter than 128 bytes. Checks nothing else.
+    /// Returns the key of an encoded put, if the key is under 128 bytes. Does not validate the
+    /// payload.
     pub fn encoded_put_key(payload: &[u8]) -> Option<&[u8]> {
         match payload.get(COMMAND_HEADER_BYTES..)? {
             [PUT_TAG, len @ ..0x80, rest @ ..] => rest.get(..usize::from(*len)),
@@ -454,12 +462,12 @@ pub fn encoded_sequence(payload: &[u8]) -> u64 {
     bytes.map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// Returns the format of the command in a log entry. Checks nothing else.
+/// Returns the format of the command in a log entry, without validating the command.
 pub fn encoded_format(payload: &[u8]) -> Option<Format> {
     Format::new(*payload.first()?)
 }
 
-/// Returns the format to which an encoded command raises the cluster, if it is such a command.
+/// Returns the new format if the payload is a `RaiseFormat` command.
 pub fn encoded_raise(payload: &[u8]) -> Option<Format> {
     match payload.get(COMMAND_HEADER_BYTES..)? {
         [RAISE_FORMAT_TAG, number, ..] => Format::new(*number),
@@ -467,13 +475,13 @@ pub fn encoded_raise(payload: &[u8]) -> Option<Format> {
     }
 }
 
-/// Like [`set_header`] in the first format.
+/// Like [`set_header`] with `Format::FIRST`.
 #[cfg(any(test, feature = "internals"))]
 pub fn set_origin(payload: &mut BytesMut, origin: &Origin) {
     set_header(payload, Format::FIRST, origin);
 }
 
-/// Writes the header into the space that [`Command::encode`] reserved, or replaces it.
+/// Writes the header into the space that [`Command::encode`] reserved, overwriting any old header.
 pub fn set_header(payload: &mut BytesMut, format: Format, origin: &Origin) {
     #[cfg(any(test, feature = "internals"))]
     crate::base::format::trial::convert_command(payload, COMMAND_HEADER_BYTES, format);
@@ -520,12 +528,14 @@ pub fn decode_proposal(payload: Bytes) -> Result<(Origin, Command, Restriction),
 
 /// Decodes the write of a client: a payload without the header.
 ///
-/// The restriction may have up to [`MAX_ITEMS`] items, which limits its memory.
+/// The restriction may have up to [`MAX_ITEMS`] items, which bounds the memory used for decoding.
 pub fn decode_request(body: Bytes) -> Result<(Command, Restriction), Malformed> {
     decode_body(body, MAX_ITEMS)
 }
 
-/// Decodes a copy of a payload from [`Command::encode`], whose header is not set yet.
+/// Decodes a payload that [`Command::encode`] has produced, and whose header is not set yet.
+///
+/// The result owns a copy of the bytes.
 pub fn decode_unstamped(payload: &[u8]) -> Option<Command> {
     let body = Bytes::copy_from_slice(payload.get(COMMAND_HEADER_BYTES..)?);
     let (command, _) = decode_request(body).ok()?;
@@ -534,7 +544,7 @@ pub fn decode_unstamped(payload: &[u8]) -> Option<Command> {
 
 /// Decodes a command, and a restriction with up to `max_items` items.
 fn decode_body(body: Bytes, max_items: usize) -> Result<(Command, Restriction), Malformed> {
-    // A transaction can contain `MAX_DEPTH` levels of other ones.
+    // A transaction can contain `MAX_DEPTH` levels of nested transactions.
     let mut reader = ByteReader::with_limits(body, MAX_ITEMS, MAX_DEPTH + 1);
     let command = Command::decode_from(&mut reader, "command")?;
     command.check().map_err(|_| Malformed { what: "content of a command" })?;

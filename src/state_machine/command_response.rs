@@ -15,8 +15,9 @@ use crate::mvcc::KeyValue;
 /// The result of applying an entry.
 ///
 /// All members compute the same result. However, only the node that proposed a transaction needs
-/// the responses to its operations, so the other members can leave them out. If the transaction is
-/// from a client, they do not, because the client can repeat it on any member.
+/// the responses to its operations, so the other members can leave them out. For a client's
+/// transaction, all members keep these responses, because the client can repeat the transaction on
+/// any member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandResponse {
     /// The entry was the empty first entry of a new leader, or there was no command to continue.
@@ -45,7 +46,7 @@ pub enum CommandResponse {
     Txn(TxnCommandResponse),
     Job(JobOutcome),
     Claimed {
-        /// The token of the claim, or the current revision if no job was ready.
+        /// The claim's fencing token, or the current revision if no job was ready.
         revision: Revision,
         job: Option<Box<ClaimedJob>>,
     },
@@ -69,7 +70,8 @@ pub enum CommandResponse {
     },
     Revoked {
         lease: LeaseId,
-        /// The revision that deleted the keys of the lease, or the current one if there were none.
+        /// The revision that deleted the keys of the lease, or the current revision if the lease
+        /// had no keys.
         revision: Revision,
     },
     /// The renewed leases, in the order of the request. `None` for a lease that does not exist or
@@ -90,7 +92,7 @@ pub enum CommandResponse {
     Unfinished,
     /// The entry changed nothing, because another command or a change of the members is
     /// unfinished, or the lease clock is not current.
-    /// The origin of the entry must propose it again after that.
+    /// The proposing node must propose the command again when that condition has ended.
     Postponed,
     /// The entry changed nothing, because its origin no longer waits for the proposal or has
     /// restarted. The proposal will not be applied later, but an earlier copy of it may have been
@@ -105,7 +107,7 @@ pub enum Rejection {
     LeaseNotFound(LeaseId),
     /// A lease with the requested id already exists.
     LeaseExists(LeaseId),
-    /// The put should keep the value or the lease of its key, but the key does not exist.
+    /// The put asks to keep its key's current value or lease, but the key does not exist.
     KeyNotFound,
     /// A read below the compacted revision, or a compaction at or below it.
     Compacted { requested: Revision, compacted: Revision },
@@ -113,9 +115,11 @@ pub enum Rejection {
     FutureRevision { requested: Revision, current: Revision },
     /// No member has this id.
     NotMember(NodeId),
-    /// The member is already bound to another data directory, which it may have lost with its disk.
+    /// The member is already bound to another data directory. It may have lost that directory
+    /// together with its disk.
     IncarnationMismatch { node: NodeId, bound: Incarnation },
-    /// The node has more proposals in flight than the state machine can record responses for.
+    /// The node has too many proposals in flight: the state machine cannot record a response for
+    /// each of them.
     WindowFull(NodeId),
     /// The member has used this boot count before, so its data directory went back in time.
     BootRepeated(NodeId),
@@ -131,11 +135,14 @@ pub enum Rejection {
     LeaseDenied(LeaseId),
     /// The origin of a client was evicted or belongs to another name, or the name is invalid.
     OriginUnknown,
-    /// The client has more writes in flight than its window can record responses for.
+    /// The client has too many writes in flight: its window cannot record a response for each of
+    /// them.
     ClientWindowFull,
-    /// The leases of the clients with one name would have this size, which is above their limit.
+    /// The leases granted under one client name would have this total size, which is more than one
+    /// name may have.
     OwnerFull(usize),
-    /// The key of the fence with this token is gone, or no longer has its lease.
+    /// The write is fenced with this token, and the key behind the token was deleted or no longer
+    /// has its lease.
     FenceLost(Revision),
     /// The queue has `len` jobs, and the request allows it to have `limit`.
     QueueFull { len: u64, limit: u64 },
@@ -166,9 +173,9 @@ impl_encode!(enum Rejection {
 impl Rejection {
     /// Returns whether it is certain that no other copy of the proposal succeeds.
     ///
-    /// After `NotMember` and a full window, a later copy can succeed, because the state machine may
-    /// not have recorded the rejection. After `OriginUnknown`, an earlier copy may have succeeded.
-    /// The outcome of the write is therefore unknown.
+    /// After `NotMember`, `WindowFull` or `ClientWindowFull`, a later copy can succeed, because the
+    /// state machine may not have recorded the rejection. After `OriginUnknown`, an earlier copy
+    /// may have succeeded. In all these cases, the outcome of the write is unknown.
     fn is_final(&self) -> bool {
         !matches!(
             self,

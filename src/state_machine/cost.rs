@@ -1,7 +1,7 @@
 //! The cost of a write: an estimate of the work that it causes on every member, in bytes.
 //!
-//! A short command can copy large values or examine many keys. The estimate uses the state of one
-//! member, so it decides only when a write is proposed, and never its result.
+//! A short command can copy large values or examine many keys. The estimate uses one member's local
+//! state, so it may only influence the time at which a write is proposed, never the write's result.
 
 use super::txn::{CompareCondition, CompareTarget, OpCommand, PutCommand, TxnCommand};
 use super::{Command, KEYS_PER_CHANGE, MAX_CHANGES, StateMachine, decode_unstamped};
@@ -14,7 +14,8 @@ const CHANGE_COST: usize = KEY_COST * KEYS_PER_CHANGE;
 /// The cost of the work of one log entry: about 4 MB. A command that costs more is *large*.
 pub const STEP_COST: usize = MAX_CHANGES * KEYS_PER_CHANGE * KEY_COST;
 
-/// The minimum cost of a kept value or of a range, because both can grow until the write applies.
+/// The minimum cost of a key range, or of a put that keeps the current value. The range or the
+/// value can grow between the estimate and the time when the write is applied.
 const UNKNOWN_COST: usize = 64 << 10;
 
 /// Comparing this many bytes costs as much as copying one.
@@ -41,7 +42,8 @@ pub fn write_cost(payload: &[u8], machine: &StateMachine) -> usize {
 
 /// Returns the cost of the conditions, and of the more expensive branch.
 ///
-/// Reads do not count, because an entry leaves large reads to the caller's thread.
+/// Reads do not count, because large reads run later on the caller's thread, not while the entry is
+/// applied.
 fn txn_cost(txn: &TxnCommand, mvcc: &Mvcc) -> usize {
     let op_cost = |op: &OpCommand| match op {
         OpCommand::Put(put) => CHANGE_COST + put_cost(put, mvcc),

@@ -12,8 +12,8 @@
 //! ```
 //!
 //! Every proposal carries the *watermark* of its origin: the lowest sequence that the origin still
-//! waits for. `base` is the highest watermark received so far. It decides what happens to a
-//! proposal:
+//! waits for. `base` is the highest watermark received so far. A proposal's sequence number,
+//! compared with `base`, decides what happens to the proposal:
 //!
 //! - At or above `base`, with a recorded response: the proposal is a repeat. It changes nothing and
 //!   gets the same response.
@@ -26,7 +26,7 @@
 //! Sequences restart with each boot of the origin. The first proposal of a newer boot starts an
 //! empty window, and proposals of older boots are no longer applied. A data directory that went
 //! back in time repeats a boot count with another random number. Its proposals are rejected,
-//! because they would get the responses to older ones.
+//! because they would be mistaken for repeats of older proposals and get their responses.
 //!
 //! Clients have windows too (`client_origins.rs`).
 
@@ -40,13 +40,14 @@ use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode}
 use crate::base::ids::{BootId, Incarnation, Index, LeaseId, NodeId, Revision};
 use crate::base::vec_map::VecMap;
 
-/// The maximum number of sequences in a window, which begins at the watermark.
+/// The maximum number of sequences in a window. The window begins at the watermark.
 ///
-/// A node proposes nothing beyond the window that begins at its oldest pending proposal. The limit
-/// bounds the memory that a faulty node can use on every member.
+/// A node keeps each new sequence number within this distance of its oldest pending proposal. The
+/// limit bounds the memory that a faulty node can use on every member.
 pub const MAX_WINDOW: usize = 65_536;
 
-/// After a burst of proposals, a window keeps the memory for this fraction of its maximum size.
+/// Sets the capacity that a window keeps when it shrinks after a burst of proposals. That capacity
+/// is the maximum number of slots divided by this number.
 const KEPT_SLOTS_DIVISOR: usize = 16;
 
 /// The part of a response that a window records.
@@ -124,7 +125,7 @@ impl Encode for RecordedGrant {
 }
 
 impl RecordedResponse {
-    /// Returns the part to record, or `None` if a repeat needs no recorded response.
+    /// Returns the part of `response` to record, or `None` if a repeat needs no recorded response.
     fn from_response(response: &CommandResponse) -> Option<Self> {
         match response {
             CommandResponse::Put { revision, .. } => Some(Self::Put { revision: *revision }),
@@ -138,8 +139,9 @@ impl RecordedResponse {
             CommandResponse::Claimed { revision, job: None } => {
                 Some(Self::NoJob { revision: *revision })
             }
-            // The job is not recorded, and `Claimed` without a job would mean that the queue was
-            // empty. `Command::rebuild_response` treats `Deleted` for a claim as a lost response.
+            // A window does not record the claimed job, and `Claimed` without a job would mean that
+            // the queue was empty. So record `Deleted` as a marker, which
+            // `Command::rebuild_response` treats as a lost response to a claim.
             CommandResponse::Claimed { revision, job: Some(_) } => {
                 Some(Self::Deleted { revision: *revision, count: 1 })
             }
@@ -229,7 +231,7 @@ impl_encode!(enum RecordedResponse {
     21: KeyExisted { revision },
 });
 
-/// The recorded responses to up to `MAX` sequences, from the watermark on.
+/// The recorded responses to up to `MAX` consecutive proposals, indexed by sequence number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ResponseSlots<const MAX: usize> {
     /// The sequence of the first slot: the highest watermark seen.
@@ -256,7 +258,7 @@ pub(super) enum Execution {
     Apply,
     /// The proposal was applied before. This is the recorded part of its response.
     Repeat(CommandResponse),
-    /// Do not apply the proposal, and return this response.
+    /// Return this response instead of applying the proposal.
     Skip(CommandResponse),
 }
 
@@ -265,9 +267,9 @@ impl<const MAX: usize> ResponseSlots<MAX> {
         Self { base, slots: VecDeque::new() }
     }
 
-    /// Advances the window, and decides whether to apply a sequence.
+    /// Advances the window to `watermark`, and decides whether to apply the proposal `sequence`.
     ///
-    /// `if_full` is the rejection of a sequence beyond the window.
+    /// `if_full` is the rejection to return if `sequence` is beyond the end of the window.
     pub(super) fn admit(&mut self, sequence: u64, watermark: u64, if_full: Rejection) -> Execution {
         self.advance(watermark);
         match self.slot_index(sequence) {
@@ -277,7 +279,7 @@ impl<const MAX: usize> ResponseSlots<MAX> {
         }
     }
 
-    /// Records a response, unless the window has passed its sequence meanwhile.
+    /// Records the response to the proposal `sequence`, unless it is no longer inside the window.
     pub(super) fn record(&mut self, sequence: u64, response: &CommandResponse) {
         let Some(index) = self.slot_index(sequence).filter(|index| *index < MAX) else { return };
         let Some(stored) = RecordedResponse::from_response(response) else { return };
@@ -351,7 +353,8 @@ impl DedupWindow {
     }
 }
 
-/// The windows of all nodes. Each member has at most one, which limits their number.
+/// The windows of all nodes. There is at most one window per member, so the number of windows is
+/// bounded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct DedupWindows {
     by_node: VecMap<NodeId, DedupWindow>,
@@ -377,7 +380,7 @@ impl DedupWindows {
         self.by_node.get_or_insert_with(origin.node, || DedupWindow::new(origin)).admit(origin)
     }
 
-    /// Returns whether the origin has a window. If so, `Membership::bind` has accepted it.
+    /// Returns whether the origin has a window. If so, `Membership::bind` has accepted the origin.
     pub(super) fn contains(&self, origin: &Origin) -> bool {
         let window = self.by_node.get(&origin.node);
         window.is_some_and(|window| window.incarnation == origin.incarnation)

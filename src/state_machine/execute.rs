@@ -1,4 +1,4 @@
-//! Executes the command of a log entry: once, and only if its restriction holds.
+//! Executes a log entry's command at most once, and only if the command's restriction holds.
 
 use super::client_origins::ClientWrite;
 use super::dedup::Execution;
@@ -15,7 +15,7 @@ use crate::base::entry::Entry;
 use crate::base::ids::{Index, LeaseId, Revision};
 use crate::error::{ErrorKind, Result};
 
-/// A log entry with a command, and what it contains besides the command.
+/// A log entry that contains a command, with the origin and the restriction decoded from it.
 pub(super) struct ProposalEntry<'a> {
     pub(super) entry: &'a Entry,
     pub(super) origin: Origin,
@@ -23,7 +23,8 @@ pub(super) struct ProposalEntry<'a> {
 }
 
 impl ProposalEntry<'_> {
-    /// Grants a lease to the sender of the proposal, and ties it to the sender if `process` is set.
+    /// Grants a lease to the proposal's sender. If `process` is set, the lease ends with the
+    /// sender's process.
     fn grant(
         &self,
         leases: &mut LeaseTable,
@@ -94,15 +95,16 @@ impl StateMachine {
         Ok(AppliedEntry { origin: Some(*origin), client, response })
     }
 
-    /// Executes the command unless it is from a client whose origin does not admit it.
+    /// Executes the command. A client's command must first pass the client's dedup window.
     ///
-    /// Returns the write of the client, if its origin has accepted it, and the response.
+    /// Returns the response, together with a `ClientWrite` if a client's window accepted the
+    /// command.
     fn execute_for_client(
         &mut self,
         proposal: &ProposalEntry<'_>,
         command: Command,
     ) -> Result<(Option<ClientWrite>, CommandResponse)> {
-        // A renewal bypasses the window of its client: repeating it is harmless, and it must
+        // A lease renewal bypasses the client's dedup window: repeating it is harmless, and it must
         // succeed even if the window is full or the origin was evicted.
         let stamp = proposal.restriction.client.as_ref();
         let Some(stamp) = stamp.filter(|_| !matches!(command, Command::Renew { .. })) else {
@@ -151,7 +153,8 @@ impl StateMachine {
                 Ok(proposal.grant(leases, lease, ttl, &scope, process))
             }
             Command::ProcessGone { process, link, grace } => {
-                // The clock counts whole milliseconds, and the grace must not end early.
+                // Add 1, because the clock counts whole milliseconds and the grace period must not
+                // end early.
                 let ends_at = leases.clock().now.saturating_add(grace).saturating_add(1);
                 leases.processes.on_gone(&process, link, ends_at);
                 Ok(CommandResponse::Empty)
@@ -211,7 +214,8 @@ impl StateMachine {
         }
     }
 
-    /// Changes jobs in one revision. Only deadlines and `Clear` stop at `max_changes`.
+    /// Runs `change` on the jobs, in one revision. `max_changes` applies only to `Clear` and to the
+    /// handling of jobs whose deadlines have passed. Other job changes always run to completion.
     fn change_jobs<T>(
         &mut self,
         max_changes: usize,
@@ -226,10 +230,11 @@ impl StateMachine {
 
     /// Advances the lease clock and deletes the leases that expire, each in its own revision.
     ///
-    /// Then handles the jobs whose deadlines have passed, as far as the entry has changes left.
+    /// Then handles the jobs whose deadlines have passed, until the entry reaches its limit of
+    /// changes.
     ///
-    /// The response does not contain a lease with too many keys for one entry. When a later entry
-    /// has deleted this lease, its response is [`CommandResponse::Revoked`].
+    /// A lease with too many keys for one entry is missing from the response. Later entries finish
+    /// deleting that lease, and the last of them responds with [`CommandResponse::Revoked`].
     fn tick(&mut self, entry: &Entry, advance: u64) -> Result<CommandResponse> {
         let mut expired = Vec::new();
         let written = self.mvcc.written();
@@ -286,7 +291,7 @@ impl StateMachine {
         self.run_step(UnfinishedCommand { origin, client, command, detached, progress }, index)
     }
 
-    /// Runs the next step of the unfinished command. Without one, the entry has no effect.
+    /// Runs the next step of the unfinished command. Does nothing if no command is unfinished.
     pub(super) fn continue_command(&mut self, index: Index) -> Result<AppliedEntry> {
         let Some(command) = self.unfinished.take() else {
             return Ok(AppliedEntry::new(None, CommandResponse::Empty));

@@ -6,11 +6,12 @@ use super::StateMachine;
 use crate::base::codec::{Encode, checksum};
 
 impl StateMachine {
-    /// Returns a hash of the state without its history, equal on members at the same log entry.
+    /// Returns a hash of the state without its history. Members that have applied the same log
+    /// entries compute the same hash.
     ///
-    /// It covers the live keys, the revision, the compacted revision, the members, the leases, the
-    /// attributes and the dedup windows. It reads no key, and takes as long as the head of a state
-    /// snapshot does.
+    /// The hash covers the live keys, the revision, the compacted revision, the members, the
+    /// leases, the attributes and the dedup windows. Computing it reads no key, and takes about as
+    /// long as encoding the head of a state snapshot.
     ///
     /// Each release must compute the same hash for a state of the same format. Otherwise the first
     /// member that is upgraded would count as diverged.

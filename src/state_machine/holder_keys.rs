@@ -1,7 +1,8 @@
-//! The keys with which a lease holds something: the entries of wait queues.
+//! Holder keys: the keys through which a lease holds a lock or a similar resource, such as the
+//! entries of wait queues.
 //!
-//! They differ from other keys of a lease in two ways. They may use the reserves of the quota and
-//! of the disk, and the owner of the lease may always delete them.
+//! They differ from other keys of a lease in two ways. They may use the space that the quota and
+//! the disk keep in reserve, and the lease's owner may always delete them.
 
 use super::Command;
 use super::reserved::ReservedKind;
@@ -11,13 +12,14 @@ use super::txn::{
 };
 use crate::base::ids::LeaseId;
 
-/// The largest key and value of an entry that may use the reserves.
+/// The maximum size of a holder key plus its value. A larger put counts as ordinary data, and may
+/// not use the reserved space.
 const MAX_HOLDER_BYTES: usize = 4 << 10;
 
-/// Returns whether `name` is that of an entry of `lease` in the directory of a wait queue.
+/// Returns whether `name`, the last part of a key, names a wait queue entry of `lease`.
 ///
-/// It begins with the hexadecimal id of the lease. For etcd clients, that is the whole name. This
-/// library appends a member or a client, a number and an optional suffix such as a priority,
+/// Such a name begins with the lease id in hexadecimal. For etcd clients, that is the whole name.
+/// This library appends a member or client id, a number and an optional suffix such as a priority,
 /// separated by "-".
 pub fn is_entry_name(name: &[u8], lease: LeaseId) -> bool {
     let mut parts = name.split(|byte| *byte == b'-');
@@ -37,7 +39,7 @@ pub fn is_entry_name(name: &[u8], lease: LeaseId) -> bool {
     }
 }
 
-/// Returns whether a key that is attached to `lease` is an entry or owns a shard.
+/// Returns whether `key`, attached to `lease`, is a wait queue entry or marks a shard's owner.
 fn is_holder_key(key: &[u8], lease: LeaseId) -> bool {
     let name = key.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
     is_entry_name(name, lease)
@@ -62,8 +64,8 @@ fn txn_adds_data(txn: &TxnCommand) -> bool {
 }
 
 impl Command {
-    /// Returns whether the command can write keys other than those of locks and of the states of
-    /// jobs.
+    /// Returns whether the command can write application data, as opposed to only holder keys and
+    /// job states.
     pub fn adds_data(&self) -> bool {
         match self {
             Self::ExtendedPut(extended) => extended.put.is_data(),
@@ -74,9 +76,10 @@ impl Command {
         }
     }
 
-    /// Returns a lease if the command can only delete a holder key, or end a claim, of that lease.
+    /// Returns the affected lease if the command only deletes a holder key or gives up a job claim.
     ///
-    /// Such a command reveals nothing about a key that is not attached to the lease.
+    /// Such a command reveals only keys that are attached to this lease. The owner of the lease may
+    /// therefore run it without access to the key.
     pub fn released_lease(&self) -> Option<LeaseId> {
         match self {
             Self::Job(job) => job.released_lease(),
@@ -87,7 +90,8 @@ impl Command {
 }
 
 impl TxnCommand {
-    /// Recognizes the transaction that deletes one holder key if its lease and revision match.
+    /// Returns the lease if this transaction only deletes one holder key, on the condition that the
+    /// key's lease and revision match.
     fn released_lease(&self) -> Option<LeaseId> {
         use CompareTarget::{CreateRevision, Lease, ModRevision};
 

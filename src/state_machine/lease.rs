@@ -53,8 +53,9 @@
 //!
 //! # Owners
 //!
-//! A lease that a client grants has the name of that client as its *owner*. Unless a client may use
-//! all leases, those of other owners and of the members do not exist for it (`restriction.rs`).
+//! A lease that a client grants has the name of that client as its *owner*. A client sees only its
+//! own leases, unless it is allowed to use all leases. The leases of other owners and of members
+//! appear not to exist (`restriction.rs`).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -81,7 +82,8 @@ pub const MAX_OWNER_BYTES: usize = 32 << 20;
 /// The bytes that count toward the size of a lease in addition to its scope and its owner.
 const LEASE_OVERHEAD_BYTES: usize = 256;
 
-/// The key of fresh leases in [`LeaseTable::by_expiry`]: after all others.
+/// The sort key in [`LeaseTable::by_expiry`] for a *fresh* lease, whose TTL has not started yet.
+/// Fresh leases sort after all others.
 const FRESH: u64 = u64::MAX;
 
 /// All leases, and the lease clock.
@@ -91,7 +93,7 @@ pub struct LeaseTable {
     by_id: BTreeMap<LeaseId, Lease>,
     /// All leases in order of `until`. For a fresh lease, the number is [`FRESH`].
     by_expiry: BTreeSet<(u64, LeaseId)>,
-    /// The size of the leases of each owner. Never contains 0.
+    /// The total size of each owner's leases, by client name. An owner without leases has no entry.
     owner_bytes: BTreeMap<Bytes, usize>,
     pub(super) processes: ProcessTable,
     /// True while a command is unfinished (`unfinished.rs`). Ticks then delete no leases.
@@ -125,7 +127,7 @@ pub struct LeaseFilter {
 impl_encode!(struct LeaseFilter { scope, owner, keys });
 
 impl LeaseFilter {
-    /// Returns whether the filter selects a lease, and adds the searches for keys to `lookups`.
+    /// Returns whether the filter selects `lease`. Adds the number of key lookups to `lookups`.
     fn matches(&self, lease: &Lease, lookups: &mut usize) -> bool {
         lease.scope.starts_with(&self.scope)
             && self.owner.as_ref().is_none_or(|owner| lease.is_owned_by(owner))
@@ -151,8 +153,8 @@ impl_encode!(struct LeaseTerms { ttl, granted_at, scope, is_tied });
 pub struct Lease {
     /// In milliseconds, at most [`MAX_TTL_MS`], never 0.
     pub ttl: u64,
-    /// The index of the entry that granted the lease. If its id is granted again later, the new
-    /// lease has another index.
+    /// The index of the entry that granted the lease. If the same lease id is granted again later,
+    /// the new lease has a different index.
     pub granted_at: Index,
     /// The last millisecond of the lease clock in which the lease exists. `None` until its TTL
     /// starts.
@@ -189,7 +191,8 @@ impl LeaseTable {
         self.by_id.is_empty()
     }
 
-    /// Returns the name of the client for each of these leases that a client has granted.
+    /// Maps each of `leases` to the name of the client that granted it. Omits leases without a
+    /// client.
     pub fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String> {
         let named = |id: &LeaseId| {
             let owner = Some(&self.get(*id)?.owner).filter(|name| !name.is_empty())?;
@@ -215,7 +218,7 @@ impl LeaseTable {
 
     /// Returns the next leases after `after` that a filter selects.
     ///
-    /// The page ends with the lease at which [`STEP_KEYS`] leases and keys have been examined.
+    /// The page ends as soon as [`STEP_KEYS`] leases and keys have been examined in total.
     pub fn page(&self, filter: &LeaseFilter, after: LeaseId) -> LeasePage {
         let mut page = LeasePage::default();
         for (id, lease) in self.by_id.range((Excluded(after), Unbounded)) {
@@ -235,9 +238,9 @@ impl LeaseTable {
         self.get(id).filter(|lease| filter.matches(lease, &mut 0))
     }
 
-    /// Returns a lease if it is visible in the scope, and the entry at `granted_at` has granted it.
+    /// Returns the lease `id` if it is visible in `scope` and the entry at `granted_at` granted it.
     ///
-    /// Index 0 matches any grant.
+    /// If `granted_at` is 0, it matches any grant.
     pub(super) fn find_grant(
         &self,
         id: LeaseId,
@@ -267,7 +270,7 @@ impl LeaseTable {
 
     /// Advances the lease clock. Returns the leases to delete, in order of expiry.
     ///
-    /// They have at most `max_keys` keys in total, unless the first one alone has more.
+    /// These leases have at most `max_keys` keys in total, unless the first lease alone has more.
     pub(super) fn tick(&mut self, term: Term, advance: u64, max_keys: usize) -> Vec<LeaseId> {
         self.clock.advance(term, advance);
         while let Some((FRESH, id)) = self.by_expiry.last().copied() {
@@ -276,7 +279,7 @@ impl LeaseTable {
 
         let expired = self.by_expiry.iter().take_while(|(until, _)| *until < self.clock.now);
         let ended = self.processes.ended_leases(self.clock.now);
-        // The leases of ended processes that have also expired are in `expired` already.
+        // Skip the leases that have also expired, because `expired` already contains them.
         let ended = ended.filter(|id| self.is_alive(&self.by_id[id]));
         let mut to_delete = Vec::new();
         let mut keys = 0;
@@ -343,7 +346,7 @@ impl LeaseTable {
         lease.until.is_none_or(|until| until >= self.clock.now)
     }
 
-    /// Starts the TTL of a lease now, or at the first tick of the term if there was none yet.
+    /// Starts a lease's TTL now. If `term` has had no tick yet, the TTL starts at its first tick.
     fn start_ttl(&mut self, id: LeaseId, term: Term) -> &Lease {
         let lease = self.by_id.get_mut(&id).expect("the caller has found the lease");
         self.by_expiry.remove(&(lease.expiry_key(), id));
@@ -352,7 +355,8 @@ impl LeaseTable {
         lease
     }
 
-    /// Detaches the first key of a lease and returns it. The caller deletes it.
+    /// Detaches the first key of a lease and returns it. The caller must delete the key from the
+    /// store.
     pub(super) fn pop_key(&mut self, id: LeaseId) -> Option<Box<[u8]>> {
         self.by_id.get_mut(&id)?.keys.pop_first()
     }
@@ -407,7 +411,7 @@ impl LeaseTable {
         }
     }
 
-    /// Attaches a key to the `lease` of its latest put. `before` is the previous version.
+    /// Attaches `key` to `lease` after a put. `before` is the key's previous version.
     pub(super) fn update_attachment(
         &mut self,
         key: &[u8],
@@ -424,7 +428,8 @@ impl LeaseTable {
         }
     }
 
-    /// Detaches a key that was deleted or put with another lease. `before` is its previous version.
+    /// Detaches a key from its lease after the key was deleted or put with another lease. `before`
+    /// is the key's previous version.
     pub(super) fn detach(&mut self, before: Option<&KeyValue>) {
         let Some(before) = before.filter(|before| before.lease() != LeaseId::new(0)) else {
             return;
@@ -470,15 +475,18 @@ impl Encode for LeaseTable {
 
 impl_encode!(struct Lease { ttl, granted_at, until, scope, owner; skip keys });
 
-/// Converts a number to a lease id: a one-to-one function of numbers below [`GENERATED_ID_BIT`].
+/// Converts a number to a lease id. The mapping is one-to-one for numbers below
+/// [`GENERATED_ID_BIT`].
 fn generated_id(number: u64) -> u64 {
-    // Multiplication by an odd number and the xor with a shift are both invertible on 62 bits.
+    // Both steps are invertible on 62 bits: multiplying by an odd number, and xoring a number with
+    // a shifted copy of itself.
     let mixed = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15) & (GENERATED_ID_BIT - 1);
     let first = mixed(number);
     GENERATED_ID_BIT | mixed(first ^ (first >> 31))
 }
 
-/// The highest bit that is set in every generated id. No generated id is lower than this number.
+/// Every generated id has this bit as its highest set bit. So no generated id is lower than this
+/// number.
 const GENERATED_ID_BIT: u64 = 1 << 62;
 
 impl Lease {
@@ -494,7 +502,8 @@ impl Lease {
         !name.is_empty() && self.owner == name
     }
 
-    /// Returns whether all keys are in the set, if there is one. Adds the searches to `lookups`.
+    /// Returns whether `set` is `None` or contains all keys of this lease. Adds the number of key
+    /// lookups to `lookups`.
     pub(super) fn has_only_keys_in(&self, set: Option<&RangeSet>, lookups: &mut usize) -> bool {
         set.is_none_or(|set| set.contains_all(&self.keys, lookups))
     }

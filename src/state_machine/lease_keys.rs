@@ -1,4 +1,4 @@
-//! The keys of a lease, for a caller that asks for them.
+//! Lists the keys that are attached to a lease.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +14,8 @@ use crate::mvcc::{KeyValue, RevisionPin};
 pub enum LeaseKeys {
     /// The keys in order.
     Listed(Vec<Bytes>),
-    /// The lease has too many keys to copy in the event loop. The caller finds them in this pinned
-    /// revision.
+    /// The lease has too many keys to copy in the event loop. The caller must search this pinned
+    /// revision for the keys itself.
     Pinned(RevisionPin),
 }
 
@@ -30,7 +30,8 @@ impl StateMachine {
     pub fn lease_keys(&self, id: LeaseId) -> Result<LeaseKeys> {
         let Some(lease) = self.state.leases.get(id) else { return Ok(LeaseKeys::default()) };
         let detached = self.unfinished.as_ref().map(|unfinished| unfinished.detached.as_slice());
-        // During an unfinished command, each key takes a lookup, which costs as much as a change.
+        // The limit is lower while a command is unfinished, because each key then needs a lookup in
+        // the store, which costs as much as a change.
         let max_keys =
             self.limits.max_changes * if detached.is_some() { 1 } else { KEYS_PER_CHANGE };
         if lease.keys().len() + detached.map_or(0, <[_]>::len) > max_keys {
@@ -40,8 +41,9 @@ impl StateMachine {
         let Some(detached) = detached else {
             return Ok(LeaseKeys::Listed(lease.keys().map(Bytes::copy_from_slice).collect()));
         };
-        // The unfinished command has changed the attachments, but the view is older. So add the
-        // keys that the command has detached, and keep only those that have this lease in the view.
+        // The unfinished command has already attached and detached keys, but the result must
+        // describe the store before that command, which `view` shows. So add the keys that the
+        // command has detached, then keep only the keys that have this lease in `view`.
         let detached = detached.iter().filter(|before| before.lease() == id);
         let keys: BTreeSet<&[u8]> = lease.keys().chain(detached.map(KeyValue::key)).collect();
         let view = self.mvcc.view();

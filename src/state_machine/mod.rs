@@ -48,8 +48,8 @@
 //! 4. A dedup window exists only for a member, and only for the incarnation that it is bound to.
 //! 5. If a live key names a lease, the lease exists and the key is attached to it (`lease.rs`).
 //! 6. A state snapshot contains everything that a later `apply` depends on (`state_snapshot.rs`).
-//! 7. An entry makes at most [`MAX_CHANGES`] changes to the store, plus those that complete the
-//!    transition of a job. An entry examines a limited number of keys.
+//! 7. An entry makes at most [`MAX_CHANGES`] changes to the store, plus the few changes needed to
+//!    complete a job's state transition. An entry examines a limited number of keys.
 //! 8. A write of a client is applied at most once, whichever members propose it
 //!    (`client_origins.rs`). The exception is a renewal of leases.
 //!
@@ -156,16 +156,17 @@ pub struct Genesis {
     pub secret: u64,
 }
 
-/// The limits of a state machine, which must be equal on all members. Only tests lower them.
+/// The limits of a state machine. They must be equal on all members. Only tests lower them.
 #[derive(Clone, Copy, Debug)]
 pub struct MachineLimits {
     /// The maximum number of changes that one entry makes.
     pub max_changes: usize,
-    /// The maximum number of origins of clients, at least 2.
+    /// The maximum number of client origins (dedup windows of clients), at least 2.
     pub max_origins: usize,
-    /// The formats that the program supports. A raise to another one halts this member.
+    /// The formats that the program supports. This member halts if the cluster raises its format
+    /// beyond them.
     ///
-    /// Unlike the other limits, it can differ between members.
+    /// Unlike the other limits, this range can differ between members.
     pub formats: FormatRange,
 }
 
@@ -187,34 +188,37 @@ pub struct StateMachine {
     state: MachineState,
     mvcc: Mvcc,
     jobs: JobIndex,
-    /// If set, only transactions from clients, and from this member and boot, run their reads and
-    /// return responses. No caller on this node waits for other transactions. This affects only
-    /// what `apply` returns.
+    /// This node's id and boot.
+    ///
+    /// If set, `apply` skips the reads and the response of a transaction that another member or
+    /// boot made for itself. No caller on this node waits for such a transaction. Nothing is
+    /// skipped for clients' transactions. This affects only what `apply` returns.
     respond_to: Option<(NodeId, BootId)>,
     /// A command with too many changes for one entry. The next entries continue it.
     unfinished: Option<UnfinishedCommand>,
     limits: MachineLimits,
-    /// Old versions that a large command kept until its end. GC steps free them, because freeing
-    /// all of them at once would delay other entries.
+    /// Old key versions that a finished multi-step command no longer needs. GC steps free them
+    /// gradually, because freeing all at once would delay other entries.
     discarded: Vec<KeyValue>,
-    /// The number of keys that the last entry has examined on this member.
+    /// The number of keys that the last entry examined on this member.
     examined: usize,
     attributes_version: AttributesVersion,
-    /// The values on disk that the next entry needs, and the results of comparing those read so
-    /// far.
+    /// Tracks which values the next entry needs from disk, and the comparison results for the
+    /// values that have been read so far.
     values: StubValues,
-    /// Whether values were provided for the next entry. No value is evicted until it is applied.
+    /// Whether values were read from disk for the next entry. If so, no value is evicted from
+    /// memory until that entry is applied.
     keeps_values: bool,
 }
 
 /// The replicated state except the store.
 struct MachineState {
-    /// Selects the encoding of the other fields, so it is stored before them.
+    /// The cluster's format. It determines how the other fields are encoded, so it is stored first.
     format: Format,
     cluster: ClusterId,
     /// The position of the last applied entry, and the configuration as of that entry.
     metadata: SnapshotMetadata,
-    /// Contains the members of the configuration.
+    /// The member list. It includes every member of the configuration in `metadata`.
     members: Membership,
     windows: DedupWindows,
     leases: LeaseTable,
@@ -229,10 +233,11 @@ impl_encode!(struct MachineState {
 /// The result of applying one entry.
 #[derive(Debug)]
 pub struct AppliedEntry {
-    /// The proposal that `response` belongs to: the one in the entry, or an earlier one that the
-    /// entry has completed. `None` if no member waits for a response.
+    /// The proposal that `response` belongs to. This is the entry's own proposal, or an earlier
+    /// proposal that the entry has completed. `None` if no member waits for a response.
     pub origin: Option<Origin>,
-    /// The write of a client that `response` belongs to, if its origin has accepted it.
+    /// The client write that `response` belongs to, if the client's dedup window accepted the
+    /// write.
     pub client: Option<ClientWrite>,
     pub response: CommandResponse,
 }
@@ -287,9 +292,10 @@ impl StateMachine {
         self.limits = limits;
     }
 
-    /// Makes `apply` skip the reads and responses of transactions from all other nodes and boots.
+    /// Makes `apply` skip a transaction's reads and its response, unless the transaction comes from
+    /// this `node` and `boot`.
     ///
-    /// The transactions of clients are never skipped.
+    /// Nothing is skipped for the transactions of clients.
     pub fn respond_only_to(&mut self, node: NodeId, boot: BootId) {
         self.respond_to = Some((node, boot));
     }
@@ -308,8 +314,10 @@ impl StateMachine {
         state_snapshot::restore(sections, metadata, RecordSource::Whole)
     }
 
-    /// Like [`restore`](Self::restore), but keeps no large value. The state only serves to check
-    /// the backup, until it gets [files](Self::set_files) with the same records.
+    /// Like [`restore`](Self::restore), but replaces large values by stubs.
+    ///
+    /// The result can only be used to check the backup. For any other use, first give it [history
+    /// files](Self::set_files) that contain the same records.
     pub fn restore_stubs(
         sections: impl Iterator<Item = Result<Section>>,
         metadata: &SnapshotMetadata,
@@ -317,7 +325,8 @@ impl StateMachine {
         state_snapshot::restore(sections, metadata, RecordSource::Stubs)
     }
 
-    /// Like [`restore`](Self::restore), from the [head](StateSnapshot::head_sections) and a store.
+    /// Like [`restore`](Self::restore), but builds the state from the [head
+    /// sections](StateSnapshot::head_sections) and the existing store `mvcc`.
     pub fn restore_with(
         mvcc: Mvcc,
         sections: impl Iterator<Item = Result<Section>>,
@@ -353,7 +362,7 @@ impl StateMachine {
 
     /// Applies a committed entry. Readers see its changes after [`StateMachine::publish`].
     ///
-    /// No [value](Self::missing_values) may be missing.
+    /// The caller must first provide all [values](Self::missing_values) that the entry needs.
     ///
     /// # Errors
     ///
@@ -421,7 +430,7 @@ impl StateMachine {
     /// Replaces the state with one restored from the leader's snapshot, and returns the old state.
     ///
     /// Existing readers stay valid. Each read sees the old state or the new one, never a mix.
-    /// Freeing the old state takes time, so drop it on a thread that no caller waits for.
+    /// Freeing the old state takes time, so drop it on a thread that no request waits for.
     pub fn replace(&mut self, other: Self) -> Self {
         self.attributes_version.increase();
         self.values = StubValues::default();
@@ -469,11 +478,11 @@ impl StateMachine {
         &mut self.jobs
     }
 
-    /// Returns what the leader needs to know to decide when it proposes the next tick.
+    /// Returns the state from which the leader decides when to propose the next tick.
     pub fn tick_demand(&self) -> TickDemand {
         let leases = &self.state.leases;
         let deadline = self.jobs.first_deadline();
-        // A tick changes no job while a command is unfinished.
+        // Ignore job deadlines while a command is unfinished, because a tick changes no job then.
         let job_due =
             deadline.filter(|_| self.unfinished.is_none()).map(|(at, _)| at.saturating_add(1));
         TickDemand {
@@ -491,10 +500,10 @@ impl StateMachine {
         &self.attributes_version
     }
 
-    /// Returns the index of the entry with the latest step of the unfinished command.
+    /// Returns the index of the entry that ran the unfinished command's latest step.
     ///
-    /// Returns `None` if no command is unfinished. Otherwise the leader must propose
-    /// [`Command::Continue`].
+    /// Returns `None` if no command is unfinished. While a command is unfinished, the leader must
+    /// propose [`Command::Continue`].
     pub fn unfinished_since(&self) -> Option<Index> {
         self.unfinished.as_ref().map(|command| command.progress.last_step)
     }
@@ -551,7 +560,8 @@ impl StateMachine {
         (self.state.clients.iter().len(), lengths.max().unwrap_or(0))
     }
 
-    /// Checks that the entry has the next index, a term that does not decrease, and this kind.
+    /// Checks that `entry` has the next index and the given `kind`, and that the term has not
+    /// decreased.
     fn check_order(&self, entry: &Entry, kind: EntryKind) -> Result<()> {
         let (index, term) = self.applied();
         if entry.index != index.next() {
@@ -579,7 +589,8 @@ impl StateMachine {
 
 /// Decodes the command of an entry, and fails if its format is newer than that of the cluster.
 ///
-/// An older format is valid, because the command may have been proposed before the last raise.
+/// An older format is valid, because the command may have been proposed before the cluster's format
+/// was raised.
 fn decode_committed(entry: &Entry, format: Format) -> Result<(Origin, Command, Restriction)> {
     if let Some(found) = encoded_format(&entry.data).filter(|found| *found > format) {
         let text = format!("the command in log entry {} has format {found}", entry.index);

@@ -13,7 +13,8 @@ use crate::error::{Error, Result};
 use crate::mvcc::{GcLimits, KeyRange, KeyValue, KeyValues, Mvcc, STEP_KEYS, VALUE_BATCH_BYTES};
 
 impl StateMachine {
-    /// Returns stubs whose values the next entry needs. If there are none, it can be applied.
+    /// Returns the stubs whose values `entry` needs from disk. If there are none, `entry` can be
+    /// applied.
     pub fn missing_values(&mut self, entry: &Entry) -> Vec<KeyValue> {
         let may_need =
             || self.unfinished.is_some() || Command::encoded_may_need_values(&entry.data);
@@ -22,7 +23,7 @@ impl StateMachine {
         }
 
         self.values.start_trial();
-        // `apply` reports an entry that cannot be decoded.
+        // Ignore a decoding error here, because `apply` reports it.
         let Ok((_, command)) = decode_command(entry.data.clone()) else { return Vec::new() };
         let Self { mvcc, state, values, unfinished, .. } = self;
         let view = &mvcc.view();
@@ -41,13 +42,13 @@ impl StateMachine {
         values.missing()
     }
 
-    /// Accepts the result of [`missing_values`](Self::missing_values), with the values.
+    /// Accepts the records that [`missing_values`](Self::missing_values) returned, now with values.
     pub fn provide_values(&mut self, whole: Vec<KeyValue>) {
         provide(&mut self.values, &mut self.mvcc, whole);
         self.keeps_values = true;
     }
 
-    /// Reads all values that the next entry needs, on this thread. Only for a member that opens.
+    /// Reads all values that the next entry needs, on this thread. Use it only during startup.
     pub fn read_values(&mut self, entry: &Entry) -> Result<()> {
         loop {
             let stubs = self.missing_values(entry);
@@ -63,9 +64,10 @@ impl StateMachine {
         self.unfinished.is_none() && !self.keeps_values && self.mvcc.evict(budget, work)
     }
 
-    /// Frees garbage and evicts values, if they take too much memory while a member opens.
+    /// Frees garbage and evicts values, if they take too much memory during startup.
     ///
-    /// Freeing a record takes longer than applying an entry, so the node frees the rest later.
+    /// Up to `MAX_GARBAGE_BYTES` of garbage is left for the running node to free, because freeing a
+    /// record takes longer than applying an entry.
     pub fn limit_memory(&mut self, value_budget: u64) {
         const MAX_GARBAGE_BYTES: u64 = 32 << 20;
         if self.mvcc.garbage_bytes() > MAX_GARBAGE_BYTES {
@@ -92,7 +94,8 @@ impl StateMachine {
     }
 }
 
-/// Passes values that were read to the waiting transaction, and reloads those that puts keep.
+/// Passes values read from disk to the waiting transaction. If a put keeps one of these values as
+/// its key's value, the value is also loaded back into the store.
 pub(super) fn provide(values: &mut StubValues, mvcc: &mut Mvcc, whole: Vec<KeyValue>) {
     for kept in values.provide(whole) {
         mvcc.reload(kept.record().as_bytes());
@@ -119,10 +122,10 @@ impl Command {
     }
 }
 
-/// A search for all stubs among the live keys of some ranges, in steps.
+/// An incremental search of some ranges for stubs: live keys whose values are only on disk.
 #[derive(Debug)]
 pub struct StubSearch {
-    /// The ranges that are left. The last one is searched first.
+    /// The ranges that remain to be searched. The search starts with the last element.
     ranges: Vec<KeyRange>,
     last_key: Option<Vec<u8>>,
 }
@@ -136,7 +139,8 @@ impl StubSearch {
         self.ranges.is_empty()
     }
 
-    /// Examines a few thousand keys, and returns their stubs, up to a full batch.
+    /// Examines a few thousand keys, and returns the stubs among them. Returns at most one batch of
+    /// stubs.
     pub fn step(&mut self, mvcc: &Mvcc) -> Vec<KeyValue> {
         let mut stubs = Vec::new();
         let mut keys = 0;
@@ -176,7 +180,7 @@ impl KeyValues for CommandResponse {
             Self::Deleted { prev, .. } => prev.for_each_kv(visit),
             Self::Txn(txn) => txn.for_each_kv(visit),
             Self::ExtendedPut { prev, .. } => prev.for_each_kv(visit),
-            // A recorded response has no keys, and neither have the other kinds.
+            // The other responses contain no key-value pairs. That includes `Repeated`.
             _ => {}
         }
     }

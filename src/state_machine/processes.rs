@@ -11,7 +11,9 @@
 //!   client 5 is gone from link 1, 300    1260   link 2: the report is late, and changes nothing
 //! ```
 //!
-//! A client numbers its links. A member has no links and no grace: its boot never returns.
+//! A client numbers its links (connections) in ascending order, and gets a grace period to
+//! reconnect. A member has neither links nor a grace period, because a boot that has ended never
+//! resumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +27,8 @@ use crate::base::ids::{BootId, LeaseId, NodeId};
 pub enum LeaseProcess {
     /// `boot` is a packed [`BootId`].
     Member { node: NodeId, boot: u64 },
-    /// A client chooses its id. The name keeps other clients from using it.
+    /// A client chooses its own `id`. `name` is included so that a client with a different name
+    /// cannot use that id.
     Client { name: Bytes, id: u64 },
 }
 
@@ -36,7 +39,7 @@ impl LeaseProcess {
         Self::Member { node, boot: boot.get() }
     }
 
-    /// Returns a copy that keeps no log entry or snapshot in memory.
+    /// Returns a deep copy, so that no slice keeps a whole log entry or snapshot in memory.
     fn detached(&self) -> Self {
         match self {
             Self::Client { name, id } => Self::Client { name: name.to_vec().into(), id: *id },
@@ -56,11 +59,11 @@ pub struct ProcessTable {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct ProcessRecord {
-    /// The newest link that a report has named.
+    /// The highest link number in any `ProcessGone` or `ProcessConnected` for this process.
     link: u64,
-    /// The time of the lease clock from which ticks delete the leases.
+    /// The lease clock time from which ticks delete the leases. `None` unless the process is gone.
     ends_at: Option<u64>,
-    /// Never empty.
+    /// The leases that are tied to the process. Never empty.
     leases: BTreeSet<LeaseId>,
 }
 
@@ -73,7 +76,8 @@ impl ProcessTable {
         self.by_lease.insert(lease, process);
     }
 
-    /// Forgets a lease that has ended, and its process if that has no other one.
+    /// Forgets a lease that has ended. Also forgets its process if this was the process's last
+    /// lease.
     pub(super) fn untie(&mut self, lease: LeaseId) {
         let Some(process) = self.by_lease.remove(&lease) else { return };
         let record = self.by_id.get_mut(&process).expect("a tied lease has a process");
@@ -93,7 +97,8 @@ impl ProcessTable {
         self.by_id.get(process).is_some_and(|record| record.ends_at.is_none())
     }
 
-    /// Ends the leases of a process at `ends_at`, unless it has been on a newer link.
+    /// Schedules the leases of `process` to end at `ends_at`. Does nothing if the process has a
+    /// link newer than `link`.
     pub(super) fn on_gone(&mut self, process: &LeaseProcess, link: u64, ends_at: u64) {
         if let Some(record) = self.by_id.get_mut(process).filter(|record| record.link <= link) {
             record.link = link;
@@ -102,7 +107,8 @@ impl ProcessTable {
         }
     }
 
-    /// Voids the reports about older links.
+    /// Records that `process` has connected on `link`. If `link` is new, cancels the scheduled end
+    /// of the process's leases.
     pub(super) fn on_connected(&mut self, process: &LeaseProcess, link: u64) {
         if let Some(record) = self.by_id.get_mut(process).filter(|record| record.link < link) {
             record.link = link;
@@ -110,7 +116,7 @@ impl ProcessTable {
         }
     }
 
-    /// Ends the leases of the other boots of a member. They can no longer write.
+    /// Ends the leases tied to all boots of `node` except `boot`. Those boots can no longer write.
     pub(super) fn on_boot(&mut self, node: NodeId, boot: BootId) {
         let [first, last] = [0, u64::MAX].map(|boot| LeaseProcess::Member { node, boot });
         let boots: Vec<_> =

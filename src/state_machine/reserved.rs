@@ -5,8 +5,9 @@
 //!   scope    marker        kind   name        chosen by the kind
 //! ```
 //!
-//! So data, a lock and a queue can have one name, and the lock `a` is apart from the lock `a/b`. No
-//! text contains the byte 255, so reserved keys sort after all text keys of their scope.
+//! With this layout, a data key, a lock and a queue can share a name, and the keys of the lock `a`
+//! do not overlap those of the lock `a/b`. No text contains the byte 255, so reserved keys sort
+//! after all text keys of their scope.
 
 use std::fmt;
 
@@ -16,7 +17,7 @@ use crate::error::{Error, Result};
 use crate::mvcc::RESERVED_MARKER;
 pub use crate::mvcc::reserved_prefix_len;
 
-/// What a reserved key belongs to.
+/// The kind of coordination primitive that a reserved key belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReservedKind {
     Barrier,
@@ -78,7 +79,7 @@ impl ReservedKind {
         Ok(directory.freeze())
     }
 
-    /// Splits a key of this kind into its directory, which includes its scope, and the rest.
+    /// Splits a key of this kind into its directory and the rest. The directory includes the scope.
     pub fn split(self, key: &[u8]) -> Option<(&[u8], &[u8])> {
         let named =
             key[reserved_prefix_len(key)?..].strip_prefix(self.name())?.strip_prefix(b"/")?;
@@ -87,9 +88,11 @@ impl ReservedKind {
     }
 }
 
-/// Returns the prefix of the keys that a range deletion skips, if `key` is one of them.
+/// Returns the prefix of the keys that a range deletion must skip along with `key`. Returns `None`
+/// if `key` need not be skipped.
 ///
-/// A range that starts among reserved keys is meant for them, and skips only those of queues.
+/// A range deletion normally skips all reserved keys. If `range_start` is itself among the reserved
+/// keys, the caller means to delete them, so only the keys of queues are skipped.
 pub fn protected_prefix<'k>(range_start: &[u8], key: &'k [u8]) -> Option<&'k [u8]> {
     let prefix = &key[..reserved_prefix_len(key)?];
     if range_start.starts_with(prefix) {
@@ -98,7 +101,7 @@ pub fn protected_prefix<'k>(range_start: &[u8], key: &'k [u8]) -> Option<&'k [u8
     Some(prefix)
 }
 
-/// Returns a name as one part of a key: without "/".
+/// Escapes "/" and "%" in a name, so that the name forms a single segment of a key.
 pub fn escape_name(name: &[u8]) -> Vec<u8> {
     let mut escaped = Vec::with_capacity(name.len());
     for byte in name {
@@ -126,7 +129,7 @@ pub fn unescape_name(mut escaped: &[u8]) -> Bytes {
     }
 }
 
-/// The parts of a reserved key. It is displayed as a user knows it: `the lock "users/7"`.
+/// The parts of a reserved key. `Display` shows it in the user's terms: `the lock "users/7"`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReservedKey<'a> {
     pub scope: &'a [u8],
@@ -138,7 +141,7 @@ pub struct ReservedKey<'a> {
 }
 
 impl<'a> ReservedKey<'a> {
-    /// Returns `None` unless the key is in the directory of a name.
+    /// Parses a reserved key. Returns `None` unless it has a known kind and a name followed by "/".
     pub fn parse(key: &'a [u8]) -> Option<Self> {
         let prefix_len = reserved_prefix_len(key)?;
         let mut parts = key[prefix_len..].splitn(3, |byte| *byte == b'/');

@@ -118,7 +118,8 @@ impl Encode for CommandResponse {
 
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
         match reader.u8(what)? {
-            // A repeat never contains another one, so the input cannot exhaust the stack.
+            // `Repeated` cannot be nested in `Repeated`, so malicious input cannot exhaust the
+            // stack.
             REPEATED_TAG => {
                 let recorded = decode_variant(reader.u8(what)?, reader, what)?;
                 Ok(Self::Repeated(Box::new(recorded)))
@@ -187,7 +188,8 @@ impl Encode for TxnCommandResponse {
 }
 
 /// The caller must complete the deferred reads before encoding. A deferred read refers to the
-/// memory of this member, so it gets a tag that decoding rejects.
+/// memory of this member, so it cannot be sent. If one remains, it is encoded with a tag that
+/// decoding rejects.
 impl Encode for OpCommandResponse {
     fn encode_to(&self, out: &mut impl ByteWriter) {
         match self {

@@ -14,8 +14,8 @@
 //!
 //! A fence is a restriction too. `encode_command` appends the fences of a handle, so a new kind of
 //! command is fenced unless its author decides otherwise. The clients of etcd instead wrap each
-//! write in a transaction that compares the key, but a revocation, a compaction and a claim cannot
-//! be part of a transaction.
+//! write in a transaction that compares the key. That would not be enough here, because a
+//! revocation, a compaction and a claim cannot be part of a transaction.
 
 use std::collections::BTreeSet;
 
@@ -42,13 +42,15 @@ pub struct Restriction {
     pub lease_keys: Option<RangeSet>,
     /// The client for which a member has proposed the command.
     pub client: Option<ClientStamp>,
-    /// The keys that must still be held (`api/fence.rs`).
+    /// The keys, such as a lock's key, that must still exist with these identities
+    /// (`api/fence.rs`).
     pub fences: Vec<KeyIdentity>,
 }
 
 impl_encode!(struct Restriction { attributes, lease_keys, client, fences });
 
-/// One generation of a key, as long as it is attached to one lease.
+/// Identifies a key by its name, create revision and lease. A key that is deleted and created
+/// again, or moved to another lease, has a different identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyIdentity {
     pub key: Bytes,
@@ -59,7 +61,7 @@ pub struct KeyIdentity {
 impl_encode!(struct KeyIdentity { key, create_revision, lease });
 
 impl KeyIdentity {
-    /// Returns whether a version of the key has this identity. A deletion never has it.
+    /// Returns whether the version `kv` has this identity. A tombstone never matches.
     pub fn matches(&self, kv: &KeyValue) -> bool {
         (kv.create_revision(), kv.lease()) == (self.create_revision, self.lease)
     }
@@ -68,11 +70,11 @@ impl KeyIdentity {
 /// Identifies a client and one of its writes (`client_origins.rs`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientStamp {
-    /// The name under which the member has accepted the client, of 1 to 255 bytes.
+    /// The name under which the member has accepted the client. It is 1 to 255 bytes long.
     pub name: Bytes,
     /// Whether the client can use all leases. Otherwise it sees only those granted under its name.
     pub owns_all_leases: bool,
-    /// The index of the entry that opened the origin.
+    /// The id of the client's origin (its dedup window): the index of the entry that opened it.
     pub origin: Index,
     pub sequence: u64,
     /// The lowest sequence that the client still waits for.
@@ -86,19 +88,21 @@ impl Restriction {
         *self == Self::default()
     }
 
-    /// Appends the restriction to a payload that ends with its command. An empty one adds nothing.
+    /// Appends the restriction to a payload that ends with its command. An empty restriction adds
+    /// no bytes.
     pub fn append_to(&self, payload: &mut BytesMut) {
         if !self.is_empty() {
             self.encode_to(payload);
         }
     }
 
-    /// Returns the owner of the leases that the command grants. It is empty for a member.
+    /// Returns the client's name, or an empty name if a member sent the command. The name
+    /// identifies the owner of any lease that the command grants.
     pub(super) fn client_name(&self) -> &[u8] {
         self.client.as_ref().map_or(&[], |client| &client.name)
     }
 
-    /// Returns whether the lease exists for the sender of the command.
+    /// Returns whether the command's sender is allowed to see and use `lease`.
     pub(super) fn sees(&self, lease: &Lease) -> bool {
         self.client
             .as_ref()
@@ -121,15 +125,17 @@ impl Restriction {
         }
 
         let released = self.client.as_ref().and_then(|_| command.released_lease());
-        // A member proposes the release of a holder key without checking the client's access to
-        // that key. So check here that the client may use the lease.
+        // When a client releases a lock or a claim, the member proposes the command without
+        // checking the client's access to the key. So check here that the client may use the key's
+        // lease.
         if let Some(id) = released
             && state.leases.get(id).is_some_and(|lease| !self.sees(lease))
         {
             return Err(Rejection::LeaseNotFound(id));
         }
 
-        // A client may always give up what it holds, even if the required attributes have changed.
+        // A client may always release its own lease, lock or claim, even if the required attributes
+        // have changed.
         let given_up =
             if let Command::Revoke { lease, .. } = command { Some(*lease) } else { released };
         let is_own = self.client.as_ref().zip(given_up).is_some_and(|(client, id)| {
@@ -152,10 +158,11 @@ impl Restriction {
             used.insert(id);
         });
         for id in used {
-            // The command itself finds out that a lease does not exist, if that matters.
+            // Skip a lease that does not exist. The command itself handles that case when it runs.
             let Some(lease) = state.leases.get(id) else { continue };
             if !self.sees(lease) {
-                // The response to a renewal has a result for each lease.
+                // Do not reject a whole renewal, because its response reports each lease
+                // separately.
                 if matches!(command, Command::Renew { .. }) {
                     continue;
                 }

@@ -7,9 +7,10 @@
 //!                 revisions, and an unfinished command
 //! ```
 //!
-//! A backup has the records, without those that are compacted. The snapshot of a member has none,
-//! because they are in its history files. The stream is cut into sections of [`MAX_SECTION_BYTES`],
-//! at any place. `docs/internals/on-disk.md` describes the content.
+//! A backup contains all records that are not compacted. A member's own snapshot contains no
+//! records, because they are in the member's history files. The stream is cut into sections of
+//! [`MAX_SECTION_BYTES`], regardless of item boundaries. `docs/internals/on-disk.md` describes the
+//! content.
 //!
 //! Taking a snapshot encodes the head, which is small, and copies one reference per block of
 //! history. The records are serialized when the sections are read, on the thread that reads them,
@@ -38,7 +39,7 @@ use crate::mvcc::{Mvcc, PinnedHistory, Record, RecordPages};
 /// The maximum length of a section.
 pub const MAX_SECTION_BYTES: usize = 256 * 1024;
 
-/// The size of the length before each item.
+/// The size of the length prefix before each item (the head or a record).
 const LENGTH_BYTES: usize = 4;
 
 /// The kind of all sections.
@@ -85,8 +86,8 @@ impl StateSnapshot {
 
     /// Takes a snapshot for a backup.
     ///
-    /// It omits the secrets and incarnations with which a node proves that it was a member. It also
-    /// omits the dedup windows of members and clients, and an unfinished command.
+    /// The snapshot omits the secrets and incarnations that a node uses to prove that it was a
+    /// member. It also omits the dedup windows of members and clients, and any unfinished command.
     pub fn for_backup(machine: &StateMachine) -> Self {
         let members = machine.state.members.without_secrets();
         Self::from_parts(
@@ -176,7 +177,8 @@ impl StateSnapshot {
         encode_sections(&self.head, self.records())
     }
 
-    /// Returns the sections of a backup that is compacted at its revision, and has these records.
+    /// Returns the sections of a backup without history: it is marked as compacted at its current
+    /// revision, and contains only `records`.
     pub fn compacted_sections<I: Iterator<Item = Result<Record>>>(
         &self,
         records: I,
@@ -197,15 +199,15 @@ impl StateSnapshot {
 
     /// Returns a checksum of the whole state, including its log position.
     ///
-    /// It is equal for members that applied the same entries. Visits all records, but reads no
-    /// file.
+    /// Members that applied the same entries get the same checksum. This visits all records, but
+    /// reads no file.
     pub fn hash(&self) -> u32 {
         let add = |sum, record: &Record| codec::checksum(sum, &record.digest().to_le_bytes());
         self.history.records().fold(codec::checksum(0, &self.head), add)
     }
 }
 
-/// Returns the head of a state without an unfinished command.
+/// Returns the encoded head of a state. The state must not have an unfinished command.
 pub(super) fn encode_head(
     state: &MachineState,
     revision: Revision,
@@ -217,14 +219,15 @@ pub(super) fn encode_head(
     seal_head(state.format, &head)
 }
 
-/// Returns the head that has these fields after its format.
+/// Builds an encoded head from the format byte followed by the encoded `fields`.
 fn seal_head(format: Format, fields: &[u8]) -> Bytes {
     #[cfg(any(test, feature = "internals"))]
     let fields = &*crate::base::format::trial::convert_head(Bytes::copy_from_slice(fields), format);
     [&[format.get()], fields].concat().into()
 }
 
-/// Returns the sections that contain an encoded head and the records. They end after an error.
+/// Returns the sections that contain an encoded head and the records. The iterator stops after an
+/// error.
 pub fn encode_sections<I: Iterator<Item = Result<Record>>>(
     head: &[u8],
     records: I,
@@ -254,7 +257,7 @@ pub fn encode_sections<I: Iterator<Item = Result<Record>>>(
     })
 }
 
-/// Returns the head and the records in the sections. It does not compare them with each other.
+/// Decodes the head and the records, without checking that they are consistent with each other.
 pub fn decode_sections(
     sections: impl Iterator<Item = Result<Section>>,
 ) -> Result<(BackupHead, impl Iterator<Item = Result<Record>>)> {
@@ -262,14 +265,14 @@ pub fn decode_sections(
     Ok((head.into_backup_head(), records))
 }
 
-/// Where a restore takes the records from.
+/// The source of the records during a restore.
 pub(super) enum RecordSource {
     /// The sections.
     #[cfg(any(test, feature = "internals"))]
     Whole,
-    /// The sections, but without the values that can be evicted.
+    /// Read the records from the sections, but replace each evictable value with a stub.
     Stubs,
-    /// A store that is restored already.
+    /// Use this store, which already contains the records.
     Store(Box<Mvcc>),
 }
 
@@ -389,7 +392,7 @@ fn check_consistency(state: &MachineState) -> Result<()> {
 struct RecordReader<I> {
     items: ItemReader<I>,
     pages: RecordPages,
-    /// Whether the end or an error was returned.
+    /// Whether the iterator has reached the end of the stream or returned an error.
     is_done: bool,
 }
 
@@ -422,10 +425,10 @@ impl<I: Iterator<Item = Result<Section>>> Iterator for RecordReader<I> {
     }
 }
 
-/// Reads the items of the stream.
+/// Reads length-prefixed items (the head, then the records) from a stream of sections.
 struct ItemReader<I> {
     sections: I,
-    /// The last section, with the beginning of an item from the sections before it.
+    /// The section that was read last, preceded by any incomplete item from earlier sections.
     buffer: Vec<u8>,
     /// The position of the next item in `buffer`.
     next: usize,
@@ -456,7 +459,7 @@ impl<I: Iterator<Item = Result<Section>>> ItemReader<I> {
     }
 }
 
-/// Returns the position of the item whose length is stored at `at`, if it is complete.
+/// Returns the byte range of the item whose length prefix is at `at`, if `buffer` has all of it.
 fn item_at(buffer: &[u8], at: usize) -> Option<Range<usize>> {
     let len = u32::from_le_bytes(*buffer.get(at..)?.first_chunk()?);
     let start = at.checked_add(LENGTH_BYTES)?;

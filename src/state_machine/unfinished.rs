@@ -25,8 +25,10 @@
 //!
 //! Each entry has the same effect on all members, so the progress of the command is part of the
 //! replicated state. A state snapshot contains the store before the command, and a
-//! [`CommandProgress`]. A restore repeats the steps: they read nothing that has changed since.
-//! Without such snapshots, a quorum that depends on a lagging member could never end the command.
+//! [`CommandProgress`]. A restore repeats the steps, with the same result, because they read
+//! nothing that has changed since. Snapshots must be possible in the middle of a command: if the
+//! quorum depends on a lagging member that needs a snapshot, the command could otherwise never
+//! finish.
 
 use bytes::Bytes;
 
@@ -54,12 +56,13 @@ pub const KEYS_PER_CHANGE: usize = 16;
 /// Finding a key, or the start of a range, costs as much as examining this many keys.
 pub(super) const LOOKUP_COST: usize = 4;
 
-/// A command that can have any amount of work.
+/// A command whose work is unbounded, so that it may take several log entries.
 #[derive(Debug)]
 pub(super) enum LargeCommand {
     Delete(DeleteCommand, DeleteProgress),
     Txn(TxnRun),
-    /// Deletes a lease and its keys. If it has expired, its claims count as failed attempts.
+    /// Deletes a lease and its keys. If the lease has expired, its job claims count as failed
+    /// attempts.
     EndLease {
         lease: LeaseId,
         has_expired: bool,
@@ -73,12 +76,12 @@ pub(super) struct UnfinishedCommand {
     pub(super) origin: Option<Origin>,
     pub(super) client: Option<ClientWrite>,
     pub(super) command: LargeCommand,
-    /// The versions that the command has replaced or deleted so far, if they had a lease.
+    /// The versions with a lease that the command has replaced or deleted so far.
     pub(super) detached: Vec<KeyValue>,
     pub(super) progress: CommandProgress,
 }
 
-/// What a state snapshot contains of an unfinished command.
+/// Describes an unfinished command. A state snapshot stores this description.
 #[derive(Clone, Debug)]
 pub(super) struct CommandProgress {
     pub(super) source: CommandSource,
@@ -112,14 +115,14 @@ pub(super) struct ChangeStep<'a> {
     detached: &'a mut Vec<KeyValue>,
     /// The number of changes that the entry may still make.
     left: usize,
-    /// The number of keys that the entry may examine.
+    /// The initial value of both `keys_left` and `reads_left`.
     max_keys: usize,
-    /// The number of keys that the entry may still examine on all members.
+    /// The number of keys that the entry may still examine. This count is the same on all members.
     keys_left: usize,
-    /// The number of keys that the entry may still examine for the caller on this member. It
+    /// The number of keys that the entry may still read to build the caller's response. This count
     /// differs between members, so it must not affect the state.
     reads_left: usize,
-    /// Whether a restore repeats the step.
+    /// Whether this step is being replayed during a restore from a snapshot.
     is_repeated: bool,
 }
 
@@ -205,9 +208,10 @@ impl StateMachine {
 }
 
 impl LargeCommand {
-    /// Prepares a command for its first step. Returns `None` if it always takes only one.
+    /// Prepares a command for its first step. Returns `None` if the command never needs more than
+    /// one step.
     ///
-    /// Without `with_responses`, it skips reads and collects no previous values.
+    /// If `with_responses` is false, the command skips reads and collects no previous values.
     pub(super) fn new(command: Command, with_responses: bool) -> Option<Self> {
         Some(match command {
             Command::Delete(delete) => Self::Delete(delete, DeleteProgress::new(with_responses)),
@@ -282,7 +286,8 @@ impl<'a> ChangeStep<'a> {
         }
     }
 
-    /// Returns whether the entry can do no more work, so that the next one must continue.
+    /// Returns whether the entry can do no more work, so that the next entry must continue the
+    /// command.
     pub(super) fn is_full(&self) -> bool {
         self.left == 0 || self.keys_left == 0
     }
@@ -309,13 +314,16 @@ impl<'a> ChangeStep<'a> {
     /// Checks that a put can attach the key to the lease.
     pub(super) fn check_lease(&self, key: &[u8], id: LeaseId) -> Result<(), Rejection> {
         if self.is_repeated {
-            // The lease can have expired since the step first ran, but it is not deleted yet.
+            // In a replay, accept an expired lease: it may have expired after the step first ran,
+            // and it is not deleted before the command ends.
             return self.leases.check_scope(key, id);
         }
         self.leases.check_attachable(key, id)
     }
 
-    /// Runs a read of a transaction, or defers it if the entry cannot examine that many keys.
+    /// Runs a read of a transaction.
+    ///
+    /// Defers the read if it needs more keys than the entry may still examine.
     pub(super) fn read(&mut self, query: Query) -> Result<OpCommandResponse> {
         let revision = self.write.revision();
         let view = self.write.view();
@@ -336,7 +344,7 @@ impl<'a> ChangeStep<'a> {
         self.write.revision()
     }
 
-    /// Returns the revision that the changes of the command have.
+    /// Returns the revision that the command's changes will get.
     pub(super) fn change_revision(&self) -> Revision {
         self.write.change_revision()
     }
@@ -357,7 +365,7 @@ impl<'a> ChangeStep<'a> {
         before
     }
 
-    /// Deletes live keys of a range in order, as many as the entry has changes left.
+    /// Deletes the live keys of `range` in order, until the entry reaches its limit of changes.
     pub(super) fn delete(&mut self, range: &KeyRange) -> DeletedKeys {
         let (before, is_complete) = if range.single().is_some() {
             (self.write.delete(range), true)

@@ -31,14 +31,15 @@ impl DirFormat {
         *self.0.lock() = format;
     }
 
-    /// Sets the format, unless it is newer already.
+    /// Raises the format to `format`. A newer current format is kept.
     pub fn raise(&self, format: Format) {
         let mut current = self.0.lock();
         *current = format.max(*current);
     }
 }
 
-/// Returns the beginning of a file, to which the caller appends the rest of the header.
+/// Returns the first bytes of a file header: the magic and the format. The caller appends the rest
+/// of the header.
 pub(super) fn encode(magic: Magic, format: Format) -> BytesMut {
     let mut out = BytesMut::new();
     out.put_slice(&magic);
@@ -55,7 +56,8 @@ pub(super) fn check(reader: &mut ByteReader, magic: Magic, path: &Path) -> Resul
     Format::readable(reader.u32("format").map_err(malformed)?, path.display())
 }
 
-/// Checks the first sector of a file. Returns its format, and a reader for the content after it.
+/// Checks the first sector of a file. Returns the file's format, and a reader for the content that
+/// follows the format.
 pub(super) fn read(file: &dyn VfsFile, path: &Path, magic: Magic) -> Result<(Format, ByteReader)> {
     let mut first = [0; SECTOR_BYTES];
     let read = file.read_at(0, &mut first).map_err(io_context("read", path))?;

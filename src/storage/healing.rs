@@ -1,4 +1,4 @@
-//! The files of a member that cannot use its data any more.
+//! Marker files and renaming for a member whose data has become unusable.
 //!
 //! | file | meaning |
 //! |---|---|
@@ -8,9 +8,9 @@
 //! | `<file>.aside-<cluster>` | a file of the log, the state or the identity that was set aside |
 //! | `data/setting-aside-<cluster>` | the renaming is incomplete, and the next open finishes it |
 //!
-//! Files are renamed in their own directories, because the log may be on another disk. One set of
-//! files is kept for each cluster. A newer set may replace the older set, because a quorum of that
-//! cluster has all committed entries of both.
+//! Each file is renamed within its own directory, because the log may be on another disk. Only one
+//! set of set-aside files is kept for each cluster. A newer set may replace an older set, because a
+//! quorum of that cluster has all committed entries of both sets.
 
 use std::path::Path;
 
@@ -75,7 +75,8 @@ impl LockedDirs {
         self.finish_setting_aside()
     }
 
-    /// Returns a pattern for the files that were set aside in each directory, and their total size.
+    /// Returns a glob pattern for each directory that has set-aside files, and the total size of
+    /// those files.
     pub fn set_aside_files(&self) -> (Vec<String>, u64) {
         let mut patterns = Vec::new();
         let mut bytes = 0;
@@ -95,8 +96,8 @@ impl LockedDirs {
     /// Makes the directories count as empty. Use this only if the member has never had a state.
     pub fn discard(&self) -> Result<()> {
         let Some(mut found) = self.identity()? else { return Ok(()) };
-        // Remove the spare segments before resetting the boot count: after a crash, no later step
-        // would remove them, and the new log must not reuse them.
+        // Remove the spare segments first, because the new log must not reuse them. If the boot
+        // count were reset first and the process then crashed, nothing would remove them.
         self.remove_where(&self.options.wal_dir, is_spare)?;
         found.owner.boot = 0;
         identity::write(&*self.vfs, &self.options.data_dir, &found)
@@ -109,7 +110,8 @@ impl LockedDirs {
         let names = list(vfs, data_dir)?;
         let cluster = names.iter().find_map(|name| name.strip_prefix(SETTING_ASIDE_PREFIX));
         let Some(suffix) = cluster.map(aside_suffix) else { return Ok(()) };
-        // The mark may be only in the page cache, if the process was killed after creating it.
+        // Make the `setting-aside` marker durable before renaming anything. It may be only in the
+        // page cache if the process was killed right after creating it.
         vfs.sync_dir(data_dir).map_err(io_context("sync", data_dir))?;
         for dir in self.directories() {
             for name in list(vfs, dir)? {
@@ -119,7 +121,8 @@ impl LockedDirs {
                     vfs.rename(&from, &to).map_err(io_context("rename", &from))?;
                 }
             }
-            // The new log must not reuse a file with sectors of the old one.
+            // Remove the old member's markers, and the spare segments: the new log must not reuse a
+            // file that has sectors of the old log.
             self.remove_where(dir, |name| is_spare(name) || is_member_mark(name))?;
         }
         self.remove_where(data_dir, |name| name.starts_with(SETTING_ASIDE_PREFIX))
@@ -135,7 +138,8 @@ impl LockedDirs {
         for path in names.iter().filter(|name| is_selected(name)).map(|name| dir.join(name)) {
             self.vfs.remove(&path).map_err(io_context("remove", &path))?;
         }
-        // The directory may not exist, for example if the snapshots are lost. A sync would fail.
+        // Skip the sync for an empty listing. The directory may not exist, for example if the
+        // snapshots are lost, and syncing it would then fail.
         if names.is_empty() {
             return Ok(());
         }
@@ -156,13 +160,13 @@ impl LockedDirs {
     }
 }
 
-/// The marks in a data directory.
+/// The marker files that a data directory contains.
 #[derive(Debug)]
 pub struct HealingMarks {
     pub is_outdated: bool,
     pub is_diverged: bool,
     pub has_healed: bool,
-    /// The cluster whose files are only partly renamed.
+    /// The cluster whose files were being set aside, if that renaming was interrupted.
     pub setting_aside: Option<ClusterId>,
 }
 

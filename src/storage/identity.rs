@@ -1,14 +1,14 @@
 //! The identity file: the owner of a data directory.
 //!
-//! The first sector contains the cluster, node, incarnation and boot count. The name of the member
-//! follows.
+//! The first sector contains the cluster, node, incarnation and boot count. The member's name
+//! follows that sector.
 //!
 //! The identity is the first file that is written to a new directory. Every open replaces it and
 //! increases the boot count. Proposals are numbered from the start again after each open, so the
 //! boot count distinguishes them from older proposals.
 //!
-//! Boot count 0 means that the creation of the directory was interrupted. No write was acknowledged
-//! until then, so the next open starts the creation again.
+//! Boot count 0 means that the creation of the directory was interrupted. Such a directory has
+//! never acknowledged a write, so the next open starts the creation again.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -91,7 +91,8 @@ fn encode(identity: &IdentityFile) -> Vec<u8> {
     [&sector::encode(&out, 0, SectorOwner::default(), 0), text].concat()
 }
 
-/// Decodes an identity. `header` is the first sector after the format, and `text` follows it.
+/// Decodes an identity file. `header` reads the rest of the first sector, after the format field.
+/// `text` holds the bytes after that sector, which contain the member's name.
 fn decode(format: Format, mut header: ByteReader, text: &[u8]) -> Result<IdentityFile, Malformed> {
     header.u32("reserved")?;
     let owner = Identity {

@@ -138,7 +138,8 @@ pub struct OpenedStorage {
     pub snapshot: Option<SnapshotInfo>,
     /// The Raft state. Its commit index is between `metadata.index` and the last entry.
     pub hard_state: HardState,
-    /// The last entries. The [`StateReceiver`] has received all earlier entries after `metadata`.
+    /// The entries at the end of the log that are not applied yet. The [`StateReceiver`] has
+    /// already received all earlier entries after `metadata`.
     pub entries: Vec<Entry>,
     /// Where recovery truncated the log, if a crash interrupted the last batch. That batch was
     /// never acknowledged.
@@ -162,7 +163,7 @@ pub fn has_data(vfs: &dyn Vfs, options: &StorageOptions) -> Result<bool> {
     match identity::read(vfs, &options.data_dir) {
         Ok(Some(found)) => Ok(found.owner.boot > 0),
         Ok(None) => Ok(first_data_file(vfs, options)?.is_some()),
-        // `open` reports that the path is a file.
+        // The path is a file. Treat it as empty here, and let `open` report the mistake.
         Err(error) if error.io_error().is_some_and(is_not_a_directory) => Ok(false),
         Err(error) if error.is_io() => Err(error),
         // Data exists but cannot be used. `open` returns an error with the reason.
@@ -200,7 +201,7 @@ fn list(vfs: &dyn Vfs, dir: &Path) -> Result<Vec<String>> {
     }
 }
 
-/// Creates the directory of a setting, unless it exists.
+/// Creates `dir` unless it exists. `setting` is the name of its `Config` setting, for errors.
 fn create_dir(vfs: &dyn Vfs, setting: &str, dir: &Path) -> Result<()> {
     vfs.create_dir(dir).map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => {
@@ -211,7 +212,7 @@ fn create_dir(vfs: &dyn Vfs, setting: &str, dir: &Path) -> Result<()> {
     })
 }
 
-/// Fails if the data directory contains files, but none of a member.
+/// Fails if the data directory contains only files that do not belong to a member.
 ///
 /// A wrong path would otherwise mix the files of a new member with those of another program.
 fn check_contents(vfs: &dyn Vfs, options: &StorageOptions) -> Result<()> {
@@ -224,7 +225,8 @@ fn check_contents(vfs: &dyn Vfs, options: &StorageOptions) -> Result<()> {
         return Ok(());
     }
     let wal_dir = options.wal_dir.strip_prefix(&options.data_dir).unwrap_or(Path::new(""));
-    // Some file systems also create hidden files.
+    // Ignore system files, hidden files (which some file systems also create), and the log
+    // directory. Any other name is foreign.
     let is_other = |name: &&String| {
         let is_system_file = name.starts_with('.') || SYSTEM_FILES.contains(&&***name);
         !is_system_file && !wal_dir.starts_with(name)
@@ -235,10 +237,11 @@ fn check_contents(vfs: &dyn Vfs, options: &StorageOptions) -> Result<()> {
     Err(Error::config(format!("{text}: use an empty directory")))
 }
 
-/// The log, and the snapshot from which the state was restored, or `None` for genesis.
+/// The result of one recovery attempt: the log, and the outcome of restoring the state.
 struct RecoveredState {
     log: RecoveredLog,
-    /// Damage here does not fail the open yet, because an older snapshot may still be usable.
+    /// The snapshot from which the state was restored, or `None` for the initial state (genesis).
+    /// An error here does not fail the open yet, because an older snapshot may still be usable.
     restored: Result<Option<SnapshotInfo>>,
 }
 
@@ -260,7 +263,7 @@ pub fn open_with_entries(
     Ok(opened)
 }
 
-/// The file in the data directory with the backup that an administrator uploads.
+/// The name of the file in the data directory that receives a backup uploaded by an administrator.
 pub const UPLOAD_FILE: &str = "upload";
 
 /// The data directory and the log directory, both locked.
@@ -298,7 +301,8 @@ impl LockedDirs {
         Ok(dirs)
     }
 
-    /// Returns the identity file of a complete directory, or `None` if there is no data.
+    /// Reads the identity file. Returns `None` if the directory has no data, or its creation was
+    /// interrupted.
     pub fn identity(&self) -> Result<Option<IdentityFile>> {
         if let Some(found) = identity::read(&*self.vfs, &self.options.data_dir)? {
             return Ok(Some(found).filter(|found| found.owner.boot > 0));
@@ -370,7 +374,7 @@ impl LockedDirs {
         // next open fails instead of returning an empty store.
         let log_start = LogStart { metadata: metadata.clone(), is_genesis: snapshot.is_none() };
         let wal = Wal::create(self.wal_config(identity), log_start, hard_state)?;
-        // With a boot count of 1, the directory counts as complete.
+        // Write the identity again, now with boot count 1. This marks the directory as complete.
         write(identity)?;
 
         snapshots.restore(snapshot.as_ref().map(SnapshotInfo::key), receiver)?;
@@ -404,7 +408,7 @@ impl LockedDirs {
         }
 
         let snapshots = self.snapshot_store(&owner);
-        // Almost always, the newest snapshot is intact and fits the log.
+        // Try the newest snapshot first, because it is almost always intact and fits the log.
         let newest = snapshots.file_keys()?.pop();
         let RecoveredState { mut log, restored } =
             self.recover(&owner, &snapshots, newest, receiver, read_ahead)?;
@@ -417,8 +421,9 @@ impl LockedDirs {
         let spares = self.remove_leftovers(|_| false)?;
         log.make_durable(vfs)?;
 
-        // Choose the snapshot. The first attempt can use the state that was restored above. Each
-        // other attempt reads the log again, and its entries replace those of the first reading.
+        // Choose the snapshot to start from. For the newest snapshot, `restore` reuses the result
+        // from above. For any other snapshot, it reads the log again, and the entries from that
+        // read replace `log.entries`.
         let mut first = Some(restored);
         let mut entries = None;
         let mut restore = |key| {
@@ -457,7 +462,8 @@ impl LockedDirs {
         })
     }
 
-    /// Reads the log, and passes its committed entries and the snapshot before them to `receiver`.
+    /// Reads the log. `receiver` first restores `snapshot`, and then applies the committed entries
+    /// after it.
     fn recover(
         &self,
         owner: &Identity,
@@ -490,7 +496,8 @@ impl LockedDirs {
         })
     }
 
-    /// Returns the position before the first entry: that of `snapshot` if there is one, or genesis.
+    /// Returns the metadata at which the log starts: that of `snapshot` if given, or else that of
+    /// the initial state (genesis).
     fn log_start(
         &self,
         log: &RecoveredLog,

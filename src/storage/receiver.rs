@@ -1,4 +1,4 @@
-//! How the recovered state leaves the storage while it is being opened.
+//! The interface through which the storage hands over the recovered state while it opens.
 
 use super::{SnapshotHeader, SnapshotReader};
 use crate::base::entry::Entry;
@@ -8,7 +8,8 @@ use crate::error::Result;
 pub trait StateReceiver {
     /// Restores the state of a snapshot. Without a snapshot, this is the initial state (genesis).
     ///
-    /// A later call replaces this state, because the snapshot was damaged or did not fit the log.
+    /// This may be called again if the snapshot turns out to be damaged or not to fit the log. The
+    /// new call replaces the earlier state.
     fn restore(&mut self, snapshot: Option<(&SnapshotHeader, &mut SnapshotReader)>) -> Result<()>;
 
     /// Applies committed entries. The first one follows the snapshot, and there are no gaps.
@@ -18,10 +19,10 @@ pub trait StateReceiver {
 /// Reads the log, and passes its committed entries to the given function.
 pub type ReadLog<'a> = dyn FnMut(&mut dyn FnMut(Vec<Entry>)) + Send + 'a;
 
-/// Runs a [`ReadLog`], and passes each batch of its entries to the second argument.
+/// A function that runs a [`ReadLog`], and passes each batch of entries to its second argument.
 ///
-/// The function may read the log on another thread. The log is then read while the state is
-/// restored and earlier entries are applied.
+/// It may run the reader on another thread, so that reading the log overlaps with restoring the
+/// snapshot and applying earlier entries.
 pub type ReadAhead = fn(&mut ReadLog<'_>, &mut dyn FnMut(Vec<Entry>));
 
 /// Reads the log on the calling thread.

@@ -25,8 +25,8 @@
 //! write.
 //!
 //! Small batches rewrite the last sector again and again. If the disk loses that sector, it also
-//! loses the synced end in it. Each batch therefore writes an empty sector after its last one,
-//! which repeats the synced end.
+//! loses the synced end stored there. Each batch therefore ends with an extra, empty sector that
+//! repeats the synced end.
 
 use crate::base::codec::checksum;
 
@@ -37,8 +37,8 @@ const FOOTER_BYTES: usize = 16;
 
 pub type Sector = [u8; SECTOR_BYTES];
 
-/// The file and the log segment to which a sector belongs. Both ids are 0 in the header of a
-/// segment and in files that are not log segments.
+/// Identifies the file and the log segment to which a sector belongs. Both ids are 0 for a
+/// segment's header sector, and for files that are not log segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SectorOwner {
     /// Identifies the file. It does not change when the file is reused.
@@ -48,8 +48,8 @@ pub struct SectorOwner {
 }
 
 impl SectorOwner {
-    /// Computes the checksum of the sector at `offset`. `covered` is its content before the
-    /// checksum.
+    /// Computes the checksum of the sector at `offset`. `covered` is the whole sector except its
+    /// checksum field.
     ///
     /// Each sector of a file has a different start value, so equal bytes at another offset have a
     /// different checksum.
@@ -72,7 +72,7 @@ pub enum SectorStatus {
     Corrupt,
 }
 
-/// Returns the sector at `offset` with `content`, which has at most [`CONTENT_BYTES`] bytes.
+/// Encodes `content`, at most [`CONTENT_BYTES`] bytes, as the sector for the file offset `offset`.
 pub fn encode(content: &[u8], synced_end: u64, owner: SectorOwner, offset: u64) -> Sector {
     let mut writer = SectorWriter { synced_end, ..SectorWriter::new(offset, owner, &[]) };
     assert!(content.len() <= CONTENT_BYTES, "the content fits into one sector");

@@ -1,15 +1,16 @@
-//! The effort of all randomized tests in this repository.
+//! Scales the amount of work that all randomized tests in this repository do.
 
 use std::env::{self, VarError};
 
-/// The environment variable with the effort, in percent of the full amounts.
+/// The environment variable that sets which percentage of its full workload each test runs.
 const VARIABLE: &str = "QUORATE_TEST_EFFORT";
 
 const DEFAULT_PERCENT: u64 = 5;
 
-/// Returns how many of its `full` number of seeds, cases or rounds a randomized test runs.
+/// Scales `full` by the test effort. `full` is the number of seeds, cases or rounds that a
+/// randomized test runs at full effort.
 ///
-/// The result is at least 1. Panics if the variable is not a positive integer.
+/// The result is at least 1. Panics if `QUORATE_TEST_EFFORT` is not a positive integer.
 #[expect(clippy::disallowed_methods, reason = "only tests call it")]
 pub fn repetitions<T: TryFrom<u64> + TryInto<u64>>(full: T) -> T {
     let percent = match env::var(VARIABLE) {
@@ -22,7 +23,7 @@ pub fn repetitions<T: TryFrom<u64> + TryInto<u64>>(full: T) -> T {
     scaled.unwrap_or_else(|| panic!("{VARIABLE} is too large: {percent}"))
 }
 
-/// Returns the settings of a property test with a `full` number of cases.
+/// Returns the settings for a property test that runs `full` cases at 100% effort.
 ///
 /// The cases in `proptest-regressions/`, which once failed, run at any effort.
 #[cfg(test)]

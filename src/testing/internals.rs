@@ -3,13 +3,13 @@
 //! They are not part of the API, and change in any release.
 
 // The simulator is a package of its own, so that the published library contains only what a user's
-// program runs. It requires the exact version of the library. It does not compile the source again,
-// as `tools/instrumented/` does, because the types of that copy would differ from those in a user's
-// program. Only the simulated disk is in the library, whose unit tests need it and cannot import
-// `quorate-sim`.
+// program runs. The simulator requires the exact version of the library. Unlike
+// `tools/instrumented/`, it does not compile its own copy of the library's source, because the
+// copy's types would differ from those in a user's program. Only the simulated disk is in the
+// library, because the library's unit tests need it and cannot import `quorate-sim`.
 //
-// Items in private modules are `pub`, so this module can export them. For a `pub(crate)` method or
-// field of a public type, this module has a function or a trait.
+// Items that are `pub` in a private module are simply re-exported here. A `pub(crate)` method or
+// field of a public type cannot be re-exported, so this module wraps it in a function or a trait.
 
 pub use crate::base::codec::{ByteReader, Encode, byte_strings, checksum, put_bytes};
 pub use crate::base::entry::{
@@ -194,12 +194,13 @@ pub fn corrupt_state(node: &crate::Node, key: &[u8], value: &[u8]) {
     node.corrupt_state(key, value);
 }
 
-/// Returns a queue whose values `decode` can refuse, like those of a typed queue.
+/// Returns a queue that passes its values through `decode`, as a typed queue does. `decode` can
+/// reject a value.
 pub fn with_decoder(queue: &Queue, decode: fn(&[u8]) -> Result<Box<[u8]>>) -> Queue {
     queue.with_decoder(decode)
 }
 
-/// Returns the state in the record of a schedule, without its name.
+/// Decodes a schedule's stored record. The result lacks the schedule's name.
 pub fn decode_schedule(record: bytes::Bytes) -> Option<crate::schedule::ScheduleInfo> {
     crate::schedule::ScheduleInfo::decode(record)
 }
@@ -218,7 +219,8 @@ pub fn end_sessions(backend: &Arc<dyn Backend>) -> Result<()> {
     Ok(())
 }
 
-/// Takes the steps of [`Node::close`](crate::Node::close) that concern the other members.
+/// Performs the part of [`Node::close`](crate::Node::close) that affects the other members:
+/// transfers the leadership to `successor`, if given, and ends the node's sessions.
 pub async fn drain(backend: Arc<dyn Backend>, successor: Option<NodeId>, timeout: Duration) {
     let store = Store::new(backend);
     let transfer = successor.map(|to| (Request::Transfer(to), timeout / 4));
@@ -231,7 +233,8 @@ pub async fn drain(backend: Arc<dyn Backend>, successor: Option<NodeId>, timeout
     }
 }
 
-/// Removes the member of a node, as [`Node::leave`](crate::Node::leave) does, without closing it.
+/// Removes the member of a node, as [`Node::leave`](crate::Node::leave) does, but leaves the node
+/// open.
 pub async fn leave(backend: Arc<dyn Backend>, timeout: Duration) -> Result<()> {
     end_sessions(&backend)?;
     let response = Store::new(backend).start(Request::Leave, timeout)?.await;
@@ -316,7 +319,7 @@ pub fn with_data_dir(config: Config, data_dir: PathBuf) -> Config {
     Config { data_dir, ..config }
 }
 
-/// Makes a node behave like a release with this range.
+/// Returns a configuration whose node behaves like a release that supports only `formats`.
 pub fn with_formats(config: crate::Config, formats: crate::FormatRange) -> crate::Config {
     crate::Config { formats, ..config }
 }

@@ -59,14 +59,15 @@ const LEADER_PAUSE: Duration = Duration::from_millis(2);
 /// ```
 pub struct LocalCluster(Arc<LocalClusterShared>);
 
-/// What a cluster shares with its pending calls.
+/// The state that a cluster shares with its pending calls.
 struct LocalClusterShared {
-    /// The number of members that found the cluster.
+    /// The number of initial members, which together create the cluster.
     founders: usize,
     configure: Mutex<Box<dyn Fn(usize, Config) -> Config + Send>>,
-    /// Connectors share the members, but do not keep the cluster running.
+    /// The members. They have their own `Arc`, so that a connector can use them without keeping the
+    /// whole cluster running.
     members: Arc<LocalMembers>,
-    /// The lowest number that `add` may use.
+    /// The lowest member number that `add` may assign next.
     next_added: AtomicUsize,
     /// The number of clients so far.
     clients: AtomicUsize,
@@ -77,7 +78,7 @@ struct LocalClusterShared {
 /// All members that were started, by their numbers.
 type LocalMembers = Mutex<VecMap<usize, LocalMember>>;
 
-/// The last node of a member.
+/// A member and its most recently started node.
 struct LocalMember {
     node: Arc<Node>,
     server: ClientServer,
@@ -237,9 +238,9 @@ impl LocalCluster {
 
     /// Stops a member at once, as if its process had ended.
     ///
-    /// Its pending calls fail, the others elect a leader after their timeout, and its sessions last
-    /// until they expire. Its disk loses nothing: `quorate-sim` simulates power failures. The call
-    /// does nothing if the member has already stopped.
+    /// Its pending calls fail, the other members elect a leader after their election timeout, and
+    /// its sessions last until they expire. Its disk loses nothing: `quorate-sim` simulates power
+    /// failures. The call does nothing if the member has already stopped.
     ///
     /// # Errors
     ///
@@ -266,7 +267,8 @@ impl LocalCluster {
     /// [Crashes](Self::crash) a member if it is running, and deletes its files.
     ///
     /// The call empties the directories in the member's [settings](Self::config), like the loss of
-    /// a disk. At its next start, the member gets a new id, and the data of the others.
+    /// a disk. At its next start, the member gets a new id and receives the data from the other
+    /// members.
     ///
     /// ```
     /// let cluster = quorate::LocalCluster::open(3).wait()?;
@@ -322,8 +324,8 @@ impl LocalCluster {
 
     /// Connects a [client](crate::client) with a name and an access.
     ///
-    /// The first client begins at the first member, the second one at the second, and so on. A
-    /// client continues with the next member when its own is stopped or isolated.
+    /// The first client connects to the first member, the second client to the second member, and
+    /// so on. When a client's member is stopped or isolated, the client moves to the next member.
     ///
     /// ```
     /// use quorate::{Access, LocalCluster};
@@ -397,7 +399,7 @@ impl LocalCluster {
         self.0.dir(member)
     }
 
-    /// Returns the network of the members, which can delay and drop their messages.
+    /// Returns the members' network. It can delay and drop their messages.
     pub fn network(&self) -> &LocalNetwork {
         &self.0.network
     }
@@ -500,7 +502,8 @@ impl LocalClusterShared {
         }
     }
 
-    /// Returns a connector to the `chosen` members or to all, which begins at position `first`.
+    /// Returns a connector to the `chosen` members, or to all members if `chosen` is `None`. The
+    /// first link goes to the member at position `first` of that list.
     fn connector(
         &self,
         chosen: Option<Vec<usize>>,
@@ -536,8 +539,8 @@ impl LocalClusterShared {
     }
 
     fn config(&self, member: usize) -> Config {
-        // All started members are seeds. If only the founders were, a wiped founder of a cluster
-        // that has grown could miss that cluster and found a second one.
+        // Use all started members as seeds, not just the founders. Otherwise, after the cluster has
+        // grown, a wiped founder could fail to find the cluster and create a second one.
         let started: Vec<usize> = self.members.lock().keys().copied().collect();
         let seeds: VecSet<usize> = (0..self.founders).chain(started).chain([member]).collect();
         let config = Config::new(member_name(member), self.dir(member))
@@ -561,7 +564,7 @@ impl Drop for LocalClusterShared {
         let nodes =
             Vec::from_iter(self.members.lock().values().map(|member| Arc::clone(&member.node)));
         for node in nodes {
-            // After a timeout, the blocked thread of the node ends later by itself.
+            // Ignore a timeout: the node's blocked thread ends by itself later.
             let _ = node.shut_down(TIMEOUT);
         }
     }

@@ -8,7 +8,7 @@ use crate::base::time::nanos;
 /// The initial value of a 64-bit FNV hash.
 pub const FNV_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 
-/// The factor by which each step of a 64-bit FNV hash multiplies.
+/// The multiplier in each step of a 64-bit FNV hash.
 const FNV_PRIME: u64 = 0x0100_0000_01b3;
 
 /// The seed of a simulation.

@@ -25,12 +25,14 @@ pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
         ensure!(!is_inside, "{} is inside the input: choose another directory", output.display());
     }
 
-    // The file remains if a signal ends the program, so its name begins with that of the output.
+    // Start the temporary file's name with the output's name, so that the user recognizes the file
+    // if a signal ends the program and leaves it behind.
     let name = output.file_name().unwrap_or_default();
     let file = tempfile::Builder::new().prefix(name).suffix(".part").tempfile_in(&dir);
     let file = file.with_context(failed)?;
     let rescue = if arguments.contains_id("path") {
-        // The state is dropped here, because the verification needs as much memory again.
+        // Do not keep the loaded state beyond this statement, because verifying the backup needs
+        // the same amount of memory again.
         let rescue = commands::load(arguments, commands::INPUT, out)?.write_backup(file.as_file());
         if rescue.as_ref().is_err_and(quorate::Error::is_corrupt) {
             out.note("`verify` lists the lost values, and --salvage leaves them out");

@@ -16,13 +16,13 @@ use crate::output::Output;
 use crate::rows;
 use crate::text::escape;
 
-/// No member accepts a larger request.
+/// The limit for a value from standard input. No member accepts a larger request.
 const MAX_VALUE_BYTES: u64 = 64 << 20;
 
 /// How many locks and how many keys the confirmation of `revoke` lists.
 const NAMED_KEYS: usize = 5;
 
-/// The keys of locks, queues and similar types contain this.
+/// The marker in all reserved keys, which hold the data of locks, queues and similar types.
 const RESERVED_MARKER: &[u8] = b"\xffquorate/";
 
 const PAGE_JOBS: usize = 1_000;
@@ -53,11 +53,12 @@ fn selected(arguments: &ArgMatches) -> KeyRange {
     bytes(arguments, "key").map_or_else(|| range(arguments), KeyRange::key)
 }
 
-/// Returns whether there was a key to delete.
+/// Deletes the selected keys. Returns whether there was a key to delete.
 pub(crate) fn delete(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
     let store = cluster.store(out)?;
     let range = selected(arguments);
-    // A client can have the right to delete keys, but not to read them.
+    // Count the keys for the confirmation prompt. Continue without a count if permission is denied,
+    // because a client may be allowed to delete keys but not to read them.
     match store.range(range.clone()).count_only().wait().map(|found| found.count) {
         Ok(0) => {
             out.note("no such key exists");
@@ -104,7 +105,7 @@ fn first_names(all: &[Bytes]) -> String {
     format!("[{}]", names.join(", "))
 }
 
-/// Returns whether the lease has existed.
+/// Revokes a lease. Returns whether the lease existed.
 pub(crate) fn revoke(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
     let store = cluster.store(out)?;
     let lease = *arguments.get_one::<LeaseId>("lease").expect("it is required");
@@ -133,7 +134,7 @@ pub(crate) fn revoke(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
     Ok(true)
 }
 
-/// Returns whether all named jobs were dead letters.
+/// Runs the command `queues`. Returns false if a job to retry or cancel is not a dead letter.
 pub(crate) fn queues(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
     let Some((command, arguments)) = arguments.subcommand().filter(|(name, _)| *name != "counts")
     else {
@@ -176,7 +177,7 @@ pub(crate) fn queues(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
         ))?;
     }
 
-    // The number of changed jobs is printed even if a later request fails.
+    // Hold back an error until the number of changed jobs is printed.
     let mut changed = 0;
     let result = ids.iter().try_for_each(|id| {
         let is_dead = queue.info(id).wait()?.is_some_and(|job| job.state == JobState::Dead);

@@ -19,7 +19,7 @@ pub(crate) struct Cluster {
     endpoints: Vec<String>,
     tls: Option<Tls>,
     pub(crate) timeout: Duration,
-    /// The name of the only node that may be chosen.
+    /// The value of `--node`. If it is set, only the node with this name may be chosen.
     node: Option<String>,
 }
 
@@ -84,14 +84,16 @@ impl Cluster {
             let admin = admin.timeout(self.timeout);
             thread::Builder::new().spawn(move || {
                 let answer = admin.summary().map(|summary| ClusterNode { address, admin, summary });
-                // The caller drops the receiver as soon as it has a suitable answer.
+                // Ignore a failed send: the caller drops the receiver as soon as it has a suitable
+                // answer.
                 let _ = sender.send(answer.map_err(|error| FailedEndpoint { address, error }));
             })?;
         }
         Ok(answers)
     }
 
-    /// Returns a node with current data. Without one, warns and returns the most recent node.
+    /// Returns a node with current data. If there is none, warns and returns the most up-to-date
+    /// node.
     pub(crate) fn choose(&self, out: &mut Output) -> Result<ClusterNode> {
         let mut silent = Vec::new();
         let answers = self.ask_all()?.into_iter().inspect(|answer| {
@@ -161,7 +163,8 @@ impl Cluster {
     }
 }
 
-/// Returns an error with the reason for each address. A refusal decides its kind.
+/// Returns an error that lists why each address failed. If any node denied permission, the error
+/// has that kind.
 fn no_answer(mut failures: Vec<FailedEndpoint>) -> anyhow::Error {
     failures.sort_by_key(|failure| (!failure.error.is_permission_denied(), failure.address));
     let Some(kind) = failures.first().map(|failure| failure.error.kind()) else {

@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::output::Output;
 use crate::{arguments, backup, changes, members, rows};
 
-/// The names of the arguments that describe an input.
+/// The names of the command-line arguments that select a data directory or a backup to read.
 #[derive(Clone, Copy)]
 pub(crate) struct InputNames {
     path: &'static str,
@@ -101,7 +101,8 @@ fn query(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
             (StateQuery::Usage(range(arguments), depth), None)
         }
     };
-    // A conflict in clap would miss a `--json` before the command.
+    // Check this conflict by hand, because clap would miss a `--json` that comes before the
+    // subcommand.
     let is_raw = name == "get" && arguments.get_flag("raw");
     ensure!(!(is_raw && arguments.get_flag("json")), "--raw cannot be used with --json");
 
@@ -164,7 +165,7 @@ fn open(
          (see --help for ranges of keys)",
         path.display()
     );
-    // Opening a pipe would block.
+    // Reject special files up front, because opening a named pipe would block.
     let is_special =
         path.metadata().is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir());
     ensure!(!is_special, "{} is neither a directory nor a regular file", path.display());

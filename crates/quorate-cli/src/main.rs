@@ -57,7 +57,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns an error with its causes. The text of an error of the library has its causes already.
+/// Formats an error with its chain of causes. The chain stops at a `quorate::Error`, whose text
+/// already includes its causes.
 fn describe(error: &anyhow::Error) -> String {
     let own = error.chain().position(<dyn std::error::Error>::is::<quorate::Error>);
     let chain = error.chain().take(own.map_or(usize::MAX, |at| at + 1));

@@ -13,7 +13,8 @@ use crate::cluster::Cluster;
 use crate::output::{Field, Output};
 use crate::rows;
 
-/// Describes the best node, and lists all that have answered. Returns whether all is well.
+/// Prints the cluster status as seen by the chosen node, and lists all nodes. Returns whether
+/// every node answered and there is no alarm.
 pub(crate) fn status(cluster: &Cluster, out: &mut Output) -> Result<bool> {
     let mut answers = Vec::from_iter(cluster.ask_all()?);
     answers.sort_by_key(|answer| match answer {
@@ -22,10 +23,11 @@ pub(crate) fn status(cluster: &Cluster, out: &mut Output) -> Result<bool> {
     });
     let nodes = answers.iter().map(rows::node).collect();
     let have_answered = answers.iter().all(Result::is_ok);
-    // A slow or full disk is an alarm only on its own node.
+    // Collect every node's summary, because only the affected node reports a slow or full disk.
     let mut summaries = Vec::from_iter(answers.iter().flatten().map(|node| node.summary.clone()));
     let node = cluster.choose_among(answers)?;
-    // Only the overview has the alarms about jobs.
+    // Also fetch the chosen node's overview, because the alarms about jobs are missing from a plain
+    // summary.
     summaries.push(node.admin.overview()?.node);
     let alarms = merge_alarms(&summaries);
 
@@ -44,7 +46,8 @@ pub(crate) fn status(cluster: &Cluster, out: &mut Output) -> Result<bool> {
     Ok(have_answered && alarms.is_empty())
 }
 
-/// Returns each alarm once, with its nodes. Of two summaries of one node, the later one counts.
+/// Returns each distinct alarm with the names of the nodes that report it. If a node appears twice
+/// in `summaries`, only its later summary counts.
 fn merge_alarms(summaries: &[NodeSummary]) -> Vec<(&Alarm, Vec<String>)> {
     let by_node = BTreeMap::from_iter(
         summaries.iter().map(|summary| ((&summary.name, summary.id), &summary.alarms)),

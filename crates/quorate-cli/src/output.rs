@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 
 use crate::text::{escape, printable};
 
-/// Rows are printed in pages of about this size, so the memory does not depend on their number.
+/// Rows are printed in pages of about this size, so that memory use does not grow with the number
+/// of rows.
 const PAGE_BYTES: usize = 256 << 10;
 
 /// The progress bar appears after a call has read this many bytes.
@@ -20,7 +21,8 @@ const LONG_WORK_BYTES: u64 = 32 << 20;
 /// The number of bytes of a key or a value that a table shows.
 const MAX_CELL_BYTES: usize = 4096;
 
-/// Named fields. The names are those of the columns, and of the JSON object.
+/// One row of output, as named fields. The names become the table's column headers, or the JSON
+/// object's keys.
 pub(crate) type Row = Vec<(&'static str, Field)>;
 
 pub(crate) enum Field {
@@ -87,7 +89,7 @@ pub(crate) struct Output {
     table: Table,
     /// The width of each column of `table`, in bytes.
     widths: Vec<usize>,
-    /// The bar is drawn only if the standard error is a terminal.
+    /// The progress bar. It is drawn only if standard error is a terminal.
     bar: ProgressBar,
     /// The first failed write. Nothing is written after it.
     error: Option<io::Error>,
@@ -170,8 +172,8 @@ impl Output {
             self.note(format_args!("about to {action}"));
             return Ok(());
         }
-        // Only a terminal can agree. In a script, the input can be anything, such as a list that
-        // the script is reading.
+        // Ask only if standard input is a terminal. In a script, the input can be anything, such as
+        // a list that the script is reading.
         anyhow::ensure!(io::stdin().is_terminal(), "this would {action}: pass --yes to agree");
         write!(io::stderr(), "This will {action}. Continue? [y/N] ")?;
         let answer = io::stdin().lines().next().transpose()?.unwrap_or_default();
@@ -184,7 +186,8 @@ impl Output {
 
     fn add_to_table(&mut self, row: &Row) {
         let cells: Vec<String> = row.iter().map(|(_, field)| field.to_text()).collect();
-        // One long cell widens all rows of its page.
+        // Print the page first if this row would make it too large. A long cell widens its column
+        // in every row, so the estimate multiplies the new line width by the number of rows.
         let line_bytes: usize =
             self.widths.iter().zip(&cells).map(|(width, cell)| cell.len().max(*width) + 2).sum();
         if line_bytes * (self.table.row_count() + 1) > PAGE_BYTES {
@@ -200,7 +203,7 @@ impl Output {
         self.table.add_row(cells);
     }
 
-    /// Adds rows until the output is closed. Returns whether there was any.
+    /// Adds rows until the output is closed. Returns whether `rows` had any item.
     pub(crate) fn rows(&mut self, rows: impl IntoIterator<Item = Row>) -> bool {
         let mut rows = rows.into_iter().peekable();
         let has_rows = rows.peek().is_some();
@@ -213,7 +216,8 @@ impl Output {
         has_rows
     }
 
-    /// Adds the only row of a command. A table has a line for each of its fields.
+    /// Adds the result of a command that has only one row. In a table, each field gets its own
+    /// line.
     pub(crate) fn record(&mut self, row: Row) {
         self.has_rows = true;
         if self.is_json {
@@ -228,7 +232,7 @@ impl Output {
     pub(crate) fn note(&mut self, text: impl Display) {
         self.flush();
         let text = printable(&text.to_string());
-        // There is no other place to report a failure of the standard error.
+        // Ignore a failed write to standard error, because there is nowhere to report it.
         let _ = self.bar.suspend(|| writeln!(io::stderr(), "{text}"));
     }
 

@@ -18,8 +18,8 @@ use crate::cluster::{FailedEndpoint, NodeAnswer};
 use crate::output::Field::{self, Flag, List, Missing, Number, Object, Size};
 use crate::output::Row;
 
-/// The most shards that a row lists. It exceeds every valid count, but the count is stored in a
-/// key, which a client can overwrite.
+/// The maximum number of shards that a row lists. Every valid shard count is lower, but the count
+/// is stored in a key, and a client could overwrite it with a huge number.
 const MAX_SHARDS: u64 = 1 << 16;
 
 pub(crate) fn status(status: &StoredStatus) -> Row {

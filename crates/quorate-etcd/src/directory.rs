@@ -24,8 +24,8 @@ pub(crate) struct MemberPaths {
     pub(crate) member: PathBuf,
     pub(crate) snap: PathBuf,
     pub(crate) wal: PathBuf,
-    /// The temporary files of a restore. The directory is hidden, because a node refuses a new data
-    /// directory that contains other files.
+    /// The directory for a restore's temporary files. Its name starts with a dot, because a node
+    /// refuses a new data directory that contains visible foreign files.
     pub(crate) staging: PathBuf,
 }
 
@@ -55,14 +55,16 @@ impl MemberPaths {
         let missing = path.ancestors().take_while(|dir| !dir.exists()).count();
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&path);
         created.with_context(|| format!("cannot create {}", self.member.display()))?;
-        // The node syncs only the parents of the directories that it creates itself.
+        // Sync the parent of each new directory here. The node does that only for directories that
+        // it creates itself.
         path.ancestors().skip(1).take(missing).try_for_each(sync_dir)
     }
 
-    /// Fails if the files of a node are directly in `DATA`. The member would start without them.
+    /// Fails if a node's files are directly in the data directory, instead of its `member`
+    /// subdirectory. The member would otherwise start without that data.
     fn check_no_misplaced_member(&self) -> Result<()> {
-        // Operators often keep backups in `snapshots`, so check the names: the snapshots of a node
-        // are named INDEX-TERM.
+        // A directory named `snapshots` often just holds an operator's backups. So also check the
+        // file names: a node names its snapshots INDEX-TERM, with leading zeros.
         let is_of_node = |name: &str| name.starts_with("0000") && name.contains(".snap");
         for dir in ["snap", "snapshots"].map(|name| self.data.join(name)) {
             ensure!(
@@ -84,14 +86,15 @@ impl MemberPaths {
         sync_dir(&self.data)
     }
 
-    /// Removes the mark of a restore with its temporary files, if there is one.
+    /// Removes `staging` and its files, if it exists. The restore then no longer counts as
+    /// incomplete.
     pub(crate) fn end_restore(&self) -> Result<()> {
         let removed = unless_missing(fs::remove_dir_all(&self.staging));
         removed.with_context(|| format!("cannot remove {}", self.staging.display()))?;
         sync_dir(&self.member)
     }
 
-    /// Removes the files of a node. Call it only for the result of an incomplete restore.
+    /// Removes a node's files. Call this only to clean up after an incomplete restore.
     pub(crate) fn remove_node(&self) -> Result<()> {
         let is_own = |name: &str| {
             ["identity", "lock", MARK_FILE].contains(&name)
@@ -108,7 +111,7 @@ impl MemberPaths {
     }
 }
 
-/// Returns the entries of a directory whose names are selected. A missing directory has none.
+/// Returns the entries of `dir` whose names pass `is_selected`. A missing directory has none.
 pub(crate) fn find_files(dir: &Path, is_selected: impl Fn(&str) -> bool) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let entries = unless_missing(entries).with_context(|| format!("cannot list {}", dir.display()));

@@ -61,7 +61,7 @@ async fn health(State(state): State<HttpState>, uri: Uri) -> impl IntoResponse {
     (code, [(CONTENT_TYPE, JSON)], body.to_string())
 }
 
-/// Returns a route for all checks of a probe, and one for each of them.
+/// Returns the route `/PROBE`, which runs all `checks`, and a route `/PROBE/NAME` for each check.
 fn probe_routes(probe: &'static str, checks: &'static [HealthCheck]) -> Router<HttpState> {
     let route = |checks| get(move |State(state), uri| run_probe(state, uri, probe, checks));
     let mut router = Router::new().route(&format!("/{probe}"), route(checks));
@@ -114,7 +114,7 @@ fn has_parameter(uri: &Uri, name: &str, value: Option<&str>) -> bool {
 async fn version() -> impl IntoResponse {
     let server = grpc::VERSION;
     let cluster = grpc::CLUSTER_VERSION;
-    // The fields have the order of etcd, because scripts extract them by position.
+    // Keep etcd's field order, because scripts extract the fields by position.
     let body =
         format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{cluster}"}}"#);
     ([(CONTENT_TYPE, JSON)], body)

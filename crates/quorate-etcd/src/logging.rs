@@ -30,7 +30,7 @@ pub(crate) fn init_server(values: &SettingValues) -> Result<()> {
     init(values, level, is_zap && is_json, outputs)
 }
 
-/// Installs the logger of another command, which writes text to the standard error.
+/// Installs the logger for a subcommand, such as `restore`. It writes text to standard error.
 pub(crate) fn init_command(values: &SettingValues, level: LevelFilter) -> Result<()> {
     init(values, level, false, vec![Box::new(io::stderr())])
 }
@@ -45,7 +45,7 @@ fn init(
 ) -> Result<()> {
     let layer = fmt::layer().with_writer(std::sync::Arc::new(LogOutputs(Mutex::new(outputs))));
     let layer = if is_json { layer.json().flatten_event(true).boxed() } else { layer.boxed() };
-    // The HTTP libraries log every frame at the level `debug`.
+    // Limit other crates to warnings, because the HTTP libraries log every frame at level `debug`.
     let others = level.min(LevelFilter::WARN);
     let targets = Targets::new().with_target("quorate", level).with_default(others);
     tracing::subscriber::set_global_default(registry().with(layer).with(targets))?;

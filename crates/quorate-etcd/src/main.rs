@@ -51,7 +51,8 @@ fn main() -> ExitCode {
 fn run_on_new_runtime() -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     let result = runtime.block_on(Box::pin(run()));
-    // The process does not wait for tasks, such as the stream of a client that reads nothing.
+    // Exit without waiting for tasks. Some never finish, such as a stream whose client does not
+    // read.
     runtime.shutdown_background();
     result
 }
@@ -98,7 +99,7 @@ fn text_of(value: OsString) -> Result<String> {
     value.into_string().map_err(|value| anyhow!("{} is not UTF-8", value.display()))
 }
 
-/// Returns an error with all of its causes. Some errors already contain the text of their cause.
+/// Formats an error with all of its causes. Skips a cause whose text is already included.
 fn describe(error: &anyhow::Error) -> String {
     let mut text = error.to_string();
     for cause in error.chain().skip(1).map(ToString::to_string) {

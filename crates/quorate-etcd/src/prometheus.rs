@@ -21,14 +21,16 @@ const BUCKETS: [f64; 16] = [
     2.048, 4.096, 8.192,
 ];
 
-/// How often the values of histograms are sorted into buckets. Until then, each takes memory.
+/// How often the recorder sorts new histogram samples into buckets. Each sample takes memory until
+/// then.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The metrics of the libraries that etcd has too: their name here, their name in etcd, and the
-/// label of etcd that replaces `peer`.
+/// The library metrics that have an equivalent in etcd, as (library name, etcd name, etcd's name
+/// for the label `peer`).
 const ETCD_NAMES: [(&str, &str, &str); 6] = [
     ("quorate_log_sync_duration_seconds", "etcd_disk_wal_fsync_duration_seconds", ""),
-    // There is no database file. The sync of the log is all that a commit writes to the disk.
+    // This program has no backend database file, and a commit only syncs the log. So report the log
+    // sync as the backend commit too.
     ("quorate_log_sync_duration_seconds", "etcd_disk_backend_commit_duration_seconds", ""),
     ("quorate_tcp_sent_bytes_total", "etcd_network_peer_sent_bytes_total", "To"),
     ("quorate_tcp_received_bytes_total", "etcd_network_peer_received_bytes_total", "From"),
@@ -59,8 +61,8 @@ pub(crate) async fn render(handle: &PrometheusHandle, node: &Node) -> String {
     record_process();
     let page = handle.render();
     let id = node.id();
-    // This series bypasses the recorder: the id can change, and the recorder would keep a series
-    // for each former id.
+    // Append `etcd_server_id` by hand instead of through the recorder. The member's id can change,
+    // and the recorder would keep a series for each former id.
     format!("{page}# TYPE etcd_server_id gauge\netcd_server_id{{server_id=\"{id}\"}} 1\n")
 }
 
@@ -91,7 +93,8 @@ fn record_status(status: &Status, is_learner: bool) {
     gauge!("etcd_cluster_version", "cluster_version" => grpc::CLUSTER_VERSION).set(1);
 }
 
-/// Records the metrics of the process, as far as the system has them.
+/// Records the process's memory, open files and CPU time. Skips values that the system does not
+/// provide.
 fn record_process() {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"));
@@ -106,7 +109,8 @@ fn record_process() {
             set_gauge(name, value);
         }
     }
-    // This is a gauge because a counter can hold only whole seconds. `rate` works on both.
+    // Use a gauge, because a counter could hold only whole seconds. Prometheus's `rate` function
+    // works on both types.
     if let Ok(time) = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)) {
         gauge!("process_cpu_seconds_total").set(time);
     }
@@ -120,10 +124,11 @@ fn set_gauge(name: &'static str, value: u64) {
 /// A recorder that gives the metrics in [`ETCD_NAMES`] the names and labels of etcd.
 struct WithEtcdNames(PrometheusRecorder);
 
-/// Returns the keys that a metric has in etcd.
+/// Returns the equivalents of the metric `key` in etcd.
 ///
-/// The keys have only the labels that etcd has, because alerts count the series, and dashboards
-/// select a cluster by a label `cluster` that Prometheus adds.
+/// The returned keys have only etcd's labels, for two reasons. Extra labels would add series, and
+/// etcd's alerts count the series. Also, dashboards select a cluster by a `cluster` label that
+/// Prometheus itself must add.
 fn etcd_keys(key: &Key) -> impl Iterator<Item = Key> {
     ETCD_NAMES.iter().filter(|(name, ..)| *name == key.name()).map(|&(_, name, peer_label)| {
         let peer = key.labels().filter(|label| label.key() == "peer");

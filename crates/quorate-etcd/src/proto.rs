@@ -55,7 +55,7 @@ generated_module! {
 
 /// The codec of prost with small initial buffers.
 ///
-/// By default every call and every idle stream has two buffers of 8 KiB.
+/// With the default codec, every call and every idle stream would hold two buffers of 8 KiB.
 #[derive(Default)]
 struct SmallBufferCodec<T, U>(PhantomData<(T, U)>);
 

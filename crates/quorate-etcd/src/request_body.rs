@@ -1,4 +1,4 @@
-//! Reads the body of a request to an HTTP API, within a size and a time.
+//! Reads the body of an HTTP API request, subject to a size limit and a time limit.
 
 use std::time::Duration;
 
@@ -40,8 +40,8 @@ impl RequestBody {
             return Ok(true);
         }
 
-        // Read and discard the rest, because most clients read the error only after they have sent
-        // the whole request.
+        // The request is too large. Read and discard the rest anyway, because most clients read the
+        // error only after they have sent the whole request.
         self.buffer = BytesMut::new();
         while let Ok(Some(part)) = self.parts.try_next().await {
             bytes += part.len();

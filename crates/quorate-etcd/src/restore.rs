@@ -1,11 +1,12 @@
 //! `restore`: creates the data directory of one member of a new cluster from a snapshot.
 //!
-//! Each directory contains its own cluster. If `initial-cluster` has several members, that cluster
-//! has not opened. When the members start, they all join one of these clusters, or the old cluster
-//! if that still has a quorum.
+//! Each restored directory initially holds a separate cluster. If `initial-cluster` has several
+//! members, these clusters do not accept requests yet. When the members start, they all join one of
+//! the restored clusters, or the old cluster if that still has a quorum.
 //!
-//! A cluster of one member opens during the restore, and never joins another one. Its first start
-//! therefore fails if `initial-cluster` then names other members, unless etcd has restored it.
+//! A single-member cluster accepts requests right after the restore, and never joins another
+//! cluster. So its first start fails if `initial-cluster` now names other members. A directory
+//! restored by etcd's own tools only causes a warning.
 
 mod convert;
 mod etcd_directory;
@@ -29,13 +30,15 @@ use crate::settings::{MemberSettings, SettingValues};
 /// The number of revisions that a cluster skips when it starts from a backup.
 const REVISION_BUMP: u64 = 1_000_000_000_000;
 
-/// The election timeout without a network. A founder waits twice as long for the other members.
+/// The election timeout of the temporary node that a restore runs without a network. It is short,
+/// because founding a cluster waits two timeouts for the other members.
 const OFFLINE_ELECTION_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The file in the data directory that contains the [`RestoreMark`].
 pub(crate) const MARK_FILE: &str = "restored";
 
-/// The attribute that contains the [`RestoreMark`] of the directory from which the cluster began.
+/// The attribute that records which restore the running cluster began from. Its value is that
+/// restore's [`RestoreMark`].
 const ORIGIN_ATTRIBUTE: &str = "origin";
 
 pub(crate) async fn run(file: &str, values: &SettingValues) -> Result<()> {
@@ -45,7 +48,7 @@ pub(crate) async fn run(file: &str, values: &SettingValues) -> Result<()> {
     member.config().address(member.listed_address()?).validate()?;
     let paths = MemberPaths::new(&member);
     for dir in [&paths.member, &paths.wal] {
-        // The directory can be the root of a new file system, which contains `lost+found`.
+        // Ignore `lost+found`, because the directory may be the root of a new file system.
         let is_empty = find_files(dir, |name| name != "lost+found")?.is_empty();
         ensure!(is_empty, "{} is not empty: choose a new directory", dir.display());
     }
@@ -63,7 +66,8 @@ pub(crate) async fn run(file: &str, values: &SettingValues) -> Result<()> {
     };
     let restored = restore_file(Path::new(file), &member, &paths.staging, options).await;
     if restored.is_err() {
-        // If the files cannot be removed, the mark of the incomplete restore stays.
+        // Clean up. If the node's files cannot be removed, skip `end_restore`, so that the
+        // directory stays marked as an incomplete restore.
         let cleaned = paths.remove_node().and_then(|()| paths.end_restore());
         if cleaned.is_ok() {
             for dir in &new_dirs {
@@ -97,7 +101,7 @@ async fn restore_file(
     Ok(backup)
 }
 
-/// Fills the directories of a new member. Its node opens without a network, and closes again.
+/// Fills a new member's directories from `backup`, by briefly running its node without a network.
 async fn create_member(member: &MemberSettings, backup: &Path) -> Result<()> {
     let config = member
         .config()
@@ -113,10 +117,12 @@ async fn create_member(member: &MemberSettings, backup: &Path) -> Result<()> {
     File::create(&file).and_then(write).with_context(|| format!("cannot write {}", file.display()))
 }
 
-/// Logs the outcome of a restore into `data_dir`. Call it before a ready member admits clients.
+/// Logs whether the restore into `data_dir` took effect. Call this when the member is ready, but
+/// before it admits clients.
 ///
-/// The first member of a restored cluster that calls this records the oldest revision in an
-/// attribute. That is still the revision of the restore, because no client has compacted yet.
+/// In a restored cluster, the first member to call this also stores the cluster's oldest revision
+/// in an attribute. No client has compacted yet, so the oldest revision is still the one at which
+/// the restore began the cluster.
 pub(crate) async fn report_outcome(node: &Node, data_dir: &Path) -> quorate::Result<()> {
     let current = RestoreMark::of_node(node);
     let attributes = node.store().attributes();
@@ -127,7 +133,7 @@ pub(crate) async fn report_outcome(node: &Node, data_dir: &Path) -> quorate::Res
     let stored = stored.filter(|origin| origin.cluster == current.cluster);
     if let Some(mark) = RestoreMark::read(data_dir) {
         mark.log_outcome(stored.unwrap_or(current));
-        // If this fails, the next start repeats the message.
+        // Ignore a failure: the next start then merely logs the outcome again.
         let _ = fs::remove_file(data_dir.join(MARK_FILE));
     }
     if is_restored_cluster && stored.is_none() {
@@ -136,7 +142,8 @@ pub(crate) async fn report_outcome(node: &Node, data_dir: &Path) -> quorate::Res
     Ok(())
 }
 
-/// The result of a restore. A data directory contains it until its member has been ready.
+/// Identifies the cluster that a restore has created. The mark stays in the data directory until
+/// the member first becomes ready.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RestoreMark {
     cluster: ClusterId,
@@ -167,7 +174,7 @@ impl RestoreMark {
 
     /// Fails if the member was restored alone, but `initial-cluster` names other members.
     ///
-    /// The member would accept writes independently of those members.
+    /// If it started, the member would accept writes independently of those other members.
     pub(crate) async fn check_members(self, node: &Node, member: &MemberSettings) -> Result<()> {
         if !member.has_others() || node.status().cluster != self.cluster {
             return Ok(());
@@ -182,8 +189,8 @@ impl RestoreMark {
             member.data_dir.display(),
             member.name
         );
-        // Only warn for a directory that etcd has restored. etcd starts in this case, and the usual
-        // recovery of a kubeadm cluster relies on that.
+        // etcd's own tools restored this directory, so only warn. etcd itself starts in this
+        // situation, and the usual recovery procedure for a kubeadm cluster relies on that.
         tracing::warn!(
             "this member was restored as a cluster of one member, and ignores initial-cluster: \
              stop the other members, and add them again with empty directories"
@@ -191,7 +198,8 @@ impl RestoreMark {
         Ok(())
     }
 
-    /// Prepares the operator for the warnings that the library logs when restored members meet.
+    /// Tells the operator to expect warnings while the restored members agree on one copy of the
+    /// data.
     pub(crate) fn explain_wait(self, node: &Node) {
         let status = node.status();
         if status.state == MemberState::Founding && status.cluster == self.cluster {

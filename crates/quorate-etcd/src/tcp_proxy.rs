@@ -40,7 +40,8 @@ pub(crate) async fn run(values: &SettingValues) -> Result<()> {
 /// Passes each connection to the next endpoint that accepts it.
 struct TcpProxy {
     endpoints: Vec<ProxyEndpoint>,
-    /// The number of connections so far, which selects the first endpoint to try.
+    /// The number of connections so far. It selects the first endpoint to try, in round-robin
+    /// order.
     connections: AtomicUsize,
     retry_delay: Duration,
 }
@@ -87,7 +88,8 @@ impl TcpProxy {
         });
         let last = order.len() - 1;
         for (nth, ProxyEndpoint { host, failed_at }) in order.into_iter().enumerate() {
-            // A slow lookup continues after the timeout, so a later connection can use its result.
+            // A slow DNS lookup continues after this timeout, so a later connection can use its
+            // result.
             let limit = if nth == last { Duration::MAX } else { NEXT_ENDPOINT_DELAY };
             match timeout(limit, host.connect()).await.unwrap_or_else(|elapsed| Err(elapsed.into()))
             {

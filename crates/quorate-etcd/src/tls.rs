@@ -45,7 +45,7 @@ pub(crate) fn for_clients(settings: &ServerSettings) -> Result<Option<TlsContext
 
 /// Returns the TLS between the members, or `None` if this member has none.
 ///
-/// A member that listens only in plain text needs it to reach members with https URLs.
+/// Even a member that listens only in plain text needs TLS to reach members with https URLs.
 pub(crate) fn for_peers(settings: &ServerSettings) -> Result<Option<Tls>> {
     let tls = &settings.peer_tls;
     let urls = &settings.peer_urls;
@@ -69,8 +69,9 @@ pub(crate) fn for_peers(settings: &ServerSettings) -> Result<Option<Tls>> {
         options.identity = Some(generate(&dir, urls)?);
     }
     if options.authorities.is_none() {
-        // With peer-cert-file, etcd verifies the other member with the authorities of the system
-        // when it connects. That protects nothing here: each program can connect to that member.
+        // With peer-cert-file, etcd verifies the member that it connects to against the system's
+        // authorities. That would protect nothing here, because incoming connections are still
+        // accepted from any program.
         tracing::warn!("without peer-trusted-ca-file, every program can act as a member");
     }
     Ok(Some(TlsContext::load(options)?.into_tls()))

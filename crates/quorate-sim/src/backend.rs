@@ -26,7 +26,8 @@ pub(super) trait Runtime: Send + Sync {
     /// Schedules an event loop iteration. Returns false while the world is locked.
     fn try_wake(&self, position: usize) -> bool;
 
-    /// Returns the clients of leases, or `None` if the member is down or the world is locked.
+    /// Returns the client of each lease in `leases`. Returns `None` if the member is down or the
+    /// world is locked.
     fn clients_of(&self, position: usize, leases: &[LeaseId]) -> Option<BTreeMap<LeaseId, String>>;
 
     /// Returns whether the simulation is running, which means that the caller is a simulated task.
@@ -43,7 +44,7 @@ pub(super) trait Runtime: Send + Sync {
     fn fail(&self, message: String);
 }
 
-/// The backend of one process of a member. Each restart creates a new instance.
+/// The backend of a member's process. Each restart of the member creates a new backend.
 ///
 /// After the process has ended, calls on its handles fail, even if the member has restarted.
 pub(super) struct SimBackend {
@@ -136,7 +137,8 @@ impl SimBackend {
         runtime.try_local_now(self.position).unwrap_or_else(last_iteration)
     }
 
-    /// Copies the state of the core that handles read without locking the world.
+    /// Copies values from `core` into this backend, so that handles can read them without locking
+    /// the world.
     pub(super) fn publish(&self, core: &Core) {
         self.leads_alone.store(core.leads_alone(), Ordering::Relaxed);
         self.current_as_of.store(core.current_as_of().nanos(), Ordering::Relaxed);
@@ -234,8 +236,8 @@ impl Scheduler for SimBackend {
     }
 
     fn defer(&self, task: Box<dyn FnOnce() + Send>) {
-        // Responses are sent while the world is locked, and the task may need that lock, so it runs
-        // later.
+        // Run the task later. The world is locked while a response is sent, and the task may need
+        // that lock.
         let Some(runtime) = self.runtime.upgrade() else { return };
         runtime.defer(task);
     }
@@ -278,7 +280,8 @@ pub(super) fn run_blocking(runtime: &Weak<dyn Runtime>, is_done: &mut dyn FnMut(
     while !is_done() && runtime.step() {}
 }
 
-/// Runs the simulation for a blocking call from outside of it. Returns whether the call was woken.
+/// Runs the simulation while a caller outside the simulation blocks. Returns whether the caller was
+/// woken.
 pub(super) fn park(
     runtime: &Weak<dyn Runtime>,
     is_woken: &dyn Fn() -> bool,

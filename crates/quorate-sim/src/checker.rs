@@ -19,7 +19,8 @@ pub(crate) enum MemberEvent<'a> {
     Opened { node: NodeId, core: &'a Core },
     /// The node begins to replace its files with those of a new member. It may never finish.
     Creating { node: NodeId, plan: &'a MemberPlan },
-    /// The node continues as the new member. An `Iterated` event with the same state follows.
+    /// The node now runs as the new member from the `Creating` event. An `Iterated` event with the
+    /// same state follows.
     Created { node: NodeId, core: &'a Core },
     /// These log writes are synced to the disk. The core has not been notified yet.
     Durable { node: NodeId, batch: &'a [LogWrite] },
@@ -63,7 +64,7 @@ impl Clocks<'_> {
         machine.map_or(&[], |machine| &machine.addresses)
     }
 
-    /// Returns the time of the own clock of each member and client.
+    /// Returns the reading of each member's and each client's own clock.
     #[cfg(feature = "selftest")]
     pub(crate) fn all(&self) -> impl Iterator<Item = (NodeId, Instant)> {
         let clients = self.clients.iter().map(|client| (client.id, client.clock));
@@ -89,7 +90,8 @@ pub(crate) trait Checker: Send {
     /// Notes that a client has crashed or disconnected.
     fn on_client_ended(&mut self, _client: NodeId) {}
 
-    /// Checks that a member that halts as removed or with lost data has given the true reason.
+    /// Checks the reason that a member gives in `error` when it halts because it was removed or has
+    /// lost its data.
     fn on_retired(&mut self, _node: NodeId, _error: &Error) -> CheckOutcome {
         Ok(())
     }
@@ -99,7 +101,8 @@ pub(crate) trait Checker: Send {
         Ok(())
     }
 
-    /// Checks that a release has a reason to refuse its directory, or to halt, because of a format.
+    /// Checks that a release which supports the formats in `release` was right to refuse its
+    /// directory, or to halt, because of an unsupported format.
     fn on_unsupported_format(&mut self, _release: FormatRange) -> CheckOutcome {
         Ok(())
     }

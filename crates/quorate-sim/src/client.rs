@@ -26,11 +26,13 @@ pub(super) struct SimClient {
     pub(super) paused_until: u64,
 }
 
-/// The clock of a client, and the waker of the task that replaces its thread.
+/// The environment of a simulated client: its clock, and the waker of the task that stands in for
+/// its thread.
 pub(super) struct SimClientHost {
     runtime: Weak<dyn Runtime>,
     position: usize,
-    /// The last reading of the clock in nanoseconds, which is used while the world is locked.
+    /// The clock's last reading, in nanoseconds. While the world is locked, the client gets this
+    /// reading as the current time.
     last_now: AtomicU64,
     pub(super) waker: Mutex<Option<Waker>>,
 }
@@ -79,7 +81,7 @@ impl Scheduler for SimClientHost {
 
 /// An ordered stream of bytes in both directions, like a TCP connection.
 pub(super) struct SimConnection {
-    /// The end of the client, and the end of the member.
+    /// The two ends of the connection: first the client's, then the member's.
     pub(super) sockets: [SimSocket; 2],
     /// The number of bytes that one end can write before the other end reads.
     pub(super) capacity: usize,
@@ -103,7 +105,8 @@ pub(super) const MEMBER_END: usize = 1;
 pub(super) struct SimSocket {
     /// The position of the client or the member that has this end.
     pub(super) owner: usize,
-    /// The pieces that the other end has sent and the owner has not read, oldest first.
+    /// The chunks of bytes that the other end has sent and the owner has not read yet, oldest
+    /// first.
     pub(super) inbox: VecDeque<Piece>,
     /// The total size of the pieces in `inbox`.
     pub(super) inbox_bytes: usize,
@@ -129,7 +132,8 @@ impl SimSocket {
 }
 
 impl SimConnection {
-    /// Loses all bytes that are on their way, and all that are written later.
+    /// Breaks the connection. All bytes in flight are lost, as are all bytes that are written
+    /// later.
     ///
     /// `notices` says for each end whether its owner finds out that the connection is broken.
     pub(super) fn reset(&mut self, notices: [bool; 2]) {
@@ -146,7 +150,7 @@ impl SimConnection {
         self.sockets.iter().any(|socket| !socket.is_closed)
     }
 
-    /// Returns the end `own`, and then the other end.
+    /// Returns both sockets: first the one at index `own`, then its peer.
     pub(super) fn ends(&mut self, own: usize) -> [&mut SimSocket; 2] {
         let [client, member] = &mut self.sockets;
         if own == CLIENT_END { [client, member] } else { [member, client] }

@@ -16,7 +16,7 @@ use crate::world::World;
 use quorate::internals::{Core, EnvelopeAddress, Input};
 use quorate::{NodeId, Result};
 
-/// A time that no test reaches.
+/// A time so far in the future that no test reaches it.
 pub(super) const NEVER: u64 = u64::MAX;
 
 impl World {
@@ -127,7 +127,7 @@ impl ControlledCluster {
         is_working
     }
 
-    /// Passes an input to the replica of a member.
+    /// Passes `input` to a member's event loop.
     pub fn report(&self, member: usize, input: Input) {
         let mut world = self.cluster.shared.world.lock();
         if let Some(running) = world.machines.running(member) {
@@ -159,7 +159,8 @@ impl ControlledCluster {
         self.run_until_idle();
     }
 
-    /// Delivers an envelope from a non-member, if a real transport would accept the id `from`.
+    /// Delivers an envelope from a node that is not a member, unless a real transport would reject
+    /// the sender id `from`.
     pub fn deliver_from_stranger(&self, from: NodeId, to: usize, envelope: Bytes) {
         self.cluster.shared.world.lock().deliveries().deliver_from_stranger(from, to, envelope);
         self.run_until_idle();

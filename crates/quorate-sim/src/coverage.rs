@@ -98,7 +98,7 @@ enum ClientKind {
     Callers,
     /// Clients that hold leases.
     HolderWorkload,
-    /// Clients in processes that are no members.
+    /// Clients that run in their own processes, outside the members.
     Remote,
     /// Any clients, while the members are upgraded.
     Upgrades,

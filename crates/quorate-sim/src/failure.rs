@@ -63,7 +63,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Prints the same text as `Display`, because `unwrap` in a test prints the `Debug` format.
+/// Prints the same text as `Display`, so that a test that calls `unwrap` shows a readable report.
 impl fmt::Debug for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)

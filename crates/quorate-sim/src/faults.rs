@@ -274,7 +274,7 @@ impl Faults {
         self.schedules.keys().copied()
     }
 
-    /// Returns the random time until the next fault of this kind.
+    /// Draws the time until the next `fault`. Returns `None` if that kind of fault is not enabled.
     pub(crate) fn draw_interval(&self, fault: Fault, rng: &mut SimRng) -> Option<Duration> {
         let schedule = self.schedules.get(&fault)?;
         Some(rng.duration(Duration::ZERO, schedule.every.saturating_mul(2)))
@@ -358,7 +358,7 @@ impl Profile {
         }
     }
 
-    /// Returns whether the members change in a run with this seed.
+    /// Returns whether a run with `seed` changes the cluster's membership.
     #[cfg(feature = "selftest")]
     pub(crate) fn changes_members(self, seed: Seed) -> bool {
         let is_drawn = SimRng::for_component(seed, "changes").chance(500_000);

@@ -21,14 +21,15 @@ use quorate::kv::{CompactResponse, DeleteResponse, GetResponse, PutResponse, Ran
 use quorate::txn::{OpResponse, TxnResponse};
 use quorate::{Error, Index, KeyValue, LeaseId, NodeId, Result, Revision, WriteOutcome};
 
-/// The maximum length of a call in the text of a failure.
+/// The maximum number of characters that a failure message prints for one call.
 const MAX_CALL_CHARS: usize = 1_000;
 
 /// The calls of all clients, in the order in which they began.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     calls: Vec<RecordedCall>,
-    /// The number of events. The beginning and the end of a call are separate events.
+    /// The number of events recorded so far. The beginning and the end of a call are separate
+    /// events.
     events: u64,
 }
 
@@ -345,8 +346,8 @@ impl CallResponse {
     /// Converts the response to a transaction. `revision` is 0 for a nested transaction.
     pub fn of_txn(txn: &TxnCommandResponse, revision: Revision) -> Self {
         let responses = txn.responses.iter().map(|response| match response {
-            // No recorded call changes a job. The model never responds with `Compacted` inside a
-            // transaction, so the checkers reject this response.
+            // Histories record no calls that change jobs. Map such a response to `Compacted`, which
+            // the model never returns inside a transaction, so that the checkers reject it.
             OpCommandResponse::Job(outcome) => Self::Compacted { revision: outcome.revision },
             OpCommandResponse::Range { revision, page } => Self::of_page(page, *revision),
             OpCommandResponse::Deferred { revision, range } => {

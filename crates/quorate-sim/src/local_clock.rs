@@ -50,7 +50,7 @@ impl LocalClock {
     }
 }
 
-/// Returns a time of a simulated clock as an `Instant` of the standard library.
+/// Converts a reading of a simulated clock to a `std::time::Instant`.
 ///
 /// Only the difference between two results is meaningful. The absolute value differs between
 /// processes, so a simulation must not depend on it.

@@ -14,13 +14,14 @@ use quorate::{ClusterId, NodeId};
 /// The byte offset of the cluster id in an envelope.
 const CLUSTER_OFFSET: usize = 8;
 
-/// The offsets of the ids of the sender and the receiver in an envelope.
+/// The byte offsets of the sender's id and the receiver's id in an envelope.
 const ID_OFFSETS: [usize; 2] = [16, 24];
 
 /// The link from one member to another.
 #[derive(Clone, Copy, Debug, Default)]
 struct Link {
-    /// The number of active cuts. The link loses all envelopes while the number is above 0.
+    /// The number of active faults that cut this link. The link loses all envelopes while the
+    /// number is above 0.
     cuts: u32,
     /// The additional delay of every envelope on this link.
     slow: Duration,
@@ -54,9 +55,10 @@ impl Delivery {
 pub(super) struct Network {
     members: usize,
     links: Vec<Link>,
-    /// The maximum bytes per second of each member or client that has a limit, by position.
+    /// The bandwidth limits in bytes per second, indexed by the position of the member or client.
     bandwidths: BTreeMap<usize, NonZeroU32>,
-    /// For each sender and receiver with a limit, the time at which all bytes so far have left.
+    /// For each (sender, receiver) pair with limited bandwidth, the time at which all bytes queued
+    /// so far will have been sent.
     busy_until: BTreeMap<(usize, usize), u64>,
     delay: Range<Duration>,
     loss: u32,
@@ -66,14 +68,15 @@ pub(super) struct Network {
     rng: SimRng,
     /// The number of calls of [`heal`](Self::heal).
     ///
-    /// When a fault that cut links ends, it restores them only if this count has not changed since
-    /// the cut.
+    /// A fault that cuts links remembers this count. When the fault ends, it restores its links
+    /// only if the count is unchanged, because otherwise `heal` has already restored them.
     heal_count: u64,
     /// The envelopes that wait on held links, oldest first.
     pub(super) held: Vec<HeldEnvelope>,
     /// Whether hellos and progress reports wait on held links like other envelopes.
     ///
-    /// If so, probes and answers on held links are lost. Otherwise, all of these bypass the hold.
+    /// If true, a held link also loses probes and their answers. If false, hellos, progress
+    /// reports, probes and answers all pass a held link without waiting.
     pub(super) holds_hellos: bool,
 }
 
@@ -127,7 +130,8 @@ impl Network {
         self.bandwidths.insert(position, bytes_per_second);
     }
 
-    /// Returns when the last of `bytes` leaves, if they are sent at the time `now`.
+    /// Queues `bytes` bytes for sending at `now`, and returns the time at which the last byte
+    /// leaves the sender.
     pub(super) fn departure(&mut self, from: usize, to: usize, bytes: usize, now: u64) -> u64 {
         let Some(rate) = [from, to].iter().filter_map(|end| self.bandwidths.get(end)).min() else {
             return now;
@@ -137,8 +141,8 @@ impl Network {
         *until
     }
 
-    /// Returns the delay of bytes on the connection of a client. Lost bytes only arrive late,
-    /// because the connection sends them again.
+    /// Draws the delay for bytes on a client's connection. A simulated loss only adds to the delay,
+    /// because the connection retransmits lost bytes.
     pub(super) fn draw_stream_delay(&mut self) -> Duration {
         let slow = if self.rng.chance(self.loss) { self.delay.end * 3 } else { Duration::ZERO };
         self.draw_delay(Link { slow, ..Link::default() })
@@ -213,7 +217,7 @@ pub struct HeldEnvelope {
     pub envelope: Bytes,
 }
 
-/// Returns the ids of the sender and the receiver from the header of an envelope.
+/// Returns the sender's id and the receiver's id from an envelope's header.
 ///
 /// By the time the envelope arrives, the two machines may run members with other ids.
 pub(super) fn named_ends(envelope: &[u8]) -> [NodeId; 2] {

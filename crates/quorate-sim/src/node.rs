@@ -28,14 +28,16 @@ pub(super) const HISTORY: &str = "history";
 pub(super) struct SimNode {
     /// The id by which the checkers identify the machine.
     ///
-    /// If the builder creates the cluster already founded, the machine's first member has this id.
+    /// If the builder creates an already founded cluster, this is also the id of the machine's
+    /// first member.
     pub(super) id: NodeId,
     /// The id of the member that runs on this machine, or that ran on it last.
     pub(super) member: NodeId,
     pub(super) name: String,
     /// The addresses at which the machine receives envelopes.
     pub(super) addresses: Vec<String>,
-    /// Only [`set_config`](Self::set_config) changes the configuration and its settings.
+    /// The member's configuration. Change it only through [`set_config`](Self::set_config), which
+    /// keeps `settings` in sync.
     pub(super) config: Config,
     pub(super) settings: Settings,
     pub(super) disk: MemoryDisk,
@@ -52,7 +54,7 @@ pub(super) struct SimNode {
     /// The time of the scheduled alarm, which wakes the member.
     ///
     /// When `wake_at` moves to a later time, the simulation keeps the old alarm and reschedules it
-    /// when it fires. Scheduling a new alarm in each iteration would fill the event queue.
+    /// when it fires. Otherwise, each iteration would add a new alarm and fill the event queue.
     pub(super) alarm: Option<u64>,
     /// The time at which the pause of the process ends.
     pub(super) paused_until: u64,
@@ -64,9 +66,11 @@ pub(super) struct SimNode {
     pub(super) is_damaged: bool,
     /// Whether disk errors were injected. The member may then halt, or fail to open several times.
     pub(super) has_io_faults: bool,
-    /// Whether a disk of this machine was ever damaged, failed a read, or had its files set aside.
+    /// Whether reads of values may fail, because a disk of this machine was once damaged, failed a
+    /// read, or had its files set aside.
     pub(super) may_fail_reads: bool,
-    /// The latest error with which the installed release has stopped because of a format.
+    /// The most recent error with which the installed release stopped because it does not support a
+    /// format.
     pub(super) format_error: Option<String>,
 }
 
@@ -98,9 +102,9 @@ pub(super) struct RunningProcess {
     pub(super) writing: Option<Vec<LogWrite>>,
     /// The time at which the disk received the batch in `writing`.
     pub(super) writing_since: u64,
-    /// Whether the replica was informed that the disk takes too long.
+    /// Whether the core has been told that the current write takes too long.
     pub(super) is_write_overdue: bool,
-    /// Whether the replica was informed that the disk is full.
+    /// Whether the core has been told that the disk is full.
     pub(super) is_disk_full: bool,
     /// The time at which to check a full disk for free space again.
     pub(super) space_check_at: u64,
@@ -122,9 +126,9 @@ pub(super) struct OutputQueues {
     /// The index up to which the log may release its entries.
     pub(super) release: Option<Index>,
     pub(super) jobs: VecDeque<Output>,
-    /// The reads of values, which end in any order.
+    /// The pending reads of values from the disk. They may complete in any order.
     pub(super) value_reads: Vec<Output>,
-    /// The number of reads in `value_reads` whose end is not scheduled yet.
+    /// The number of reads in `value_reads` whose completion is not scheduled yet.
     pub(super) new_value_reads: usize,
     pub(super) sends: Vec<OutgoingEnvelope>,
     pub(super) searches: Vec<OutgoingSearch>,
@@ -180,9 +184,10 @@ impl SimNode {
         self.config = config.vfs(Arc::new(self.disk.clone()));
     }
 
-    /// Notes that reads may fail from now on, if the job that is about to run sets the files aside.
+    /// Sets `may_fail_reads` if the job that is about to run sets the old member's files aside.
     ///
-    /// The state of the former member then stays in memory, but has lost its history files.
+    /// Reads can fail after that job, because the old member's state stays in memory but its
+    /// history files are gone.
     pub(super) fn prepare_for_job(&mut self) {
         let old_files = self.running_plan().map(|plan| &plan.old_files);
         if matches!(old_files, Some(OldFiles::SetAside { .. })) {

@@ -75,7 +75,8 @@ impl ScriptArgs<'_> {
 
 /// A session that a script has opened and not ended.
 struct OpenSession {
-    /// The number of the call that opened the session, by which the script refers to it.
+    /// The number of the call that opened the session. The script refers to the session by this
+    /// number.
     number: u64,
     session: Session,
 }
@@ -120,7 +121,7 @@ impl ClusterScript {
         Ok(self.cluster()?.position(name)?)
     }
 
-    /// Returns the positions of these members, or of all members if there are no names.
+    /// Returns the positions of the members in `names`, or of all members if `names` is empty.
     fn members(&self, names: &[String]) -> ScriptResult<Vec<usize>> {
         if names.is_empty() {
             return Ok((0..self.world()?.lock().machines.len()).collect());
@@ -172,7 +173,7 @@ impl ClusterScript {
                 .max_request_bytes((max_message_bytes - 4096).min(960 << 10))
                 .segment_bytes(1 << 16)
                 .max_pinned_revisions(max_pinned)
-                // The messages of state checks would hide the messages that a script is about.
+                // Disable state checks, because their messages would clutter the script's output.
                 .state_check_interval(Duration::ZERO);
             config = set_if_given(config, retain_revisions, Config::retain_revisions);
             config = set_if_given(config, retain_time, Config::retain_time);
@@ -321,7 +322,7 @@ impl ClusterScript {
         Ok(false)
     }
 
-    /// Delivers the held vote requests and responses, until they cause no further ones.
+    /// Delivers the held vote requests and responses, and repeats until no more are held.
     fn deliver_votes(&mut self) -> ScriptResult {
         loop {
             let mut delivered = 0;
@@ -420,7 +421,8 @@ fn scripts() {
     let mut failed = Vec::new();
     for path in &paths {
         let mut script = ClusterScript::default();
-        // The call panics if the output differs. Catch this, so that the other scripts run too.
+        // `goldenscript::run` panics if the output differs from the expected output. Catch the
+        // panic, so that the other scripts run too.
         match catch_unwind(AssertUnwindSafe(|| goldenscript::run(&mut script, path))) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {

@@ -22,8 +22,8 @@ use quorate::internals::Instant;
 pub(super) struct Simulation {
     pub(super) world: Mutex<World>,
     pub(super) tasks: Tasks,
-    /// The tasks that run clients and carry their links (`transport.rs`). Users do not see these
-    /// tasks, and `Cluster::settle` does not end them.
+    /// The internal tasks that run clients and move the bytes of their links (`transport.rs`).
+    /// Users do not see these tasks, and `Cluster::settle` does not end them.
     pub(super) background: Tasks,
     /// Whether the simulation is running, which means that the caller is a simulated task.
     running: AtomicBool,

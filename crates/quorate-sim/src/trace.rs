@@ -36,7 +36,7 @@ pub(super) enum TraceEvent {
         to: usize,
         envelope: Bytes,
     },
-    /// A probe or an answer is sent.
+    /// A probe (a message with which a node searches for its cluster) or its answer is sent.
     Searched {
         from: usize,
         to: usize,
@@ -108,7 +108,8 @@ pub(super) struct Trace {
     lines: Option<Vec<String>>,
 }
 
-/// What the event log needs in order to name a member, and to decode the envelopes to it.
+/// The data that the event log needs to print a member's name and to decode the envelopes sent to
+/// that member.
 #[derive(Debug)]
 struct TracedMember {
     name: String,
@@ -151,7 +152,7 @@ impl Trace {
         self.members.get(node).map(|member| member.address)
     }
 
-    /// Returns the reason for the member's latest halt, if that is among the recent events.
+    /// Returns why `member` last halted, if that halt is still among the recent events.
     #[cfg(feature = "selftest")]
     pub(super) fn halt_reason(&self, member: usize) -> Option<String> {
         self.last.iter().rev().find_map(|(_, event)| match event {
@@ -183,7 +184,8 @@ impl Trace {
         self.last.push_back((at, event));
     }
 
-    /// Returns the text of all events if they are kept, and otherwise of the last events.
+    /// Returns the text of all events if `keep_all` was called, and otherwise the text of the
+    /// recent events.
     pub(super) fn kept_lines(&self) -> Vec<String> {
         if let Some(lines) = &self.lines {
             return lines.clone();

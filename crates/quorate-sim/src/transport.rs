@@ -1,6 +1,7 @@
 //! The background tasks of clients.
 //!
-//! One task replaces the thread of each client, and one task carries each end of a link.
+//! Each client has one task that stands in for its thread. Each end of a link has one task that
+//! moves its bytes.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Weak};
@@ -98,8 +99,8 @@ fn open_link(shared: &Arc<Simulation>, position: usize, link: Link) {
     }
 }
 
-/// Connects a client to the machine of a link. Returns the number of the connection and the server
-/// at its other end, or `None` if no member runs there.
+/// Connects a client to the machine that `link` targets. Returns the connection's number and the
+/// member's server, or `None` if no member runs on that machine.
 fn dial(world: &mut World, client: usize, link: &Link) -> Option<(u64, ClientServer)> {
     let World { cx, machines, clients, connections, .. } = world;
     let in_use = machines.positions_in_use();
@@ -110,7 +111,8 @@ fn dial(world: &mut World, client: usize, link: &Link) -> Option<(u64, ClientSer
     Some((connection, server))
 }
 
-/// Carries the bytes of one end of a link, as [`Link`] requires of a transport.
+/// Acts as the transport for one end of a [`Link`]: moves bytes between the link and its simulated
+/// socket.
 struct LinkCarrier {
     shared: Weak<Simulation>,
     socket: SocketId,
@@ -147,7 +149,8 @@ impl LinkCarrier {
             }
         };
 
-        // The idle timeout of a link is zero only after the link has caught a panic.
+        // Detect a panic inside the link. The link catches the panic, and only then has an idle
+        // timeout of zero.
         let has_panicked = self.link.idle_timeout().is_zero();
         let mut world = shared.world.lock();
         if has_panicked {
@@ -210,7 +213,8 @@ impl LinkCarrier {
     }
 }
 
-/// Wakes a task at a time that changes often, with few events in the queue.
+/// Wakes a task at a deadline that changes often, without adding an event to the queue for every
+/// change.
 #[derive(Default)]
 struct TaskAlarm {
     /// The times of the events that will wake the task, latest first.

@@ -28,9 +28,8 @@
 //!
 //! [`World`] takes the next event from the queue, and passes it to a component or a handler.
 //!
-//! A recorded seed repeats its run only while all random numbers are drawn, and all events are
-//! scheduled, in the same order. Even a number that is drawn and then not used is part of that
-//! order.
+//! A seed reproduces a recorded run only as long as the code draws all random numbers and schedules
+//! all events in the same order. This includes random numbers that are drawn but not used.
 
 mod checkers;
 mod clients;
@@ -114,7 +113,8 @@ pub(super) struct World {
 pub(super) struct ProcessSettings {
     pub(super) watch_limits: WatchLimits,
     pub(super) machine_limits: MachineLimits,
-    /// Which reads find their bytes in the page cache: one bit for each read, repeated.
+    /// A bit pattern that selects which reads hit the page cache. Each read uses the next bit, and
+    /// the pattern repeats.
     pub(super) cached_reads: u64,
 }
 
@@ -123,7 +123,8 @@ pub(super) struct ProcessSettings {
 pub(super) struct WatchLimits {
     /// The limits on a single read by a watcher, or `None` to use the production limits.
     pub(super) step: Option<ReadStep>,
-    /// The maximum number of records, and of watchers, to examine in one round of notifications.
+    /// The maximum number of records, and the maximum number of watchers, that one round of
+    /// notifications examines.
     pub(super) notify_budget: usize,
 }
 
@@ -270,7 +271,8 @@ impl World {
         self.machines.set_alarm(&mut self.cx, position, wake_at);
     }
 
-    /// Runs a snapshot job at its scheduled end, unless the member is blocked or crashes in it.
+    /// Runs a snapshot job when its scheduled completion time arrives. Postpones the job if the
+    /// process is paused or the disk is stalled. The process may also crash during the job.
     fn on_job_done(&mut self, position: usize) {
         let blocked_until = self.machines[position].blocked_until();
         if self.cx.now < blocked_until {
@@ -336,7 +338,7 @@ impl World {
         self.checkers.on_disk_damaged(&mut self.machines[position]);
     }
 
-    /// Returns the time of the own clock of a member or a client.
+    /// Returns the current reading of a member's or a client's own clock.
     pub(super) fn local_now(&self, position: usize) -> Instant {
         let clock = match self.machines.get(position) {
             Some(node) => node.clock,

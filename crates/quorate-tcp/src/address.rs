@@ -48,7 +48,7 @@ impl<'a> AddressPart<'a> {
         host.trim_start_matches('[').trim_end_matches(']') // an IPv6 address
     }
 
-    /// Returns the TLS for a connection to this entry, or `None` for plain text.
+    /// Returns the TLS settings for a connection to this entry, or `None` for plain text.
     ///
     /// The scheme can always demand TLS. It can turn TLS off, or name a socket file, only if
     /// `allows_plain` is set.
@@ -58,7 +58,8 @@ impl<'a> AddressPart<'a> {
         allows_plain: bool,
     ) -> io::Result<Option<&Tls>> {
         let Self { scheme, location } = self;
-        // A stranger can claim any address, so a transport dials files only if its user wants that.
+        // An unknown node can claim any address, including a local socket file. So connect to
+        // socket files only if `allows_plain` is set.
         if self.is_unix() && !allows_plain {
             return Err(invalid_data(format!("{scheme}://{location} is a file: use HOST:PORT")));
         }

@@ -1,4 +1,4 @@
-//! Checks whether a member answers at a new address, before its former one is removed.
+//! Checks that a member answers at its new address, before its old address is removed.
 
 use std::io;
 
@@ -24,9 +24,11 @@ impl AddressCheck {
         Self { known: KnownPeer::new(peer, &system_lookup()), tls }
     }
 
-    /// Succeeds if the member accepts the member `own` at one of the entries of its address.
+    /// Succeeds if the member is reachable at an entry of its address, and accepts a connection
+    /// from the member `own`.
     ///
-    /// A success replaces the connection of the bulk lane, so the transport of `own` reconnects.
+    /// A successful check displaces `own`'s existing bulk-lane connection to that member, so
+    /// `own`'s transport has to reconnect.
     ///
     /// # Errors
     ///

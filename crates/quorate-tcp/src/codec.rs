@@ -17,9 +17,10 @@
 //! the connection. The text begins with the byte 1 if the member is just not at this address now,
 //! which is normal while members move or are replaced.
 //!
-//! If the hello of the urgent lane names another member, the receiver sends a frame with a zero
-//! byte and a text before the first ping. It still delivers the envelopes, because it may have
-//! replaced that member. The sender soon closes the connection, because its address may be wrong.
+//! If a hello on the urgent lane is addressed to another member, the receiver first sends a frame
+//! with a zero byte and a text, and then the first ping. The receiver still delivers the envelopes,
+//! because it may have replaced that member. The sender soon closes the connection, because it may
+//! have dialed an outdated address.
 //!
 //! A connection can carry one message of the search instead, and then ends:
 //!
@@ -38,20 +39,23 @@ use quorate::{ClusterId, Format, FormatRange, Lane, NodeId};
 
 const MAGIC: &[u8; 7] = b"quorate";
 
-/// The range of this release in a hello. The layout of a hello is the same in all formats.
+/// The oldest and the newest format that this release supports, as sent in a hello. The layout of a
+/// hello is the same in all formats.
 const FORMATS: [u8; 2] =
     [FormatRange::SUPPORTED.oldest().get(), FormatRange::SUPPORTED.newest().get()];
 
 /// The start of a [`SearchHello`]. No [`Hello`] begins like this.
 pub(crate) const SEARCH_MAGIC: &[u8] = b"quorate?";
 
-/// The start of the reason for a rejection that needs no action of a person.
+/// The prefix of a rejection that only means that the wanted member is not at this address now. It
+/// needs no action from an operator.
 pub(crate) const ABSENT_RECEIVER: &[u8] = b"\x01";
 
-/// The start of the frame that accepts a connection although its hello names another receiver.
+/// The prefix of the frame with which a node accepts a connection whose hello was addressed to
+/// another node.
 pub(crate) const OTHER_RECEIVER: &[u8] = b"\0";
 
-/// The size of the length of a frame.
+/// The size of a frame's length prefix.
 const LENGTH_BYTES: usize = 4;
 
 /// The maximum size of a hello, and of the reason for a rejection.
@@ -71,7 +75,8 @@ pub(crate) enum DecodedFrame {
 
 /// Removes the next frame from the start of the buffer.
 ///
-/// The payload is a copy. An envelope that the node keeps therefore does not keep the buffer.
+/// The payload is copied, so that an envelope that the node retains does not keep the whole buffer
+/// alive.
 ///
 /// # Errors
 ///
@@ -83,7 +88,7 @@ pub(crate) fn decode_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Resul
     let length = u32::from_le_bytes(*start) as usize;
     if length > max_bytes {
         let hint = match start {
-            // An alert or a handshake record.
+            // These bytes begin a TLS alert or a TLS handshake record.
             [0x15 | 0x16, 3, _, _] => ": the other side seems to use TLS",
             b"GET " | b"POST" | b"HTTP" => ": the other side seems to use HTTP",
             _ => "",
@@ -99,7 +104,7 @@ pub(crate) fn decode_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Resul
     Ok(DecodedFrame::Complete(payload))
 }
 
-/// Returns the length of a frame in its encoding, or `None` if the payload is 4 GiB or larger.
+/// Encodes the length prefix for `payload`. Returns `None` if the payload is 4 GiB or larger.
 pub(crate) fn encode_length(payload: &[u8]) -> Option<[u8; LENGTH_BYTES]> {
     u32::try_from(payload.len()).ok().map(u32::to_le_bytes)
 }
@@ -153,7 +158,7 @@ impl Hello {
     }
 }
 
-/// The first frame of a connection for the search: the name and the address that the sender claims.
+/// The first frame of a search connection, with the name and the address that the sender claims.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SearchHello {
     pub(crate) name: String,

@@ -8,8 +8,9 @@ use tokio::sync::oneshot;
 
 /// A limited number of connections.
 ///
-/// A new connection is always admitted, because idle ones must not lock out the members. It
-/// replaces one of the machine that has the most, so a busy machine displaces only its own.
+/// A new connection is always admitted, because idle connections must not lock out the members. At
+/// the limit, it displaces a connection from the IP address that has the most, so a busy machine
+/// displaces only its own connections.
 pub(crate) struct ConnectionLimit {
     /// The connections, the oldest first.
     open: Mutex<Vec<OpenConnection>>,
@@ -20,8 +21,9 @@ struct OpenConnection {
     remote: SocketAddr,
     /// Dropping this sender ends the connection.
     ///
-    /// Dropping the task of the connection instead could deadlock. The drop waits while the task is
-    /// polled, and that poll may be dropping the transport, which waits for the current task.
+    /// Dropping the connection's task instead could deadlock. That drop waits for the task's
+    /// current poll. The poll may itself be dropping the transport, which waits for the task that
+    /// is calling `add`.
     end: oneshot::Sender<()>,
 }
 
@@ -32,8 +34,8 @@ impl ConnectionLimit {
 
     /// Adds a connection, which counts until the receiver of `end` is dropped.
     ///
-    /// If there are too many, this ends the oldest one of the IP address that has the most, and
-    /// returns its address.
+    /// If the limit is exceeded, this ends the oldest connection from the IP address that has the
+    /// most connections, and returns its remote address.
     pub(crate) fn add(&self, remote: SocketAddr, end: oneshot::Sender<()>) -> Option<SocketAddr> {
         let mut open = self.open.lock();
         open.retain(|connection| !connection.end.is_closed());

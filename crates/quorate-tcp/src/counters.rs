@@ -10,14 +10,16 @@ use quorate::Lane;
 
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
-    /// By the name of the other member. The publisher removes the entries that are no longer used.
+    /// The counters for each member name and lane. The metrics publisher removes entries that are
+    /// no longer used.
     pub(crate) lanes: Mutex<BTreeMap<(String, Lane), Arc<LaneCounters>>>,
     /// Incoming connections that were rejected.
     pub(crate) rejected_connections: AtomicU64,
 }
 
 impl Counters {
-    /// Returns the counters of a lane to and from a member. `peer` is empty if it has no name here.
+    /// Returns the counters for one lane to and from the member named `peer`. The name is empty for
+    /// a node that is not in the member list.
     pub(crate) fn lane(&self, peer: &str, lane: Lane) -> Arc<LaneCounters> {
         if !cfg!(feature = "metrics") {
             return Arc::default();
@@ -35,12 +37,13 @@ pub(crate) struct LaneCounters {
     pub(crate) received_bytes: AtomicU64,
     /// Envelopes that were dropped because the queue was full or there was no connection.
     pub(crate) dropped_envelopes: AtomicU64,
-    /// The longest round trip since the last one was published.
+    /// The longest round-trip time since the metrics were last published.
     pub(crate) round_trip: Mutex<Option<Duration>>,
 }
 
 impl LaneCounters {
-    /// Keeps the longer round trip, because several pongs arrive at once after a stall.
+    /// Records a round-trip time, and keeps only the maximum. After a stall, several pongs arrive
+    /// at once, and the last of them would hide the delay.
     pub(crate) fn add_round_trip(&self, time: Option<Duration>) {
         let mut longest = self.round_trip.lock();
         *longest = time.max(*longest);

@@ -18,7 +18,7 @@ use crate::tls::{PeerCertificate, Tls, names_of};
 
 /// The time limit for connecting to one address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time limit for each later step.
+/// The time limit for each step after the socket is connected, such as the TLS handshake.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An outgoing connection on which both sides have accepted the certificates.
@@ -28,11 +28,12 @@ pub(crate) struct DialedConnection {
     pub(crate) certificate: Option<PeerCertificate>,
 }
 
-/// The node whose certificate a connection accepts.
+/// Which node an outgoing connection expects, and so which certificates it accepts.
 #[derive(Clone, Copy)]
 pub(crate) enum ExpectedNode<'a> {
     Member(&'a Peer),
-    /// Any node with a trusted certificate. The handshake names `host`, for proxies.
+    /// Any node with a trusted certificate. `host` is sent as the TLS server name, which proxies
+    /// may need.
     Any {
         host: &'a str,
     },
@@ -40,8 +41,8 @@ pub(crate) enum ExpectedNode<'a> {
 
 /// Connects to a member, and sends it the hello.
 ///
-/// If another node accepts the connection, this fails, and stores the connection in
-/// `other_receiver`.
+/// If a node with a different id accepts the connection, the call fails, but stores the open
+/// connection in `other_receiver`.
 pub(crate) async fn greet(
     target: &SocketTarget,
     tls: Option<&Tls>,
@@ -121,7 +122,8 @@ async fn limit_step<T>(
     Err(io::Error::new(error.kind(), format!("{name} {address}: {error}")))
 }
 
-/// Returns an error if the other node has sent the reason for a rejection.
+/// Checks a frame from the receiving node. An empty frame means acceptance; any other frame holds a
+/// rejection reason, which is returned as an error.
 pub(crate) fn check_accepted(frame: &Bytes) -> io::Result<()> {
     if frame.is_empty() {
         return Ok(());
@@ -137,9 +139,10 @@ pub(crate) fn is_refusal(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::ConnectionRefused
 }
 
-/// Returns whether one of the two nodes has rejected the other one, which a person must resolve.
+/// Returns whether one node has rejected the other, which an operator must resolve.
 ///
-/// The system reports a rule of a firewall as `PermissionDenied` too.
+/// A firewall rule can count as a rejection too, because the system reports it as
+/// `PermissionDenied`.
 pub(crate) fn is_rejection(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidData)
 }

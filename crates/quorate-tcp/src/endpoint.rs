@@ -18,7 +18,8 @@ use crate::resolver::{HostResolver, NameLookup, ResolvedHost, system_lookup};
 use crate::socket::SocketTarget;
 use crate::tls::Tls;
 
-/// The node, as far as the transport uses it. The tests replace it.
+/// The part of the node's interface that the transport uses. Tests substitute their own
+/// implementation.
 pub(crate) trait NodeInbox: Send + Sync {
     fn id(&self) -> NodeId;
 
@@ -54,7 +55,8 @@ impl NodeInbox for Inbox {
     }
 
     fn deliver(&self, from: NodeId, envelope: Bytes) -> bool {
-        // The node counts the envelopes that it rejects for other reasons.
+        // Only a halt matters here. If the node rejects an envelope for another reason, it counts
+        // that itself.
         !Self::deliver(self, from, envelope).is_err_and(|error| error.is_halted())
     }
 
@@ -83,13 +85,14 @@ impl NodeInbox for Inbox {
 #[derive(Debug)]
 pub(crate) struct KnownPeer {
     pub(crate) peer: Peer,
-    /// The resolver of each entry of the address.
+    /// One resolver for each comma-separated entry of the member's address.
     pub(crate) hosts: Vec<Arc<HostResolver>>,
     pub(crate) outage: Mutex<PeerOutage>,
-    /// The current incoming connection of each lane. It ends when its sender is dropped.
+    /// A handle to each lane's current incoming connection. Dropping the `Sender` ends that
+    /// connection.
     pub(crate) accepted: Mutex<BTreeMap<Lane, oneshot::Sender<()>>>,
-    /// The IP address from which the member has last connected. Each connection notifies the
-    /// subscribers, because it shows that the member runs.
+    /// The IP address from which the member last connected. Every new incoming connection notifies
+    /// the subscribers, because it shows that the member is running.
     pub(crate) has_connected: watch::Sender<Option<IpAddr>>,
 }
 
@@ -112,9 +115,11 @@ impl KnownPeer {
         parts(&self.peer.address).zip(self.hosts.iter().map(Arc::as_ref)).collect()
     }
 
-    /// Resolves an entry. If that fails, adds the IP address from which the member has connected.
+    /// Resolves `part`, one entry of the member's address. If the lookup fails or is slow, adds the
+    /// IP address from which the member last connected.
     ///
-    /// A member that restarts while the name server is dead knows no other address.
+    /// That fallback is the only address that this node knows if it restarted while the name server
+    /// was down.
     pub(crate) async fn targets(
         &self,
         part: AddressPart<'_>,
@@ -140,7 +145,8 @@ pub(crate) struct PeerOutage {
     pub(crate) logged: LoggedReasons,
 }
 
-/// The ids with which this node introduces itself. They change when it founds, joins or heals.
+/// The ids with which this node introduces itself. They change when it creates or joins a cluster,
+/// or replaces its damaged data (heals).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OwnIds {
     /// 0 while the node knows no cluster.
@@ -151,13 +157,13 @@ pub(crate) struct OwnIds {
 /// The members, as the node has last announced them.
 #[derive(Debug)]
 pub(crate) struct PeerTable {
-    /// If these change, all entries of `known` are replaced.
+    /// This node's own ids. If they change, all entries of `known` are replaced.
     pub(crate) own: OwnIds,
     /// The other members. An entry is replaced if the name or the address of its member changes.
     pub(crate) known: BTreeMap<NodeId, Arc<KnownPeer>>,
 }
 
-/// The sender of an incoming connection, and the entry that its certificate was compared with.
+/// The sender of an incoming connection, and the member list entry against which it was checked.
 pub(crate) struct CheckedSender {
     pub(crate) hello: Hello,
     /// The ids of this member at the time of the check.
@@ -167,7 +173,8 @@ pub(crate) struct CheckedSender {
 }
 
 impl CheckedSender {
-    /// Returns whether the check of the sender still applies to these members.
+    /// Returns whether the sender's check is still valid: neither this node's ids nor the sender's
+    /// entry in `peers` have changed since.
     pub(crate) fn is_current(&self, peers: Option<&PeerTable>) -> bool {
         peers.is_some_and(|peers| {
             let current = peers.known.get(&self.hello.from).map(Arc::as_ptr);
@@ -182,7 +189,7 @@ pub(crate) struct Endpoint {
     pub(crate) inbox: Box<dyn NodeInbox>,
     pub(crate) lookup: NameLookup,
     pub(crate) tls: Option<Tls>,
-    /// Whether `http` and `unix` URLs are reached in plain text, although there is `tls`.
+    /// Whether connections to `http` and `unix` URLs use plain text even if `tls` is set.
     pub(crate) allows_plain: bool,
     /// `None` until the node has announced the members.
     pub(crate) peers: watch::Sender<Option<PeerTable>>,
@@ -203,8 +210,8 @@ impl Endpoint {
         }
     }
 
-    /// Returns the current ids. The two reads are consistent only during a call from the node to
-    /// the transport.
+    /// Returns this node's current cluster id and node id. They are read separately, so they are
+    /// only certain to match while the node is calling the transport.
     pub(crate) fn own_ids(&self) -> OwnIds {
         OwnIds { cluster: self.inbox.cluster(), node: self.inbox.id() }
     }

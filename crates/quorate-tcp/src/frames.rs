@@ -23,7 +23,7 @@ use crate::codec::{DecodedFrame, decode_frame, encode_length, invalid_data};
 use crate::queue::QueueReceiver;
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// How many pings without a pong each side remembers.
+/// The maximum number of unanswered pings that each side remembers.
 pub(crate) const MAX_PENDING_PINGS: usize = 64;
 /// The silence after which the other side is considered dead.
 const MAX_SILENCE: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Self { input, buffer: BytesMut::new(), max_frame_bytes }
     }
 
-    /// Returns the input, without the data that was read from it already.
+    /// Returns the underlying reader, and discards any buffered data.
     pub(crate) fn into_input(self) -> R {
         self.input
     }
@@ -91,7 +91,7 @@ pub(crate) async fn write_frame(
 
 /// Sends the envelopes of a queue until it is closed or the connection breaks.
 ///
-/// It also sends a pong for each item of `pings`, before the envelopes that wait.
+/// It also sends a pong for each item of `pings`. Pongs go ahead of queued envelopes.
 pub(crate) async fn send_queue(
     queue: &mut QueueReceiver,
     mut pings: mpsc::Receiver<()>,
@@ -120,7 +120,7 @@ pub(crate) async fn send_queue(
     }
 }
 
-/// The times of the pings on a connection that have no pong yet, the newest first.
+/// The send times of a connection's unanswered pings, the newest first.
 #[derive(Debug, Default)]
 pub(crate) struct PendingPings(Mutex<VecDeque<Instant>>);
 
@@ -148,7 +148,7 @@ impl PendingPings {
         times.push_front(Instant::now());
     }
 
-    /// Returns the round trip of the oldest ping, whose pong has arrived.
+    /// Matches an arriving pong with the oldest unanswered ping, and returns the round-trip time.
     pub(crate) fn on_pong(&self) -> Option<Duration> {
         self.0.lock().pop_back().map(|sent_at| sent_at.elapsed())
     }

@@ -26,20 +26,21 @@ use crate::socket::Socket;
 use crate::tls::{PeerCertificate, Tls, wait_for_distrust};
 use crate::transport::PeerListener;
 
-/// The time limit for a new connection to identify its node, and then for a message of the search.
+/// The time limit for a new connection to identify its node. A search connection then gets the same
+/// time again to deliver its message.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of connections that have not identified their node yet: both lanes, a probe
-/// and an answer from each member of the largest cluster.
+/// The maximum number of connections that have not identified their node yet. It allows four for
+/// each member of the largest cluster: two lanes, a probe and an answer to a probe.
 const MAX_HANDSHAKES: usize = 128;
-/// The maximum number of connections from nodes that are not in the list of the members: both lanes
-/// of the largest cluster.
+/// The maximum number of connections from nodes that are not in the member list. It allows two
+/// lanes for each member of the largest cluster.
 const MAX_UNLISTED: usize = 64;
-/// The maximum number of identified connections whose message of the search has not arrived yet.
+/// The maximum number of search connections that have sent their hello, but not yet their message.
 const MAX_SEARCHES: usize = 64;
-/// The pause after an error of the operating system, such as too many open files.
+/// The pause after `accept` fails, for example because there are too many open files.
 pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// How often an open connection in plain text checks that this member still accepts it.
-/// The interval is short in unit tests, which wait for the check.
+/// How often an open plain-text connection checks that this member still allows plain text. The
+/// interval is short in unit tests, which wait for the check.
 const PLAIN_CHECK_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 1_000 });
 
 /// The incoming connections of a node.
@@ -50,11 +51,11 @@ pub(crate) struct Incoming {
     logged_rejections: RecentReasons,
     /// The connections of nodes that are not in the list of the members.
     unlisted: ConnectionLimit,
-    /// The connections of the search. They have their own limit, so that after the first frame a
-    /// search connection and a connection of a member cannot displace each other.
+    /// The connections that carry a search message. They have their own limit, so that once
+    /// identified, they and the members' connections cannot displace each other.
     searches: ConnectionLimit,
-    /// Whether the node has halted. Its member may then start elsewhere, so the other members must
-    /// not stay connected to the halted node.
+    /// Whether the node has halted. All connections then close, because the member may be restarted
+    /// elsewhere and the other members must not stay connected to the halted node.
     has_halted: watch::Sender<bool>,
 }
 
@@ -62,7 +63,7 @@ pub(crate) struct Incoming {
 enum IdentifiedSender {
     /// The sender sends the envelopes of a lane.
     Member(CheckedSender),
-    /// The sender sends one message of the search.
+    /// The sender sends a single search message.
     Search(SearchHello),
 }
 
@@ -76,10 +77,11 @@ struct IdentifiedConnection {
 
 /// The reason why a connection is not accepted.
 enum HandshakeFailure {
-    /// TLS has failed, and has told the other side with an alert.
+    /// The TLS handshake has failed. The other side was already informed by a TLS alert.
     Tls(io::Error),
     Rejected(io::Error),
-    /// The sender wants a member that is not here. That is normal, and only the sender logs it.
+    /// The sender wants to reach a member that is not at this address. That is normal, so only the
+    /// sender logs it.
     AbsentReceiver(String),
 }
 
@@ -126,8 +128,9 @@ impl Incoming {
                     }
                     let incoming = Arc::clone(&self);
                     tasks.push(ScopedTask::spawn(&runtime, async move {
-                        // The `select!` drops `replaced` when it ends. After that, the connection
-                        // no longer counts as a handshake.
+                        // `replaced` fires if a newer connection displaces this handshake. The
+                        // `select!` drops it on completion, and the connection then no longer
+                        // counts toward the handshake limit.
                         let identified = tokio::select! {
                             identified = incoming.identify(socket, remote, uses_tls) => identified,
                             _ = replaced => return,
@@ -157,7 +160,8 @@ impl Incoming {
             }
         }
         drop(listener);
-        // The tasks end by themselves. Dropping them could deadlock: see `ConnectionLimit`.
+        // Wait forever instead of returning, which would drop `tasks` and could deadlock (see
+        // `ConnectionLimit`). The tasks end by themselves.
         std::future::pending::<()>().await;
     }
 
@@ -215,8 +219,9 @@ impl Incoming {
         uses_tls: bool,
     ) -> Result<IdentifiedSender, HandshakeFailure> {
         if uses_tls {
-            // The other side waits for this empty frame. If it sent its hello at once, it could
-            // miss the TLS alert that rejects its certificate.
+            // Send an empty frame to confirm the other side's certificate. The other side waits for
+            // it before sending its hello; otherwise it could miss a TLS alert that rejects the
+            // certificate.
             write_frame(writer, &[]).await?;
             writer.flush().await?;
         }
@@ -243,10 +248,12 @@ impl Incoming {
         Ok(IdentifiedSender::Member(sender))
     }
 
-    /// Fails if this member listens with TLS, and its address has no `http` or `unix` URL.
+    /// Fails if this member must reject plain text: it listens with TLS, and its address has no
+    /// `http` or `unix` URL.
     ///
-    /// A connection in plain text proves nothing, and can claim to be any member. A listener that
-    /// remains from a change to TLS would therefore leave the whole cluster open.
+    /// A plain-text connection is not authenticated, and can claim to be any member. Without this
+    /// check, a plain-text listener left over from a migration to TLS would expose the whole
+    /// cluster.
     fn check_plain(&self) -> io::Result<()> {
         if !self.listens_with_tls
             || parts(&self.endpoint.inbox.address()).any(AddressPart::is_plain)
@@ -293,14 +300,15 @@ impl Incoming {
                 hello.from, hello.cluster, own.cluster
             ));
         }
-        // A hello for another id is accepted on the urgent lane, because a member that was down may
-        // know only the former ids. The exception is a hello from this member, which reaches itself
-        // after it has taken over the address of another member.
+        // Reject a hello that is addressed to another id, except on the urgent lane: a member that
+        // was down may know only former ids. Even on that lane, reject a hello from this member
+        // itself, which happens after it has taken over another member's address.
         if hello.to != own.node && (hello.lane == Lane::Bulk || hello.from == own.node) {
             let text = self.describe_wrong_receiver(&hello, own.node);
             return Err(HandshakeFailure::AbsentReceiver(text));
         }
-        // This member is not in its own list, but it is not a stranger either.
+        // Reject a sender with this member's own id. That id is not in `peers.known`, so the sender
+        // would otherwise pass as an unlisted node.
         if hello.from == own.node {
             return rejected(format!("the other side has the id of this member: {}", hello.from));
         }
@@ -322,8 +330,9 @@ impl Incoming {
 
     /// Delivers the envelopes of a node until the connection ends.
     ///
-    /// The connection also ends if the member opens another one for the same lane, or if the check
-    /// of the sender no longer applies. The sender then reconnects, and is checked again.
+    /// The connection also ends if the member opens a new connection for the same lane, or if the
+    /// member list changes so that the sender's check is outdated. The sender then reconnects, and
+    /// is checked again.
     async fn serve(
         &self,
         sender: CheckedSender,
@@ -334,7 +343,8 @@ impl Incoming {
         reader.max_frame_bytes = self.endpoint.max_message_bytes;
         let (current, replaced) = oneshot::channel();
         if let Some(known) = sender.known.as_ref().filter(|_| sender.own.node == sender.hello.to) {
-            // A member uses one connection for each lane, so it has lost the previous one.
+            // Replace the lane's previous connection, which ends it. A member uses only one
+            // connection per lane, so it has already lost the old connection.
             known.accepted.lock().insert(sender.hello.lane, current);
             known.has_connected.send_replace(Some(remote.ip()));
         } else if let Some(oldest) = self.unlisted.add(remote, current) {
@@ -347,12 +357,14 @@ impl Incoming {
         let deliver = async {
             loop {
                 let envelope = reader.next().await?;
-                // One read can contain many envelopes, and each of them can change the members.
+                // Recheck the sender before each envelope. One read can contain many envelopes, and
+                // delivering any of them can change the member list.
                 if !sender.is_current(self.endpoint.peers.borrow().as_ref()) {
                     return Ok(());
                 }
                 if envelope.is_empty() {
-                    // In the bulk lane, a pong can wait for the chunks of a snapshot.
+                    // An empty frame is a pong. Measure the round trip only on the urgent lane,
+                    // because on the bulk lane a pong can queue behind snapshot chunks.
                     let is_urgent = sender.hello.lane == Lane::Urgent;
                     counters.add_round_trip(pings.on_pong().filter(|_| is_urgent));
                 } else {
@@ -387,7 +399,8 @@ impl Incoming {
         }
     }
 
-    /// Delivers the one message of a connection of the search, and confirms or rejects it.
+    /// Serves a search connection: delivers its single message, and confirms or rejects that
+    /// message.
     async fn serve_search(
         &self,
         sender: SearchHello,
@@ -449,7 +462,7 @@ impl Incoming {
                 (None, Some(encode_reason(ABSENT_RECEIVER, text)))
             }
         };
-        // Port scanners and health checks only connect and disconnect.
+        // Do not log a plain disconnect, which port scanners and health checks cause.
         if let Some(error) = error.filter(|error| !is_disconnect(error)) {
             self.reject(remote, &error.to_string());
         }
@@ -458,7 +471,8 @@ impl Incoming {
                 write_frame(&mut connection, &frame).await?;
             }
             connection.shutdown().await?;
-            // If there were unread data, the operating system would discard what was sent last.
+            // Read the connection to its end. Closing it with unread input would make the operating
+            // system discard the data that was just sent.
             copy(&mut connection, &mut sink()).await
         };
         // If this fails, the other side sees only a closed connection.
@@ -484,7 +498,7 @@ pub(crate) fn is_disconnect(error: &io::Error) -> bool {
     matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof)
 }
 
-/// Returns the frame with the reason for a rejection, which is cut off if it is too long.
+/// Encodes `prefix` and a rejection `reason` as a frame payload, truncated to the size limit.
 fn encode_reason(prefix: &[u8], reason: &str) -> Vec<u8> {
     prefix.iter().copied().chain(reason.bytes()).take(MAX_HANDSHAKE_BYTES).collect()
 }

@@ -1,4 +1,4 @@
-//! Logs events although the `tracing` subscriber may panic, and limits repeated events.
+//! Logging that survives a panic of the `tracing` subscriber, and rate limits for repeated events.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -24,7 +24,8 @@ pub(crate) fn log_event(event: impl FnOnce()) {
     let _ = catch_unwind(AssertUnwindSafe(event));
 }
 
-/// Limits an event that strangers can cause to ten in a minute, so that they cannot fill the log.
+/// A rate limit of ten log events a minute, for events that unauthenticated peers can trigger. It
+/// keeps them from flooding the log.
 #[derive(Debug, Default)]
 pub struct LogRateLimit(Mutex<LogInterval>);
 
@@ -48,7 +49,8 @@ impl LogRateLimit {
     }
 }
 
-/// The logged reasons of a failure that continues. Attempts can alternate between several reasons.
+/// The reasons that were already logged for an ongoing failure. Several are kept, because repeated
+/// attempts can alternate between reasons.
 #[derive(Debug, Default)]
 pub(crate) struct LoggedReasons(VecDeque<String>);
 
@@ -68,12 +70,13 @@ impl LoggedReasons {
     }
 }
 
-/// The logged reasons of failures that strangers can cause, and that no success ends.
+/// Suppresses repeated log events for failures that unknown peers can cause. No success marks the
+/// end of such a failure, so the reasons expire by time.
 ///
 /// A reason is logged once, and again only after it has not occurred for [`LOG_INTERVAL`].
 #[derive(Debug, Default)]
 pub(crate) struct RecentReasons {
-    /// The reason that has occurred last is the first.
+    /// The logged reasons, the most recent occurrence first.
     logged: Mutex<VecDeque<RecentReason>>,
     limit: LogRateLimit,
 }

@@ -20,7 +20,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const METADATA: Metadata<'static> =
     Metadata::new(module_path!(), Level::INFO, Some(module_path!()));
 
-/// The lanes, and the values of their label.
+/// Each lane, with its value for the metric label `lane`.
 const LANES: [(Lane, &str); 2] = [(Lane::Urgent, "urgent"), (Lane::Bulk, "bulk")];
 
 #[derive(Clone, Copy)]
@@ -74,7 +74,8 @@ const EXPIRY: Metric = Metric {
     description: "time until the first certificate in a file expires; negative after that",
 };
 
-/// Publishes the time until a certificate of a file expires. The times are seconds since 1970.
+/// Publishes the seconds until a certificate in `file` expires. `not_after` and `now` are seconds
+/// since 1970.
 pub(crate) fn publish_expiry(file: &Path, not_after: u64, now: u64) {
     let seconds = |time| Duration::from_secs(time).as_secs_f64();
     let publish = || {
@@ -89,7 +90,7 @@ pub(crate) fn publish_expiry(file: &Path, not_after: u64, now: u64) {
 /// Publishes the metrics of a transport. Dropping the publisher publishes them for the last time.
 pub(crate) struct MetricsPublisher {
     endpoint: Arc<Endpoint>,
-    /// The cluster in the labels that were published last.
+    /// The cluster id that the most recently published metrics had as their label.
     cluster: ClusterId,
 }
 
@@ -106,7 +107,7 @@ impl MetricsPublisher {
         }
     }
 
-    /// Returns false if the recorder, which belongs to the application, has panicked.
+    /// Publishes the metrics once. Returns false if the application's recorder has panicked.
     fn publish(&mut self) -> bool {
         let publish = || {
             metrics::with_recorder(|recorder| {
@@ -117,7 +118,8 @@ impl MetricsPublisher {
         catch_unwind(AssertUnwindSafe(publish)).is_ok()
     }
 
-    /// Sets the gauges of the former cluster to 0, if the node has founded or joined a cluster.
+    /// Updates the `cluster` label if the node has created or joined a cluster, and sets the gauges
+    /// with the old label to 0.
     fn follow_cluster(&mut self, recorder: &dyn Recorder) {
         let current = self.endpoint.inbox.cluster();
         if current == self.cluster {
@@ -135,7 +137,8 @@ impl MetricsPublisher {
         vec![Label::new("cluster", self.cluster.to_string()), Label::new("member", member)]
     }
 
-    /// Registers each metric again, so that it reaches a recorder that was installed late.
+    /// Publishes all metrics. It registers them anew each time, so that they also reach a recorder
+    /// that was installed late.
     fn publish_to(&self, recorder: &dyn Recorder) {
         let labels = self.labels();
         let count = |Metric { name, description }, labels, value: &AtomicU64| {
@@ -146,7 +149,8 @@ impl MetricsPublisher {
         let Counters { lanes, rejected_connections } = &self.endpoint.counters;
         let mut current = Vec::new();
         lanes.lock().retain(|key, counters| {
-            // The counters of a former member are published once more, with their final values.
+            // Remove counters that no connection uses any more, but publish their final values
+            // once.
             let is_used = Arc::strong_count(counters) > 1;
             current.push((key.clone(), Arc::clone(counters)));
             is_used
@@ -169,8 +173,8 @@ impl MetricsPublisher {
                 let key = Key::from_parts(ROUND_TRIP.name, labels);
                 recorder.register_histogram(&key, &METADATA).record(round_trip);
             }
-            // One gauge counts the connections to all members. With a gauge for each member, those
-            // of former members would stay in the recorder.
+            // Use one gauge for the connections to all members. With one gauge per member, the
+            // gauges of former members would stay in the recorder.
             recorder.describe_gauge(CONNECTIONS.name.into(), None, CONNECTIONS.description.into());
             let gauge =
                 recorder.register_gauge(&Key::from_parts(CONNECTIONS.name, labels), &METADATA);
@@ -186,7 +190,7 @@ impl Drop for MetricsPublisher {
     }
 }
 
-/// Publishes the metrics of a port for clients, for the last time when it is dropped.
+/// Publishes the metrics of a client port. Dropping the publisher publishes them one last time.
 pub(crate) struct ClientMetricsPublisher {
     port: Arc<ClientPort>,
     /// The last known cluster of the node.
@@ -206,7 +210,7 @@ impl ClientMetricsPublisher {
         }
     }
 
-    /// Returns false if the recorder, which belongs to the application, has panicked.
+    /// Publishes the metrics once. Returns false if the application's recorder has panicked.
     fn publish(&mut self) -> bool {
         let publish = || {
             metrics::describe_gauge!(CLIENTS.name, CLIENTS.description);

@@ -21,8 +21,9 @@ use crate::tls::wait_for_distrust;
 /// The pause before connecting again. It doubles with each attempt, up to `MAX_PAUSE`.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
-/// The limit of the pause after a rejection. It is longer, because each rejection costs both sides
-/// a handshake. Rejections are common when a new replica has the address of one that has gone.
+/// The maximum pause after a rejection. It is longer than `MAX_PAUSE`, because each rejection costs
+/// both sides a handshake. Rejections are common when a new replica has taken over a former
+/// replica's address.
 const MAX_REJECTED_PAUSE: Duration = Duration::from_secs(8);
 
 /// The pauses between the attempts to connect.
@@ -31,9 +32,10 @@ struct Backoff {
     last: Duration,
     /// Whether the current attempt was rejected.
     is_rejected: bool,
-    /// Whether the attempt has reached the host at each address, and found no process there.
+    /// Whether the last attempt was refused at every address, which means that the hosts are up but
+    /// no process listens there.
     is_refused: bool,
-    /// Whether the current attempt has had no pause before it.
+    /// Whether the current attempt began without a pause.
     is_immediate: bool,
 }
 
@@ -49,8 +51,9 @@ impl Backoff {
     /// Returns the pause after the loss of a connection that has lasted for `age`.
     ///
     /// The pause is usually zero, because only the next attempt shows whether the member has
-    /// crashed. But two copies of a member end each other's connections again and again, so in a
-    /// series of short connections, every second loss is followed by a pause.
+    /// crashed. However, two running copies of one member keep ending each other's connections. To
+    /// avoid a busy loop, every second loss in a series of short connections is followed by a
+    /// pause.
     fn pause_after_loss(&mut self, age: Duration) -> Duration {
         if age >= MAX_PAUSE * 2 {
             *self = Self::default();
@@ -92,8 +95,8 @@ impl Outgoing {
                 match lost {
                     Ok(()) => return,
                     Err(error) if is_rejection(&error) => self.log_failure(&error),
-                    // The other member has restarted, or the network has failed. The next
-                    // attempt shows whether the loss is worth a log event.
+                    // Do not log the loss yet: the other member may just have restarted, or the
+                    // network failed briefly. If the next attempt fails too, it logs the failure.
                     Err(_) => pause = Some(backoff.pause_after_loss(began.elapsed())),
                 }
             } else if let Some(at) = ended_at.filter(|_| backoff.is_refused && is_urgent)
@@ -102,7 +105,7 @@ impl Outgoing {
                 self.endpoint.inbox.report_gone(self.known.peer.id, at);
             }
 
-            // The log entries are in the bulk lane, so only its loss matters to the node.
+            // Report only a lost bulk lane to the node, because that lane carries the log entries.
             if !is_lost && !is_urgent {
                 self.endpoint.inbox.report_unreachable(self.known.peer.id);
             }
@@ -111,10 +114,11 @@ impl Outgoing {
             let pause = pause.unwrap_or_else(|| backoff.next_pause());
             tokio::select! {
                 biased;
-                // The member has connected to this node, so it runs again. End the pause, which
-                // would discard the reply to its first envelope.
+                // The member has just connected to this node, so it is running again. End the pause
+                // early, or the reply to the member's first envelope would be discarded.
                 _ = has_connected.changed() => {}
-                // Envelopes from before the next attempt would be outdated.
+                // Discard envelopes during the pause, because they would be outdated by the next
+                // attempt.
                 is_open = self.queue.discard_for(pause) => {
                     if !is_open {
                         return;
@@ -124,7 +128,8 @@ impl Outgoing {
         }
     }
 
-    /// Finds the addresses of the member anew, because it may have moved, and tries all of them.
+    /// Resolves the member's address again, because it may have moved, and tries each result in
+    /// turn.
     async fn connect(&mut self, backoff: &mut Backoff) -> Option<DialedConnection> {
         let known = Arc::clone(&self.known);
         let mut has_tried = false;
@@ -141,8 +146,9 @@ impl Outgoing {
                         self.log_failure(&error);
                     }
                 }
-                // Another node has accepted the connection. It may have replaced the member, and
-                // then needs the hellos of this node. So the lane sends to it for up to one pause.
+                // A node with a different id has accepted the connection. It may have replaced the
+                // member, and then needs this node's hellos. So send it the lane's envelopes, but
+                // only for up to `MAX_PAUSE`.
                 if let Some(connection) = other_receiver
                     && timeout(MAX_PAUSE, self.send(connection)).await.is_err()
                 {
@@ -151,12 +157,14 @@ impl Outgoing {
             }
         }
         backoff.is_refused = has_tried && are_all_refused;
-        // If no name was resolved, nothing has recorded the failure yet.
+        // Mark this lane as failed. `log_failure` usually does that, but it was not called if no
+        // name could be resolved.
         known.outage.lock().lanes.insert(self.lane);
         None
     }
 
-    /// Connects to an entry of the address, and tells the node there which member and lane this is.
+    /// Connects to `target`, which was resolved from `part`, and sends the hello that names this
+    /// member and the lane.
     async fn greet(
         &self,
         part: AddressPart<'_>,
@@ -170,14 +178,15 @@ impl Outgoing {
         greet(target, tls, peer, hello, other_receiver).await
     }
 
-    /// Sends the queue. Returns `Ok` after the queue was closed, and an error after a loss.
+    /// Sends the queued envelopes. Returns `Ok` when the queue is closed, and an error when the
+    /// connection is lost.
     async fn send(&mut self, connection: DialedConnection) -> io::Result<()> {
         let DialedConnection { mut reader, writer, certificate } = connection;
         let (ping, pings) = mpsc::channel(MAX_PENDING_PINGS);
         let watch = async {
             loop {
-                // The frame that has ended the handshake is the first ping. If the channel is full,
-                // enough pongs are waiting already.
+                // Request a pong before reading, because the frame that ended the handshake was
+                // already the first ping. If the channel is full, enough pongs are pending.
                 let _ = ping.try_send(());
                 check_accepted(&reader.next().await?)?;
             }

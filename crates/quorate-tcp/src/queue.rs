@@ -9,7 +9,8 @@ use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 
 use crate::counters::LaneCounters;
 
-/// What an envelope costs in addition to its content, so that tiny envelopes are bounded too.
+/// The bytes that each envelope counts toward the queue's limit in addition to its content. This
+/// also bounds the number of tiny envelopes.
 const ENVELOPE_OVERHEAD_BYTES: usize = 64;
 
 /// Creates a queue for up to `max_bytes`.

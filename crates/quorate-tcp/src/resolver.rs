@@ -1,8 +1,9 @@
-//! Resolves the name of a host, although the name server may be slow or dead.
+//! Resolves host names in a way that tolerates a slow or dead name server.
 //!
-//! A lookup has no time limit, because the system has its own: it asks the second name server
-//! only after the first one has been silent for five seconds. Callers do not wait that long. They
-//! continue with the last known addresses, and a later call receives the result.
+//! This module never times out a lookup, because the system has its own limits: it asks the second
+//! name server only after the first has been silent for five seconds. Callers do not wait that
+//! long. They continue with the last known addresses, and a later call receives the lookup's
+//! result.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
@@ -21,7 +22,8 @@ use crate::logging::{LoggedReasons, log_event};
 /// How long a caller waits for a lookup.
 const LOOKUP_WAIT: Duration = Duration::from_millis(500);
 
-/// Returns the current socket addresses of a host with a port. It may block. The tests replace it.
+/// A function that resolves `HOST:PORT` to socket addresses. It may block. Tests substitute their
+/// own.
 pub(crate) type NameLookup = Arc<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync>;
 
 pub(crate) fn system_lookup() -> NameLookup {
@@ -42,7 +44,7 @@ struct LookupState {
     is_running: bool,
     /// Whether a caller has stopped waiting for the running lookup.
     is_slow: bool,
-    /// Whether the last lookup has ended while all of its callers waited.
+    /// Whether the last lookup finished before any caller gave up waiting for it.
     was_fast: bool,
     /// The result of the last successful lookup.
     addresses: Vec<SocketAddr>,
@@ -53,7 +55,8 @@ struct LookupState {
 /// The addresses of a host.
 pub(crate) struct ResolvedHost {
     pub(crate) addresses: Vec<SocketAddr>,
-    /// Whether the addresses are from an earlier lookup, or missing.
+    /// Whether the current lookup failed or was too slow. `addresses` then comes from an earlier
+    /// lookup, or is empty.
     pub(crate) is_stale: bool,
 }
 
@@ -108,7 +111,8 @@ impl HostResolver {
         Ok(addresses)
     }
 
-    /// Returns the IP address of the host, or the result of the last successful lookup.
+    /// Returns the addresses that are known without a new lookup: the host itself if it is an IP
+    /// address, or else the last successful lookup's result.
     pub(crate) fn known_addresses(&self) -> Vec<SocketAddr> {
         match self.host.parse() {
             Ok(address) => vec![address],
@@ -129,7 +133,8 @@ impl HostResolver {
         }
         self.start_lookup();
         let is_slow = timeout(LOOKUP_WAIT, self.wait_for_lookup()).await.is_err();
-        // The closure returns false, because a notification would end the wait of other callers.
+        // Update `is_slow` without notifying (the closure returns false). Other callers would take
+        // a notification for the end of the lookup.
         self.state.send_if_modified(|state| {
             state.is_slow |= is_slow && state.is_running;
             false
@@ -138,7 +143,8 @@ impl HostResolver {
         let LookupState { addresses, failure, was_fast, .. } = self.state.borrow().clone();
         let slow = || format!("no response within {LOOKUP_WAIT:?}: the lookup continues");
         let Some(reason) = failure.or_else(|| is_slow.then(slow)) else {
-            // The lookup may have been slow for another call, although this call saw it end.
+            // Forget the logged failures only if the lookup was fast for all callers. This call saw
+            // it finish, but an earlier caller may have timed out.
             if was_fast {
                 self.logged.lock().clear();
             }

@@ -8,7 +8,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// The threads of a dedicated runtime. With two, a lane can deliver while the other one is busy.
+/// The number of threads in a dedicated runtime. With two, one lane can deliver envelopes while the
+/// other lane is busy.
 const WORKER_THREADS: usize = 2;
 
 thread_local! {
@@ -59,7 +60,8 @@ pub fn with_runtime<T>(runtime: &Handle, create: impl FnOnce() -> T) -> T {
     create()
 }
 
-/// The runtime of the application, or a dedicated one that ends with the last clone.
+/// A handle to the application's runtime, or to a dedicated runtime that shuts down when the last
+/// clone is dropped.
 #[derive(Clone)]
 pub(crate) struct ChosenRuntime {
     pub(crate) handle: Handle,
@@ -89,7 +91,7 @@ impl ChosenRuntime {
     }
 }
 
-/// The runtime of all clients, and the id of the process that has its threads.
+/// The runtime that all clients share, and the id of the process that started its threads.
 struct SharedRuntime {
     runtime: Weak<DedicatedRuntime>,
     process: u32,
@@ -101,8 +103,9 @@ impl SharedRuntime {
     fn get(&mut self, process: u32) -> io::Result<Arc<DedicatedRuntime>> {
         match self.runtime.upgrade() {
             Some(runtime) if self.process == process => Ok(runtime),
-            // A fork has none of the threads of its parent. A new runtime would be no safer,
-            // because those threads may have held any lock at the time of the fork.
+            // This process is a fork, so the runtime's threads do not exist in it. Fail instead of
+            // starting a new runtime: the parent's threads may have held any lock at the time of
+            // the fork.
             Some(_) => Err(io::Error::other(format!(
                 "this process is a fork of process {}, which had clients: fork before the first \
                  connect, or start the child with exec",
@@ -129,8 +132,8 @@ impl DedicatedRuntime {
 
 impl Drop for DedicatedRuntime {
     fn drop(&mut self) {
-        // Dropping a runtime blocks, and therefore panics on a thread of any runtime. There is
-        // nothing to wait for, because all tasks have ended already.
+        // Shut down in the background: a plain drop blocks, and so panics on a thread of any
+        // runtime. There is nothing to wait for, because all tasks have already ended.
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }

@@ -19,10 +19,10 @@ pub(crate) struct ScopedTask {
     abort: AbortHandle,
 }
 
-/// The slot for the future of a task. It is empty while the task is polled, and after its end.
+/// The slot for a task's future. It is empty during a poll, and after the task has ended.
 ///
-/// The lock is held during a poll, so [`ScopedTask::drop`] waits for its end. It is reentrant,
-/// because a task can drop itself: it calls the node, which may call the transport.
+/// The lock is held during a poll, so [`ScopedTask::drop`] waits until the poll ends. The lock is
+/// reentrant because a task can drop itself: it calls the node, which may call the transport.
 type SharedFuture = Arc<ReentrantMutex<Cell<Option<Pin<Box<dyn Future<Output = ()> + Send>>>>>>;
 
 impl ScopedTask {
@@ -51,7 +51,8 @@ impl ScopedTask {
 
 impl Drop for ScopedTask {
     fn drop(&mut self) {
-        // If this thread is polling the future, the runtime drops the future after the poll.
+        // Also abort the task. If this thread is inside the task's own poll, the slot is empty, and
+        // the abort makes the runtime drop the future after that poll.
         self.abort.abort();
         let future = self.future.lock().take();
         drop(future);

@@ -1,7 +1,9 @@
-//! Sends the messages with which nodes search for each other. Each goes to an address.
+//! Sends search messages, with which nodes find each other. Each goes to an address, not to a known
+//! member.
 //!
-//! A node sends a few in each second, and only while it has no leader or a member is silent. So
-//! each message has its own short connection to each socket address.
+//! A node sends only a few of these messages a second, and only while it has no leader or a member
+//! is silent. Connections are therefore not reused: each message opens a short connection to each
+//! socket address.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -22,11 +24,12 @@ use crate::logging::{RecentReasons, log_event};
 use crate::resolver::HostResolver;
 use crate::socket::SocketTarget;
 
-/// The maximum number of messages on their way. Each has a task, and up to 64 KiB.
+/// The maximum number of search messages in flight. Each takes a task and up to 64 KiB of memory.
 pub(crate) const MAX_SEARCH_MESSAGES: usize = 256;
-/// The maximum number of connections for these messages.
+/// The maximum number of open connections for search messages.
 const MAX_CONNECTIONS: usize = 256;
-/// The maximum number of connections to one socket address, so that a dead one cannot use all.
+/// The maximum number of connections to one socket address, so that a dead address cannot use up
+/// `MAX_CONNECTIONS`.
 const MAX_CONNECTIONS_PER_ADDRESS: usize = 8;
 /// The maximum number of hosts whose addresses are remembered.
 const MAX_RESOLVERS: usize = 128;
@@ -36,15 +39,16 @@ pub(crate) struct SearchSender {
     endpoint: Arc<Endpoint>,
     /// The resolvers of recent hosts, the least recently used one first.
     resolvers: Mutex<VecDeque<Arc<HostResolver>>>,
-    /// The remote address of each connection. A connection counts while its task holds the `Arc`.
+    /// The remote address of each open connection. An entry counts toward the limits as long as the
+    /// connection's task holds the `Arc`.
     connections: Mutex<Vec<Weak<SocketTarget>>>,
     logged_rejections: RecentReasons,
     logged_failures: RecentReasons,
 }
 
-/// A message, and what all of its connections share.
+/// A search message, with the data that all connections for it share.
 struct AddressedMessage {
-    /// The address as the node has named it.
+    /// The destination, exactly as the node passed it to `send_to`.
     address: String,
     /// Whether `address` is a list of several ways to reach one node.
     is_list: bool,
@@ -88,7 +92,8 @@ impl SearchSender {
         }
     }
 
-    /// Resolves an entry, and returns the result of each connection that the limits allow.
+    /// Resolves `part`, one entry of the destination, and sends the message to each resulting
+    /// socket address. Returns a result for each connection that the limits allowed.
     async fn send_to_host(
         &self,
         part: AddressPart<'_>,
@@ -106,7 +111,8 @@ impl SearchSender {
         };
         let send = |remote: Arc<SocketTarget>| async move {
             let result = self.send_to_socket(&remote, part, message).await;
-            // Each socket address can be another node, so each failure is reported on its own.
+            // Report each failure separately, because each socket address may be a different node.
+            // This does not apply to a list, whose entries all lead to one node.
             if !message.is_list
                 && let Err(error) = &result
             {
@@ -137,12 +143,14 @@ impl SearchSender {
         run_step("message to", remote, exchange).await
     }
 
-    /// Returns the resolver of `HOST:PORT`, or `None` if the list is full of busy resolvers.
+    /// Returns the resolver for `host` (`HOST:PORT`), or `None` if the cache is full and all its
+    /// resolvers are busy.
     ///
-    /// A resolver stays while its lookup runs, so a dead name server blocks only a limited number
-    /// of threads.
+    /// A resolver is never evicted while its lookup runs, so a dead name server blocks only a
+    /// limited number of threads.
     fn resolver_for(&self, host: &str) -> Option<Arc<HostResolver>> {
-        // The host of a member has one resolver, so that a failure is logged once.
+        // If `host` belongs to a member, share that member's resolver, so that a failed lookup is
+        // logged only once.
         if let Some(peers) = &*self.endpoint.peers.borrow()
             && let Some(shared) = peers
                 .known
@@ -167,7 +175,8 @@ impl SearchSender {
         resolvers.back().cloned()
     }
 
-    /// Counts a connection until the result is dropped. Returns `None` if there are too many.
+    /// Reserves a connection to `remote`, until the returned `Arc` is dropped. Returns `None` if a
+    /// connection limit is reached.
     fn reserve_connection(&self, remote: SocketTarget) -> Option<Arc<SocketTarget>> {
         let mut open = self.connections.lock();
         open.retain(|connection| connection.strong_count() > 0);
@@ -181,7 +190,8 @@ impl SearchSender {
         Some(reserved)
     }
 
-    /// Logs a failure once while it lasts. Tells the node each time if a person must resolve it.
+    /// Logs a failure, but not its repetitions. A rejection, which an operator must resolve, is
+    /// also reported to the node every time.
     fn report_failure(&self, address: &str, error: &io::Error) {
         let cluster = self.endpoint.inbox.cluster();
         let member = &*self.endpoint.name;
@@ -221,7 +231,8 @@ fn check_addresses(own: &str, address: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the number of nodes at these addresses. A node can have one address of each IP version.
+/// Estimates how many nodes are behind `addresses`, assuming that a node has at most one IPv4 and
+/// one IPv6 address.
 fn count_nodes(addresses: &BTreeSet<SocketAddr>) -> usize {
     let v4 = addresses.iter().filter(|address| address.is_ipv4()).count();
     v4.max(addresses.len() - v4)

@@ -11,7 +11,8 @@ use tokio::net::{TcpListener, TcpStream};
 #[cfg(unix)]
 use tokio::net::{UnixListener, UnixStream};
 
-/// Stands for both ends of a Unix socket in logs and limits. No TCP connection has the port 0.
+/// The placeholder address of either end of a Unix socket, for logs and connection limits. It
+/// cannot clash with a TCP address, because no TCP connection has port 0.
 pub(crate) const UNIX_ADDRESS: SocketAddr =
     SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0));
 
@@ -25,7 +26,7 @@ pub enum Socket {
     Unix(UnixStream),
 }
 
-/// Evaluates an expression for the stream of either kind.
+/// Evaluates `$call` with `$stream` bound to the socket's TCP or Unix stream.
 macro_rules! with_stream {
     ($socket:expr, $stream:ident => $call:expr) => {
         match $socket {
@@ -113,9 +114,11 @@ impl SocketListener {
         match self {
             Self::Tcp(listener) => {
                 let (stream, mut remote) = listener.accept().await?;
-                // Small messages must not wait. This fails only if the connection is closed.
+                // Disable Nagle's algorithm, so that small messages are sent at once. This fails
+                // only if the connection is already closed.
                 let _ = stream.set_nodelay(true);
-                // A port for both IP versions reports an IPv4 address as `::ffff:10.0.0.1`.
+                // Convert to plain IPv4: a dual-stack socket reports IPv4 addresses in the form
+                // `::ffff:10.0.0.1`.
                 remote.set_ip(remote.ip().to_canonical());
                 Ok((Socket::Tcp(stream), remote))
             }
@@ -169,8 +172,8 @@ impl fmt::Display for SocketTarget {
 
 pub(crate) async fn connect_tcp(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address).await?;
-    // If no process listens on a local port, the system may choose the same port for the outgoing
-    // end, which connects the socket to itself.
+    // Treat a socket that is connected to itself as refused. This can happen if nothing listens on
+    // a local port and the system picks that same port for the outgoing end.
     if stream.local_addr()? == address {
         return Err(io::ErrorKind::ConnectionRefused.into());
     }

@@ -31,8 +31,9 @@ use crate::search::{MAX_SEARCH_MESSAGES, SearchSender};
 use crate::socket::SocketListener;
 use crate::tls::Tls;
 
-/// The sizes of the queues to each member. The urgent lane carries only small envelopes. The bulk
-/// lane has room for what a node sends before it waits for replies: 64 MiB by default.
+/// The capacities of the two send queues for each member. The urgent lane carries only small
+/// envelopes. The bulk lane holds all that a node may send before it waits for replies, which is 64
+/// MiB by default.
 const URGENT_QUEUE_BYTES: usize = 1 << 20;
 const BULK_QUEUE_BYTES: usize = 72 << 20;
 
@@ -45,10 +46,11 @@ pub struct TcpTransport {
     tls: Option<Tls>,
     /// See [`Endpoint::allows_plain`].
     allows_plain: bool,
-    /// Taken when the node starts the transport.
+    /// The bound listeners. `start_endpoint` takes them when the node starts the transport.
     listeners: Mutex<Vec<PeerListener>>,
     started: OnceLock<StartedTransport>,
-    /// Dropped last, because the sockets must be closed before the runtime ends.
+    /// The runtime of the transport's tasks. This field is dropped last, because the sockets must
+    /// be closed before the runtime ends.
     runtime: ChosenRuntime,
 }
 
@@ -56,16 +58,17 @@ struct StartedTransport {
     endpoint: Arc<Endpoint>,
     links: RwLock<HashMap<NodeId, PeerLink>>,
     search: Arc<SearchSender>,
-    /// One for each message of the search that is on its way.
+    /// One task for each search message (a probe or an answer) that is still being sent.
     search_tasks: Mutex<Vec<ScopedTask>>,
     _accept: Vec<ScopedTask>,
     _certificates: Option<ScopedTask>,
-    /// Dropped last, so that it publishes that all connections are closed.
+    /// The task that publishes the metrics. This field is dropped last, so that the final metrics
+    /// show all connections as closed.
     #[cfg(feature = "metrics")]
     _metrics: ScopedTask,
 }
 
-/// The queues to a member, and the tasks that send them.
+/// The send queues for one member, and the tasks that write their envelopes to the network.
 struct PeerLink {
     own: OwnIds,
     known: Arc<KnownPeer>,
@@ -129,7 +132,8 @@ impl TcpTransport {
         })
     }
 
-    /// Creates a transport with the result of `listen`, which runs in the chosen runtime.
+    /// Creates a transport with the listeners that `listen` returns. `listen` is called in the
+    /// context of the transport's runtime.
     fn with_listeners(
         tls: Option<Tls>,
         listen: impl FnOnce() -> io::Result<Vec<PeerListener>>,
@@ -189,7 +193,7 @@ impl TcpTransport {
             #[cfg(feature = "metrics")]
             _metrics: ScopedTask::spawn(&self.runtime.handle, metrics),
         };
-        // This cannot fail: only the first call finds the listeners, and gets this far.
+        // `set` cannot fail: later calls find `listeners` empty and return early.
         let _ = self.started.set(started);
     }
 
@@ -241,9 +245,10 @@ impl Transport for TcpTransport {
         drop(links);
         endpoint.peers.send_replace(Some(PeerTable { own, known }));
 
-        // Dropping a link waits for the current polls of its tasks. A poll may call the node, which
-        // may call the transport, so no lock is held here. The node never blocks such a poll until
-        // this call returns. This thread may itself be polling one of the tasks: see `ScopedTask`.
+        // Drop the old links only now, with no lock held. Dropping a link waits until its tasks'
+        // current polls end, and such a poll may call the node, which may call back into this
+        // transport. The wait ends, because the node never makes a poll wait for this call.
+        // `ScopedTask` handles the case in which this thread is itself polling one of the tasks.
         drop(replaced);
         drop(previous);
     }

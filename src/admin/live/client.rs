@@ -163,7 +163,8 @@ impl Admin {
                 .map_err(|error| Error::io("cannot read the backup", error))?;
             left -= data.len() as u64;
             if let Err(error) = pipe.send(&Bytes::from(data)) {
-                // The node may have sent the reason why it has ended the link.
+                // Sending failed because the link has ended. Prefer the node's own error, if it
+                // sent one.
                 return Err(receive(&pipe).err().unwrap_or(error));
             }
         }
@@ -224,7 +225,8 @@ fn receive(pipe: &Pipe) -> Result<AdminReply> {
     }
 }
 
-/// Waits for the result of a change, which continues on the node if the link fails.
+/// Waits for the result of a request that changes something. If the link fails, the outcome is
+/// unknown, because the node continues with the change.
 fn finish(pipe: &Pipe) -> Result<()> {
     match pipe.receive().map_err(Error::with_unknown_outcome)? {
         AdminReply::Done => Ok(()),

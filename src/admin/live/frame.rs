@@ -20,7 +20,7 @@ use crate::base::codec::impl_encode;
 use crate::base::ids::NodeId;
 use crate::error::Error;
 
-/// The size of a part of a backup.
+/// The maximum number of backup bytes in one frame.
 pub(super) const DATA_BYTES: usize = 32 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(super) enum AdminRequest {
     Overview,
     Query(StateQuery),
     Backup,
-    /// With the size of the backup to upload, if there is one.
+    /// Creates a new cluster. Holds the size of the backup that will be uploaded for it, if any.
     Found(Option<u64>),
     RemoveMember(NodeId),
     SetVoters(usize),
@@ -53,7 +53,7 @@ impl AdminRequest {
     }
 }
 
-/// Continues the sentence "The client may not".
+/// Describes the request as a verb phrase that fits after "The client may not".
 impl fmt::Display for AdminRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

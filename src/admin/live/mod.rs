@@ -1,10 +1,10 @@
 //! Shows and steers a running node: the [`Monitor`], and both ends of the link of an operator.
 //!
-//! Each request of an operator has a link of its own to one node, on the port for clients. An
-//! ordinary client needs a quorum to connect, and repeats a request on another member. But
-//! `status`, `backup` and `found` are needed most without a quorum, and a repeated `found` could
-//! begin a second cluster. Administration over HTTP would need its own login and TLS, which the
-//! port for clients already has.
+//! Each operator request opens its own link to one node, on the client port. An ordinary client
+//! would not do: it needs a quorum to connect, and retries a request on another member. But
+//! `status`, `backup` and `found` matter most when there is no quorum, and a retried `found` could
+//! create a second cluster. HTTP is not used either, because it would need its own login and TLS,
+//! which the client port already has.
 
 mod client;
 mod frame;
@@ -29,7 +29,7 @@ pub use crate::coordination::ScheduleSummary;
 use crate::error::Result;
 use crate::node::{BlockingCall, Node, NodeRef};
 
-/// The size of the results that a request of an [`Admin`] may hold in memory.
+/// The maximum size of the results that one [`Admin`] request may hold in the node's memory.
 const MAX_RESULT_BYTES: usize = 32 << 20;
 
 /// Describes a node of this process. Created by [`Node::monitor`].
@@ -55,7 +55,7 @@ impl Monitor {
         self.node.status()
     }
 
-    /// Does what [`Node::wait_ready`] does, and has its errors.
+    /// Works like [`Node::wait_ready`], and fails with the same errors.
     pub fn wait_ready(&self, timeout: Duration) -> Call<()> {
         wait_ready(&self.node.store(), timeout)
     }

@@ -1,8 +1,8 @@
 //! Finds the locks, queues, schedules and shards among the keys, within a budget.
 //!
-//! Their keys are reserved keys of some scope (`state_machine/reserved.rs`), and no list of the
-//! scopes exists. So a scan reads the reserved keys without a scope first, and then all other keys
-//! in order. It counts the jobs of a queue without reading them.
+//! These objects are stored under reserved keys (`state_machine/reserved.rs`), which can be in any
+//! scope, and there is no list of scopes. A scan therefore first reads the reserved keys outside
+//! any scope, and then all other keys in order. It counts a queue's jobs without reading them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::state_machine::reserved::{ReservedKey, ReservedKind};
 /// The number of keys that a scan takes from the index at a time.
 const CHUNK_KEYS: usize = 256;
 
-/// The number of keys that a queue counts toward the limit of a scan, however many jobs it has.
+/// Each queue uses up this many keys of a scan's budget, however many jobs it has.
 const QUEUE_KEYS: usize = 25;
 
 /// What runs in a cluster: see [`Monitor::overview`].
@@ -39,13 +39,13 @@ pub struct Overview {
     pub node: NodeSummary,
     /// The locks, semaphores and elections that have a holder, by name.
     pub locks: Vec<LockSummary>,
-    /// The queues that have jobs, or remember the ids of finished ones.
+    /// The queues that have jobs or still remember the ids of finished jobs.
     pub queues: Vec<QueueSummary>,
     /// The schedules.
     pub schedules: Vec<ScheduleSummary>,
     /// The sets of shards.
     pub shards: Vec<ShardsSummary>,
-    /// What the lists lack, in words. Empty if they are complete.
+    /// Descriptions of what was left out of the lists. Empty if the lists are complete.
     pub omitted: Vec<String>,
 }
 
@@ -69,7 +69,8 @@ pub struct LockSummary {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct ContenderSummary {
-    /// The name of its member, unless it is a client or the member is gone.
+    /// The name of the contender's member. `None` if the contender is a client or the member is
+    /// gone.
     pub member: Option<String>,
     /// The name of its client.
     pub client: Option<String>,
@@ -88,7 +89,7 @@ pub struct QueueSummary {
     pub scope: String,
     /// The name.
     pub name: String,
-    /// The number of jobs that wait for the end of their delay or their backoff.
+    /// The number of jobs that are waiting for their delay or backoff to end.
     pub delayed: u64,
     /// The number of jobs that wait for a worker.
     pub ready: u64,
@@ -124,7 +125,8 @@ impl_encode!(struct ShardsSummary { name, count, workers });
 #[derive(Clone, Copy)]
 pub(super) struct ScanLimits {
     keys: usize,
-    /// With fewer keys left, a scan skips the rest of each large directory of ordinary keys.
+    /// Once `keys` falls below this number, the scan saves its budget: it skips the rest of each
+    /// large directory of ordinary keys.
     skips_below: usize,
     bytes: usize,
 }
@@ -204,7 +206,8 @@ impl KeyScan<'_> {
         Ok(())
     }
 
-    /// Records that the scan ends at the key `last`, and discards the items of its lock or shards.
+    /// Notes in `omitted` that the scan stopped at the key `last`. Discards the collected keys of
+    /// the lock or shard set that `last` belongs to, because they may be incomplete.
     fn give_up_at(&mut self, last: &[u8]) {
         // If only some keys of a lock were listed, a waiter could appear as its holder.
         let cut = directory_of(last);
@@ -217,7 +220,8 @@ impl KeyScan<'_> {
         self.limits.keys == 0 || self.limits.bytes == 0
     }
 
-    /// Returns the key after which the scan continues, or `None` if the chunk is empty.
+    /// Processes a chunk of keys. Returns the key after which the scan continues, or `None` if the
+    /// chunk is empty.
     fn read_chunk(&mut self, chunk: &[KeyValue]) -> Result<Option<Bytes>> {
         let found = self.items.len();
         for kv in chunk {
@@ -242,8 +246,9 @@ impl KeyScan<'_> {
 
         let Some(last) = chunk.last().map(KeyValue::key) else { return Ok(None) };
         let directory = parent(last);
-        // If the chunk had only ordinary keys of one directory, the scan may skip to the reserved
-        // keys of that directory. These sort after all its text keys.
+        // When the budget is low, skip the rest of a large directory and continue at its reserved
+        // keys, which sort after all of its text keys. A directory counts as large if its ordinary
+        // keys filled this whole chunk.
         let reserved = [directory, &[u8::MAX]].concat();
         let is_large = chunk.len() == CHUNK_KEYS
             && self.items.len() == found
@@ -293,7 +298,7 @@ fn parent(key: &[u8]) -> &[u8] {
     &key[..key.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1)]
 }
 
-/// Returns the prefix that a key shares with the other keys of its lock or its shards.
+/// Returns the prefix that `key` shares with all other keys of the same lock or shard set.
 fn directory_of(key: &[u8]) -> &[u8] {
     ReservedKey::parse(key)
         .map_or_else(|| parent(key), |parsed| &key[..key.len() - parsed.rest.len()])
@@ -304,7 +309,7 @@ fn show(key: &[u8]) -> String {
     format!("\"{}\"", key[..key.len().min(100)].escape_ascii())
 }
 
-/// Returns whether a key is a schedule, or the count or an owner of shards.
+/// Returns whether a key stores a schedule, a shard set's count, or a shard's owner.
 fn is_schedule_or_shard(kv: &KeyValue) -> bool {
     ReservedKey::parse(kv.key()).is_some_and(|key| match key.kind {
         ReservedKind::Schedule => true,

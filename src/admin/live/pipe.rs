@@ -26,12 +26,13 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// ten of these periods.
 const LINK_PERIOD: Duration = Duration::from_secs(6);
 
-/// The side of a link, and how long its thread waits.
+/// Which side of the link a pipe is on, and the timeout for its blocking calls.
 #[derive(Clone, Copy)]
 pub(super) enum PipeSide {
-    /// Waits until the node has been silent for this long.
+    /// The administrator's side. A call times out when the node has been silent for this long.
     Administrator(Duration),
-    /// Waits for this long for each frame, whether there are pings or not.
+    /// The node's side. A call times out after waiting this long for one frame, even if pings
+    /// arrive.
     Node(Duration),
 }
 
@@ -41,7 +42,8 @@ struct PipeState {
     waker: Option<Waker>,
     /// When the last bytes have arrived.
     received_at: Instant,
-    /// Whether the next output must contain a ping, or the answer to one.
+    /// Whether the next output must contain a ping (from an administrator) or the answer to a ping
+    /// (from a node).
     must_ping: bool,
     /// Whether the thread has dropped its [`Pipe`].
     is_finished: bool,
@@ -49,7 +51,8 @@ struct PipeState {
     failure: Option<String>,
 }
 
-/// The end for the thread. Dropping it ends the link once the frames are sent.
+/// The blocking end of a pipe, which a thread uses. Dropping it ends the link once the queued
+/// frames are sent.
 pub(super) struct Pipe {
     state: Arc<Mutex<PipeState>>,
     changed: Receiver<()>,
@@ -57,7 +60,7 @@ pub(super) struct Pipe {
     side: PipeSide,
 }
 
-/// The end for the transport.
+/// The other end of a `Pipe`, which the transport polls.
 pub(super) struct PipeLink {
     state: Arc<Mutex<PipeState>>,
     changed: Sender<()>,
@@ -85,7 +88,7 @@ pub(super) fn pipe(stream: LinkStream, side: PipeSide, max_frame_bytes: usize) -
 }
 
 impl Pipe {
-    /// Sends a frame, after the earlier ones have left.
+    /// Queues a frame for sending. Blocks until the stream has room for it.
     pub(super) fn send(&self, frame: &impl Encode) -> Result<()> {
         self.wait(|state| {
             if state.failure.is_some() || !state.stream.has_room() {
@@ -140,7 +143,8 @@ impl Pipe {
                     return Err(Error::new(ErrorKind::Timeout, text));
                 }
                 (None, None) => {
-                    // Whether a signal or the timeout ends the wait, the loop checks the state.
+                    // Ignore the result: the loop checks the state again after a signal and after a
+                    // timeout alike.
                     let _ = self.changed.recv_timeout(PING_INTERVAL.min(limit) / 4);
                 }
             }
@@ -166,7 +170,8 @@ impl PipeLink {
     }
 
     fn signal(&self) {
-        // Sending fails if the thread already has a signal, or has ended.
+        // Ignore a failure: it means that a signal is already pending, or that the thread has
+        // ended.
         let _ = self.changed.try_send(());
     }
 }
@@ -192,7 +197,8 @@ impl LinkEnd for PipeLink {
     }
 
     fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        // If the thread cannot start, its pipe is dropped, which ends the link.
+        // Polling `work` starts the request's thread. If the thread cannot start, its `Pipe` is
+        // dropped, which ends the link.
         if let Some(work) = &mut self.work
             && Pin::new(work).poll(context).is_ready()
         {
@@ -207,7 +213,8 @@ impl LinkEnd for PipeLink {
         let output = state.stream.take_output(self.clock.now(), LINK_PERIOD);
         let has_ended = state.is_finished && (state.stream.unsent_bytes() == 0 || !self.is_node());
         if output.is_none() && !has_ended && state.failure.is_none() {
-            // Drop the previous waker after unlocking, because that can run application code.
+            // Drop the previous waker after unlocking, because dropping a waker can run application
+            // code.
             let _previous = state.waker.replace(waker);
             drop(state);
             return Poll::Pending;
@@ -220,7 +227,8 @@ impl LinkEnd for PipeLink {
     fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let waker = context.waker().clone();
         let mut state = self.state.lock();
-        // The last frames of a node are its result, which the transport should still write.
+        // Only the administrator's side reports closure when its thread has finished. A node's last
+        // frames carry the result, so the transport should still write them.
         if state.is_finished && !self.is_node() {
             return Poll::Ready(());
         }

@@ -26,7 +26,8 @@ use crate::node::BlockingCall;
 use crate::requests::Response;
 use crate::transport::Lane;
 
-/// The number of calls that run at once. Clients without the right to administer get half.
+/// The maximum number of concurrent admin calls. Once half as many calls are running, the server
+/// refuses clients that lack the right to administer.
 const MAX_CALLS: usize = 8;
 
 /// How long a call waits for its client. Meanwhile the call occupies a thread, and keeps old
@@ -69,7 +70,7 @@ impl AdminAcceptor for AdminServer {
         if has_room {
             link.work = Some(BlockingCall::new(move || call.serve()));
         } else {
-            // This ends the link after the refusal, and takes the call out of the count.
+            // Dropping the call ends the link once the refusal is sent, and decrements `calls`.
             drop(call);
         }
         Box::new(link)
@@ -80,7 +81,7 @@ impl AdminAcceptor for AdminServer {
 struct AdminCall {
     monitor: Monitor,
     client: Bytes,
-    /// A handle with the access of the client.
+    /// A store handle that is restricted to the client's access rights.
     restricted: Store,
     calls: Arc<AtomicUsize>,
     pipe: Pipe,
@@ -92,7 +93,7 @@ impl AdminCall {
         self.pipe.send(&result.unwrap_or_else(AdminReply::Failed))
     }
 
-    /// Checks and runs a request. Returns its last reply, after it has sent all others.
+    /// Checks and runs a request. Sends all replies except the last, which it returns.
     fn run(&self, request: AdminRequest) -> Result<AdminReply> {
         let node = &self.monitor.node;
         let store = self.monitor.node.store();
@@ -143,7 +144,8 @@ impl AdminCall {
 
     fn found_from_upload(&self, bytes: u64) -> Result<()> {
         let node = &self.monitor.node;
-        // `found` checks this too, but only after the upload.
+        // Fail early if the node already has data. `found` checks this too, but only after the
+        // whole upload.
         let status = node.status();
         if status.raft.applied.get() > 0 && status.state != MemberState::Searching {
             let text = format!(

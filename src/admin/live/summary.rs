@@ -12,7 +12,7 @@ use crate::base::status::Status;
 use crate::error::Result;
 use crate::requests::{Request, WaitStage};
 
-/// How long a slow call remains an alarm.
+/// How long the alarm about a slow call stays raised.
 const SLOW_CALL_AGE: Duration = Duration::from_secs(60);
 
 /// A node and its cluster, as the node knows them: see [`Admin::summary`](super::Admin::summary).
@@ -119,7 +119,8 @@ impl NodeSummary {
         let mut members: Vec<_> = list.members.iter().map(describe).collect();
         members.sort_by(|a, b| a.name.cmp(&b.name));
 
-        // The alarm of a slow call names a cause, so it replaces that of the missing confirmation.
+        // If there is a slow call, omit the "no quorum has confirmed this node" alarm. The slow
+        // call's alarm is more useful, because it names a cause.
         let slow_call = slow_call_alarm(monitor);
         let mut alarms = own_alarms(&status, !is_confirmed && slow_call.is_none());
         alarms.extend(slow_call);
@@ -156,7 +157,8 @@ impl NodeSummary {
     }
 }
 
-/// Returns why a member does not do its part, as a text that follows its name.
+/// Describes what keeps `member` from working normally. The text is a phrase that follows the
+/// member's name, such as "is not ready".
 fn obstacle_of(
     member: &MemberInfo,
     list: &MemberList,
@@ -179,7 +181,9 @@ fn obstacle_of(
     Some(delay.to_string())
 }
 
-/// Returns the alarms about this node. `reports_no_quorum` adds one for the missing confirmation.
+/// Returns the alarms about this node.
+///
+/// The alarm for a missing confirmation by a quorum is included only if `reports_no_quorum` is set.
 fn own_alarms(status: &Status, reports_no_quorum: bool) -> Vec<Alarm> {
     let Status { store, disk, checks, .. } = status;
     let obstacle = status.obstacle.as_deref().filter(|_| status.halted.is_none());

@@ -20,15 +20,17 @@ pub struct LogEntry {
     pub index: Index,
     /// The term of the leader that created the entry.
     pub term: Term,
-    /// Whether the directory proves that the entry is committed. Others may be committed too.
+    /// Whether the directory proves that the entry is committed. If this is false, the entry may
+    /// still be committed.
     pub is_committed: bool,
-    /// The member that proposed the entry, if it contains a command.
+    /// The member that proposed the entry, if the entry contains a command.
     pub member: Option<NodeId>,
-    /// The name of the client for which the member proposed it.
+    /// The name of the client for which the member proposed the entry.
     pub client: Option<Bytes>,
     /// The size of its data.
     pub data_bytes: u64,
-    /// What the entry requests, for people. It has the sizes of values, and never their content.
+    /// A human-readable description of what the entry requests. It shows the sizes of values, but
+    /// never their content.
     pub description: String,
 }
 

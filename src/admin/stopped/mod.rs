@@ -74,7 +74,8 @@ impl Inspector {
         match &self.files {
             InspectedFiles::Directory(dirs) => {
                 let sizes = dirs.sizes()?;
-                // The log and the lists in the snapshots are read twice.
+                // Count the log and the snapshots twice in the progress total, because the log and
+                // the snapshots' lists are read twice.
                 self.meter.begin(Some(2 * (sizes.log + sizes.snapshots) + sizes.history));
                 dirs.verify(&mut DamageSink { vfs: &dirs.vfs, found: &mut found })
             }
@@ -93,7 +94,8 @@ impl Inspector {
 }
 
 impl InspectedFiles {
-    /// Returns the directories, or an error for a backup. `need` says why they are necessary.
+    /// Returns the member's directories, or an error if a backup is being inspected. `need` is the
+    /// part of the error text that says why a directory is required.
     fn directories(&self, need: &str) -> Result<&StoppedDirs> {
         match self {
             Self::Directory(dirs) => Ok(dirs),

@@ -42,7 +42,7 @@ pub struct InspectOptions {
 pub struct InspectProgress {
     /// The bytes that the call has read from files.
     pub read_bytes: u64,
-    /// An estimate of the bytes that it reads in all, if there is one.
+    /// An estimate of the total bytes that the call will read, if available.
     pub total_bytes: Option<u64>,
 }
 
@@ -52,12 +52,14 @@ impl InspectOptions {
         Self::default()
     }
 
-    /// Sets the directory of the log, if the member has its own [one](crate::Config::wal_dir).
+    /// Sets the directory of the log. Use this if the member has a [separate log
+    /// directory](crate::Config::wal_dir).
     pub fn wal_dir(self, dir: impl Into<PathBuf>) -> Self {
         Self { wal_dir: Some(dir.into()), ..self }
     }
 
-    /// Reads the files `*.aside-<cluster>`, which healing has set aside, instead of the others.
+    /// Reads the files that healing has set aside (`*.aside-<cluster>`), instead of the regular
+    /// files.
     pub fn aside(self, cluster: ClusterId) -> Self {
         Self { aside: Some(cluster), ..self }
     }
@@ -69,15 +71,17 @@ impl InspectOptions {
         Self { applies_uncommitted, ..self }
     }
 
-    /// Sets whether to use what is readable of a damaged directory. Default: false.
+    /// Sets whether to use the readable parts of a damaged directory. Default: false.
     ///
-    /// The state then ends before a damaged part of the log, unless a snapshot covers that part.
-    /// A [backup](super::StoredState::write_backup) leaves out the keys whose values are lost.
+    /// If the log is damaged, the state then ends before the damaged part, unless a snapshot covers
+    /// that part. A [backup](super::StoredState::write_backup) leaves out the keys whose values are
+    /// lost.
     pub fn salvage(self, salvages: bool) -> Self {
         Self { salvages, ..self }
     }
 
-    /// Sets the file system, for a member with its own [one](crate::Config::vfs).
+    /// Sets the file system. Use this if the member runs on a [custom file
+    /// system](crate::Config::vfs).
     pub fn vfs(self, vfs: Arc<dyn Vfs>) -> Self {
         Self { vfs: Some(Arc::new(ContainedVfs(vfs))), ..self }
     }
@@ -106,7 +110,8 @@ impl InspectOptions {
         let files = match vfs.list(&path) {
             Ok(_) => {
                 let wal_dir = absolute(&self.wal_dir.clone().unwrap_or_else(|| path.join("wal")))?;
-                // A mistyped path would look like a lost log.
+                // Fail if an explicit `wal_dir` cannot be listed. Otherwise a mistyped path would
+                // look like a lost log.
                 if self.wal_dir.is_some() {
                     vfs.list(&wal_dir).map_err(|error| io_error("list", &wal_dir, error))?;
                 }

@@ -8,7 +8,8 @@ use crate::node::driver::StateRecovery;
 use crate::state_machine::{Genesis, MachineLimits, StateMachine};
 use crate::storage::stopped::{DamageSink, LogRun, StoppedDirs, missing_snapshot_error};
 
-/// Receives an entry, the configuration after it, and whether it is known to be committed.
+/// A callback that receives an entry, the cluster configuration after that entry, and whether the
+/// entry is known to be committed.
 type EntryVisitor<'a> = dyn FnMut(&Entry, &ConfState, bool) + 'a;
 
 /// The state after a replay of the log.
@@ -16,14 +17,16 @@ pub(super) struct ReplayedState {
     pub(super) machine: StateMachine,
     /// The last entry that is known to be committed.
     pub(super) committed: Index,
-    /// Why the replay has ended early, although the log continues.
+    /// The error that stopped the replay before the end of the log, if any.
     pub(super) obstacle: Option<Error>,
 }
 
-/// Calls `visit` with each entry of a run of the log after the index `covered`.
+/// Calls `visit` with each entry of `run` after the index `covered`. `run` is an undamaged part of
+/// the log.
 ///
-/// `base` is a committed position in the run with its configuration, or the default if none is
-/// known. The configuration after each later entry is derived from it.
+/// `base` holds a committed position in `run` and the cluster configuration at that position. If no
+/// such position is known, `base` is the default value. The configuration after each later entry is
+/// derived from `base`.
 pub(super) fn read_entries(
     dirs: &StoppedDirs,
     run: &LogRun,
@@ -48,7 +51,8 @@ pub(super) fn read_entries(
         }
     })?;
 
-    // The remaining entries are known to be committed only while this member is the only voter.
+    // `rest` holds the entries after the stored commit index. They count as committed only while
+    // this member is the only voter.
     let after_base = rest.iter().filter(|entry| entry.index > base.index).cloned().collect();
     let commit = own_commit(id, base.clone(), after_base);
     for entry in &rest {
@@ -103,7 +107,8 @@ pub(super) fn replay(
     Ok(ReplayedState { machine, committed, obstacle })
 }
 
-/// Returns the state of the newest intact snapshot, or an empty one if the log is complete.
+/// Restores the newest intact snapshot. Without one, returns the empty state if the log starts at
+/// the very beginning (genesis).
 ///
 /// The snapshot need not fit the log, because it contains only committed entries.
 fn restore_newest_snapshot(

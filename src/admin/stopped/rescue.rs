@@ -17,7 +17,7 @@ use crate::storage::stopped::is_damage;
 pub struct Rescue {
     /// The backup that was written.
     pub backup: Backup,
-    /// The live keys that it lacks, because their values are lost.
+    /// The live keys that the backup lacks, because their values are lost.
     pub lost_keys: Vec<StoredKey>,
     /// Whether the backup lacks all older versions, because a value is lost.
     pub is_history_lost: bool,
@@ -54,7 +54,8 @@ impl StoredState {
         let bytes = self.machine.mvcc().files().map(|files| files.file_bytes());
         self.meter.begin(bytes.map(|bytes| bytes * (1 + u64::from(self.salvages))));
 
-        // A salvage reads all values twice: first to find out whether any is lost.
+        // With the `salvage` option, first read all values to find out whether any is lost. Writing
+        // the backup then reads them a second time.
         let read_error =
             if self.salvages { snapshot.records().find_map(Result::err) } else { None };
         match read_error {
@@ -62,7 +63,8 @@ impl StoredState {
                 let backup = Backup::stream(writer, &snapshot, || {})?;
                 return Ok(Rescue { backup, lost_keys: Vec::new(), is_history_lost: false });
             }
-            // Give up the history only for damage, and not for a failure that may be temporary.
+            // Drop the history only if a value is damaged. Return any other error, which may be
+            // temporary.
             Some(error) if !is_damage(&error) => return Err(error),
             Some(_) => {}
         }

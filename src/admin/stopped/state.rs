@@ -64,7 +64,8 @@ pub enum KeyDifference {
     Removed(StoredKey),
     /// Only the second state has the key.
     Added(StoredKey),
-    /// The key in the first and in the second state. If both are equal, the values differ.
+    /// The key in the first and in the second state. If the two `StoredKey`s are equal, only the
+    /// key's value has changed.
     Changed(StoredKey, StoredKey),
 }
 
@@ -78,7 +79,7 @@ pub struct LockEntry {
     pub kind: ContenderKind,
     /// Whether it is the turn of the caller.
     pub is_holder: bool,
-    /// The member or the client, the lease and the fencing token of the caller.
+    /// Describes the caller: its member or client, its lease and its fencing token.
     pub contender: Contender,
 }
 
@@ -90,7 +91,7 @@ pub struct PrefixUsage {
     pub prefix: Bytes,
     /// The number of live keys.
     pub keys: u64,
-    /// The number of stored versions, with those of the live keys and with deletions.
+    /// The number of stored versions, including the versions of live keys and the deletions.
     pub versions: u64,
     /// The size of the live keys.
     pub live_bytes: u64,
@@ -103,7 +104,7 @@ impl_encode!(struct LockEntry { name, kind, is_holder, contender });
 impl_encode!(struct PrefixUsage { prefix, keys, versions, live_bytes, history_bytes });
 
 impl StoredState {
-    /// Returns the summary of this state, with the damage that loading it has met.
+    /// Returns the summary of this state, including the damage that was found during loading.
     pub fn status(&self) -> &StoredStatus {
         &self.status
     }
@@ -131,9 +132,10 @@ impl StoredState {
         self.view.get(key, at)
     }
 
-    /// Returns the versions and deletions of a key that are not compacted, the oldest first.
+    /// Returns a key's uncompacted versions and deletions, the oldest first.
     ///
-    /// An error takes the place of a version whose value is lost, and the later ones follow.
+    /// If a version's value is lost, the iterator yields an error in its place and continues with
+    /// the later versions.
     pub fn history(&self, key: &[u8]) -> impl Iterator<Item = Result<BackupVersion>> {
         self.view.history(key)
     }
@@ -147,11 +149,12 @@ impl StoredState {
         self.view.locks(&|leases| self.machine.leases().clients_of(leases))
     }
 
-    /// Returns the sizes of the keys in a range, by prefix, in order.
+    /// Returns the sizes of the keys in a range, grouped by prefix and in order.
     ///
-    /// The prefix of a key ends with its `depth`-th `/`, or with its last one if it has fewer.
+    /// A key's prefix ends with its `depth`-th `/`. If the key has fewer slashes, the prefix ends
+    /// with the last `/`.
     pub fn usage(&self, range: impl Into<KeyRange>, depth: usize) -> Vec<PrefixUsage> {
-        // Only a range that starts at an empty key fails.
+        // The query fails only if the range starts at an empty key. Return no rows in that case.
         self.view.usage(&range.into(), depth).unwrap_or_default()
     }
 

@@ -25,7 +25,8 @@ pub struct StoredStatus {
     pub directory: Option<DirectoryStatus>,
     /// The state. `None` if damage prevents loading it.
     pub state: Option<StateStatus>,
-    /// The damage that the call has met. Only [`Inspector::verify`] reads all files.
+    /// The damage that was found. The list can be incomplete, because only [`Inspector::verify`]
+    /// reads all files.
     pub damage: Vec<Damage>,
 }
 
@@ -41,7 +42,7 @@ pub struct DirectoryStatus {
     pub term: Term,
     /// The index before the first entry of the log.
     pub log_start: Index,
-    /// The last entry that the directory proves to be committed.
+    /// The last entry that is known to be committed, judging by this directory alone.
     pub committed: Index,
     /// The last readable entry of the log.
     pub last_index: Index,
@@ -82,7 +83,7 @@ pub struct StateStatus {
     pub leases: u64,
     /// The size of the live keys, as the quota counts it.
     pub live_bytes: u64,
-    /// The size of the other versions that are not compacted.
+    /// The size of the old versions that are not compacted yet.
     pub history_bytes: u64,
     /// The members, in the order of their ids.
     pub members: Vec<StoredMember>,
@@ -95,7 +96,7 @@ pub struct StateStatus {
 pub struct StoredMember {
     /// The id.
     pub id: NodeId,
-    /// The name. It is empty if the member was invited without one, until it starts.
+    /// The name. If the member was invited without a name, this is empty until the member starts.
     pub name: String,
     /// The address.
     pub address: String,
@@ -111,7 +112,7 @@ struct LoadedState {
     machine: Option<StateMachine>,
     /// The status. Its field `state` is not set yet.
     status: StoredStatus,
-    /// The damage because of which the state may lack log entries.
+    /// The damage that may have kept log entries from being applied to the state, if any.
     gap: Option<Damage>,
 }
 
@@ -128,7 +129,7 @@ impl Inspector {
         Ok(StoredStatus { state: machine.as_ref().map(StateStatus::new), ..status })
     }
 
-    /// Loads the state of the backup, or the one after the committed entries of the member.
+    /// Loads the state of the backup, or the member's state after all its committed entries.
     ///
     /// Like a node, it uses an older snapshot if the newest is damaged. It holds the keys
     /// of all versions, and the values in the log after that snapshot.

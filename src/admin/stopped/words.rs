@@ -11,13 +11,13 @@ use crate::state_machine::txn::{
 };
 use crate::state_machine::{Command, LeaseProcess, MemberChange};
 
-/// The maximum number of items of a list that a text names.
+/// The maximum number of list items that a description shows.
 const MAX_ITEMS: usize = 8;
 
-/// The maximum number of bytes of a key or a name that a text quotes.
+/// The maximum number of bytes of a key or name that a description shows.
 const MAX_KEY_BYTES: usize = 200;
 
-/// The number of levels of nested transactions that a text describes.
+/// The maximum depth of nested transactions that a description shows.
 const MAX_LEVELS: usize = 2;
 
 pub(super) fn conf_change(data: Bytes) -> String {

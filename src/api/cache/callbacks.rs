@@ -83,7 +83,7 @@ impl CallbackQueue {
 struct CallbackRunner<'a> {
     cache: &'a Cache,
     callbacks: Vec<CacheCallback>,
-    /// Whether the callbacks are back in the queue.
+    /// Whether `put_back` has returned `callbacks` to the cache's `CallbackQueue`.
     is_done: bool,
 }
 
@@ -119,10 +119,11 @@ impl Cache {
 }
 
 impl CallbackRunner<'_> {
-    /// Returns the next notification. If there is none, puts the callbacks back.
+    /// Returns the next notification. If there is none, moves the callbacks back to the queue.
     ///
-    /// The check and the return of the callbacks happen under one lock. So a thread that queues a
-    /// notification later finds the callbacks in the queue, and delivers the notification itself.
+    /// The lock is held from finding the queue empty until the callbacks are back. So a thread that
+    /// queues a notification later finds the callbacks in the queue, and delivers the notification
+    /// itself.
     fn next_notification(&mut self) -> Option<CacheNotification> {
         let mut state = self.cache.shared.state.lock();
         let notification = state.callback_queue.notifications.pop_front();

@@ -1,13 +1,13 @@
 //! A local copy of a key range that is up to date on every call, with callbacks for changes.
 //!
-//! There is no background thread. Every call first applies the changes that this member has
-//! published since the last call. If the cache's watcher has fallen behind a compaction, the call
-//! reads the range again.
+//! There is no background thread. Instead, every call on the cache first applies the changes that
+//! this member has published since the last call. If a compaction has removed changes that the
+//! cache's watcher has not read, the call reads the range again.
 //!
 //! A change is applied and its notification is queued under the same lock, so the notifications are
 //! in the order of revisions. One thread at a time runs the callbacks, without the lock. If another
 //! thread is running them, a call leaves its notifications to that thread. A new callback is queued
-//! like a change. It first receives the keys that existed when it was added.
+//! like a change. The new callback first receives the keys that existed when it was added.
 //!
 //! A watcher has one waker, but many tasks can wait for a cache. The waker of the watcher therefore
 //! wakes all waiting tasks (`wait.rs`). Each task polls the watcher before it continues to wait,
@@ -246,10 +246,11 @@ impl Cache {
         self.read_current(CacheState::revision)
     }
 
-    /// Returns when the cache became stale, or `None` if it learns of all changes.
+    /// Returns the time at which the cache became stale, or `None` if the cache is receiving all
+    /// changes.
     ///
     /// Without [contact](Store::connection_state) to the cluster, the cache keeps returning the
-    /// last state that it knows. Check this if that state may be too old to use.
+    /// last state that it knows. Call this method if that state may be too old to use.
     pub fn stale_since(&self) -> Option<std::time::Instant> {
         match self.shared.store.connection_state() {
             ConnectionState::Connected => {
@@ -300,10 +301,10 @@ impl Cache {
 
     /// Updates the cache and runs its callbacks until the node shuts down.
     ///
-    /// It completes only with an error, which is the reason for the end. Await it in its own task,
-    /// or call `wait` on its own thread, if there may be long pauses between calls to the cache.
-    /// Otherwise callbacks do not run during the pauses, and the cache falls behind. The cache
-    /// remains usable after the future is dropped.
+    /// The call completes only with an error, which says why it ended. Use this method if there may
+    /// be long pauses between calls to the cache. Without it, callbacks do not run during the
+    /// pauses, and the cache falls behind. Await the call in its own task, or call `wait` on its
+    /// own thread. The cache remains usable after the future is dropped.
     pub fn run(&self) -> Call<Revision> {
         wait::changed(self, Revision::new(u64::MAX))
     }
@@ -341,7 +342,7 @@ impl Cache {
         self.update(|state| state.add_callback(callback))
     }
 
-    /// Updates the cache if it is behind the published state, and then calls `read`.
+    /// Updates the cache if a newer revision has been published, and then calls `read`.
     fn read_current<T>(&self, read: impl FnOnce(&CacheState) -> T) -> Result<T> {
         let shared = &*self.shared;
         shared.store.check_open()?;
@@ -358,7 +359,8 @@ impl Cache {
 
     /// Updates the cache, calls `read`, and then runs the callbacks.
     ///
-    /// This polls the watcher even if the cache is up to date, which registers the watcher's waker.
+    /// This polls the watcher even if the cache is up to date, because the poll registers the waker
+    /// that reports the next change.
     fn update<T>(&self, read: impl FnOnce(&mut CacheState) -> T) -> Result<T> {
         let shared = &*self.shared;
         // `catch_up` may wake other tasks, so it must run before the state is locked.
@@ -373,7 +375,8 @@ impl Cache {
         drop(state);
 
         if has_changed {
-            // Other tasks may wait for the changes that this call has applied.
+            // Wake the other tasks, which may be waiting for the changes that this call has just
+            // applied.
             shared.wakers.wake();
         }
         self.run_callbacks();

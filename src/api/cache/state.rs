@@ -19,24 +19,25 @@ use crate::mvcc::{Event, EventKind, KeyRange, KeyValue, STEP_KEYS};
 pub(super) struct CacheState {
     watcher: Watcher,
     kvs: BTreeSet<CacheEntry>,
-    /// The revision of the content.
+    /// The store revision that `kvs` reflects.
     revision: Revision,
-    /// The revision of the last change. A change that `replace` has found counts as made at the
-    /// revision of the new listing, because its real revision is unknown.
+    /// The revision of the last change. When `replace` finds a change by reading the whole range
+    /// again, the real revision is unknown, so this is the revision of that read.
     last_change: Revision,
     /// The last time at which the cache had applied all events of its watcher.
     pub(super) watched_at: Instant,
-    /// Whether the watcher has ended after `watched_at`, and the cache waits for a new listing.
+    /// Whether the cache is waiting for a new listing because its watcher ended after `watched_at`.
     pub(super) is_relisting: bool,
     pub(super) callback_queue: CallbackQueue,
 }
 
-/// A key-value pair that is ordered and found by its key, so the set stores no separate keys.
+/// A key-value pair that compares by its key alone. A set of these works like a map, without a
+/// second copy of each key.
 struct CacheEntry(KeyValue);
 
 pub(super) type KeyBounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-/// Returns the bounds of `range`, or `None` if it contains no key.
+/// Returns the bounds of `range`, or `None` if the range is empty.
 pub(super) fn key_bounds(range: &KeyRange) -> Option<KeyBounds<'_>> {
     let start = range.start();
     if range.single().is_some() {
@@ -48,9 +49,9 @@ pub(super) fn key_bounds(range: &KeyRange) -> Option<KeyBounds<'_>> {
     }
 }
 
-/// Returns whether the cache can recover from this end of its watcher by listing its range again.
+/// Returns whether reading the range again can restore a cache whose watcher stopped with `end`.
 ///
-/// For a client that the members refuse, the listing succeeds once they accept the client again.
+/// If the members have refused this client, the read succeeds once they accept the client again.
 fn can_relist(end: &WatchEnd) -> bool {
     match end {
         WatchEnd::Compacted(_) => true,
@@ -60,7 +61,7 @@ fn can_relist(end: &WatchEnd) -> bool {
 }
 
 impl CacheState {
-    /// Creates the state from a listing, and lets other tasks run meanwhile.
+    /// Creates the state from the keys in `listing`. Yields to other tasks every `STEP_KEYS` keys.
     pub(super) async fn new(listing: Listing, now: Instant) -> Self {
         let Listing { header, kvs: listed, watcher } = listing;
         let mut kvs = BTreeSet::new();
@@ -145,7 +146,7 @@ impl CacheState {
     fn apply(&mut self, event: &Event) {
         let revision = event.revision();
         match event.kind() {
-            // Copy the record. A shared record would keep its whole page in memory, with the
+            // Copy the record. A shared record would keep its whole page in memory, including the
             // records of other keys.
             EventKind::Put => self.put(event.kv().detached(), revision),
             EventKind::Delete => {

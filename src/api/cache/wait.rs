@@ -31,7 +31,8 @@ pub(super) fn changed(cache: &Cache, since: Revision) -> Call<Revision> {
     Call::new(&store, changed).waits_until("the cache has changed")
 }
 
-/// Creates a call that waits until the cache has reached `revision`. Returns its revision.
+/// Creates a call that waits until the cache has reached `revision`. The call returns the cache's
+/// revision.
 pub(super) fn reached(cache: &Cache, revision: Revision) -> Call<Revision> {
     let store = cache.shared.store.clone();
     let cache = cache.clone();

@@ -1,4 +1,4 @@
-//! One request and its response, on the direct path of puts and gets.
+//! A call that consists of one request and its response, such as a put or a get.
 //!
 //! A [`MethodCall`] allocates nothing but the channel for its response. Its states:
 //!
@@ -16,11 +16,11 @@
 //! A response that takes long to produce, such as a large range, adds the state `Stepping` before
 //! `Ended`. Each poll then runs one step.
 //!
-//! If no other request is pending, a call runs the event loop of the node as soon as it is
-//! submitted. Otherwise a future first lets the other tasks of its thread run, because they may
-//! submit requests too: the future wakes itself and returns. The first future that is polled again
-//! and still has no response runs the event loop for all of these requests. The whole batch needs
-//! only one proposal, one append for each follower and one round for all reads.
+//! If no other request is pending, a call submits its request and immediately runs the node's event
+//! loop. Otherwise a future first lets the other tasks of its thread run, because they may submit
+//! requests too: the future wakes itself and returns. The first future that is polled again and
+//! still has no response runs the event loop for all of these requests. The whole batch needs only
+//! one proposal, one append for each follower and one round of leader confirmation for all reads.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -70,7 +70,8 @@ pub(crate) struct SubmitContext<'a> {
 
 /// The result of [`Method::start`].
 pub(crate) enum Submitted<M: Method + ?Sized> {
-    /// No request was needed: the response, or the steps that produce it on the caller's thread.
+    /// No request was needed. Holds the response, or the steps that produce it on the caller's
+    /// thread.
     Ready(Steps<M::Response>),
     /// The backend has accepted the request, and sends its response to this receiver.
     Pending(Receiver<Result<Response>>),
@@ -89,7 +90,7 @@ enum MethodCallState<R> {
     New,
     /// Submitted, but this call has not yet run the event loop.
     Batching(AsyncReceiver<Result<Response>>),
-    /// Submitted, and this call has no more work before the response arrives.
+    /// Submitted, and only waiting for the response. This call need not run the event loop.
     Waiting(AsyncReceiver<Result<Response>>),
     /// The remaining steps that produce the response for the caller.
     Stepping(StepsLeft<R>),
@@ -124,8 +125,9 @@ impl<M: Method> MethodCall<M> {
 
     /// Blocks until the call completes.
     ///
-    /// A call with its own timeout runs no log I/O, because the disk could block its thread for
-    /// longer. Such a call returns after its timeout even if no thread of the node responds.
+    /// A call with its own timeout does not write the log on its thread, because the disk could
+    /// block the thread beyond the timeout. Such a call returns after its timeout even if the node
+    /// never responds.
     pub(crate) fn wait(&mut self) -> Result<M::Response> {
         if self.timeout.is_some() || !matches!(self.state, MethodCallState::New) {
             let store = self.store.clone();
@@ -201,9 +203,9 @@ impl<M: Method> MethodCall<M> {
             return result;
         }
 
-        // No response has arrived yet, so `take_receiver` runs the event loop for all requests of
-        // the batch. A call that has its response returns above without running the event loop, so
-        // that the caller's next request can join the batch.
+        // No response has arrived yet, so run the event loop (in `take_receiver`) for all requests
+        // submitted so far. A call that already has its response returns above and does not run the
+        // loop. Its caller can then add another request to the same batch.
         if let Some(receiver) = self.take_receiver() {
             self.state = MethodCallState::Waiting(receiver);
         }
@@ -279,8 +281,8 @@ impl<M: Method> MethodCall<M> {
 
 impl<M: Method> Drop for MethodCall<M> {
     fn drop(&mut self) {
-        // The requests of the batch, including this one, may still wait for this call to run the
-        // event loop.
+        // In this state, the submitted requests may rely on this call to run the event loop. Run it
+        // now, so that they are not left waiting.
         if matches!(self.state, MethodCallState::Batching(_)) {
             self.store.backend().process_submitted();
         }

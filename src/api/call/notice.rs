@@ -33,7 +33,7 @@ impl Notice {
         Self { store: store.clone(), event: Some(Box::pin(event)) }
     }
 
-    /// Blocks the thread until the event.
+    /// Blocks the thread until the event occurs.
     ///
     /// Do not use this on a thread of an async runtime: await the future there.
     pub fn wait(mut self) {

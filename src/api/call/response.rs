@@ -17,10 +17,10 @@ use crate::state_machine::CommandResponse;
 use crate::state_machine::lease::LeasePage;
 use crate::state_machine::txn::TxnCommandResponse;
 
-/// The content of one kind of response.
+/// A type that can be extracted from one variant of `Response`.
 pub(crate) trait FromResponse: Sized + Unpin {
-    /// Extracts the content. Fails if the response is of another kind, which happens only if a
-    /// faulty member responds to a client.
+    /// Extracts the value from `response`. Fails if the response is of another kind, which happens
+    /// only if a faulty member responds to a client.
     fn from_response(response: Response) -> Result<Self>;
 }
 
@@ -64,7 +64,7 @@ pub(crate) fn unexpected_response() -> Error {
 
 /// The response to a submitted request: see [`Store::start`](crate::Store::start).
 ///
-/// The mutex is never contended. It keeps the future `Sync`.
+/// The mutex exists only to make the future `Sync`. It is never contended.
 pub(crate) struct PendingResponse(Mutex<AsyncReceiver<Result<Response>>>);
 
 impl PendingResponse {

@@ -1,4 +1,4 @@
-//! Work that a call does on the caller's thread, in steps between which other tasks can run.
+//! Long work on the caller's thread, split into steps so that other tasks can run in between.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -16,9 +16,9 @@ pub(crate) enum Steps<R> {
     Left(StepsLeft<R>),
 }
 
-/// The future of the steps that are left.
+/// A future that runs the remaining steps.
 ///
-/// The mutex is never contended. It keeps calls `Sync`.
+/// The mutex exists only to make calls `Sync`. It is never contended.
 pub(crate) struct StepsLeft<R>(Mutex<BoxedSteps<R>>);
 
 impl<R> Steps<R> {

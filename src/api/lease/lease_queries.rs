@@ -64,8 +64,8 @@ impl TimeToLiveMethod {
 impl TimeToLive {
     /// Also requests the keys that are attached to the lease, in ascending order.
     ///
-    /// If the lease has tens of thousands of keys, the caller's thread searches all keys in the
-    /// scope of the handle for them, like a [range read](crate::kv::RangeRead).
+    /// If the lease has tens of thousands of keys, the caller's thread finds them by scanning the
+    /// whole scope of the handle, as a [range read](crate::kv::RangeRead) does.
     pub fn keys(mut self) -> Self {
         self.call.method_mut().keys = true;
         self
@@ -137,7 +137,7 @@ async fn search_keys(pin: &RevisionPin, scope: &Scope, lease: LeaseId) -> Result
     }
 }
 
-/// Creates a call that returns the leases that this member knows.
+/// Creates a call that lists the leases known to this member.
 pub(crate) fn leases(store: &Store) -> Call<LeasesResponse> {
     Call::new(store, async move |context| {
         let mut by_expiry = BTreeSet::new();

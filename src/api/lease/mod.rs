@@ -138,8 +138,9 @@ pub(crate) fn keep_alive(store: &Store, lease: LeaseId) -> Call<KeepAliveRespons
         let response = if is_plain_handle {
             context.submit_write(Request::KeepAlive(lease)).await?
         } else {
-            // The backend combines the renewals of plain handles into one log entry, which checks
-            // no scope and no access. So this renewal needs an entry of its own.
+            // This handle is scoped or restricted, so its renewal needs a separate log entry. The
+            // backend combines `KeepAlive` requests into one entry, and that entry is not checked
+            // for scope or access.
             context.write(&renew_command(&context.store, lease)).await?
         };
         match response {
@@ -153,7 +154,7 @@ pub(crate) fn keep_alive(store: &Store, lease: LeaseId) -> Call<KeepAliveRespons
     })
 }
 
-/// Returns the command that renews a lease for its whole TTL if it belongs to the scope.
+/// Returns a command that renews `lease` for its full TTL, if the lease is in the handle's scope.
 pub(crate) fn renew_command(store: &Store, lease: LeaseId) -> Command {
     Command::Renew { leases: vec![(lease, Index::default())], scope: store.scope().lease_scope() }
 }

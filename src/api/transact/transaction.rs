@@ -50,14 +50,15 @@ pub struct Transaction {
     timeout: Option<Duration>,
     /// The revision at which all reads are done.
     revision: Revision,
-    /// The keys that were read, with their modification revision. 0 if the key did not exist.
+    /// The keys that were read, each with its modification revision, or with 0 if the key did not
+    /// exist.
     reads: BTreeMap<Bytes, Revision>,
     /// The ranges that were read. Like all keys here, they include the prefix of the scope.
     ranges: Vec<KeyRange>,
     writes: BTreeMap<Bytes, BufferedWrite>,
     /// The jobs to enqueue, in order.
     enqueues: Vec<OpCommand>,
-    /// The error of the first read that has failed. The function may have ignored it.
+    /// The first read error. It is kept here because the caller's closure may have ignored it.
     failed_read: Option<Error>,
 }
 
@@ -154,8 +155,8 @@ impl Transaction {
             }
         }
 
-        // Record the range for the commit. If the read has skipped the reserved keys, record only
-        // the parts before and after them.
+        // Record the range, so that the commit can check it for conflicts. If the read has skipped
+        // the reserved keys, record only the parts before and after the reserved keys.
         let scope = self.store.scope();
         let reserved = scope.full_range(KeyRange::prefix(RESERVED_MARKER))?;
         if skips_reserved && range.single().is_none() && range.contains(reserved.start()) {
@@ -235,7 +236,7 @@ impl Transaction {
         self.enqueues.clear();
     }
 
-    /// Reads a key, which has the prefix of the scope.
+    /// Reads `key`, which must already include the scope's prefix.
     async fn read_key(&mut self, key: Bytes) -> Result<Option<KeyValue>> {
         let request = self.store.get(self.store.scope().strip_key(&key));
         let kv = self.read(request.at(self.revision).serializable()).await?.kv;
@@ -243,7 +244,7 @@ impl Transaction {
         Ok(kv)
     }
 
-    /// Makes a read for the function, and records its failure.
+    /// Runs a read for the caller's closure. Records the first error in `failed_read`.
     async fn read<R: BuiltRequest>(&mut self, request: R) -> Result<R::Response> {
         let request = match self.timeout {
             Some(timeout) => request.with_timeout(timeout),
@@ -256,10 +257,11 @@ impl Transaction {
         result
     }
 
-    /// Reads the keys that are only written, to compare their exact modification revisions.
+    /// Reads the keys that the attempt has written but not read, so that the commit can compare
+    /// their exact modification revisions.
     ///
-    /// The condition "no put since the attempt started" would not detect a deletion, because the
-    /// modification revision of a missing key is 0.
+    /// The simpler condition "no put since the attempt started" would not detect a deletion,
+    /// because the modification revision of a missing key is 0.
     async fn read_written_keys(&mut self) -> Result<()> {
         let unread = self.writes.keys().filter(|key| !self.reads.contains_key(*key));
         let unread: Vec<_> = unread.cloned().collect();
@@ -299,7 +301,7 @@ impl Transaction {
         match reads {
             Ok(()) => Ok(Some(self.into_command(isolation))),
             Err(error) if error.is_compacted() => {
-                // From the response to an empty read, a client learns a newer revision for the
+                // Send an empty read. On a client, the response provides a newer revision for the
                 // next attempt.
                 self.read_keys(&[]).await?;
                 Ok(None)
@@ -318,8 +320,8 @@ impl Transaction {
             });
         };
         if isolation != Isolation::ReadCommitted {
-            // The condition on a range detects puts in the range. The conditions on the keys that
-            // were read also detect deletions.
+            // A range condition detects only puts. Deletions are detected by the conditions on the
+            // individual keys that were read.
             for range in self.ranges {
                 add_compare(range, CompareOperator::Less, self.revision.next());
             }

@@ -17,7 +17,7 @@ use crate::requests::Freshness;
 use crate::state_machine::txn::{RangeReads, TxnCommand, TxnCommandResponse};
 use crate::state_machine::{Command, CommandResponse};
 
-/// A transaction with its options, and its request once it is submitted.
+/// A transaction and its options. After the transaction is submitted, this also holds its request.
 pub(crate) struct TxnCall {
     pub(super) store: Store,
     pub(super) op: TxnOp,
@@ -34,10 +34,10 @@ pub(crate) enum TxnRequest {
     Write(MethodCall<TxnMethod>),
 }
 
-/// The method of a transaction that writes.
+/// The `Method` implementation for a transaction that writes.
 #[derive(Debug)]
 pub(crate) struct TxnMethod {
-    /// Set when the write starts, if it has a timeout of its own.
+    /// The write's deadline, if the caller has set a timeout. It is computed when the write starts.
     deadline: Option<Instant>,
     /// The transaction, or the reason why it is invalid. `start` fails with that error.
     txn: Result<TxnCommand>,
@@ -115,7 +115,8 @@ impl TxnCall {
         self.op.to_command(&self.store)
     }
 
-    /// Converts the response to [`to_command`](Self::to_command). Runs its reads without yielding.
+    /// Converts the result of the command from [`to_command`](Self::to_command) into a
+    /// `TxnResponse`. Runs the transaction's remaining reads without yielding.
     ///
     /// The keys in the result have no values, so that this never waits for the disk.
     pub(in crate::api) fn convert_applied(&self, response: CommandResponse) -> Result<TxnResponse> {
@@ -169,7 +170,8 @@ fn txn_response(response: CommandResponse) -> Result<TxnCommandResponse> {
     }
 }
 
-/// Runs the first step of the reads that the state machine has deferred to the caller.
+/// Starts the range reads of an applied transaction. The state machine leaves these reads to the
+/// caller.
 ///
 /// Returns the remaining steps.
 pub(crate) fn complete_reads(
@@ -205,7 +207,8 @@ fn run_read_step(reads: &mut RangeReads, response: &mut TxnCommandResponse) -> R
 
 /// Returns the error for a deferred read that has failed.
 fn read_failed(revision: Revision, cause: Error) -> Error {
-    // The kind of `cause`, such as `Compacted`, would tell the caller that nothing was written.
+    // Do not keep the kind of `cause`. A kind such as `Compacted` would wrongly tell the caller
+    // that nothing was written.
     let text = format!("the transaction was applied at revision {revision}, but a read failed");
     Error::new(ErrorKind::Unavailable, text).because(cause).with_unknown_outcome()
 }

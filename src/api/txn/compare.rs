@@ -101,7 +101,8 @@ impl Compare {
         Self::first_attribute(keys.into(), None)
     }
 
-    /// Checks the value of the first attribute in `range`. `None` means that there is none.
+    /// Creates the condition that the first attribute in `range` has `value`. If `value` is `None`,
+    /// the range must contain no attribute.
     fn first_attribute(range: KeyRange, value: Option<Bytes>) -> Self {
         let target = CompareTarget::Attribute(value);
         Self { inner: txn::CompareCondition { range, operator: CompareOperator::Equal, target } }
@@ -113,7 +114,8 @@ impl Compare {
     }
 }
 
-/// A condition is a list of one condition, so that [`Txn::when`](crate::txn::Txn::when) takes both.
+/// Yields the condition itself, so that [`Txn::when`](crate::txn::Txn::when) accepts a single
+/// condition as well as a list.
 impl IntoIterator for Compare {
     type Item = Self;
     type IntoIter = std::iter::Once<Self>;

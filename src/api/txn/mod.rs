@@ -2,8 +2,8 @@
 //!
 //! If both branches contain only reads, the transaction is a read: it waits until the state of this
 //! member is recent enough, and then reads on the caller's thread. Every other transaction is a
-//! write, even if the branch that is taken changes nothing. So is every transaction of a fenced
-//! handle, because only the state machine checks fences.
+//! write, even if the branch that is taken changes nothing. A transaction on a fenced handle is
+//! always a write, because only the state machine checks fences.
 
 mod call;
 mod compare;
@@ -160,7 +160,8 @@ impl Txn {
         self
     }
 
-    /// Adds operations to execute if a condition does not hold, like [`then`](Self::then).
+    /// Adds operations to execute if a condition does not hold. It takes `ops` in the same way as
+    /// [`then`](Self::then).
     pub fn or_else(mut self, ops: impl IntoOps) -> Self {
         ops.append_to(&mut self.call.op.or_else);
         self
@@ -168,8 +169,8 @@ impl Txn {
 
     /// Reads the state of this member as it is, without a request to the leader.
     ///
-    /// Like the following two options, this is only for a transaction without writes. They have the
-    /// same meaning as for [other reads](crate::kv::Get::serializable).
+    /// This option, `at_least` and `max_staleness` are only for a transaction without writes. All
+    /// three have the same meaning as for [other reads](crate::kv::Get::serializable).
     pub fn serializable(mut self) -> Self {
         self.call.freshness.serializable = true;
         self

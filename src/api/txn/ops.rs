@@ -45,8 +45,8 @@ use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand
 #[must_use = "an operation does nothing unless it is part of a transaction"]
 pub struct Op {
     pub(super) kind: OpKind,
-    /// The handle of the request that was converted to this operation. `None` if the operation
-    /// was created directly, and so uses the handle of its transaction.
+    /// If this operation was converted from a request builder, the builder's handle. `None` if the
+    /// operation was created directly, and so uses its transaction's handle.
     pub(super) store: Option<Store>,
 }
 
@@ -70,7 +70,7 @@ pub(in crate::api) struct PutOp {
 }
 
 impl PutOp {
-    /// Returns a put, or for `if_absent` a nested transaction with that condition.
+    /// Returns a put command. With `if_absent`, wraps it in a transaction that checks for the key.
     fn to_command(&self, scope: &Scope) -> Result<OpCommand> {
         let put = PutCommand { key: scope.full_key(self.put.key.clone())?, ..self.put.clone() };
         if !self.if_absent {
@@ -130,12 +130,13 @@ impl Op {
 
     /// Returns an operation that changes a job.
     ///
-    /// Only an enqueue has an entry in the responses of the transaction.
+    /// Among job operations, only an enqueue has an entry in the transaction's responses.
     pub(crate) fn of_job(command: JobCommand) -> Self {
         Self::new(OpKind::Job(command))
     }
 
-    /// Converts a request of a queue. If `command` fails, the transaction fails with its error.
+    /// Converts a job queue request to an operation. If `command` fails, the transaction fails with
+    /// its error.
     pub(crate) fn of_job_request<M: Method>(
         request: &MethodCall<M>,
         command: impl FnOnce(&M) -> Result<JobCommand>,
@@ -157,7 +158,8 @@ impl Op {
         Self { kind: kind.unwrap_or_else(OpKind::failed), store: Some(request.store().clone()) }
     }
 
-    /// Reads the state at `revision`, like [`Get::at`](crate::kv::Get::at). For a get or a range.
+    /// Reads the state at `revision`, like [`Get::at`](crate::kv::Get::at). Applies only to a get
+    /// or a range.
     pub fn at(mut self, revision: Revision) -> Self {
         let (OpKind::Get(GetQuery { at, .. }) | OpKind::Range(Query { at, .. })) = &mut self.kind
         else {
@@ -178,7 +180,7 @@ impl Op {
         self
     }
 
-    /// Returns the command with which the operation is part of a transaction of `txn_store`.
+    /// Converts the operation to a command, for a transaction that runs on `txn_store`.
     pub(in crate::api) fn to_command(&self, txn_store: &Store) -> Result<OpCommand> {
         if let Some(store) = &self.store {
             check_handle(store, txn_store)?;
@@ -205,7 +207,7 @@ impl Op {
     }
 }
 
-/// Checks that a request of `store` can be part of a transaction of `txn_store`.
+/// Checks that a request built from `store` may be used in a transaction on `txn_store`.
 fn check_handle(store: &Store, txn_store: &Store) -> Result<()> {
     if !store.shares_backend_with(txn_store) {
         return Err(Error::invalid(

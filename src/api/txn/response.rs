@@ -26,8 +26,8 @@ use crate::state_machine::txn::{OpCommandResponse, TxnCommandResponse};
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TxnResponse {
-    /// The member that has responded. The revision is that of the changes, or the current one if
-    /// the transaction has changed nothing.
+    /// Identifies the member that responded. The header's revision is the revision of the
+    /// transaction's changes, or the current revision if the transaction changed nothing.
     pub header: Header,
     /// One response for each operation of the branch that was taken, in order.
     pub responses: Vec<OpResponse>,
@@ -78,7 +78,7 @@ impl TxnResponse {
             return Err(Error::corrupt(text).with_unknown_outcome());
         }
 
-        // The caller receives no response for an operation that ends a claim, such as an ack.
+        // The caller receives no response for an operation that ends a job claim, such as an ack.
         let is_ack = |op: &Op| matches!(&op.kind, OpKind::Job(job) if job.new_job().is_none());
         let responses = ops.iter().zip(responses).filter(|(op, _)| !is_ack(op));
         let responses = responses.map(|(op, response)| OpResponse::new(op, store, response));

@@ -47,7 +47,7 @@ impl<R: Future, V> TypedRead<R, V> {
     }
 }
 
-/// Defines options that call the method with the same name of the untyped read.
+/// Defines option methods that forward to the untyped read's methods of the same name.
 macro_rules! forward_options {
     ($untyped:ident: $($name:ident($($argument:ident: $type:ty)?)),+ $(,)?) => {$(
         #[doc = concat!("Sets the option [`", stringify!($untyped), "::", stringify!($name), "`].")]

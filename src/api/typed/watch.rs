@@ -42,7 +42,7 @@ pub struct TypedWatch<T, C = Json> {
     codec: PhantomData<fn() -> (T, C)>,
 }
 
-/// Defines options that call the method of [`Watch`] with the same name.
+/// Defines option methods that forward to the [`Watch`] methods of the same name.
 macro_rules! forward_watch_options {
     ($($name:ident($($argument:ident: $type:ty)?)),+ $(,)?) => {$(
         #[doc = concat!("Sets the option [`Watch::", stringify!($name), "`].")]
@@ -94,8 +94,9 @@ impl<T, C: Codec<T>> TypedWatch<T, C> {
 pub struct TypedListing<T> {
     /// The member that has responded, and the revision of the listing.
     pub header: Header,
-    /// The keys of the range with their decoded values, in ascending order. For a value that cannot
-    /// be decoded, the error [`is_undecodable`](crate::Error::is_undecodable).
+    /// The keys of the range with their decoded values, in ascending order. If a value cannot be
+    /// decoded, its item is an error for which [`is_undecodable`](crate::Error::is_undecodable) is
+    /// true.
     pub kvs: Vec<Result<Typed<T>>>,
     /// A watcher that delivers every event after the revision in `header`.
     pub watcher: TypedWatcher<T>,
@@ -219,7 +220,7 @@ impl<T> TypedEvent<T> {
     }
 }
 
-/// Gives typed wrappers the methods and the debug output of their untyped field.
+/// Implements `Deref` and `Debug` for typed wrappers by forwarding to the untyped field.
 macro_rules! impl_untyped_view {
     ($($typed:ident.$field:ident: $untyped:ty),+) => {$(
         impl<T> Deref for $typed<T> {

@@ -59,7 +59,7 @@ pub enum WatchEnd {
     Failed(std::sync::Arc<Error>),
 }
 
-/// The compaction that has ended a watcher, and a way to continue.
+/// Describes the compaction that ended a watcher, and offers a way to continue.
 #[derive(Clone, Debug)]
 pub struct WatchCompacted {
     /// The next revision that the watcher would have delivered.

@@ -60,7 +60,7 @@ impl_freshness_options!(ListAndWatch);
 #[derive(Debug)]
 pub(crate) struct ListQuery {
     watch: Watch,
-    /// Set when the call is submitted: the watcher starts before anything is read.
+    /// The watcher, once the call is submitted. It is started before the range is read.
     watcher: Option<Watcher>,
 }
 
@@ -81,7 +81,7 @@ impl ListQuery {
         Self { watch, watcher: None }
     }
 
-    /// Returns the query for as many keys as the member sends at once.
+    /// Returns the query for the first chunk. It sets no limits, so the member decides the size.
     fn first_chunk(&self) -> ChunkQuery {
         ChunkQuery {
             range: self.watch.spec.range.clone(),
@@ -119,7 +119,7 @@ impl ReadQuery for ListQuery {
         Lookup::Chunk { query: self.first_chunk(), freshness }
     }
 
-    /// Takes the first chunk of a client's listing, and returns the steps that request the others.
+    /// On a client, takes the first chunk and returns the steps that request the remaining chunks.
     ///
     /// A client reads in chunks, because the size of one response is limited.
     fn convert(&mut self, store: &Store, response: Response) -> Result<Steps<Listing>> {

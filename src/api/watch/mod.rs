@@ -12,8 +12,8 @@
 //!
 //! - The prefix of a scoped handle is added to a range once, when the builder is created. All later
 //!   code uses ranges of the whole store.
-//! - The last item of a watcher is the reason for its end. `next` and the stream return it once,
-//!   `try_next` and `next_timeout` on every call.
+//! - The last item of a watcher is the reason for its end. `next` and the stream return the reason
+//!   once. `try_next` and `next_timeout` return it on every call.
 //! - A progress notification of a set is valid for all its watchers.
 
 mod batch;
@@ -80,8 +80,8 @@ use crate::mvcc::watch::{EventCursor, Notifier, WatchSpec};
 #[must_use = "a watch does nothing unless it is started"]
 pub struct Watch {
     store: Store,
-    /// The range includes the prefix of a scoped handle. An invalid range is stored unchanged, so
-    /// that `start` fails with the error.
+    /// The range and the options. The range includes the prefix of a scoped handle. An invalid
+    /// range is stored unchanged, so that `start` fails with the error.
     spec: WatchSpec,
     id: Option<WatchId>,
 }
@@ -92,12 +92,13 @@ impl Watch {
         Self { store: store.clone(), spec: WatchSpec::new(range), id: None }
     }
 
-    /// Creates a watch whose range includes the prefix of the handle.
+    /// Creates a watch from `spec`, whose range must already include the handle's prefix.
     pub(crate) fn from_spec(store: &Store, spec: WatchSpec) -> Self {
         Self { store: store.clone(), spec, id: None }
     }
 
-    /// Creates a watch with the range and the options of a watcher, from the current revision on.
+    /// Creates a watch with the same range and options as `cursor`, starting at the current
+    /// revision.
     fn from_cursor(store: &Store, cursor: &dyn EventCursor) -> Self {
         Self::from_spec(store, cursor.spec())
     }

@@ -8,11 +8,13 @@ use std::time::Duration;
 use super::WatchEnd;
 use crate::api::Store;
 
-/// A source of items that ends with a [`WatchEnd`].
+/// A source of items. It ends with a [`WatchEnd`].
 pub trait Pull: Unpin {
     type Item;
 
-    /// Returns the next item. If there is none, `waker` is woken when there may be one.
+    /// Returns the next item.
+    ///
+    /// If no item is available, `waker` is woken when an item may have arrived.
     fn try_pull(&mut self, waker: Option<&Waker>) -> PullResult<Self::Item>;
 
     fn store(&self) -> &Store;
@@ -37,7 +39,7 @@ pub trait Pull: Unpin {
         }
     }
 
-    /// Returns the next item. The last one is the reason for the end.
+    /// Returns the next item. The last item gives the reason why the stream has ended.
     fn poll_stream(
         &mut self,
         context: &mut Context<'_>,
@@ -50,17 +52,19 @@ pub trait Pull: Unpin {
         Poll::Ready(Some(item))
     }
 
-    /// Returns the next item if one is available, including all changes that are readable now.
+    /// Returns the next item if one is available.
+    ///
+    /// Takes into account all changes that are readable now.
     fn pull(&mut self) -> Result<Option<Self::Item>, WatchEnd> {
-        // A write can be acknowledged before the watchers of its keys are notified.
+        // Catch up first, because a write can be acknowledged before its watchers are notified.
         self.store().backend().watches().catch_up();
         self.pull_matched(None)
     }
 
-    /// Like [`pull`](Self::pull), but without first matching the newest changes with the watchers.
-    /// These changes may therefore still be missing.
+    /// Pulls an item like [`pull`](Self::pull), but does not first match the newest changes with
+    /// the watchers. These changes may therefore still be missing.
     ///
-    /// If there is no item, `waker` is woken when there may be one.
+    /// If no item is available, `waker` is woken when an item may have arrived.
     fn pull_matched(&mut self, waker: Option<&Waker>) -> Result<Option<Self::Item>, WatchEnd> {
         loop {
             if let Some(end) = &self.end_state().end {
@@ -102,7 +106,7 @@ pub enum PullResult<T> {
 #[derive(Debug, Default)]
 pub struct WatchEndState {
     pub(super) end: Option<WatchEnd>,
-    /// Whether the stream has returned the reason. It returns `None` from then on.
+    /// Whether the stream has already returned `end`. The stream returns `None` from then on.
     pub(crate) is_reported: bool,
 }
 

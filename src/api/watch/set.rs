@@ -13,7 +13,8 @@ use crate::base::ids::{Revision, WatchId};
 use crate::error::Error;
 use crate::mvcc::watch::{EventCursor, Notifier, NotifierQueue, WatchProgress};
 
-/// The number of watchers without events that a call polls before it lets other tasks run.
+/// The number of watchers that a call polls without finding an event before it yields to other
+/// tasks.
 const MAX_EMPTY_POLLS: usize = 256;
 
 /// Many watchers with one consumer.
@@ -65,8 +66,8 @@ pub struct WatchSet {
     /// The first candidate for the next automatic ID.
     next_id: u64,
     progress: ProgressRequest,
-    /// The lowest revision that the set may report as progress. Only a client uses this bound. A
-    /// request for progress, a delivered batch and a new watcher each raise it to their revision.
+    /// The lowest revision that the set may report as progress. Only a client uses this bound. It
+    /// is updated whenever progress is requested, a batch is delivered, or a watcher is added.
     progress_goal: Revision,
     end_state: WatchEndState,
 }
@@ -74,7 +75,7 @@ pub struct WatchSet {
 /// One watcher of a set.
 struct WatchSetEntry {
     cursor: Box<dyn EventCursor>,
-    /// The scope of the watch, which may differ from that of the set.
+    /// The watcher's scope, which may differ from the set's scope.
     scope: Scope,
 }
 
@@ -85,7 +86,8 @@ enum ProgressRequest {
     NotRequested,
     /// The notification is returned when no watcher has anything else to deliver.
     Requested,
-    /// There is no notification as long as this watcher waits for a future revision.
+    /// Progress was requested, but cannot be reported while this watcher waits for a future
+    /// revision.
     BlockedBy(WatchId),
 }
 
@@ -171,7 +173,8 @@ impl WatchSet {
 
         let notifier = Notifier::Shared(Arc::clone(&self.queue), id.get());
         let mut cursor = watch.open_cursor(notifier)?;
-        // Makes the watcher idle if there is nothing for it yet, or else queues it.
+        // If the new watcher has something to deliver, add it to `queue`. Otherwise mark it as
+        // idle.
         cursor.idle_or_notify(cursor.created_revision());
         self.progress_goal = self.progress_goal.max(cursor.created_revision());
 
@@ -239,7 +242,7 @@ impl WatchSet {
         WatchId::new(id)
     }
 
-    /// Polls a watcher that was in the queue. `Pending` means that it has nothing now.
+    /// Polls a watcher that was in the queue. Returns `Pending` if it has nothing to deliver.
     fn poll_watcher(&mut self, id: WatchId, waker: Option<&Waker>) -> PullResult<WatchUpdate> {
         // The watcher may have been cancelled after its notification.
         let Some(entry) = self.watchers.get_mut(&id) else { return PullResult::Pending };
@@ -275,14 +278,15 @@ impl WatchSet {
         }
 
         let watches = self.store.backend().watches();
-        // No watcher has delivered an event after this revision, so a notification can report it.
+        // `matched` is the revision to report as progress. No watcher has delivered a later event.
         let matched = match self.progress {
             ProgressRequest::Requested => watches.progress_revision(self.progress_goal),
             _ => watches.catch_up(),
         };
         self.progress_goal = matched;
 
-        // Check a watcher that has blocked the request first, which avoids a pass over all others.
+        // If a watcher blocked the request last time, check that watcher first. If it still blocks,
+        // the other watchers need not be checked.
         if let ProgressRequest::BlockedBy(id) = self.progress {
             if let Some(entry) = self.watchers.get_mut(&id) {
                 let progress = entry.cursor.idle_or_notify(matched);
@@ -329,8 +333,8 @@ impl Pull for WatchSet {
             if let Some(progress) = self.take_progress() {
                 return PullResult::Item(progress);
             }
-            // If the queue was notified in the meantime, a watcher has more to deliver or the node
-            // has shut down, so try again.
+            // Wait only if nothing has happened in the meantime. If a watcher has more to deliver,
+            // or the node has shut down, try again.
             if self.queue.is_quiet() && !self.store.backend().watches().is_shut_down() {
                 return PullResult::Pending;
             }

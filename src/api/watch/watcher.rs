@@ -13,7 +13,7 @@ use crate::base::ids::{Revision, WatchId};
 use crate::mvcc::watch::{CursorOutput, EventCursor, WatchCanceller};
 use crate::mvcc::{Event, KeyValue, Query, RangePage};
 
-/// How long a client waits before it asks an overloaded member for a listing again.
+/// The pause before a client retries a listing that an overloaded member has rejected.
 const RELIST_PAUSE: Duration = Duration::from_millis(100);
 
 /// Delivers every change in a key range exactly once and in order.
@@ -70,9 +70,9 @@ impl Watcher {
         Self { store, id, cursor, end_state: WatchEndState::default(), relisting: None }
     }
 
-    /// Returns the next batch, or `None` after the end.
+    /// Returns a future for the next batch. The future yields `None` after the watcher has ended.
     ///
-    /// Await it, or call [`wait`](Next::wait) to block. Dropping the future loses no batch.
+    /// Await the future, or call [`wait`](Next::wait) to block. Dropping the future loses no batch.
     #[expect(clippy::should_implement_trait, reason = "returns a future")]
     pub fn next(&mut self) -> Next<'_, Self> {
         Next::new(self)
@@ -139,9 +139,11 @@ impl Watcher {
         Query { skips_reserved: spec.filter.no_reserved, ..Query::new(spec.range) }
     }
 
-    /// Makes the watcher continue after the result of its `list_query`, and returns the keys.
+    /// Advances the watcher past the revision of `page`, and returns the keys in `page`. `page` is
+    /// the result of `list_query`.
     ///
-    /// The current revision never decreases, so no change since the start of the watcher is lost.
+    /// No change is lost: the page was read after the watcher started, so it includes all changes
+    /// that the watcher skips.
     pub(crate) fn continue_after(&mut self, page: RangePage) -> (Revision, Vec<KeyValue>) {
         self.cursor.skip_to(page.revision.next());
         (page.revision, self.store.scope().strip_kvs(page.kvs))
@@ -258,7 +260,7 @@ pub(super) fn convert_output(
     }
 }
 
-/// Returns the reason for the end of a watcher after its backend has shut down.
+/// Returns the `WatchEnd` that a watcher reports after its backend has shut down.
 pub(crate) fn end_after_shutdown(store: &Store) -> WatchEnd {
     let error = store.shutdown_error();
     if error.is_halted() { WatchEnd::Halted(Arc::new(error)) } else { WatchEnd::Closed }

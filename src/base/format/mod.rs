@@ -2,18 +2,20 @@
 //!
 //! | data | its format | module |
 //! |---|---|---|
-//! | the state, snapshots, backups | the format of the last applied raise | `state_snapshot.rs` |
+//! | the state, snapshots, backups | set by the last applied upgrade | `state_snapshot.rs` |
 //! | identity, segments, history files | the format of the newest snapshot | `file_header.rs` |
 //! | commands | the format of the proposer's state | `command.rs` |
 //! | envelopes | the newest format that the sender knows to be in use | `envelope.rs` |
 //! | client frames | the cluster's format, or an older client's newest one | `frame.rs` |
 //!
-//! A release runs a cluster in its own format or in the one before. It reads the files and the
-//! commands of all formats up to its own, so nothing has to be converted before an upgrade.
+//! A release of this library can run a cluster in the release's own format or in the previous
+//! format. It reads the files and the commands of all formats up to its own, so nothing has to be
+//! converted before an upgrade.
 //!
-//! Releases exchange their ranges in the *handshakes*, which therefore never change: hellos, probes
-//! and their answers, the command `Announce`, and the first frame of each end of a link. Neither
-//! does the position of the format in the header of a file, an envelope or a command.
+//! Nodes tell each other their supported formats in *handshakes*, so the encoding of handshakes
+//! never changes. The handshakes are hellos, probes and their answers, the command `Announce`, and
+//! the first frame from each end of a link. The offset of the format number in the header of a
+//! file, an envelope or a command never changes either.
 //!
 //! To add a format, extend [`FormatRange::SUPPORTED`], choose each changed encoding by the format
 //! (the callers of `trial.rs` show how), and store the new fixtures beside the old ones.
@@ -63,7 +65,9 @@ impl Format {
         Self(self.0.saturating_add(1))
     }
 
-    /// Returns the format with the number in a header, if this release can read it.
+    /// Converts the format `number` from a header. Fails if this release cannot read that format.
+    ///
+    /// `subject` names the data in the error message.
     pub(crate) fn readable(number: u32, subject: impl fmt::Display) -> Result<Self> {
         match u8::try_from(number).map(Self::new) {
             Ok(Some(format)) if FormatRange::READABLE.contains(format) => Ok(format),
@@ -105,7 +109,8 @@ impl FormatRange {
     /// The formats of this release: its own, and the one before if there is one.
     pub const SUPPORTED: Self = Self { oldest: Format::FIRST, newest: Format::FIRST };
 
-    /// The formats that have decoders.
+    /// The formats that this release can decode. Test builds include the extra format of
+    /// `trial.rs`.
     pub(crate) const READABLE: Self = {
         let newest = Self::SUPPORTED.newest;
         #[cfg(any(test, feature = "internals"))]
@@ -133,17 +138,18 @@ impl FormatRange {
         (self.oldest..=self.newest).contains(&format)
     }
 
-    /// Returns the formats of both ranges, or `None` if they have none in common.
+    /// Returns the formats that are in both ranges, or `None` if the ranges have none in common.
     pub fn intersection(self, other: Self) -> Option<Self> {
         Self::new(self.oldest.max(other.oldest), self.newest.min(other.newest))
     }
 
-    /// Returns the range without the formats after `max`. It keeps its oldest format in any case.
+    /// Returns the range without the formats after `max`. The oldest format always stays in the
+    /// range.
     pub(crate) fn up_to(self, max: u8) -> Self {
         Self { newest: Format(max).clamp(self.oldest, self.newest), ..self }
     }
 
-    /// Fails unless the program with this range supports the format of `subject`.
+    /// Fails unless this range contains `format`. `subject` names the data in the error message.
     pub(crate) fn check(self, format: Format, subject: impl fmt::Display) -> Result<()> {
         if self.contains(format) { Ok(()) } else { Err(self.refusal(format.0.into(), subject)) }
     }

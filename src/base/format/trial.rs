@@ -1,12 +1,13 @@
 //! A format that exists only in tests, so that they can upgrade a cluster.
 //!
-//! It follows the newest format of this release, and differs from it in three ways:
+//! Its number is one more than this release's newest format. It differs from that format in three
+//! ways:
 //!
 //! - A command ends with a checksum.
 //! - The checksum of an envelope is inverted.
 //! - The head of a state snapshot, in a snapshot file and in a backup, is stored backwards.
 //!
-//! A node uses it only if a test has set a range that contains it, with `with_formats`.
+//! A node uses this format only if a test enables it by passing a range to `with_formats`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -16,11 +17,12 @@ use crate::base::codec::{Malformed, checksum};
 /// The format that only tests have.
 pub const TRIAL_FORMAT: Format = after(FormatRange::SUPPORTED.newest);
 
-/// The range of the release that would introduce [`TRIAL_FORMAT`].
+/// The supported formats of an imaginary next release, which introduces [`TRIAL_FORMAT`].
 pub const NEXT_RELEASE: FormatRange =
     FormatRange { oldest: FormatRange::SUPPORTED.newest, newest: TRIAL_FORMAT };
 
-/// The range of a still later release, which has dropped the formats before [`TRIAL_FORMAT`].
+/// The supported formats of an imaginary later release, which has dropped the formats before
+/// [`TRIAL_FORMAT`].
 pub const RELEASE_AFTER_NEXT: FormatRange =
     FormatRange { oldest: TRIAL_FORMAT, newest: TRIAL_FORMAT };
 
@@ -30,9 +32,10 @@ pub(super) const fn after(format: Format) -> Format {
     Format(format.0 + 1)
 }
 
-/// Converts a command from the format in its header to the format `to`.
+/// Converts an encoded command to the format `to`. The command's first byte gives its current
+/// format.
 ///
-/// This only removes or appends the checksum of the body, which starts after `header_bytes`.
+/// This only removes or appends the checksum of the body. The body starts after `header_bytes`.
 pub(crate) fn convert_command(payload: &mut BytesMut, header_bytes: usize, to: Format) {
     if payload[0] == TRIAL_FORMAT.0 {
         payload.truncate(payload.len() - CHECKSUM_BYTES);
@@ -51,12 +54,14 @@ pub(crate) fn command_body(body: Bytes, format: Format) -> Result<Bytes, Malform
     }
 }
 
-/// Returns the checksum that an envelope in `format` stores for the plain checksum `sum`.
+/// Returns the checksum to store in an envelope: `sum`, but inverted in the trial format.
 pub(crate) fn envelope_checksum(sum: u32, format: u8) -> u32 {
     if format == TRIAL_FORMAT.0 { !sum } else { sum }
 }
 
-/// Converts the head of a state snapshot, after its first byte, from or to a format.
+/// Reverses a state snapshot's head if `format` is the trial format. This both encodes and decodes.
+///
+/// `head` does not include the head's first byte.
 pub(crate) fn convert_head(head: Bytes, format: Format) -> Bytes {
     if format == TRIAL_FORMAT { head.iter().rev().copied().collect() } else { head }
 }

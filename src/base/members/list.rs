@@ -1,4 +1,4 @@
-//! The list of the members, and the state of one's own member, as callers see them.
+//! The public types that describe the cluster's members and the local member's state.
 
 use std::fmt;
 use std::time::Duration;
@@ -57,7 +57,7 @@ impl MemberList {
 pub struct MemberInfo {
     /// The id. No other member of the cluster ever gets it.
     pub id: NodeId,
-    /// The name. It is empty if the member was invited without one, until it starts.
+    /// The name. A member that was invited without a name has an empty name until it starts.
     pub name: String,
     /// The address, which only the [`Transport`](crate::Transport) interprets.
     pub address: String,
@@ -65,15 +65,18 @@ pub struct MemberInfo {
     pub role: MemberRole,
     /// The [zone](crate::Config::zone) that the member has last started with.
     pub zone: Option<String>,
-    /// Whether the member counts for the quorum, or the cluster does not need its vote.
+    /// Whether the member has its final role: either it counts for the quorum, or the cluster does
+    /// not need its vote.
     ///
     /// This is false while the member joins, replaces another one or is removed. For a standby, it
     /// is also false while the member is down, lags, has a full disk, or is about to get a vote.
     pub has_final_role: bool,
-    /// The version of this library that the member has last started with; `None` until then.
+    /// The version of this library that the member last started with; `None` before its first
+    /// start.
     pub version: Option<String>,
-    /// The formats that this version supports, up to the member's
-    /// [`max_format`](crate::Config::max_format). The cluster rises to a format that all have.
+    /// The formats that the member's version supports, up to the member's
+    /// [`max_format`](crate::Config::max_format). The cluster upgrades to a format that all members
+    /// support.
     pub formats: Option<FormatRange>,
     /// The member that leaves the cluster when this one becomes a voter.
     pub replaces: Option<NodeId>,
@@ -133,11 +136,12 @@ pub enum PromotionDelay {
     /// It has caught up, but less than [`promotion_delay`](crate::Config::promotion_delay) ago.
     ///
     /// The leader also reports this while it waits for a silent voter to return, and while a new
-    /// cluster waits for an existing one to elect a leader.
+    /// cluster waits for an existing cluster to elect a leader.
     Stabilizing,
-    /// The cluster has its [voters](crate::Config::voters), or waits for more standbys to grow.
+    /// The cluster has enough [voters](crate::Config::voters), or needs more standbys before it
+    /// adds voters.
     NotNeeded,
-    /// It is set [never to vote](crate::Config::may_vote).
+    /// It is configured [never to vote](crate::Config::may_vote).
     NeverVotes,
     /// Its disk has no room for data.
     DiskFull,
@@ -172,7 +176,8 @@ pub enum MemberState {
     Searching,
     /// The cluster is new, and accepts no requests until a majority of its voters have joined.
     Founding,
-    /// The node has opened its data, and waits until other members confirm that it is current.
+    /// The node has opened its data, and waits until other members confirm that the data is
+    /// current.
     Starting,
     /// The node has no data yet, and waits for a snapshot from the leader.
     Joining,

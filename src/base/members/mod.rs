@@ -12,7 +12,7 @@ use crate::base::ids::{Incarnation, Index, NodeId};
 /// The maximum number of members. More voters slow down every write and do not add safety.
 pub const MAX_MEMBERS: usize = 32;
 
-/// The maximum number of members together with the replacements that are catching up.
+/// The maximum length of the member list, including replacement members that are still catching up.
 ///
 /// A [`ClusterView`] of this size fits into the smallest envelope.
 pub const MAX_LISTED_MEMBERS: usize = MAX_MEMBERS + 8;
@@ -26,7 +26,7 @@ pub const MAX_NAME_BYTES: usize = 255;
 /// The maximum length of an address, in bytes.
 pub const MAX_ADDRESS_BYTES: usize = 1_024;
 
-/// What a member must know to reach and recognize the others, as of one log index.
+/// The ids, addresses and incarnations of all members, as of one log index.
 ///
 /// A member that has missed changes, or has no data yet, takes a newer view from another member.
 /// It can then talk to a leader that its own log does not mention.
@@ -34,8 +34,9 @@ pub const MAX_ADDRESS_BYTES: usize = 1_024;
 pub struct ClusterView {
     /// The index of the last entry that changed the members.
     pub version: Index,
-    /// One random number for the founding and one for each of the last removals, the oldest first.
-    /// A removed member never receives the number of its own removal.
+    /// Random numbers, oldest first. The cluster adds a number when it is founded, and whenever it
+    /// removes a member. It keeps only the newest numbers. A removed member never learns the number
+    /// that its own removal has added.
     pub secrets: Vec<u64>,
     pub members: Vec<ViewMember>,
 }
@@ -60,7 +61,8 @@ impl ClusterView {
         self.members.iter().find(|member| member.id == id)
     }
 
-    /// Returns whether a view from outside is within the limits.
+    /// Returns whether this view, which comes from untrusted input, is well-formed and within
+    /// limits.
     pub(crate) fn is_valid(&self) -> bool {
         self.secrets.len() <= MAX_SECRETS
             && self.members.len() <= MAX_LISTED_MEMBERS

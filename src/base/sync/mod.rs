@@ -19,7 +19,7 @@ pub(crate) use std::sync::OnceLock;
 pub(crate) use std::sync::atomic;
 pub(crate) use std::thread;
 
-/// Starts a thread that ends before `scope` does. Fails if the operating system refuses it.
+/// Starts a thread that ends before `scope` does. Fails if the system cannot create the thread.
 pub(crate) fn spawn_scoped<'scope>(
     scope: &'scope thread::Scope<'scope, '_>,
     name: &str,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::{OpenMode, Vfs, VfsFile, VfsLock};
 use crate::base::application_code::panic_text;
 
-/// A file system of the application, whose panics become errors.
+/// Wraps the application's file system, and converts its panics to errors.
 pub(crate) struct ContainedVfs(pub(crate) Arc<dyn Vfs>);
 
 struct ContainedFile(Box<dyn VfsFile>);

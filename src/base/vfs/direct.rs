@@ -9,17 +9,17 @@ use rustix::io::{pread, retry_on_intr};
 
 use super::VfsFile;
 
-/// The alignment of the offset, the length and the buffer of each read: the largest usual sector.
+/// The alignment of each read's offset, length and buffer. It is the largest common sector size.
 const ALIGNMENT: usize = 4096;
 
 pub(super) struct DirectFile(OwnedFd);
 
 impl DirectFile {
-    /// Opens a file. Fails with `InvalidInput` if its file system supports no such reads.
+    /// Opens a file. Fails with `InvalidInput` if its file system does not support `O_DIRECT`.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC;
         let file = Self(rustix::fs::open(path, flags, Mode::empty())?);
-        // Some file systems accept the flag, and need another alignment.
+        // Try one read, because some file systems accept `O_DIRECT` but need a different alignment.
         match file.read_at(0, &mut [0]) {
             Err(error) if error.kind() == ErrorKind::InvalidInput => Err(error),
             _ => Ok(file),
@@ -37,7 +37,7 @@ impl VfsFile for DirectFile {
         let aligned = &mut memory[padding..][..len];
 
         let mut done = 0;
-        // Only the end of the file makes a read end within a sector.
+        // Stop if `done` is unaligned: a read ends within a sector only at the end of the file.
         while done < len && done.is_multiple_of(ALIGNMENT) {
             match retry_on_intr(|| pread(&self.0, &mut aligned[done..], start + done as u64))? {
                 0 => break,

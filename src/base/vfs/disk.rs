@@ -32,7 +32,8 @@ const TRUNCATE_STEP_BYTES: u64 = 8 << 20;
 /// ```
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Disk {
-    /// Whether sealed files are mapped into memory. If they are, no file is ever truncated.
+    /// Whether sealed files (files that never change again) are mapped into memory. If so, this
+    /// `Disk` never truncates any file.
     maps_sealed_files: bool,
 }
 
@@ -94,13 +95,13 @@ impl Vfs for Disk {
     /// Opens the file, and on Linux turns off reading ahead.
     fn open_sealed(&self, path: &Path) -> io::Result<Box<dyn VfsFile>> {
         let file = File::open(path)?;
-        // If the address space is full or the file system cannot map, the file is still readable.
+        // Mapping can fail, for example if the address space is full. Then use ordinary reads.
         if self.maps_sealed_files
             && let Ok(mapped) = MappedFile::new(&file)
         {
             return Ok(Box::new(mapped));
         }
-        // The advice only affects the speed.
+        // Ignore an error, because `fadvise` only affects the speed.
         #[cfg(target_os = "linux")]
         let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
         Ok(Box::new(DiskFile(file)))
@@ -138,7 +139,7 @@ impl Vfs for Disk {
     /// partly truncated file. On Windows, an open file may keep its name, so this removes the file
     /// in one step.
     fn discard(&self, path: &Path) -> io::Result<()> {
-        // Reading a mapping of a truncated file would end the process.
+        // Do not truncate a file that may be mapped: reading the mapping would kill the process.
         if cfg!(windows) || self.maps_sealed_files {
             return fs::remove_file(path);
         }
@@ -178,8 +179,8 @@ impl Vfs for Disk {
 
 /// A locked file, which is unlocked when it is dropped.
 ///
-/// Closing it is not enough: while the application starts a child process, the child has a copy of
-/// the descriptor, which would keep the lock.
+/// Closing the file would not reliably release the lock: while the application starts a child
+/// process, the child has a copy of the descriptor, which would keep the lock.
 struct LockedFile(File);
 
 impl Drop for LockedFile {
@@ -198,11 +199,11 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 
-/// `EMFILE` and `ENFILE`, which have the same numbers on all Unix systems, or
-/// `ERROR_TOO_MANY_OPEN_FILES` on Windows.
+/// The error codes for "too many open files". These are `EMFILE` and `ENFILE`, which have the same
+/// numbers on all Unix systems, or `ERROR_TOO_MANY_OPEN_FILES` on Windows.
 const NO_HANDLE_ERRORS: &[i32] = if cfg!(windows) { &[4] } else { &[24, 23] };
 
-/// Only the owner may use the directories and files of a node.
+/// Returns a builder for directories that only their owner can access.
 #[cfg(unix)]
 fn private_dir_builder() -> DirBuilder {
     let mut builder = DirBuilder::new();
@@ -217,7 +218,7 @@ fn private_open_options() -> OpenOptions {
     options
 }
 
-/// On Windows, new files inherit the permissions of their directory.
+/// Returns a default builder. On Windows, new entries inherit their directory's permissions.
 #[cfg(not(unix))]
 fn private_dir_builder() -> DirBuilder {
     DirBuilder::new()
@@ -228,7 +229,7 @@ fn private_open_options() -> OpenOptions {
     OpenOptions::new()
 }
 
-/// Opens a directory, to sync the names in it.
+/// Opens a directory, so that the caller can sync its entries.
 #[cfg(not(windows))]
 fn open_dir(dir: &Path) -> io::Result<File> {
     File::open(dir)
@@ -286,19 +287,21 @@ impl VfsFile for DiskFile {
     /// Reads from the page cache with `RWF_NOWAIT`.
     ///
     /// Every error becomes `WouldBlock`: kernels, file systems and sandboxes reject the flag with
-    /// different errors, and `read_at` reports a real one.
+    /// different errors, and the caller's fallback to `read_at` reports any real I/O error.
     #[cfg(target_os = "linux")]
     fn try_read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
         use rustix::io::{ReadWriteFlags, preadv2};
 
-        // For `preadv2`, this offset means the position of the descriptor.
+        // `preadv2` would interpret this offset as "the descriptor's current position". No file is
+        // that long, so report the end of the file.
         if offset == u64::MAX {
             return Ok(0);
         }
         let len = buf.len();
         match preadv2(&self.0, &mut [io::IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
-            // A read also stops at the first page that is not cached, and Linux 5.10 can then even
-            // return 0. So accept a short read only at the end of the file.
+            // A short read does not always mean the end of the file: the read stops at the first
+            // page that is not cached, and Linux 5.10 can then even return 0. So accept a short
+            // read only at the end of the file.
             Ok(read) if read == len || offset + read as u64 >= self.size()? => Ok(read),
             _ => Err(ErrorKind::WouldBlock.into()),
         }

@@ -2,10 +2,12 @@
 //!
 //! # Safety
 //!
-//! The mapping is only the source of copies. No reference to it exists, and callers check their
-//! copy against a checksum. The library never changes a mapped file:
+//! The code only copies bytes out of the mapping. It never creates a reference to the mapped
+//! memory, and callers check their copy against a checksum. The library never changes a mapped
+//! file:
 //!
-//! - Only the [`Disk`](super::Disk) of a node maps files. An application cannot call it.
+//! - Only the [`Disk`](super::Disk) of a node maps files. An application has no access to that
+//!   `Disk`.
 //! - Storage never writes a sealed file, and that `Disk` never truncates any file. A removed file
 //!   keeps its content until it is unmapped.
 //! - The data directory is private to its owner, and its lock excludes other nodes.
@@ -26,7 +28,7 @@ impl MappedFile {
     /// Maps a file that never changes again.
     pub(super) fn new(file: impl MmapAsRawDesc) -> io::Result<Self> {
         let mapping = MmapOptions::new().map_raw_read_only(file)?;
-        // Without the advice, each page fault reads hundreds of KiB.
+        // Turn off reading ahead. Otherwise each page fault reads hundreds of KiB.
         #[cfg(unix)]
         mapping.advise(memmap2::Advice::Random)?;
         Ok(Self(mapping))
@@ -45,7 +47,9 @@ impl VfsFile for MappedFile {
         Ok(len)
     }
 
-    /// Copies like `read_at`. A page fault blocks, but predicting it would take a system call.
+    /// Reads like `read_at`, and so can block on a page fault.
+    ///
+    /// Checking first whether the pages are in memory would take a system call.
     fn try_read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
         self.read_at(offset, buf)
     }

@@ -1,8 +1,9 @@
-//! Spreads the clients over the members again, for example after a rolling restart.
+//! Rebalances clients across the members, for example after a rolling restart.
 //!
 //! A client whose member has many clients opens a second link from time to time. This *probe* asks
-//! another member for its number of clients. The answer also shows that the member has a quorum, so
-//! a client moves only to a member that works (the "power of two choices" of Mitzenmacher).
+//! another member how many clients it has, and the client moves there if that member has clearly
+//! fewer (Mitzenmacher's "power of two choices"). An answer also shows that the other member has a
+//! quorum, so a client moves only to a member that works.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -20,22 +21,24 @@ use crate::client::link::{LinkEnd, LinkFailure};
 use crate::client::stream::LinkStream;
 use crate::transport::Lane;
 
-/// A member with fewer clients is not worth leaving.
+/// A client sends no probes if its member has fewer clients than this.
 const MIN_CLIENTS: u64 = 4;
 
-/// A client moves if the other member has at least an eighth fewer clients.
+/// A client moves if the probed member has fewer clients than the current member, by a margin of at
+/// least one eighth.
 const TOLERANCE_DIVISOR: u64 = 8;
 
-/// The longest pause before the first probe, in election timeouts. It doubles with each probe.
+/// The maximum pause before the first probe, in election timeouts. The maximum doubles with each
+/// probe, up to `MAX_DOUBLINGS` times.
 const FIRST_PAUSE_TIMEOUTS: u32 = 5;
 const MAX_DOUBLINGS: u32 = 5;
 
-/// The size of the largest welcome or refusal.
+/// The maximum size of a member's answer to a probe, which is a welcome or a refusal.
 const MAX_ANSWER_BYTES: usize = 16 << 10;
 
 #[derive(Default)]
 pub(super) struct ClientBalancer {
-    /// The number of clients in the last pong of the current member.
+    /// How many clients the current member has, according to its last pong.
     clients: u64,
     /// The number of probes since the current member has welcomed the client.
     round: u32,
@@ -43,19 +46,19 @@ pub(super) struct ClientBalancer {
     probe_at: Instant,
     /// The number that identifies the latest probe.
     last_number: u64,
-    /// The latest probe, until it ends.
+    /// The probe that is in progress, if any.
     probe: Option<OpenProbe>,
 }
 
 /// A probe that waits for its answer.
 struct OpenProbe {
-    /// When the client gives up the probe.
+    /// When the client stops waiting for the answer.
     deadline: Instant,
-    /// The transport's task, if it waits for the end of the probe.
+    /// Wakes the transport task that waits for this probe to end, if there is one.
     waker: Option<Waker>,
 }
 
-/// The client's end of a probe.
+/// The client's side of a probe link.
 pub(super) struct ProbeLink {
     client: Arc<Client>,
     number: u64,
@@ -83,7 +86,8 @@ impl ClientBalancer {
             return None;
         }
 
-        // A move that takes too long would end the tied leases.
+        // Do not probe if the client has tied leases, which end when the client stays disconnected.
+        // A slow move to another member could end them.
         let is_worthwhile = self.clients >= MIN_CLIENTS && !cx.has_tied_leases;
         self.round = self.round.saturating_add(u32::from(is_worthwhile));
         self.plan_probe(cx);
@@ -103,12 +107,13 @@ impl ClientBalancer {
         self.probe_at = cx.now.after(cx.jitter(max));
     }
 
-    /// Returns the number of positions from the current member to the member of the last probe.
+    /// Returns the distance, in positions, from the current member forward to the member that was
+    /// probed last.
     pub(super) fn distance(&self) -> usize {
         self.round as usize
     }
 
-    /// Ends a probe. Returns whether the client should move to the member that has answered it.
+    /// Ends probe `number`. Returns whether the client should move to the member that answered.
     pub(super) fn on_answer(
         &mut self,
         cx: &mut ClientContext,
@@ -122,7 +127,7 @@ impl ClientBalancer {
         let Some(&MemberMessage::Welcome { cluster, member, clients, .. }) = answer else {
             return false;
         };
-        // Both numbers include this client.
+        // The two counts are comparable, because both members count this client.
         (cluster == cx.info.cluster && member != cx.info.member)
             && clients < self.clients - self.clients / TOLERANCE_DIVISOR
     }
@@ -133,7 +138,8 @@ impl ClientBalancer {
 
     /// Registers `waker` for the end of a probe. Returns false if the probe has already ended.
     ///
-    /// The previous waker is left in `waker`, so that the caller drops it without the lock.
+    /// This swaps `waker` with the previously registered waker, so that the caller can drop the old
+    /// one after releasing the lock.
     fn wait_closed(&mut self, number: u64, waker: &mut Option<Waker>) -> bool {
         match &mut self.probe {
             Some(probe) if number == self.last_number => {

@@ -1,11 +1,11 @@
-//! When a client gives up its link, and when it opens the next one.
+//! Decides when a client gives up its link, and when it opens the next one.
 //!
-//! A client pings twice in an election timeout. It moves to another member after one timeout of
-//! silence, or after two timeouts in which no quorum has confirmed the state of its member. The
-//! second rule covers a member that is cut off or whose disk hangs, but gives an ordinary election
-//! time to finish. So a client has moved after about three timeouts, and its sessions have four
-//! timeouts to renew. The next members may be cut off too, so for a while the client leaves each of
-//! them at the first sign that it has no quorum.
+//! A client pings its member twice per election timeout. It moves to another member in two cases:
+//! the member has been silent for one timeout, or no quorum has confirmed the member's state for
+//! two timeouts. The second rule covers a member that is cut off or whose disk hangs, but gives an
+//! ordinary election time to finish. A client has therefore moved after about three timeouts, which
+//! leaves its sessions four timeouts to renew their leases. The members that it tries next may be
+//! cut off too, so for a while it leaves each one at the first sign of a missing quorum.
 
 use std::collections::VecDeque;
 use std::task::Waker;
@@ -19,17 +19,19 @@ use crate::client::frame::{ClientFrame, LinkIdentity};
 use crate::client::link::LinkFailure;
 use crate::error::Error;
 
-/// The number of links in a row that are opened without a pause: one for each of three members.
+/// How many connection attempts a client makes without pausing: enough to try three members.
 const PROMPT_ATTEMPTS: u32 = 3;
 
-/// The first pause between two links is an election timeout divided by this. It then doubles.
+/// The first pause between two connection attempts is the election timeout divided by this number.
+/// Later pauses double.
 const FIRST_PAUSE_DIVISOR: u32 = 32;
 
-/// The number of election timeouts without a confirmed member after which there is no leader.
+/// The client considers the cluster leaderless if no member has been confirmed by a quorum for this
+/// many election timeouts.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
-/// The number of election timeouts for which a client leaves members sooner than usual, after it
-/// has left a member without a quorum.
+/// After leaving a member that has no quorum, a client is quicker to leave further members. This
+/// mode lasts for this many election timeouts.
 const FAST_FAILOVER_TIMEOUTS: u32 = 3;
 
 pub(super) struct ClientConnection {
@@ -37,21 +39,24 @@ pub(super) struct ClientConnection {
     last_number: u64,
     /// The [position](crate::client::Link::position) of the current or the next link.
     pub(super) position: usize,
-    /// The number of links since a member was last known to be current.
+    /// The number of links opened since `confirmed_at` was last updated by a pong.
     attempts: u32,
     /// When the next link is opened.
     open_at: Instant,
-    /// When a member was last known to be current.
+    /// When the client last learned that its member is current, that is, confirmed by a quorum.
     confirmed_at: Instant,
-    /// Before this time, the client leaves a member that is not current by its second ping.
+    /// The time at which the fast-failover mode ends. In this mode, the client leaves a member as
+    /// soon as the member reports no leader. It also leaves if no quorum has confirmed the member
+    /// by about the second ping.
     fast_failover_until: Instant,
     failures: RecentFailures,
     pub(super) outage: Option<ClientOutage>,
 }
 
-/// The reasons why the links since the last welcome have ended.
+/// Why the recent links failed. The list is cleared when a member welcomes the client.
 ///
-/// With only the last reason, a member that is down would hide why the others refuse the client.
+/// Several reasons are kept, because otherwise the error from one member that is down would hide
+/// why the other members refuse the client.
 #[derive(Default)]
 struct RecentFailures(VecDeque<String>);
 
@@ -70,7 +75,7 @@ struct CurrentLink {
     has_greeted: bool,
     /// When the link was opened, or bytes last arrived on it.
     heard_at: Instant,
-    /// When the member welcomed the client, or was last known to be current.
+    /// When the member welcomed the client, or last reported that a quorum has confirmed its state.
     trusted_at: Instant,
     has_leader: bool,
     /// The number of the last ping, or 0 before the first ping.
@@ -78,7 +83,7 @@ struct CurrentLink {
     /// When the last ping was sent, or the link was opened.
     pinged_at: Instant,
     is_ping_answered: bool,
-    /// The transport's task, if it waits for output or for the end of the link.
+    /// Wakes the transport task that waits for output or for the end of the link, if there is one.
     waker: Option<Waker>,
     waits_for_output: bool,
 }
@@ -98,7 +103,9 @@ impl ClientConnection {
         }
     }
 
-    /// Gives up a silent link. Returns the number of a new link if one is due.
+    /// Closes the link if the member has been silent too long, and starts a new link if one is due.
+    ///
+    /// Returns the new link's number.
     pub(super) fn tick(&mut self, cx: &mut ClientContext) -> Option<u64> {
         if let Some(link) = self.link.as_ref().filter(|link| link.silent_at(cx) <= cx.now) {
             let number = link.number;
@@ -130,8 +137,7 @@ impl ClientConnection {
         Some(self.last_number)
     }
 
-    /// Returns when the current link counts as silent, or, without a link, when the next one is
-    /// due.
+    /// Returns when the current link times out, or, if there is no link, when to open the next one.
     pub(super) fn wake_at(&self, cx: &ClientContext) -> Instant {
         self.link.as_ref().map_or(self.open_at, |link| link.silent_at(cx))
     }
@@ -157,9 +163,10 @@ impl ClientConnection {
 
     /// Like [`fail`](Self::fail), for a link that the transport or the member has ended.
     ///
-    /// A client with tied leases tries the same member once more if that member was working. The
-    /// member may have reported the client as gone, which starts the grace period of these leases,
-    /// and the client must not spend that period on another member that may be silent.
+    /// If the member was working and the client has tied leases, the client tries the same member
+    /// once more. Tied leases end after a grace period once a member reports the client as gone,
+    /// and this member may have done so already. The client must not waste that period on another
+    /// member, which may not respond.
     pub(super) fn on_broken(&mut self, cx: &mut ClientContext, number: u64, failure: LinkFailure) {
         let position = self.position;
         let stays = cx.has_tied_leases && self.attempts == 0;
@@ -169,7 +176,7 @@ impl ClientConnection {
         }
     }
 
-    /// Leaves the current member for the one at a later position.
+    /// Leaves the current member, and selects the member `distance` positions further on.
     pub(super) fn move_by(&mut self, cx: &mut ClientContext, distance: usize) {
         let Some(number) = cx.route else { return };
         let position = self.position + distance;
@@ -252,7 +259,7 @@ impl ClientConnection {
         self.outage.as_ref().and_then(ClientOutage::refusal_error).map_or(Ok(()), Err)
     }
 
-    /// Returns the hello if the link has not sent it yet.
+    /// Returns the `Hello` frame for the current link, or `None` if it was already taken.
     pub(super) fn take_hello(&mut self, cx: &ClientContext) -> Option<ClientFrame> {
         let link = self.link.as_mut()?;
         if link.has_greeted {
@@ -270,7 +277,9 @@ impl ClientConnection {
         Some(hello)
     }
 
-    /// Returns when the next ping is due, or `None` before the welcome and while a pong is missing.
+    /// Returns when the next ping is due.
+    ///
+    /// Returns `None` until the member has welcomed the client, and while a ping is unanswered.
     pub(super) fn ping_at(&self, cx: &ClientContext, interval: Duration) -> Option<Instant> {
         let link = self.link.as_ref().filter(|link| link.is_ping_answered && cx.route.is_some())?;
         Some(if link.last_ping == 0 { link.pinged_at } else { link.pinged_at.after(interval) })
@@ -304,7 +313,8 @@ impl ClientConnection {
 
     /// Registers `waker` for the end of a link. Returns false if the link has already ended.
     ///
-    /// The previous waker is left in `waker`, so that the caller drops it without the lock.
+    /// This swaps `waker` with the previously registered waker, so that the caller can drop the old
+    /// one after releasing the lock.
     pub(super) fn wait_closed(&mut self, number: u64, waker: &mut Option<Waker>) -> bool {
         let Some(link) = self.current(number) else { return false };
         std::mem::swap(&mut link.waker, waker);
@@ -319,12 +329,12 @@ impl ClientConnection {
         link.waits_for_output = true;
     }
 
-    /// Returns the waker of a transport that waits for output.
+    /// Takes the transport task's waker, if that task is waiting for output.
     pub(super) fn take_output_waker(&mut self) -> Option<Waker> {
         self.link.as_mut().filter(|link| link.waits_for_output)?.waker.take()
     }
 
-    /// Gives up the link of a client that ends, and returns its waker.
+    /// Gives up the link because the client is closing. Returns the transport task's waker.
     pub(super) fn close(&mut self) -> Option<Waker> {
         self.link.take()?.waker
     }
@@ -335,9 +345,10 @@ impl ClientConnection {
 }
 
 impl CurrentLink {
-    /// Returns when the link counts as silent, unless further bytes arrive.
+    /// Returns the time at which the link will count as silent if no further bytes arrive.
     ///
-    /// A new link has twice the time, for its handshake and for a member that must catch up.
+    /// The timeout is doubled until the member has welcomed the client. That leaves time for the
+    /// handshake, and for a member that must first catch up.
     fn silent_at(&self, cx: &ClientContext) -> Instant {
         let timeouts = if cx.route.is_some() { 1 } else { 2 };
         self.heard_at.after(cx.limits.election_timeout.saturating_mul(timeouts))

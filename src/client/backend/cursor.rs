@@ -1,4 +1,4 @@
-//! How handles reach the watchers of a client.
+//! Implements `WatchSource` and `EventCursor` for a client, so that handles can use its watchers.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -18,8 +18,8 @@ struct ClientCursor {
     id: u64,
     canceller: WatchCanceller,
     created_revision: Revision,
-    /// The next revision of the watcher at its last poll, as on a node. The [`RemoteWatcher`] can
-    /// be further ahead, because it also advances with each pong.
+    /// The watcher's next revision as of its last poll. A cursor on a node reports the same thing.
+    /// The [`RemoteWatcher`] can be further ahead, because it also advances with each pong.
     next_revision: Revision,
 }
 
@@ -48,14 +48,18 @@ impl WatchSource for Arc<Client> {
         self.state.lock().cx.info.revision
     }
 
-    /// Returns `goal`, and not the latest revision of the client. Other responses raise that
-    /// revision, and the watchers might never catch up with it.
+    /// Returns `goal` unchanged.
+    ///
+    /// The client's latest revision would be a moving target: every response can raise it, so the
+    /// watchers might never catch up.
     fn progress_revision(&self, goal: Revision) -> Revision {
         goal
     }
 
-    /// Returns true while no member serves the client. A client that is refused learns of no new
-    /// revision, but its watchers have failed with the refusal.
+    /// Returns true while the client is not connected to a member.
+    ///
+    /// If the members refuse the client, its watchers fail although it learns of no new revision.
+    /// So an unchanged revision does not show that the watchers are still up to date.
     fn is_interrupted(&self) -> bool {
         self.connection_state() != ConnectionState::Connected
     }
@@ -111,7 +115,10 @@ impl EventCursor for ClientCursor {
         self.next_revision
     }
 
-    /// Gives the watcher a new id if it moves, so that it ignores the pages for its old position.
+    /// Moves the watcher forward to `revision`.
+    ///
+    /// A watcher that moves gets a new id, so that it ignores pages of events that are still in
+    /// flight for its old position.
     fn skip_to(&mut self, revision: Revision) {
         let id = self.client.update(|state| {
             let cx = &mut state.cx;

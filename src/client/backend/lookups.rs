@@ -1,4 +1,7 @@
-//! The lookups of a client. They change nothing, so each new link sends them again.
+//! Tracks a client's pending lookups.
+//!
+//! A lookup is either a *read*, which has a deadline, or a *wait* for a change, which has none.
+//! Lookups change nothing, so after a reconnect all pending ones are simply sent again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,9 +21,9 @@ pub(super) struct ClientLookups {
     pending: BTreeMap<u64, PendingLookup>,
     /// The reads that the link has not sent, because too many are in flight.
     unsent_reads: BTreeSet<u64>,
-    /// The waiting lookups that the link has not sent yet.
+    /// The ids of the lookups that wait for a change and have not been sent on the current link.
     unsent_waits: BTreeSet<u64>,
-    /// The ids for which the link must send a cancellation.
+    /// The ids of the lookups for which a `Cancel` frame must be sent.
     cancelled: Vec<u64>,
     /// The number of pending reads, sent or not.
     reads: usize,
@@ -28,7 +31,7 @@ pub(super) struct ClientLookups {
     read_bytes: usize,
     /// The size of the reads in flight.
     sent_bytes: usize,
-    /// What the waiting lookups count towards `MAX_WAIT_BYTES`.
+    /// The total size of the lookups that wait for a change. `MAX_WAIT_BYTES` limits it.
     wait_bytes: usize,
 }
 
@@ -90,7 +93,8 @@ impl ClientLookups {
     pub(super) fn send(&mut self, cx: &mut ClientContext, out: &mut LinkStream) {
         while let Some(id) = self.unsent_waits.pop_first().or_else(|| self.next_read()) {
             let pending = &self.pending[&id];
-            // The current member may have a lower limit than the member at the time of the call.
+            // Check the size again: the client may have moved to a member with a lower limit since
+            // the call was made.
             if let Err(error) = cx.check_frame_size(pending.bytes()) {
                 self.complete(cx, id, Response::Failed(error));
                 continue;
@@ -116,7 +120,8 @@ impl ClientLookups {
         let Some(pending) = self.pending.get(&id) else { return };
         let has_time = pending.deadline.is_some_and(|deadline| cx.now < deadline);
         if has_time && matches!(&response, Response::Failed(error) if error.is_timeout()) {
-            // The member has given up at its own request timeout, so send the read again.
+            // The member's own request timeout has expired, but the caller's deadline has not. So
+            // send the read again.
             if self.unsent_reads.insert(id) {
                 self.sent_bytes -= pending.bytes();
             }
@@ -134,7 +139,8 @@ impl ClientLookups {
         }
     }
 
-    /// Removes the lookups whose callers are gone, except for the reads that are in flight.
+    /// Removes the lookups whose callers have stopped waiting. Reads in flight stay until their
+    /// reply.
     pub(super) fn cancel_dropped(&mut self, cx: &mut ClientContext) {
         for id in self.ids_where(|pending| pending.response.is_closed()) {
             let is_sent = !self.unsent_waits.contains(&id) && !self.unsent_reads.contains(&id);

@@ -43,22 +43,22 @@ use crate::transport::Lane;
 /// The default timeout of [`connect`](crate::client::connect).
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What runs a client: a thread, or the simulator.
+/// The environment that runs a client's timers: a thread in production, or the simulator.
 pub trait ClientHost: Scheduler {
     /// Makes the host call [`Client::tick`] soon.
     fn wake(&self);
 }
 
-/// What the host of a client does next.
+/// The result of `Client::tick`: what the host must do next.
 #[derive(Debug)]
 pub struct ClientTick {
-    /// A new link for the connector.
+    /// A new link that the host must pass to the connector, if one is due.
     pub link: Option<Link>,
     /// The time of the next tick, or `None` if the client has ended.
     pub wake_at: Option<Instant>,
 }
 
-/// The state that the handles, the links and the host of a client share.
+/// The state of a client, shared by its handles, its links and its host.
 pub struct Client {
     host: Arc<dyn ClientHost>,
     state: Mutex<ClientState>,
@@ -78,7 +78,7 @@ struct ClientLink {
 }
 
 impl Client {
-    /// Creates a client with a random id, and its first handle.
+    /// Creates a client and its first handle. `id` is the client's random id.
     pub fn create(host: Arc<dyn ClientHost>, id: u64) -> (Arc<Self>, Store) {
         let state = ClientState::new(host.now(), id);
         let lease_releases = Arc::clone(&state.writes.leases.releases);
@@ -87,7 +87,7 @@ impl Client {
         (Arc::clone(&client), Store::new(Arc::new(ClientHandle(client))))
     }
 
-    /// Returns the call that runs `start`, and then waits until a member serves the client.
+    /// Returns a call that first runs `start`, and then waits until a member serves the client.
     pub fn connect(
         store: &Store,
         start: impl FnOnce() -> Result<()> + Send + 'static,
@@ -100,7 +100,7 @@ impl Client {
         connect.timeout(CONNECT_TIMEOUT)
     }
 
-    /// Does the work that is due by the clock.
+    /// Runs the time-driven work that is due, such as expiring deadlines and opening links.
     pub fn tick(self: &Arc<Self>) -> ClientTick {
         let Some((link, wake_at)) = self.update(ClientState::tick) else {
             return ClientTick { link: None, wake_at: None };
@@ -116,7 +116,7 @@ impl Client {
         ClientTick { link, wake_at: Some(wake_at) }
     }
 
-    /// Ends the client at once and without cleanup, as the death of its process does.
+    /// Ends the client at once and without cleanup, as if its process had died.
     #[cfg(any(test, feature = "internals"))]
     pub fn abort(&self) {
         self.update(|state| state.cx.end = Some(Error::closed()));
@@ -139,8 +139,8 @@ impl Client {
             state.cx.end = Some(Error::new(ErrorKind::Halted, text));
         }
         if let Some(end) = state.cx.end.take() {
-            // Set `self.end` first, so that the tasks that the shutdown wakes find the client
-            // ended.
+            // Set `self.end` before shutting down, so that the tasks woken by the shutdown see that
+            // the client has ended.
             state.shut_down(self.end.get_or_init(|| end));
         }
 
@@ -163,8 +163,9 @@ impl Client {
         let state = self.state.lock();
         let cx = &state.cx;
         let now = self.host.now();
-        // After a welcome, the client counts as connected although no quorum has confirmed the
-        // member yet, unless the outage has already lasted for an election timeout.
+        // An outage lasts until a quorum has confirmed the client's new member. During the outage's
+        // first election timeout, however, report `Connected` as soon as that member has welcomed
+        // the client.
         let is_reported = |outage: &&ClientOutage| {
             cx.obstacle.is_some() || now.since(outage.since) >= cx.limits.election_timeout
         };
@@ -183,7 +184,7 @@ impl Client {
         self.state.lock().cx.limits.election_timeout
     }
 
-    /// Returns the error for a change that [`update`](Self::update) has not made.
+    /// Returns why the client has ended. Call this after [`update`](Self::update) returned `None`.
     fn end_error(&self) -> Error {
         self.check_open().expect_err("the client has ended")
     }
@@ -191,7 +192,8 @@ impl Client {
 
 impl Backend for ClientHandle {
     fn submit(&self, submission: Submission, _: SubmitMode) -> Result<()> {
-        // A rejected submission is dropped without the lock, because that can wake its caller.
+        // If the submission is rejected, it stays in this `Option` and is dropped after the lock is
+        // released. Dropping it can wake its caller.
         let mut submission = Some(submission);
         self.0
             .update(|state| state.submit(&mut submission))
@@ -260,7 +262,8 @@ impl Drop for ClientHandle {
 }
 
 impl ClientLink {
-    /// Appends the frames that have arrived to `frames`, up to the first malformed one.
+    /// Decodes the received frames and appends them to `frames`. Stops at the first malformed
+    /// frame.
     fn decode_frames(&mut self, frames: &mut Vec<(Lane, MemberFrame)>) -> Result<(), Malformed> {
         for lane in [Lane::Bulk, Lane::Urgent] {
             while let Some(frame) = self.stream.next_frame(lane) {

@@ -1,19 +1,22 @@
-//! The time in which no member serves a client, and whether the members refuse it.
+//! Tracks an outage, a period in which no member serves the client, and detects whether the members
+//! refuse the client.
 //!
 //! The client does not know which member a link reaches, but its connector tries the members in
-//! turn. So refusals keep outnumbering the other failures only if most members refuse. If only a
-//! minority refuses and all other members are down, the calls of the client continue to wait.
+//! turn. So refusals keep outnumbering other link failures only if most members refuse the client.
+//! If only a minority refuses and all other members are down, the client's calls keep waiting.
 
 use super::state::ClientContext;
 use crate::base::time::Instant;
 use crate::client::link::LinkFailure;
 use crate::error::{Error, ErrorKind};
 
-/// The client is refused when it has this many more refusals than other failures. This exceeds the
-/// largest minority of nine members.
+/// The client counts as refused once refusals outnumber other link failures by this much. A
+/// minority of the members cannot cause that alone: even among nine members, a minority has at most
+/// four.
 const REFUSAL_SURPLUS: u32 = 5;
 
-/// The number of election timeouts after which an outage is logged, and refusals end the calls.
+/// An outage is logged after this many election timeouts. Refusals must also persist this long
+/// before they make the client's calls fail.
 const LASTING_TIMEOUTS: u32 = 3;
 
 pub(super) const UNCONFIRMED: &str = "no quorum has confirmed the state of the member";
@@ -21,11 +24,12 @@ pub(super) const UNCONFIRMED: &str = "no quorum has confirmed the state of the m
 /// An outage. It ends when a quorum has confirmed the member that serves the client.
 pub(super) struct ClientOutage {
     pub(super) since: Instant,
-    /// The refusals minus the other failures, from 0 to twice [`REFUSAL_SURPLUS`].
+    /// The number of refusals minus the number of other link failures, kept between 0 and twice
+    /// [`REFUSAL_SURPLUS`].
     surplus: u32,
     /// When `surplus` last rose above 0.
     first_refusal_at: Instant,
-    /// The last refusal, while the client counts as refused.
+    /// The reason for the last refusal. `Some` only while the client counts as refused.
     pub(super) refusal: Option<String>,
     is_logged: bool,
 }
@@ -36,7 +40,8 @@ impl ClientOutage {
     }
 
     pub(super) fn on_failure(&mut self, cx: &mut ClientContext, failure: &LinkFailure) {
-        // Refusals do not count before the first welcome, because `connect` has its own timeout.
+        // Ignore refusals until a member has served the client once. Until then, the timeout of
+        // `connect` limits the wait.
         if !failure.is_refusal || !cx.was_served() {
             self.surplus = self.surplus.saturating_sub(1);
             if self.surplus == 0 {
@@ -88,7 +93,8 @@ impl ClientOutage {
         }
     }
 
-    /// Returns the error of all calls, while the client is refused.
+    /// Returns the error that fails all calls while the client is refused. Returns `None` if the
+    /// client is not refused.
     pub(super) fn refusal_error(&self) -> Option<Error> {
         let text = format!("no member accepts this client: {}", self.refusal.as_ref()?);
         Some(Error::new(ErrorKind::Refused, text))

@@ -1,4 +1,5 @@
-//! The state of a client: it passes requests, frames and time to its parts.
+//! `ClientState`, which dispatches requests, received frames and clock ticks to a client's
+//! components.
 
 use std::sync::Arc;
 use std::task::{Poll, Waker};
@@ -30,19 +31,22 @@ use crate::requests::{
 use crate::state_machine::Origin;
 use crate::transport::Lane;
 
-/// The maximum number of requests without a response, and also of timers.
+/// The maximum number of requests that wait for a response. The same limit applies separately to
+/// timers.
 const MAX_PENDING_REQUESTS: usize = 16_384;
 
-/// The maximum size of the requests without a response. A single request may exceed it.
+/// The maximum total size of the requests that wait for a response. A single request may exceed
+/// this limit.
 const MAX_PENDING_BYTES: usize = 64 << 20;
 
 /// The election timeout that the client assumes until a welcome contains the real one.
 const ASSUMED_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The shortest TTL of a session, in election timeouts: see `connection.rs`.
+/// The shortest TTL of a session, in election timeouts. This TTL gives the client time to move to
+/// another member (see `connection.rs`).
 const SESSION_TIMEOUTS: u32 = 6;
 
-/// A client with more bytes of pending writes does not move to a member with fewer clients.
+/// The client skips rebalancing to a less loaded member while its pending writes exceed this size.
 const MAX_MOVED_BYTES: usize = 256 << 10;
 
 const INVALID_FRAME: &str = "the member has sent an invalid frame";
@@ -59,48 +63,53 @@ pub(super) struct ClientState {
     closing: Option<ClientClosing>,
     /// The time of the next periodic maintenance.
     upkeep_at: Instant,
-    /// When the host calls `tick` by itself.
+    /// When the host will next call `tick` if it is not woken earlier.
     planned_tick: Instant,
 }
 
-/// A link for the connector.
+/// Describes a link that the connector must open.
 pub(super) struct NewLink {
     pub(super) number: u64,
     pub(super) position: usize,
     pub(super) is_probe: bool,
 }
 
-/// The state of a client that is closing: it ends its sessions, and then itself.
+/// The state of a closing client. The client first ends its sessions, and then shuts down.
 struct ClientClosing {
     deadline: Instant,
-    /// The callers of `disconnect`.
+    /// The callers of `disconnect` that wait for the close to finish.
     responses: Vec<ResponseSender>,
 }
 
-/// What the parts of a client share. They receive it as the parameter `cx`.
+/// The state that all components of a client share. They receive it as the parameter `cx`.
 pub(super) struct ClientContext {
     pub(super) now: Instant,
     pub(super) info: BackendInfo,
     pub(super) limits: Limits,
-    /// The number of the link, after its member has welcomed the client.
+    /// The number of the current link, once its member has welcomed the client. `None` while the
+    /// client cannot send requests.
     pub(super) route: Option<u64>,
-    /// Why the last link has ended, or why its member serves no requests.
+    /// Why no member serves the client: either why the last link ended, or why the current member
+    /// cannot serve requests.
     pub(super) obstacle: Option<String>,
     pub(super) deadlines: Deadlines,
-    /// The responses that the agent has produced. `ClientWrites` pairs them with their callers.
+    /// Undelivered responses to writes and lease requests. `ClientWrites::take_responses` matches
+    /// them with their callers.
     pub(super) completed: Vec<(RequestId, Response)>,
     pub(super) wakeups: ClientWakeups,
     /// Whether the link may have something to send.
     pub(super) has_output: bool,
-    /// Whether the client has ever requested a lease that is tied to its process.
+    /// Whether the client has ever requested a tied lease, which ends when the client's process is
+    /// gone.
     pub(super) has_tied_leases: bool,
-    /// Setting this ends the client at the end of the current update. All calls fail with the
-    /// error.
+    /// Set this to end the client when the current `Client::update` finishes. All calls then fail
+    /// with this error.
     pub(super) end: Option<Error>,
     last_id: u64,
 }
 
-/// Notifications. They run code of the application, so they wait until the lock is released.
+/// Responses, wake-ups and log events that are collected under the lock. They are delivered after
+/// the lock is released, because delivery runs application code.
 #[derive(Default)]
 pub(super) struct ClientWakeups {
     pub(super) responses: Vec<(ResponseSender, Response)>,
@@ -141,7 +150,8 @@ impl ClientState {
         }
     }
 
-    /// Takes the submission out of its `Option` and starts it. A rejected submission stays there.
+    /// Takes the submission out of its `Option` and starts it. A rejected submission stays in the
+    /// `Option`.
     pub(super) fn submit(&mut self, submission: &mut Option<Submission>) -> Result<()> {
         let checked = submission.as_ref().expect("a submission is taken once");
         let encoded_lookup = self.admit(&checked.request)?;
@@ -169,7 +179,7 @@ impl ClientState {
         Ok(())
     }
 
-    /// Checks that the client can accept a request. If it is a lookup, returns its encoding.
+    /// Checks that the client can accept a request. Returns the encoded request if it is a lookup.
     fn admit(&mut self, request: &Request) -> Result<Option<Bytes>> {
         let lookup = match request {
             Request::Timer | Request::EndSessions => return Ok(None),
@@ -218,7 +228,9 @@ impl ClientState {
         Err(Error::new(ErrorKind::Overloaded, text))
     }
 
-    /// Starts to end the sessions, unless the client is closing already. `settle` ends the client.
+    /// Starts closing the client by ending its sessions, unless it is closing already.
+    ///
+    /// `settle` later completes the close.
     fn begin_close(&mut self, timeout: Duration) -> &mut ClientClosing {
         if self.closing.is_none() {
             self.writes.end_sessions(&mut self.cx);
@@ -271,7 +283,8 @@ impl ClientState {
         Some(NewLink { number, position, is_probe: true })
     }
 
-    /// Lets the agent do its work, and ends a closing client if nothing is left to do.
+    /// Advances the pending writes and lease work. Ends a closing client when it is idle or its
+    /// deadline has passed.
     fn settle(&mut self) {
         let cx = &mut self.cx;
         self.writes.maintain(cx);
@@ -327,8 +340,9 @@ impl ClientState {
             match (lane, frame) {
                 _ if !self.connection.is_current(link) || self.cx.end.is_some() => break,
                 (Lane::Bulk, frame) => self.process(link, frame),
-                // The urgent lane carries only the responses to renewals. Ignore their revisions,
-                // because they may have overtaken bulk frames with lower revisions.
+                // The urgent lane carries only the responses to lease renewals. Ignore the revision
+                // in an urgent frame, because the frame may have overtaken bulk frames with lower
+                // revisions.
                 (_, MemberFrame { message: MemberMessage::Written { sequence, response }, .. }) => {
                     self.writes.on_written(&mut self.cx, sequence, response);
                 }
@@ -345,8 +359,8 @@ impl ClientState {
         let accepts_cluster = |cluster| !cx.was_served() || cluster == cx.info.cluster;
         match message {
             MemberMessage::Refused(error) => {
-                // If no member has ever served the client, its configuration is wrong. It ends at
-                // once, so that `connect` fails with the reason.
+                // A refusal before any member has served the client means that the client is
+                // misconfigured. End the client at once, so that `connect` fails with the reason.
                 let is_refusal = error.is_permission_denied()
                     || error.is_unsupported_format()
                     || error.is_foreign();
@@ -389,7 +403,8 @@ impl ClientState {
             MemberMessage::Page { id, events, next } => self.watchers.on_page(cx, id, events, next),
         }
 
-        // Callers receive their responses after the lock is released, so they see this revision.
+        // It is not too late to update the revision here: the responses above reach their callers
+        // only after the lock is released.
         self.cx.info.term = term;
         self.cx.info.revision = revision.max(self.cx.info.revision);
     }
@@ -420,7 +435,7 @@ impl ClientState {
         self.watchers.on_new_link();
     }
 
-    /// Ends a probe, and moves to the member that has answered if it has fewer clients.
+    /// Ends a probe, and moves to the probed member if it has fewer clients than the current one.
     pub(super) fn on_probe_answer(&mut self, number: u64, answer: Option<&MemberMessage>) {
         let is_better = self.balancer.on_answer(&mut self.cx, number, answer);
         let can_move = !self.cx.has_tied_leases
@@ -449,7 +464,8 @@ impl ClientState {
         if self.cx.route.is_some() {
             let has_room = stream.has_room();
             if has_room {
-                // Cancellations come first, because they make room on the member.
+                // Send cancellations first: they free room on the member for new watchers and
+                // lookups.
                 self.lookups.send_cancellations(stream);
                 self.watchers.send(self.connection.pings(), stream);
                 if self.ping_at().is_some_and(|at| at <= self.cx.now) {
@@ -548,7 +564,8 @@ impl ClientContext {
         self.limits.election_timeout / 10
     }
 
-    /// Fails if the member would end the link because of a frame with this much content.
+    /// Fails if `bytes` of content are too large for one frame. Such a frame would make the member
+    /// close the link.
     pub(super) fn check_frame_size(&self, bytes: usize) -> Result<()> {
         let max = self.limits.max_request_bytes;
         if bytes <= max.saturating_add(FRAME_OVERHEAD_BYTES / 2) {
@@ -577,8 +594,8 @@ impl AgentContext for ClientContext {
         self.info.format
     }
 
-    /// Returns a placeholder of which only the sequence is used. `ClientWrites::send` puts the
-    /// current origin and watermark into each frame.
+    /// Returns a placeholder origin. Only its `sequence` is used: `ClientWrites::send` fills in the
+    /// current origin and watermark when it builds each frame.
     fn origin(&self, sequence: u64, watermark: u64) -> Origin {
         Origin {
             node: NodeId::default(),

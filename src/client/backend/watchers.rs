@@ -1,4 +1,6 @@
-//! The watchers of a client, and what each of them has requested on the current link.
+//! Tracks a client's watchers, and what each has requested on the current link.
+//!
+//! A watcher receives its events in *pages*. It requests each page from the member with a *pull*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,17 +18,19 @@ use crate::transport::Lane;
 #[derive(Default)]
 pub(super) struct ClientWatchers {
     watchers: BTreeMap<u64, ClientWatcher>,
-    /// The watchers that may need a page.
+    /// The ids of the watchers that may need to request their next page.
     to_pull: BTreeSet<u64>,
-    /// The ids for which the link must send a cancellation.
+    /// The ids of the watchers for which a `Cancel` frame must be sent.
     cancelled: Vec<u64>,
-    /// The queues of watch sets. The end of the client wakes their consumers.
+    /// The notification queue of each watch set. They are kept here so that the tasks that wait on
+    /// them can be woken when the client ends.
     pub(super) queues: BTreeMap<u64, Arc<NotifierQueue>>,
-    /// Whether a watcher waits for a progress report, which arrives with the next pong.
+    /// Whether to send a ping at once, because a watcher needs the progress report in the next
+    /// pong.
     wants_ping: bool,
-    /// The shortest interval of progress notifications.
+    /// The shortest `progress_interval` that any watcher has asked for.
     progress_interval: Option<Duration>,
-    /// What the watchers count towards `MAX_WAIT_BYTES`.
+    /// The total size of the watchers, which counts towards `MAX_WAIT_BYTES`.
     bytes: usize,
 }
 
@@ -38,16 +42,17 @@ struct ClientWatcher {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PullState {
-    /// The member does not know the watcher.
+    /// The watcher is not registered with the current member.
     Unknown,
-    /// The member waits for the next pull.
+    /// The member has sent a page, and sends no more until the client pulls again.
     Paused,
-    /// The client waits for a page. The link had sent this number of pings before the request.
+    /// The client has requested a page and waits for it. The value is the number of pings that were
+    /// sent on the link before that request.
     Pulled(u64),
 }
 
 impl ClientWatchers {
-    /// Adds a watcher whose keys have `key_bytes` bytes, and returns its id.
+    /// Adds a watcher, and returns its id. `key_bytes` is the size of the watcher's keys.
     pub(super) fn add(
         &mut self,
         cx: &mut ClientContext,
@@ -59,7 +64,8 @@ impl ClientWatchers {
         self.progress_interval = shorter(self.progress_interval, watcher.spec().progress_interval);
         self.watchers.insert(id, ClientWatcher { watcher, pull: PullState::Unknown, bytes });
         self.bytes += bytes;
-        // Request the first page.
+        // Make an empty change to request the first page. `change` requests a page whenever the
+        // watcher wants one.
         self.change(cx, id, |_| ());
         id
     }
@@ -117,7 +123,8 @@ impl ClientWatchers {
         }
     }
 
-    /// Sends the cancellations and the pulls. The link has sent `pings` pings.
+    /// Sends the pending cancellations and page requests. `pings` is the number of pings sent on
+    /// the link so far.
     pub(super) fn send(&mut self, pings: u64, out: &mut LinkStream) {
         for id in self.cancelled.drain(..) {
             out.send(Lane::Bulk, &ClientFrame::Cancel { id });
@@ -148,7 +155,7 @@ impl ClientWatchers {
         }
     }
 
-    /// Returns the time between two pings, at most `usual`.
+    /// Returns the time between two pings: `usual`, or less if a watcher needs progress reports.
     pub(super) fn ping_interval(&self, usual: Duration) -> Duration {
         if self.wants_ping {
             return Duration::ZERO;
@@ -160,7 +167,10 @@ impl ClientWatchers {
         self.wants_ping = false;
     }
 
-    /// Advances the watchers whose pulls have reached the member before the ping `number`.
+    /// Handles the pong for ping `number`, which reports that there are no events up to `watched`.
+    ///
+    /// That report covers only the watchers that requested their page before the ping was sent, so
+    /// only those advance.
     pub(super) fn on_pong(&mut self, cx: &mut ClientContext, number: u64, watched: Revision) {
         self.progress_interval = None;
         for ClientWatcher { watcher, pull, .. } in self.watchers.values_mut() {
@@ -198,7 +208,7 @@ impl ClientWatchers {
         cx.wakeups.wakers.extend(waker);
     }
 
-    /// Ends the watchers whose options `must_end` selects.
+    /// Ends each watcher if `must_end` returns true for its `WatchSpec`.
     pub(super) fn end_where(
         &mut self,
         cx: &mut ClientContext,

@@ -1,14 +1,17 @@
-//! The writes of a client: the agent numbers and repeats them, and this module sends them.
+//! Sends a client's writes. The *agent* (`PendingWrites` and `LeaseAgent`) numbers and retries
+//! them.
 //!
-//! Before its first write, a client requests an *origin*, for which every member records the
-//! responses to the last [`CLIENT_WINDOW`] writes. So a write is applied once, through however many
-//! members the client sends it. Further writes wait in the client. Renewals are harmless to repeat,
-//! so they need no origin and overtake all other writes.
+//! Before its first write, a client requests an *origin*: an id under which every member records
+//! the responses to the client's last [`CLIENT_WINDOW`] writes. So a write is applied only once,
+//! even if the client sends it through several members. Writes beyond that window wait in the
+//! client. Lease renewals are harmless to repeat, so they need no origin and overtake all other
+//! writes.
 //!
-//! The cluster evicts origins that are not used. The client takes a new origin only after a member
-//! has reported the eviction, and all writes in flight have their responses. So a delayed write is
-//! never applied after its own cleanup. A write that only the current member has seen is sent again
-//! with the new origin. A write that an earlier link has also sent fails with an unknown outcome.
+//! The cluster evicts unused origins. The client requests a new origin only after a member has
+//! reported the eviction and all writes in flight have been answered. This ensures that a delayed
+//! write is never applied after the cleanup that was meant to undo it. A write that only the
+//! current member has seen is then resent with the new origin. A write that was also sent on an
+//! earlier link fails with an unknown outcome.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -29,7 +32,7 @@ use crate::state_machine::{
 };
 use crate::transport::Lane;
 
-/// The id of the agent's request to end the sessions. The ids of callers start at 1.
+/// The request id reserved for ending the sessions. It cannot collide: callers' ids start at 1.
 const END_SESSIONS: RequestId = RequestId(0);
 
 pub(super) struct ClientWrites {
@@ -37,14 +40,15 @@ pub(super) struct ClientWrites {
     pub(super) leases: LeaseAgent,
     origin: OriginState,
     callers: BTreeMap<RequestId, WriteCaller>,
-    /// The writes of callers that wait for room in the window.
+    /// The callers' writes that wait because `pending` is full.
     backlog: VecDeque<BacklogWrite>,
     /// The size of the writes of all callers, including the backlog.
     bytes: usize,
     /// The size of the writes in the backlog.
     backlog_bytes: usize,
-    /// The cleanup writes that a member has refused, with their responses. The agent receives these
-    /// responses only at the next upkeep, because it repeats a failed cleanup at once.
+    /// The cleanup writes that a member has refused, with their responses. `leases` retries a
+    /// failed cleanup as soon as it sees the response. To avoid a busy loop, the responses are held
+    /// here until the next periodic `resume_cleanup`.
     refused: Vec<(LeaseWrite, Response)>,
     /// Whether the last `send` has skipped a write, because the client had no origin, or because
     /// the link or the window was full.
@@ -54,15 +58,15 @@ pub(super) struct ClientWrites {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OriginState {
-    /// The next write requests an origin, but not before this time.
+    /// The client has no origin. It requests one when a write needs it, but not before this time.
     Missing(Instant),
     Requested,
     Open(Index),
-    /// The cluster has evicted the origin. Other writes may still be in flight with it.
+    /// The cluster has evicted the origin. Writes that use it may still be in flight.
     Evicted,
 }
 
-/// A write of a caller that the agent has not received yet.
+/// A caller's write that has not been moved to `ClientWrites::pending` yet.
 struct BacklogWrite {
     id: RequestId,
     request: Request,
@@ -115,9 +119,10 @@ impl ClientWrites {
         cx.has_output = true;
     }
 
-    /// Passes writes from the backlog to the agent while the window has room.
+    /// Moves writes from `backlog` to `pending`, until the writes in flight reach their maximum
+    /// number or size.
     ///
-    /// The agent then adds its own writes, such as renewals and cleanup.
+    /// Then `leases` adds its own writes, such as renewals and cleanup.
     pub(super) fn maintain(&mut self, cx: &mut ClientContext) {
         self.take_responses(cx);
         while self.pending.len() < CLIENT_WINDOW
@@ -154,8 +159,8 @@ impl ClientWrites {
             self.pending.rewind();
         }
 
-        // Hold writes back while the link is full. If the deadline of an unsent write passes, its
-        // caller knows that it was not applied.
+        // Hold writes back while the link's output buffer is full. If a write then times out
+        // without having been sent, its caller can be told for certain that it was not applied.
         let mut unsent = out.unsent_bytes();
         let batch = self.pending.next_batch(cx, usize::MAX, |position, write| {
             if is_renewal(write) {
@@ -171,7 +176,8 @@ impl ClientWrites {
         for payload in batch {
             let sequence = encoded_sequence(&payload);
             let command = payload.slice(COMMAND_HEADER_BYTES..);
-            // The current member may have a lower limit than the member at the time of the call.
+            // Check the size again: the client may have moved to a member with a lower limit since
+            // the call was made.
             if let Err(error) = cx.check_frame_size(command.len()) {
                 self.on_refused(cx, sequence, error);
                 continue;
@@ -188,7 +194,9 @@ impl ClientWrites {
         }
     }
 
-    /// Requests an origin if a write needs one, and no write is in flight with an evicted origin.
+    /// Requests an origin if a write needs one.
+    ///
+    /// After an eviction, this first waits until no write that uses the old origin is in flight.
     fn request_origin(&mut self, cx: &mut ClientContext, out: &mut LinkStream) {
         let is_in_flight = |write: &PendingWrite| {
             !is_renewal(write) && cx.route.is_some_and(|route| write.is_sent_on(route))
@@ -216,7 +224,8 @@ impl ClientWrites {
             Response::Applied(CommandResponse::OriginOpened(origin)) => {
                 self.origin = OriginState::Open(origin);
             }
-            // Fail the waiting writes too: the member would refuse them for the same reason.
+            // The member has refused to open an origin. Fail the callers' waiting writes too,
+            // because it would refuse them for the same reason.
             Response::Failed(error) if error.is_no_space() || error.is_overloaded() => {
                 let refusal = || Error::new(error.kind(), error.to_string());
                 self.fail_where(cx, |write| {
@@ -235,7 +244,7 @@ impl ClientWrites {
                 self.origin = OriginState::Evicted;
                 self.pending.retry(sequence, false);
             }
-            // The cleanup has not run, and must be repeated.
+            // The cluster has rejected a cleanup write, so the cleanup must be retried.
             Response::Applied(CommandResponse::Rejected(rejection))
                 if is_cleanup(&write.owner)
                     && !matches!(rejection, Rejection::LeaseNotFound(_)) =>
@@ -243,8 +252,8 @@ impl ClientWrites {
                 self.on_refused(cx, sequence, rejection.into());
             }
             Response::Applied(response) => {
-                // Trust only the first attempt. The response to a repeated revocation may concern
-                // an earlier lease with the same id.
+                // Conclude that the lease has ended only if the revocation was sent once. If it was
+                // resent, the response may be about an earlier lease with the same id.
                 if let CommandResponse::Revoked { lease, .. } = &response
                     && write.attempts == 1
                 {
@@ -255,7 +264,8 @@ impl ClientWrites {
                     self.complete(cx, owner, response);
                 }
             }
-            // The member has given up at its own request timeout, so send the write again.
+            // The member's own request timeout has expired, but the write's deadline has not. So
+            // send the write again.
             Response::Failed(error) if error.is_timeout() && cx.now < write.deadline => {
                 self.pending.retry(sequence, error.is_unknown());
             }
@@ -271,7 +281,8 @@ impl ClientWrites {
         match (owner, response) {
             (WriteOwner::Lease(write @ LeaseWrite::Deletion(_)), response) => {
                 let response = match response {
-                    // Repeating the cleanup cannot help, so report it to the agent as done.
+                    // Retrying cannot fix this error. Report the cleanup as done, so that `leases`
+                    // stops retrying.
                     Response::Failed(error) if is_final => {
                         cx.log(move |cluster| report_lost_cleanup(cluster, &error));
                         Response::Applied(CommandResponse::Empty)
@@ -284,7 +295,7 @@ impl ClientWrites {
         }
     }
 
-    /// Lets the agent repeat the cleanup that a member has refused.
+    /// Passes the held-back refusals to `leases`, which then retries those cleanup writes.
     pub(super) fn resume_cleanup(&mut self, cx: &mut ClientContext) {
         for (write, response) in std::mem::take(&mut self.refused) {
             self.leases.complete_write(cx, write, response);
@@ -315,7 +326,7 @@ impl ClientWrites {
         });
     }
 
-    /// Fails the writes of all callers. The agent's own writes stay pending for the next link.
+    /// Fails all callers' writes. Internal writes, such as cleanup, stay pending for the next link.
     pub(super) fn fail_callers(&mut self, cx: &mut ClientContext, error: &Error) {
         self.fail_where(cx, |write| write.owner.is_caller().then(|| error.duplicate()));
         self.backlog_bytes = 0;
@@ -342,7 +353,7 @@ impl ClientWrites {
         }
     }
 
-    /// Pairs the responses of the agent with their callers.
+    /// Matches the responses in `cx.completed` with their callers, and queues them for delivery.
     pub(super) fn take_responses(&mut self, cx: &mut ClientContext) {
         for (id, response) in cx.completed.drain(..) {
             self.have_sessions_ended |= id == END_SESSIONS;
@@ -357,7 +368,7 @@ impl ClientWrites {
         self.leases.end_sessions(cx, &mut self.pending, END_SESSIONS);
     }
 
-    /// Returns whether the sessions have ended, and no write is left.
+    /// Returns whether the sessions have ended and no write is left.
     pub(super) fn is_closed(&mut self, cx: &mut ClientContext) -> bool {
         self.leases.respond_if_sessions_ended(cx, false);
         self.take_responses(cx);

@@ -1,4 +1,4 @@
-//! The first message of a member on a link: a welcome or a refusal.
+//! The first message that a member sends on a link: a welcome or a refusal.
 
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -18,7 +18,8 @@ use crate::requests::{BackendInfo, Request};
 use crate::transport::Lane;
 
 impl ServedClient {
-    /// Returns the end that continues the link of an administrator.
+    /// Hands `stream` over to the administration protocol, and returns the `LinkEnd` that serves
+    /// it.
     pub(super) fn accept_administrator(
         &self,
         formats: FormatRange,
@@ -44,16 +45,17 @@ impl ServedClient {
         self.server.backend.check_readable()?;
         let before = self.store.info();
         let limits = self.store.limits();
-        // Catch up with a linearizable read. A new client has no cluster yet and always causes this
-        // read, which keeps it from choosing a cluster that may never open.
+        // If this member is behind the client or in another cluster, catch up with a linearizable
+        // read. A new client sends the cluster id 0, so it always causes this read. The read keeps
+        // a new client from binding itself to a cluster that may never accept requests.
         if before.cluster != cluster || before.revision < seen {
             self.store.submit::<()>(Request::Probe, limits.election_timeout).await?;
         }
 
         let info = self.store.info();
         if cluster.get() != 0 && (info.cluster != cluster || info.revision < seen) {
-            // The text omits the member's own revision. It is then the same for all members, and
-            // the client lists it only once.
+            // Leave this member's revision out of the text. All members then return the same text,
+            // which the client lists only once among its recent failures.
             let cause = if info.cluster == cluster {
                 format!("the member lacks revision {seen}, which the client has seen")
             } else {
@@ -71,7 +73,7 @@ impl ServedClient {
     }
 }
 
-/// Returns the format of a link: the cluster's format, or the newest format of an older client.
+/// Chooses a link's format: the cluster's format, or the client's newest one if that is older.
 fn link_format(cluster: Format, member: FormatRange, client: FormatRange) -> Result<Format> {
     let format = cluster.min(client.newest());
     if member.contains(format) && client.contains(format) {
@@ -85,9 +87,9 @@ fn link_format(cluster: Format, member: FormatRange, client: FormatRange) -> Res
     Err(Error::new(ErrorKind::UnsupportedFormat, text))
 }
 
-/// A link that sends one refusal, after the first bytes of the client have arrived.
+/// A link that only sends a refusal. It first waits for the client's first bytes.
 ///
-/// A transport that closed a socket with unread bytes could discard the refusal.
+/// The wait is needed because closing a socket that has unread bytes could discard the refusal.
 pub(super) struct RefusedLink {
     refusal: Option<Bytes>,
     has_received: bool,

@@ -1,4 +1,5 @@
-//! The member's end of a link: it reads frames, polls what they have started, and writes frames.
+//! The member's side of a link. It reads the client's frames, runs the requests in them, and sends
+//! the results.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -28,21 +29,22 @@ use crate::state_machine::txn::{MAX_DEPTH, MAX_ITEMS};
 use crate::state_machine::{Command, CommandResponse};
 use crate::transport::Lane;
 
-/// With this many pending requests, the link processes no further frames. A client that keeps its
-/// own limits gets here only through requests that it has given up.
+/// The link stops processing frames while it has this many pending requests. A client that obeys
+/// its own limits reaches this number only if requests that it has abandoned are still running.
 const MAX_REQUESTS: usize = 4 * MAX_READS;
 
-/// The number of pending requests that a link may have even if the node is busy with others.
+/// A link may always have this many pending requests, even if other links keep the node busy.
 const ASSURED_REQUESTS: usize = 2;
 
-/// At this size of the pending renewals, the link processes no further ones.
+/// The link stops processing lease renewals while the pending ones total at least this many bytes.
 const MAX_URGENT_BYTES: usize = 256 << 10;
 
-/// What the link reads ahead in addition to its largest frame: the window, and some renewals.
+/// How much unprocessed input the link buffers, in addition to one frame of the maximum size. It is
+/// enough for the client's whole send window plus some renewals.
 const INPUT_BYTES: usize = MAX_WINDOW_BYTES + (64 << 10);
 
-/// The most frames, and the most tasks of each kind, that one poll of the link processes before it
-/// lets the other tasks of the thread run.
+/// One poll of the link processes at most this many frames, and this many tasks of each kind. Then
+/// it yields to the thread's other tasks.
 const MAX_STEPS: usize = 128;
 
 pub(super) struct MemberLink {
@@ -50,33 +52,35 @@ pub(super) struct MemberLink {
     limits: Limits,
     stage: LinkStage,
     stream: LinkStream,
-    /// The writes and the reads, with ids from `last_request`. The client cannot cancel them,
-    /// because they stay in the node until they end.
+    /// The pending writes and reads, with ids counted by `last_request`. The client cannot cancel
+    /// them, because the node keeps running them in any case.
     requests: LinkTasks,
-    /// The requests from the urgent lane.
+    /// The pending lease renewals, which arrive in the urgent lane.
     renewals: LinkTasks,
     last_request: u64,
-    /// What the link has added to the totals in [`ClientServerShared`](super::ClientServerShared).
+    /// This link's current contribution to the totals of pending requests in
+    /// [`ClientServerShared`](super::ClientServerShared).
     counted: PendingLoad,
-    /// The sequences of the writes whose responses are not sent yet.
+    /// The sequence numbers of the writes whose responses have not been sent yet.
     writes: BTreeSet<u64>,
-    /// The responses to completed requests. They are sent after the events that they have caused.
+    /// The responses that are ready to send. They wait here so that the watch events caused by a
+    /// write are sent before its response.
     completed: VecDeque<MemberMessage>,
-    /// The waiting lookups, by the ids of the client.
+    /// The lookups that wait for a change, keyed by the ids that the client chose.
     waits: LinkTasks,
     watchers: LinkWatchers,
-    /// The number of the ping to answer.
+    /// The number of the last ping, if it is not answered yet.
     ping: Option<u64>,
     /// When the last pong was sent.
     ponged_at: Instant,
-    /// Whether the last pong followed the one before by an election timeout or more. The client may
-    /// then have left because this member was silent.
+    /// Whether an election timeout or more passed between the last two pongs. If the client then
+    /// closes the link, the cause may be this member's silence rather than a crash.
     was_silent: bool,
-    /// The end that takes over, if the client is an administrator.
+    /// If the client is an administrator, the `LinkEnd` that takes over this link.
     successor: Option<Box<dyn LinkEnd>>,
 }
 
-/// The number and the size of the requests that a link has in the node.
+/// The number and the total size of a link's pending requests.
 #[derive(Clone, Copy, Default)]
 struct PendingLoad {
     requests: usize,
@@ -86,9 +90,11 @@ struct PendingLoad {
 #[derive(Clone, Copy)]
 enum LinkStage {
     New,
-    /// The member catches up with the revision that the client has seen.
+    /// The client's hello has arrived. The member is catching up to this revision, which the client
+    /// has already seen.
     Greeted(Revision),
-    /// The member serves the client. The value is the state of the member at its last message.
+    /// The member serves the client. The value holds the member's ids and revision as of the last
+    /// message that it sent.
     Welcomed(BackendInfo),
     Ended,
 }
@@ -140,9 +146,10 @@ impl MemberLink {
         has_room && (tasks.len() < ASSURED_REQUESTS || !self.is_node_busy(lane))
     }
 
-    /// Returns whether all clients together use half of the room that the node has for requests.
+    /// Returns whether all clients together use at least half of the node's capacity for requests.
     ///
-    /// Busy clients then wait, and leave the other half to quiet clients and to local callers.
+    /// Links with many pending requests then wait, which leaves the other half to quiet clients and
+    /// to local callers.
     fn is_node_busy(&self, lane: Lane) -> bool {
         let server = &self.client.server;
         server.pending_requests.load(Ordering::Relaxed) >= self.limits.max_pending_requests / 2
@@ -158,7 +165,7 @@ impl MemberLink {
         }
     }
 
-    /// Replaces this link's part of the totals of all links with `pending`.
+    /// Updates the server-wide totals, so that they include `pending` as this link's load.
     fn count_pending(&mut self, pending: PendingLoad) {
         let adjust = |total: &AtomicUsize, old: usize, new: usize| {
             if new != old {
@@ -202,8 +209,8 @@ impl MemberLink {
     }
 
     fn relay(&mut self, lane: Lane, write: RelayedWrite, bytes: usize) -> Result<(), Malformed> {
-        // Refuse a write that is already pending, because each small duplicate could cause a large
-        // response.
+        // Reject a duplicate of a pending write. Otherwise a client could send many small
+        // duplicates, and each could cause a large response.
         if !self.writes.insert(write.sequence) {
             return Err(Malformed { what: "sequence of a write" });
         }
@@ -274,8 +281,8 @@ impl MemberLink {
         let lookup: Option<Lookup> = lookup.map(decode).transpose()?;
         let waits = lookup.as_ref().is_some_and(Lookup::waits);
 
-        // Limit the timeout, because the request stays in the node even if the link ends. A client
-        // with a later deadline repeats the request.
+        // Cap the timeout, because the request keeps running in the node even if the link ends. If
+        // the client's deadline is later, the client resends the request.
         let timeout = timeout.min(self.limits.request_timeout);
         let client = Arc::clone(&self.client);
         let task = async move {
@@ -297,11 +304,13 @@ impl MemberLink {
         Ok(())
     }
 
-    /// Returns the bytes that a new watcher or waiting lookup counts. Fails if the link has no
-    /// room.
+    /// Checks that the link has room for another watcher or waiting lookup.
+    ///
+    /// Returns the number of bytes to count for the new watcher or lookup. Fails if the existing
+    /// ones already take too many bytes.
     fn check_wait_room(&self, frame_bytes: usize) -> Result<usize> {
-        // This limit is higher than the client's, because the client does not count the headers of
-        // frames, and must reach its own limit first.
+        // Allow more than the client's own limit. The client does not count frame headers, and it
+        // must reach its own limit before it reaches the member's.
         let limit = MAX_WAIT_BYTES + MAX_WAIT_BYTES / 4;
         let bytes = self.waits.bytes() + self.watchers.bytes();
         if bytes < limit {
@@ -328,7 +337,8 @@ impl MemberLink {
     }
 
     fn poll_requests(&mut self) {
-        // Poll twice: a new request yields at its first poll, so that others can join its batch.
+        // Poll twice, because a new request yields at its first poll so that other requests can be
+        // batched with it.
         for _ in 0..2 {
             for _ in 0..self.requests.ready().queued().min(MAX_STEPS) {
                 if self.completed.len() < MAX_STEPS {
@@ -347,7 +357,7 @@ impl MemberLink {
         }
     }
 
-    /// Sends the results of the requests from the bulk lane, and the events that they have caused.
+    /// Polls the bulk lane's requests, waiting lookups and watchers, and sends their results.
     fn poll_bulk(&mut self) {
         self.poll_requests();
         let has_written =
@@ -358,8 +368,8 @@ impl MemberLink {
         self.poll_waits();
         self.poll_watchers();
 
-        // Send at least one response even without room, so that busy watchers cannot starve the
-        // requests.
+        // Send at least one response even if the output is full, so that busy watchers cannot
+        // starve the requests.
         while let Some(message) = self.completed.pop_front() {
             self.send(message);
             if !self.stream.has_room() {
@@ -390,7 +400,10 @@ impl MemberLink {
         }
     }
 
-    /// Answers a ping, or shows a client that its large frame is arriving.
+    /// Sends a pong if a ping is waiting.
+    ///
+    /// While a large frame is arriving slowly, this also sends pongs with the number 0. Otherwise
+    /// the client would conclude that the member is silent.
     fn pong(&mut self) {
         let server = &self.client.server;
         let timeout = self.limits.election_timeout;
@@ -433,7 +446,7 @@ impl MemberLink {
         let since = Instant::from_nanos(server.confirming_since.load(Ordering::Relaxed));
         if now.since(since) >= timeout / 4 && !self.is_current_within(timeout / 4) {
             server.confirming_since.store(now.nanos(), Ordering::Relaxed);
-            // The result is not needed: the next pong asks the node whether it is current.
+            // Ignore the result. The next pong gets the outcome from `is_current_within`.
             let _ = server.store.start(Request::Probe, timeout);
         }
     }
@@ -452,8 +465,9 @@ impl MemberLink {
             (LinkStage::Ended, _) => return,
             (_, MemberMessage::Refused(_)) => LinkStage::Ended,
             (LinkStage::Greeted(seen), _) if info.revision >= seen => LinkStage::Welcomed(info),
-            // Check the identity and the revision, because a node that heals becomes another
-            // member, and its state can go back.
+            // Keep serving only if the member's ids are unchanged and its revision has not
+            // decreased. A node that heals replaces its data and becomes a new member, which can
+            // have an older state.
             (LinkStage::Welcomed(last), message)
                 if info.revision >= last.revision
                     && (info.cluster, info.member) == (last.cluster, last.member)
@@ -476,7 +490,9 @@ fn applied(result: Result<CommandResponse>) -> Response {
     result.map_or_else(Response::Failed, Response::Applied)
 }
 
-/// Returns whether a request has failed because the node ends. The client repeats it elsewhere.
+/// Returns whether `message` reports a request that failed because this node is shutting down.
+///
+/// The link then ends instead of sending it, so the client retries on another member.
 fn reports_shutdown(message: &MemberMessage) -> bool {
     let (MemberMessage::Origin(Response::Failed(error))
     | MemberMessage::Written { response: Response::Failed(error), .. }
@@ -508,8 +524,9 @@ impl LinkEnd for MemberLink {
         if has_room {
             self.poll_bulk();
         } else {
-            // On a slow link, seconds can pass between two pongs. Keep the confirmation fresh for
-            // the next one.
+            // The output is full, so no pong can be sent now. On a slow link, that can last for
+            // seconds. Keep asking a quorum to confirm this member's state, so that the next pong
+            // can report it as current.
             self.confirm_state();
         }
 
@@ -525,8 +542,8 @@ impl LinkEnd for MemberLink {
         let has_no_renewals = self.renewals.ready().wait(waker);
         let is_idle = has_no_renewals && !lanes.into_iter().any(|lane| self.can_process(lane));
         if is_idle && !self.stream.has_room() {
-            // The window is full. Until the client acknowledges bytes, behave as if the transport
-            // were blocked in a write.
+            // The send window is full. Until the client acknowledges some bytes, behave as if the
+            // transport were blocked in a write.
             return self.poll_closed(context).map(|()| None);
         }
         let queues = [self.requests.ready(), self.waits.ready(), self.watchers.ready()];
@@ -536,18 +553,20 @@ impl LinkEnd for MemberLink {
         Poll::Pending
     }
 
-    /// Continues to poll the waiting lookups while the client does not read.
+    /// Keeps polling the waiting lookups, even though the client is not reading.
     ///
-    /// The consumers of a job queue are woken in turn, so such a client would otherwise keep its
-    /// turn and block the others.
+    /// Consumers of a job queue are woken one at a time. If this client's lookup were not polled,
+    /// the client would keep its turn and block the other consumers.
     fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        // Stop counting the requests of this link. The node completes them without further polls.
+        // Remove this link's requests from the server-wide totals. The node completes them even
+        // though the link no longer polls them.
         self.count_pending(PendingLoad::default());
         self.poll_waits();
         if !self.waits.ready().wait(context.waker()) {
             context.waker().wake_by_ref();
         }
-        // The last bytes may be a refusal, which the transport should still write.
+        // Never report the link as closed here. Its remaining output may be a refusal, which the
+        // transport should still write.
         Poll::Pending
     }
 
@@ -565,9 +584,9 @@ impl LinkEnd for MemberLink {
         let timeout = self.limits.election_timeout;
         let is_overdue = self.client.store.now().since(self.ponged_at) >= timeout;
         let may_have_left = if is_overdue {
-            // The pong is overdue. If a ping or other input waits, this member was too slow, and
-            // the client may have moved on. Otherwise the client itself has stalled, which often
-            // happens just before its process is killed.
+            // No pong was sent for an election timeout. If a ping or other input is waiting, this
+            // member was too slow, and the client may have moved to another member. Otherwise the
+            // client itself has stalled, which often happens just before its process is killed.
             self.ping.is_some() || self.stream.unread_bytes() > 0
         } else {
             self.was_silent || !self.is_current_within(timeout)

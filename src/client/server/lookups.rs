@@ -1,4 +1,4 @@
-//! Checks the access and the limits of the lookups of clients, and passes them to the node.
+//! Checks a client's lookups against its access rights and the size limits, and runs them.
 
 use std::time::Duration;
 
@@ -36,8 +36,8 @@ impl ServedClient {
                 self.read(Lookup::Chunk { query: self.limit_chunk(query)?, freshness }, timeout)
                     .await
             }
-            // The restricted handle checks the access to the key. These lookups only wait, so they
-            // do not take the scan turn, which would block the long reads of the link.
+            // `self.store` is restricted, so it checks the access to the key. These lookups only
+            // wait, so they do not take `scan_turn`: holding it would block the link's long reads.
             Lookup::AwaitRevision(_) | Lookup::AwaitKeyGone(_) => {
                 self.store.look_up(lookup, timeout).await?.complete().await
             }
@@ -46,7 +46,8 @@ impl ServedClient {
                 self.store.scope().check_read(&KeyRange::prefix(queue))?;
                 self.store.start(Request::lookup(lookup), timeout)?.await
             }
-            // Box the rare lookups, whose large futures would enlarge the future of every read.
+            // Box the future for these rare lookups. It is large, and would otherwise enlarge the
+            // future of every read.
             other => Box::pin(self.scan_turn.run(self.inspect(other, timeout))).await,
         }
     }
@@ -145,10 +146,11 @@ impl ServedClient {
     }
 }
 
-/// Divides [`MAX_RESPONSE_KEYS`] among the range reads of `txn`, and returns the share of each.
+/// Splits [`MAX_RESPONSE_KEYS`] evenly among `txn`'s range reads. Returns the keys allowed per
+/// read.
 ///
-/// A read without a lower limit of its own is limited to one key more than its share, so that
-/// [`check_pages`] can detect that it has too many keys.
+/// Unless a read already has a lower limit, its limit is set to one more than the allowed number.
+/// [`check_pages`] can then tell from the extra key that the result was too large.
 pub(super) fn limit_pages(txn: &mut TxnCommand) -> usize {
     fn visit(txn: &mut TxnCommand, on_limit: &mut impl FnMut(&mut usize)) {
         for op in txn.success.iter_mut().chain(&mut txn.failure) {

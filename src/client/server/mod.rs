@@ -1,4 +1,4 @@
-//! The member's side of clients: it runs their requests on a restricted handle.
+//! The server for clients on a member. It runs each client's requests on a restricted `Store`.
 
 mod greeting;
 mod link;
@@ -49,11 +49,13 @@ pub struct ClientServer {
 
 /// Serves the links of administrators.
 pub(crate) trait AdminAcceptor: Send + Sync {
-    /// Returns the end that continues a link. `store` has the access of the client `name`.
+    /// Returns the `LinkEnd` that takes over `stream`.
+    ///
+    /// `store` allows only the access that the client `name` has.
     fn accept(&self, name: &Bytes, store: &Store, stream: LinkStream) -> Box<dyn LinkEnd>;
 }
 
-/// Logs that the client `name` uses its right to administer on the node of `store`.
+/// Logs that the client `name` performs the administrative `action` on `store`'s node.
 pub(crate) fn log_administration(store: &Store, name: &[u8], action: String) {
     let cluster = store.info().cluster;
     let id = store.info().member;
@@ -63,18 +65,20 @@ pub(crate) fn log_administration(store: &Store, name: &[u8], action: String) {
 
 /// What all links of a member share.
 struct ClientServerShared {
-    /// `None` in the simulator, which has no threads.
+    /// Serves administrators. `None` in the simulator, which has no threads.
     admin: Option<Box<dyn AdminAcceptor>>,
     backend: Arc<dyn Backend>,
     /// An unrestricted handle.
     store: Store,
     /// The number of open links.
     links: AtomicU64,
-    /// The number of the pending requests of all links, except links whose clients do not read.
+    /// The total number of pending requests on all links. Links whose clients are not reading are
+    /// left out.
     pending_requests: AtomicUsize,
     /// The size of the requests in `pending_requests`.
     pending_bytes: AtomicUsize,
-    /// When a link has last asked a quorum to confirm the state of this member, in nanoseconds.
+    /// The last time, in nanoseconds, at which any link asked a quorum to confirm this member's
+    /// state. The links check this time so that they do not all ask at once.
     confirming_since: AtomicU64,
 }
 
@@ -93,11 +97,13 @@ impl ClientServer {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Returns the link for a new connection of the client `name`, which has `access`.
+    /// Returns the link for a new connection of the client `name`, and gives that client `access`.
     ///
     /// Many clients can have the same name. They share their leases, and must trust each other. A
-    /// name has 1 to 255 bytes, or the link refuses the client. To change the access of a client,
-    /// end its links: it then connects again, and loses nothing.
+    /// name must have 1 to 255 bytes. Otherwise the link refuses the client.
+    ///
+    /// To change the access of a client, end its links. The client then connects again, and loses
+    /// nothing.
     pub fn accept(&self, name: &str, access: Access) -> Link {
         if !(1..=MAX_NAME_BYTES).contains(&name.len()) {
             let len = name.len();
@@ -120,8 +126,9 @@ impl ClientServer {
 
     /// Returns a link that only tells the client why it is not served.
     ///
-    /// If that is its first link, [`connect`](crate::client::connect) fails with
-    /// [`is_permission_denied`](Error::is_permission_denied). Otherwise it tries other members.
+    /// If this is the client's first link, [`connect`](crate::client::connect) fails with
+    /// [`is_permission_denied`](Error::is_permission_denied). Otherwise the client tries other
+    /// members.
     pub fn refuse(reason: &str) -> Link {
         Link::new(RefusedLink::new(Error::denied(format!(
             "the member refuses the client: {reason}"
@@ -135,11 +142,11 @@ impl fmt::Debug for ClientServer {
     }
 }
 
-/// What the requests of one link share.
+/// The client on one link: its identity, and the state that all its requests share.
 struct ServedClient {
     name: Bytes,
     owns_all_leases: bool,
-    /// A handle with the access of the client.
+    /// A handle that is restricted to the client's access rights.
     store: Store,
     server: Arc<ClientServerShared>,
     scan_turn: tasks::ScanTurn,

@@ -1,7 +1,10 @@
-//! Reports to the cluster where a client with tied leases is (`state_machine/processes.rs`).
+//! Reports to the cluster when a client with tied leases connects or is gone.
 //!
-//! A closed link shows a crash only if the client had no other reason to close it. A client also
-//! leaves a member that is silent or has no quorum, so such a member reports nothing.
+//! A tied lease ends when the client's process has crashed (`state_machine/processes.rs`).
+//!
+//! A closed link indicates a crash only if the client had no other reason to close it. A client
+//! also leaves a member that is silent or has no quorum, so such a member does not report the
+//! client as gone.
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -12,18 +15,20 @@ use crate::client::frame::LinkIdentity;
 use crate::requests::Request;
 use crate::state_machine::{Command, LeaseProcess};
 
-/// The grace period in which a client can reconnect is the election timeout divided by this.
+/// A client that is reported as gone can keep its tied leases by reconnecting within a grace
+/// period. That period is the election timeout divided by this number.
 const GRACE_DIVISOR: u32 = 3;
 
 /// What one link has reported about its client.
 pub(super) struct LinkPresence {
-    /// An unrestricted handle, with the share of the client.
+    /// An unrestricted handle for the reports. The write queue attributes this handle's writes to
+    /// the client.
     store: Store,
     name: Bytes,
     identity: LinkIdentity,
-    /// Whether the connection must be reported, for the first time or again.
+    /// Whether a `ProcessConnected` command must be submitted, for the first time or again.
     is_unreported: bool,
-    /// The response to the last report of the connection, until it has arrived.
+    /// The pending response to the last `ProcessConnected` command, if any.
     report: Option<PendingResponse>,
 }
 
@@ -43,14 +48,16 @@ impl LinkPresence {
         self.identity.process = Some(process);
     }
 
-    /// Reports the connection again after a grant, because the state machine ignores the reports
-    /// about a process that has no tied lease yet.
+    /// Reports the connection again after a tied lease was granted.
+    ///
+    /// Any earlier report may have had no effect: the state machine ignores reports about a process
+    /// without a tied lease.
     pub(super) fn on_granted(&mut self) {
         self.is_unreported = true;
         self.report_connection();
     }
 
-    /// Reports the connection if that is due, or if the last report has failed.
+    /// Reports the client as connected if `is_unreported` is set, or if the last report has failed.
     pub(super) fn report_connection(&mut self) {
         if let Some(result) = self.report.as_mut().and_then(FutureExt::now_or_never) {
             self.is_unreported = self.is_unreported || result.is_err();
@@ -63,7 +70,8 @@ impl LinkPresence {
         }
     }
 
-    /// Reports that the client has closed the link. If that fails, its leases expire instead.
+    /// Reports that the client has closed the link. If the report is lost, the leases expire
+    /// normally.
     pub(super) fn report_gone(&self) {
         let Some(process) = self.process() else { return };
         let grace = self.store.limits().election_timeout / GRACE_DIVISOR;

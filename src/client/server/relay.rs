@@ -1,8 +1,8 @@
-//! The writes of clients. A member proposes each as its own, with the stamp of the client.
+//! Relays clients' writes. The member proposes each write as its own, and adds the client's stamp.
 //!
-//! The member's own stamp makes it harmless that the member repeats a write. The client's stamp
-//! makes it harmless that the client repeats it through other members
-//! (`state_machine/restriction.rs`).
+//! A stamp identifies a write, so that duplicates are not applied. The member's own stamp covers
+//! retries by the member. The client's stamp covers retries that the client sends through other
+//! members (`state_machine/restriction.rs`).
 
 use std::time::Duration;
 
@@ -33,7 +33,8 @@ impl ServedClient {
             return Err(Error::invalid(format!("write {sequence} has the watermark {watermark}")));
         }
 
-        // The state machine checks the owner of a lease, which this member may not know yet.
+        // Let the state machine check who owns the lease to revoke, because this member may not
+        // know the lease yet.
         let revoked = if let Command::Revoke { lease, .. } = command { Some(lease) } else { None };
         let owns_all_leases =
             self.owns_all_leases && (revoked.is_none() || self.store.scope().may_administer());
@@ -64,8 +65,8 @@ impl ServedClient {
         let response = if is_physical && matches!(command, Command::Compact { .. }) {
             submit(&self.store, Request::Compact(payload), timeout).await?
         } else {
-            // Limit the timeout, because the request stays in the node even if the link ends. A
-            // client with a later deadline repeats the request.
+            // Cap the timeout, because the request keeps running in the node even if the link ends.
+            // If the client's deadline is later, the client resends the request.
             submit(&self.store, Request::Write(payload), timeout.min(limits.request_timeout))
                 .await?
         };
@@ -104,7 +105,7 @@ impl ServedClient {
         local.clients_of(&[lease]).values().any(|name| *name == self.name)
     }
 
-    /// Explains a revocation that has not found its lease.
+    /// Checks whether missing permission caused a revocation to fail with `LeaseNotFound`.
     ///
     /// Fails with a permission error if the lease exists, but the client may not revoke it.
     async fn explain_missing_lease(&self, lease: LeaseId) -> Result<()> {
@@ -129,12 +130,13 @@ async fn submit(store: &Store, request: Request, timeout: Duration) -> Result<Co
     check_proposer(std::future::poll_fn(|context| call.poll(context)).await?)
 }
 
-/// Fails if the cluster has rejected this member and not the write.
+/// Turns a rejection into an error if its cause is the relaying member rather than the write.
 ///
-/// Such a response is not final, because another member may have relayed the write before.
+/// Such a rejection does not show that the write was never applied, because another member may have
+/// relayed the same write earlier.
 fn check_proposer(response: CommandResponse) -> Result<CommandResponse> {
     match response {
-        // This ends the link, so the client repeats the write on the next member.
+        // A "closed" error ends the link, so the client retries the write on the next member.
         CommandResponse::Rejected(
             Rejection::NotMember(_)
             | Rejection::IncarnationMismatch { .. }

@@ -19,7 +19,7 @@ pub(super) struct LinkTasks {
     tasks: BTreeMap<u64, LinkTask>,
     /// The ids of the tasks that were woken.
     ready: Arc<NotifierQueue>,
-    /// The size of the requests of all tasks.
+    /// The total size of the tasks' requests.
     bytes: usize,
 }
 
@@ -62,7 +62,7 @@ impl LinkTasks {
         });
         self.tasks.insert(id, LinkTask { future: Box::pin(future), waker, bytes });
         self.bytes += bytes;
-        // The link is being polled right now, so its waker is not needed.
+        // Do not wake the link: `spawn` is called only while the link is being polled.
         let _ = self.ready.push(id);
     }
 
@@ -99,18 +99,19 @@ impl LinkTasks {
     }
 }
 
-/// Lets one long read of a link run at a time, because each collects its result in memory.
+/// An async lock that lets a link run only one long read (a scan) at a time, because each scan
+/// collects its result in memory.
 #[derive(Default)]
 pub(super) struct ScanTurn {
     is_taken: AtomicBool,
     waiting: Arc<WakerSet>,
 }
 
-/// Ends a turn when it is dropped.
+/// Releases the `ScanTurn` when it is dropped.
 struct ScanGuard<'a>(&'a ScanTurn);
 
 impl ScanTurn {
-    /// Returns the result of a read. If the read has steps left, runs them in a turn.
+    /// Finishes a read and returns its result. Holds this lock while it runs any remaining steps.
     pub(super) async fn complete<R>(&self, steps: Steps<R>) -> Result<R> {
         match steps {
             Steps::Done(response) => Ok(response),

@@ -1,4 +1,7 @@
-//! The watchers of a link. Each reads one page when its client pulls, and keeps no events.
+//! The member's side of a link's watchers.
+//!
+//! A watcher buffers no events. It reads one page of events each time the client requests (*pulls*)
+//! one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +20,7 @@ pub(super) struct LinkWatchers {
     watchers: BTreeMap<u64, LinkWatcher>,
     /// The ids of the watchers that may have a page.
     ready: Arc<NotifierQueue>,
-    /// What all watchers count towards the limit of the link.
+    /// The total size of the watchers, which counts towards the link's limit.
     bytes: usize,
 }
 
@@ -29,7 +32,8 @@ struct LinkWatcher {
 }
 
 impl LinkWatchers {
-    /// Starts a watcher and requests its first page. It replaces a watcher with the same id.
+    /// Starts a watcher and requests its first page. Replaces any existing watcher with the same
+    /// id.
     pub(super) fn start(
         &mut self,
         store: &Store,
@@ -49,7 +53,8 @@ impl LinkWatchers {
     pub(super) fn pull(&mut self, id: u64) {
         if let Some(watcher) = self.watchers.get_mut(&id).filter(|watcher| !watcher.is_pulled) {
             watcher.is_pulled = true;
-            // A notification may have been skipped while the watcher was not pulled.
+            // Queue the watcher for a poll, because notifications were ignored while no page was
+            // requested.
             if let Some(waker) = self.ready.push(id) {
                 waker.wake();
             }
@@ -92,7 +97,10 @@ impl LinkWatchers {
         Some(MemberMessage::Reply { id, response: Response::Failed(error) })
     }
 
-    /// Returns whether no pulled watcher has an event up to `matched`, the result of a catch-up.
+    /// Returns whether every watcher with a requested page is idle. A watcher is idle if it has no
+    /// events to deliver up to revision `matched`.
+    ///
+    /// `matched` is the result of `WatchSource::catch_up`.
     ///
     /// Stops at the first watcher that is behind, and notifies it.
     pub(super) fn are_idle(&mut self, matched: Revision) -> bool {

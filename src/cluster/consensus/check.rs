@@ -17,7 +17,8 @@ use super::wire::{CONTEXT_BYTES, is_sent_between_members};
 use crate::base::entry::SnapshotMetadata;
 use crate::base::ids::{COUNTER_LIMIT, NodeId, Term};
 
-/// The maximum difference between a message's term and the current one. Elections never reach it.
+/// The maximum amount by which a message's term may exceed the current term. Real elections never
+/// advance the term that far.
 const MAX_TERM_JUMP: u64 = 1 << 32;
 
 /// The reason why a message was not processed.
@@ -89,9 +90,10 @@ impl MessageChecker<'_> {
     }
 
     fn check_numbers(&self, message: &Message) -> CheckResult {
-        // Term 0 means "local": it bypasses every term check and can reset a candidate's term.
+        // The `raft` crate treats a message with term 0 as local. Such a message bypasses every
+        // term check and can reset a candidate's term.
         require(message.term >= 1, "term 0")?;
-        // The `raft` crate adds to terms and indexes without overflow checks.
+        // The `raft` crate does arithmetic on terms and indexes without overflow checks.
         let fields = [
             message.term,
             message.log_term,
@@ -110,7 +112,7 @@ impl MessageChecker<'_> {
         require(message.request_snapshot == 0, "a snapshot request")
     }
 
-    /// Checks that the term has no other leader. The `raft` crate would follow a second one.
+    /// Checks that the term has no other leader. The `raft` crate would follow a second leader.
     fn check_sole_leader(&self, message: &Message) -> CheckResult {
         let raft = self.raft;
         let is_second_leader = message.term == raft.term
@@ -131,9 +133,9 @@ impl MessageChecker<'_> {
 
     fn check_append(&self, message: &Message) -> CheckResult {
         self.check_sole_leader(message)?;
-        // The `raft` crate uses term 0 for indexes that are not in the log, so a log term of 0
-        // would match there. The crate would then panic, or acknowledge entries that it does not
-        // have. No log starts at index 0 (R12).
+        // The `raft` crate uses term 0 for indexes that are not in the log, so an append with
+        // `log_term` 0 would match at any such index. The crate would then panic, or acknowledge
+        // entries that it does not have. No log starts at index 0 (R12).
         require(
             message.index >= 1 && message.log_term >= 1,
             "an append before the start of the log",
@@ -156,8 +158,8 @@ impl MessageChecker<'_> {
         }
         require(previous_term <= message.term, "an entry term above the term of the leader")?;
 
-        // Every later leader has the entries that are committed here. The `raft` crate panics on a
-        // conflict with them.
+        // Every later leader must have the entries that this member knows to be committed. Check
+        // that, because the `raft` crate panics if an append conflicts with a committed entry.
         self.check_committed_term(message, message.index, message.log_term)?;
         for entry in
             message.entries.iter().take_while(|entry| entry.index <= self.raft.raft_log.committed)
@@ -197,8 +199,8 @@ impl MessageChecker<'_> {
         )?;
         // The `raft` crate panics on an inconsistent configuration.
         conf::validate(&metadata.conf).map_err(StepError::Invalid)?;
-        // The `raft` crate would ignore a snapshot without this member, and the leader would send
-        // it again forever.
+        // The `raft` crate would ignore a snapshot that does not list this member, and the leader
+        // would resend that snapshot forever.
         let is_member = metadata.conf.contains(NodeId::new(self.raft.id));
         require(is_member, "a snapshot whose configuration does not include this member")?;
         self.check_committed_term(message, index, term)
@@ -206,9 +208,9 @@ impl MessageChecker<'_> {
 
     /// Returns whether this member is the leader in the term of the message.
     ///
-    /// If not, the `raft` crate ignores a response, and the caller must not reject it: a correct
-    /// response can acknowledge entries that this member sent as the leader and then lost in a
-    /// crash.
+    /// If it is not, the `raft` crate ignores the response, and the checks here must not treat the
+    /// response as invalid. The reason is that a correct response can acknowledge entries that this
+    /// member sent as the leader and then lost in a crash.
     fn leads_term_of(&self, message: &Message) -> bool {
         self.raft.state == StateRole::Leader && message.term == self.raft.term
     }
@@ -227,8 +229,9 @@ impl MessageChecker<'_> {
 
     /// Returns whether a valid message is outdated, and processing it would do harm.
     ///
-    /// A rejection may arrive after the same entries were acknowledged. It would set the next index
-    /// to the acknowledged index or below (tikv/raft-rs issue 555).
+    /// A follower's rejection of an append may arrive after its acknowledgement of the same
+    /// entries. The leader would then move the follower's next index back to an entry that is
+    /// already acknowledged (tikv/raft-rs issue 555).
     pub(super) fn is_outdated(&self, message: &Message) -> bool {
         message.msg_type == MessageType::MsgAppendResponse
             && message.reject
@@ -239,7 +242,8 @@ impl MessageChecker<'_> {
     }
 
     fn check_heartbeat_response(&self, message: &Message) -> CheckResult {
-        // R6: a context that this member did not create in this term must not confirm a round.
+        // R6: the context identifies a read round. Accept only a context that this member created
+        // in this term, so that no other response can confirm a round.
         let is_known = message.context.is_empty()
             || self.read_rounds.has_issued(&message.context, self.raft.term);
         require(is_known || !self.leads_term_of(message), "a response to an unknown read round")
@@ -258,8 +262,8 @@ impl MessageChecker<'_> {
     fn check_vote_response(&self, message: &Message) -> CheckResult {
         require(message.commit_term <= message.term, "a commit index from a later term")?;
         // R3: vote requests are sent only after this member's own vote is durable. A vote that
-        // arrives earlier is forged. It could elect this member before its log is durable, which
-        // causes a panic.
+        // arrives earlier is forged. Such a vote could elect this member before the member's log is
+        // durable, which causes a panic.
         let is_vote = message.msg_type == MessageType::MsgRequestVoteResponse
             && message.term == self.raft.term;
         let was_requested = self.raft.state != StateRole::Candidate || self.is_vote_durable;

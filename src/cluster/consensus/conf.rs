@@ -26,8 +26,9 @@ const NODE_ID: u64 = 2 << 3;
 
 /// Decodes the data of an entry. Accepts only what the `raft` crate writes for a change.
 ///
-/// One step is applied directly. Several steps go through a joint configuration, which the leader
-/// leaves automatically. A change without steps ends a joint configuration.
+/// A change with one step is applied directly. A change with several steps goes through a joint
+/// configuration, which the leader leaves automatically. A change without steps ends a joint
+/// configuration.
 pub(super) fn decode_change(data: Bytes) -> Result<ConfChangeV2, Malformed> {
     let mut reader = ByteReader::new(data);
     let mut change = ConfChangeV2::default();
@@ -89,7 +90,7 @@ fn read_field(reader: &mut ByteReader) -> Result<Bytes, Malformed> {
     reader.take(len, MALFORMED.what)
 }
 
-/// Converts the steps of a change.
+/// Converts the steps of a configuration change to the `raft` crate's type.
 pub(super) fn change_to_raft(steps: &[ConfStep]) -> ConfChangeV2 {
     let mut change = ConfChangeV2::default();
     for step in steps {
@@ -105,9 +106,10 @@ pub(super) fn change_to_raft(steps: &[ConfStep]) -> ConfChangeV2 {
     change
 }
 
-/// Checks that a configuration is consistent. Otherwise the `raft` crate would panic (R13).
+/// Checks that a configuration is consistent. The `raft` crate would panic on an inconsistent one
+/// (R13).
 ///
-/// This is needed at boot and for every received snapshot.
+/// This check is needed at boot and for every received snapshot.
 pub fn validate(conf: &ConfState) -> Result<(), &'static str> {
     let lists = [&conf.voters, &conf.learners, &conf.voters_outgoing, &conf.learners_next];
     if lists.iter().any(|ids| ids.len() > MAX_CONF_MEMBERS) {

@@ -13,7 +13,7 @@
 //! than the time between two timeouts. The order changes with every term and every further attempt,
 //! so a member that is unable to win does not delay every election.
 
-/// The number of campaigns that this member started in a term since it last knew a leader.
+/// Counts this member's campaigns in the current term. The count restarts when a leader is known.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CampaignCounter {
     term: u64,
@@ -56,8 +56,8 @@ pub(super) fn election_timeout(
         count += 1;
         position += u64::from(rank(voter) < rank(id));
     }
-    // The position of a non-voter can be one too high. Any valid position will do, because a
-    // non-voter never campaigns.
+    // If `id` is not a voter, `position` can equal `count`, so clamp it. Any valid position will
+    // do, because a non-voter never campaigns.
     let count = count.max(1);
     let position = position.min(count - 1);
     // Divide the time from `ticks` to `2 * ticks` into equal parts, one for each voter. A voter

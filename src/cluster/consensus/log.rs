@@ -17,8 +17,8 @@
 //!   blocks    [41 .. 1023]  [1024 .. 2047]  [2048 .. 2100]      split at multiples of 1,024
 //! ```
 //!
-//! After a snapshot, half a million entries may be removed at once. Freeing one takes a third of a
-//! microsecond, so freeing all of them in the event loop would block every caller for 150 ms.
+//! After a snapshot, half a million entries may be removed at once. Freeing one entry takes a third
+//! of a microsecond, so freeing all of them in the event loop would block every caller for 150 ms.
 //! Blocks of entries can be split off cheaply, and freed on another thread. Appending never moves
 //! entries.
 //!
@@ -51,7 +51,7 @@ const ENTRY_OVERHEAD_BYTES: u64 = 24;
 pub(super) struct LogView {
     /// The hard state at boot. The `raft` crate reads it only once, in `RawNode::new`.
     boot_hard_state: HardState,
-    /// The configuration at boot, which the `raft` crate also reads only once.
+    /// The configuration at boot. The `raft` crate reads it only once.
     boot_conf: ConfState,
     /// The index before the first entry.
     base_index: u64,
@@ -70,9 +70,9 @@ pub(super) struct LogView {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SnapshotRequestState {
     NotNeeded,
-    /// Requested, but not reported to the caller yet.
+    /// A follower needs a newer snapshot, and `take_snapshot_request` has not reported that yet.
     Needed,
-    /// Reported. Not repeated until another snapshot is saved.
+    /// The request was reported. It is not reported again until another snapshot is saved.
     Reported,
 }
 
@@ -134,7 +134,8 @@ impl LogView {
         std::mem::take(&mut self.entries)
     }
 
-    /// Removes and returns the entries up to and including `upto`. Keeps the term of the last one.
+    /// Removes and returns the entries up to and including `upto`. Remembers the last removed
+    /// entry's term.
     ///
     /// All of these entries must have been delivered as committed (R10).
     pub(super) fn compact(&mut self, upto: u64) -> EntryBlocks {
@@ -147,7 +148,8 @@ impl LogView {
         self.entries.take_before(upto + 1)
     }
 
-    /// Returns the index up to which one step may free the oldest entries. It is at most `upto`.
+    /// Returns the index up to which one step can free the oldest entries. The index is at most
+    /// `upto`.
     ///
     /// A step frees up to [`BLOCK_ENTRIES`] entries and up to `max_bytes`, but at least one entry.
     /// Returns `None` if a step is not worthwhile yet: the entries up to `upto` fit into one block,
@@ -171,7 +173,8 @@ impl LogView {
         Some(base + count.max(1))
     }
 
-    /// Returns the last entry that is not among the newest `bytes`, or the base if there is none.
+    /// Returns the index of the last entry before the newest `bytes` bytes of the log. Returns
+    /// `base_index` if the whole log fits into `bytes`.
     pub(super) fn last_before_newest(&self, bytes: u64) -> u64 {
         let mut left = bytes;
         for block in self.entries.blocks.iter().rev() {
@@ -227,8 +230,8 @@ impl LogView {
 
     /// Returns whether a snapshot lets the member `to` continue with the entries of this log.
     ///
-    /// Its configuration must include `to`: otherwise `to` ignores the snapshot, and the leader
-    /// would send it again forever.
+    /// The snapshot's configuration must include `to`: otherwise `to` ignores the snapshot, and the
+    /// leader would send it again forever.
     fn is_usable(&self, metadata: &SnapshotMetadata, request_index: u64, to: NodeId) -> bool {
         metadata.index.get() >= self.base_index.max(request_index).max(1)
             && metadata.conf.contains(to)
@@ -292,7 +295,8 @@ impl Storage for LogView {
         Ok(self.last())
     }
 
-    /// Returns the saved snapshot if `to` can use it, and otherwise requests a new one, once.
+    /// Returns the saved snapshot if `to` can use it, and otherwise requests a new snapshot.
+    /// Repeated calls make only one request.
     ///
     /// The `raft` crate calls this for every heartbeat response and proposal while a follower needs
     /// a snapshot, so it must be cheap.
@@ -332,7 +336,7 @@ pub(super) fn snapshot_from_raft(snapshot: &eraftpb::Snapshot) -> SnapshotMetada
     }
 }
 
-/// Converts an entry into one of the `raft` crate.
+/// Converts an entry to the `raft` crate's entry type.
 pub(super) fn to_raft(entry: &Entry) -> eraftpb::Entry {
     eraftpb::Entry {
         entry_type: match entry.kind {
@@ -348,8 +352,8 @@ pub(super) fn to_raft(entry: &Entry) -> eraftpb::Entry {
 
 /// Converts an entry of the `raft` crate.
 ///
-/// Every configuration change is a `ConfChangeV2`: the first version is never proposed, and
-/// messages that contain it are rejected.
+/// Every configuration change is a `ConfChangeV2`: the older `ConfChange` type is never proposed,
+/// and messages that contain it are rejected.
 pub(super) fn from_raft(entry: eraftpb::Entry) -> Entry {
     Entry {
         index: Index::new(entry.index),
@@ -462,7 +466,8 @@ impl EntryBlocks {
         true
     }
 
-    /// Removes and returns the entries before `index`. Moves at most one block of entries.
+    /// Removes and returns the entries before `index`. Whole blocks are handed over as they are,
+    /// and at most one block is split.
     pub(super) fn take_before(&mut self, index: u64) -> Self {
         let mut blocks = VecDeque::new();
         while let Some(block) = self.blocks.front_mut() {

@@ -11,7 +11,8 @@ impl Consensus {
     pub fn propose_conf_change(&mut self, steps: &[ConfStep]) -> Result<(), ProposeError> {
         self.check_proposal()?;
         let raft = &self.raw_node.raft;
-        // While a change is pending, the `raft` crate would append an empty entry and return `Ok`.
+        // Reject the change here if another one is pending. The `raft` crate would append an empty
+        // entry and return `Ok`.
         if raft.has_pending_conf() {
             return Err(ProposeError::ChangePending);
         }
@@ -41,7 +42,8 @@ impl Consensus {
         let raft = &self.raw_node.raft;
         let is_idle = raft.leader_id == raft::INVALID_ID && raft.state != StateRole::Candidate;
         if is_idle && self.candidacy().is_some() {
-            // After an error, this member campaigns when its election timeout expires.
+            // Ignoring an error is safe, because this member then campaigns when its election
+            // timeout expires.
             let _ = self.raw_node.campaign();
         }
     }
@@ -64,7 +66,8 @@ impl Consensus {
         log.last_index() >= index.get() && log.last_term() >= term.get()
     }
 
-    /// Returns whether this member has a state of the cluster, or is installing one.
+    /// Returns whether this member has any of the cluster's data, or is installing a snapshot of
+    /// it.
     pub fn has_state(&self) -> bool {
         self.last_index().get() > 0
     }

@@ -98,8 +98,8 @@ use crate::base::entry::{ConfState, Entry, HardState, SnapshotMetadata};
 use crate::base::ids::{Index, NodeId, Term};
 use crate::error::{Error, ErrorKind};
 
-/// The maximum lag, in entries, of the target of a leadership transfer. Proposals fail until the
-/// target has caught up.
+/// The maximum number of entries by which the target of a leadership transfer may lag behind. The
+/// lag is limited because proposals fail during the transfer, until the target has caught up.
 const MAX_TRANSFER_LAG: u64 = 1_024;
 
 /// The recovered state and the settings that a member starts consensus with.
@@ -107,7 +107,8 @@ const MAX_TRANSFER_LAG: u64 = 1_024;
 pub struct ConsensusInit {
     /// The id of this member. A member that lost its disk needs a new id.
     pub id: NodeId,
-    /// The seed of read-round contexts. Must differ in each boot and on each member.
+    /// The seed for the unique ids (contexts) of read rounds. It must differ in each boot and on
+    /// each member.
     pub seed: u64,
     /// A follower without a leader campaigns after `election_ticks..2 * election_ticks` ticks.
     pub election_ticks: usize,
@@ -116,7 +117,8 @@ pub struct ConsensusInit {
     pub max_append_bytes: u64,
     /// The maximum number of unacknowledged appends to one follower.
     pub max_inflight: usize,
-    /// New batches fail above this number of uncommitted bytes. At least `max_append_bytes`.
+    /// The maximum number of uncommitted bytes. A batch that would exceed it is rejected, unless
+    /// nothing is uncommitted. The value must be at least `max_append_bytes`.
     pub max_uncommitted_bytes: u64,
     /// The maximum entry bytes in one [`ConsensusEffect::Committed`].
     pub max_apply_bytes: u64,
@@ -130,7 +132,7 @@ pub struct ConsensusInit {
     pub entries: Vec<Entry>,
 }
 
-/// Identifies a write to the log. When it is durable, all writes with lower tickets are too.
+/// Identifies a write to the log. When a write is durable, so are all writes with lower tickets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(u64);
 
@@ -146,12 +148,13 @@ pub enum ConsensusEffect {
     Committed { entries: Vec<(Entry, Option<ConfState>)> },
     /// The leader is confirmed: the reads of this round may run once `index` is applied.
     ReadReady { round: u64, index: Index },
-    /// Send the snapshot to the follower, which then steps [`Message::snapshot`]. Report the
-    /// outcome with [`Consensus::report_snapshot`] in every case: until then the follower gets no
-    /// entries (R14).
+    /// Send the snapshot to the follower, which then passes [`Message::snapshot`] to its own
+    /// `step`. Report the outcome with [`Consensus::report_snapshot`] in every case: until then the
+    /// follower gets no entries (R14).
     SendSnapshot { to: NodeId, term: Term, metadata: SnapshotMetadata },
     /// Create a snapshot and report it with [`Consensus::snapshot_saved`]. A follower needs a newer
-    /// snapshot, or one whose configuration includes that follower. Not repeated before the report.
+    /// snapshot, or one whose configuration includes that follower. This effect is not repeated
+    /// until the snapshot is reported.
     CreateSnapshot,
     /// Replace the state machine now: the snapshot is durable and the log starts after it.
     InstallSnapshot { metadata: SnapshotMetadata },
@@ -203,8 +206,9 @@ pub struct Consensus {
     campaigns: CampaignCounter,
     read_rounds: ReadRounds,
     durability: DurabilityTracker,
-    /// The hard state in the last write to the log. Its `commit` may be older than that of
-    /// `hard_state`: a new commit index is written only together with other data.
+    /// The hard state (term, vote, commit index) that was last written to the log. Its commit index
+    /// may lag behind `hard_state.commit`, because a new commit index is written only together with
+    /// other data.
     written_hard_state: HardState,
     /// The hard state of the last `Ready`.
     hard_state: HardState,
@@ -261,7 +265,8 @@ impl Consensus {
             return;
         }
 
-        // Replace the random timeout of the `raft` crate, which reads it only in `tick`.
+        // Replace the `raft` crate's random election timeout. The crate reads the timeout only in
+        // `tick`.
         let campaigns = self.campaigns.count_in_term(term, has_leader);
         let voters = raft.prs().conf().voters().ids();
         let timeout =
@@ -287,7 +292,7 @@ impl Consensus {
             && self.may_campaign()
             && self.raw_node.raft.state != StateRole::Leader
         {
-            // After an error the next tick tries again.
+            // Ignoring an error is safe, because the next tick tries again.
             let _ = self.raw_node.campaign();
         }
     }
@@ -295,8 +300,8 @@ impl Consensus {
     /// Processes a message of another member. `from` is the sender that the transport identified.
     pub fn step(&mut self, from: NodeId, message: Message) -> Result<(), StepError> {
         let Message(mut message) = message;
-        // Messages from the network contain no member ids. Messages within a process have `to` and
-        // `from`.
+        // A message decoded from the network has no `to` and `from`, so fill them in. A message
+        // passed within the process already has them.
         if message.to == 0 && message.from == 0 {
             message.to = self.id;
             message.from = from.get();
@@ -330,8 +335,8 @@ impl Consensus {
     /// Fails if this member cannot append entries now.
     fn check_proposal(&self) -> Result<(), ProposeError> {
         let raft = &self.raw_node.raft;
-        // On a follower, the `raft` crate would forward the entries to the leader. This member
-        // would get no response, and might propose them again.
+        // Only the leader accepts proposals. On a follower, the `raft` crate would forward the
+        // entries to the leader. This member would get no response, and might propose them again.
         if raft.state != StateRole::Leader {
             return Err(ProposeError::NotLeader);
         }
@@ -366,7 +371,8 @@ impl Consensus {
     pub fn start_read_round(&mut self) -> Option<u64> {
         let raft = &self.raw_node.raft;
         let term = raft.term;
-        // Unless all conditions hold, the `raft` crate drops the request without an error.
+        // Check these conditions first, because the `raft` crate silently drops the request if one
+        // of them does not hold.
         if raft.state != StateRole::Leader || !raft.promotable() || !raft.commit_to_current_term() {
             return None;
         }
@@ -414,7 +420,8 @@ impl Consensus {
         }
     }
 
-    /// Reports that the connection to `peer` broke. Call this once each time: messages may be lost.
+    /// Reports that the connection to `peer` broke. Call this once for each broken connection,
+    /// because messages to `peer` may have been lost.
     pub fn report_unreachable(&mut self, peer: NodeId) {
         self.raw_node.report_unreachable(peer.get());
     }
@@ -428,8 +435,8 @@ impl Consensus {
         self.raw_node.report_snapshot(peer.get(), status);
     }
 
-    /// Reports a durable snapshot of this member. It is offered to followers until a newer one is
-    /// reported.
+    /// Reports a durable snapshot of this member. The snapshot is offered to followers until a
+    /// newer snapshot is reported.
     pub fn snapshot_saved(&mut self, metadata: SnapshotMetadata) {
         // A snapshot contains only applied entries, and only delivered entries can be applied.
         if metadata.index.get() <= self.delivered && conf::validate(&metadata.conf).is_ok() {
@@ -462,7 +469,7 @@ impl Consensus {
         }
     }
 
-    /// Returns `upto`, or the last entry that may be removed from memory if that comes first.
+    /// Limits `upto` to the last index that may be removed from memory.
     ///
     /// R10: only delivered entries may be removed. Otherwise the `raft` crate skips committed
     /// entries silently, or panics in elections.
@@ -472,10 +479,10 @@ impl Consensus {
 
     /// Removes from memory the oldest log entries that all members have.
     ///
-    /// One call removes at most one block of entries, and about `part_bytes` of data. A leader
-    /// knows which entries the other members have, and a follower relies on the index that the
-    /// leader has `reported`. A member needs these entries again only if it loses its data, and
-    /// then it receives a snapshot.
+    /// One call removes at most one block of entries, and at most about `part_bytes` of data. A
+    /// leader knows which entries the other members have. A follower uses `reported`, the index
+    /// that it received from the leader. A member needs these entries again only if it loses its
+    /// data, and then it receives a snapshot.
     pub fn discard_replicated(&mut self, reported: Index, part_bytes: u64) {
         let raft = &self.raw_node.raft;
         let replicated = if raft.state == StateRole::Leader {
@@ -491,7 +498,7 @@ impl Consensus {
         }
     }
 
-    /// Returns the last entry that is not among the newest `bytes` of the log in memory.
+    /// Returns the index of the last entry before the newest `bytes` bytes of the in-memory log.
     pub fn last_before_newest(&self, bytes: u64) -> Index {
         Index::new(self.raw_node.store().last_before_newest(bytes))
     }
@@ -502,8 +509,8 @@ impl Consensus {
         }
     }
 
-    /// Sets whether a log sync is overdue. While it is, a follower starts no election and a leader
-    /// accepts no proposals.
+    /// Sets whether a log sync is overdue. While a sync is overdue, a follower starts no election
+    /// and a leader accepts no proposals.
     pub fn set_disk_overdue(&mut self, overdue: bool) {
         self.is_disk_overdue = overdue;
     }

@@ -7,10 +7,10 @@
 //! ```
 //!
 //! The `raft` crate matches responses to rounds only by this context. A response also completes all
-//! earlier rounds in the queue. If two rounds had the same context, a late response to the first
-//! one would complete the second one, and all rounds before it. Another member may have become the
-//! leader in the meantime, so the reads of these rounds could be stale. Therefore read requests are
-//! never sent to other members as raft messages, each round uses the next counter value, and
+//! earlier rounds in the queue. If two rounds had the same context, a late response to the earlier
+//! round would complete the later round, and all rounds before that. Another member may have become
+//! the leader in the meantime, so the reads of these rounds could be stale. Therefore read requests
+//! are never sent to other members as raft messages, each round uses the next counter value, and
 //! responses with a context of another member, boot or term are dropped.
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -23,7 +23,8 @@ use crate::base::codec::ByteReader;
 pub(super) struct ReadRounds {
     id: u64,
     nonce: u64,
-    /// The number of the last round. It only grows while the process runs, across all terms.
+    /// The number of the last round. It never decreases while the process runs, even when the term
+    /// changes.
     last: u64,
 }
 

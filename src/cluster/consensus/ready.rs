@@ -87,7 +87,7 @@ impl Consensus {
         self.deliver_committed(committed)
     }
 
-    /// Makes the entries of a `Ready` readable, and requests the write that it needs.
+    /// Adds a `Ready`'s entries to the in-memory log, and requests a disk write if one is needed.
     fn write_ready(&mut self, mut ready: Ready) -> Result<(), Error> {
         let number = ready.number();
         // False if nothing but the commit index changed. A lost commit index is harmless (R11), so
@@ -98,8 +98,9 @@ impl Consensus {
         let entries: Vec<Entry> = ready.take_entries().into_iter().map(log::from_raft).collect();
 
         if let Some(metadata) = &install_snapshot {
-            // The old entries are no longer needed in memory: their writes are already in the log
-            // queue, and the committed ones are in earlier effects.
+            // The snapshot replaces the old entries, which are no longer needed in memory: they are
+            // already queued for the disk, and the committed ones were delivered in earlier
+            // effects.
             let entries = self.raw_node.mut_store().install(metadata);
             self.discard_entries(entries);
             self.delivered = metadata.index.get();
@@ -167,10 +168,12 @@ impl Consensus {
                 self.durability.last_vote_change()
             }
             // This response promises only that the term is durable, so it does not wait for log
-            // writes. Reads wait for it, so it must be fast even on a busy cluster.
+            // writes. It must be fast even on a busy cluster, because reads wait for heartbeat
+            // responses.
             MessageType::MsgHeartbeatResponse => self.durability.last_vote_change(),
-            // R2: decide by the message kind. The `raft` crate decides by the current role, and
-            // would send a message too early if the role changes within a batch.
+            // R2: all other messages wait until their own `Ready` is durable. The `raft` crate
+            // would instead use this member's current role to decide whether a message must wait.
+            // That would send a message too early if the role changes within a batch.
             _ => number,
         };
         if self.durability.is_durable(waits_for) {
@@ -184,16 +187,17 @@ impl Consensus {
         let raft = &self.raw_node.raft;
         let to = NodeId::new(message.to);
         if message.msg_type != MessageType::MsgSnapshot {
-            // The `raft` crate creates other kinds only to forward requests from a follower to the
-            // leader. On a follower, this module passes no requests to the crate.
+            // Drop the message if members do not exchange its kind. Nothing is lost: the `raft`
+            // crate creates such messages only to forward a follower's requests to the leader, and
+            // on a follower this module passes no requests to the crate.
             if wire::is_sent_between_members(message.msg_type) {
                 self.effects.push_back(ConsensusEffect::Send { to, message: Message(message) });
             }
             return;
         }
         // R14: send a snapshot only while this member is the leader of that term. Otherwise the
-        // follower would ignore it. No report is needed then, because the `raft` crate has dropped
-        // the progress of all followers.
+        // follower would ignore it. A snapshot that is dropped here needs no `report_snapshot`,
+        // because the `raft` crate has dropped the progress of all followers.
         if raft.state == StateRole::Leader && raft.term == message.term {
             let term = Term::new(message.term);
             let metadata = log::snapshot_from_raft(message.get_snapshot());
@@ -209,7 +213,7 @@ impl Consensus {
         let last_before = self.raw_node.raft.raft_log.last_index();
         let mut committed = Vec::with_capacity(entries.len());
         for entry in entries {
-            // R10: the `raft` crate does not detect missing entries.
+            // R10: check for a gap here, because the `raft` crate does not detect missing entries.
             if entry.index != self.delivered + 1 {
                 return Err(Error::new(
                     ErrorKind::Halted,
@@ -228,8 +232,9 @@ impl Consensus {
             committed.push((log::from_raft(entry), conf));
         }
 
-        // R8: call this after the configuration changes are applied. It need not wait for the state
-        // machine: the `raft` crate uses this index only for configuration changes.
+        // R8: advance the applied index only after the configuration changes are applied. There is
+        // no need to wait for the state machine: the `raft` crate uses this index only for
+        // configuration changes.
         self.raw_node.advance_apply_to(self.delivered);
         let raft = &mut self.raw_node.raft;
         if raft.state == StateRole::Leader && raft.raft_log.last_index() > last_before {
@@ -253,8 +258,9 @@ impl Consensus {
         if let Some((change, next)) = valid_change {
             let raft = &mut self.raw_node.raft;
             if raft.state == StateRole::Leader && !next.is_voter(id) {
-                // R7: a leader that is not a voter would panic at the next acknowledgement, or send
-                // heartbeats forever and drop all proposals.
+                // R7: step down before the change takes effect. A leader that is not a voter would
+                // panic at the next acknowledgement, or send heartbeats forever and drop all
+                // proposals.
                 raft.become_follower(raft.term, raft::INVALID_ID);
             }
             if let Ok(conf) = self.raw_node.apply_conf_change(&change) {
@@ -278,7 +284,8 @@ impl Consensus {
     }
 }
 
-/// Asserts that the term and the commit index never decrease, and that a vote stays for its term.
+/// Asserts that the term and the commit index never decrease, and that a vote is never changed
+/// within a term.
 fn assert_follows(old: HardState, new: HardState) {
     let keeps_vote = new.term > old.term || old.vote == NodeId::default() || new.vote == old.vote;
     assert!(
@@ -295,7 +302,8 @@ fn hard_state_from_raft(state: &eraftpb::HardState) -> HardState {
     }
 }
 
-/// The maximum number of held messages. Further messages are dropped, as if the network lost them.
+/// The maximum number of messages that are held back until a log sync. Further messages are
+/// dropped, as if the network lost them.
 ///
 /// Only a disk that hangs for minutes reaches this limit. By then most of the messages are obsolete
 /// heartbeat responses and votes.
@@ -306,7 +314,8 @@ pub(super) const MAX_HELD_MESSAGES: usize = 8_192;
 pub(super) struct DurabilityTracker {
     /// Writes that the log has not reported as durable, in ascending order.
     pending_writes: VecDeque<PendingLogWrite>,
-    /// Held messages by the number of the `Ready` that must be durable before they are sent.
+    /// The messages that wait for a log sync, keyed by the number of the `Ready` that must be
+    /// durable before they are sent.
     held: BTreeMap<u64, Vec<eraftpb::Message>>,
     /// The number of held messages.
     held_count: usize,
@@ -372,7 +381,8 @@ impl DurabilityTracker {
     }
 
     pub(super) fn hold(&mut self, number: u64, message: eraftpb::Message) {
-        // R14: a snapshot message must not be dropped silently. There is at most one per follower.
+        // R14: keep a snapshot message even if `MAX_HELD_MESSAGES` is reached, because such a
+        // message must not be dropped silently. There is at most one per follower.
         if self.held_count >= MAX_HELD_MESSAGES && message.msg_type != MessageType::MsgSnapshot {
             return;
         }
@@ -395,7 +405,7 @@ impl DurabilityTracker {
         self.pending_writes.is_empty()
     }
 
-    /// Returns whether a received snapshot replaces the log, but is not durable yet.
+    /// Returns whether a received snapshot is replacing the log and is not durable yet.
     pub(super) fn is_installing(&self) -> bool {
         self.pending_writes.iter().any(|write| write.install.is_some())
     }

@@ -25,7 +25,8 @@ pub(super) fn check_start(start: &ConsensusInit) -> Result<(), Error> {
 
     let is_new_member = metadata.conf == ConfState::default();
     if is_new_member {
-        // R12: a new member that replays a log would become the only voter and elect itself.
+        // R12: a new member must start with an empty log. If it replayed a log, it would become the
+        // only voter and elect itself.
         if metadata.index.get() != 0 || metadata.term.get() != 0 || !start.entries.is_empty() {
             return Err(Error::corrupt("the log has no cluster configuration"));
         }
@@ -67,11 +68,12 @@ pub(super) fn check_start(start: &ConsensusInit) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the last entry of the recovered log that is known to be committed.
+/// Returns the index up to which the recovered log is known to be committed.
 ///
 /// R11: the recorded commit index may be lower than the applied index, or higher than the last
 /// entry of a truncated log. If this member is the only voter, its durable log is a quorum. All
-/// entries are then committed, up to a configuration change, which may add other voters.
+/// entries up to the first configuration change are then committed. Later entries may not be,
+/// because that change may add other voters.
 pub(super) fn proven_commit(start: &ConsensusInit) -> Index {
     let ConsensusInit { metadata, entries, .. } = start;
     let last = entries.last().map_or(metadata.index, |entry| entry.index);
@@ -104,7 +106,8 @@ pub(super) fn raft_config(start: &ConsensusInit) -> raft::Config {
         read_only_option: ReadOnlyOption::Safe,
         // Followers learn the commit index at once, so their watchers see events early.
         skip_bcast_commit: false,
-        // Merged appends can exceed the size limit. Proposals are batched anyway.
+        // Do not let the crate merge appends, because the result can exceed the size limit.
+        // Proposals are batched anyway.
         batch_append: false,
         priority: 0,
         max_uncommitted_size: start.max_uncommitted_bytes,

@@ -88,7 +88,7 @@ impl Consensus {
         log.persisted < index.get() && index.get() <= log.last_index()
     }
 
-    /// Returns whether this member is the leader, the only voter, and has committed in its term.
+    /// Returns whether this member is the leader and the only voter, and has committed in its term.
     ///
     /// If so, every acknowledged write is applied on this member.
     pub fn leads_alone(&self) -> bool {
@@ -146,7 +146,7 @@ pub struct LogInspection<'a> {
     pub term: Term,
     /// `NodeId(0)` if this member has not voted in `term`.
     pub vote: NodeId,
-    /// The hard state in the last write to the log. Before the first write, the recovered one.
+    /// The hard state that was last written to the log, or the recovered state before any write.
     pub written_hard_state: HardState,
     pub commit: Index,
     /// The position before the first entry.
@@ -221,9 +221,10 @@ impl Consensus {
 
     /// Returns the maximum number of bytes that can be waiting for the disk.
     ///
-    /// This is twice the amount that a leader sends without acknowledgement, because a new leader
-    /// can send the same amount again. The amount includes 64 extra appends: until the disk counts
-    /// as overdue, each heartbeat lets the leader send one more.
+    /// The limit is twice the bytes that a leader may send without an acknowledgement, because a
+    /// new leader can send as much again. The limit also allows for 64 appends beyond
+    /// `max_inflight`. Each heartbeat lets the leader send one more append, until this member's
+    /// disk counts as overdue.
     fn max_undurable_bytes(&self) -> u64 {
         let raft = &self.raw_node.raft;
         let appends = (raft.max_inflight as u64).saturating_add(64);

@@ -1,4 +1,4 @@
-//! What consensus concludes from the log of a stopped member.
+//! Derives the configuration and the commit index from the log of a member that is not running.
 
 use bytes::Bytes;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType};
@@ -18,9 +18,10 @@ pub fn conf_after(id: NodeId, conf: &ConfState, data: Bytes) -> ConfState {
     }
 }
 
-/// Returns the last index that the log of the member `id` proves to be committed.
+/// Returns the last committed index, as far as the log of member `id` proves it.
 ///
-/// `entries` follow `committed`. They count only as far as the member is the only voter.
+/// `entries` are the log entries after `committed`. They count as committed only while the member
+/// is the only voter.
 pub fn own_commit(id: NodeId, committed: SnapshotMetadata, entries: Vec<Entry>) -> Index {
     proven_commit(&init(id, committed, entries))
 }
@@ -38,7 +39,8 @@ pub fn conf_steps(data: Bytes) -> Option<Vec<ConfStep>> {
     Some(conf::decode_change(data).ok()?.changes.iter().map(convert).collect())
 }
 
-/// Returns a start state with arbitrary valid settings: its [`Consensus`] never ticks or sends.
+/// Returns a start state with arbitrary valid settings. The settings do not matter, because the
+/// [`Consensus`] built from this state never ticks or sends.
 fn init(id: NodeId, metadata: SnapshotMetadata, entries: Vec<Entry>) -> ConsensusInit {
     ConsensusInit {
         id,

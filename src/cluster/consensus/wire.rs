@@ -55,7 +55,7 @@ macro_rules! message_kinds {
 }
 
 message_kinds! {
-    // The entries follow.
+    // The log entries are encoded after these fields.
     1 MsgAppend: index log_term commit;
     2 MsgAppendResponse: index log_term commit reject_hint reject;
     // The context identifies a read round, or is empty.
@@ -140,7 +140,8 @@ impl Message {
         self.0.entries.first().map(|entry| entry.index)
     }
 
-    /// Turns an append into an empty one, whose response tells the leader where the log ends.
+    /// Removes the entries from an append. The response to the empty append still tells the leader
+    /// where this member's log ends.
     pub fn remove_entries(&mut self) {
         self.0.take_entries();
     }
@@ -202,7 +203,7 @@ impl Message {
             let mut entries = Vec::<eraftpb::Entry>::decode_from(&mut reader, "entries")?;
             let mut previous = message.index;
             for entry in &mut entries {
-                // `check.rs` rejects an index that is this high.
+                // Saturating is safe, because `check.rs` later rejects any index near `u64::MAX`.
                 previous = previous.saturating_add(1);
                 entry.index = previous;
             }

@@ -1,12 +1,14 @@
 //! A node continues as a new member, with a new data directory: as a founder, or after a leader has
 //! accepted it.
 //!
-//! The node writes nothing before that. So a node that finds no cluster leaves its directory as it
-//! is, and old files are set aside only after a committed entry has given the node a new id. The
-//! handles of the application stay valid, and requests that were never sent continue.
+//! The node writes nothing until it founds a cluster or is accepted. So a node that finds no
+//! cluster leaves its directory as it is, and old files are set aside only after a committed entry
+//! has given the node a new id. The application's handles stay valid, and requests that were never
+//! sent continue.
 //!
-//! No result of the former member's I/O reaches the new one. The creation starts after the last log
-//! write is durable, and the snapshot thread reports all earlier jobs before the creation.
+//! No result of the former member's I/O reaches the new member. The creation starts only after the
+//! last log write is durable, and the snapshot thread reports the results of all earlier jobs
+//! before it reports the creation.
 
 use super::Stage;
 use super::healing::{Healing, SearchCause, UnusedDirectory};
@@ -62,7 +64,8 @@ impl NewMember {
     }
 }
 
-/// A creation that waits for the log or for the disk.
+/// The pending creation of a new member's data directory. It waits for the last write to the old
+/// log, and then for the disk to create the files.
 #[derive(Debug)]
 pub(super) struct Creation {
     member: NewMember,
@@ -93,7 +96,9 @@ impl Creation {
         self.failure = Some(reason);
     }
 
-    /// Fails the call of `found`, and returns to the search. Without a call, the node halts.
+    /// Handles a failed creation: fails the waiting call of `found`, and returns to the search.
+    ///
+    /// If no such call waits, returns `error`, which halts the node.
     pub(super) fn fail(self, cx: &mut Context, error: Error) -> Result<Stage> {
         let Some(request_id) = self.member.request_id else { return Err(error) };
         cx.respond(request_id, Response::Failed(error));
@@ -111,7 +116,8 @@ impl Creation {
         let MemberPlan { identity, ref genesis, .. } = self.member.plan;
         let incarnation = identity.incarnation;
         let mut address = serving.cx.peers.address;
-        // Until the snapshot arrives, readers keep the old state of the same cluster.
+        // Replace the state only if the cluster has changed. Within the same cluster, readers keep
+        // using the old state until the leader's snapshot arrives.
         if genesis.cluster != address.cluster {
             serving.change_cluster(machine)?;
             address.cluster = genesis.cluster;
@@ -129,7 +135,8 @@ impl Creation {
             serving.complete_write(owner, response, serving.cx.now);
         }
 
-        // This boot has created the directory, so the directory cannot be an old copy.
+        // Admit the member without asking the others. This process has just created the directory,
+        // so it cannot be an old copy.
         replica.admission.admit(&mut replica.consensus);
         self.report(&serving.cx, healing);
         if let Some(request_id) = self.member.request_id {
@@ -138,7 +145,7 @@ impl Creation {
         Ok(Stage::Member(replica))
     }
 
-    /// Logs the new member, and counts a healing if this node has had another member before.
+    /// Logs the new member. Counts a healing if this node was a different member before.
     fn report(&self, cx: &Context, healing: &mut Healing) {
         let NewMember { plan, view, .. } = &self.member;
         let UnusedDirectory { cause, old_files } = &self.directory;

@@ -1,8 +1,8 @@
 //! How a cluster begins: one node makes itself the only voter of a cluster with a random id.
 //!
-//! Empty nodes cannot tell a new cluster from one whose data is out of reach. So only a call of
-//! `found` begins a cluster, or the setting `found_if_all_empty`. Both first ask the seeds, and
-//! give up if a node with data answers.
+//! Empty nodes cannot tell whether the cluster is new, or exists on nodes that they cannot reach.
+//! So a cluster begins only on a call of `found`, or with the setting `found_if_all_empty`. In both
+//! cases the node first asks the seeds, and gives up if a node with data answers.
 //!
 //! The cluster accepts no request until it *opens*, when a majority of `voters` have become voters.
 //! A founder that stays alone has therefore acknowledged nothing, and can still join another
@@ -14,7 +14,7 @@ use crate::cluster::members::{Contact, FoundRequest, NodeReport};
 use crate::cluster::replication::Context;
 use crate::error::{Error, ErrorKind};
 
-/// How many election timeouts a call of `found` waits for the answers of silent seeds.
+/// How long a call to `found` waits for silent seeds to answer, in election timeouts.
 const ANSWER_TIMEOUTS: u32 = 2;
 
 /// A call of `found` that waits for the answers of the seeds.
@@ -45,8 +45,9 @@ pub(super) fn decide(view: &LifecycleView<'_>) -> FoundingDecision {
         let is_due = view.cx.settings.found_if_all_empty && is_first_of_empty_nodes(view);
         return if is_due { FoundingDecision::Found } else { FoundingDecision::Wait };
     };
-    // A report decides the call at once only if it names a cluster. A report of data without a
-    // cluster can be from an earlier call that has failed, and the next answer replaces it.
+    // Another node's report ends the wait at once only if the report names a cluster. A node can
+    // report data but no cluster if an earlier `found` failed on that node. The node's next answer
+    // replaces such a report.
     let is_decided = !view.is_empty()
         || view.search.all_reports().any(|(_, report)| report.knows_cluster())
         || view.cx.now >= pending.until
@@ -57,7 +58,7 @@ pub(super) fn decide(view: &LifecycleView<'_>) -> FoundingDecision {
     existing_data(view).map_or(FoundingDecision::Found, FoundingDecision::Refuse)
 }
 
-/// Returns the error of `found` if this node or another one has data.
+/// Returns the error that `found` fails with if this node or another node has data.
 fn existing_data(view: &LifecycleView<'_>) -> Option<Error> {
     let (holder, cluster) = if view.is_empty() {
         let (Contact { name, address }, report) =
@@ -77,7 +78,7 @@ fn existing_data(view: &LifecycleView<'_>) -> Option<Error> {
     Some(Error::new(ErrorKind::ClusterExists, text))
 }
 
-/// Returns whether enough nodes are empty, none has data, and this one has the lowest name.
+/// Returns whether enough nodes are empty, no node has data, and this node has the lowest name.
 ///
 /// A seed records each probe that it answers. So if one node is a seed of another node, the two
 /// know each other, and at most one of them concludes that it has the lowest name.
@@ -87,8 +88,9 @@ fn is_first_of_empty_nodes(view: &LifecycleView<'_>) -> bool {
         let is_later = (contact.name.as_str(), contact.address.as_str()) >= own;
         report.is_empty && (is_later || report.never_votes)
     };
-    // A member that waits for its first snapshot knows a cluster, which may still have data. Such a
-    // member founds a new cluster only if it has a seed to ask.
+    // A member that is waiting for its first snapshot counts as empty, but the cluster that it
+    // joined may still have data. So such a member may found a new cluster only if it has a seed to
+    // ask first.
     let can_ask = view.cx.settings.seeds.iter().any(|seed| seed != own.1);
     view.is_empty()
         && view.may_search()

@@ -1,7 +1,7 @@
 //! What becomes of a node that cannot use its data.
 //!
-//! Such a node *heals*: it searches like an empty one, and continues as a new member. It halts
-//! instead if a fault recurs, or if its data may be the only copy of some writes.
+//! Such a node *heals*: it searches for its cluster like an empty node, and continues as a new
+//! member. It halts instead if a fault recurs, or if its data may be the only copy of some writes.
 
 use std::fmt;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::cluster::members::{OldFiles, ReplicaEnd};
 use crate::cluster::replication::{Context, ServingState};
 use crate::error::{Error, ErrorKind};
 
-/// How long a node must run after it has healed from a fault before it may do so again.
+/// How long a node must run after healing from a fault before it may heal from another fault.
 const HEALING_PAUSE: Duration = Duration::from_secs(3_600);
 
 /// What a node has found in its data directory.
@@ -33,12 +33,12 @@ pub struct DirectoryState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SearchCause {
     Empty,
-    /// Contains the error of the storage.
+    /// The data directory is damaged. Contains the text of the storage error.
     Damaged(String),
     Outdated,
     Diverged,
     Removed,
-    /// The node has founded or joined a cluster that gives way to another one.
+    /// The node's cluster never opened, and the node leaves it, usually for another cluster.
     Unopened,
 }
 
@@ -56,7 +56,9 @@ impl fmt::Display for SearchCause {
 }
 
 impl SearchCause {
-    /// Returns the kind of the error if the cause is a fault, and the node may not heal.
+    /// Returns the error kind with which the node halts if it may not heal.
+    ///
+    /// Returns `None` if the cause is not a fault.
     fn fault(&self) -> Option<ErrorKind> {
         match self {
             Self::Damaged(_) | Self::Diverged => Some(ErrorKind::Corrupt),
@@ -75,7 +77,7 @@ pub(super) struct UnusedDirectory {
 }
 
 impl UnusedDirectory {
-    /// Describes the directory of a node that leaves `stage`, with the data of `cluster`.
+    /// Describes the directory when the node leaves `stage`. `cluster` is the cluster of its data.
     pub(super) fn new(cause: SearchCause, stage: &Stage, cluster: ClusterId) -> Self {
         let is_fault = cause.fault().is_some();
         let old_files = match stage {
@@ -90,7 +92,8 @@ impl UnusedDirectory {
 /// The healings of this node. See the module documentation.
 #[derive(Debug, Default)]
 pub(super) struct Healing {
-    /// When the node has healed from a fault, or has started with the mark of such a healing.
+    /// When the node last healed from a fault. If the node starts on a directory that is marked as
+    /// recently healed, this is the start time.
     pub healed_at: Option<Instant>,
     /// How often the node has healed in this boot.
     pub count: u64,
@@ -99,9 +102,11 @@ pub(super) struct Healing {
 }
 
 impl Healing {
-    /// Returns why the node searches after the end of its replica, or the error that halts it.
+    /// Converts the reason why the replica ended into a `SearchCause`, or an error that halts the
+    /// node.
     ///
-    /// The disk records an old copy and a wrong state, because a restart must not hide them.
+    /// If the directory is an old copy or its state has diverged, this also marks the directory on
+    /// disk, so that a restart does not hide the problem.
     pub(super) fn on_replica_ended(
         &mut self,
         serving: &mut ServingState,
@@ -113,8 +118,9 @@ impl Healing {
             ReplicaEnd::Damaged(reason) => return Ok(SearchCause::Damaged(reason)),
             ReplicaEnd::Diverged => (SearchCause::Diverged, Output::MarkDiverged(id)),
             ReplicaEnd::Outdated => (SearchCause::Outdated, Output::MarkOutdated(id)),
-            // The only voter cannot be removed. So this directory is an old copy, in which the
-            // member may have accepted writes.
+            // The local state lists this member as the only voter, but a cluster never removes its
+            // only voter. So this directory must be an old copy, and the member may have accepted
+            // writes into that copy.
             ReplicaEnd::Removed { may_return: true } if is_only_voter(serving) => {
                 (SearchCause::Outdated, Output::MarkOutdated(id))
             }
@@ -127,14 +133,17 @@ impl Healing {
                 return Err(Error::new(ErrorKind::Removed, text));
             }
         };
-        // The recorded address may belong to a copy, so the node claims its own address again.
+        // Make the node use its configured address again. The address in the member list may belong
+        // to a node that runs another copy of the directory.
         serving.cx.is_announced = false;
         self.is_marking = true;
         serving.cx.push(mark);
         Ok(cause)
     }
 
-    /// Returns the stage of a node that cannot use its directory. It halts if a person must decide.
+    /// Returns the next stage for a node that cannot use its directory.
+    ///
+    /// The node normally searches for its cluster. It halts if an operator must decide what to do.
     pub(super) fn next_stage(&self, serving: &ServingState, directory: UnusedDirectory) -> Stage {
         let cause = &directory.cause;
         if *cause == SearchCause::Diverged {
@@ -164,7 +173,7 @@ impl Healing {
         Stage::Searching(directory)
     }
 
-    /// Lets an admitted node heal again after it has run for an hour.
+    /// Forgets the last healing after `HEALING_PAUSE`, so that the node may heal again.
     pub(super) fn forget_if_old(&mut self, cx: &mut Context) {
         if self.healed_at.is_some_and(|at| cx.now.since(at) >= HEALING_PAUSE) {
             self.healed_at = None;

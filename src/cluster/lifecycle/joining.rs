@@ -19,7 +19,7 @@ use crate::cluster::members::{
 use crate::cluster::replication::{Context, MemberIdentity};
 use crate::state_machine::{InviteCommand, Member, MemberChange, MemberRejection, check_joining};
 
-/// Returns the answer to a probe, and the change of the members that lets its sender join, if any.
+/// Returns the answer to `probe`, and any membership change that is needed for its sender to join.
 pub(super) fn answer(
     view: &LifecycleView<'_>,
     from: &Contact,
@@ -61,16 +61,17 @@ pub(super) fn answer(
     (answer, change)
 }
 
-/// Cuts the reason for a refusal, which can list many addresses, to the size that an answer allows.
+/// Truncates a refusal's reason to `MAX_REASON_BYTES`. A reason can list many addresses.
 fn shorten(reason: &str) -> String {
     // A character has up to 4 bytes.
     reason.chars().take(MAX_REASON_BYTES / 4).collect()
 }
 
-/// Returns the proofs for a member that was removed or is an old copy.
+/// Returns proofs that the sender of `report` was removed or is an old copy. Empty if it is
+/// neither.
 ///
-/// Such a member may never learn this from hellos: its hellos may reach no current member, and the
-/// replies may go to the newer copy.
+/// The sender may never learn this from hellos: its hellos may reach no current member, and the
+/// replies may go to the node with the newer copy.
 fn proofs(view: &LifecycleView<'_>, report: &NodeReport) -> Vec<u64> {
     let Some(MemberIdentity { node: id, boot, .. }) = report.member else { return Vec::new() };
     let members = view.members;
@@ -82,14 +83,15 @@ fn proofs(view: &LifecycleView<'_>, report: &NodeReport) -> Vec<u64> {
     secrets.filter(|_| is_outdated).map(|secret| outdated_proof(*secret, id, boot)).collect()
 }
 
-/// Returns whether the sender of a report runs a member from an old copy of its directory.
+/// Returns whether the sender of a report is a member that was started from an old copy of its data
+/// directory.
 fn is_outdated(view: &LifecycleView<'_>, report: &NodeReport) -> bool {
     let Some(MemberIdentity { node: id, incarnation, boot }) = report.member else { return false };
     let member = view.members.get(id).filter(|member| member.incarnation == Some(incarnation));
     view.has_own_state() && member.is_some_and(|member| boot.contradicts(member.boot))
 }
 
-/// Returns the cluster view if a committed entry has bound the sender's member to `incarnation`.
+/// Returns the cluster view if the sender matches a member whose incarnation is `incarnation`.
 fn cluster_view_for(
     view: &LifecycleView<'_>,
     from: &Contact,
@@ -100,7 +102,7 @@ fn cluster_view_for(
     view.members.iter().any(is_sender).then(|| view.members.view())
 }
 
-/// Returns the cluster view for a node that runs a member of this cluster, or a former member.
+/// Returns the cluster view for a node that runs a current or former member of this cluster.
 fn cluster_view_for_member(
     view: &LifecycleView<'_>,
     from: &Contact,
@@ -108,7 +110,8 @@ fn cluster_view_for_member(
 ) -> Option<ClusterView> {
     let is_own_cluster = report.cluster == view.cx.peers.address.cluster;
     let incarnation = report.member.filter(|_| is_own_cluster)?.incarnation;
-    // A removed member needs the addresses of the members, to learn of its removal from them.
+    // With the autopilot, a removed member also gets the view, but without the secrets. It needs
+    // the addresses of the current members, because those members tell it that it was removed.
     let without_secrets = || ClusterView { secrets: Vec::new(), ..view.members.view() };
     cluster_view_for(view, from, incarnation)
         .or_else(|| view.cx.settings.autopilot.then(without_secrets))
@@ -116,15 +119,15 @@ fn cluster_view_for_member(
 
 /// Returns whether the sender `from` may speak for `member`.
 ///
-/// The transport may have verified only the address, so without the autopilot the address must
-/// match too.
+/// The names must match. Without the autopilot, the addresses must match too, because the transport
+/// may have verified only the address.
 fn is_at(view: &LifecycleView<'_>, member: &Member, from: &Contact) -> bool {
     member.name == from.name && (view.cx.settings.autopilot || member.address == from.address)
 }
 
-/// Returns whether this node accepts or refuses the requests to join, as only a leader does.
+/// Returns whether this node decides on requests to join. Only a leader does.
 fn decides_joins(view: &LifecycleView<'_>) -> bool {
-    // A founder that is about to join another cluster must stay alone.
+    // A founder that is about to join another cluster must not accept members into its own.
     view.cx.is_leader() && view.cluster_to_join().is_none()
 }
 
@@ -173,7 +176,8 @@ fn change_for(
     if let Some(&Member { id, .. }) = members.iter().find(is_reserved) {
         return Ok(MemberChange::Bind { id, incarnation: join.incarnation, name });
     }
-    // A stray copy of a replica must not replace the member that is running.
+    // Refuse the join if a member with the same name still responds. A stray copy of a replica must
+    // not replace the running member.
     let namesakes = members.iter().filter(|member| member.name == name);
     if let Some(running) = namesakes.clone().find(|member| !view.cx.peers.is_lost(member.id)) {
         return Err(format!(

@@ -67,7 +67,8 @@ use crate::state_machine::{MachineLimits, StateMachine};
 
 /// What a node has recovered from its data directory.
 pub struct RecoveredMember {
-    /// A node without a log keeps this identity if it joins or founds a cluster.
+    /// The node's identity. If `log` is `None`, this is the identity with which the node will join
+    /// or found a cluster.
     pub identity: MemberIdentity,
     pub cluster: ClusterId,
     pub machine: StateMachine,
@@ -141,7 +142,8 @@ impl Core {
         cx.now = cx.now.max(now);
 
         match input {
-            // These inputs do not reach the replica, so they cannot end it.
+            // `Time` and `Request` do not reach the replica, so they return early, without the
+            // check for an ended replica below.
             Input::Time => return Ok(()),
             Input::Request(request) => {
                 self.serving.handle_request(request);
@@ -233,8 +235,10 @@ impl Core {
             replica.tick(&mut self.serving, ticks, awaits_other_cluster);
             StageHandler::new(self).drop_ended_replica()?;
         } else {
-            // The last messages of the former member were sent by now. Close its connections,
-            // because they would compete with the connections of a newer copy of the directory.
+            // This node is not a member (any more), and its last messages as a member have been
+            // sent. Clear the peer list to close the connections. Another node may run the same
+            // member from a newer copy of the data directory, and these connections would compete
+            // with that node's.
             self.serving.cx.peers.by_id.clear();
             self.serving.cx.publish_peers();
         }
@@ -279,7 +283,7 @@ impl Core {
         }
     }
 
-    /// Fails if the node has halted, and its disk has recorded the reason.
+    /// Fails once the node has halted and has recorded the reason on its disk.
     fn check_running(&self) -> Result<()> {
         match &self.stage {
             Stage::Halted(_, error) if !self.healing.is_marking => Err(error.duplicate()),
@@ -308,14 +312,15 @@ impl Core {
         [tick, leases.managed.next_due()].into_iter().flatten().fold(next, Instant::min)
     }
 
-    /// Returns the members in the state of this node.
+    /// Returns the member list from this node's state.
     pub fn member_list(&self) -> MemberList {
         ReportedMembers::new(&self.serving, self.stage.replica()).list()
     }
 
-    /// Returns whether a closing node must wait until the votes have moved.
+    /// Returns whether this closing node must keep running until its vote has been handed over.
     ///
-    /// A member whose disk takes no entries does not wait, because it would not learn of the move.
+    /// A member whose disk is too full for new entries does not wait, because it would never learn
+    /// that the handover is done.
     pub fn delays_close(&self) -> bool {
         !self.serving.disk.is_rejecting()
             && self.stage.replica().is_some_and(|replica| replica.delays_close(&self.serving))
@@ -362,11 +367,11 @@ impl Core {
         GarbageCollector::new(&mut self.serving)
     }
 
-    /// Returns the term and the vote, with the last applied entry as the commit index.
+    /// Returns the Raft term and vote, with the last applied entry as the commit index.
     ///
-    /// A closing node writes this to disk, so that it shows the same state when it opens again. The
-    /// commit index of consensus would be wrong here: up to that index, the log on disk may still
-    /// contain old entries that a new leader has replaced.
+    /// A closing node writes this to disk, so that it shows the same state when it opens again.
+    /// Raft's own commit index cannot be used: below that index, the log on disk may still contain
+    /// old entries that a new leader has replaced.
     ///
     /// Returns `None` if the log and the state may belong to different members.
     pub fn final_hard_state(&self) -> Option<HardState> {
@@ -374,7 +379,7 @@ impl Core {
         Some(HardState { commit: self.machine().applied().0, ..replica.consensus.hard_state() })
     }
 
-    /// Returns how long callers waited for the writes that were applied since the last call.
+    /// Returns and resets the histogram of how long callers waited for their writes to be applied.
     #[cfg(feature = "metrics")]
     pub fn take_write_durations(
         &mut self,
@@ -393,9 +398,10 @@ impl Core {
 
     /// Returns whether the local state is known to contain every acknowledged write.
     ///
-    /// True if this member leads, has committed an entry in its term and is the only voter: no
-    /// other member can then have committed a write that is missing here. A learner can acknowledge
-    /// a write before this member has applied it.
+    /// This is true if this member is the leader and the only voter, and has committed an entry in
+    /// its term. No other member can then have committed a write that is missing here. If there are
+    /// learners, this member must also have applied all committed entries, because a learner can
+    /// acknowledge a write to its caller before this member has applied it.
     pub fn leads_alone(&self) -> bool {
         let is_current = || self.serving.machine.members().len() == 1 || !self.has_unapplied();
         self.stage.replica().is_some_and(|replica| replica.consensus.leads_alone())
@@ -448,12 +454,14 @@ impl Core {
         self.serving.leader_history.is_missing
     }
 
-    /// Returns whether this member learns of new writes.
+    /// Returns whether this member receives new writes: it has a leader, an open cluster and a
+    /// working disk.
     pub fn is_connected(&self) -> bool {
         self.has_leader() && self.serving.cx.is_open && self.serving.disk.outage().is_none()
     }
 
-    /// Returns since when, and why, this member is not [connected](Self::is_connected).
+    /// Returns when this member stopped being [connected](Self::is_connected), and why. Returns
+    /// `None` if it is connected.
     pub fn outage(&self) -> Option<(Instant, String)> {
         if self.has_leader() && self.serving.cx.is_open {
             return self.serving.disk.outage().map(|(since, reason)| (since, reason.to_owned()));
@@ -476,7 +484,7 @@ impl Core {
         })
     }
 
-    /// Returns the time of the lease clock plus the time since the last tick.
+    /// Estimates the current lease clock: its last applied value plus the time elapsed since then.
     pub fn estimate_clock(&self) -> u64 {
         let now = self.serving.cx.now;
         let elapsed =
@@ -488,7 +496,7 @@ impl Core {
         self.serving.machine.jobs_mut()
     }
 
-    /// Puts a key on this member only, as a bug would.
+    /// Writes a key to this member's state only, to simulate a bug that makes the states diverge.
     #[cfg(any(test, feature = "internals"))]
     pub fn corrupt_state(&mut self, key: &[u8], value: &[u8]) {
         self.serving.machine.corrupt(key, value);

@@ -11,14 +11,14 @@ use crate::cluster::members::{Contact, NodeReport, ReportedMembers};
 use crate::cluster::replication::Context;
 use crate::cluster::replication::Replica;
 
-/// For how many election timeouts an obstacle must last before it is logged.
+/// The number of election timeouts that an obstacle must last before it is logged.
 const LOG_TIMEOUTS: u32 = 3;
 
 const LOST_QUORUM_REMEDY: &str = "start the missing members with their data; if that is lost, back \
                                   up the member that has applied the most before you stop it, \
                                   empty all directories, and found a new cluster from the backup";
 
-/// The current obstacle, which is logged once if it lasts.
+/// The current reason why this node is not ready. It is logged once, if it persists.
 #[derive(Debug, Default)]
 pub(super) struct ObstacleLog {
     current: Option<String>,
@@ -44,7 +44,7 @@ impl ObstacleLog {
     }
 }
 
-/// Returns why this node takes no part in a cluster, and what to do. `None` if it takes part.
+/// Returns why this node takes no part in a cluster, with a remedy. `None` if it takes part.
 pub(super) fn obstacle(view: &LifecycleView<'_>) -> Option<String> {
     match (view.stage, view.member_state()) {
         (Stage::Halted(..), _) => None,
@@ -100,7 +100,7 @@ pub(super) fn pending_step(
     Some(format!("this member {step}"))
 }
 
-/// Returns the remedy if this member replaces a voter, but may not take its vote.
+/// Describes the problem if this member replaces a voter, but is configured never to vote.
 fn refused_vote(view: &LifecycleView<'_>) -> Option<String> {
     let own = view.members.get(view.cx.identity.node).filter(|own| own.candidacy.never_votes)?;
     let old = view.members.get(own.replaces?).filter(|old| !old.learner)?;
@@ -119,7 +119,8 @@ fn quorum_advice(view: &LifecycleView<'_>) -> String {
             contact.name == name && report.cluster == own.cluster && !report.is_healing
         })
     };
-    // A voter that is being replaced is missing: an answer with its name is from its replacement.
+    // Count a voter that is being replaced as missing. An answer with its name comes from its
+    // replacement.
     let is_replaced = |id| {
         view.members.iter().any(|member| member.has_joined_itself && member.replaces == Some(id))
     };
@@ -133,7 +134,8 @@ fn quorum_advice(view: &LifecycleView<'_>) -> String {
     format!("the voters {missing:?} are missing: start them, or check the network")
 }
 
-/// Returns whether the first snapshot of this member has not begun to arrive, or has failed.
+/// Returns whether this member is waiting for its first snapshot. This is the case if the transfer
+/// has not begun or has failed.
 fn waits_for_state(Replica { admission, consensus, snapshots, .. }: &Replica) -> bool {
     admission.is_admitted()
         && !consensus.has_state()
@@ -153,7 +155,7 @@ fn joining_obstacle(view: &LifecycleView<'_>, replica: &Replica) -> String {
     )
 }
 
-/// Returns why a new cluster that has a leader has not opened.
+/// Returns why a new cluster does not accept requests yet, although it has a leader.
 fn founding_obstacle(view: &LifecycleView<'_>) -> String {
     if let Some((Contact { name, .. }, NodeReport { cluster, .. })) = view.awaited_cluster() {
         return format!(
@@ -190,7 +192,7 @@ fn founding_advice(view: &LifecycleView<'_>) -> String {
     }
 }
 
-/// Returns why a node that searches has not joined or founded a cluster.
+/// Returns why a node is still searching, and has neither joined nor founded a cluster.
 fn search_obstacle(view: &LifecycleView<'_>) -> String {
     let settings = &view.cx.settings;
     if let Some((cluster, leader)) = view.cluster_to_join() {
@@ -290,7 +292,7 @@ fn seed_problem(view: &LifecycleView<'_>) -> Option<String> {
     foreign.or_else(|| view.search.rejection.as_ref().map(|rejection| rejection.reason.clone()))
 }
 
-/// Returns the remedy if half of the voters or more have answered that their data is lost.
+/// Describes the problem if at least half of the voters have answered that their data is lost.
 fn lost_quorum(view: &LifecycleView<'_>) -> Option<String> {
     let lost = view.search.answers().filter(|(_, report)| report.is_empty || report.is_healing);
     let lost: VecSet<_> = lost.map(|(contact, _)| contact.name.as_str()).collect();

@@ -9,9 +9,9 @@
 //!
 //! The third row merges the clusters of several founders, unless each of them has a second member.
 //!
-//! The seeds of a node can all have moved or left. So the leader probes silent members too, and
-//! each probe to a member contains its name. With the autopilot, a node that has this name asks the
-//! sender like a seed.
+//! All of a node's seeds may have moved or left. So the leader also probes its silent members, and
+//! each such probe contains the expected member's name. With the autopilot, a node that has this
+//! name then treats the sender as an additional seed.
 
 use std::time::Duration;
 
@@ -32,32 +32,35 @@ use crate::cluster::replication::{Context, MemberIdentity};
 use crate::error::ErrorKind;
 use crate::state_machine::{MemberChange, Membership};
 
-/// The maximum number of reports. Each node can send a probe, and answer at three addresses.
+/// The maximum number of entries in `Search::reports`. There is room for four reports per node: one
+/// from its probe, and three from its answers at different addresses.
 pub const MAX_REPORTS: usize = 4 * MAX_LISTED_MEMBERS;
 
-/// For how many election timeouts a report or a refusal counts.
+/// After how many election timeouts a stored report or refusal expires.
 const REPORT_TIMEOUTS: u32 = 3;
 
 /// What this node has learned from probes and answers.
 #[derive(Debug)]
 pub struct Search {
     pub(super) seed: SecretSeed,
-    /// The number of directories that this boot has created.
+    /// The number of data directories that this node has created since it started.
     pub(super) generation: u64,
-    /// Increases whenever earlier answers must no longer count.
+    /// The current round of the search. The probes' nonces depend on it, so increasing it
+    /// invalidates the answers to all earlier probes.
     round: u64,
     /// The newest report from each source.
     pub(super) reports: VecMap<ReportSource, ReceivedReport>,
-    /// The number of nodes at each seed, if the transport has reported it.
+    /// How many nodes each seed address resolves to, if the transport has reported it.
     pub(super) seed_sizes: VecMap<String, usize>,
     /// Why the leader has refused to let this node join.
     pub(super) refusal: Option<Denial>,
     /// Why a connection of the transport was rejected.
     pub(super) rejection: Option<Denial>,
     pub(super) prober: Option<Prober>,
-    /// Since when this member of an unopened cluster has had answers from an open one.
+    /// The time since which an open cluster has been answering this node. Set only while this
+    /// node's own cluster has not opened yet.
     pub(super) rival_seen_at: Option<Instant>,
-    /// Since when there has been a refusal or a rejection without a break.
+    /// Since when `refusal` or `rejection` has been set without interruption.
     refused_since: Option<Instant>,
     last_round_at: Instant,
     next_round_at: Instant,
@@ -71,7 +74,8 @@ pub struct Search {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ReportSource {
     pub contact: Contact,
-    /// The address for which the node has answered. `None` for a probe, which any node can send.
+    /// For an answer, the address to which this node sent the probe. `None` if the report came in a
+    /// probe, which any node can send.
     pub target: Option<String>,
 }
 
@@ -88,7 +92,9 @@ pub(super) struct Denial {
     pub reason: String,
 }
 
-/// A member that has probed this node by name.
+/// A node that has probed this node, and is a member of some cluster.
+///
+/// The probe expected this node's name, so that cluster lists this node.
 #[derive(Debug)]
 pub(super) struct Prober {
     probed_at: Instant,
@@ -147,16 +153,19 @@ impl Search {
         answers.map(|(source, received)| (&source.contact, &received.report))
     }
 
-    /// Returns whether a node has answered a probe to the address that it claims.
+    /// Returns whether `contact` has answered a probe that was sent to its claimed address.
     fn has_answered(&self, contact: &Contact) -> bool {
         let target = Some(contact.address.clone());
         self.reports.contains_key(&ReportSource { contact: contact.clone(), target })
     }
 
-    /// Records a report if there is room. Returns whether it was recorded, and is new or changed.
+    /// Records a report if there is room.
+    ///
+    /// Returns true if it has recorded a new or changed report.
     fn record(&mut self, source: ReportSource, report: NodeReport, now: Instant) -> bool {
-        // Without the autopilot only probes name the member. That difference must not count as a
-        // change, or each probe would start another round.
+        // Drop `member` before comparing. Without the autopilot, probes contain this field but
+        // answers do not. If that counted as a change, each probe would start another round of
+        // probes.
         let report = NodeReport { member: None, ..report };
         let is_answer = source.target.is_some();
         // Probes may fill only half of the table, so that they cannot displace the answers.
@@ -167,7 +176,8 @@ impl Search {
 
         let is_changed = self.reports.get(&source).is_none_or(|known| known.report != report);
         if is_answer {
-            // The node may have changed since it has answered for another address.
+            // Also update the sender's older reports, such as its answers at other addresses,
+            // because they may be out of date.
             for (known_source, known) in self.reports.iter_mut() {
                 if known_source.contact == source.contact {
                     known.report.clone_from(&report);
@@ -179,14 +189,15 @@ impl Search {
     }
 }
 
-/// What the search asks of its node.
+/// An action that the node must take as a result of the search.
 #[derive(Debug)]
 pub(super) enum SearchOutcome {
-    /// The node founds a cluster, or a leader has accepted it.
+    /// The node founds a cluster, or a leader has accepted the node.
     Create(Box<NewMember>),
     /// Another node has proved that this member must end.
     End(ReplicaEnd),
-    /// This leader requests the change that lets another node join.
+    /// This node is the leader, and must request this membership change so that another node can
+    /// join.
     Request(MemberChange),
 }
 
@@ -220,12 +231,14 @@ impl<'a> SearchHandler<'a> {
             return None;
         }
         self.search.founding = Some(PendingFounding::new(self.cx, request));
-        // Only answers from after the call count.
+        // Ignore answers to probes that were sent before this call of `found`.
         self.search.restart();
         self.advance()
     }
 
-    /// Returns the founder, or fails the call of `found`, once the seeds have answered.
+    /// Returns the new member if this node founds a cluster now.
+    ///
+    /// Fails the pending call of `found` if this node or another one has data.
     fn advance_founding(&mut self) -> Option<NewMember> {
         match founding::decide(&self.view()) {
             FoundingDecision::Wait => None,
@@ -269,8 +282,9 @@ impl<'a> SearchHandler<'a> {
     fn send_due_probes(&mut self) {
         let now = self.cx.now;
         let chosen = self.view().cluster_to_join();
-        // Many replicas can start at once, so avoid needless probes. A node that has an answer from
-        // the leader of an open cluster has little to learn, and pauses as long as it may.
+        // Avoid needless probes, because many replicas can start at once. If the leader of the
+        // chosen open cluster has already answered, this node has little left to learn, so it waits
+        // `max_pause` between rounds.
         let has_found = self.search.answers().any(|(contact, report)| {
             report.is_open && chosen.as_ref().is_some_and(|(_, leader)| *leader == contact.address)
         });
@@ -279,7 +293,8 @@ impl<'a> SearchHandler<'a> {
         if now >= self.search.next_round_at && !is_early {
             targets = self.view().search_targets();
         }
-        // An empty round does not count, so a node that loses its leader probes at once.
+        // Schedule the next round only if there is something to probe. A node that had no targets
+        // can then probe at once when it loses its leader.
         if !targets.is_empty() {
             self.search.last_round_at = now;
             self.search.next_round_at = self.retry_at(self.cx.settings.election / 2);
@@ -338,8 +353,9 @@ impl<'a> SearchHandler<'a> {
             }
             SearchInput::Rejected { address, reason } => {
                 let text = format!("the connection to {address:?} was rejected: {reason}");
-                // Keep the first rejection until it expires. Several seeds reject in turn, and an
-                // obstacle that keeps changing is never logged.
+                // Keep the first rejection until it expires. Several seeds reject in turn, and the
+                // rejection appears in the "not ready" reason (`obstacle.rs`), which is logged only
+                // if it stays the same for a while.
                 if self.search.rejection.as_ref().is_none_or(|known| known.reason == text) {
                     self.search.rejection = Some(Denial { received_at: self.cx.now, reason: text });
                 }
@@ -354,8 +370,9 @@ impl<'a> SearchHandler<'a> {
             self.end_detours(&from);
         }
         let (answer, mut change) = joining::answer(&self.view(), &from, &probe);
-        // The transport may have verified only the name, which an invitation need not contain. So
-        // the sender must first answer a probe to the invited address.
+        // Before binding the sender to an invitation, require it to answer a probe at the invited
+        // address. The transport may have verified only the sender's name, and an invitation need
+        // not contain a name.
         if matches!(change, Some(MemberChange::Bind { .. })) && !self.search.has_answered(&from) {
             change = None;
             self.probe(Probe { target: from.address.clone(), ..Probe::default() });
@@ -367,14 +384,16 @@ impl<'a> SearchHandler<'a> {
 
     fn record_probe(&mut self, from: Contact, probe: Probe) {
         if let Some(name) = &probe.expected_name {
-            // Another cluster may still list an address that this node has taken over. An
-            // invitation without a name is for any node.
+            // Ignore a probe that is meant for another node: a different cluster may still list an
+            // address that this node has taken over. An empty name comes from an invitation without
+            // a name, and matches any node.
             let is_own_name = name.is_empty() || *name == self.cx.settings.name;
             if !is_own_name || !probe.sender.accepts(&self.cx.settings.token) {
                 return;
             }
-            // Keep the first prober until it expires. Several members probe in turn, and an
-            // obstacle that keeps changing is never logged.
+            // Keep the first prober until it expires. Several members probe in turn, and the prober
+            // appears in the "not ready" reason (`obstacle.rs`), which is logged only if it stays
+            // the same for a while.
             let is_first = self.search.prober.as_ref().is_none_or(|known| known.contact == from);
             if is_first && !probe.sender.is_empty {
                 self.search.prober = Some(Prober {
@@ -387,7 +406,8 @@ impl<'a> SearchHandler<'a> {
 
         let source = ReportSource { contact: from, target: None };
         let is_changed = self.search.record(source, probe.sender, self.cx.now);
-        // A node that has just started can answer now, so do not wait for the next round.
+        // A new or changed report can mean that the sender has just started and can answer now. So
+        // send the next round of probes at once.
         if is_changed {
             self.search.next_round_at = self.cx.now;
         }
@@ -423,9 +443,10 @@ impl<'a> SearchHandler<'a> {
         self.proved_end(&proofs).or_else(|| self.advance())
     }
 
-    /// Adopts a newer view of this cluster, so that the hellos reach its current members.
+    /// Adopts a newer view of this cluster, so that this node's hellos reach the current members.
     fn learn_view(&mut self, view: &ClusterView) {
-        // With the autopilot, the sender could make itself a member anyway.
+        // With the autopilot, trust any sender, because it could make itself a member anyway.
+        // Otherwise the view must contain this cluster's secret, unless this node knows no secret.
         let is_trusted = self.cx.settings.autopilot
             || self.knows_nothing()
             || self.cx.peers.is_genuine_offer(view);
@@ -435,15 +456,20 @@ impl<'a> SearchHandler<'a> {
         }
     }
 
-    /// Returns whether this node has neither a state nor a view, and so no secret to check a claim.
+    /// Returns whether this node has no state and no view. It then has no cluster secret with which
+    /// to check proofs.
     fn knows_nothing(&self) -> bool {
         self.cx.peers.view.members.is_empty() && !self.stage.has_state()
     }
 
-    /// Accepts that this member must end, if a node proves it with the newest known secret.
+    /// Returns `SearchOutcome::End` if `proofs` show that this member was removed or is an old
+    /// copy.
+    ///
+    /// The proofs are checked with the newest cluster secret that this member knows.
     fn proved_end(&self, proofs: &[u64]) -> Option<SearchOutcome> {
         let is_in_doubt = self.stage.is_member() && !self.cx.has_contact();
-        // A member without a secret cannot check a proof, but it also has no data to lose.
+        // A member that knows no secret accepts any proof. It cannot check one, but it also has no
+        // data to lose.
         if is_in_doubt && self.knows_nothing() && !proofs.is_empty() {
             return Some(SearchOutcome::End(ReplicaEnd::Removed { may_return: true }));
         }
@@ -458,7 +484,7 @@ impl<'a> SearchHandler<'a> {
         Some(SearchOutcome::End(end))
     }
 
-    /// Sends the messages for a silent member to the address from which it has just sent a report.
+    /// Redirects a silent member's messages to the address from which it has just sent `report`.
     fn learn_route(&mut self, from: &Contact, report: &NodeReport) {
         let Some(MemberIdentity { node: id, incarnation, boot }) = report.member else { return };
         let announced = self.members.get(id).map(|member| member.boot).unwrap_or_default();
@@ -476,10 +502,10 @@ impl<'a> SearchHandler<'a> {
         }
     }
 
-    /// Ends the detours to a node that has stopped being a member.
+    /// Stops redirecting messages to `to`, a node that now reports that it is not a member.
     ///
-    /// Otherwise the messages for the running member would keep going to a stray copy. The member
-    /// would seem silent, and the copy could then replace it.
+    /// `to` may have run a stray copy of a member's data directory. If the real member's messages
+    /// kept going to `to`, the real member would seem silent, and `to` could then replace it.
     fn end_detours(&mut self, to: &Contact) {
         for id in self.cx.peers.others() {
             let peer = &self.cx.peers.by_id[&id];

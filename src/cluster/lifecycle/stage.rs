@@ -60,7 +60,7 @@ impl<'a> StageHandler<'a> {
         Self { serving, stage, search, healing }
     }
 
-    /// Searches or halts if the replica has found a reason to end.
+    /// Drops the replica if it has asked to end. The node then searches for a cluster, or halts.
     pub(super) fn drop_ended_replica(&mut self) -> Result<()> {
         let Stage::Member(replica) = self.stage else { return Ok(()) };
         let Some(end) = replica.admission.end.take() else { return Ok(()) };
@@ -69,8 +69,9 @@ impl<'a> StageHandler<'a> {
 
     fn drop_replica(&mut self, end: ReplicaEnd) -> Result<()> {
         match self.healing.on_replica_ended(self.serving, end) {
-            // Without the data of an open cluster, search like an empty node. A cluster that has
-            // not opened may give way to another cluster, and then never answers again.
+            // A removed member that has no data of an open cluster searches like an empty node, and
+            // so may join any cluster. Its old cluster may never answer again, because a cluster
+            // that has not opened can dissolve in favor of another one.
             Ok(SearchCause::Removed) if !(self.stage.has_state() && self.serving.cx.is_open) => {
                 self.search(self.cause_without_data())
             }
@@ -88,7 +89,7 @@ impl<'a> StageHandler<'a> {
         }
     }
 
-    /// Searches for a new id, or halts if the node may not heal.
+    /// Starts to search for a cluster to join as a new member, or halts if the node may not heal.
     pub(super) fn search(&mut self, cause: SearchCause) -> Result<()> {
         self.search.restart();
         self.enter(self.healing.next_stage(self.serving, self.unused_directory(cause)))
@@ -135,7 +136,8 @@ impl<'a> StageHandler<'a> {
         Ok(())
     }
 
-    /// Returns why a member that has no data of an open cluster needs a new id.
+    /// Returns the `SearchCause` for a member without data. Such a member has no state, or only the
+    /// state of an unopened cluster.
     fn cause_without_data(&self) -> SearchCause {
         if self.stage.has_state() { SearchCause::Unopened } else { SearchCause::Empty }
     }

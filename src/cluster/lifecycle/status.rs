@@ -54,7 +54,8 @@ impl Core {
         self.stage.replica().map_or(self.serving.cx.role, |replica| replica.consensus.role())
     }
 
-    /// Returns the leader and the log. Without a replica, the log is empty and ends at `applied`.
+    /// Returns the status of the leadership and the log. If the node has no replica, the log is
+    /// reported as empty and as ending at `applied`.
     pub fn raft_status(&self) -> RaftStatus {
         let RoleInfo { role, term, leader } = self.role_info();
         let (applied, _) = self.serving.machine.applied();

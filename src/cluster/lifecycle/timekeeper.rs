@@ -14,7 +14,8 @@ pub struct Timekeeper {
     tick: Duration,
     /// When the next tick is due.
     pub next_tick: Instant,
-    /// The maximum number of ticks returned at once: fewer than an election timeout.
+    /// The maximum number of ticks that `take_due` returns at once. Together they are shorter than
+    /// an election timeout.
     max_burst: u32,
 }
 

@@ -12,13 +12,14 @@ use crate::cluster::members::{Contact, NodeReport};
 use crate::cluster::replication::Context;
 use crate::state_machine::Membership;
 
-/// For how many election timeouts a new cluster waits for an open one to elect a leader.
+/// The number of election timeouts that a newly founded cluster waits before it opens. This delay
+/// applies if it finds another cluster that is already open but has no leader.
 const ELECTION_WAIT_TIMEOUTS: u32 = 10;
 
 /// The addresses to probe, each with the name of the member that is recorded there.
 pub(super) type ProbeTargets = VecMap<String, Option<String>>;
 
-/// A read-only view of the parts of a node that decide about its cluster.
+/// A read-only view of the node's state, for deciding which cluster to join or found.
 pub(super) struct LifecycleView<'a> {
     pub cx: &'a Context,
     pub members: &'a Membership,
@@ -40,10 +41,10 @@ impl LifecycleView<'_> {
         }
     }
 
-    /// Returns whether this node has no data, and no leader that is about to send it some.
+    /// Returns whether this node has no data, and no leader is about to send it any.
     ///
-    /// A member that has never received a snapshot has acknowledged nothing, so it is empty too.
-    /// So is a node that has left a cluster before it opened.
+    /// A member that has never received a snapshot has acknowledged nothing, so it counts as empty.
+    /// A node also counts as empty if it has left a cluster that had not opened yet.
     pub(super) fn is_empty(&self) -> bool {
         match self.stage {
             Stage::Searching(directory) => {
@@ -54,7 +55,7 @@ impl LifecycleView<'_> {
         }
     }
 
-    /// Returns whether the state in memory is that of the directory, and not of a former member.
+    /// Returns whether the state in memory belongs to the current member, not to its predecessor.
     pub(super) fn has_own_state(&self) -> bool {
         self.stage.is_member() && self.members.get(self.cx.identity.node).is_some()
     }
@@ -83,8 +84,8 @@ impl LifecycleView<'_> {
 
     /// Returns the addresses to probe.
     ///
-    /// A node that hears no leader of an open cluster, or is not admitted, probes all members and
-    /// the seeds. The leader probes the silent members.
+    /// A node probes all members and the seeds if it is not admitted, or if it does not hear from
+    /// the leader of an open cluster. The leader probes the silent members.
     pub(super) fn search_targets(&self) -> ProbeTargets {
         let is_settled = self.cx.is_open && self.cx.has_contact() && self.stage.is_admitted();
         let is_silent = |id| self.cx.is_leader() && !self.cx.is_responding(id);
@@ -94,7 +95,8 @@ impl LifecycleView<'_> {
         let mut targets: ProbeTargets =
             members.map(|member| (member.address.clone(), Some(member.name.clone()))).collect();
         if !is_settled {
-            // Without the autopilot, a stranger must not choose the cluster of this node.
+            // With the autopilot, also probe a member that has probed this node by name. Without
+            // the autopilot, ignore it, because a stranger must not choose this node's cluster.
             let prober = self.search.prober.as_ref().filter(|_| self.cx.settings.autopilot);
             let prober = prober.map(|prober| &prober.contact.address);
             let seeds = self.cx.settings.seeds.iter().chain(prober);
@@ -113,7 +115,7 @@ impl LifecycleView<'_> {
         answers.map(|(source, received)| (&source.contact, &received.report))
     }
 
-    /// Returns a member of an open cluster that has answered this member of an unopened one.
+    /// Returns an answer from another, open cluster, if this node's own cluster has not opened yet.
     pub(super) fn open_rival(&self) -> Option<(&Contact, &NodeReport)> {
         let own = self.cx.peers.address.cluster;
         let token = &self.cx.settings.token;
@@ -123,11 +125,12 @@ impl LifecycleView<'_> {
         self.search.answers().find(|(_, report)| is_founding && is_rival(report))
     }
 
-    /// Returns a member of an open cluster, if this new cluster must wait for its election.
+    /// Returns an answer from another, open cluster, if this node's new cluster must wait for it.
     ///
-    /// Two members that were restored from a backup could otherwise open a second cluster while
-    /// the others elect a new leader. The wait is limited, because the open cluster may have lost
-    /// its quorum, which is a common reason for a restore.
+    /// The wait gives the open cluster time to elect a leader. Without it, two members that were
+    /// restored from a backup could open a second cluster during that election. The wait is
+    /// limited, because the open cluster may have lost its quorum, which is a common reason for a
+    /// restore.
     pub(super) fn awaited_cluster(&self) -> Option<(&Contact, &NodeReport)> {
         let wait = self.cx.settings.election * ELECTION_WAIT_TIMEOUTS;
         let is_recent = self.cx.now.since(self.search.rival_seen_at?) < wait;
@@ -160,7 +163,8 @@ impl LifecycleView<'_> {
             _ => !self.cx.is_open && (report.is_open || (report.cluster < own && is_alone())),
         };
 
-        // A member that has probed this node counts only if no seed leads to another cluster.
+        // Prefer the seeds' clusters. If any seed belongs to a cluster, ignore the clusters that
+        // contain no seed. An example is the cluster of a member that has only probed this node.
         let has_cluster = |report: &&NodeReport| {
             report.knows_cluster() && report.accepts(&self.cx.settings.token)
         };

@@ -1,16 +1,18 @@
 //! Whether this node may take part in consensus.
 //!
 //! Raft assumes that a member never forgets a vote or an acknowledged entry. A node cannot tell by
-//! itself whether its directory is an old copy, so it asks the others. They know two facts:
+//! itself whether its directory is an old copy, so it asks the other members. They know two facts
+//! about the node:
 //!
 //! | fact | reveals |
 //! |---|---|
 //! | the newest boot that it has announced | a copy from before that boot |
 //! | the last committed entry that it has acknowledged | a copy from within that boot |
 //!
-//! The node is admitted when the leader has confirmed it, or when it and the members that have
-//! confirmed it are half of the voters. An election needs that many voters anyway, so the check
-//! costs no availability. A reply that arrives after the admission can still end the replica.
+//! The node is admitted when the leader confirms it. It is also admitted when the node itself and
+//! the members that have confirmed it make up at least half of the voters. An election needs that
+//! many voters anyway, so the check costs no availability. A reply that arrives after the admission
+//! can still end the replica.
 
 use super::hello::Verdict;
 use crate::base::ids::NodeId;
@@ -65,19 +67,22 @@ impl Admission {
         self.end.is_some()
     }
 
-    /// Lets the node drop this replica. The first reason counts.
+    /// Asks the node to drop this replica. If this method is called again, the first reason is
+    /// kept.
     pub fn end(&mut self, reason: ReplicaEnd) {
         self.end.get_or_insert(reason);
     }
 
-    /// Admits this node if it and the members that have confirmed it are half of the voters.
+    /// Admits this node once at least half of the voters have confirmed it, counting the node
+    /// itself.
     pub fn admit_if_confirmed(&mut self, cx: &Context, consensus: &mut Consensus) {
         let Some(confirmed) = &self.confirmed else { return };
         let is_present = |id| id == cx.identity.node || confirmed.contains(&id);
         let voters = cx.peers.view.members.iter().filter(|member| member.is_voter);
         let count = voters.clone().count();
         let present = voters.filter(|voter| is_present(voter.id)).count();
-        // Half and not a majority: two of the four voters of a joint configuration can be a quorum.
+        // Require only half of the voters, not a majority. In a joint configuration with four
+        // voters in total, two of them can be a quorum.
         if present > 0 && present * 2 >= count && (present == count || !confirmed.is_empty()) {
             self.admit(consensus);
         }
@@ -89,7 +94,7 @@ impl Admission {
         }
     }
 
-    /// Handles the verdict of another member about this boot.
+    /// Handles the verdict in another member's reply to this node's hello.
     pub(super) fn on_verdict(
         &mut self,
         cx: &Context,
@@ -116,7 +121,7 @@ impl Admission {
         }
     }
 
-    /// Writes this boot into the log, once this node is admitted and has a leader.
+    /// Proposes the entry that announces this boot, once this node is admitted and has a leader.
     pub fn announce(&mut self, cx: &mut Context, writes: &mut PendingWrites) {
         if self.is_announcing || !self.is_admitted() || cx.role.leader.is_none() {
             return;

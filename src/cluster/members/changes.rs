@@ -4,8 +4,8 @@
 //! them only after it has applied the previous entry of the change, and an entry of its own term.
 //! The leader therefore always decides on the current state.
 //!
-//! A member counts as reachable if it has acknowledged the entry with the request. Older signs of
-//! life would not do: the member may have stopped just before the request.
+//! A member counts as reachable if it has acknowledged the log entry that requests the change.
+//! Older signs of life are not enough, because the member may have stopped just before the request.
 
 use std::time::Duration;
 
@@ -28,32 +28,34 @@ const CHANGE_TIMEOUTS: u32 = 2;
 /// The leader's work on the pending change.
 #[derive(Debug)]
 pub struct ChangeCoordinator {
-    /// The source of the secrets of removals.
+    /// The seed for the new cluster secret that each removal of a member creates.
     seed: SecretSeed,
-    /// Whether a request of this node itself is pending.
+    /// Whether this node has requested a change itself and is still waiting for the response.
     is_requesting: bool,
-    /// The pause after the last request.
+    /// How long this node waits after a refused request before it makes the next one. Zero if the
+    /// last request was not refused.
     pause: Duration,
-    /// When that pause ends.
+    /// When `pause` ends.
     retry_at: Instant,
     attempt: Option<ChangeAttempt>,
 }
 
-/// The attempt of one leader in one term to carry out one request.
+/// One leader's attempt, within one term, to carry out a requested membership change.
 #[derive(Debug)]
 struct ChangeAttempt {
     requested_at: Index,
     deadline: Instant,
     /// The index of the last entry that the leader has proposed for the change.
     proposed: Index,
-    /// The trial of a new address.
+    /// For a `Move`, the test of whether the member responds at its new address.
     trial: Option<AddressTrial>,
 }
 
 #[derive(Debug)]
 struct AddressTrial {
     member: NodeId,
-    /// The first round of hellos that went to the new address.
+    /// The `Hello::round` of the first hello to the new address. Replies with a lower round do not
+    /// count.
     round: u64,
     last_hello_at: Instant,
     has_replied: bool,
@@ -70,10 +72,10 @@ impl ChangeCoordinator {
         }
     }
 
-    /// Requests a change of the members or a raise of the format on behalf of this leader.
+    /// Requests a membership change or a format upgrade on behalf of this leader.
     ///
-    /// Does nothing while the last request is pending, or during the pause after a refusal. The
-    /// leader therefore accepts no new node while it raises the format.
+    /// Does nothing while the previous request is pending, or during the pause after a refusal.
+    /// Joins use this function too, so the leader accepts no new node while it upgrades the format.
     pub fn request(&mut self, cx: &mut Context, writes: &mut PendingWrites, command: &Command) {
         if self.is_requesting || cx.now < self.retry_at {
             return;
@@ -86,7 +88,8 @@ impl ChangeCoordinator {
         }
     }
 
-    /// Handles the response to the request. Each refusal in a row doubles the pause after it.
+    /// Handles the response to `request`. Each consecutive refusal doubles the pause before a
+    /// retry.
     pub fn on_response(&mut self, cx: &Context, response: &Response) {
         self.pause = match response {
             Response::Applied(CommandResponse::Rejected(_)) => {
@@ -98,7 +101,7 @@ impl ChangeCoordinator {
         self.retry_at = cx.now.after(self.pause);
     }
 
-    /// Ends the current attempt. A member with a new address on trial gets its old address back.
+    /// Ends the current attempt. If it was testing a new address, messages use the old one again.
     pub fn end_attempt(&mut self, cx: &mut Context) {
         if self.attempt.is_none() {
             return;
@@ -110,7 +113,10 @@ impl ChangeCoordinator {
         }
     }
 
-    /// Handles a reply to a hello of `round`. The caller has checked the incarnation of `from`.
+    /// Notes a hello reply, which may show that a member is reachable at its new address.
+    ///
+    /// `round` is the round of the answered hello. The caller has checked the incarnation of
+    /// `from`.
     pub(super) fn on_reply(&mut self, from: NodeId, round: u64) {
         if let Some(trial) = self.attempt.as_mut().and_then(|attempt| attempt.trial.as_mut()) {
             trial.has_replied |= trial.member == from && round >= trial.round;
@@ -120,10 +126,10 @@ impl ChangeCoordinator {
 
 /// The next thing that the leader does about a change.
 enum ChangeAction {
-    /// Waits, and refuses the change for this reason at the deadline.
+    /// Waits. If the deadline passes, refuses the change with this reason.
     Wait(MemberRejection),
     Refuse(MemberRejection),
-    /// Transfers the leadership to this member, which then continues.
+    /// Transfers the leadership to the given member, which then continues the change.
     HandOver(NodeId),
     TryAddress(String),
     Configure,
@@ -162,14 +168,16 @@ impl<'a> ChangeHandler<'a> {
         let attempt = self.changes.attempt.get_or_insert(first);
 
         let (applied, term) = self.machine.applied();
-        // Consensus leaves a joint configuration by itself.
+        // Wait while the configuration is joint (old and new voters). Consensus leaves that state
+        // by itself.
         let is_joint = !self.machine.conf().voters_outgoing.is_empty();
         if applied < attempt.proposed || term != self.cx.role.term || is_joint {
             return;
         }
 
-        // The deadline no longer applies once a promoted member votes. The only voter, for example,
-        // must not give up after its successor has become the second voter.
+        // The deadline no longer applies once a promoted member has become a voter. For example, a
+        // sole voter that is being replaced must not abandon the change after its successor has
+        // become the second voter.
         let has_begun =
             pending.change.promoted().iter().any(|id| self.machine.conf().is_voter(*id));
         let is_late = self.cx.now >= attempt.deadline && !has_begun;
@@ -207,7 +215,9 @@ impl<'a> ChangeHandler<'a> {
         self.on_step_proposed(result.is_ok());
     }
 
-    /// Records the index of a proposed entry. If the log has rejected it, a later call tries again.
+    /// Records the index of the entry that was just proposed.
+    ///
+    /// Does nothing if the log rejected the entry. A later call of `advance` then tries again.
     fn on_step_proposed(&mut self, is_proposed: bool) {
         if is_proposed && let Some(attempt) = &mut self.changes.attempt {
             attempt.proposed = self.consensus.last_index();
@@ -226,8 +236,9 @@ impl<'a> ChangeHandler<'a> {
         let is_reachable = |id: &NodeId| self.consensus.acknowledged(*id).0 >= pending.requested_at;
         let mut voters = pending.voters(conf);
         let quorum = voters.len() / 2 + 1;
-        // The quorum must hold without a member that stops. That applies to a move too: while the
-        // leader tries the new address, it does not reach the member at the old address.
+        // For `CheckStop`, the other voters must form a quorum without `subject`. The same applies
+        // to `Move`: while the leader tests the new address, it cannot reach `subject` at the old
+        // address.
         if matches!(pending.change, MemberChange::CheckStop { .. } | MemberChange::Move { .. }) {
             voters.retain(|id| *id != subject);
         }
@@ -268,7 +279,10 @@ impl<'a> ChangeHandler<'a> {
         }
     }
 
-    /// Waits for a learner to catch up, unless it is silent and the leader can choose another one.
+    /// Decides whether to wait for learner `id` to catch up, or to refuse the change.
+    ///
+    /// A `MoveVotes` is refused if the learner is silent, because the leader can then choose
+    /// another learner.
     fn await_learner(&self, pending: &PendingChange, id: NodeId) -> ChangeAction {
         let reason = MemberRejection::NotCaughtUp(self.cx.peers.name(id));
         let absence = self.cx.peers.by_id.get(&id).map(|peer| peer.absence);
@@ -280,7 +294,7 @@ impl<'a> ChangeHandler<'a> {
         }
     }
 
-    /// Sends all messages for a member to a new address, and asks it for a reply.
+    /// Sends all messages for `member` to a new address, and asks the member for a reply.
     fn try_address(&mut self, member: NodeId, address: String) {
         let attempt = self.changes.attempt.as_mut().expect("a trial is part of an attempt");
         let now = self.cx.now;

@@ -1,8 +1,8 @@
 //! What the leader observes about each member.
 //!
-//! The [`Autopilot`] derives changes of the members from these observations. The leader also
-//! reports them to all members, which need them to list the members, to continue as the next
-//! leader, and to recognize an old copy of a data directory while the leader is down.
+//! The [`Autopilot`] derives membership changes from these observations. The leader also reports
+//! the observations to all members. A member needs them to list the members, to take over as the
+//! next leader, and to recognize an old copy of a data directory while the leader is down.
 
 use std::time::Duration;
 
@@ -21,13 +21,13 @@ use crate::cluster::replication::{Context, Replica, ServingState};
 use crate::requests::PendingWrites;
 use crate::state_machine::{Command, Member, Membership, StateMachine};
 
-/// The number of reports in each election timeout.
+/// How many progress reports the leader sends per election timeout.
 const REPORTS_PER_TIMEOUT: u32 = 4;
 
 /// A learner that lacks at most this many entries has caught up.
 const MAX_PROMOTION_LAG: u64 = 1_024;
 
-/// How long the failures of a member count after its last one.
+/// The time after a member's last failure at which its failure count is forgotten.
 const FAILURE_MEMORY: Duration = Duration::from_secs(3_600);
 
 /// The health of the members, as far as this member knows it.
@@ -40,15 +40,17 @@ pub struct MemberHealth {
     next_report_at: Instant,
     /// The version of the member list at the last tick of this leader.
     reported_version: Index,
-    /// The time of the first tick that saw this version.
+    /// The time of the first tick that saw `reported_version`.
     reported_since: Instant,
     /// The voters at the last tick.
     voters: Vec<NodeId>,
     failures: VecMap<NodeId, Failures>,
     learners: VecMap<NodeId, LearnerRound>,
-    /// When this member first saw each unused invitation, by its member and its log index.
+    /// When this member first saw each unused invitation. The key is the invited member's id and
+    /// the invitation's log index.
     invitations: VecMap<(NodeId, Index), Instant>,
-    /// The number of voters that was last compared with the setting.
+    /// The cluster's target number of voters at the last check. This field ensures that a mismatch
+    /// with `Config::voters` is logged only once.
     compared_voters: usize,
 }
 
@@ -61,15 +63,15 @@ struct Failures {
 
 /// The progress of a learner, in rounds (Ongaro's dissertation, section 4.2.1).
 ///
-/// A round ends when the learner has nearly all entries that were committed at its start. The
-/// learner keeps up if a round takes less than an election timeout. A fixed limit of its lag would
-/// never be met under a high load.
+/// A round ends when the learner has nearly all entries that were committed when the round began.
+/// The learner keeps up if a round takes less than an election timeout. Rounds are used because,
+/// under a high load, a learner would never get within a fixed number of entries of the leader.
 #[derive(Debug)]
 struct LearnerRound {
     /// The commit index at the start of the round.
     target: Index,
     began: Instant,
-    /// Since when all rounds have been short.
+    /// The time since which every round has taken less than an election timeout.
     keeps_up_since: Option<Instant>,
     /// What the learner had acknowledged at the start of the round.
     acknowledged: Index,
@@ -88,8 +90,8 @@ impl LearnerRound {
         if !is_short {
             self.keeps_up_since = None;
         }
-        // A learner without a snapshot, or with a hanging disk, responds but acknowledges nothing.
-        // So a lag is allowed only for a learner that has made progress in this round.
+        // Tolerate a lag only if the learner has made progress in this round. A learner that is
+        // waiting for a snapshot, or whose disk hangs, still responds but acknowledges no entries.
         let max_lag = if acknowledged > self.acknowledged { MAX_PROMOTION_LAG } else { 0 };
         if self.target.get().saturating_sub(acknowledged.get()) <= max_lag {
             self.target = commit;
@@ -108,13 +110,15 @@ impl MemberHealth {
         self.next_report_at = Instant::default();
     }
 
-    /// Returns whether this leader has had a tick to tell the others about the current list.
+    /// Returns whether a full tick has passed since this leader first saw the current member list.
+    ///
+    /// The leader has then had time to tell the other members about the list.
     pub fn has_reported(&self, cx: &Context, members: &Membership) -> bool {
         self.reported_version == members.version()
             && cx.now.since(self.reported_since) >= cx.settings.tick
     }
 
-    /// Warns if the cluster has another number of voters than the setting of this node.
+    /// Warns if the cluster's target number of voters differs from this node's `Config::voters`.
     pub fn compare_target_voters(&mut self, cx: &Context, members: &Membership) {
         let voters = members.target_voters();
         let setting = cx.settings.voters;
@@ -130,7 +134,7 @@ impl MemberHealth {
         }
     }
 
-    /// Returns the policy of this leader, with its current observations.
+    /// Builds the `Autopilot` from this leader's settings and current observations.
     fn autopilot<'a>(&self, cx: &Context, members: &'a Membership) -> Autopilot<'a> {
         let age = |at| cx.now.since(at);
         let election = cx.settings.election;
@@ -164,7 +168,7 @@ impl MemberHealth {
         }
     }
 
-    /// Returns the current measurements of this leader, or else the last report of a leader.
+    /// Returns a fresh progress report if this member leads, and otherwise the last known report.
     pub fn report(
         &self,
         cx: &Context,
@@ -202,7 +206,7 @@ impl MemberHealth {
     }
 }
 
-/// Observes the members, and requests the changes that the policy finds due.
+/// Observes the members, and requests the membership changes that the autopilot chooses.
 pub struct HealthHandler<'a> {
     cx: &'a mut Context,
     machine: &'a StateMachine,
@@ -221,7 +225,7 @@ impl<'a> HealthHandler<'a> {
         Self { cx, machine, disk, writes, consensus, health, changes, admission }
     }
 
-    /// Runs once per tick. See [`Autopilot::awaits_other_cluster`].
+    /// Runs once per tick. See [`Autopilot::awaits_other_cluster`] for the meaning of the argument.
     pub fn tick(&mut self, awaits_other_cluster: bool) {
         self.health.awaits_other_cluster = awaits_other_cluster;
         if self.cx.is_leader() {
@@ -233,7 +237,7 @@ impl<'a> HealthHandler<'a> {
         self.count_failures();
     }
 
-    /// Measures the members, acts on the result and reports it.
+    /// Measures the members' health, requests any due change, and sends a progress report if due.
     fn watch_members(&mut self) {
         self.count_silent_ticks();
         self.measure_learners();
@@ -244,7 +248,8 @@ impl<'a> HealthHandler<'a> {
             self.changes.request(self.cx, self.writes, &raise);
         }
 
-        // New standbys and closing voters wait for a report about the current list.
+        // If the member list has changed and contains standbys, report at once. New standbys and
+        // closing voters wait for a report about the current list.
         let members = self.machine.members();
         let is_new = self.health.reported_version != members.version();
         if is_new {
@@ -306,7 +311,7 @@ impl<'a> HealthHandler<'a> {
 
     /// Counts a failure for each voter that has become a standby while it was silent.
     ///
-    /// All members count, so that a new leader knows the replicas that flap.
+    /// Every member keeps these counts, so that a new leader knows which replicas fail repeatedly.
     fn count_failures(&mut self) {
         let Self { cx, health, machine, .. } = self;
         let members = machine.members();
@@ -332,7 +337,8 @@ impl<'a> HealthHandler<'a> {
     ///
     /// All members do this, so that a new leader knows the age of the invitations.
     fn note_invitations(&mut self) {
-        // The invitations of a founder never expire, because a late replica cannot ask for another.
+        // Skip the invitations that were created with the cluster (`invited_at` is 0). They never
+        // expire, because a replica that starts late cannot ask for a new invitation.
         let is_unused =
             |member: &&Member| member.incarnation.is_none() && member.invited_at.get() > 0;
         let unused = self.machine.members().iter().filter(is_unused);
@@ -343,7 +349,10 @@ impl<'a> HealthHandler<'a> {
         self.health.invitations = unused.map(seen).collect();
     }
 
-    /// Adopts the report of the leader, and ends the replica if its log lacks acknowledged entries.
+    /// Adopts the leader's progress report.
+    ///
+    /// Ends the replica if the local log lacks an entry that this member acknowledged earlier. A
+    /// missing entry means that the data directory is an old copy.
     pub fn on_progress(&mut self, from: NodeId, report: ProgressReport) {
         if self.cx.role.leader != Some(from) {
             return;

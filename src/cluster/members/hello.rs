@@ -12,7 +12,7 @@
 //! current leader. The reply goes to the address that the hello names. A member that has moved is
 //! therefore admitted only if it is reachable there.
 //!
-//! All this holds between members. `strangers.rs` describes the hellos of other nodes.
+//! This file describes hellos between members. `strangers.rs` describes hellos from other nodes.
 
 use super::admission::{Admission, ReplicaEnd};
 use super::changes::ChangeCoordinator;
@@ -30,19 +30,22 @@ use crate::state_machine::StateMachine;
 
 /// The introduction of a node. The envelope contains its id and its incarnation.
 ///
-/// The rejection of a stranger has the incarnation 0, and only a name, an address and a reply.
+/// A hello that rejects a stranger (a non-member) contains only a name, an address and a reply, and
+/// its envelope has the incarnation 0.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hello {
     pub name: String,
     pub address: String,
-    /// Whether `address` is from the sender's configuration, and the boot is not announced yet.
+    /// Whether the sender asks to be reached at `address`. True if `address` is from the sender's
+    /// configuration, and the log has not recorded the sender's current boot yet.
     pub claims_address: bool,
     pub boot: BootId,
-    /// A number that the reply repeats. It shows which trial of an address a reply belongs to.
+    /// A number that the reply repeats. When the leader tests a member's new address, it uses this
+    /// number to ignore replies to earlier hellos.
     pub round: u64,
-    /// Whether the sender has a state of the cluster.
+    /// Whether the sender has any replicated state yet.
     pub has_state: bool,
-    /// The format of that state.
+    /// The format of the sender's replicated state.
     pub format: Format,
     /// The formats that the program of the sender supports.
     pub formats: FormatRange,
@@ -61,7 +64,7 @@ impl Hello {
     }
 }
 
-/// The reply to the hello of this boot and round.
+/// The reply to a hello. `boot` and `round` are copied from that hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HelloReply {
     pub boot: BootId,
@@ -77,9 +80,11 @@ pub enum Verdict {
     /// The member cannot tell yet.
     Unknown,
     /// The node is the member that it claims to be, provided that its log contains the entry
-    /// `acknowledged`, which that member has acknowledged earlier.
+    /// `acknowledged`. The real member has acknowledged that entry earlier, so only an old copy of
+    /// its data directory can lack the entry.
     Welcome { acknowledged: (Index, Term), is_from_leader: bool },
-    /// The data directory has been opened more often than the node knows.
+    /// The node runs on an old copy of the data directory: the cluster has recorded a boot of this
+    /// member that the node does not know.
     Outdated,
     Removed {
         /// Whether the replica may join as a new member without an operator.
@@ -88,7 +93,8 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Returns whether the verdict may go to a stranger, because it reveals nothing.
+    /// Returns whether this is a rejection. Only rejections may go to strangers: they reveal
+    /// nothing.
     fn is_rejection(&self) -> bool {
         matches!(self, Self::Outdated | Self::Removed { .. })
     }
@@ -119,7 +125,8 @@ impl<'a> HelloHandler<'a> {
 
     pub fn tick(&mut self) {
         let settings = &self.cx.settings;
-        // A member that has left the configuration learns from a reply when it may stop.
+        // A member that is no longer in the Raft configuration sends hellos often, because a reply
+        // tells it when it may stop.
         let is_leaving = !self.machine.conf().contains(self.cx.identity.node);
         let is_urgent = is_leaving || !self.admission.is_admitted();
         let interval = if is_urgent { settings.retry_interval() } else { settings.election };
@@ -145,7 +152,8 @@ impl<'a> HelloHandler<'a> {
         }
     }
 
-    /// Learns from a hello as far as its sender can be trusted, and replies if the sender asks.
+    /// Handles a hello, and replies if the sender asks for a reply. Adopts only the information for
+    /// which the sender can be trusted.
     pub fn on_hello(&mut self, envelope: &Envelope, mut hello: Hello) {
         let from = envelope.from;
         let incarnation = envelope.from_incarnation;
@@ -157,7 +165,8 @@ impl<'a> HelloHandler<'a> {
             verify_sender(self.cx, self.machine.members(), from, &hello, reply.is_some());
         let reply = reply.filter(|_| is_verified);
 
-        // Only the rejection of a stranger has no incarnation.
+        // A hello without an incarnation comes from a member that rejects this node as a stranger.
+        // Only its reply is used.
         if incarnation == Incarnation::default() {
             if let Some(reply) = reply
                 && reply.verdict.is_rejection()
@@ -170,7 +179,8 @@ impl<'a> HelloHandler<'a> {
         let is_genuine = is_verified || self.cx.peers.is_genuine_offer(&hello.view);
         let bound = self.cx.peers.by_id.get(&from).and_then(|peer| peer.incarnation);
         if bound.is_some_and(|bound| bound != incarnation) {
-            // A directory is bound to its id before it is created, so the sender is no member.
+            // Drop the hello: the id `from` is bound to another data directory. An id is bound
+            // before its directory is created, so the sender cannot be that member.
             self.cx.counters.dropped.identity += 1;
             return;
         }
@@ -179,7 +189,8 @@ impl<'a> HelloHandler<'a> {
             self.admission.end(ReplicaEnd::Outdated);
         } else if is_genuine {
             self.learn_from(from, &hello);
-            // A stranger must not halt this node.
+            // Learn the format only from a verified sender. An unsupported format halts this node,
+            // and a stranger must not be able to cause that.
             if is_verified && let Err(error) = learn_format(self.cx, from, &hello) {
                 self.admission.end(ReplicaEnd::Unsupported(error));
             } else if let Some(reply) = reply {
@@ -188,7 +199,8 @@ impl<'a> HelloHandler<'a> {
         }
 
         if hello.wants_reply && !self.admission.has_ended() {
-            // Ask back at once, so that two nodes that start together need no second interval.
+            // If this node is not admitted yet, request a reply in return. Two nodes that start
+            // together then need not wait for the next periodic hello.
             let asks_back = !is_reply && !self.admission.is_admitted();
             self.reply(from, &hello, is_verified, asks_back);
         }
@@ -211,8 +223,9 @@ impl<'a> HelloHandler<'a> {
             }
             return;
         }
-        // The rejection must reach a node at another address, but a stray node must not divert the
-        // messages of a running member.
+        // The outdated node may run at another address than the recorded one, so send the verdict
+        // to the address in its hello. Do not do so while the real member responds, because the
+        // detour would divert that member's messages.
         if verdict == Verdict::Outdated && !self.cx.is_responding(from) {
             self.cx.set_detour(from, Some(&hello.address));
         }
@@ -220,10 +233,11 @@ impl<'a> HelloHandler<'a> {
         send_hello(self.cx, self.consensus, from, asks_back, reply);
     }
 
-    /// Returns whether this member leads alone, but its cluster has grown without it.
+    /// Returns whether this member is the only voter, but `hello` shows that the cluster has grown.
     ///
-    /// The only voter has decided on every id. It needs no confirmation when it starts, so only an
-    /// unknown id reveals that its directory is a copy from before the cluster grew.
+    /// A sole voter has committed every member id itself, so it must know them all. An unknown id
+    /// means that its data directory is a copy from before the cluster grew. Nothing else would
+    /// reveal this, because a sole voter starts without confirmation from other members.
     fn is_overtaken_by(&self, hello: &Hello) -> bool {
         let members = self.machine.members();
         let is_unknown = |id| members.get(id).is_none() && !members.is_removed(id);
@@ -233,10 +247,11 @@ impl<'a> HelloHandler<'a> {
             && hello.view.members.iter().any(|member| is_unknown(member.id))
     }
 
-    /// Adopts the view in a hello if that view is newer, and the address that the sender claims.
+    /// Adopts the hello's view if that view is newer. Routes messages for the sender to the address
+    /// that the hello claims.
     fn learn_from(&mut self, from: NodeId, hello: &Hello) {
-        // A member that hears its leader accepts views only from the leader, because another member
-        // may have adopted the view of a removed member.
+        // While this member is in contact with its leader, accept views only from the leader.
+        // Another member may have adopted the view of a removed member.
         if self.cx.role.leader == Some(from) || !self.cx.has_contact() {
             self.cx.peers.adopt(&hello.view);
         }
@@ -281,8 +296,9 @@ fn send_hello(
 ) {
     let settings = &cx.settings;
     let claimed = settings.address.as_ref().filter(|_| !cx.is_announced);
-    // The address of another member may lead to the member whose new address is on trial. A reply
-    // to such a hello must not count for the trial, so the hello has round 0.
+    // While a member's new address is being tested, send round 0 to all other members. The address
+    // of another member may also lead to the tested member. A reply that arrives by that route must
+    // not count for the test.
     let is_beside_trial = cx.peers.trial.as_ref().is_some_and(|trial| trial.member != to);
     let hello = Hello {
         name: settings.name.clone(),

@@ -49,9 +49,10 @@ pub enum MemberInput {
     Found(FoundRequest),
     /// The result of a `CreateMember`. After an error, no file has changed.
     Created(Result<Box<CreatedMember>>),
-    /// The disk had no room for a member that joins. The `CreateMember` can be repeated.
+    /// The disk had no room for the files of a joining member. The `CreateMember` can be repeated.
     NoRoom(String),
-    /// The mark of a `MarkOutdated` or a `MarkDiverged` is durable, or the disk could not store it.
+    /// An `Output::MarkOutdated` or `Output::MarkDiverged` has finished: its marker is durable, or
+    /// the disk could not store it.
     Marked,
 }
 

@@ -11,7 +11,7 @@ use crate::cluster::io::{RequestId, SnapshotFile};
 use crate::cluster::replication::{MemberIdentity, ReplicaSettings};
 use crate::state_machine::{Genesis, Member, StateMachine};
 
-/// The random number of a boot, from which the node derives all its other random numbers.
+/// A random seed for one boot, from which the node derives all its other random numbers.
 ///
 /// The seed never leaves the node.
 #[derive(Clone, Copy, Debug)]
@@ -30,12 +30,13 @@ pub(super) enum Purpose {
 }
 
 impl SecretSeed {
-    /// Returns the `nth` number for a purpose. It is never 0, and the hash hides the seed.
+    /// Returns the `nth` random number for `purpose`. It is never 0, and does not reveal the seed.
     pub(super) fn number(self, purpose: Purpose, nth: u64) -> u64 {
         hash(&[self.0, purpose as u64, nth], "")
     }
 
-    /// Returns the nonce of the probes to `target` in a round of the search.
+    /// Returns the nonce for probes to the address `target` in the given round of the cluster
+    /// search.
     pub fn nonce(self, round: u64, target: &str) -> u64 {
         hash(&[self.0, Purpose::Nonce as u64, round], target)
     }
@@ -55,20 +56,20 @@ impl SecretSeed {
     }
 }
 
-/// A call of `found`.
+/// A caller's request to found a new cluster, optionally from a backup.
 #[derive(Debug)]
 pub struct FoundRequest {
     pub request_id: RequestId,
     pub backup: Option<PathBuf>,
 }
 
-/// The member for which the disk creates a directory.
+/// Describes a new member, so that the disk can create its data directory.
 #[derive(Clone, Debug)]
 pub struct MemberPlan {
     pub identity: MemberIdentity,
-    /// The first state. For a member that joins, it has only the cluster.
+    /// The initial state. For a joining member, only the cluster id and the format are set.
     pub genesis: Genesis,
-    /// The file with the keys, leases and attributes of the first state.
+    /// The backup file from which to load the initial keys, leases and attributes, if any.
     pub backup: Option<PathBuf>,
     pub old_files: OldFiles,
 }
@@ -78,13 +79,13 @@ pub struct MemberPlan {
 pub enum OldFiles {
     /// The directory has no files.
     None,
-    /// The files are of a member that has never had a state, and are deleted.
+    /// The files are deleted, because their member never received any replicated state.
     Discard,
     /// The files are renamed. `is_fault` says whether they are damaged, diverged or an old copy.
     SetAside { cluster: ClusterId, is_fault: bool },
 }
 
-/// The state in a new directory.
+/// The state machine and the snapshot of a newly created data directory.
 #[derive(Debug)]
 pub struct CreatedMember {
     pub machine: StateMachine,
@@ -94,7 +95,7 @@ pub struct CreatedMember {
 impl MemberPlan {
     /// Returns the plan of a founder at `address`, for the `nth` directory of this boot.
     ///
-    /// The state has index 1 and term 1, and already contains the voter (R12).
+    /// The initial state has index 1 and term 1, and already lists the founder as its voter (R12).
     pub fn founder(settings: &ReplicaSettings, address: &str, seed: SecretSeed, nth: u64) -> Self {
         let identity = seed.identity(nth);
         let founder = Member {
@@ -105,7 +106,8 @@ impl MemberPlan {
             ..Member::default()
         };
 
-        // Without the autopilot, the other replicas can join only with invitations.
+        // Without the autopilot, a replica can join only if it is invited. So invite all seeds
+        // except this founder.
         let others: VecSet<_> = settings
             .seeds
             .iter()
@@ -123,7 +125,8 @@ impl MemberPlan {
         learners.sort_unstable();
         let conf = ConfState { voters: vec![founder.id], learners, ..ConfState::default() };
         let genesis = Genesis {
-            // The other replicas may still have the previous release.
+            // Start with the oldest format, because the other replicas may still run the previous
+            // release.
             format: settings.formats.oldest(),
             cluster: ClusterId::new(seed.number(Purpose::Cluster, nth)),
             members: invited.into_iter().chain([founder]).collect(),

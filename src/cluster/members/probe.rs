@@ -7,9 +7,10 @@
 //!   c ◄─ answer: you are member 9, and this is the view ────────── leader
 //! ```
 //!
-//! The transport proves the name or the address of each sender. An answer goes to that address, so
-//! a node that is not reachable there never learns of a cluster. The answer repeats the nonce of
-//! the probe, so only a node that was asked at an address can answer for it.
+//! The transport verifies either the name or the address of each sender. An answer goes to the
+//! address that the sender claims, so a node that is not reachable there never learns of a cluster.
+//! The answer repeats the probe's nonce, so only a node that received the probe at an address can
+//! answer for that address.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sha1_smol::Sha1;
@@ -26,10 +27,10 @@ use crate::error::{Error, Result};
 const MAGIC: u8 = 1;
 const HEADER_BYTES: usize = 5;
 
-/// The maximum number of items in all lists of a message.
+/// The maximum total number of list items in one search message.
 const MAX_LIST_ITEMS: usize = 2 * MAX_LISTED_MEMBERS;
 
-/// The `cluster_token` that matches every other one.
+/// The wildcard `cluster_token`, which matches every token.
 const ANY_TOKEN: &str = "*";
 
 /// The maximum length of the reason for a refusal, in bytes.
@@ -46,12 +47,12 @@ pub struct Contact {
 #[derive(Debug)]
 pub enum SearchInput {
     Message(Contact, Box<SearchMessage>),
-    /// An address leads to this number of nodes.
+    /// The transport has resolved `address` to `nodes` nodes.
     Resolved {
         address: String,
         nodes: usize,
     },
-    /// The transport of this node and the one at an address have not accepted each other.
+    /// The connection to `address` was rejected, by this node's transport or by the remote one.
     Rejected {
         address: String,
         reason: String,
@@ -72,14 +73,16 @@ pub struct NodeReport {
     pub is_empty: bool,
     /// Whether the node has data that it cannot use.
     pub is_healing: bool,
-    /// The cluster of its data, or 0 if it does not know one.
+    /// The cluster to which the node's data belongs, or 0 if the node knows none.
     pub cluster: ClusterId,
     pub is_open: bool,
-    /// The address of its leader, if it hears from one.
+    /// The address of the node's leader, if the node is in contact with a leader.
     pub leader: Option<String>,
-    /// The member that the node runs. An answer contains this only with the autopilot.
+    /// The node's identity, if it is a member. Answers contain this only if the autopilot is
+    /// enabled.
     pub member: Option<MemberIdentity>,
-    /// Whether the node is set never to vote, and so does not count for a new cluster.
+    /// Whether the node is configured never to vote. Such a node does not count when a new cluster
+    /// forms.
     pub never_votes: bool,
 }
 
@@ -88,7 +91,8 @@ pub struct Probe {
     pub nonce: u64,
     /// The address that the probe was sent to. It can lead to many nodes.
     pub target: String,
-    /// The name of the member at `target`, if the sender knows the address only from its view.
+    /// The name of the member that the sender expects at `target`. Set only if the sender took the
+    /// address from its member list, not from its seeds.
     pub expected_name: Option<String>,
     pub sender: NodeReport,
     pub join: Option<JoinRequest>,
@@ -98,7 +102,8 @@ pub struct Probe {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JoinRequest {
     pub cluster: ClusterId,
-    /// The sender keeps this id, unless it is in use or an invitation has another one.
+    /// The member id that the sender proposes for itself. It gets a different id if this one is in
+    /// use, or if an invitation has reserved an id for it.
     pub id: NodeId,
     pub incarnation: Incarnation,
     /// The formats that the sender's program supports.
@@ -112,12 +117,14 @@ pub struct Answer {
     /// The target of the probe.
     pub target: String,
     pub sender: NodeReport,
-    /// The members. A join is accepted if they contain its incarnation.
+    /// The cluster's members. The join request was accepted if one of them has the requested
+    /// incarnation.
     pub view: Option<ClusterView>,
     /// Why the leader does not accept the join now.
     pub refusal: Option<String>,
-    /// Empty unless the member that has sent the probe must end. It then contains a
-    /// [`removal_proof`] or an [`outdated_proof`] for each secret of the cluster.
+    /// Proves that the member that sent the probe must end. Empty if that member may keep running.
+    ///
+    /// Contains a [`removal_proof`] or an [`outdated_proof`] for each secret of the cluster.
     pub proofs: Vec<u64>,
 }
 
@@ -183,17 +190,20 @@ impl SearchMessage {
 
 /// Returns the proof that the member `id` was removed.
 ///
-/// Only a node that knows `secret` can compute or check the proof, and it holds for no other id.
+/// Only a node that knows `secret` can compute or check the proof. The proof is valid only for
+/// `id`.
 pub fn removal_proof(secret: u64, id: NodeId, may_return: bool) -> u64 {
     hash(&[secret, id.get(), may_return.into()], "removed")
 }
 
-/// Returns the proof that the log has a later boot of the member `id`. See [`removal_proof`].
+/// Returns the proof that member `id` has booted again after `boot`, according to the log.
+///
+/// See [`removal_proof`].
 pub fn outdated_proof(secret: u64, id: NodeId, boot: BootId) -> u64 {
     hash(&[secret, id.get(), boot.get()], "outdated")
 }
 
-/// Returns a number that does not reveal the input. It is never 0.
+/// Returns a one-way hash of `numbers` and `text`. It is never 0.
 pub(super) fn hash(numbers: &[u64], text: &str) -> u64 {
     let mut hasher = Sha1::new();
     for number in numbers {
@@ -205,12 +215,12 @@ pub(super) fn hash(numbers: &[u64], text: &str) -> u64 {
 }
 
 impl NodeReport {
-    /// Returns whether the sender has data, and knows the cluster of that data.
+    /// Returns whether the sender has data and knows which cluster that data belongs to.
     pub fn knows_cluster(&self) -> bool {
         !self.is_empty && self.cluster.get() != 0
     }
 
-    /// Returns whether the sender may be in one cluster with a node that has `token`.
+    /// Returns whether the sender may be in the same cluster as a node that has `token`.
     pub fn accepts(&self, token: &str) -> bool {
         self.token == token || [&*self.token, token].contains(&ANY_TOKEN)
     }

@@ -1,4 +1,4 @@
-//! The report of the leader about all members, and what a member concludes from it.
+//! The leader's progress report about all members, and what a member concludes from it.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use crate::cluster::members::autopilot::STALL_TIMEOUTS;
 use crate::cluster::replication::{Context, Replica, ServingState};
 use crate::state_machine::{Member, MemberChange, Membership};
 
-/// The measurements of the leader.
+/// The leader's measurements of each member's progress and health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProgressReport {
     pub(super) members: VecMap<NodeId, MemberProgress>,
-    /// The version of the list that the leader has measured.
+    /// The version of the member list that this report describes.
     pub(super) version: Index,
 }
 
@@ -26,7 +26,7 @@ pub(super) struct MemberProgress {
     pub(super) acknowledged: (Index, Term),
     /// The number of committed entries that the member has not acknowledged, if that is known.
     pub(super) lag: Option<u64>,
-    /// The time since its last envelope, in nanoseconds.
+    /// The time since the leader last received an envelope from the member, in nanoseconds.
     pub(super) silence: Option<u64>,
     pub(super) promotion_delay: Option<PromotionDelay>,
     /// See [`PeerInfo::absence`](crate::cluster::replication::peers::PeerInfo::absence).
@@ -46,7 +46,7 @@ impl ProgressReport {
     }
 }
 
-/// The members in the state of a node, with the measurements that the node has.
+/// The member list from the local state machine, combined with the latest progress report.
 pub struct ReportedMembers<'a> {
     cx: &'a Context,
     members: &'a Membership,
@@ -105,7 +105,8 @@ impl<'a> ReportedMembers<'a> {
             _ if !member.learner => None,
             _ if member.incarnation.is_none() => Some(PromotionDelay::NotStarted),
             _ if !self.cx.has_contact() => Some(PromotionDelay::Unreachable),
-            // The report may be from before this member became a learner.
+            // The report has no delay for `member`. It may be from before `member` became a
+            // learner.
             None if member.stays_learner => Some(PromotionDelay::Manual),
             reported => reported.or(Some(PromotionDelay::Stabilizing)),
         }
@@ -114,7 +115,8 @@ impl<'a> ReportedMembers<'a> {
     /// See [`MemberInfo::has_final_role`].
     pub fn has_final_role(&self, member: &Member) -> bool {
         let is_spare = self.report.members.get(&member.id).is_some_and(|progress| {
-            // A report without a delay is from the time when this standby voted.
+            // `None` means that the report is from when `member` was still a voter. That counts as
+            // spare too.
             use PromotionDelay::{NeverVotes, NotNeeded};
             matches!(progress.promotion_delay, None | Some(NotNeeded | NeverVotes))
         });
@@ -123,8 +125,9 @@ impl<'a> ReportedMembers<'a> {
 
     /// Returns whether this member must go on running, although its node is closing.
     ///
-    /// A voter waits while the leader can move its vote to a standby, and until a move of votes is
-    /// complete. A learner waits until the leader can no longer choose it as a voter.
+    /// A voter waits as long as the leader can move the voter's vote to a standby. It also waits
+    /// for a pending move of votes to complete. A learner waits until the leader can no longer
+    /// choose it as a voter.
     pub fn delays_close(&self) -> bool {
         let Self { cx, members, .. } = self;
         let own = members.get(cx.identity.node).filter(|_| cx.settings.autopilot && cx.is_open);
@@ -143,8 +146,8 @@ impl<'a> ReportedMembers<'a> {
     }
 
     fn can_take_vote(&self, member: &Member) -> bool {
-        // A standby that is silent only briefly still counts. A deployment considers such a standby
-        // ready, and continues to close voters.
+        // A standby that has been silent only briefly can still take a vote. A rolling deployment
+        // considers such a standby ready, and so continues to close voters.
         let max_absence = self.cx.settings.election * STALL_TIMEOUTS;
         let is_fit = self.report.members.get(&member.id).is_some_and(|progress| {
             !progress.is_disk_full && Duration::from_nanos(progress.absence) < max_absence

@@ -1,8 +1,9 @@
 //! What a node outside the view of this member, a *stranger*, can achieve and learn.
 //!
-//! The transport verifies that a listed id speaks with the name and address of that id. It delivers
-//! the envelopes of all other ids unverified, so a stranger can claim anything. Only its hellos are
-//! handled, and only as far as it proves one of two facts:
+//! For an id in the peer list, the transport verifies that the sender has the name and address
+//! listed for that id. It delivers envelopes from all other ids unverified, so a stranger can claim
+//! anything. Only a stranger's hellos are handled, and their effect depends on what the stranger
+//! proves:
 //!
 //! | proven fact | proof | permits |
 //! |---|---|---|
@@ -10,9 +11,10 @@
 //! | it was a member at or after this view | the newest secret of this view | a newer view |
 //! | none | | to learn that it is rejected |
 //!
-//! The first case is a member that was replaced in place, seen by a node that knows only its former
-//! id, or the reverse. The second lets a member return after all others were replaced. Each removal
-//! creates a secret that the removed member never receives, so a former member proves nothing.
+//! The first row applies after a member was replaced by a new id at the same name and address, when
+//! one side knows only the old id and the other side uses the new id. The second row lets a member
+//! return after all other members were replaced. Each removal creates a new secret that the removed
+//! member never receives, so a former member cannot give this proof.
 //!
 //! Probes are separate from this (`cluster/lifecycle/joining.rs`). With the autopilot, they let any
 //! node that the transport authenticates become a member.
@@ -26,9 +28,9 @@ use crate::transport::Peer;
 
 /// Returns whether the sender of a hello is a member, or has the name and address of one.
 ///
-/// If a stranger claims the name and address of a member, this function lists the stranger, so that
-/// the transport verifies its later hellos.
-/// `knows_boot` is true if the hello names this node's boot id, which only members receive.
+/// If a stranger claims a member's name and address, this function adds the stranger to the peer
+/// list, so that the transport verifies its later hellos. `knows_boot` is true if the hello names
+/// this node's boot id, which only members receive.
 pub(super) fn verify_sender(
     cx: &mut Context,
     members: &Membership,
@@ -51,7 +53,7 @@ pub(super) fn verify_sender(
     listed.is_some_and(|peer| peer.is_at(&hello.name, &hello.address)) && peers.is_verified(from)
 }
 
-/// Tells a stranger why it is rejected, and nothing about the cluster or this node.
+/// Tells a stranger why it is rejected. Reveals nothing about the cluster or this node.
 pub(super) fn reject_stranger(
     cx: &mut Context,
     members: &Membership,
@@ -71,10 +73,11 @@ pub(super) fn reject_stranger(
     cx.send_anonymously(to, &EnvelopeBody::Hello(Box::new(rejection)));
 }
 
-/// Returns whether this node may list `id` as a stranger.
+/// Returns whether this node may add `id` to its peer list as a stranger.
 ///
-/// It may not if the id can belong to a member that has joined while this node was down. The
-/// transport would reject that member while the id is listed with the name of a stranger.
+/// It must not do so if `id` might belong to a member that joined while this node was down. The
+/// list would map `id` to the stranger's name, and the transport would reject the real member as
+/// long as that entry exists.
 fn may_list(cx: &Context, members: &Membership, id: NodeId) -> bool {
     members.is_empty() || members.is_removed(id) || cx.has_contact()
 }

@@ -5,9 +5,10 @@
 //!         └───────────── format 1: the previous release can start ─────────┘└─ format 2
 //! ```
 //!
-//! A member can restart with the previous release while the raise is under way. If its announcement
-//! comes first in the log, the raise has no effect. Otherwise that member halts, and needs the new
-//! release. The leader makes this rare: it waits while a member is silent, or has just restarted.
+//! A member can restart with the previous release while the leader is raising the format. If the
+//! member's announcement comes before the raise in the log, the raise has no effect. Otherwise the
+//! member halts, and needs the new release. To make this rare, the leader postpones the raise while
+//! any member is silent or has just restarted.
 
 use super::hello::Hello;
 use crate::base::ids::NodeId;
@@ -16,12 +17,14 @@ use crate::cluster::replication::peers::LastHello;
 use crate::error::Result;
 use crate::state_machine::{Command, Member, StateMachine};
 
-/// The number of election timeouts for which a hello from an unannounced boot delays the raise.
+/// How long a member's restart delays a format upgrade, in election timeouts. The leader detects a
+/// restart when it receives a hello from a boot that the log has not recorded yet.
 ///
-/// The hello can be from a copy of the directory that never announces itself.
+/// The delay is limited because the hello may come from a copy of the data directory. The boot of
+/// such a copy is never recorded.
 const RESTART_TIMEOUTS: u32 = 3;
 
-/// Returns the request of the leader for the next format, if all members agree to it.
+/// Returns the command that raises the format, if all members agree to it and are running.
 pub(super) fn due_raise(cx: &Context, machine: &StateMachine) -> Option<Command> {
     let members = machine.members();
     let format = machine.format().next();
@@ -44,9 +47,10 @@ fn has_later_boot(cx: &Context, id: NodeId, count: u32) -> bool {
     })
 }
 
-/// Learns the format from the hello of a member, whose state may be newer than this node's.
+/// Learns the cluster format from a member's hello. That member may be ahead of this node.
 ///
-/// A member that hears its leader believes no other member. Fails if the format is not supported.
+/// While this node is in contact with a leader, it accepts the format only from that leader. Fails
+/// if this program does not support the format.
 pub(super) fn learn_format(cx: &mut Context, from: NodeId, hello: &Hello) -> Result<()> {
     if !has_later_boot(cx, from, hello.boot.count)
         && let Some(peer) = cx.peers.by_id.get_mut(&from)

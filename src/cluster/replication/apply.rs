@@ -36,23 +36,27 @@ use crate::state_machine::{
     AppliedEntry, ClientWrite, Command, CommandResponse, KEYS_PER_CHANGE, StateMachine,
 };
 
-/// Copying this many bytes of a value or a response costs as much as examining one key.
+/// Converts copied bytes into an iteration's work budget: copying this many bytes of a value or a
+/// response counts as examining one key.
 const COPIED_BYTES_PER_KEY: usize = 256;
 
 /// The committed entries that are not applied yet, and the progress of this iteration.
 #[derive(Debug, Default)]
 pub struct ApplyQueue {
-    /// Each entry, with the configuration that it starts, if any. The log in memory has them too.
+    /// The entries, each with the new Raft configuration if the entry changes it. The log in memory
+    /// also still contains these entries.
     committed: VecDeque<(Entry, Option<ConfState>)>,
-    /// The number of entries at the front whose keys are prefetched.
+    /// The number of entries at the front of `committed` whose keys have been prefetched.
     prefetched: usize,
     /// The number of changes to the store in this event-loop iteration, plus one for each entry.
     pub work_done: usize,
     /// The number of keys that the entries of this iteration have examined.
     examined: usize,
-    /// Some applied changes are not visible to readers yet.
+    /// Whether some applied changes are not visible to readers yet.
     has_unpublished: bool,
-    /// The unfinished command is from a snapshot, so its response will be incomplete.
+    /// Whether an installed snapshot contained a partly applied command (one that takes several log
+    /// entries). A restored command collects no read results or previous values, so the response
+    /// that this member computes will be incomplete.
     is_command_restored: bool,
 }
 
@@ -66,7 +70,7 @@ impl ApplyQueue {
         self.prefetched = 0;
     }
 
-    /// Frees the memory that a burst has left.
+    /// Frees the queue's spare capacity after a burst.
     pub fn shrink(&mut self) {
         self.committed.shrink_to(KEPT_QUEUE_ITEMS);
     }
@@ -87,7 +91,7 @@ impl ApplyQueue {
         self.committed.is_empty()
     }
 
-    /// Returns whether the entries have more than `max` bytes.
+    /// Returns whether the queued entries together have more than `max` bytes.
     pub fn exceeds(&self, max: u64) -> bool {
         let mut bytes = 0;
         for (entry, _) in &self.committed {
@@ -119,23 +123,27 @@ impl ApplyQueue {
     }
 }
 
-/// What an applied entry leaves for the replica to do.
+/// The follow-up work that the replica must do after an entry was applied.
 #[derive(Default)]
 pub struct ApplyOutcome {
     pub has_changed_members: bool,
     pub completed: Option<CompletedWrite>,
-    /// Whether the entry has ended a command from a snapshot. Only its recorded response is valid.
+    /// Whether the entry finished a command that was already partly applied in an installed
+    /// snapshot. The computed response is then incomplete, so the replica must use the response
+    /// that the state machine has recorded.
     pub has_ended_restored_command: bool,
-    /// The write of a client whose kept response lacks values.
+    /// A client's write whose response was stored in `ClientResponses` without some of its values.
+    /// The replica reads those values from the disk.
     pub incomplete: Option<ClientWrite>,
     pub starts_state_check: bool,
 }
 
-/// A write of this node that an entry has completed.
+/// One of this node's writes, completed by an applied entry.
 pub struct CompletedWrite {
     pub owner: WriteOwner,
     pub response: Response,
-    /// The deadline of the write. It also limits the read of values that the response lacks.
+    /// The write's deadline. It also applies to reading the response's missing values from the
+    /// disk.
     pub deadline: Instant,
 }
 
@@ -206,14 +214,14 @@ impl<'a> ApplyHandler<'a> {
         })
     }
 
-    /// Removes and returns the pending write of this node that an entry has completed, if any.
+    /// Removes and returns this node's pending write, if the applied entry has completed one.
     fn take_own_write(&mut self, applied: AppliedEntry) -> Option<CompletedWrite> {
         let origin = applied.origin.filter(|origin| self.cx.identity.has_made(origin))?;
         let deadline = self.writes.deadline(origin.sequence)?;
         let (owner, mut response) =
             self.writes.on_applied(self.cx.now, origin.sequence, applied.response)?;
-        // Fail a response that is too large for a client now. Otherwise the member would read all
-        // its values from the disk, and then refuse to send them.
+        // If the response is too large for a client, fail it right away. Otherwise the member would
+        // first read all of the response's values from the disk, and only then refuse to send them.
         let max_bytes = self.cx.settings.max_request_bytes;
         if applied.client.is_some()
             && let Err(cause) = check_response_size(response.whole_bytes(), max_bytes)
@@ -223,9 +231,11 @@ impl<'a> ApplyHandler<'a> {
         Some(CompletedWrite { owner, response, deadline })
     }
 
-    /// Keeps the response to the write of a client, or replaces a repeat with the kept response.
+    /// Stores the response to a client's write, or restores the stored response if the write is a
+    /// repeat.
     ///
-    /// Returns the write if its response has been kept without some values.
+    /// Returns the write if its response was stored without some values, which are only on the
+    /// disk.
     fn exchange_client_response(
         &mut self,
         entry: &Entry,
@@ -244,7 +254,8 @@ impl<'a> ApplyHandler<'a> {
         (copied > 0 && response.has_stubs()).then_some(*write)
     }
 
-    /// Updates the components that depend on the state after an entry of `term` was applied.
+    /// Updates the components that depend on the state. Call this after an entry of `term` was
+    /// applied.
     ///
     /// `previous` is the revision before the entry.
     fn on_response(&mut self, term: Term, previous: Revision, response: &CommandResponse) {
@@ -252,7 +263,8 @@ impl<'a> ApplyHandler<'a> {
             CommandResponse::Ticked { .. } | CommandResponse::Revoked { .. } => {
                 self.update_leases(term, response);
             }
-            // A put that is applied for the first time creates a newer revision.
+            // This put is a repeat. If it had been applied for the first time, its revision would
+            // be above `previous`.
             CommandResponse::Put { revision, .. } if *revision <= previous => {
                 self.cx.counters.repeated_entries += 1;
             }
@@ -271,8 +283,8 @@ impl<'a> ApplyHandler<'a> {
             CommandResponse::Revoked { lease, .. } => std::slice::from_ref(lease),
             _ => return,
         };
-        // A repeated revocation returns the response of the first revocation. Since then, the id
-        // may have been granted to another lease, which must not end.
+        // End only the leases that no longer exist. A repeated revocation returns the response of
+        // the first revocation, but the id may have been granted to a new lease since then.
         let is_gone = |id: &&LeaseId| self.machine.leases().get(**id).is_none();
         for id in ended.iter().filter(is_gone) {
             self.leases.on_lease_ended(self.cx, *id);
@@ -291,7 +303,7 @@ impl<'a> ApplyHandler<'a> {
 
     /// Replaces the state with the state of an installed snapshot.
     pub fn replace_state(&mut self, machine: StateMachine) {
-        // The snapshot already includes these entries.
+        // Drop the queued entries, because the snapshot already includes them.
         self.apply_queue.clear();
         self.apply_queue.has_unpublished = true;
         self.cx.counters.installed_snapshots += 1;
@@ -299,7 +311,7 @@ impl<'a> ApplyHandler<'a> {
         self.cx.push(Output::DropState(old));
     }
 
-    /// Removes and returns the pending writes whose responses the state has recorded.
+    /// Removes and returns the pending writes that have a recorded response in the state machine.
     pub fn take_recorded_writes(&mut self) -> Vec<(WriteOwner, Response)> {
         let machine = &*self.machine;
         let identity = self.cx.identity;

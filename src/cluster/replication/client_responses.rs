@@ -1,10 +1,11 @@
 //! The whole responses to the latest writes of clients.
 //!
-//! The dedup window of a client records no keys and values, because it is replicated state. But a
-//! client that loses its connection still needs the job that it has claimed, the previous values of
-//! its keys, or the reads of its transaction. The client may repeat the write on any member, so
-//! each member keeps these responses in memory. If a member lacks a response, the client receives
-//! only the recorded part.
+//! A client's dedup window records the responses to its latest writes, but without keys and values,
+//! because the window is replicated state. A client that loses its connection still needs that
+//! data: the job that it has claimed, the previous values of its keys, or the reads of its
+//! transaction. The client may repeat the write on any member, so each member keeps the whole
+//! responses in memory. If a member lacks a response, the client receives only the part in the
+//! dedup window.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,9 +33,10 @@ const KEY_OVERHEAD_BYTES: usize = 96;
 /// The responses that clients may still ask for. See the module documentation.
 #[derive(Debug, Default)]
 pub struct ClientResponses {
-    /// By origin and sequence.
+    /// The responses, keyed by the write's origin and sequence number.
     by_write: BTreeMap<(Index, u64), KeptResponse>,
-    /// The keys of `by_write`, by the entry that completed the write.
+    /// The keys of `by_write`, oldest first. Each is stored under the index of the log entry that
+    /// completed the write.
     by_age: BTreeMap<Index, (Index, u64)>,
     /// The size of all responses together.
     bytes: usize,
@@ -44,7 +46,8 @@ pub struct ClientResponses {
 struct KeptResponse {
     /// The response, with copies of its records. Some of them can be stubs.
     ///
-    /// Each original record would keep a whole page of records in memory.
+    /// The records are copied because a reference to an original would keep its whole page of
+    /// records in memory.
     response: CommandResponse,
     /// The allocated size, with the overhead.
     bytes: usize,
@@ -56,8 +59,9 @@ struct KeptResponse {
 impl ClientResponses {
     /// Keeps the response to a write if it has data, and discards the acknowledged responses.
     ///
-    /// The client has acknowledged the responses below the watermark of the write. `index` is the
-    /// entry with this response. Returns the number of bytes that were copied.
+    /// The client has acknowledged all responses with a sequence number below `write.watermark`.
+    /// `index` is the log entry that produced `response`. Returns the number of bytes that were
+    /// copied.
     pub fn on_applied(
         &mut self,
         now: Instant,
@@ -124,7 +128,7 @@ impl ClientResponses {
         self.bytes
     }
 
-    /// Discards responses while `must_go` holds for the total size and the oldest response.
+    /// Discards the oldest response for as long as `must_go(total_bytes, oldest)` returns true.
     fn remove_oldest_while(&mut self, must_go: impl Fn(usize, &KeptResponse) -> bool) {
         while let Some((_, &key)) = self.by_age.first_key_value()
             && must_go(self.bytes, &self.by_write[&key])

@@ -23,7 +23,8 @@ use crate::requests::ManagedLease;
 use crate::requests::{AgentContext, AgentEvent, AgentSettings, Deadlines};
 use crate::state_machine::{Command, Membership, Origin, StateMachine, set_header};
 
-/// For how many election timeouts the address in a hello replaces the recorded address.
+/// The lifetime of a detour, in election timeouts. During a detour, messages for a member go to the
+/// address in its hello instead of its recorded address.
 const DETOUR_TIMEOUTS: u32 = 3;
 
 /// The identity that this node adds to each of its writes.
@@ -31,7 +32,8 @@ const DETOUR_TIMEOUTS: u32 = 3;
 pub struct MemberIdentity {
     pub node: NodeId,
     pub incarnation: Incarnation,
-    /// Sequence numbers restart with each boot.
+    /// The current boot. It is part of the identity because the sequence numbers of writes restart
+    /// with each boot.
     pub boot: BootId,
 }
 
@@ -57,14 +59,16 @@ impl MemberIdentity {
     }
 }
 
-/// The components that an iteration asks for work. A tick asks all of them.
+/// Which components an event-loop iteration must run. After a tick, it runs all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DueWork {
     /// No input has arrived since the last iteration.
     None,
-    /// Writes, reads, leases and consensus: requests have arrived, or the log is durable.
+    /// Run writes, reads, leases and consensus, because requests have arrived or a log write has
+    /// become durable.
     Requests,
-    /// Also members, snapshots, the log cache and watchers, for example after an applied entry.
+    /// Also run membership, snapshots, the log cache and watchers, for example because an entry was
+    /// applied.
     All,
 }
 
@@ -79,11 +83,11 @@ pub struct CoreCounters {
     pub repeated_entries: u64,
     /// Entries that were skipped because their sender no longer waits for them.
     pub superseded_entries: u64,
-    /// Completed proposals to delete abandoned keys, including failed ones.
+    /// The number of completed proposals to delete abandoned keys. Failed proposals count too.
     pub deletions: u64,
     /// Received snapshots that replaced the state.
     pub installed_snapshots: u64,
-    /// State checks that have ended without the hash of some voter.
+    /// State checks that ended while at least one voter's hash was missing.
     pub incomplete_checks: u64,
     /// Probes that this node has sent.
     pub probes: u64,
@@ -107,13 +111,13 @@ pub struct Context {
     pub peers: Peers,
     /// The latest time that was passed to `handle`. Never decreases.
     pub now: Instant,
-    /// As last reported by consensus.
+    /// This member's Raft role, the term and the leader, as last reported by consensus.
     pub role: RoleInfo,
     /// When the last progress report of a leader arrived.
     pub leader_heard_at: Option<Instant>,
-    /// The address of this member in the last list that contained it.
+    /// This member's address, from the latest member list that contained this member.
     pub recorded_address: String,
-    /// Whether the log contains the announcement of this boot.
+    /// Whether the log contains the entry with which this member announces its current boot.
     pub is_announced: bool,
     /// Whether the node is closing, and so must not become a new member.
     pub is_closing: bool,
@@ -121,10 +125,12 @@ pub struct Context {
     pub due: DueWork,
     /// Whether the cluster accepts requests, according to the state of this member.
     pub is_open: bool,
-    /// The format of the state of this member. Without a state, the oldest supported format.
+    /// The format of this member's state machine, or the oldest supported format if the member has
+    /// no state yet.
     pub format: Format,
     pub counters: CoreCounters,
-    /// Why this member takes no part in the cluster yet, for the errors of expired requests.
+    /// The reason why this member takes no part in the cluster yet. It is included in the errors of
+    /// requests that time out.
     pub obstacle: Option<String>,
     pub deadlines: Deadlines,
     outputs: VecDeque<Output>,
@@ -157,7 +163,8 @@ impl Context {
         }
     }
 
-    /// Returns the context of the next member of this node. Most fields start afresh.
+    /// Returns the context that this node uses after it becomes a new member. Most fields are
+    /// reset.
     pub fn for_new_member(&mut self, identity: MemberIdentity, peers: Peers) -> Self {
         Self {
             is_closing: self.is_closing,
@@ -172,7 +179,8 @@ impl Context {
         self.role.role == RaftRole::Leader
     }
 
-    /// Returns whether a state belongs to this member, and not to a former member of this node.
+    /// Returns whether `machine` belongs to this node's current member, rather than to a member
+    /// that the node ran earlier.
     pub fn owns(&self, machine: &StateMachine) -> bool {
         machine.members().get(self.identity.node).is_some()
     }
@@ -205,10 +213,10 @@ impl Context {
         last_heard.is_some_and(|at| self.now.since(at) < self.settings.election)
     }
 
-    /// Sends the messages for a member to another address for a while. `None` ends the detour.
+    /// Redirects a member's messages to `address` for a limited time. `None` ends this detour.
     ///
-    /// A member that moves repeats its hellos until the log has its address. If the member stops
-    /// before that, the detour expires.
+    /// A member with a new address repeats its hellos until the log records that address. Each
+    /// hello renews the detour. If the hellos stop earlier, the detour expires.
     pub fn set_detour(&mut self, id: NodeId, address: Option<&String>) {
         let until = self.now.after(self.settings.election * DETOUR_TIMEOUTS);
         if self.peers.is_member(id)
@@ -224,8 +232,9 @@ impl Context {
     pub fn update_peers(&mut self, members: &Membership) {
         self.peers.update(members);
         let MemberIdentity { node, boot, .. } = self.identity;
-        // If a copy of the directory has taken over this member, the recorded address is that of
-        // the copy. This node must not adopt it.
+        // Another node may have started from a copy of this data directory, and taken over this
+        // member's id. The member list then has the other node's address, which this node must not
+        // adopt.
         let is_superseded = members.get(node).is_some_and(|own| boot.contradicts(own.boot));
         if !is_superseded && let Some(own) = self.peers.by_id.get(&node) {
             self.recorded_address.clone_from(&own.address);
@@ -247,7 +256,7 @@ impl Context {
         self.outputs.len()
     }
 
-    /// Frees the memory that a burst of outputs has left.
+    /// Frees the spare capacity of the output queue after a burst.
     pub fn shrink_outputs(&mut self) {
         self.outputs.shrink_to(KEPT_QUEUE_ITEMS);
     }
@@ -282,8 +291,8 @@ impl Context {
     /// Logs an event with the id of the cluster and the name of this member.
     ///
     /// An event reports a change of state, never a single request. `docs/reference/metrics.md`
-    /// lists them. Several nodes can run in one process, so each event names its cluster and its
-    /// member.
+    /// lists all events. Several nodes can run in one process, so each event names its cluster and
+    /// its member.
     pub fn report(&self, event: impl FnOnce(ClusterId, String) + 'static) {
         let cluster = self.peers.address.cluster;
         let member = self.settings.name.clone();
@@ -401,7 +410,7 @@ pub mod tests {
         assert_eq!(announce(1 << 32 | 3, "copy"), "host");
     }
 
-    /// Removes all outputs, and returns the ids of the requests among them that have a response.
+    /// Removes all outputs, and returns the request id of each `Output::Respond`.
     pub fn take_responses(cx: &mut Context) -> Vec<u64> {
         let outputs = std::iter::from_fn(|| cx.next_output());
         let response = |output| match output {

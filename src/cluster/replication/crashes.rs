@@ -1,7 +1,7 @@
 //! Crashes of other members, which a transport notices long before any timeout.
 //!
 //! A voter whose transport reports that a member is gone is a *witness*, and tells the other
-//! voters. The evidence can be false, so nothing that lasts depends on fewer than a quorum:
+//! voters. The evidence can be false, so every lasting effect requires a quorum of witnesses:
 //!
 //! | witnesses | effect |
 //! |---|---|
@@ -9,10 +9,10 @@
 //! | a quorum | if that was the leader, the witness with the most current log campaigns |
 //! | a quorum | the leader ends the leases that are tied to that boot |
 //!
-//! Evidence names one boot. It expires after an election timeout. An envelope from that member
-//! voids the evidence too, but only until the next report of the transport, because the last
-//! envelopes of a dead process can arrive after the first report. Decision 0061 explains why an
-//! early election is safe.
+//! Evidence concerns one boot of the suspected member, and expires after an election timeout. An
+//! envelope from the suspected member also voids the evidence. The transport's next report makes it
+//! valid again, because the last envelopes of a dead process can arrive after the first report.
+//! Decision 0061 explains why an early election is safe.
 
 use std::cmp::Reverse;
 
@@ -29,7 +29,7 @@ use crate::cluster::envelope::EnvelopeBody;
 use crate::requests::{PendingWrites, WriteOwner};
 use crate::state_machine::{Command, LeaseProcess, Membership, StateMachine};
 
-/// The message of a witness.
+/// The message in which a voter (the witness) tells the other voters that `member` has crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CrashReport {
     pub member: NodeId,
@@ -40,7 +40,7 @@ pub struct CrashReport {
 
 impl_encode!(struct CrashReport { member, boot, last_entry });
 
-/// The evidence about each member.
+/// The crash reports that this member has received about each member.
 #[derive(Debug, Default)]
 pub struct Crashes(VecMap<NodeId, CrashEvidence>);
 
@@ -48,7 +48,7 @@ pub struct Crashes(VecMap<NodeId, CrashEvidence>);
 struct CrashEvidence {
     /// The newest boot of the member in the log.
     boot: BootId,
-    /// When this member applied the announcement of that boot.
+    /// When this member learned of `boot`, by applying the entry that announces it.
     known_since: Instant,
     /// The last report of each witness.
     witnesses: VecMap<NodeId, ReceivedReport>,
@@ -61,7 +61,7 @@ struct ReceivedReport {
 }
 
 impl Crashes {
-    /// Adopts the members and their boots. A new boot voids the evidence about the previous one.
+    /// Updates the member list. Discards the evidence about a member that has left or restarted.
     pub fn on_members_changed(&mut self, now: Instant, members: &Membership) {
         self.0.retain(|id, evidence| {
             members.get(*id).is_some_and(|member| member.boot == evidence.boot)
@@ -74,7 +74,7 @@ impl Crashes {
     }
 }
 
-/// Collects the evidence, and acts on it.
+/// Collects the reports about crashed members, and acts on them.
 pub struct CrashHandler<'a> {
     cx: &'a mut Context,
     machine: &'a StateMachine,
@@ -91,11 +91,12 @@ impl<'a> CrashHandler<'a> {
         Self { cx, machine, writes, leader_history, consensus, crashes }
     }
 
-    /// Handles the report of the transport about a connection that has ended at `ended_at`.
+    /// Handles the transport's report that `member` is gone. Its connection ended at `ended_at`.
     pub fn on_gone(&mut self, member: NodeId, ended_at: Instant) {
         let own = self.cx.identity.node;
         let conf = self.machine.conf();
-        // A connection that ended before the boot was known may have belonged to an earlier boot.
+        // Ignore a connection that ended before this member learned of the peer's current boot. It
+        // may have belonged to an earlier boot.
         let evidence =
             self.crashes.0.get(&member).filter(|evidence| evidence.known_since <= ended_at);
         let Some(&CrashEvidence { boot, .. }) = evidence.filter(|_| member != own) else { return };
@@ -134,12 +135,13 @@ impl<'a> CrashHandler<'a> {
         self.campaign_if_first(true);
     }
 
-    /// Returns each witness's valid report about a member, if these witnesses are a quorum.
+    /// Returns the valid crash reports about `member`, by witness, if the witnesses form a quorum.
     fn confirmed(&self, member: NodeId) -> Option<VecMap<NodeId, CrashReport>> {
         let witnesses = &self.crashes.0.get(&member)?.witnesses;
         let heard_at = self.cx.peers.by_id.get(&member).and_then(|peer| peer.last_heard);
         let own_at = witnesses.get(&self.cx.identity.node).map(|own| own.received_at);
-        // A report is void if the member was heard after it, and after this member's own report.
+        // Ignore a report if an envelope from `member` arrived later, unless this node's own report
+        // is at least as recent as that envelope.
         let valid: VecMap<_, _> = witnesses
             .iter()
             .filter(|(_, witness)| heard_at <= own_at.max(Some(witness.received_at)))
@@ -164,7 +166,7 @@ impl<'a> CrashHandler<'a> {
         }
     }
 
-    /// Ends the tied leases of the members that are gone, if this member leads.
+    /// Ends the leases that are tied to the process of a crashed member, if this member leads.
     pub fn end_tied_leases(&mut self) {
         let processes = self.machine.leases().processes();
         if !self.cx.is_leader()
@@ -179,7 +181,8 @@ impl<'a> CrashHandler<'a> {
             }
             self.crashes.0.get_mut(&member.id).expect("it is confirmed").witnesses.clear();
             let command = Command::ProcessGone { process, link: 0, grace: 0 };
-            // If there are too many pending writes, the next reports try again.
+            // The write is dropped if too many writes are pending. The next crash reports then
+            // cause another attempt.
             self.writes.push_internal(self.cx, WriteOwner::Internal, command.encode());
             let peer = member.name.clone();
             self.cx.report(move |cluster, member| {

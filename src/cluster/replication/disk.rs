@@ -1,9 +1,9 @@
 //! Slow and full disks: members without room for new entries, and what their cluster does.
 //!
-//! Only a snapshot frees the log, and it needs space first. So a member stops taking data while its
-//! next snapshot and a margin still fit ([`DiskSpace`]). If something else fills the disk, the log
-//! still has a reserve (`src/storage/wal/segment.rs`). Each member reports its [`DiskRoom`] to the
-//! leader:
+//! Log space is freed only after a snapshot, and writing the snapshot takes space too. So a member
+//! stops accepting data early, while its next snapshot and a margin still fit ([`DiskSpace`]). If
+//! something else fills the disk, the log still has a reserve (`src/storage/wal/segment.rs`). Each
+//! member reports its [`DiskRoom`] to the leader:
 //!
 //! | a majority has room for | what happens |
 //! |---|---|
@@ -11,9 +11,10 @@
 //! | cleanup | only writes that add no data, or free more than they add, succeed |
 //! | renewals | only renewals and the small internal writes of the leader's node use the reserves |
 //!
-//! A member with less room than a majority takes entries, and compacts the history, only while its
-//! next snapshot fits. After that, it transfers its leadership, and fails all writes of its own
-//! callers, because it would never learn their results.
+//! A member with less room than a majority accepts log entries and compacts the history only while
+//! its next snapshot fits. Once the snapshot no longer fits, the member transfers its leadership.
+//! It also fails all writes of its own callers, because without new entries it would never learn
+//! their results.
 //!
 //! Reports are repeated with every tick, and expire after an election timeout. The cluster
 //! therefore resumes automatically when there is room again.
@@ -28,10 +29,11 @@ use crate::cluster::io::Output;
 use crate::requests::quota::is_cleanup;
 use crate::state_machine::{Command, StateMachine};
 
-/// The largest append that may use the reserve of the log, which has up to 1 MiB.
+/// The size of the largest append that may use the log's reserve. The reserve is up to 1 MiB of
+/// disk space, set aside for when the disk is full.
 const MAX_RESERVE_APPEND_BYTES: usize = 16 << 10;
 
-/// The writes for which a disk has room. Each kind includes those before it.
+/// The kinds of writes for which a disk has room. Each variant includes the earlier variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskRoom {
     Renewals,
@@ -52,7 +54,7 @@ impl DiskRoom {
     }
 }
 
-/// The room of a member or of a majority, and when it was reported.
+/// The `DiskRoom` that was reported for one member or for a majority, and the time of the report.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskReport {
     pub room: DiskRoom,
@@ -66,9 +68,10 @@ pub enum DiskSpace {
     Ample,
     /// The member takes its snapshots early.
     Tight,
-    /// The snapshot fits, but not the whole margin. The member accepts no data from its callers.
+    /// The next snapshot fits, but less than `disk_margin_bytes` would remain. The member refuses
+    /// writes from its callers if they add data.
     Low,
-    /// Less than a quarter of the margin is left.
+    /// Less than a quarter of `disk_margin_bytes` would remain after the next snapshot.
     Exhausted,
 }
 
@@ -80,23 +83,24 @@ pub struct DiskState {
     pub space: DiskSpace,
     /// The part of the free space that further entries may take.
     spare_bytes: Option<u64>,
-    /// When an append last needed more than `spare_bytes`, within the last election timeout.
+    /// When an append last needed more than `spare_bytes`. Reset after an election timeout.
     exceeded_at: Option<Instant>,
-    /// When the last measurement was requested.
+    /// When this member last asked for a measurement of the free space.
     measured_at: Instant,
     /// Whether the disk has no room for the reserve of the log.
     is_log_full: bool,
-    /// Whether too many values wait for a snapshot.
+    /// Whether too many values stay in memory because no snapshot has saved them yet.
     is_snapshot_overdue: bool,
     /// Whether a log sync is overdue.
     is_sync_overdue: bool,
-    /// Whether committed entries wait too long for their values.
+    /// Whether committed entries have waited too long for values to be read from the disk.
     is_apply_overdue: bool,
     /// Since when `is_sync_overdue` or `is_apply_overdue` has been true.
     overdue_since: Option<Instant>,
-    /// Since when this member has taken no entries for lack of room.
+    /// Since when this member has been rejecting log entries for lack of disk space.
     rejecting_since: Option<Instant>,
-    /// The last report that no majority has room for data. Followers learn this from the leader.
+    /// The latest report that no majority has room for data. The leader computes it, and sends it
+    /// to the followers.
     majority: Option<DiskReport>,
 }
 
@@ -118,10 +122,10 @@ impl DiskState {
         self.update_overdue_since(cx);
     }
 
-    /// Records whether the member lags with its snapshots or with its entries. Runs once per tick.
+    /// Records whether the member is behind in saving snapshots or in applying entries.
     ///
-    /// A member that lags takes no new entries, as with a full or a slow disk, so its memory stays
-    /// bounded.
+    /// Runs once per tick. To keep its memory bounded, a member that is behind accepts no new
+    /// entries, just as if its disk were full or slow.
     pub fn set_backlog(&mut self, cx: &Context, is_snapshot_overdue: bool, is_apply_overdue: bool) {
         let was_lagging = self.is_snapshot_overdue || self.is_apply_overdue;
         self.is_snapshot_overdue = is_snapshot_overdue;
@@ -146,13 +150,13 @@ impl DiskState {
         self.overdue_since.is_some()
     }
 
-    /// Returns since when, and why, the disk keeps this member from learning of new writes.
+    /// Returns the start and the reason of the outage, if a full or slow disk blocks new entries.
     pub fn outage(&self) -> Option<(Instant, &'static str)> {
         let full = self.rejecting_since.map(|since| (since, "the disk of this member is full"));
         full.or(self.overdue_since.map(|since| (since, "the disk of this member is too slow")))
     }
 
-    /// Returns whether this member takes no entries for lack of room.
+    /// Returns whether this member rejects entries because it lacks disk space.
     pub fn is_rejecting(&self) -> bool {
         self.rejecting_since.is_some()
     }
@@ -191,7 +195,8 @@ impl DiskState {
         let Some(free_bytes) = self.free_bytes else { return };
         let margin = cx.settings.disk_margin_bytes;
         let was_low = self.space >= DiskSpace::Low;
-        // `Low` needs more free space to end than to begin, so that the state does not alternate.
+        // Require more free space to leave `Low` than to enter it, so that the state does not
+        // alternate.
         let needed_bytes = snapshot_bytes + margin + if was_low { margin / 8 } else { 0 };
         self.spare_bytes = Some(free_bytes.saturating_sub(snapshot_bytes + margin / 8));
         self.space = match free_bytes {
@@ -223,8 +228,10 @@ impl DiskState {
         }
     }
 
-    /// Handles the report of another member that its disk is full, or of the leader that no
-    /// majority has room.
+    /// Handles a `DiskFull` message.
+    ///
+    /// From a follower, the message means that the follower's disk is full. From the leader, it
+    /// means that no majority has room for data.
     pub fn on_report(&mut self, cx: &mut Context, from: NodeId, allows_cleanup: bool) {
         let room = if allows_cleanup { DiskRoom::Cleanup } else { DiskRoom::Renewals };
         let report = DiskReport { room, reported_at: cx.now };
@@ -249,20 +256,24 @@ impl DiskState {
         reported_room(cx, self.majority)
     }
 
-    /// Returns whether this member takes no entries, and leaves them to a majority with more room.
+    /// Returns whether this member rejects entries. It does so when it is short of disk space and a
+    /// majority with more room can commit them.
     fn rejects_entries(&self, cx: &Context) -> bool {
         (self.own_room() == DiskRoom::Renewals || self.space == DiskSpace::Exhausted)
             && self.majority_room(cx) > self.own_room()
     }
 
-    /// Returns whether this member lacks room, but still takes the entry of a compaction.
+    /// Returns whether this member is short of disk space, but can still store a compaction's
+    /// entry.
     pub fn needs_compaction(&self, cx: &Context) -> bool {
         self.space >= DiskSpace::Low
             && self.own_room() == DiskRoom::Cleanup
             && !self.rejects_entries(cx)
     }
 
-    /// Returns the room for the writes of callers on this member, and why it has none for data.
+    /// Returns which writes this member's callers may still make, and why other writes are refused.
+    ///
+    /// Returns `None` if there is room for all writes.
     pub fn refusal(&self, cx: &Context) -> Option<(DiskRoom, &'static str)> {
         let room = self.own_room().min(self.majority_room(cx));
         let reason = match self.own_room() {
@@ -275,16 +286,18 @@ impl DiskState {
         Some((if self.rejects_entries(cx) { DiskRoom::Renewals } else { room }, reason))
     }
 
-    /// Reserves the room for the entries of an append. Returns false if there is none.
+    /// Reserves disk space for the entries in `append`. Returns false if there is not enough.
     ///
     /// Only small appends, such as renewals, may use the reserve of the log. A large append could
     /// fill the reserve, and then the member could not even store its vote.
     ///
-    /// A member that lags receives data that the others had room for. It takes that data only while
-    /// its next snapshot fits, even if no majority has more room by now.
+    /// A member that is catching up receives committed entries, which the other members had room
+    /// for. It accepts them only while its next snapshot still fits, even if the other disks are
+    /// now just as full.
     pub fn reserve(&mut self, cx: &Context, append: &Message) -> bool {
         let bytes = append.size_hint();
-        // The entries take space in the log, and then a quarter more in a history file.
+        // The entries are stored twice: once in the log, and later in a history file, where they
+        // take a quarter more space. Together that is 9/4 of their size.
         let needed = bytes as u64 * 9 / 4;
         let is_affordable =
             self.spare_bytes.is_none_or(|spare| needed <= spare) || !append.has_committed_entries();
@@ -299,7 +312,8 @@ impl DiskState {
         is_accepted
     }
 
-    /// Reports full disks to the other members. Runs once per tick, and when this disk changes.
+    /// Reports full disks to the other members. Runs once per tick, and when the state of this
+    /// member's disk changes.
     ///
     /// Returns whether this leader must transfer its leadership, because a majority has more room.
     pub fn report(&mut self, cx: &mut Context, voters: &[NodeId]) -> bool {
@@ -321,7 +335,8 @@ impl DiskState {
         let has_report = cx.peers.by_id.values().any(|peer| peer.disk_report.is_some());
         let room =
             if self.is_full() || has_report { self.count_room(cx, voters) } else { Some(own) };
-        // If too few members are active to tell, the last report holds until it expires.
+        // If too few voters respond to determine the majority's room, keep `self.majority` until it
+        // expires.
         let Some(room) = room else { return false };
         self.majority = (room < DiskRoom::Data).then_some(DiskReport { room, reported_at: cx.now });
         if self.majority.is_some() {
@@ -346,9 +361,10 @@ impl DiskState {
     }
 }
 
-/// Removes the entries of an append if a member with a full disk has just received them.
+/// Removes the entries from `message` if they were sent recently and the disk of `to` is full.
 ///
-/// Consensus repeats an append after each heartbeat, and each read round sends a heartbeat.
+/// Otherwise the same entries would be sent very often: consensus repeats an append after each
+/// heartbeat, and each read round sends a heartbeat.
 pub fn limit_repetitions(cx: &mut Context, to: NodeId, message: &mut Message) {
     if let Some(first) = message.first_index()
         && peer_room(cx, to) < DiskRoom::Data

@@ -34,8 +34,8 @@ use crate::state_machine::StateMachine;
 /// The numbers of dropped envelopes, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DroppedEnvelopes {
-    /// The sender is not a member, or the incarnation (the random id of the data directory) of the
-    /// sender or the receiver is not the expected one.
+    /// The sender is not a member, or the sender or the receiver has an unexpected incarnation. An
+    /// incarnation is the random id of a data directory.
     pub identity: u64,
     /// The body cannot be decoded, or this sender may not send it.
     pub malformed: u64,
@@ -43,7 +43,7 @@ pub struct DroppedEnvelopes {
     pub invalid: u64,
 }
 
-/// An accepted message that concerns several components, so that the replica must handle it.
+/// An accepted message that the replica itself must handle, because it concerns several components.
 pub enum ReplicaMessage {
     Hello(Box<Hello>),
     Progress(ProgressReport),
@@ -72,7 +72,9 @@ impl<'a> EnvelopeHandler<'a> {
         Self { cx, machine, disk, reads, consensus, snapshots, admission }
     }
 
-    /// Takes the body out of an envelope, and drops it, handles it or returns it.
+    /// Checks an envelope and handles its body, or returns the body if the replica must handle it.
+    ///
+    /// Invalid envelopes are dropped and counted.
     pub fn handle(&mut self, envelope: &mut Envelope) -> Result<Option<ReplicaMessage>> {
         if !envelope.is_hello() && !self.cx.settings.formats.contains(envelope.format) {
             self.cx.counters.dropped.malformed += 1;
@@ -95,8 +97,8 @@ impl<'a> EnvelopeHandler<'a> {
             _ if !self.admission.is_admitted() => {}
             EnvelopeBody::Progress(report) => return Ok(Some(ReplicaMessage::Progress(report))),
             EnvelopeBody::Crash(report) => return Ok(Some(ReplicaMessage::Crash(report))),
-            // Entries that the disk cannot store now would accumulate in memory. The leader sends
-            // them again, or a snapshot in their place.
+            // Drop appends while the disk is too slow, because their entries would accumulate in
+            // memory. The leader later sends the entries again, or a snapshot instead.
             EnvelopeBody::Raft(message) if message.is_append() && disk.is_overdue() => {}
             EnvelopeBody::Raft(mut message) => {
                 if message.is_append() {
@@ -169,9 +171,10 @@ impl<'a> EnvelopeHandler<'a> {
         Ok(())
     }
 
-    /// Returns whether this node accepts an envelope with this sender and this receiver.
+    /// Returns whether the sender and the receiver named in `envelope` are acceptable.
     fn check_identities(&mut self, envelope: &Envelope) -> bool {
-        // This node may have become another member since the envelope arrived.
+        // Check the receiver again, because this node may have taken a new member id since the
+        // envelope arrived.
         let own = self.cx.identity.node;
         let peers = &mut self.cx.peers;
         if envelope.is_hello() {

@@ -78,12 +78,13 @@ pub struct RetainedLog {
     pub base: Index,
     /// The index of the newest snapshot.
     pub snapshot_index: Index,
-    /// The number of outgoing snapshot transfers. Each retains the entries after its snapshot.
+    /// The number of outgoing snapshot transfers. Each transfer keeps the entries after its
+    /// snapshot in memory.
     pub outgoing_transfers: usize,
-    /// A snapshot is being written or received, or the last one failed recently. No snapshot is
-    /// started meanwhile.
+    /// Whether a snapshot is being written or received, or the last snapshot failed recently. No
+    /// new snapshot starts while this is true.
     pub is_snapshot_in_progress: bool,
-    /// The maximum number of entries that are retained before a snapshot.
+    /// The maximum number of log entries that precede a snapshot and are still retained.
     pub max_catchup_entries: u64,
     /// Bytes of log entries since the last snapshot was started.
     pub log_bytes: u64,
@@ -99,12 +100,12 @@ pub struct CoreInspector<'a> {
 }
 
 impl<'a> CoreInspector<'a> {
-    /// Returns the last committed entry that this member knows `id` to have acknowledged.
+    /// Returns the last committed entry that member `id` is known to have acknowledged.
     pub fn acknowledged_by(&self, id: NodeId) -> Index {
         self.serving.cx.peers.by_id.get(&id).map(|peer| peer.acknowledged.0).unwrap_or_default()
     }
 
-    /// Returns the newest view that this member believes.
+    /// Returns the newest view (list of members) that this member has accepted.
     pub fn known_view(&self) -> &'a ClusterView {
         &self.serving.cx.peers.view
     }
@@ -113,7 +114,7 @@ impl<'a> CoreInspector<'a> {
         self.serving.cx.identity.boot
     }
 
-    /// Returns whether the node speaks as the member in its data directory.
+    /// Returns whether the node runs a replica, and so acts as the member in its data directory.
     pub fn is_member(&self) -> bool {
         self.replica.is_some()
     }
@@ -158,7 +159,8 @@ impl<'a> CoreInspector<'a> {
             base: consensus.inspect_log().base.index,
             snapshot_index: snapshots.index(),
             outgoing_transfers: snapshots.outgoing.len(),
-            // The end of the pause after a failure is noticed at the next tick.
+            // Snapshots pause until `retry_at` after a failure. Allow one more tick, because the
+            // member notices the end of the pause only at a tick.
             is_snapshot_in_progress: snapshots.is_busy(cx)
                 || cx.now < snapshots.retry_at.after(cx.settings.tick),
             max_catchup_entries: cx.settings.snapshot_catchup_entries,
@@ -215,14 +217,15 @@ impl<'a> CoreInspector<'a> {
         let cx = &self.serving.cx;
         let response_bytes = replica.client_responses.bytes();
         let members = cx.peers.others().len() + 1;
-        // An iteration must leave none of these.
+        // These queues must be empty at the end of each iteration.
         let unprocessed =
             proposals.forwarded.payloads.len() + effects.len() + snapshots.results.len();
         let max_reads = MAX_READS_PER_MEMBER * (MAX_STRANGERS + members);
         let sizes = [
             ("outgoing snapshot transfers", snapshots.outgoing.len(), members),
-            // An iteration applies no further entry after `max_changes` changes, but its last entry
-            // can make up to `max_changes` more. Each of these can be the transition of a job.
+            // An iteration starts no further entry after `max_changes` changes, but its last entry
+            // can make up to `max_changes` more. The limit is doubled again because each change can
+            // be a job's state transition.
             ("changes in one iteration", apply_queue.work_done, cx.settings.max_changes * 4 + 1),
             ("unprocessed effects", unprocessed, 0),
             ("reads for other members", snapshots.reading.len(), max_reads),
@@ -234,7 +237,8 @@ impl<'a> CoreInspector<'a> {
             out.push(BoundedSize::new("chunks being read", reads, MAX_PENDING_READS as usize));
             let name = "unacknowledged bytes of a snapshot";
             let value = outgoing.unacked_bytes();
-            // The window has four chunks, and each takes at most a quarter of an envelope.
+            // At most four chunks are unacknowledged, and each takes at most a quarter of an
+            // envelope.
             let limit = cx.settings.max_message_bytes as u64;
             out.push(BoundedSize { name, value, limit });
         }

@@ -31,7 +31,7 @@ struct KnownLeader {
 }
 
 impl LeaderHistory {
-    /// Returns the leader of `term`, even if this member has forgotten it since.
+    /// Returns the leader of `term`, even if this member no longer knows a current leader.
     pub fn leader_of(&self, term: Term) -> Option<NodeId> {
         self.last.filter(|last| last.term == term).map(|last| last.id)
     }
@@ -54,7 +54,8 @@ impl LeaderHistory {
         is_missing
     }
 
-    /// Reports a new leader, a new term of the same leader, or the return of a missing leader.
+    /// Records the leader, and logs it if the leader or term is new, or if a missing leader is
+    /// back.
     pub fn on_role_changed(&mut self, cx: &Context) {
         let Some(id) = cx.role.leader else { return };
         let term = cx.role.term;
@@ -110,8 +111,8 @@ impl<'a> LeadershipHandler<'a> {
         } else if let Err(error) = self.consensus.transfer_leadership(to) {
             cx.respond(request_id, Response::Failed(error));
         } else {
-            // Consensus cancels the transfer after one election timeout. An election that the
-            // target has started by then needs a little more time.
+            // Wait for at most two election timeouts. Consensus cancels the transfer after one, but
+            // the target may have started an election by then, which needs a little more time.
             let deadline = deadline.min(cx.now.after(cx.settings.election * 2));
             cx.add_deadline(deadline);
             *self.transfer = Some(LeadershipTransfer { request_id, to, deadline });
@@ -152,24 +153,27 @@ impl<'a> LeadershipHandler<'a> {
     }
 }
 
-/// Fails the request for a transfer on a node that does not lead.
+/// Fails a request for a leadership transfer, because this node is not the leader.
 pub fn refuse_transfer(cx: &mut Context, request_id: RequestId) {
     let leader = cx.role.leader.map_or("none".to_owned(), |id| id.to_string());
     let text = format!("only the leader can transfer the leadership (leader: {leader})");
     cx.fail(request_id, ErrorKind::Unavailable, text);
 }
 
-/// Transfers the leadership to the best other member, if this member leads and there is one.
+/// Transfers the leadership to the best successor.
+///
+/// Does nothing if this member does not lead, or if there is no successor.
 pub fn resign(cx: &Context, machine: &StateMachine, consensus: &mut Consensus) {
     if let Some(to) = successor(cx, machine, consensus) {
-        // If the transfer cannot start, this member remains the leader, as without a successor.
+        // Ignore an error: this member then remains the leader, just as if there were no successor.
         let _ = consensus.transfer_leadership(to);
     }
 }
 
-/// Returns the most up-to-date active voter that is not closing, if possible with room on its disk.
+/// Returns the best next leader among the active voters that are not closing.
 ///
-/// `None` if this member does not lead.
+/// Prefers more room on the disk, and then the more up-to-date log. Returns `None` if this member
+/// does not lead.
 pub fn successor(cx: &Context, machine: &StateMachine, consensus: &Consensus) -> Option<NodeId> {
     let stays = |id| machine.members().get(id).is_some_and(|member| !member.candidacy.is_closing);
     let peers = consensus.status().peers.into_iter();

@@ -36,12 +36,14 @@ use crate::base::ids::Term;
 use crate::base::time::Instant;
 use crate::state_machine::TickDemand;
 
-/// The interval of periodic ticks, in election timeouts.
+/// The interval between periodic ticks, in election timeouts. A tick is a log entry that advances
+/// the lease clock.
 ///
 /// A new leader may miss up to this much time after the last tick.
 const TICK_INTERVAL: u32 = 10;
 
-/// The maximum time in one tick, in election timeouts: enough for an interval and an election.
+/// The most that one tick may advance the lease clock, in election timeouts. It covers one
+/// `TICK_INTERVAL` and an election.
 const MAX_TICK_ADVANCE: u32 = 2 * TICK_INTERVAL;
 
 /// The state that decides when to propose a tick. See the module documentation.
@@ -50,9 +52,10 @@ pub struct LeaseTicker {
     election: Duration,
     /// When the last tick was applied on this member, or the state was opened or replaced.
     applied_at: Instant,
-    /// Set while this member leads and has applied an entry of its term.
+    /// The leader's view of the lease clock. `Some` only while this member leads and has applied an
+    /// entry of its own term.
     leader_clock: Option<LeaderClock>,
-    /// The earliest time of the next periodic tick, after the log has rejected one.
+    /// When periodic ticks may be proposed again, after the log has rejected a proposal.
     retry_at: Instant,
 }
 
@@ -72,7 +75,7 @@ impl LeaseTicker {
         Self { election, applied_at: now, leader_clock: None, retry_at: Instant::default() }
     }
 
-    /// Records that a tick of a term was applied on this member.
+    /// Records that this member has applied a tick entry that was proposed in `term`.
     pub fn on_applied(&mut self, now: Instant, term: Term) {
         self.applied_at = now;
         if let Some(leader_clock) = self.leader_clock.as_mut().filter(|clock| clock.term == term) {
@@ -81,7 +84,7 @@ impl LeaseTicker {
         }
     }
 
-    /// Measures from `now` after the state was replaced: the time of the last tick is unknown.
+    /// Treats `now` as the time of the last tick, because a snapshot does not contain that time.
     pub fn on_state_replaced(&mut self, now: Instant) {
         self.applied_at = now;
     }
@@ -100,7 +103,7 @@ impl LeaseTicker {
         }
     }
 
-    /// Returns the milliseconds of the tick to propose before a batch of entries.
+    /// Returns how many milliseconds to advance the lease clock before the next batch of entries.
     ///
     /// `None` if no tick is due and the batch does not read the clock, or if this member
     /// may not propose ticks.
@@ -129,8 +132,8 @@ impl LeaseTicker {
                 leader_clock.at.after(remaining).min(periodic)
             })
         } else {
-            // The first tick of a term is due at once: it starts the TTL of the leases that were
-            // granted or renewed in this term before it.
+            // The first tick of a term is due at once. Leases may already have been granted or
+            // renewed in this term, and this tick starts their TTL.
             leader_clock.at
         };
         Some(at.max(self.retry_at))
@@ -144,8 +147,8 @@ impl LeaseTicker {
     pub fn on_proposed(&mut self, now: Instant, advance: u64) {
         let max_advance = self.max_advance();
         let Some(leader_clock) = &mut self.leader_clock else { return };
-        // A fraction of a millisecond counts for the next tick. Time above the maximum never
-        // counts.
+        // Advance `at` by whole milliseconds, so that the remaining fraction goes into the next
+        // tick. If the advance was capped, skip to `now`, so that the excess time is never counted.
         let is_capped = now.since(leader_clock.at) > max_advance;
         leader_clock.at =
             if is_capped { now } else { leader_clock.at.after(Duration::from_millis(advance)) };
@@ -159,7 +162,8 @@ impl LeaseTicker {
         self.retry_at = retry_at;
     }
 
-    /// Returns the milliseconds since the last applied tick, up to the maximum of one tick.
+    /// Returns the milliseconds since the last applied tick, capped at the maximum advance of one
+    /// tick.
     pub fn millis_since_applied(&self, now: Instant) -> u64 {
         millis(now.since(self.applied_at).min(self.max_advance()))
     }

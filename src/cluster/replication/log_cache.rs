@@ -10,11 +10,11 @@
 //! - **In a snapshot** (`snapshots/mod.rs`). This limits the size while a member is down and writes
 //!   continue.
 //!
-//! Snapshots alone are not enough, because a quiet member takes none, and would keep its entries
-//! forever. The age of an entry counts, not the time since the last write, because a cluster with
-//! leases always writes. With a small fixed limit instead, a member that pauses for a second under
-//! load would need a snapshot, and would lag by more than the limit again after installing it.
-//! Reading old entries from the disk would need an index of the log files.
+//! The alternatives have drawbacks. Snapshots alone are not enough, because a quiet member takes
+//! none, and would keep its entries forever. Waiting for a pause in the writes does not work,
+//! because a cluster with leases always writes. With a small fixed size limit, a member that pauses
+//! for a second under load would need a snapshot, and would lag by more than the limit again after
+//! installing it. Reading old entries from the disk would need an index of the log files.
 
 use std::time::Duration;
 
@@ -30,20 +30,22 @@ use crate::base::vec_map::VecMap;
 use crate::cluster::consensus::Consensus;
 use crate::state_machine::StateMachine;
 
-/// The length of a period, in election timeouts. A member that restarts within this time catches up
-/// from the log.
+/// The length of a period, in election timeouts. Old entries are discarded at the end of each
+/// period. A member that restarts within this time catches up from the log, without a snapshot.
 const PERIOD_ELECTIONS: u32 = 15;
 
-/// The longest period. Old entries are discarded after at most two periods.
+/// The upper limit for the length of a period. Old entries are discarded after at most two periods.
 const MAX_PERIOD: Duration = Duration::from_secs(15);
 
-/// The size of the old entries that always stay, unless `snapshot_log_bytes` is small.
+/// How many bytes of the newest entries stay in memory regardless of their age. A small
+/// `snapshot_log_bytes` lowers this limit.
 const KEPT_BYTES: u64 = 8 << 20;
 
-/// The maximum size of replicated entries that are freed at once, in the event loop.
+/// The maximum number of bytes that the event loop frees in one step. This applies when it discards
+/// the entries that every member already has.
 const PART_BYTES: u64 = 1 << 20;
 
-/// The number of items for which a queue keeps its memory after a burst.
+/// The capacity to which a queue shrinks after a burst, in items.
 pub(super) const KEPT_QUEUE_ITEMS: usize = 1_024;
 
 /// What this member has observed in the current period. See the module documentation.
@@ -54,13 +56,17 @@ pub struct LogCache {
     applied: Index,
     /// What each other member had acknowledged at the start of the period.
     acknowledged: VecMap<NodeId, Index>,
-    /// Whether a member has waited for a snapshot in this period. It needs all entries after that
-    /// snapshot, but acknowledges nothing until it has installed it.
+    /// Whether another member has waited for a snapshot in this period. If so, no old entries are
+    /// discarded: that member needs all entries after the snapshot, but shows no progress until it
+    /// has installed the snapshot.
     is_snapshot_awaited: bool,
 }
 
 impl LogCache {
-    /// Starts the next period. Returns the last old entry that no progressing member still needs.
+    /// Starts the next period, and returns the index up to which entries may be discarded.
+    ///
+    /// Those entries were applied before the start of the period that is now ending. Every member
+    /// that made progress during that period has acknowledged them.
     fn next_period(&mut self, applied: Index, acknowledged: VecMap<NodeId, Index>) -> Index {
         let progressing =
             acknowledged.iter().filter(|(id, index)| self.acknowledged.get(id) != Some(index));
@@ -71,7 +77,7 @@ impl LogCache {
         if is_snapshot_awaited { Index::default() } else { old }
     }
 
-    /// Returns the size of the old entries that stay.
+    /// Returns how many bytes of the newest entries stay in memory regardless of their age.
     fn kept_bytes(settings: &ReplicaSettings) -> u64 {
         KEPT_BYTES.min(settings.snapshot_log_bytes / 4)
     }
@@ -93,14 +99,16 @@ impl<'a> LogCacheHandler<'a> {
         Self { cx, machine, log_cache, consensus, snapshots }
     }
 
-    /// Discards some of the entries that all members have. Runs in every iteration.
+    /// Discards some of the entries that every member already has. Runs in iterations with
+    /// `DueWork::All`.
     pub fn discard_replicated(&mut self) {
         let reported = self.acknowledged_by_others().map(|(_, index)| index).min();
         let part_bytes = PART_BYTES.min(self.cx.settings.snapshot_log_bytes / 32);
         self.consensus.discard_replicated(reported.unwrap_or_default(), part_bytes);
     }
 
-    /// Discards old entries if a period has ended, and returns whether it has. Runs once per tick.
+    /// Discards old entries if a period has ended, and returns true in that case. Runs once per
+    /// tick.
     pub fn discard_old(&mut self) -> bool {
         self.log_cache.is_snapshot_awaited |=
             self.snapshots.is_requested || !self.snapshots.outgoing.is_empty();
@@ -112,8 +120,9 @@ impl<'a> LogCacheHandler<'a> {
         let acknowledged = self.acknowledged_by_others().collect();
         let old = self.log_cache.next_period(self.machine.applied().0, acknowledged);
 
-        // A member without room for these entries may have room for a snapshot after a deletion. So
-        // keep no old entries while a disk is full.
+        // Keep no old entries while any member's disk is full, so that a lagging member receives a
+        // snapshot instead. After a deletion, that member may have room for a snapshot but not for
+        // the entries.
         let is_full = |id: &NodeId| peer_room(self.cx, *id) < DiskRoom::Data;
         let is_any_full = self.cx.peers.by_id.keys().any(is_full);
         let kept_bytes = if is_any_full { 0 } else { LogCache::kept_bytes(&self.cx.settings) };

@@ -25,10 +25,10 @@
 //! The replica also owns the components of two sibling modules: `cluster/consensus/` drives the
 //! `raft` crate, and `cluster/members/` admits this node and changes the members.
 //!
-//! Each component owns its state. All of them write their outputs into the one queue of the shared
+//! Each component owns its state. All components write their outputs into one queue in the shared
 //! [`Context`], which also contains the settings, the time, the role and the peers. Work that spans
-//! several components has a handler, which borrows only the ones that it needs. `Replica` passes
-//! inputs and results from one component or handler to another.
+//! several components is done by a handler struct, which borrows only the components that it needs.
+//! `Replica` passes inputs and results from one component or handler to another.
 //!
 //! Invariants:
 //! * A write gets its response only after the entry was applied and published on this member. An

@@ -32,13 +32,16 @@ use crate::config::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES};
 use crate::state_machine::Membership;
 use crate::transport::Peer;
 
-/// The maximum number of nodes outside the view that this member lists at the same time.
+/// The maximum number of strangers in the peer list. A stranger is a node that is not a member, as
+/// far as this member knows.
 pub const MAX_STRANGERS: usize = 8;
 
-/// For how many ticks the envelopes of a newly listed node do not count.
+/// For how many ticks this member distrusts the envelopes of a node that was just added to the peer
+/// list.
 ///
-/// The transport may have accepted them while it did not know the node, so any other node can have
-/// sent them. The first tick can be in the iteration that lists the node, but the second cannot.
+/// The transport may have accepted such envelopes before it knew the node, so their sender may be
+/// forged. One tick is not enough, because the first tick can occur in the same iteration that adds
+/// the node.
 const UNVERIFIED_TICKS: u8 = 2;
 
 /// The size of the largest message that any member sends, in bytes, with space for its headers.
@@ -52,7 +55,8 @@ pub const MAX_INCOMPLETE_MESSAGES: usize = 1_024;
 pub struct PeerInfo {
     pub name: String,
     pub address: String,
-    /// The data directory that the member is bound to.
+    /// The random id of the member's data directory. `None` until the member is bound to a
+    /// directory.
     pub incarnation: Option<Incarnation>,
     /// For a stranger, the time at which this member forgets it again.
     forget_at: Option<Instant>,
@@ -62,14 +66,17 @@ pub struct PeerInfo {
     pub last_hello: Option<LastHello>,
     /// When the last envelope of the member arrived, not counting hellos.
     pub last_heard: Option<Instant>,
-    /// The last committed entry that the member is known to have acknowledged.
+    /// The index and term of the last committed entry that the member is known to have
+    /// acknowledged.
     pub acknowledged: (Index, Term),
-    /// For how long leaders have not heard from the member. Each leader adds its own ticks, and
-    /// reports the sum, so that the next leader continues it.
+    /// The time since any leader last heard from the member. The current leader increases it at
+    /// each tick and reports it to the followers, so that the next leader continues from that
+    /// total.
     pub absence: Duration,
-    /// The size of the largest envelope that the member accepts, in bytes, from its last envelope.
+    /// The size of the largest envelope that the member accepts, in bytes. The member states this
+    /// limit in each envelope.
     max_envelope_bytes: usize,
-    /// The messages from the member of which only some pieces have arrived.
+    /// The member's large messages that have arrived only in part.
     pub incoming: IncomingMessages,
     /// The number of ticks since this leader last saw a response.
     silent_ticks: u32,
@@ -94,7 +101,8 @@ pub struct LastHello {
     pub boot_count: u32,
 }
 
-/// The last append that this leader has sent to a member while the disk of that member was full.
+/// The last append that this leader sent to a member whose disk was full. The leader uses it to
+/// limit how often it repeats the append.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LastAppend {
     pub first_index: u64,
@@ -108,7 +116,8 @@ impl PeerInfo {
 
     /// Returns for how long the member has not responded, if this leader counts it as lost.
     ///
-    /// A member that cannot receive still sends envelopes, so its `absence` alone is not enough.
+    /// `absence` alone is not enough, because any envelope resets it, and a member that cannot
+    /// receive messages still sends envelopes. So `silent_ticks` counts too.
     pub fn lost_for(&self, tick: Duration) -> Option<Duration> {
         self.is_lost.then(|| self.absence.max(tick.saturating_mul(self.silent_ticks)))
     }
@@ -123,30 +132,33 @@ impl PeerInfo {
 #[derive(Debug)]
 pub struct Peers {
     pub address: EnvelopeAddress,
-    /// The members in the state of this member and in `view`, and some strangers.
+    /// All members listed in the local state machine or in `view`, and some strangers (nodes that
+    /// are not members).
     pub by_id: VecMap<NodeId, PeerInfo>,
-    /// The newest view that this member has seen. It may be newer than its own state.
+    /// The newest view that this member has seen. The view may be newer than the local state
+    /// machine.
     pub view: ClusterView,
     pub trial: Option<TrialRoute>,
-    /// The number of trials. See [`Hello::round`](crate::cluster::members::Hello::round).
+    /// How often this member has tried a new address of another member (see `trial`). See
+    /// [`Hello::round`](crate::cluster::members::Hello::round).
     pub trial_count: u64,
-    /// `None` until the transport has received its first list.
+    /// The peer list that was last passed to the transport, or `None` before the first list.
     published: Option<PublishedPeers>,
     /// The number of messages that were cut into pieces.
     cut_count: u64,
 }
 
-/// The new address at which this leader is trying to reach a member that moves.
+/// A member's new address, which this leader is testing for reachability.
 #[derive(Debug)]
 pub struct TrialRoute {
     pub member: NodeId,
     pub address: String,
 }
 
-/// The list that the transport has last received.
+/// The peer list that was last passed to the transport.
 #[derive(Debug, Default, PartialEq)]
 struct PublishedPeers {
-    /// The id of this member at that time.
+    /// This member's id when the list was passed.
     own_id: NodeId,
     others: Vec<Peer>,
 }
@@ -164,13 +176,14 @@ impl Peers {
         }
     }
 
-    /// Returns the peers of a member that begins while the transport is already running.
+    /// Creates the peer list for a node that becomes a new member while its transport is running.
     pub fn of_new_member(address: EnvelopeAddress, view: ClusterView) -> Self {
-        // No member has the id 0, so the transport receives the next list in any case.
+        // The default `own_id` is 0, which no member has. So the next `publish` always sees a
+        // change, and passes the list to the transport.
         Self { published: Some(PublishedPeers::default()), ..Self::new(address, view) }
     }
 
-    /// Adopts the members of the state machine, and those of a newer view.
+    /// Updates `by_id` from the state machine's `members`, and from `self.view` if that is newer.
     pub fn update(&mut self, members: &Membership) {
         let own = members.view();
         if own.version >= self.view.version && !own.members.is_empty() {
@@ -180,11 +193,12 @@ impl Peers {
         self.by_id.retain(|id, peer| {
             peer.forget_at.is_some() || own.get(*id).or(view.get(*id)).is_some()
         });
-        // Members that only the older list contains may still be needed for an election.
+        // Keep the members that are in the state machine but not in the newer view. An election may
+        // still need them.
         let only_own = own.members.iter().filter(|member| view.get(member.id).is_none());
         for member in only_own.chain(&view.members) {
-            // The transport has the first list before it delivers anything, so the members in that
-            // list are verified at once.
+            // The transport receives its first peer list before it delivers any envelope, so the
+            // members in that list count as verified at once.
             let unverified_ticks = if self.published.is_some() { UNVERIFIED_TICKS } else { 0 };
             let new = || PeerInfo { unverified_ticks, ..PeerInfo::default() };
             let peer = self.by_id.get_or_insert_with(member.id, new);
@@ -211,7 +225,10 @@ impl Peers {
         }
     }
 
-    /// Returns whether the view from a stranger is a later view of this cluster.
+    /// Returns whether `offered`, a view from a non-member, contains this cluster's newest known
+    /// secret.
+    ///
+    /// Such a view is a later view of this cluster.
     pub fn is_genuine_offer(&self, offered: &ClusterView) -> bool {
         self.view.secrets.last().is_some_and(|secret| offered.secrets.contains(secret))
     }
@@ -229,7 +246,7 @@ impl Peers {
         view
     }
 
-    /// Lists a node that is not a member until `forget_at`, unless there are too many.
+    /// Adds a stranger to the peer list until `forget_at`, unless the list has too many strangers.
     pub fn add_stranger(&mut self, Peer { id, name, address }: Peer, forget_at: Instant) {
         let count = self.by_id.values().filter(|peer| peer.forget_at.is_some()).count();
         let forget_at = Some(forget_at);
@@ -244,7 +261,7 @@ impl Peers {
         }
     }
 
-    /// Counts a tick, and forgets expired strangers and detours. Returns whether there were any.
+    /// Counts a tick, and forgets expired strangers and detours. Returns whether any has expired.
     pub fn expire_routes(&mut self, now: Instant) -> bool {
         let mut has_expired = false;
         self.by_id.retain(|_, peer| {
@@ -271,12 +288,15 @@ impl Peers {
         }
     }
 
-    /// Returns whether `peer` is this member, or the member that this one replaces in place.
+    /// Returns whether `peer` has this member's name and address.
+    ///
+    /// Then `peer` is this member or its predecessor.
     fn leads_back(&self, peer: &PeerInfo) -> bool {
         self.by_id.get(&self.address.node).is_some_and(|own| own.is_at(&peer.name, &peer.address))
     }
 
-    /// Returns whether the transport has checked that the envelopes of `id` are from that node.
+    /// Returns whether the transport has checked that envelopes with the sender `id` come from that
+    /// node.
     pub fn is_verified(&self, id: NodeId) -> bool {
         self.by_id.get(&id).is_some_and(|peer| peer.unverified_ticks == 0 && !self.leads_back(peer))
     }
@@ -294,7 +314,8 @@ impl Peers {
         self.by_id.get(&id).is_some_and(|peer| peer.is_lost)
     }
 
-    /// Returns the name of a member, its address if it has none, or "" if it has left.
+    /// Returns a member's name, or its address if it has no name. Returns "" if the member has
+    /// left.
     pub fn name(&self, id: NodeId) -> String {
         let Some(peer) = self.by_id.get(&id) else { return String::new() };
         if peer.name.is_empty() { peer.address.clone() } else { peer.name.clone() }
@@ -306,9 +327,10 @@ impl Peers {
         others.copied().filter(|id| self.is_member(*id)).collect()
     }
 
-    /// Returns whether the envelope is from a member, with the expected incarnations of both sides.
+    /// Returns whether a known member sent `envelope`, and both incarnations in it are as expected.
     ///
-    /// A member with another incarnation has lost its disk, and could vote twice in one term.
+    /// An incarnation is the random id of a data directory. A member with an unexpected incarnation
+    /// has lost its disk, and could vote twice in one term.
     pub fn check_sender(&mut self, envelope: &Envelope, now: Instant) -> bool {
         let is_verified = self.is_verified(envelope.from);
         let Some(peer) = self.by_id.get_mut(&envelope.from) else { return false };
@@ -324,7 +346,8 @@ impl Peers {
         true
     }
 
-    /// Adds a piece from a member. If its message is complete, returns the kind and the body.
+    /// Adds a piece from a member. Returns the kind and the body of the message once it is
+    /// complete.
     pub fn add_piece(
         &mut self,
         from: NodeId,
@@ -334,7 +357,7 @@ impl Peers {
         self.by_id.get_mut(&from)?.incoming.add(piece, now)
     }
 
-    /// Discards the messages of which no piece has arrived for `timeout`.
+    /// Discards each incomplete message that has received no new piece for `timeout`.
     pub fn expire_pieces(&mut self, now: Instant, timeout: Duration) {
         for peer in self.by_id.values_mut() {
             peer.incoming.expire(now, timeout);
@@ -351,7 +374,7 @@ impl Peers {
     pub fn send(&mut self, to: NodeId, body: &EnvelopeBody, out: &mut VecDeque<Output>) {
         let incarnation = self.by_id.get(&to).and_then(|peer| peer.incarnation);
         if incarnation.is_none() && !matches!(body, EnvelopeBody::Hello(_)) {
-            // An invited member accepts nothing else before it is bound to its data directory.
+            // An invited member accepts only hellos until it is bound to its data directory.
             return;
         }
         let incarnation = incarnation.unwrap_or_default();
@@ -371,10 +394,11 @@ impl Peers {
         self.cut_count = self.cut_count.wrapping_add(1);
     }
 
-    /// Counts a tick of this leader, in which the member `id` was active or not.
+    /// Records on the leader whether member `id` has responded during the last tick.
     ///
-    /// Returns whether the member was lost or came back. Ticks are counted instead of time, because
-    /// a process that was paused has not yet processed the responses that arrived meanwhile.
+    /// Returns whether `is_lost` has changed. Silence is measured in ticks instead of time: after a
+    /// pause of this process, much time has passed, but the responses that arrived meanwhile are
+    /// not processed yet.
     pub fn count_tick(&mut self, id: NodeId, is_active: bool, max_silent: u32) -> bool {
         let Some(peer) = self.by_id.get_mut(&id) else { return false };
         peer.silent_ticks = if is_active { 0 } else { peer.silent_ticks.saturating_add(1) };
@@ -396,9 +420,10 @@ impl Peers {
 
 /// Cuts an encoded message into pieces that fit into envelopes of `max_envelope_bytes`.
 ///
-/// `key` distinguishes messages of this kind that differ only in their first piece. The first piece
-/// is not part of the hash, because the start of a message can change when it is repeated, for
-/// example its commit index. Both attempts then have the same id, and their pieces can be combined.
+/// A hash identifies the pieces of one message. It excludes the first piece, because the start of a
+/// message, such as its commit index, can change when the message is repeated. All attempts thus
+/// have the same hash, and the receiver can combine their pieces. `key` seeds the hash, to tell
+/// apart distinct messages that differ only in their first piece.
 fn cut(
     kind: u8,
     key: u64,
@@ -420,9 +445,9 @@ fn cut(
             bytes: body.slice_ref(bytes),
         })
         .collect();
-    // A queue that is too short for all pieces drops the last ones. Start each attempt at another
-    // piece, so that all of them arrive in the end. Multiples of the golden ratio distribute the
-    // starts evenly.
+    // Start each attempt at a different piece. A send queue that is too short drops the last
+    // pieces, so rotating the order lets every piece arrive eventually. Multiples of the golden
+    // ratio spread the starting points evenly.
     let fraction = attempt.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
     let start = (fraction * pieces.len() as u64) >> 32;
     pieces.rotate_left(usize::try_from(start).expect("the start is the number of a piece"));
@@ -443,7 +468,7 @@ impl IncomingMessage {
     }
 }
 
-/// The incomplete messages from one member. The one with the newest piece is the last.
+/// The incomplete messages from one member, ordered by the arrival of their latest piece.
 ///
 /// Members send messages without waiting for responses, so several can be incomplete. Their total
 /// size is at most [`MAX_LARGE_MESSAGE_BYTES`].

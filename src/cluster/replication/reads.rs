@@ -6,9 +6,9 @@
 //! writes that were acknowledged after it started. The read then waits until its member has applied
 //! the recorded index.
 //!
-//! A follower sends a read-index request to the leader. Each arriving request joins a *new* round.
-//! Therefore an old round never answers a repeated or delayed request, which would allow a stale
-//! read.
+//! A follower sends a read-index request to the leader. The leader puts each arriving request into
+//! a *new* round, even a repeated or delayed request. Answering from an older round would allow a
+//! stale read.
 //!
 //! A confirmed round also shows how recent the local state is: once its index is applied, this
 //! member has every write that was acknowledged before the round started. A read that accepts
@@ -51,7 +51,7 @@ impl ReadWaiter {
 #[derive(Debug)]
 pub struct PendingReadRound {
     id: u64,
-    /// When the round started, or the request was first sent.
+    /// When the round started or the request was first sent.
     started_at: Instant,
     /// When the request was last sent.
     last_sent_at: Instant,
@@ -61,14 +61,15 @@ pub struct PendingReadRound {
 /// The reads that wait for one index to be applied.
 #[derive(Debug, Default)]
 pub struct ConfirmedReads {
-    /// The index covers every write that was acknowledged before this time.
+    /// The index that these reads wait for covers every write that was acknowledged before this
+    /// time.
     current_as_of: Instant,
-    /// Reads of this member's callers, at least one.
+    /// The waiting reads. The list is never empty, and contains only reads of local callers.
     pub waiters: Vec<ReadWaiter>,
 }
 
-/// The number of low bits of a request number that contain a counter. The high bits contain the
-/// boot number.
+/// The width of the counter in the low bits of a read-index request number. The high bits contain
+/// the boot count.
 ///
 /// The counter is large enough for a hundred million requests per second during three hours.
 const REQUEST_BITS: u32 = 40;
@@ -78,12 +79,12 @@ const REQUEST_BITS: u32 = 40;
 pub struct PendingReads {
     /// Reads that wait for the next round.
     pub waiting: Vec<ReadWaiter>,
-    /// The running round (on the leader), or the pending request for one (on a follower).
+    /// On the leader, the running round. On a follower, the unanswered read-index request.
     pub round: Option<PendingReadRound>,
-    /// Confirmed reads that wait for this member to apply their index.
+    /// Confirmed reads that wait until this member has applied the log up to their index.
     pub confirmed: BTreeMap<Index, ConfirmedReads>,
-    /// Every write that was acknowledged before this time is applied here. Zero if no such time is
-    /// known. Never decreases.
+    /// This member has applied every write that was acknowledged before this time. It is zero if no
+    /// such time is known, and it never decreases.
     pub current_as_of: Instant,
     /// The number of the last request to a leader.
     last_request: u64,
@@ -101,7 +102,8 @@ impl PendingReads {
     pub fn push(&mut self, cx: &mut Context, waiter: ReadWaiter) {
         match waiter {
             ReadWaiter::Local { deadline, .. } => cx.add_deadline(deadline),
-            // A member that sends a new request has abandoned its previous one.
+            // Drop the member's previous request. A member that sends a new request no longer waits
+            // for the old response.
             ReadWaiter::Peer { id, .. } => self.waiting.retain(|other| !other.is_of_peer(id)),
         }
         self.waiting.push(waiter);
@@ -131,7 +133,7 @@ impl PendingReads {
         self.round = Some(PendingReadRound { id, started_at: now, last_sent_at: now, waiters });
     }
 
-    /// Handles the confirmation of round or request `id` at `index`.
+    /// Handles the confirmation of the round or request `id`. `index` is the confirmed read index.
     pub fn on_round_confirmed(&mut self, cx: &mut Context, id: u64, index: Index) {
         let Some(round) = self.round.take_if(|round| round.id == id) else { return };
         for waiter in round.waiters {
@@ -148,12 +150,14 @@ impl PendingReads {
         }
     }
 
-    /// Requeues the reads of a round that a change of role, term or leader has cancelled.
+    /// Cancels the running round and requeues its reads, after the role, term or leader has
+    /// changed.
     pub fn requeue_round(&mut self, cx: &mut Context) {
         let Some(round) = self.round.take() else { return };
         cx.counters.read_retries.leader_changed += u64::from(!round.waiters.is_empty());
         for waiter in round.waiters {
-            // Drop the request of a member that has sent a newer one, which is waiting already.
+            // Do not requeue a member's request if a newer request from that member is already
+            // waiting.
             let is_repeated = matches!(waiter, ReadWaiter::Peer { id, .. }
                 if self.waiting.iter().any(|other| other.is_of_peer(id)));
             if !is_repeated {
@@ -162,7 +166,8 @@ impl PendingReads {
         }
     }
 
-    /// Drops the requests of other members. They send new ones to the new leader.
+    /// Drops the read-index requests of other members. Those members will ask the new leader
+    /// instead.
     pub fn drop_peer_requests(&mut self) {
         self.waiting.retain(|waiter| matches!(waiter, ReadWaiter::Local { .. }));
     }
@@ -174,7 +179,7 @@ impl PendingReads {
     pub fn retry_request(&mut self, cx: &mut Context) {
         let now = cx.now;
         let timeout = cx.settings.retry_interval();
-        // On a leader, heartbeats repeat the read round.
+        // Only a follower retries here. A leader's heartbeats already repeat its read round.
         if let Some(leader) = cx.role.leader.filter(|_| !cx.is_leader())
             && let Some(round) = &mut self.round
             && now.since(round.last_sent_at) >= timeout

@@ -6,12 +6,13 @@
 //!   the next snapshot rewrites the file  ◄─  the values are in memory again  ◄─  Records
 //! ```
 //!
-//! A fetched value counts only if it has the length and the CRC in its stub. The values of a
-//! damaged block are not evicted, because memory has the only good copy on this member. If no peer
-//! has a value, its file stays as it is, and the next read or scrub tries again.
+//! A stub is a record that holds its value's length and CRC in place of the value. A fetched value
+//! is accepted only if it matches both. The values of a damaged block are not evicted, because
+//! memory has the only good copy on this member. If no peer has a value, the damaged file stays as
+//! it is, and the next read or scrub tries again.
 //!
-//! Damage that is reported during a repair waits for the next one. Readers and the scrub can
-//! therefore not prolong a repair by reporting the same blocks again and again.
+//! Damage that is reported during a repair waits for the next repair. Readers and the scrub
+//! therefore cannot prolong a repair by reporting the same blocks again and again.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -32,7 +33,7 @@ use crate::error::Error;
 use crate::mvcc::{Mvcc, Position, Record};
 use crate::state_machine::StateMachine;
 
-/// After it has restored this many bytes, a repair pauses until a snapshot has saved them.
+/// A repair pauses after restoring this many bytes, until a snapshot has saved the restored values.
 const MAX_UNSAVED_REPAIR_BYTES: usize = 64 << 20;
 
 /// The progress of the scrub and of repairs. See the module documentation.
@@ -48,30 +49,31 @@ pub struct Repair {
     /// The number of repairs that have ended.
     ended: u64,
     fetch: Option<RepairFetch>,
-    /// The number of the last request. Its highest bit is set, unlike in the requests for the
-    /// records of a snapshot.
+    /// The id of the last `FetchRecords` request. Its highest bit is set, so that it differs from
+    /// the ids that snapshot transfers use for the same message.
     last_request: u64,
-    /// Whether a damaged file can be rewritten when the repair has ended.
+    /// Whether to request a snapshot when the repair ends. The snapshot rewrites the damaged files.
     needs_snapshot: bool,
     /// The size of the values that were restored since a repair has last requested a snapshot.
     unsaved_bytes: usize,
-    /// Whether the repair waits for that snapshot.
+    /// Whether the repair is paused until a snapshot has saved the restored values.
     is_paused: bool,
-    /// Whether a member that may have the only copy has not responded in the current repair.
+    /// Whether a peer has failed to respond during the current repair. That peer may have the only
+    /// good copy of a value.
     has_silent_peer: bool,
-    /// The same for the last ended repair that has restored or lost a value.
+    /// The final value of `has_silent_peer` in the last repair that restored or lost a value.
     had_silent_peer: bool,
     /// The number of values that the current repair has restored.
     restored: u64,
     /// The number of values in the current repair that no peer had.
     lost: u64,
-    /// The number of the last step of the scrub.
+    /// The number of the latest step of the scrub, which is the slow check of all history files.
     scrub_step: u64,
     /// When the last step of the scrub ended. `None` while a step runs.
     scrubbed_at: Option<Instant>,
 }
 
-/// The end of each range of damaged positions, by its start.
+/// Ranges of damaged record positions, as a map from each range's start to its end.
 #[derive(Debug, Default)]
 struct DamagedRanges(BTreeMap<Position, Position>);
 
@@ -86,23 +88,25 @@ impl DamagedRanges {
     }
 }
 
-/// What a node has found and done since it was opened.
+/// Counts the damage found and the values restored since the node was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepairCounts {
     pub damages: u64,
     pub restored_values: u64,
 }
 
-/// The request for the stubs in a range, and the members that can still have their values.
+/// A running fetch of the missing values in one range of positions. It asks one peer at a time.
 #[derive(Debug)]
 struct RepairFetch {
     positions: Range<Position>,
-    /// The members that are left to ask. The current request went to the last of them.
+    /// The members that may still supply the values. The current request went to the last member in
+    /// this list.
     peers: Vec<NodeId>,
     /// The positions in the current request.
     asked: Vec<Position>,
     sent_at: Instant,
-    /// Whether the leader has freed all records that are left, so that its state needs none.
+    /// Whether the leader has responded that it has freed all records that are still missing. The
+    /// leader's state then needs none of them.
     is_freed: bool,
 }
 
@@ -123,18 +127,21 @@ impl Repair {
             had_silent_peer: false,
             restored: 0,
             lost: 0,
-            // A member that restarts often must not check only its first files.
+            // Start the scrub at a step that depends on the boot id. Otherwise a member that
+            // restarts often would only ever check its first files.
             scrub_step: boot.get() % (1 << 31),
             scrubbed_at: Some(now),
         }
     }
 
-    /// Returns how many repairs will have ended when all damage reported so far is handled.
+    /// Returns the value that `ended` will have after the repairs have handled all damage reported
+    /// so far.
     fn awaited(&self) -> u64 {
         self.ended + u64::from(self.is_running) + u64::from(!self.reported.is_empty())
     }
 
-    /// Returns whether waiting cannot help a read that has failed again with this error.
+    /// Returns whether waiting for another repair is useless. `error` is the error of a read that
+    /// was retried and failed again.
     fn is_hopeless(&self, error: &Error) -> bool {
         !self.had_silent_peer && !self.has_silent_peer && !error.is_exhausted()
     }
@@ -155,9 +162,9 @@ impl Repair {
         self.scrubbed_at = Some(now);
     }
 
-    /// Asks the current peer for the stubs that are left in the current range.
+    /// Asks the current peer for the values that are still missing in the fetch's range.
     ///
-    /// Ends the fetch if there is no such stub or no peer.
+    /// Ends the fetch if no value is missing, or if no peer is left to ask.
     fn ask(&mut self, cx: &mut Context, mvcc: &Mvcc) {
         let Some(fetch) = &mut self.fetch else { return };
         let records = mvcc.records_in(&fetch.positions, MAX_FETCHED_RECORDS);
@@ -182,7 +189,8 @@ impl Repair {
         if records.len() == MAX_FETCHED_RECORDS {
             self.damaged.add(cut..end);
         }
-        // The last peer is asked first: the leader, then the members that are not lost.
+        // The repair asks the peers in reverse list order: first the leader, then the members that
+        // respond, and finally the members that count as lost.
         let mut peers = cx.peers.others();
         peers.sort_by_key(|id| (Some(*id) == cx.role.leader, !cx.peers.is_lost(*id)));
         self.fetch = Some(RepairFetch {
@@ -245,18 +253,20 @@ impl<'a> RepairHandler<'a> {
 
     /// Starts the repair of the damage that a read has found.
     pub fn on_read_failed(&mut self, error: &Error) -> AwaitedRepair {
-        // This is the outcome of the last repair, before the failure starts the next one.
+        // Evaluate the last repair first, because `collect_damage` starts the next repair.
         let is_hopeless = self.repair.is_hopeless(error);
         self.collect_damage();
         AwaitedRepair { count: self.repair.awaited(), is_hopeless }
     }
 
-    /// Takes over the damage that other threads have found.
+    /// Collects the damage that other threads have found in the history files, and starts repairing
+    /// it.
     fn collect_damage(&mut self) {
         let Some(damage) = self.machine.mvcc().files().map(|files| files.take_damage()) else {
             return;
         };
-        // The files of a former member are set aside, and need no repair.
+        // Skip the repair if the files belong to a previous member on this node. Such files are set
+        // aside.
         if !self.snapshots.has_own_files(self.cx, self.machine) {
             return;
         }
@@ -339,7 +349,8 @@ impl<'a> RepairHandler<'a> {
         repair.restored += restored;
         repair.needs_snapshot |= restored > 0;
 
-        // A response can end early because of its size. Only then is the same peer asked again.
+        // Move on to the next peer, unless this response restored values and was cut short by the
+        // size limit. In that case, ask the same peer for the rest.
         if restored == 0 || answered == fetch.asked.len() {
             fetch.peers.pop();
         }

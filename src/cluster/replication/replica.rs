@@ -33,16 +33,18 @@ use crate::requests::WriteOwner;
 /// The maximum size of the entries that are applied in one batch, in bytes.
 const MAX_APPLY_BYTES: u64 = 8 << 20;
 
-/// What the directory of a member contains in addition to its state.
+/// The Raft log and related data, as read from a member's data directory. The state machine is not
+/// included.
 #[derive(Debug, Default)]
 pub struct StoredLog {
     pub hard_state: HardState,
-    /// The position and the configuration of the state. Empty for a member that joins (R12).
+    /// The log position and the Raft configuration of the stored state machine. Empty for a member
+    /// that is joining (R12).
     pub metadata: SnapshotMetadata,
-    /// The entries after that position.
+    /// The log entries after the position in `metadata`.
     pub entries: Vec<Entry>,
     pub snapshot: Option<SnapshotFile>,
-    /// The size of the entries between the snapshot and the state.
+    /// The size of the entries after `snapshot` that the state machine has already applied.
     pub applied_bytes: u64,
 }
 
@@ -122,7 +124,8 @@ impl Replica {
         while !self.apply_queue.is_empty() {
             self.apply_queue.start_iteration();
             if serving.values.entry.is_some() {
-                // No other thread runs yet, so this one reads the values.
+                // The next entry needs values from the disk. No other thread runs yet, so read the
+                // values on this thread.
                 serving.values.cancel_entry();
                 let entry = self.apply_queue.next(serving.cx.settings.max_changes);
                 match serving.machine.read_values(entry.expect("an entry waits")) {
@@ -138,10 +141,10 @@ impl Replica {
         Ok(())
     }
 
-    /// Leaves consensus. Messages that are ready still leave, but no further entry is applied.
+    /// Stops taking part in consensus. Sends the ready messages, but applies no further entry.
     pub fn end(mut self, serving: &mut ServingState) -> Result<()> {
-        // The `raft` crate holds back the messages of a follower, so take the messages of a leader
-        // before it steps down.
+        // Collect the outgoing messages before stepping down. Afterwards this member is a follower,
+        // and the `raft` crate holds back a follower's messages.
         self.consensus.drain(&mut self.effects)?;
         self.effects.retain(|effect| matches!(effect, ConsensusEffect::Send { .. }));
         self.execute_effects(serving)?;
@@ -158,7 +161,9 @@ impl Replica {
     pub fn delays_close(&self, serving: &ServingState) -> bool {
         let cx = &serving.cx;
         let members = serving.machine.members();
-        // A transport drops its queues when it closes, and the others may wait for the last commit.
+        // The transport drops unsent messages when it closes. A closing leader therefore delays the
+        // close until it has reported its last commit. The other members may be waiting for that
+        // commit.
         let owes_commit = cx.is_leader()
             && members.get(cx.identity.node).is_some_and(|own| own.candidacy.is_closing)
             && !self.health.has_reported(cx, members);
@@ -224,8 +229,8 @@ impl Replica {
             ReplicaMessage::Forward(writes) => {
                 WriteHandler::new(serving, self).accept_forwarded(&envelope, writes);
             }
-            // Send no records from the state of a former member. That member may have been replaced
-            // because its state was wrong.
+            // Ignore the request if the state still belongs to this node's earlier member identity.
+            // That member may have been replaced because its state was wrong.
             ReplicaMessage::FetchRecords { .. } if !serving.cx.owns(&serving.machine) => {}
             ReplicaMessage::FetchRecords { request, positions } => {
                 let mvcc = serving.machine.mvcc();
@@ -263,7 +268,7 @@ impl Replica {
 
     // ---- an iteration
 
-    /// Applies the entries that the last iteration has left.
+    /// Applies the committed entries that the previous iteration left unapplied.
     pub fn start_iteration(&mut self, serving: &mut ServingState) -> Result<()> {
         self.apply_queue.start_iteration();
         self.apply_committed(serving)
@@ -282,7 +287,8 @@ impl Replica {
             serving.writes.expire_attempts(&serving.cx);
             serving.reads.retry_request(&mut serving.cx);
         } else if serving.disk.is_stalled(&serving.cx) {
-            // A leader with a hanging disk applies nothing, but its heartbeats prevent an election.
+            // Hand over the leadership. A leader with a hanging disk applies nothing, and its
+            // heartbeats would keep the other members from electing a new leader.
             resign(&serving.cx, &serving.machine, &mut self.consensus);
         }
 
@@ -314,12 +320,13 @@ impl Replica {
         retention.report_quota(cx, machine.mvcc());
     }
 
-    /// Fails the requests to this member whose deadline has passed.
+    /// Fails the pending leadership transfer if its deadline has passed.
     pub fn expire(&mut self, serving: &mut ServingState) {
         LeadershipHandler::new(serving, self).expire();
     }
 
-    /// Passes the pending requests to consensus, and executes its effects until none is left.
+    /// Passes the pending requests to consensus, and executes the resulting effects until none is
+    /// left.
     pub fn advance(&mut self, serving: &mut ServingState) -> Result<()> {
         if serving.cx.due == DueWork::All {
             LogCacheHandler::new(serving, self).discard_replicated();
@@ -348,7 +355,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Continues the transfers of snapshots, the changes of the members, and the lease clock.
+    /// Advances snapshot transfers, admission, membership changes and the lease clock.
     fn advance_cluster(&mut self, serving: &mut ServingState) {
         for result in self.snapshots.results.drain(..) {
             self.consensus.report_snapshot(result.to, result.is_sent);
@@ -474,7 +481,8 @@ impl Replica {
         }
     }
 
-    /// Like [`ServingState::complete_write`], but also for the writes of this replica itself.
+    /// Like [`ServingState::complete_write`], but also handles the writes that this replica starts
+    /// itself: its announcement and membership changes.
     pub fn complete_write(
         &mut self,
         serving: &mut ServingState,
@@ -516,7 +524,8 @@ impl Replica {
         }
         if !serving.cx.is_leader() {
             serving.reads.drop_peer_requests();
-            // Consensus needs no report of these transfers.
+            // Only a leader sends snapshots, so cancel the transfers. Consensus does not need to be
+            // told.
             self.snapshots.outgoing.clear();
         }
         LeadershipHandler::new(serving, self).on_role_changed(previous.term);

@@ -15,12 +15,12 @@
 //! # Room for live data
 //!
 //! The quota limits the live data. The history, including old versions that slow readers still
-//! need, may use only what the live data leaves of the quota ([`history_room`]), so it
-//! never causes a write to be rejected. The exception is a policy without any limit, under which
-//! the history counts toward the quota (`requests/quota.rs`).
+//! need, may use only the rest of the quota ([`history_room`]). So the history never causes a write
+//! to be rejected. The exception is a policy without any limit, under which the history counts
+//! toward the quota (`requests/quota.rs`).
 //!
-//! Watchers have a lower limit of their own, `max_watch_history_bytes`, because a consumer that
-//! never reads is common. No compaction waits for them
+//! The history that is kept only for watchers has a lower limit, `max_watch_history_bytes`, because
+//! a consumer that never reads is common. No compaction waits for a watcher
 //! ([`GarbageCollector::physically_compacted`]).
 //!
 //! The node thread frees compacted versions in its idle time. If too many of them accumulate, the
@@ -44,33 +44,35 @@ use crate::mvcc::{GcLimits, Mvcc};
 use crate::requests::{PendingWrites, WriteOwner};
 use crate::state_machine::{Command, StateMachine};
 
-/// The interval between two checks, unless the retention time requires a shorter one.
+/// How often to check whether a compaction is due. A short retention time shortens the interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of time samples within the retention time.
+/// How often the current revision is sampled during one retention time.
 pub const TIME_SAMPLES: u32 = 10;
 
-/// The history may always use the quota divided by this, however large the live data is. With less,
-/// every write would need a compaction.
+/// The history may always use `quota_bytes / MIN_ROOM_DIVISOR` bytes, however large the live data
+/// is. With less room, every write would need a compaction.
 const MIN_ROOM_DIVISOR: u64 = 16;
 
-/// One compaction discards about the maximum size of the history divided by this. Writes help to
-/// free garbage if there is more than that, and reach the maximum rate at three times that size.
+/// Sets the amount of garbage at which writes start to help GC. This threshold is the maximum
+/// history size divided by this number. One compaction discards about that much. Writes help at the
+/// maximum rate at three times the threshold.
 const GARBAGE_DIVISOR: u64 = 4;
 
-/// For each record that it adds, a write checks up to this many old records for garbage. To free a
-/// record, two must be examined on average.
+/// When writes help GC, they examine up to this many old records for each record that they add. On
+/// average, GC must examine two records to free one.
 const ASSIST_FACTOR: usize = 4;
 
 /// The maximum number of records to examine at a time when writes help to free garbage. This takes
 /// a few milliseconds. Only an iteration that has written a thousand records reaches the maximum.
 const MAX_ASSIST: usize = 4096;
 
-/// GC waits this long after a compaction before it defragments the memory. That copies most of the
-/// remaining records, which is wasted work if the next compaction frees many of them.
+/// How long GC waits after a compaction before it defragments the memory. Defragmenting copies most
+/// of the remaining records, which is wasted work if the next compaction frees many of them.
 const DEFRAGMENT_DELAY: Duration = Duration::from_secs(3);
 
-/// If compactions never pause, GC defragments for a few seconds once in this period.
+/// GC defragments for a few seconds once per `DEFRAGMENT_PERIOD`, even if compactions never pause
+/// for `DEFRAGMENT_DELAY`.
 const DEFRAGMENT_PERIOD: Duration = Duration::from_secs(60);
 
 /// How much history is retained. Without a limit, all of it is retained.
@@ -97,7 +99,7 @@ struct HistoryStats {
     now: Instant,
     revision: Revision,
     compacted: Revision,
-    /// Set if the history is too large: the revision to compact at.
+    /// The revision to compact at if the history is too large, or `None` otherwise.
     oversized: Option<Revision>,
 }
 
@@ -105,20 +107,20 @@ struct HistoryStats {
 #[derive(Debug)]
 pub struct Retention {
     policy: RetentionPolicy,
-    /// The earliest time of the next check of the limits on revisions and time.
+    /// When to next check the history against `policy.revisions` and `policy.time`.
     next_check: Instant,
-    /// The revision that was current at each sampled time, oldest first. At most the first sample
-    /// is older than the retention time.
+    /// The revision that was current at each sampled time, oldest first. Only the first sample can
+    /// be older than the retention time.
     pub time_samples: VecDeque<TimeSample>,
     proposed: Option<ProposedCompaction>,
-    /// When the history was last halved.
+    /// When this member last tried to halve the history because its disk was short of space.
     halved_at: Instant,
     watcher_scan: Option<WatcherScan>,
     /// The compacted revision that GC has last seen.
     seen_compaction: Option<Revision>,
-    /// When GC first saw that revision.
+    /// When GC first saw the revision in `seen_compaction`.
     compaction_seen_at: Instant,
-    /// Whether the last event about the quota reported that the store is nearly full.
+    /// Whether the last log message about the quota said that the store is nearly full.
     is_nearly_full: bool,
 }
 
@@ -135,7 +137,7 @@ struct ProposedCompaction {
     deadline: Instant,
 }
 
-/// The result of the last search for the slowest watcher, and when it was made.
+/// The result and the time of the last search for the slowest watcher.
 #[derive(Clone, Copy, Debug)]
 struct WatcherScan {
     compacted: Revision,
@@ -196,7 +198,8 @@ impl Retention {
         }
     }
 
-    /// Returns the revision to compact at by count and time: the lower one if both limits are set.
+    /// Returns the revision to compact at according to the count and time limits. If both limits
+    /// are set, returns the lower revision.
     fn compactable_by_count_and_time(&self, stats: HistoryStats) -> Option<Revision> {
         let by_count = self.policy.revisions.map(|count| {
             let upto = stats.revision.get().saturating_sub(count);
@@ -214,7 +217,8 @@ impl Retention {
 
     /// Proposes a compaction if the history exceeds the configured limits. Runs once per tick.
     ///
-    /// With `needs_room`, any member halves the history, once per election timeout.
+    /// Normally only the leader proposes. If `needs_room` is true, the local disk is short of
+    /// space, and even a follower proposes to halve the history, at most once per election timeout.
     pub fn compact_if_due(
         &mut self,
         cx: &mut Context,
@@ -228,7 +232,8 @@ impl Retention {
         let mut max_bytes = self.max_history_bytes(cx, mvcc);
         let halves = needs_room && cx.now.since(self.halved_at) >= cx.settings.election;
         if halves {
-            // A compaction keeps three quarters of the limit, so this halves the history.
+            // Lower the limit to 2/3 of the current size. A compaction keeps 3/4 of the limit, so
+            // this halves the history.
             let less = mvcc.history_bytes() / 3 * 2;
             max_bytes = max_bytes.min(less.max(cx.settings.disk_margin_bytes / 16));
             self.halved_at = cx.now;
@@ -255,11 +260,13 @@ impl Retention {
         }
     }
 
-    /// Reports that the live data approaches the quota, before writes fail.
+    /// Reports when the live data approaches the quota, so that the warning comes before writes
+    /// fail.
     pub fn report_quota(&mut self, cx: &Context, mvcc: &Mvcc) {
         let quota_bytes = cx.settings.quota_bytes;
         let live_bytes = mvcc.live_bytes();
-        // The warning ends at a lower limit than it starts, so that it does not alternate.
+        // Warn at 12/16 of the quota, but clear the warning only below 11/16, so that the state
+        // does not flap.
         let sixteenths = if self.is_nearly_full { 11 } else { 12 };
         let is_nearly_full = live_bytes >= quota_bytes / 16 * sixteenths;
         if self.is_nearly_full == is_nearly_full {
@@ -293,7 +300,8 @@ impl Retention {
         watch_hub: &WatchHub,
         work: usize,
     ) -> GcLimits {
-        // A pinned read or a watcher can be this far behind before it loses history.
+        // Compute how many revisions a pinned read or a watcher may fall behind before GC frees the
+        // history that it needs.
         let oldest = mvcc.oldest_within(history_room(cx, mvcc));
         let fitting = mvcc.revision().get().saturating_sub(oldest.get());
         let max_pinned_revisions = fitting.min(cx.settings.max_pinned_revisions);
@@ -305,8 +313,10 @@ impl Retention {
             let oldest = mvcc.oldest_within_garbage(cx.settings.max_watch_history_bytes);
             let min_protected = mvcc.min_protected_revision(max_pinned_revisions).max(oldest);
             let watched = self.oldest_watched(cx, compacted, min_protected, watch_hub);
-            // GC also keeps the state before this revision, for previous values. At the limit, that
-            // state does not fit, and it may be huge: one revision can delete all keys.
+            // GC also keeps the state just before `oldest_watched`, because watch events can
+            // include previous values. So use at least `oldest.next()`, to avoid keeping the state
+            // before `oldest`. That state exceeds the size limit. It may be huge, because one
+            // revision can delete all keys.
             oldest_watched = watched.map(|watched| watched.max(oldest.next()));
         }
 
@@ -318,7 +328,8 @@ impl Retention {
         GcLimits { work, max_pinned_revisions, oldest_watched, defragments }
     }
 
-    /// Returns the revision up to which all compacted records are freed, or kept for a watcher.
+    /// Returns the revision up to which each compacted record is either freed or kept for a
+    /// watcher.
     fn collected_or_watched(&self, mvcc: &Mvcc) -> Option<Revision> {
         let collected = mvcc.collected();
         let next = collected.map(Revision::next);
@@ -372,14 +383,16 @@ impl<'a> GarbageCollector<'a> {
     /// The event loop calls this between two rounds of `handle` and `poll`, when it has time.
     pub fn collect(&mut self, work: usize) -> bool {
         let limits = self.retention.gc_limits(self.cx, self.machine.mvcc(), self.watch_hub, work);
-        // Garbage comes first, because evicting it would be wasted work.
+        // Collect garbage before evicting values, because evicting a value that is about to be
+        // freed would be wasted work.
         if self.machine.collect_garbage(limits) {
             return true;
         }
         self.machine.evict(self.cx.settings.value_memory_bytes, work)
     }
 
-    /// Frees garbage and evicts values faster than writes add them, if too many have accumulated.
+    /// Frees garbage and evicts values if too much of either has accumulated. It works faster than
+    /// writes add them.
     ///
     /// The event loop calls this before each iteration.
     pub fn assist(&mut self) {
@@ -395,7 +408,8 @@ impl<'a> GarbageCollector<'a> {
 
     /// Returns how many records to inspect after `written` records were written.
     ///
-    /// The work grows with the garbage, so that many writes wait briefly instead of a few for long.
+    /// The result grows gradually with the amount of garbage, so that many writes are delayed
+    /// briefly, instead of a few writes for a long time.
     fn assist_work(&self, written: usize) -> usize {
         let mvcc = self.machine.mvcc();
         let max = written * ASSIST_FACTOR;
@@ -424,7 +438,7 @@ fn may_defragment(now: Instant, compacted_at: Instant) -> bool {
     now.since(compacted_at) >= DEFRAGMENT_DELAY || until_next_period <= nanos(DEFRAGMENT_DELAY)
 }
 
-/// Returns the maximum size of the history: what the live data leaves of the quota.
+/// Returns the maximum size of the history: the part of the quota that live data does not use.
 ///
 /// This also limits what a slow reader can keep in memory.
 fn history_room(cx: &Context, mvcc: &Mvcc) -> u64 {

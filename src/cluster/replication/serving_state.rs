@@ -1,4 +1,5 @@
-//! What outlives each member of a node: the data that callers read, and their pending requests.
+//! The data that callers read, and their pending requests. Both survive when the node drops its
+//! replica, for example to become a new member.
 
 use std::sync::Arc;
 
@@ -21,7 +22,8 @@ use crate::state_machine::StateMachine;
 /// The part of a node that exists with and without a [`Replica`](super::Replica).
 pub struct ServingState {
     pub cx: Context,
-    /// The published state. The state of a former member stays until a snapshot replaces it.
+    /// The published state. When this node becomes a new member, the old member's state stays here
+    /// until a snapshot replaces it.
     pub machine: StateMachine,
     pub watch_hub: Arc<WatchHub>,
     pub retention: Retention,
@@ -30,7 +32,7 @@ pub struct ServingState {
     pub leases: LeaseAgent,
     pub values: ValueReads,
     pub disk: DiskState,
-    /// The last write to the log, until it is durable.
+    /// The ticket of the latest log write, or `None` once that write is durable.
     pub unsynced: Option<Ticket>,
     pub leader_history: LeaderHistory,
 }
@@ -95,9 +97,9 @@ impl ServingState {
         }
     }
 
-    /// Handles an input for the replica while the node has none.
+    /// Handles a `ReplicaInput` while the node has no replica.
     ///
-    /// The results of I/O that a former replica has started are discarded.
+    /// If a former replica started I/O, its results are discarded.
     pub fn handle_without_replica(&mut self, input: ReplicaInput) {
         match input {
             ReplicaInput::Deliver(_) => self.cx.counters.dropped.identity += 1,
@@ -118,7 +120,9 @@ impl ServingState {
         }
     }
 
-    /// Passes the response to a write to its owner. Missing values are read until `deadline`.
+    /// Passes a write's response to `owner`.
+    ///
+    /// If the response lacks values, they are first read from the disk, at most until `deadline`.
     pub fn complete_write(&mut self, owner: WriteOwner, response: Response, deadline: Instant) {
         if owner.is_caller() && matches!(response, Response::Failed(_)) {
             self.writes.failed += 1;
@@ -132,7 +136,8 @@ impl ServingState {
         }
     }
 
-    /// Completes the requests that only wait for the published state, and starts reads of values.
+    /// Completes the requests that waited for changes to be published. Starts the queued disk
+    /// reads.
     pub fn finish_iteration(&mut self) {
         let Self { cx, leader_history, .. } = self;
         self.leases.respond_if_sessions_ended(cx, leader_history.is_missing);
@@ -145,7 +150,7 @@ impl ServingState {
         self.values.start(cx);
     }
 
-    /// Adopts the format and the members of the state.
+    /// Copies the cluster format and the member list from the state machine into the context.
     pub fn on_members_changed(&mut self) {
         let Self { cx, machine, .. } = self;
         cx.format = machine.format().max(cx.settings.formats.oldest());
@@ -157,15 +162,17 @@ impl ServingState {
         }
     }
 
-    /// Returns whether the state in memory is known to be wrong. Only a snapshot ends that.
+    /// Returns whether the state in memory is known to be wrong. It stays so until a snapshot
+    /// replaces it.
     pub fn is_diverged(&self) -> bool {
         self.watch_hub.check_not_diverged().is_err()
     }
 
-    /// Serves the state of an installed snapshot, if the state before it had diverged.
+    /// Resumes serving requests after an installed snapshot has replaced a diverged state.
     pub fn end_divergence(&mut self) {
         if self.is_diverged() {
-            // The revisions of the wrong state may be higher than those of the new one.
+            // Reset the retention state, because it may refer to revisions of the diverged state
+            // that the new state has not reached.
             self.retention = Retention::new(self.cx.settings.retention);
             self.watch_hub.set_diverged(false);
         }

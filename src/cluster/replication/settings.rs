@@ -30,15 +30,16 @@ pub struct ReplicaSettings {
     /// The maximum number of revisions that a pinned read or a watcher can be behind. Garbage
     /// collection does not wait for slower readers.
     pub max_pinned_revisions: u64,
-    /// The maximum size of the compacted history that only watchers need.
+    /// The maximum size of the history that is already compacted, but still kept for watchers.
     pub max_watch_history_bytes: u64,
     pub retention: RetentionPolicy,
-    /// The maximum size of the live data. The history may use what the live data leaves.
+    /// The maximum size of the live data. The history may use the rest of this quota.
     pub quota_bytes: u64,
     /// The maximum number of changes that one entry makes. It must be the same on all members. Only
     /// tests use another value than [`MAX_CHANGES`](crate::state_machine::MAX_CHANGES).
     pub max_changes: usize,
-    /// The maximum number of origins of clients. Only tests change it.
+    /// The maximum number of client origins (senders of writes, each with a dedup window). Only
+    /// tests change it.
     pub max_origins: usize,
     pub name: String,
     /// The address of this member, if its configuration sets one.
@@ -47,18 +48,19 @@ pub struct ReplicaSettings {
     pub token: String,
     pub zone: Option<String>,
     pub may_vote: bool,
-    /// The number of voters of a cluster that this node founds.
+    /// The target number of voters for a new cluster, if this node founds it.
     pub voters: usize,
     pub found_if_all_empty: bool,
     pub autopilot: bool,
     pub remove_after: Duration,
     pub promotion_delay: Duration,
     pub invitation_ttl: Duration,
-    /// Zero if this member takes no part in state checks, except to respond.
+    /// The time between state checks. If it is zero, this member only responds to the checks of
+    /// other members.
     pub state_check_interval: Duration,
     /// The formats that the program supports.
     pub formats: FormatRange,
-    /// The supported formats to which this member agrees that the cluster rises.
+    /// The subset of `formats` to which this member allows the cluster to upgrade.
     pub agreed_formats: FormatRange,
 }
 

@@ -6,9 +6,9 @@
 //! | the next entry | that entry and all later ones | the member heals, or halts |
 //! | a new write | its proposal | the write is refused, and never logged |
 //!
-//! A new write reads its values before it is proposed, because a logged write that needs a value
-//! that no member has would stop all members. A read that fails is repeated once, after the repair
-//! that it has caused (`repair.rs`).
+//! A new write may need existing values. They are read before the write is proposed, because a
+//! logged write would stop all members if no member could read such a value. A failed read starts a
+//! repair (`repair.rs`), and is repeated once after that repair.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -31,17 +31,18 @@ use crate::state_machine::{
     decode_request,
 };
 
-/// The maximum number of reads that run at the same time. The last one is reserved for entries.
+/// The maximum number of disk reads that run at the same time. One of these slots is reserved for
+/// the next committed log entry.
 pub const MAX_VALUE_READS: usize = 8;
 
 /// The reads that have not ended. See the module documentation.
 #[derive(Debug, Default)]
 pub struct ValueReads {
-    /// By the id of their read.
+    /// What waits for each read, keyed by the read's id.
     waiters: BTreeMap<u64, PendingValues>,
     /// The reads that have not started.
     queued: VecDeque<Box<ValueRead>>,
-    /// The reads that have failed, and wait for a repair. `awaited_repairs` never decreases.
+    /// The failed reads that wait for a repair, in ascending order of `awaited_repairs`.
     parked: VecDeque<ParkedRead>,
     running: usize,
     last_id: u64,
@@ -57,7 +58,7 @@ struct ParkedRead {
     read: Box<ValueRead>,
 }
 
-/// The wait of a committed entry for its values.
+/// The read for which the next committed entry waits, and when the wait began.
 #[derive(Clone, Copy, Debug)]
 pub struct WaitingEntry {
     read_id: u64,
@@ -67,7 +68,8 @@ pub struct WaitingEntry {
 #[derive(Debug)]
 struct PendingValues {
     waiter: ValueWaiter,
-    /// `None` for an entry, which waits as long as it takes.
+    /// When the waiter times out. `None` for a committed log entry, which waits as long as it
+    /// takes.
     deadline: Option<Instant>,
     has_failed: bool,
 }
@@ -77,8 +79,8 @@ enum ValueWaiter {
     Read(RequestId),
     AppliedWrite(RequestId),
     Entry,
-    /// The response that this member keeps for a client. Its values are read now, because a rewrite
-    /// of the history files can discard them.
+    /// A response in `ClientResponses`, kept in case the client repeats its write. Its values are
+    /// read right away, because a later rewrite of the history files can discard them.
     KeptResponse(ClientWrite),
     UnloggedWrite {
         request_id: RequestId,
@@ -113,7 +115,7 @@ impl ValueReads {
         }
     }
 
-    /// Starts queued reads, as far as there is room.
+    /// Starts as many queued reads as `MAX_VALUE_READS` allows.
     pub fn start(&mut self, cx: &mut Context) {
         while let Some(next) = self.queued.front() {
             let is_for_entry = self.entry.is_some_and(|entry| entry.read_id == next.id);
@@ -125,7 +127,7 @@ impl ValueReads {
         }
     }
 
-    /// Ends the wait of the next entry, because the state or the log is replaced.
+    /// Cancels the read for the next committed entry, for example when the state is replaced.
     pub fn cancel_entry(&mut self) {
         if let Some(WaitingEntry { read_id: id, .. }) = self.entry.take() {
             self.waiters.remove(&id);
@@ -134,7 +136,10 @@ impl ValueReads {
         }
     }
 
-    /// Drops the reads of a replica that ends. The other reads no longer wait for its repairs.
+    /// Drops the reads that the replica started for itself, because the replica has ended. Retries
+    /// all failed reads.
+    ///
+    /// The failed reads were waiting for repairs, and those repairs end with the replica.
     pub fn on_replica_ended(&mut self) {
         self.cancel_entry();
         self.waiters.retain(|_, pending| !matches!(pending.waiter, ValueWaiter::KeptResponse(_)));
@@ -142,7 +147,7 @@ impl ValueReads {
         self.resume(u64::MAX);
     }
 
-    /// Repeats the reads whose damage the first `ended` repairs have handled.
+    /// Retries the failed reads whose repair is done. `ended` is the number of finished repairs.
     pub fn resume(&mut self, ended: u64) {
         let count = self.parked.partition_point(|parked| parked.awaited_repairs <= ended);
         let waiting = self.parked.split_off(count);
@@ -185,7 +190,8 @@ impl ValueWaiter {
     fn fail(self, cx: &mut Context, cause: Error) {
         let (request_id, error) = match self {
             Self::Read(request_id) | Self::UnloggedWrite { request_id, .. } => (request_id, cause),
-            // The kind of the cause would tell the caller that nothing was written.
+            // Wrap `cause`, because its error kind would wrongly tell the caller that nothing was
+            // written.
             Self::AppliedWrite(request_id) => {
                 let error = Error::new(ErrorKind::Unavailable, "the write was applied");
                 (request_id, error.because(cause).with_unknown_outcome())
@@ -200,9 +206,9 @@ impl ValueWaiter {
 /// The repair for which a failed read can wait.
 #[derive(Clone, Copy, Debug)]
 pub struct AwaitedRepair {
-    /// The number of repairs that will have ended when this repair ends.
+    /// The value that the count of ended repairs reaches when this repair ends.
     pub count: u64,
-    /// Whether waiting cannot help a read that has failed before.
+    /// Whether it is useless to wait for this repair if the read has already failed once before.
     pub is_hopeless: bool,
 }
 
@@ -214,7 +220,7 @@ pub enum ValueOutcome {
     KeptResponse(ClientWrite, CommandResponse),
 }
 
-/// Starts reads of values, and continues their waiters.
+/// Starts disk reads of values, and resumes the work that waited for them.
 pub struct ValueHandler<'a> {
     cx: &'a mut Context,
     machine: &'a mut StateMachine,
@@ -228,14 +234,14 @@ impl<'a> ValueHandler<'a> {
         Self { cx, machine, writes, values }
     }
 
-    /// Starts the read of a caller.
+    /// Starts to read the values that a caller's read request did not find in memory.
     pub fn read_values(&mut self, id: RequestId, missing: MissingValues, deadline: Instant) {
         let read =
             ValueRead::new(missing.files, self.machine.reader(), Response::Values(missing.stubs));
         self.values.add(self.cx, ValueWaiter::Read(id), Some(deadline), read);
     }
 
-    /// Responds to the write of a caller, after the values in the response have been read.
+    /// Responds to a caller's write. First reads any values in `response` that are not in memory.
     pub fn respond_with_values(
         &mut self,
         request_id: RequestId,
@@ -249,7 +255,8 @@ impl<'a> ValueHandler<'a> {
         self.add_read(ValueWaiter::AppliedWrite(request_id), Some(deadline), response);
     }
 
-    /// Reads the values of a response that is kept for a client, unless too many reads wait.
+    /// Starts to read the values of a response that is kept for a client. Does nothing if too many
+    /// reads are queued.
     pub fn complete_kept_response(&mut self, write: ClientWrite, kept: &ClientResponses) {
         const MAX_QUEUED: usize = 4096;
         if self.values.queued.len() < MAX_QUEUED
@@ -260,7 +267,8 @@ impl<'a> ValueHandler<'a> {
         }
     }
 
-    /// Returns whether the next entry has the values that it needs. If not, they are being read.
+    /// Returns whether the next entry has the values that it needs. If it does not, a disk read of
+    /// those values is pending after this call.
     pub fn prepare_entry(&mut self, next: &Entry) -> bool {
         if self.values.entry.is_none() {
             let stubs = self.machine.missing_values(next);
@@ -283,7 +291,7 @@ impl<'a> ValueHandler<'a> {
         self.values.add(self.cx, waiter, deadline, read)
     }
 
-    /// Reads the values that the new write of a caller can need, and then queues the write.
+    /// Reads the existing values that a caller's new write may need, and then queues the write.
     pub fn prepare_write(&mut self, request_id: RequestId, payload: BytesMut, deadline: Instant) {
         let body = Bytes::copy_from_slice(&payload[COMMAND_HEADER_BYTES..]);
         let ranges =
@@ -291,7 +299,7 @@ impl<'a> ValueHandler<'a> {
         self.check_write(request_id, payload, StubSearch::new(ranges), deadline);
     }
 
-    /// Reads the next values that a write can need, or queues the write if no value is left.
+    /// Reads the next values that a write may need. Queues the write when no value is left to read.
     fn check_write(
         &mut self,
         request_id: RequestId,
@@ -300,8 +308,8 @@ impl<'a> ValueHandler<'a> {
         deadline: Instant,
     ) {
         let stubs = search.step(self.machine.mvcc());
-        // An incomplete search starts a read even without stubs, so that other work can run before
-        // the search continues.
+        // If the search for stubs is incomplete, start a read even if the search has found no stub
+        // so far. This lets other work run before the search continues.
         if (!stubs.is_empty() || !search.is_complete()) && self.machine.mvcc().files().is_some() {
             EntryPages::detach(&mut payload);
             let waiter = ValueWaiter::UnloggedWrite { request_id, payload, search };
@@ -311,9 +319,10 @@ impl<'a> ValueHandler<'a> {
         }
     }
 
-    /// Fails the claimed job in a response if the value of the job is lost.
+    /// Marks the claimed job in `response` as failed if the job's value is lost.
     ///
-    /// The consumer would only release the job, so the job would stay first and block its queue.
+    /// Otherwise the consumer would just release the job. The job would then stay at the head of
+    /// its queue and block the queue.
     fn fail_claimed_job(&mut self, response: &Response) {
         if let Response::Applied(CommandResponse::Claimed { revision, job: Some(job) }) = response
             && let Some(failure) = job.lost_value_failure(*revision, &self.machine.mvcc().view())
@@ -326,7 +335,7 @@ impl<'a> ValueHandler<'a> {
         }
     }
 
-    /// Handles a read that has ended. `repair` is set if the read has failed on a member.
+    /// Handles a finished read. `repair` is `Some` if the read failed and the node has a replica.
     pub fn on_read(
         &mut self,
         read: Box<ValueRead>,

@@ -6,8 +6,8 @@
 //! The leader sends no response to a forwarded write. The follower responds to its caller when it
 //! applies the entry itself, because every member computes the same result. So no response can be
 //! lost or come from a deposed leader, and the caller can read its write on the same member. A
-//! response from the leader would arrive one network transfer earlier, but would need a table of
-//! callers on the leader, and a second way to respond.
+//! response from the leader would arrive one network transfer earlier. But the leader would need a
+//! table of remote callers, and there would be two code paths for responses.
 
 use bytes::{Bytes, BytesMut};
 
@@ -52,7 +52,7 @@ pub fn accept_write(
     }
 }
 
-/// Adds the write of a caller to the pending writes, or fails the request if they refuse it.
+/// Adds a caller's write to `writes`, or fails the request if `writes` refuses it.
 pub fn queue_write(
     cx: &mut Context,
     writes: &mut PendingWrites,
@@ -69,7 +69,8 @@ pub fn queue_write(
 #[derive(Debug, Default)]
 pub struct Proposals {
     pub forwarded: ForwardedWrites,
-    /// The last step of a large command that this leader has proposed. No step is proposed twice.
+    /// The last step that this leader has proposed for a command that takes several log entries. It
+    /// prevents proposing the same step twice.
     continued: Option<CommandStep>,
 }
 
@@ -85,7 +86,7 @@ struct CommandStep {
 #[derive(Debug, Default)]
 pub struct ForwardedWrites {
     pub payloads: Vec<Bytes>,
-    /// Whether one of them reads the lease clock.
+    /// Whether any command in `payloads` reads the lease clock.
     reads_clock: bool,
 }
 
@@ -129,11 +130,12 @@ impl<'a> WriteHandler<'a> {
                     && !command.is_from_leader()
             });
             match valid {
-                // Ignore a write in a format that this leader has not reached yet. The sender has
-                // applied the raise of the format first, and sends the write again.
+                // Ignore a write that is encoded in a newer format than this leader uses. The
+                // sender has applied the format upgrade before the leader, and will send the write
+                // again.
                 Some(_) if encoded_format(&payload) > Some(self.cx.format) => {}
-                // Ignore the write. This leader also reports the full disks to all members, and the
-                // member that forwarded the write then fails it.
+                // Ignore a write for which the majority has no disk space. This leader reports the
+                // full disks to all members, so the member that forwarded the write will fail it.
                 Some((_, command)) if !room.allows(&command, self.machine) => {}
                 Some((_, command)) => {
                     self.proposals.forwarded.reads_clock |= command.reads_clock();
@@ -180,9 +182,10 @@ impl<'a> WriteHandler<'a> {
             return;
         }
         self.proposals.forwarded = ForwardedWrites::default();
-        // Each write has a length prefix of 4 bytes and a header of 44 bytes. The length prefixes
-        // therefore take at most one twelfth of the space. The number of writes takes 4 bytes. A
-        // larger write is forwarded alone, in pieces.
+        // Compute how many payload bytes fit into one envelope. The number of writes takes 4 bytes.
+        // Each payload has about 44 bytes or more, and needs a length prefix of 4 bytes, so
+        // the prefixes take at most one twelfth of the remaining space. A write larger than
+        // `max_bytes` is forwarded alone, in pieces.
         let max_envelope_bytes = self.cx.peers.max_envelope_bytes(leader);
         let max_bytes = (max_envelope_bytes - HEADER_BYTES - 4) / 12 * 11;
         loop {
@@ -194,14 +197,17 @@ impl<'a> WriteHandler<'a> {
         }
     }
 
-    /// Returns the next unsent writes. The writes of callers wait until a new cluster is open.
+    /// Returns the next unsent writes. In a new cluster, holds back callers' writes until the
+    /// cluster is open.
     fn next_batch(&mut self, max_bytes: usize) -> Vec<Bytes> {
         let is_open = self.cx.is_open;
         let may_send = |_, write: &PendingWrite| is_open || !waits_until_open(write);
         self.writes.next_batch(self.cx, max_bytes, may_send)
     }
 
-    /// Proposes the next batch of own and forwarded writes. Returns false if there are no more.
+    /// Proposes the next batch of local and forwarded writes.
+    ///
+    /// Returns false if there is nothing to propose, or if the log rejects the batch.
     fn propose_batch(&mut self) -> bool {
         let own = self.next_batch(MAX_PROPOSAL_BYTES);
         let ForwardedWrites { payloads: mut batch, reads_clock } =
@@ -231,7 +237,7 @@ impl<'a> WriteHandler<'a> {
     }
 }
 
-/// Returns whether a write must wait until a new cluster is open.
+/// Returns whether `write` must wait until a newly founded cluster accepts requests.
 fn waits_until_open(write: &PendingWrite) -> bool {
     matches!(write.owner, WriteOwner::Caller(_) | WriteOwner::Lease(_))
         && !Command::encoded_changes_members(&write.payload)

@@ -107,13 +107,14 @@ impl DoubleBarrier {
 struct DoubleBarrierKeys {
     queue: WaitQueue,
     ready_key: Bytes,
-    /// At least 1.
+    /// The number of participants that must enter before the barrier opens. At least 1.
     count: usize,
 }
 
 impl DoubleBarrierKeys {
     async fn enter(self, session_ref: &SessionRef, context: &CallContext) -> Result<BarrierGuard> {
-        // The name of the entry contains the count, which later participants compare with theirs.
+        // Put `count` into the entry's key, so that later participants can check that they use the
+        // same count.
         let options = EnterOptions {
             suffix: self.suffix(),
             require_absent: Some(self.ready_key.clone()),
@@ -147,18 +148,19 @@ impl DoubleBarrierKeys {
                 WaitQueueChanged::new(guard.entry(), revision)?.or_event(opened, |_| true)?.await?;
                 continue;
             };
-            // If a participant has left, the barrier does not open. The next read then sees the
-            // deletion of that participant's entry: check again.
+            // `open` returns `None` if a participant has left. Then check again: the next read sees
+            // that the participant's entry is deleted.
             if let Some(opened_at) = self.open(&guard, &others).await? {
                 return Ok(BarrierGuard { guard, keys: self, opened_at });
             }
         }
     }
 
-    /// Returns why the participant that entered at `create_revision` is rejected, if it is.
+    /// Returns an error if the participant that entered at `create_revision` must be rejected.
     ///
-    /// This depends only on the participants that were in the barrier just before that revision.
-    /// All members read the same entries, so no more than `count` participants can continue.
+    /// The decision depends only on the participants that were in the barrier just before that
+    /// revision. All members read the same entries, so no more than `count` participants can
+    /// continue.
     async fn rejection(
         &self,
         own: &WaitQueueEntry,
@@ -185,9 +187,10 @@ impl DoubleBarrierKeys {
         Ok((before.len() >= self.count).then(|| self.full_error()))
     }
 
-    /// Returns the other participants if, together with this one, they fill the barrier.
+    /// Returns the revision of the read, and the other participants if the barrier is full.
     ///
-    /// Participants that will be rejected do not count. Also returns the revision of the read.
+    /// The caller's entry `own` counts toward filling the barrier. Participants that will be
+    /// rejected do not count.
     async fn all_others(&self, own: &WaitQueueEntry) -> Result<(Revision, Option<Vec<KeyValue>>)> {
         let older = [(&self.queue.directory, Selection::Older(own.token()))];
         let view = own.inspect(&older, ReadMode::Waiting).await?;
@@ -233,7 +236,8 @@ impl DoubleBarrierKeys {
         Ok(done.succeeded().then_some(done.header.revision))
     }
 
-    /// Deletes the ready key, or returns `false` if a participant is still in the barrier.
+    /// Closes the barrier by deleting the ready key. Returns `false` instead if a participant is
+    /// still in the barrier.
     async fn delete_ready_key(&self) -> Result<bool> {
         let Some(ready) = self.read_ready_key().await? else { return Ok(true) };
         // If the barrier is empty now, it stays empty until the ready key is deleted, because that

@@ -62,7 +62,8 @@ impl Barrier {
 
     /// Uses the name itself as the key, to share the barrier with clients of etcd.
     ///
-    /// This is another barrier than the one without this option, whose key is reserved.
+    /// Without this option, the barrier uses a reserved key. So the same name refers to different
+    /// barriers with and without this option.
     #[must_use]
     pub fn etcd_layout(mut self) -> Self {
         self.name.has_etcd_layout = true;
@@ -144,8 +145,8 @@ impl Barrier {
 }
 
 async fn pass(store: Store, key: Bytes) -> Result<()> {
-    // Remember the create revision: if it changes, the barrier was released and held again. This
-    // read is linearizable, so the reads below see the same state or a newer one.
+    // Remember the create revision: if it changes, the barrier was released and held again. The
+    // first read is linearizable, so the reads below see the same state or a newer one.
     let mut got = store.get(key.clone()).await?;
     let Some(held_at) = got.kv.as_ref().map(KeyValue::create_revision) else { return Ok(()) };
     while got.kv.is_some_and(|kv| kv.create_revision() == held_at) {

@@ -117,7 +117,8 @@ impl Leadership {
         Notice::new(&self.queue.store, async move {
             let mut lost = entry.lost();
             let mut outranked = pin!(wait_until_outranked(&entry, &queue, priority));
-            // After an error, the leader cannot learn that it is outranked, so it must stop too.
+            // Complete on an error too. The leader could no longer detect a candidate with a higher
+            // priority, so it must stop.
             poll_fn(|context| match Pin::new(&mut lost).poll(context) {
                 Poll::Pending => outranked.as_mut().poll(context).map(drop),
                 Poll::Ready(()) => Poll::Ready(()),

@@ -252,7 +252,8 @@ impl Election {
                             revision or lease, or is not the first";
                 return Err(Error::new(ErrorKind::Lost, text));
             }
-            // Use the priority with which the candidate campaigned, not the one of this handle.
+            // Take the priority from the candidate's key, because this handle may have a different
+            // priority.
             let priority = priority_of(&key);
             let guard = LockGuard::new(WaitQueueEntry::new(&queue.store, session_ref, key, token)?);
             Ok(Leadership::new(guard, queue, priority))
@@ -321,8 +322,9 @@ async fn campaign(
         options.replaces = None;
         guard = match moved {
             Err(error) if error.is_timeout() || error.is_unknown() => {
-                // The old or the new entry may exist now. The node deletes the new one in the
-                // background. Delete the old one here, and enter the queue again.
+                // The outcome is unknown, so either the old or the new entry exists. The node
+                // deletes the new entry in the background. Drop `guard` to delete the old entry,
+                // and enter the queue again.
                 drop(guard);
                 queue.enter(session_ref, &options, context).await?
             }
@@ -337,10 +339,10 @@ fn is_outranked(newer: &[KeyValue], priority: u32) -> bool {
     newer.iter().any(|kv| priority_of(kv.key()) > priority)
 }
 
-/// Returns a watch and a predicate for the entry of a candidate with a higher priority.
+/// Returns a watch and a predicate that detect a new candidate with a higher priority.
 ///
-/// Other events, such as new values, do not count, because reading the whole queue again is
-/// expensive.
+/// The predicate ignores other events, such as new values, because each match makes the caller read
+/// the whole queue again.
 fn outranking_events(queue: &WaitQueue, priority: u32) -> (Watch, impl Fn(&Event) -> bool + use<>) {
     let directory = queue.directory.clone();
     let is_outranking = move |event: &Event| {
@@ -354,7 +356,7 @@ fn priority_suffix(priority: u32) -> String {
     if priority == 0 { String::new() } else { format!("-p{priority}") }
 }
 
-/// Returns the priority in the name of a key, or 0 if there is none.
+/// Parses the priority from a key's suffix, such as `-p5`. Returns 0 if there is none.
 fn priority_of(key: &[u8]) -> u32 {
     let digit_count = key.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
     let (before, digits) = key.split_at(key.len() - digit_count);

@@ -19,7 +19,7 @@ use crate::coordination::wait_queue::is_wait_queue_entry;
 pub enum Observed {
     /// There is no leader.
     Vacant,
-    /// This candidate leads, or the leader has proclaimed this value.
+    /// This candidate is the leader. Also reported when the leader proclaims a new value.
     Elected(Leader),
     /// A compaction has removed changes that this observer had not read yet.
     ///
@@ -62,7 +62,8 @@ pub struct Observer {
     watcher: Watcher,
     /// The candidates by key. The one with the lowest create revision leads.
     candidates: BTreeMap<Vec<u8>, KeyValue>,
-    /// The last state added to `pending`. `None` if the next state must be added in any case.
+    /// The last state added to `pending`. If this is `None`, the next state is added even if it is
+    /// unchanged.
     last_observed: Option<Observed>,
     /// The items to return next.
     pending: VecDeque<Observed>,
@@ -84,9 +85,9 @@ impl Observer {
         observer
     }
 
-    /// Returns a future for the next item. It returns `None` after the observer has ended.
+    /// Returns a future for the next item. The future yields `None` after the observer has ended.
     ///
-    /// Await the future, or block with [`wait`](Next::wait). Dropping it loses no item.
+    /// Await the future, or block with [`wait`](Next::wait). Dropping the future loses no item.
     #[expect(clippy::should_implement_trait, reason = "returns a future, as for streams")]
     pub fn next(&mut self) -> Next<'_, Self> {
         Next::new(self)

@@ -61,12 +61,12 @@ impl Lock {
         Self { store: store.clone(), name: ObjectName::new(ReservedKind::Lock, name) }
     }
 
-    /// Uses the keys of etcd's locks, `name/lease`, to share the lock with clients of etcd.
+    /// Uses etcd's key layout for locks, `name/lease`, so that etcd clients can share the lock.
     ///
-    /// This is another lock than the one without this option. Its keys are among the data: typed
-    /// ranges fail on them, and range deletes remove them. It shares its wait queue with an
-    /// election that has the same name and layout. An [`Access`](crate::Access) must allow reading
-    /// and writing the prefix `name/`.
+    /// The same name with and without this option refers to two different locks. With this option,
+    /// the lock's keys are stored among the ordinary data: typed ranges fail on them, and range
+    /// deletes remove them. The lock shares its wait queue with an election that has the same name
+    /// and layout. An [`Access`](crate::Access) must allow reading and writing the prefix `name/`.
     #[must_use]
     pub fn etcd_layout(mut self) -> Self {
         self.name.has_etcd_layout = true;

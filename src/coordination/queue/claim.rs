@@ -21,7 +21,7 @@ use crate::state_machine::queue::{
 use crate::state_machine::{Command, CommandResponse};
 
 impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
-    /// Claims the first ready job, after waiting until there is one: see [`Claim`].
+    /// Waits until a job is ready, and then claims the first ready job. See [`Claim`].
     ///
     /// Most programs use [`work`](Self::work) instead, which also keeps a session open.
     pub fn claim(&self, session: &Session) -> Claim<Job<T>> {
@@ -107,10 +107,11 @@ macro_rules! claim_options {
             self.change_claims(|options| options.max_attempts = attempts)
         }
 
-        /// Sets the delay after the first failure of a job, and the delay up to which it doubles.
+        /// Sets the delay before a failed job is retried. The delay starts at `first`, and doubles
+        /// with each further failure up to `max`.
         ///
-        /// The defaults are a second and an hour, and the limit is 49 days. Jitter shortens each
-        /// delay by up to a half.
+        /// The defaults are one second and one hour. Neither value may exceed 49 days. Jitter
+        /// shortens each delay by up to a half.
         pub fn backoff(self, first: Duration, max: Duration) -> Self {
             self.change_claims(|options| {
                 options.first_backoff = first;
@@ -118,10 +119,11 @@ macro_rules! claim_options {
             })
         }
 
-        /// Counts a job as failed if its claim has not ended after `limit`, which is above zero.
+        /// Counts a job as failed if its claim has not ended after `limit`. `limit` must be above
+        /// zero.
         ///
-        /// By default there is no limit, so a job that hangs is held as long as its process runs.
-        /// A long job can [extend](crate::queue::Job::extend) its limit.
+        /// By default there is no limit, so a job that hangs is held as long as its process runs. A
+        /// long job can [extend](crate::queue::Job::extend) its limit.
         pub fn time_limit(self, limit: Duration) -> Self {
             self.change_claims(|options| options.time_limit = Some(limit))
         }
@@ -179,21 +181,22 @@ impl ClaimOptions {
     }
 }
 
-/// Claims one job after the other with a session.
+/// Claims jobs one at a time, and attaches each claim to a session's lease.
 pub(super) struct Consumer<T: ?Sized> {
     queue: Queue<T>,
     session_ref: SessionRef,
-    /// The command of every claim. `PendingClaim` adds a unique tag to each copy.
+    /// The template for every claim command. `PendingClaim` adds a unique tag to each copy.
     command: ClaimCommand,
-    /// The signal of the worker that this consumer belongs to.
+    /// The worker's stop signal, if this consumer belongs to a worker.
     stop: Option<StopSignal>,
-    /// Whether the last claim has left ready jobs, so that the next one need not wait.
+    /// Whether more jobs were ready after the last claim. If so, the next claim skips waiting for a
+    /// job.
     expects_job: bool,
 }
 
 impl<T: ?Sized> Consumer<T> {
-    /// Creates a consumer. Checks the options and the access now, so that the caller receives these
-    /// errors even if no job is ever ready.
+    /// Creates a consumer. Checks the options and the access rights at once, so that the caller
+    /// receives any error even if no job is ever ready.
     pub(super) fn new(
         queue: Queue<T>,
         session_ref: SessionRef,
@@ -232,8 +235,8 @@ impl<T: ?Sized> Consumer<T> {
         store.range(KeyRange::prefix(ready)).count_only()
     }
 
-    /// Returns whether the local state of this node shows a ready job, which saves the lookup that
-    /// waits for one. On a client, this is always false.
+    /// Returns whether this node's local state has a ready job. If so, the caller can skip the
+    /// `AwaitJob` request. On a client, this is always false.
     fn has_local_job(&self) -> bool {
         let store = &self.queue.store;
         let count = self.count_ready().serializable();
@@ -261,7 +264,7 @@ impl<T: ?Sized> Consumer<T> {
             other => return Err(map_missing_lease(write_error("claim", other))),
         };
         let claim = HeldClaim::new(&context.store, self.session_ref.clone(), &claimed, token)?;
-        // From here on, `claim` ends the claim if it is dropped.
+        // Disarm `pending`. From here on, dropping the `HeldClaim` ends the claim.
         pending.unclaim = None;
         self.expects_job = claimed.has_more;
 
@@ -278,7 +281,8 @@ impl<T: ?Sized> Consumer<T> {
     }
 }
 
-/// The write that claims a job. Unless the caller takes the job over, dropping this releases it.
+/// The write that claims a job. Dropping this value releases the job, unless the caller has cleared
+/// `unclaim`.
 struct PendingClaim {
     call: MethodCall<PlainMethod<CommandResponse, true>>,
     /// The command that releases the claim, or `None` if there is no claim to release.
@@ -338,7 +342,8 @@ fn release(store: &Store, unclaim: Command, result: &Result<CommandResponse>) {
         _ if has_claimed(result) => store.write_in_background(unclaim),
         Ok(CommandResponse::Claimed { .. }) => {}
         Err(error) if !error.is_unknown() => {}
-        // The outcome is unknown, so the release must follow the pending write.
+        // The claim may still be applied, so submit the release only after the claim can no longer
+        // take effect.
         _ => store.write_after_pending(unclaim),
     }
 }

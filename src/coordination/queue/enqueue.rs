@@ -111,7 +111,7 @@ impl Enqueue {
         self
     }
 
-    /// Lets no worker claim the job before `delay` has passed.
+    /// Prevents workers from claiming the job before `delay` has passed.
     ///
     /// The cluster measures the delay, and counts no time while it has no majority. To run a job at
     /// a time of day, use a [schedule](crate::schedule::Schedules).
@@ -135,7 +135,8 @@ impl Enqueue {
         self
     }
 
-    /// Returns the job for a schedule in the scope of `store`.
+    /// Converts this request to a schedule's job template. The queue must be in the scope of
+    /// `store`.
     pub(in crate::coordination) fn to_template(&self, store: &Store) -> Result<JobTemplate> {
         let method = self.call.method();
         if method.id.is_some() || method.id_window != DEFAULT_ID_WINDOW {

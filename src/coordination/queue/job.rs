@@ -102,15 +102,18 @@ impl<T: ?Sized> Job<T> {
         self.priority
     }
 
-    /// Returns the fencing token. Each later claim has a greater one, also with the same session.
+    /// Returns the fencing token.
+    ///
+    /// Each later claim has a greater token, even if it uses the same session.
     pub fn token(&self) -> Revision {
         self.claim.fence.token()
     }
 
-    /// Returns a [fenced](crate::lock::LockGuard::store) handle, which writes only during the
-    /// claim.
+    /// Returns a [fenced](crate::lock::LockGuard::store) handle, whose writes commit only while the
+    /// claim is held.
     ///
-    /// Another attempt repeats such writes. To write exactly once, use [`Ack::then`].
+    /// If the job is tried again, the new attempt repeats these writes. To write exactly once, use
+    /// [`Ack::then`].
     pub fn store(&self) -> &Store {
         &self.claim.store
     }
@@ -133,10 +136,11 @@ impl<T: ?Sized> Job<T> {
         self.claim.fence.valid_until()
     }
 
-    /// Returns whether the work should end soon: its worker stops, or the claim has ended.
+    /// Returns whether the work should end soon, because its worker is stopping or the claim has
+    /// ended.
     ///
-    /// Work that ends early must [`release`](Self::release) the job. `Ok` alone acknowledges it,
-    /// and an error costs an attempt.
+    /// Work that ends early must [`release`](Self::release) the job. Returning `Ok` without a
+    /// release acknowledges the job, and returning an error costs an attempt.
     pub fn is_stopping(&self) -> bool {
         self.stop.is_raised() || self.is_lost()
     }
@@ -227,10 +231,11 @@ impl<T: ?Sized> fmt::Debug for Job<T> {
     }
 }
 
-/// A claim of this process. If it is dropped before it has ended, the job fails.
+/// A job claim that this process holds. If this value is dropped before the claim has ended, the
+/// job fails.
 pub(super) struct HeldClaim {
     pub(super) fence: Arc<Fence>,
-    /// The fenced handle.
+    /// A handle whose writes commit only while the claim is held.
     store: Store,
     /// The directory of the queue, with the prefix of the scope.
     queue: Bytes,
@@ -242,11 +247,13 @@ pub(super) struct HeldClaim {
     has_ended: AtomicBool,
 }
 
-/// Counts a request that ends a claim, until it is dropped.
+/// A guard that keeps `HeldClaim::ending` incremented while a request to end the claim is pending.
 struct PendingEnd(Arc<HeldClaim>);
 
 impl HeldClaim {
-    /// Takes over a claim. After an error, the claim is unchanged.
+    /// Takes ownership of the claim on `claimed`.
+    ///
+    /// If this fails, the caller must still release the claim.
     pub(super) fn new(
         store: &Store,
         session_ref: SessionRef,
@@ -269,8 +276,9 @@ impl HeldClaim {
     /// Returns a call that ends the claim with `change`.
     pub(super) fn end(self: &Arc<Self>, change: JobChange) -> Call<()> {
         let claim = Arc::clone(self);
-        // A plain release ignores all fences. A process must be able to give a job back even after
-        // it has lost the lock or the leadership through which it has claimed the job.
+        // A release without a delay ignores all fences. A process may have claimed the job while it
+        // held a lock or led an election. It must be able to give the job back after it has lost
+        // the lock or the leadership.
         let is_release = matches!(change, JobChange::Release { delay: 0, .. });
         let store = if is_release { self.store.unfenced() } else { self.store.clone() };
         Call::new(&store, async move |context: CallContext| {
@@ -293,7 +301,8 @@ impl HeldClaim {
         }
     }
 
-    /// Counts a failure without waiting. It shortens the reason, so that a full store accepts it.
+    /// Reports the job as failed, without waiting. Shortens `reason`, so that the write is accepted
+    /// even if the store is full.
     pub(super) fn fail_in_background(&self, reason: &str) {
         self.end_in_background(|| self.failure(truncate(reason, SHORT_REASON_BYTES), false));
     }
@@ -353,13 +362,13 @@ impl Drop for PendingEnd {
     }
 }
 
-/// Returns the longest beginning of `text` with at most `max_bytes`.
+/// Returns the longest prefix of `text` that fits in `max_bytes`.
 fn truncate(text: &str, max_bytes: usize) -> &str {
     let mut parts = (0..=max_bytes.min(text.len())).rev().filter_map(|end| text.get(..end));
     parts.next().unwrap_or_default()
 }
 
-/// Returns the reason for the failure of a job that has panicked.
+/// Converts a job's panic payload into a failure reason.
 pub(super) fn panic_reason(panic: &(dyn Any + Send)) -> String {
     format!("panicked: {}", panic_text(panic))
 }
@@ -400,8 +409,8 @@ impl Ack {
     /// Adds conditions, like [`Txn::when`].
     ///
     /// If a condition does not hold, the request changes nothing, and the claim continues.
-    /// [`TxnResponse::succeeded`] then returns `false`. Check that in the work of a worker,
-    /// because `Ok` then acknowledges the job without the operations.
+    /// [`TxnResponse::succeeded`] then returns `false`. The work of a worker must check this
+    /// result. If the work returns `Ok` anyway, the job is acknowledged without the operations.
     pub fn when(mut self, conditions: impl IntoIterator<Item = Compare>) -> Self {
         self.call.txn = self.call.txn.when(conditions);
         self
@@ -409,7 +418,7 @@ impl Ack {
 
     /// Adds operations that commit only together with the ack, like [`Txn::then`].
     ///
-    /// So they take effect exactly once, however often the job is delivered.
+    /// The operations therefore take effect exactly once, however often the job is delivered.
     ///
     /// The id of this job stays in use, so an enqueue with that id is a duplicate. To run the job
     /// again later, [`postpone`](Job::postpone) it instead.

@@ -52,8 +52,8 @@ impl JobCounts {
 
 /// The state of a job, returned by [`Queue::list`] and [`Queue::info`].
 ///
-/// Spans are measured by the clock of the cluster. That clock stands still without a majority, and
-/// while there is neither a lease nor a job with a deadline.
+/// The cluster's clock measures the durations. That clock stands still while the cluster has no
+/// majority. It also stands still while there is no lease and no job with a deadline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobInfo {
@@ -67,14 +67,16 @@ pub struct JobInfo {
     pub failures: u16,
     /// The reason for the last failure. `None` if there was none, or if the job is done.
     pub last_error: Option<String>,
-    /// How long the job has been in its state. For a claimed job, this is the age of the claim.
+    /// How long the job has been in its current state. For a claimed job, this is the age of the
+    /// claim.
     pub age: Duration,
-    /// The rest of the delay, of the time limit of the claim, or of the id window.
+    /// The time left until the job's delay, its claim's time limit, or its id window ends.
     pub remaining: Option<Duration>,
     /// The lease of the session that has claimed the job. [Revoking](crate::Store::revoke) it ends
     /// the claim.
     pub lease: Option<LeaseId>,
-    /// The name of the [client](crate::client) that has claimed the job, unless a member has.
+    /// The name of the [client](crate::client) that has claimed the job. `None` if no client has
+    /// claimed it, for example because a member has.
     pub client: Option<String>,
 }
 
@@ -149,8 +151,8 @@ impl<T: ?Sized> Queue<T> {
         steps: impl FnOnce(QueueReader) -> F + Send + 'static,
     ) -> Call<R> {
         let queue = self.directory().map(|queue| self.store.scope().strip_key(&queue));
-        // Drop the fences, because a transaction of a fenced handle is a write even if it only
-        // reads.
+        // Drop the fences. A fenced handle runs every transaction as a write, even a transaction
+        // that only reads.
         Call::new(&self.store.unfenced(), async move |context| {
             steps(QueueReader { context, queue: queue? }).await
         })
@@ -213,7 +215,7 @@ impl ListJobs {
 /// Reads the keys of one queue.
 struct QueueReader {
     context: CallContext,
-    /// The directory without the prefix of the scope.
+    /// The queue's key prefix, without the prefix of the handle's scope.
     queue: Bytes,
 }
 
@@ -234,7 +236,7 @@ impl QueueReader {
             )));
         }
 
-        // The first possible id after `after` is that id with a zero byte appended.
+        // The smallest id that is greater than `after` is that id with a zero byte appended.
         let all = self.range(state);
         let first = after.map(|id| format!("{id}\0")).unwrap_or_default();
         let start = [all.start(), first.as_bytes()].concat();
@@ -243,7 +245,7 @@ impl QueueReader {
         self.describe(page.kvs, page.header.revision).await
     }
 
-    /// Converts the records that were read at `revision`.
+    /// Converts job records, which were read at `revision`, into `JobInfo` values.
     async fn describe(&self, records: Vec<KeyValue>, revision: Revision) -> Result<Vec<JobInfo>> {
         let now: u64 = self.context.submit(Request::lookup(Lookup::Clock)).await?;
         let jobs = records.iter().map(|kv| self.describe_one(kv, revision, now));

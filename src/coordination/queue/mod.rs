@@ -1,20 +1,22 @@
 //! Job queues: the handles, and the calls of producers, consumers and operators.
 //!
 //! The state machine chooses the job for a claim and makes every transition
-//! (`state_machine/queue/`). So each call here is one write or a few reads. A consumer waits with
-//! one lookup, to which its member responds when a job is ready (`node/driver/job_waiters.rs`).
+//! (`state_machine/queue/`). So each call here is one write or a few reads. To wait for a job, a
+//! consumer sends one request, which its member answers when a job is ready
+//! (`node/driver/job_waiters.rs`).
 //!
 //! A queue has no record of its own, and so needs no setup. The attempts, the backoff and the time
-//! limit are options of the worker, and each claim stores them with its job. With a policy for the
-//! whole queue, the old and the new replicas of a deployment would overwrite each other's policy.
-//! If the producer stored the policy, a better time limit would not reach the jobs that already
-//! wait. The maximum length and the id window are options of the enqueue, so two producers can pass
-//! different values.
+//! limit are options of the worker, and each claim stores them with its job. If these options
+//! belonged to the queue, the old and the new replicas of a deployment would overwrite each other's
+//! options. If the producer set them, a corrected time limit would not apply to jobs that are
+//! already waiting. The maximum length and the id window are options of the enqueue, so two
+//! producers can pass different values.
 //!
 //! # Invariants
 //!
 //! - A consumer proposes a claim only after it has learned that a job is ready.
-//! - Every claim ends. If no caller has received it, it is released and costs no attempt.
+//! - Every claim ends. If no caller has received the job, the claim is released and does not count
+//!   as an attempt.
 
 mod claim;
 mod enqueue;
@@ -203,7 +205,7 @@ impl<T: ?Sized> Queue<T> {
         Call::new(&self.store, async move |context| change_jobs(&context, queue?, change).await)
     }
 
-    /// Returns the directory with the prefix of the scope.
+    /// Returns the queue's key prefix, including the prefix of the handle's scope.
     fn directory(&self) -> Result<Bytes> {
         let directory = self.store.scope().full_key(ReservedKind::Queue.directory(&self.name)?)?;
         check_directory(&directory)?;
@@ -224,7 +226,7 @@ fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
-/// Like [`millis`], for a span that the record of a job stores in 32 bits: at most 49 days.
+/// Like [`millis`], but fails above about 49 days, because a job record stores the span in 32 bits.
 fn short_millis(what: &str, span: Duration) -> Result<u32> {
     u32::try_from(millis(span)).map_err(|_| {
         Error::invalid(format!("the {what} is too long: {span:?} (limit {} ms)", u32::MAX))

@@ -21,7 +21,7 @@ pub(in crate::coordination) struct JobTemplate {
     pub(in crate::coordination) queue: Bytes,
     pub(in crate::coordination) value: Bytes,
     pub(super) priority: u16,
-    /// In milliseconds.
+    /// The delay before the job becomes ready, in milliseconds.
     pub(super) delay: u64,
     pub(super) max_len: Option<u64>,
 }
@@ -29,10 +29,11 @@ pub(in crate::coordination) struct JobTemplate {
 impl_encode!(struct JobTemplate { queue, value, priority, delay, max_len });
 
 impl JobTemplate {
-    /// Returns the request for one job. Its id is free as soon as the job is done.
+    /// Returns a request that enqueues one job. `id` can be reused as soon as the job is done.
     pub(in crate::coordination) fn to_request(&self, store: &Store, id: String) -> Enqueue {
         let request = store.queue(&self.queue).enqueue(&self.value).priority(self.priority);
-        // An id window would keep the clock of the cluster running, which costs log entries.
+        // Set the id window to zero, so that the id is not reserved after the job is done. A longer
+        // window would keep the cluster's clock running, which costs log entries.
         let request =
             request.delay(Duration::from_millis(self.delay)).id(id).id_window(Duration::ZERO);
         match self.max_len {

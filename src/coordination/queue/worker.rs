@@ -24,8 +24,9 @@ use crate::coordination::role::{
 use crate::error::{Error, Result};
 use crate::state_machine::queue::JobChange;
 
-/// The most jobs that a worker runs at a time. Each idle slot has a waiting lookup, and a client
-/// must have room left for its other waiting calls and its watchers.
+/// The maximum number of jobs that a worker runs at a time. Each idle slot keeps one request
+/// pending while it waits for a job. With this maximum, a client still has room for its other
+/// pending calls and its watchers.
 const MAX_CONCURRENCY: usize = 4_096;
 
 impl<T: ?Sized + Send + Sync> Queue<T> {
@@ -82,11 +83,13 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
     }
 }
 
-/// Marks the [`RoleLoop`] of [`Queue::work`], which has further options.
+/// A type parameter of the [`RoleLoop`] that [`Queue::work`] returns. It gives that loop the
+/// options of a worker.
 #[derive(Clone, Debug)]
 pub struct WorkerOptions(Arc<Mutex<WorkerSettings>>);
 
-/// The values of [`WorkerOptions`]. Each tenure of the worker reads them when it starts.
+/// The values of [`WorkerOptions`]. The worker reads them at the start of each tenure (each run
+/// with a new session).
 #[derive(Clone, Copy, Debug)]
 struct WorkerSettings {
     concurrency: usize,
@@ -161,7 +164,7 @@ struct Worker {
 /// A job whose work has returned, and whose outcome is not reported yet.
 struct FinishedJob {
     held: ReleaseOnDrop,
-    /// The error is the reason for the failure.
+    /// The result of the work. `Err` contains the reason why the job failed.
     outcome: Result<(), String>,
 }
 
@@ -181,7 +184,8 @@ impl Worker {
             let Ok(next) = next else { return Ok(()) };
             let (held, job) = next?;
             if self.stop.is_raised() {
-                // Release the job before `job` is dropped, which would count as a failure.
+                // Drop `held` first, to release the job. Dropping `job` first would count as a
+                // failed attempt.
                 drop(held);
                 return Ok(());
             }
@@ -193,11 +197,11 @@ impl Worker {
         }
     }
 
-    /// Claims a job. Retries after transient errors, because returning one would end the session,
-    /// which the other slots need.
+    /// Claims a job, and retries after transient errors. Returning an error would end the session,
+    /// and the worker's other slots still use that session.
     ///
-    /// The guard is first in the result, so that it is dropped first and releases the job. Dropping
-    /// the `Job` first would count as a failure.
+    /// `ReleaseOnDrop` comes first in the returned tuple, so that it is dropped first and releases
+    /// the job. Dropping the `Job` first would count as a failure.
     async fn next_job<T: ?Sized>(
         &self,
         consumer: &mut Consumer<T>,
@@ -246,15 +250,15 @@ impl Worker {
         }
         match outcome {
             Err(reason) => claim.fail_in_background(reason),
-            // A background ack would lack the fence of the handle, so let `ReleaseOnDrop` release
-            // the job instead.
+            // An acknowledgement in the background would bypass the handle's fence, so let
+            // `ReleaseOnDrop` release the job instead.
             Ok(()) if store.is_fenced() => {}
             Ok(()) => claim.end_in_background(change),
         }
     }
 }
 
-/// Runs the work of a job. Returns `None` if the claim was lost, and the work was dropped.
+/// Runs the work of a job. If the claim is lost first, drops `work` and returns `None`.
 async fn run_unless_lost(
     claim: &HeldClaim,
     work: impl Future<Output = Result<(), String>>,
@@ -262,7 +266,7 @@ async fn run_unless_lost(
     let mut work = Box::pin(AssertUnwindSafe(work).catch_unwind());
     let mut lost = None;
     let outcome = poll_fn(|context| {
-        // If the work ends the claim itself, that is no loss, and the work continues.
+        // Stop if the claim is lost. If `work` has ended the claim itself, let it continue.
         if !claim.is_ending() && claim.fence.is_lost() {
             return Poll::Ready(None);
         }
@@ -272,18 +276,19 @@ async fn run_unless_lost(
         if claim.is_ending() {
             return Poll::Pending;
         }
-        // Start to wait for the loss only now. That costs a watcher on a node, which a job that
-        // completes at its first poll does not need.
+        // Create the `lost` future only after `work` has returned `Pending`. On a node it needs a
+        // watcher, which would be wasted on a job that completes at its first poll.
         let lost = lost.get_or_insert_with(|| claim.fence.lost());
         Pin::new(lost).poll(context).map(|()| None)
     })
     .await;
-    // A panic in a destructor of the work must not end the other jobs either.
+    // Catch panics from dropping `work` too, so that they do not end the worker's other jobs.
     let _ = catch_unwind(AssertUnwindSafe(|| drop(work)));
     outcome
 }
 
-/// Releases a claim that has not ended, even if a task that the work has spawned keeps the job.
+/// Releases the claim on drop, unless the claim has ended. This works even if a spawned task still
+/// holds the `Job`.
 struct ReleaseOnDrop(Arc<HeldClaim>);
 
 impl Drop for ReleaseOnDrop {

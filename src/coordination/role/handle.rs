@@ -71,8 +71,8 @@ impl RoleHandle {
                 if status != seen {
                     return Poll::Ready(());
                 }
-                // Also wait for the loss directly, because a loop whose work blocks its thread
-                // cannot report it.
+                // Also wait for the role to be lost. The loop cannot report that itself while the
+                // user's work blocks its thread.
                 let Some(held) = held else { return Poll::Pending };
                 Pin::new(lost.get_or_insert_with(|| held.lost())).poll(context)
             })
@@ -80,11 +80,11 @@ impl RoleHandle {
         })
     }
 
-    /// Asks the loop to give up the role in order, and then to acquire it again.
+    /// Asks the loop to give up the role gracefully, and then to acquire it again.
     ///
-    /// The work stops as for [`until`](super::RoleLoop::until), and its `Ok` does not end the loop.
-    /// Processes that already wait for the role come first. The call returns at once, and has no
-    /// effect if the role is not held.
+    /// The work is stopped in the same way as by [`until`](super::RoleLoop::until). If the work
+    /// then returns `Ok`, the loop continues. Processes that are already waiting for the role get
+    /// it first. The call returns at once, and has no effect if the role is not held.
     pub fn resign(&self) {
         let state = self.control.state.lock();
         if state.held.is_none() {
@@ -124,7 +124,7 @@ pub(super) struct RoleControl {
 #[derive(Default)]
 struct RoleState {
     options: RoleOptions,
-    /// Raised when the current tenure must stop.
+    /// Raised when the current tenure (one attempt to gain the role and run its work) must stop.
     tenure_stop: StopSignal,
     held: Option<HeldRole>,
     gains: u64,
@@ -135,7 +135,8 @@ struct RoleState {
 #[derive(Clone)]
 pub(super) struct HeldRole {
     pub(super) session: Session,
-    /// `None` if only the session holds the role.
+    /// The key that represents the role. `None` if the role has no key and lasts as long as the
+    /// session.
     pub(super) fence: Option<Arc<Fence>>,
     pub(super) since: Instant,
 }
@@ -171,15 +172,18 @@ impl RoleControl {
         tenure_stop.raise();
     }
 
-    /// Returns the signal of a new tenure, or `None` if the loop must stop.
+    /// Creates the stop signal for the next attempt to gain the role. Returns it, or `None` if the
+    /// loop must stop.
     pub(super) fn start_tenure(&self) -> Option<StopSignal> {
         let stop = StopSignal::default();
-        // Store the signal first, so that a concurrent `stop` either raises it or is seen below.
+        // Store the signal before checking `loop_stop`. Then a concurrent stop request either
+        // raises the new signal, or is seen by the check.
         self.state.lock().tenure_stop = stop.clone();
         (!self.loop_stop.is_raised()).then_some(stop)
     }
 
-    /// Records a gain or a release. Returns the role that was held before.
+    /// Records that the role was gained (`Some`) or released (`None`). Returns the role that was
+    /// held before.
     pub(super) fn set_held(&self, held: Option<HeldRole>) -> Option<HeldRole> {
         let mut state = self.state.lock();
         state.gains += u64::from(held.is_some());

@@ -5,15 +5,16 @@
 //!   └───────────────────────────── pause ◄──────────────────────┘   lost, resigned, or can retry
 //! ```
 //!
-//! One pass is a *tenure*. Each kind of role provides the future that acquires and works. This
-//! module provides the rest: the session, the pauses, the orderly stop and the options.
+//! One pass through this loop is a *tenure*. Each kind of role provides a future that acquires the
+//! role and runs the user's work. This module provides the rest: the session, the pauses, the
+//! orderly stop and the options.
 //!
 //! The work of a role returns `Result<(), E>`, because a loop that is stopped has no value to
 //! return, and an `Option` would burden every caller.
 //!
-//! The task of a stalled loop cannot act, so the agent notices the stall and stops renewing the
-//! session. Revoking the session would hand the role over sooner, but the blocked thread may still
-//! rely on `valid_until`.
+//! If the work blocks the loop's task, the loop cannot react. So the node or the client notices the
+//! stall and stops renewing the session. Revoking the session would hand the role over sooner, but
+//! the blocked thread may still rely on `valid_until`.
 
 mod handle;
 mod stop;
@@ -99,7 +100,8 @@ use crate::error::Error;
 /// - any other error of the work
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct RoleLoop<F, O = ()> {
-    /// Shared with `tenures`, which exists before the caller sets the options.
+    /// The options and the status. They are shared with the future in `tenures`, because the caller
+    /// sets the options after that future is created.
     control: Arc<RoleControl>,
     /// `None` after the loop has completed.
     tenures: Option<Pin<Box<F>>>,
@@ -124,15 +126,15 @@ impl Default for RoleOptions {
     }
 }
 
-/// Creates a loop that runs a future of `serve` with each new session.
+/// Creates a loop that calls `serve` for each new session, and runs the returned future.
 ///
 /// The future acquires the role, calls [`Tenure::begin`], and works. It is dropped when the session
-/// is lost. After a stop it is dropped too: at once before `begin`, and otherwise after the grace
-/// period. `kind` and `name` describe the role in the log.
+/// is lost. A stop request also drops it: at once if it has not called `begin`, and otherwise after
+/// the grace period. `kind` and `name` describe the role in the log.
 ///
-/// Pass a plain closure that calls an `async fn` with owned arguments, and bound the work of the
-/// user by `AsyncFnOnce + Clone`. With `AsyncFnMut`, the compiler cannot prove that the loop is
-/// `Send` if the work captures a reference.
+/// Pass a plain closure that calls an `async fn` with owned arguments, and give the user's work
+/// closure the bound `AsyncFnOnce + Clone`. With `AsyncFnMut`, the compiler cannot prove that the
+/// loop is `Send` if the work captures a reference.
 pub(super) fn keep_role<S, F, E, K, O>(
     store: &Store,
     kind: &str,
@@ -155,9 +157,10 @@ where
     F: Future<Output = Result<(), E>>,
     E: From<Error>,
 {
-    /// Sets the TTL of the sessions: how long others wait after this process has died.
+    /// Sets the TTL of the sessions: how long others wait for the role after this process has died.
     ///
-    /// The default is 10 s. A TTL below the [minimum](crate::lease::OpenSession) is raised.
+    /// The default is 10 s. A TTL below the [minimum](crate::lease::OpenSession) is raised to the
+    /// minimum.
     pub fn ttl(self, ttl: Duration) -> Self {
         self.control.change_options(|options| options.ttl = ttl);
         self
@@ -172,13 +175,13 @@ where
         self
     }
 
-    /// Stops gracefully when `stop` completes. Its output is ignored.
+    /// Stops the loop gracefully when `stop` completes. The output of `stop` is ignored.
     ///
     /// The work [learns of the stop](crate::lock::LockGuard::stopping), and can finish within the
-    /// [`grace`](Self::grace) period. After that it is dropped. The loop then releases the role,
-    /// closes its session, and returns `Ok`, unless the work has failed with an error that is not
-    /// transient. A loop that does not hold the role has no grace period. Without a
-    /// majority, closing the session takes until the request times out.
+    /// [`grace`](Self::grace) period. After that period, the work is dropped. The loop then
+    /// releases the role and closes its session. It returns `Ok`, unless the work has failed with
+    /// an error that is not transient. A loop that does not hold the role has no grace period. If
+    /// the cluster has no majority, closing the session waits until the request times out.
     ///
     /// The loop polls `stop` in its own task. To stop work that blocks its thread, use
     /// [`RoleHandle::stop`].
@@ -198,15 +201,15 @@ where
         self
     }
 
-    /// Gives up the role if the loop is not polled for `timeout`, which is at least 100 ms.
+    /// Gives up the role if the loop is not polled for `timeout`. The minimum is 100 ms.
     ///
     /// By default, the node renews the session as long as the process runs, even if the thread of
     /// the work is deadlocked. With this option, the node suspends the renewals after `timeout`.
     /// Unless the loop is polled again in time, the session expires at most one TTL later.
     ///
     /// Work that is idle at an `await` keeps the role, because a timer wakes the loop. So the
-    /// option does not detect a future that never completes. Blocking work must reach an `await`
-    /// that yields within each `timeout`.
+    /// option does not detect a future that never completes. Work that blocks must yield at an
+    /// `await` at least once per `timeout`.
     pub fn stall_timeout(self, timeout: Duration) -> Self {
         self.control.change_options(|options| options.stall_timeout = Some(timeout));
         self
@@ -247,7 +250,7 @@ where
     }
 }
 
-/// Runs `tenures`, and asks them to stop when `stop` completes.
+/// Runs the loop `tenures`, and asks it to stop when `stop` completes.
 async fn run_and_stop<F: Future>(
     mut tenures: Pin<Box<F>>,
     stop: impl Future,
@@ -263,7 +266,8 @@ async fn run_and_stop<F: Future>(
     .await
 }
 
-/// The future is pinned in its box, and the options are never pinned.
+/// `Unpin` is correct because the future is pinned in its own box, and the options are never
+/// pinned.
 impl<F, O> Unpin for RoleLoop<F, O> {}
 
 impl<F, O, E> Future for RoleLoop<F, O>

@@ -1,4 +1,4 @@
-//! Asking work to stop, and dropping it.
+//! Two ways to end running work: a signal that asks it to stop, and dropping its future.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -8,7 +8,7 @@ use std::task::Poll;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::base::waker_set::{WakerSet, WakerSlot};
 
-/// A request to stop, which its clones share. It is never withdrawn.
+/// A flag that asks work to stop. All clones share the flag, and it is never reset.
 #[derive(Clone, Debug, Default)]
 pub(in crate::coordination) struct StopSignal {
     is_raised: Arc<AtomicBool>,
@@ -38,7 +38,7 @@ impl StopSignal {
     }
 }
 
-/// Runs `steps`. If `event` completes first, drops them and returns its output as the error.
+/// Runs `steps`. If `event` completes first, drops `steps` and returns the event's output as `Err`.
 pub(in crate::coordination) async fn run_unless<T, U>(
     event: impl Future<Output = U>,
     steps: impl Future<Output = T>,
@@ -46,7 +46,8 @@ pub(in crate::coordination) async fn run_unless<T, U>(
     let mut event = pin!(event);
     let mut steps = pin!(steps);
     poll_fn(|context| {
-        // Check before polling the steps, which must not continue after a known loss.
+        // Poll `event` first, so that `steps` never runs after the event has happened. The event
+        // can be the loss of a lock, for example.
         if let Poll::Ready(output) = event.as_mut().poll(context) {
             return Poll::Ready(Err(output));
         }

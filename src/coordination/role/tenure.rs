@@ -1,4 +1,4 @@
-//! The tenures of a role, and the pauses between them.
+//! The tenures of a role (the passes of its loop), and the pauses between them.
 
 use std::future::{Future, pending};
 use std::sync::Arc;
@@ -16,27 +16,30 @@ use crate::error::{Error, Result};
 /// The first pause after a failure, so that immediate errors cause no busy loop.
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 
-/// The longest pause. Work that has run for this time counts as a success.
+/// The longest pause after a failure. If the work has run for at least this long, the next pause is
+/// `MIN_PAUSE` again.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// The minimum time between two log events of one [`LogLimit`].
 const LOG_PAUSE: Duration = Duration::from_secs(60);
 
-/// With a shorter stall timeout, ordinary delays of the scheduler would count as stalls.
+/// The lowest allowed stall timeout. With a shorter timeout, ordinary scheduling delays would count
+/// as stalls.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// One pass of the loop: a session with which a role is acquired and held.
 pub(in crate::coordination) struct Tenure {
     /// A shared handle to the session. Only the loop keeps the session open.
     pub(in crate::coordination) session: Session,
-    /// Raised when the work must finish. It then has the time `grace`.
+    /// Raised when the work must finish. The work then has `grace` to return before it is dropped.
     pub(in crate::coordination) stop: StopSignal,
     pub(in crate::coordination) grace: Duration,
     control: Arc<RoleControl>,
 }
 
 impl Tenure {
-    /// Records that the role is held: with `guard`, or else with the session alone.
+    /// Records that the role is now held. Without a `guard`, it is held as long as the session
+    /// lasts.
     pub(in crate::coordination) fn begin(&self, guard: Option<&LockGuard>) {
         let fence = guard.map(|guard| Arc::clone(&**guard.entry()));
         let session = self.session.clone();
@@ -44,7 +47,7 @@ impl Tenure {
         self.control.set_held(Some(HeldRole { session, fence, since }));
     }
 
-    /// Returns the future that completes when the work must be dropped after a stop.
+    /// Returns a future that completes when a stop was requested and any grace period has passed.
     fn overdue(&self) -> impl Future<Output = ()> + use<> {
         let control = Arc::clone(&self.control);
         let stop = self.stop.clone();
@@ -65,14 +68,14 @@ enum TenureEnd<E> {
     Finished,
     /// After a stop or a resignation, the work has returned `Ok` or was dropped.
     Stopped,
-    /// Acquiring the role, or the work, has returned an error.
+    /// The attempt to acquire the role has returned an error, or the work has returned one.
     WorkFailed(E),
     /// The session could not be opened or was lost, or the timer of the stall timeout has failed.
     SessionFailed(Error),
 }
 
 impl<E> TenureEnd<E> {
-    /// Classifies the result of the work, which is `None` if the work was dropped after a stop.
+    /// Classifies how the work has ended. `result` is `None` if the work was dropped after a stop.
     fn of_work(result: Option<Result<(), E>>, is_stopping: bool) -> Self {
         match result {
             Some(Ok(())) if !is_stopping => Self::Finished,
@@ -123,8 +126,9 @@ impl TenureRunner {
                     let overdue = tenure.overdue();
                     let served = Box::pin(run_unless(overdue, serve(tenure)));
                     let watched = run_unless(report_polls(&store, &session_ref, &options), served);
-                    // Check the signal before closing the session. A resignation that arrives after
-                    // the work has returned must not make the loop repeat the work.
+                    // Read `stop` now, before closing the session. Otherwise a resignation during
+                    // the close would turn `Finished` into `Stopped`, and the loop would run the
+                    // finished work again.
                     let end = match session_ref.run(watched).await {
                         Ok(served) => TenureEnd::of_work(served.ok(), stop.is_raised()),
                         Err(error) => TenureEnd::SessionFailed(error),
@@ -133,7 +137,8 @@ impl TenureRunner {
                     if let Some(held) = self.control.set_held(None) {
                         held_for = store.now().since(held.since);
                     }
-                    // This releases the role. If it fails, the node revokes the lease later.
+                    // Closing the session releases the role. If closing fails, the node revokes the
+                    // lease later.
                     let _ = session.close().await;
                     end
                 }
@@ -217,14 +222,14 @@ impl LogLimit {
     }
 }
 
-/// The pauses between the runs of work that fails.
+/// Exponential backoff for retrying failed work.
 #[derive(Debug, Default)]
 pub(in crate::coordination) struct RoleBackoff {
     last_pause: Duration,
 }
 
 impl RoleBackoff {
-    /// Returns the pause after work that has run for `ran_for`.
+    /// Returns the pause before the next attempt. `ran_for` is how long the last attempt ran.
     pub(in crate::coordination) fn next_pause(&mut self, ran_for: Duration) -> Duration {
         let doubled = if ran_for < MAX_PAUSE { self.last_pause * 2 } else { Duration::ZERO };
         self.last_pause = doubled.clamp(MIN_PAUSE, MAX_PAUSE);

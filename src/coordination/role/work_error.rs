@@ -40,7 +40,7 @@ use crate::error::Error;
     note = "the error type must implement `From<quorate::Error>` and `std::error::Error`"
 )]
 pub trait WorkError<Kind>: From<Error> {
-    /// Returns the error of this crate that is this error or one of its sources.
+    /// Returns this error or one of its sources, if that is an error of this crate.
     fn store_error(&self) -> Option<&Error>;
 }
 

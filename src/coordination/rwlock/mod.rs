@@ -1,8 +1,8 @@
 //! Read-write locks: several readers or one writer at a time.
 //!
 //! The readers have keys in the subdirectory `read/`, and the writers in `write/`. The two
-//! form one wait queue, whose entries are ordered by create revision. Readers and writers differ
-//! only in the entries that they wait for, so neither kind can starve the other.
+//! subdirectories form one wait queue, whose entries are ordered by create revision. Readers and
+//! writers differ only in the entries that they wait for, so neither kind can starve the other.
 
 #[cfg(test)]
 mod tests;

@@ -47,10 +47,12 @@ impl CronTimes {
         u64::try_from(next.as_millisecond()).ok().filter(|next| *next > time)
     }
 
-    /// Looks between `after` and `before` for a time of the pattern that the clocks skip, as at the
-    /// start of summer time. Returns the end of the first such gap, at which that run is due.
+    /// Finds a due time between `after` and `before` that a forward clock change skips. This
+    /// happens at the start of daylight saving time. Returns the time of the first such change,
+    /// which is when the skipped run is due instead.
     ///
-    /// `croner` drops such a run if the gap ends on a day that does not match, as in Greenland.
+    /// This is needed because `croner` drops such a run if the clock jumps to a day that the
+    /// pattern does not match, as happens in Greenland.
     fn find_matching_gap(&self, after: Timestamp, before: Timestamp) -> Option<Timestamp> {
         if self.cron.determine_job_type() != JobType::FixedTime {
             return None;
@@ -60,7 +62,8 @@ impl CronTimes {
             let at = change.timestamp();
             let old_offset = std::mem::replace(&mut offset, change.offset());
             let gap = offset.duration_since(old_offset);
-            // Without the change, this would be the next match.
+            // Find the next match as if the clock had not changed. If it is within `gap`, the
+            // change skips it.
             let next = self.search(at, TimeZone::fixed(old_offset), true);
             if next.is_some_and(|next| next.duration_since(at) < gap) {
                 return Some(at);

@@ -10,8 +10,8 @@ use crate::base::codec::impl_encode;
 use crate::coordination::queue::Enqueue;
 use crate::error::{Error, Result};
 
-/// The largest value of a job. It is small because every runner keeps all records in memory, and
-/// each run writes the value twice: in the record and in the job.
+/// The maximum size of a scheduled job's value. It is small because every runner keeps all schedule
+/// records in memory, and each run writes the value twice: in the record and in the job.
 const MAX_VALUE_BYTES: usize = 64 << 10;
 
 const MAX_MISSED_RUNS: u16 = 1000;
@@ -55,19 +55,22 @@ pub struct Schedule {
     allows_overlap: bool,
 }
 
-/// Which due times still run if they have passed without a job, for example during an outage.
+/// Selects which missed due times still run. A due time is missed if it passes without a job, for
+/// example during an outage.
 ///
-/// The others are [counted](super::ScheduleInfo::skipped) as skipped. [`Schedule`] has an example.
+/// Due times that do not run are [counted](super::ScheduleInfo::skipped) as skipped. [`Schedule`]
+/// has an example.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MissedRuns {
     /// Only the latest due time runs, however late it is.
     #[default]
     Latest,
-    /// The latest due times run, oldest first, up to this number: from 1 to 1,000.
+    /// At most this many of the latest due times run, oldest first. The number must be from 1 to
+    /// 1,000.
     ///
     /// A run that would [overlap](Schedule::allow_overlap) is not skipped. It waits for the
-    /// previous job, as long as it is among the latest ones.
+    /// previous job, as long as its due time is still among the latest due times.
     UpTo(u16),
     /// The latest due time runs only if it is at most a minute old.
     Skip,
@@ -78,7 +81,8 @@ impl_encode!(enum MissedRuns { 1: Latest, 2: UpTo(runs), 3: Skip });
 impl Schedule {
     /// Creates a schedule that is due at each multiple of `interval` since the Unix epoch.
     ///
-    /// So an hourly schedule is due at each full hour of UTC, whenever it was declared.
+    /// For example, an hourly schedule is due at each full hour of UTC, no matter when it was
+    /// declared.
     pub fn every(name: impl Into<String>, interval: Duration, job: Enqueue) -> Self {
         let millis = u64::try_from(interval.as_millis()).ok();
         let millis = millis.filter(|millis| Duration::from_millis(*millis) == interval);
@@ -118,7 +122,7 @@ impl Schedule {
 
     /// Sets the time zone of a [pattern](Self::cron), such as "Europe/Berlin". The default is UTC.
     ///
-    /// An interval has no zone, so its declaration then fails.
+    /// If you set a zone on an interval schedule, declaring the schedule fails.
     #[cfg(feature = "cron")]
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.timing = self.timing.and_then(|timing| match timing {

@@ -46,9 +46,10 @@ pub struct ScheduleInfo {
     pub last_job: Option<String>,
     /// The number of runs, including the triggered ones.
     pub runs: u64,
-    /// The number of due times without a job: missed, overlapping, or during a pause.
+    /// The number of due times that got no job, because they were missed, overlapped another run,
+    /// or fell in a pause.
     ///
-    /// One outage or pause adds at most about 10,000 for a cron pattern.
+    /// For a cron pattern, one outage or pause adds at most about 10,000.
     pub skipped: u64,
     /// Why this build cannot run the schedule, for example because it lacks the feature `cron`.
     ///
@@ -82,8 +83,8 @@ impl ScheduleInfo {
             runs: record.runs,
             skipped: record.skipped,
             last_job: record.last_job,
-            // Copy the name. A slice would keep the whole record in memory, with the value of the
-            // job.
+            // Copy the queue name. A slice would keep the whole record in memory, including the
+            // job's value.
             queue: Bytes::copy_from_slice(&record.definition.job.queue),
             error: timetable.err().map(|error| error.to_string()),
             next_due: next_due.map(to_system_time),

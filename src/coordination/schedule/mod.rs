@@ -8,12 +8,13 @@
 //! ```
 //!
 //! A schedule is one reserved key. The state machine knows nothing of schedules or of the wall
-//! clock. Runners hold no role: they compete with a condition on the revision of the record.
+//! clock. Runners elect no leader. They all try to write the record, on the condition that its
+//! revision is unchanged, so only one runner succeeds.
 //!
-//! That condition already makes each due time unique, so an elected runner would add no safety. Its
-//! session would cost log entries in an idle cluster, and its death would delay all schedules for a
-//! TTL. The cost of competing is that the clock that is furthest ahead decides, so one wrong clock
-//! can silence a schedule until it is reset.
+//! That condition already prevents duplicate runs, so an elected runner would add no safety. Its
+//! session would cost log entries in an idle cluster, and its crash would delay all schedules for a
+//! TTL. The drawback is that the runner whose clock is furthest ahead wins. So one wrong clock can
+//! keep a schedule from running until the schedule is reset.
 //!
 //! The rules of the time zones are compiled into the program. The zone files of hosts differ, and
 //! runners of one build must compute the same due times.
@@ -51,7 +52,8 @@ use crate::api::{KeyRange, KeyValue, ReservedKey, ReservedKind, Store};
 use crate::base::ids::Revision;
 use crate::error::{Error, ErrorKind, Result};
 
-/// The name is part of the ids of the jobs, which have at most 256 bytes.
+/// The maximum length of a schedule's name. The name becomes part of each job id, and an id has at
+/// most 256 bytes.
 const MAX_NAME_BYTES: usize = 200;
 
 /// The schedules of a scope. Each one enqueues a job for each of its due times.
@@ -247,7 +249,7 @@ impl Schedules {
         })
     }
 
-    /// Returns a call that applies `change` to a record. `change` also receives the time.
+    /// Returns a call that applies `change` to a record. Its second argument is the current time.
     fn change(&self, name: String, change: fn(&mut ScheduleRecord, u64)) -> Call<()> {
         let clock = self.clock.clone();
         Call::new(&self.store, async move |context| {
@@ -273,16 +275,16 @@ impl fmt::Debug for Schedules {
     }
 }
 
-/// What a declaration does with a record that this build cannot read.
+/// What `declare` does if this build cannot decode the stored record.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum UnreadableRecord {
     Replace,
-    /// Leaves the record unchanged. A process with an old release that restarts during an upgrade
-    /// must not erase the cursor that a newer release has written.
+    /// Leaves the record unchanged. A process that runs an old release may restart during an
+    /// upgrade. It must not erase the progress that a newer release has written for the schedule.
     Keep,
 }
 
-/// Stores a definition. Returns whether that has changed anything.
+/// Stores a schedule's definition. Returns whether the stored record has changed.
 async fn declare(
     context: &CallContext,
     clock: &WallClock,

@@ -14,19 +14,20 @@ use crate::base::ids::Revision;
 use crate::coordination::queue::{Enqueue, Job, JobTemplate};
 use crate::error::{Error, ErrorKind, Result};
 
-/// The first byte of a record. A build skips the records of a version that it does not know.
+/// The format version, which is the first byte of a record. Records with an unknown version are
+/// skipped.
 const VERSION: u64 = 1;
 
-/// How far, in milliseconds, a cursor can be in the future before it is reported as ahead. The
-/// clocks of different machines always differ a little.
+/// How far, in milliseconds, `ScheduleRecord::cursor` can be in the future before it is reported as
+/// ahead. The clocks of different machines always differ a little.
 const CLOCK_TOLERANCE: u64 = 60_000;
 
-/// How late, in milliseconds, a run can be with [`MissedRuns::Skip`].
+/// The maximum lateness that [`MissedRuns::Skip`] allows for a run, in milliseconds.
 const MAX_LATENESS: u64 = 60_000;
 
 const JOB_ID_PREFIX: &str = "schedule/";
 
-/// What a program has declared.
+/// A schedule's settings, as the program has declared them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ScheduleDefinition {
     pub(super) timing: Timing,
@@ -39,7 +40,8 @@ pub(super) struct ScheduleDefinition {
 pub(super) struct ScheduleRecord {
     pub(super) definition: ScheduleDefinition,
     pub(super) is_paused: bool,
-    /// Every due time up to this time has run, was skipped, or is older than the schedule.
+    /// The time up to which the schedule has been handled. Every due time up to it has run, was
+    /// skipped, or is older than the schedule.
     pub(super) cursor: u64,
     pub(super) last_job: Option<String>,
     pub(super) runs: u64,
@@ -79,10 +81,9 @@ impl ScheduleRecord {
         Self { definition, ..self }
     }
 
-    /// Moves the cursor to `time`, unless it is later, and counts the due times in between as
-    /// skipped.
+    /// Moves the cursor forward to `time`, and counts the due times that it passes as skipped.
     ///
-    /// A build that cannot compute the due times counts none.
+    /// If this build cannot compute the due times, `skipped` stays unchanged.
     pub(super) fn skip_until(&mut self, time: u64) {
         let timetable = Timetable::new(&self.definition.timing);
         let skipped = timetable.map_or(0, |timetable| timetable.count(self.cursor, time));
@@ -90,7 +91,8 @@ impl ScheduleRecord {
         self.cursor = self.cursor.max(time);
     }
 
-    /// Handles the oldest due time that the policy keeps, and skips those before it.
+    /// Moves the cursor to the oldest due time that the `missed_runs` policy keeps. Earlier due
+    /// times count as skipped. `overlaps` is true if an unfinished previous job prevents a new run.
     ///
     /// Returns the due time if it must run. The record is unchanged if the run has to wait.
     pub(super) fn advance(&mut self, times: &Timetable, now: u64, overlaps: bool) -> Option<u64> {
@@ -108,7 +110,8 @@ impl ScheduleRecord {
         (!is_skipped).then_some(due)
     }
 
-    /// Counts a run, and returns the request that must commit together with the record.
+    /// Counts a run, and returns the `Enqueue` for its job. The `Enqueue` must commit together with
+    /// this record.
     pub(super) fn add_run(&mut self, store: &Store, id: String) -> Enqueue {
         self.runs = self.runs.saturating_add(1);
         self.last_job = Some(id.clone());
@@ -135,7 +138,8 @@ impl ScheduleRecord {
         Ok(response.succeeded().then_some(response.header.revision))
     }
 
-    /// Returns whether the previous job holds back a new one.
+    /// Returns whether the previous job is unfinished and the schedule does not allow overlapping
+    /// runs.
     pub(super) async fn would_overlap(&self, context: &CallContext) -> Result<bool> {
         match &self.last_job {
             Some(id) if !self.definition.allows_overlap => {

@@ -22,15 +22,15 @@ use crate::base::time::Instant;
 use crate::coordination::role::{LogLimit, RoleBackoff, run_unless};
 use crate::error::{Error, Result};
 
-/// The longest time for which a runner sleeps. It notices a step of the wall clock within this
-/// time.
+/// The longest time for which a runner sleeps. The runner therefore notices a jump of the wall
+/// clock within this time.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
-/// The longest time for which a runner waits after a due time, so that the runner that has written
-/// the record last can handle it alone.
+/// The maximum delay before a runner acts on a due time. The record's last writer does not wait, so
+/// it usually handles the due time without competition.
 const MAX_HOLD_BACK: Duration = Duration::from_secs(1);
 
-/// The number of schedules whose requests are pending at once, so that they share commits.
+/// The maximum number of schedules that run concurrently. Concurrent writes can share a commit.
 const MAX_CONCURRENT_RUNS: usize = 32;
 
 /// A future that enqueues the jobs of all schedules of a scope, created by [`Schedules::run`].
@@ -86,7 +86,7 @@ impl ScheduleRunner {
         Self { store, steps: Some(Box::pin(steps)), stop: Box::pin(pending()) }
     }
 
-    /// Returns `Ok` as soon as `stop` completes. Its output is ignored.
+    /// Makes the runner return `Ok` as soon as `stop` completes. The output of `stop` is ignored.
     pub fn until<S: Future>(self, stop: S) -> ScheduleRunner<S> {
         ScheduleRunner { store: self.store, steps: self.steps, stop: Box::pin(stop) }
     }
@@ -163,7 +163,7 @@ async fn run_all(context: &CallContext, clock: &WallClock) -> Result<()> {
     }
 }
 
-/// What the runs of all schedules share.
+/// The parts of a runner that every schedule needs for its runs.
 struct RunnerContext<'a> {
     context: &'a CallContext,
     clock: &'a WallClock,
@@ -173,7 +173,7 @@ struct RunnerContext<'a> {
 }
 
 impl RunnerContext<'_> {
-    /// Reads the records, and runs them until their watcher ends.
+    /// Reads and watches all schedule records, and runs the schedules until the watcher ends.
     async fn watch_and_run(&self) -> Result<()> {
         let store = &self.context.store;
         let mut listing = store.watch(all_records()).list().await?;
@@ -243,17 +243,18 @@ impl WatchedSchedules {
     }
 }
 
-/// One version of a record, and what this runner has done about it.
+/// One version of a schedule's record, with this runner's progress in handling it.
 struct WatchedSchedule {
     name: String,
     revision: Revision,
-    /// An error if this build cannot run the schedule.
+    /// The decoded record, or an error if this build cannot run the schedule.
     parsed: Result<ParsedSchedule>,
-    /// `None` if the runner has nothing to do until the record changes.
+    /// The next due time. `None` if the runner has nothing to do until the record changes.
     next_due: Option<u64>,
-    /// Whether this runner has written this version.
+    /// Whether this runner wrote this version of the record. If so, it acts on the next due time
+    /// without delay.
     has_written_last: bool,
-    /// The revision at which this runner has written the next version.
+    /// If this runner has overwritten this version of the record, the revision of that write.
     replaced_at: Option<Revision>,
     /// The time of the next attempt. Set when the runner notices that the schedule is due.
     not_before: Option<Instant>,
@@ -296,7 +297,7 @@ impl WatchedSchedule {
         }
     }
 
-    /// Returns the time until the next attempt, and reports a schedule that cannot become due.
+    /// Returns the time until the next attempt, and logs a warning if the schedule cannot run.
     fn time_left(&mut self, now: Instant, wall_time: u64, rank: u32) -> Duration {
         let ParsedSchedule { record, timetable } = match &self.parsed {
             Ok(parsed) => parsed,
@@ -316,9 +317,9 @@ impl WatchedSchedule {
             self.not_before = None;
             return Duration::from_millis(due - wall_time);
         }
-        // The runner that has written last tries at once. The others hold back for a time that
-        // depends on their rank. Otherwise every runner would propose a transaction for every due
-        // time.
+        // The runner that last wrote the record tries at once. The other runners wait for a time
+        // that depends on their rank. Otherwise every runner would propose a transaction for every
+        // due time.
         let hold_back = || {
             let gap = timetable.next_after(due).map_or(u64::MAX, |next| next - due);
             Duration::from_millis(gap / 2).min(MAX_HOLD_BACK) * (rank + 64) / 320
@@ -327,7 +328,7 @@ impl WatchedSchedule {
         self.not_before.get_or_insert_with(first_attempt).since(now)
     }
 
-    /// Handles the next due time. After a failure, a later attempt follows.
+    /// Handles the next due time. If that fails, the runner retries after a pause.
     async fn run(&mut self, runner: &RunnerContext<'_>) {
         let result = self.try_run(runner).await;
         let store = &runner.context.store;
@@ -357,15 +358,15 @@ impl WatchedSchedule {
         if record != *before {
             let job = due.map(|due| record.add_run(&context.store, job_id(&self.name, due)));
             self.replaced_at = record.write(context, &self.name, self.revision, job).await?;
-            // Whether this write or that of another runner has succeeded, the watcher delivers a
-            // newer version of the record.
+            // Do nothing more with this version of the record. Either this runner or another runner
+            // has just replaced it, so the watcher will deliver a newer version.
             self.next_due = None;
         }
         Ok(())
     }
 }
 
-/// Pauses after the errors of the runner that concern no single schedule.
+/// The backoff for errors that affect the whole runner, not just one schedule.
 #[derive(Default)]
 struct RunnerRetries {
     backoff: RoleBackoff,
@@ -375,7 +376,8 @@ struct RunnerRetries {
 impl RunnerRetries {
     /// Waits before the next attempt, or returns `error` if a retry cannot help.
     async fn pause(&mut self, store: &Store, error: Error, ran_for: Duration) -> Result<()> {
-        // Retry after damage too: a member that comes back may have a good copy of the value.
+        // Retry after a corruption error too: a member that comes back may have a good copy of the
+        // value.
         if !error.is_transient() && !error.is_compacted() && !error.is_corrupt() {
             return Err(error);
         }

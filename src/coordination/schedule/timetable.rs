@@ -9,14 +9,16 @@ use super::wall_clock::MAX_TIME;
 use crate::base::codec::impl_encode;
 use crate::error::{Error, Result};
 
-/// The most due times of a pattern that one count includes. Each one needs a search.
+/// The maximum that `Timetable::count` counts to for a cron pattern. The limit exists because each
+/// due time costs a search.
 #[cfg(feature = "cron")]
 const MAX_COUNT: usize = 10_000;
 
-/// The due times as they are stored. Every build can read them, also without the feature `cron`.
+/// The stored form of a schedule's due times. Every build can decode it, even without the feature
+/// `cron`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Timing {
-    /// In milliseconds.
+    /// A fixed interval, in milliseconds.
     Every(u64),
     /// The pattern and the zone, as the user has written them.
     Cron { pattern: String, zone: String },
@@ -35,7 +37,7 @@ impl fmt::Display for Timing {
 
 /// A [`Timing`] that this build can compute.
 pub(super) enum Timetable {
-    /// Never 0.
+    /// A fixed interval in milliseconds, never 0.
     Every(u64),
     #[cfg(feature = "cron")]
     Cron(Box<CronTimes>),
@@ -65,7 +67,7 @@ impl Timetable {
         next.filter(|next| *next <= MAX_TIME)
     }
 
-    /// Counts the due times after `after` and up to `until`. For a pattern, stops at `MAX_COUNT`.
+    /// Counts the due times in `(after, until]`. For a cron pattern, stops at `MAX_COUNT`.
     pub(super) fn count(&self, after: u64, until: u64) -> u64 {
         match self {
             Self::Every(interval) => (until / interval).saturating_sub(after / interval),
@@ -74,9 +76,9 @@ impl Timetable {
         }
     }
 
-    /// Returns the oldest of the latest `runs` due times after `after` and up to `until`.
+    /// Takes the last `runs` due times in `(after, until]`, and returns the oldest of them.
     ///
-    /// The work is logarithmic in the length of the span, so no outage is too long.
+    /// This is a binary search, so it is fast even after a long outage.
     pub(super) fn oldest_of_latest(&self, after: u64, until: u64, runs: usize) -> Option<u64> {
         // Search for the earliest time after which at most `runs` due times remain.
         let has_more = |after| self.between(after, until).nth(runs).is_some();

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// The beginning of the year 9999. Every platform and the calendar can represent it.
+/// The latest supported time: the start of the year 9999. Every platform and the calendar can
+/// represent it.
 pub(super) const MAX_TIME: u64 = 253_370_764_800_000;
 
 #[derive(Clone)]

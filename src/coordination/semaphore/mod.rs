@@ -1,15 +1,16 @@
 //! Semaphores: a limited number of callers can hold a permit at a time.
 //!
 //! A semaphore with n permits is a wait queue (`wait_queue/`) in which the first n entries hold a
-//! permit. Every other entry waits until fewer than n entries are before it. This cannot happen
-//! while the n entries directly before it all exist, so it watches only their keys. An entry that
-//! leaves thus wakes at most n others. If n is large, each waiting entry watches the whole queue
-//! instead (`wait_queue/rule.rs`).
+//! permit. Every other entry waits until fewer than n entries are before it. A waiting entry
+//! watches only the n entries directly before it, because it cannot get a permit while they all
+//! exist. An entry that leaves thus wakes at most n others. If n is large, each waiting entry
+//! watches the whole queue instead (`wait_queue/rule.rs`).
 //!
 //! All callers must specify the same number of permits. The key of each entry ends with that
 //! number. A caller fails, and leaves the queue again, if an earlier entry has a different number.
-//! Until its entry is deleted, others cannot distinguish it from a valid one. A caller that enters
-//! in that short time therefore fails too, even if it specifies the correct number.
+//! Until the failed caller's entry is deleted, other callers cannot tell that the entry is invalid.
+//! A caller that enters in that short time therefore fails too, even if it specifies the correct
+//! number.
 
 #[cfg(test)]
 mod tests;

@@ -1,21 +1,24 @@
 //! Which worker should own which shard.
 //!
-//! Every worker computes the assignment from the registered workers and the current owners, so no
-//! process has a plan that its death could interrupt. A leader that stored the assignment would add
-//! an election, a second set of keys that outgrows one transaction, and a pause after its death.
-//! Rendezvous hashing needs no owners as input, but gives the workers very different counts.
+//! Every worker computes the assignment from the registered workers and the current owners, so a
+//! crash cannot interrupt a central plan. The alternative, a leader that stores the assignment,
+//! would need an election and a second set of keys too large for one transaction. It would also
+//! cause a pause when the leader crashes. Rendezvous hashing needs no owners as input, but spreads
+//! the shards unevenly over the workers.
 //!
-//! The number of shards is stored until a call resets it. If it lasted only while workers run, a
-//! restart of all workers could change it by accident, and send keys to other shards than their
-//! data.
+//! The number of shards is stored until a call resets it. If the number were forgotten when the
+//! last worker stops, a restart of all workers could change it by accident. Keys would then map to
+//! shards that do not have their data.
 
 /// Returns the worker that should own each shard. Workers are numbered from 0.
 ///
 /// `owners` has the current owner of each shard, or `None` if the owner is not a registered worker.
-/// The counts of the result differ by at most one, and as few shards move as that allows.
+/// In the result, the workers' shard counts differ by at most one, and as few shards as possible
+/// change their owner.
 ///
-/// Releasing a shard that must move, or claiming an assigned one, does not change the result. So
-/// the workers agree throughout a rebalance, although each sees another stage of it.
+/// The result stays the same when a worker releases a shard that must move, or claims a shard that
+/// is assigned to it. So the workers agree throughout a rebalance, even if they see different
+/// stages of it.
 pub(super) fn assign(workers: usize, owners: &[Option<usize>]) -> Vec<Option<usize>> {
     if workers == 0 {
         return vec![None; owners.len()];
@@ -27,8 +30,9 @@ pub(super) fn assign(workers: usize, owners: &[Option<usize>]) -> Vec<Option<usi
         counts[*worker] += 1;
     }
 
-    // Each worker has room for `share` shards, and `remainder` workers for one more. Prefer the
-    // workers that already own more than `share`, because that saves a move.
+    // Each worker has room for `share` shards, and `remainder` of the workers have room for one
+    // extra shard. Give the extra room to the workers that already own more than `share`, because
+    // that saves a move.
     let mut by_need: Vec<usize> = (0..workers).collect();
     by_need.sort_by_key(|worker| counts[*worker] <= share);
     let mut room = vec![share; workers];
@@ -36,7 +40,7 @@ pub(super) fn assign(workers: usize, owners: &[Option<usize>]) -> Vec<Option<usi
         room[*worker] += 1;
     }
 
-    // Owners keep their shards as far as they have room.
+    // Each owner keeps as many of its shards as it has room for.
     let mut assigned = vec![None; owners.len()];
     for (assignee, owner) in assigned.iter_mut().zip(owners) {
         if let Some(worker) = owner.filter(|worker| room[*worker] > 0) {

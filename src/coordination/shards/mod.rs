@@ -12,8 +12,8 @@
 //! # Invariants
 //!
 //! - The key of an owner is created only if it is absent, and deleted only by its owner or with its
-//!   lease. So a wrong assignment costs time, never exclusion.
-//! - A worker releases a shard only after the future of its work is gone.
+//!   lease. So a wrong assignment can delay work, but never gives a shard two owners.
+//! - A worker releases a shard only after it has dropped the shard's work future.
 
 mod assignment;
 mod slot;
@@ -126,7 +126,8 @@ impl Shards {
         Self { store: store.clone(), name: ObjectName::new(ReservedKind::Shards, name), count }
     }
 
-    /// Runs a worker: it takes its share of the shards, and runs a clone of `work` for each one.
+    /// Runs a worker. The worker takes its share of the shards, and runs a clone of `work` for each
+    /// one.
     ///
     /// When a shard must move, its work sees [`stopping`](LockGuard::stopping), and is dropped
     /// after the [`grace`](RoleLoop::grace) period. Only then does the next owner start. If the
@@ -136,14 +137,14 @@ impl Shards {
     /// the work again after a pause that doubles from 100 ms to 5 s. Work that returns `Ok` does
     /// not run again while the worker keeps the shard. Neither case affects other shards.
     ///
-    /// The work of all shards runs in the task of the loop, so it must not block. It can pass its
-    /// [`Shard`] to a task or a thread, and wait for that.
+    /// The work of all shards runs in the task of the loop, so it must not block. The work can pass
+    /// its [`Shard`] to another task or thread, and wait for that task or thread.
     ///
     /// Each worker needs its own name. A newer worker with the same name replaces the older one in
     /// the assignment. So the other workers keep their shards when a worker restarts.
     ///
-    /// The loop ends only after a [stop](RoleLoop::until), with the errors of [`Shards`], or with
-    /// those of a [`RoleLoop`] that are not errors of the work.
+    /// The loop ends only after a [stop](RoleLoop::until) or with an error. It can fail with the
+    /// errors of [`Shards`] and of a [`RoleLoop`], but never with an error of the work.
     pub fn run<F, E>(
         &self,
         worker: &str,
@@ -160,9 +161,10 @@ impl Shards {
         })
     }
 
-    /// Returns the shard of a key: its XXH3 hash of 64 bits with the seed 0, modulo the count.
+    /// Returns the shard of a key.
     ///
-    /// The result is the same on every platform and in every release. It is 0 if the count is 0.
+    /// The shard is the key's 64-bit XXH3 hash with seed 0, modulo the number of shards. The result
+    /// is the same on every platform and in every release. It is 0 if the number of shards is 0.
     pub fn shard_of(&self, key: impl AsRef<[u8]>) -> usize {
         let index = XxHash3_64::oneshot(key.as_ref()) % self.count.max(1) as u64;
         usize::try_from(index).expect("the index is less than the count")
@@ -239,7 +241,7 @@ impl Shards {
     }
 }
 
-/// The keys of shards with a valid name and count.
+/// The store keys that a set of shards uses. The name and the count have been validated.
 #[derive(Debug)]
 struct ShardKeys {
     name: ObjectName,
@@ -255,7 +257,7 @@ impl ShardKeys {
         [&self.owners[..], index.to_string().as_bytes()].concat().into()
     }
 
-    /// Returns the key of the owner of each shard.
+    /// Returns each shard's owner key, by shard index. `None` means that the shard has no owner.
     fn read_owners<'a>(&'a self, mirror: &'a DirectoryMirror) -> Vec<Option<&'a KeyValue>> {
         let mut owners = vec![None; self.count];
         for kv in mirror.below(&self.owners) {
@@ -268,7 +270,7 @@ impl ShardKeys {
         owners
     }
 
-    /// Fails if another count is stored.
+    /// Fails if the stored number of shards differs from `self.count`.
     fn check_count(&self, stored: Option<&KeyValue>) -> Result<()> {
         match stored.filter(|kv| kv.value() != self.count.to_string().as_bytes()) {
             None => Ok(()),
@@ -308,9 +310,9 @@ pub struct OwnerWatcher {
 }
 
 impl OwnerWatcher {
-    /// Returns a future for the next owners. It returns `None` after the watcher has ended.
+    /// Returns a future for the next owners. The future yields `None` after the watcher has ended.
     ///
-    /// Await the future, or block with [`wait`](Next::wait). Dropping it loses no item.
+    /// Await the future, or block with [`wait`](Next::wait). Dropping the future loses no item.
     #[expect(clippy::should_implement_trait, reason = "returns a future, as for streams")]
     pub fn next(&mut self) -> Next<'_, Self> {
         Next::new(self)

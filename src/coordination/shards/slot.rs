@@ -1,4 +1,4 @@
-//! One ownership of a shard, and the runs of its work.
+//! A worker's state for one shard that it owns, and the runs of the user's work for that shard.
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;
@@ -18,17 +18,20 @@ use crate::error::Result;
 
 /// The ownership of one shard by this worker.
 ///
-/// A slot exists from when the worker sees its own key for the shard until that key and the future
-/// of the work are gone.
+/// The worker creates a slot when it sees its own owner key for the shard. The slot exists until
+/// that key is deleted and the work's future is dropped.
 ///
-/// A slot that has begun to stop never runs again, because a release may be on its way.
+/// A slot that has begun to stop never runs again, because the write that releases the shard may
+/// already be pending.
 pub(super) struct ShardSlot {
-    /// A guard for work, so dropping it releases nothing. The worker deletes the key itself.
+    /// The guard for the shard's owner key. Dropping this kind of guard releases nothing. The
+    /// worker deletes the key itself.
     guard: LockGuard,
     stop: StopSignal,
-    /// Set while a future of the work exists.
+    /// The handle that aborts the work's future. `None` while no such future exists.
     running: Option<AbortHandle>,
-    /// When the work starts next. After a stop, this is instead when the work is dropped.
+    /// The time of the work's next start. After a stop, it is the time at which the work is
+    /// dropped.
     pub(super) due: Option<Instant>,
     started_at: Instant,
     backoff: RoleBackoff,
@@ -49,7 +52,8 @@ impl ShardSlot {
         Self { guard, stop, running: None, due: Some(now), started_at: now, backoff }
     }
 
-    /// Asks the work to finish before `deadline`, unless it was asked before.
+    /// Asks the work to finish before `deadline`. Does nothing if the work was already asked to
+    /// stop.
     pub(super) fn stop(&mut self, deadline: Instant) {
         if !self.stop.is_raised() {
             self.due = Some(deadline);
@@ -62,7 +66,7 @@ impl ShardSlot {
         self.guard.entry().mark_removed();
     }
 
-    /// Aborts the work if it is overdue or the shard is lost, and returns what else is due.
+    /// Aborts the work if it is overdue or the shard is lost, and returns the worker's next action.
     pub(super) fn advance(&mut self, now: Instant, index: usize) -> SlotAction {
         let is_lost = self.guard.is_lost();
         let is_due = self.due.is_some_and(|due| is_lost || due <= now);
@@ -89,7 +93,7 @@ impl ShardSlot {
         SlotAction::Wait
     }
 
-    /// Records that the future of the work is gone.
+    /// Records that the work has completed or was aborted. After a failure, schedules a retry.
     pub(super) fn finish(&mut self, now: Instant, has_failed: bool) {
         self.running = None;
         let pause = self.backoff.next_pause(now.since(self.started_at));

@@ -1,4 +1,4 @@
-//! A worker: it compares the keys of the shards with the assignment, and removes the difference.
+//! A worker claims and releases shards until it owns exactly the shards that are assigned to it.
 //!
 //! The worker learns what it owns only from its mirror of the keys, never from a response. So a
 //! write with an unknown outcome needs no special handling. The worker has one watcher, one timer
@@ -34,10 +34,11 @@ use crate::error::Result;
 /// The maximum number of shards that one transaction claims or releases.
 const MAX_BATCH: usize = 128;
 
-/// An upper bound for the bytes of one shard in a transaction, without its keys and its value.
+/// An upper bound for the bytes that one shard adds to a transaction, apart from its keys and
+/// value.
 const SHARD_OVERHEAD_BYTES: usize = 96;
 
-/// Runs a worker for one tenure. Returns `Ok` only after a stop.
+/// Runs a worker with one session. Returns `Ok` only after it was asked to stop.
 pub(super) async fn serve<E: fmt::Display>(
     shards: Shards,
     name: String,
@@ -88,7 +89,7 @@ struct ShardPlan {
     is_assigned: Vec<bool>,
 }
 
-/// What the key of an owner says about a shard.
+/// The lease and the fencing token of a shard's owner, as read from the owner key.
 #[derive(Clone, Copy)]
 struct Ownership {
     lease: LeaseId,
@@ -98,7 +99,7 @@ struct Ownership {
 /// A transaction in flight that claims or releases shards.
 struct ShardWrite {
     txn: Txn,
-    /// The revision of the mirror from which the transaction was derived.
+    /// The mirror's revision at the time when the transaction was built.
     derived_at: Revision,
 }
 
@@ -114,11 +115,11 @@ struct ShardWorker {
     name: String,
     session_ref: SessionRef,
     grace: Duration,
-    /// `None` after a stop.
+    /// The worker's registration key. `None` after the worker was asked to stop.
     registration: Option<LockGuard>,
     mirror: DirectoryMirror,
-    /// The cached plan. It is reset only when the mirror or the registration changes, so that work
-    /// that fails often does not cause it to be computed again.
+    /// The cached plan. It is reset only when the mirror or the registration changes. So the worker
+    /// does not recompute it each time a shard's work fails.
     plan: Option<ShardPlan>,
     slots: Vec<Option<ShardSlot>>,
     /// Whether something has happened since the last call of `reconcile`.
@@ -135,7 +136,8 @@ struct ShardWorker {
 }
 
 impl ShardWorker {
-    /// Registers the worker, and checks or stores the count.
+    /// Registers the worker. Then stores the number of shards, or checks that it matches the number
+    /// already stored.
     async fn start(shards: &Shards, name: String, tenure: &Tenure) -> Result<Self> {
         let store = shards.store.clone();
         let keys = shards.keys()?;
@@ -188,7 +190,9 @@ impl ShardWorker {
         {
             match result.map_err(map_missing_lease) {
                 Ok(done) => {
-                    // If a condition has failed, the mirror lacks a change.
+                    // Delay the next write until the mirror has caught up. After a success, the
+                    // mirror must include this write. A failed condition means that the mirror
+                    // missed a change after `derived_at`.
                     self.awaited_revision =
                         if done.succeeded() { done.header.revision } else { derived_at.next() };
                     self.backoff = RoleBackoff::default();
@@ -287,7 +291,8 @@ impl ShardWorker {
         Ok(ShardPlan { is_assigned: self.own_assignment(&owners)?, owners })
     }
 
-    /// Returns for each shard whether this worker should own it. Fails if it is not registered.
+    /// Returns for each shard whether this worker should own it. Fails if the worker's registration
+    /// is lost.
     fn own_assignment(&self, owners: &[Option<Ownership>]) -> Result<Vec<bool>> {
         let Some(registration) = &self.registration else { return Ok(vec![false; owners.len()]) };
         let entry = registration.entry();
@@ -295,7 +300,8 @@ impl ShardWorker {
             return Err(entry.lost_error());
         }
 
-        // Ignore the workers with another count: they are about to fail and unregister.
+        // Ignore the workers that use a different number of shards: they are about to fail and
+        // unregister.
         let suffix = format!("-{}", self.keys.count);
         let has_count = |kv: &&KeyValue| kv.key().ends_with(suffix.as_bytes());
         let registered = newest_by_name(self.mirror.below(&self.keys.workers).filter(has_count));
@@ -337,7 +343,8 @@ impl ShardWorker {
         Some(txn)
     }
 
-    /// Returns how many shards fit in a transaction. Half of the bytes are left for fences.
+    /// Returns how many shards fit in a transaction. Reserves half of `max_request_bytes` for the
+    /// handle's fences.
     fn batch_len(&self) -> usize {
         let limits = self.store.limits();
         let key_bytes = self.store.scope().prefix_len() + self.keys.owners.len();
@@ -358,7 +365,7 @@ impl ShardWorker {
         }
     }
 
-    /// Records that the future of the work of a shard is gone.
+    /// Records that the work for shard `index` has ended, and logs `failure` if there is one.
     fn finish(&mut self, index: usize, failure: Option<String>) {
         let slot = self.slots[index].as_mut().expect("a slot outlives its work");
         slot.finish(self.store.now(), failure.is_some());

@@ -28,21 +28,22 @@ struct FilteredWatcher {
 }
 
 impl WaitQueueChanged {
-    /// Waits until the key of `entry` changes after `revision`.
+    /// Creates a future that completes when the key of `entry` changes after `revision`.
     pub(in crate::coordination) fn new(entry: &WaitQueueEntry, revision: Revision) -> Result<Self> {
         let own_key = entry.changed_after(revision)?;
         Ok(Self { store: entry.store.clone(), own_key, revision, watchers: Vec::new() })
     }
 
-    /// Also completes when the key in `blocker` is no longer a wait queue entry.
+    /// Makes the future also complete when the key in `blocker` is no longer a wait queue entry.
     ///
-    /// A key that was overwritten without its lease may stay forever, but no longer blocks.
+    /// This covers more than deletion: a key that is overwritten without its lease may exist
+    /// forever, but it no longer blocks other entries.
     pub(in crate::coordination) fn or_left(self, blocker: KeyRange) -> Result<Self> {
         let watch = self.store.watch(blocker);
         self.or_event(watch, |event| !is_entry_of_any_wait_queue(event.kv()))
     }
 
-    /// Also completes after an event of `watch` that satisfies `is_relevant`.
+    /// Makes the future also complete when `watch` delivers an event that satisfies `is_relevant`.
     pub(in crate::coordination) fn or_event(
         mut self,
         watch: Watch,

@@ -13,7 +13,7 @@ use crate::base::ids::{LeaseId, NodeId, Revision};
 use crate::coordination::name::ObjectName;
 use crate::error::Result;
 
-/// The maximum number of holders that a text names.
+/// The maximum number of holders that a message lists by name.
 const MAX_NAMED_HOLDERS: usize = 3;
 
 /// The callers that hold a lock, a permit or a leadership, and those that wait for it.
@@ -46,12 +46,12 @@ pub struct Contenders {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Contender {
-    /// The member at which the caller has opened its session. `None` for a caller on a client, and
-    /// for one that renews its lease itself, such as a client of etcd.
+    /// The member at which the caller has opened its session. `None` if the caller runs on a
+    /// client. Also `None` if the caller renews its lease itself, as a client of etcd does.
     pub member: Option<NodeId>,
-    /// The name of that member. `None` if there is no member, or if it was removed.
+    /// The name of `member`. `None` if `member` is `None`, or if the member was removed.
     pub member_name: Option<String>,
-    /// The name under which a member has accepted the caller, if that is a [client](crate::client).
+    /// If the caller is a [client](crate::client), the name under which a member has accepted it.
     pub client: Option<String>,
     /// The lease. [Revoking](crate::Store::revoke) it removes the caller.
     pub lease: LeaseId,
@@ -84,12 +84,12 @@ impl Sharing {
     }
 }
 
-/// Returns whether an entry of a read-write lock is that of a reader.
+/// Returns whether `kv`, an entry of a read-write lock, belongs to a reader.
 pub(super) fn is_reader(kv: &KeyValue) -> bool {
     kv.key().rsplit(|byte| *byte == b'/').nth(1) == Some(b"read")
 }
 
-/// Reads the holders and the waiters of the lock with a name.
+/// A query for the holders and the waiters of the lock `name`.
 #[derive(Clone)]
 pub(in crate::coordination) struct ContenderQuery {
     store: Store,
@@ -109,7 +109,8 @@ impl ContenderQuery {
         })
     }
 
-    /// Makes the timeout error of a call that waits with `lease` name the holders.
+    /// Adds the current holders to the timeout error of `call`. `lease` is the waiting caller's
+    /// lease.
     pub(in crate::coordination) fn explain<T>(self, call: Call<T>, lease: LeaseId) -> Call<T> {
         call.explain_timeout(move || self.describe(lease))
     }
@@ -125,8 +126,8 @@ impl ContenderQuery {
             WaitQueueReader { store: &self.store, own_key: None, mode }.read(&queries).await?;
         let mut entries = view.entries.concat();
         // The directories may have been read at different revisions. Keep only the entries that
-        // existed at the first, so that no writer is listed without a reader that has entered
-        // before it.
+        // existed at the revision of the first read. Otherwise the list could include a writer but
+        // miss an earlier reader.
         entries.retain(|kv| kv.create_revision() <= view.revision);
         entries.sort_by_key(KeyValue::create_revision);
 
@@ -143,7 +144,7 @@ impl ContenderQuery {
         Ok(Contenders { holders: holders_first, waiters })
     }
 
-    /// Returns the text about the holders for the timeout error of a caller with `lease`.
+    /// Describes the current holders, for a timeout error. `lease` is the waiting caller's lease.
     fn describe(&self, lease: LeaseId) -> String {
         let name = self.name.escape_ascii();
         let query = self.clone();
@@ -173,8 +174,8 @@ impl ContenderQuery {
 
 impl Contender {
     pub(super) fn new(kv: &KeyValue) -> Self {
-        // The name of an entry is its lease, optionally followed by "-" and the id of its member.
-        // An id that begins with "0" belongs to a client instead.
+        // The last segment of an entry's key is the lease id, optionally followed by "-" and a
+        // member id. An id that begins with "0" belongs to a client instead.
         let name = kv.key().rsplit(|byte| *byte == b'/').next().expect("a split has a part");
         let member = std::str::from_utf8(name).ok().and_then(|name| name.split('-').nth(1));
         let member = member.filter(|id| !id.starts_with('0')).and_then(|id| id.parse().ok());

@@ -15,9 +15,9 @@ use crate::error::{Error, ErrorKind, Result};
 
 /// The maximum number of key names to try for an entry.
 ///
-/// The first name is usually free. After a restart, this member can generate the name of an entry
-/// that it created earlier with the same lease, because the numbers in the names start again at the
-/// current revision.
+/// The first name is usually free. After a restart, however, the counter in the names starts again
+/// at the current revision. So this member can generate a name that it has already used with the
+/// same lease.
 const MAX_NAME_ATTEMPTS: usize = 8;
 
 /// The options for entering a wait queue.
@@ -26,9 +26,10 @@ pub(in crate::coordination) struct EnterOptions {
     pub(in crate::coordination) value: Bytes,
     /// The last part of the key's name.
     pub(in crate::coordination) suffix: String,
-    /// A key that must not exist. Otherwise, the caller fails with `is_conflict`.
+    /// A key that must not exist. If it exists, `enter` fails with `is_conflict`.
     pub(in crate::coordination) require_absent: Option<Bytes>,
-    /// An older entry that the new one replaces. If its key is gone, no entry is created.
+    /// An older entry to replace with the new entry. If the older entry's key is gone, no entry is
+    /// created.
     pub(in crate::coordination) replaces: Option<Arc<WaitQueueEntry>>,
 }
 
@@ -44,12 +45,12 @@ impl EnterOptions {
 }
 
 impl WaitQueue {
-    /// Creates an entry at the end of the queue. Later reads of the handle see it.
+    /// Creates an entry at the end of the queue. Later reads through this handle see the entry.
     ///
     /// Each write has the usual request timeout. A write that times out is repeated if that is
     /// [safe](EnterOptions::can_repeat). If the call fails or is dropped, any key that it has
-    /// created is deleted in the background. The caller runs this in [`SessionRef::run`], which
-    /// ends it with the session.
+    /// created is deleted in the background. The caller must wrap this in [`SessionRef::run`],
+    /// which cancels it when the session ends.
     pub(in crate::coordination) async fn enter(
         &self,
         session_ref: &SessionRef,
@@ -100,8 +101,8 @@ impl WaitQueue {
                 let age = KeyAge::CreatedAt(done.header.revision);
                 KeyDeletion::new(&store, created, lease, age).run_in_background();
             }
-            // The write may have created the key, or may still create it. A key that is older than
-            // the write stays.
+            // The write may have created the key, or may still create it. Delete the key later, but
+            // only if it was created after `seen_revision`. An older key is not from this write.
             Err(error) if error.is_unknown() => {
                 KeyDeletion::new(&store, created, lease, KeyAge::CreatedAfter(seen_revision))
                     .run_later();

@@ -15,19 +15,20 @@ use crate::error::Result;
 
 /// A key in a wait queue, with what this process knows about it.
 ///
-/// The ownership of a [`Shard`](crate::shards::Shard) is held and lost like a lock, so its key uses
-/// this type too, although it is in no wait queue.
+/// The owner key of a [`Shard`](crate::shards::Shard) is not in a wait queue, but also uses this
+/// type. A worker holds and loses a shard in the same way as a lock.
 #[derive(Debug)]
 pub(in crate::coordination) struct WaitQueueEntry {
     fence: Arc<Fence>,
     /// Whether the deletion of the key was requested. Reset if the request fails.
     deletion_requested: AtomicBool,
-    /// Whether the work of a role has released its guard, which is not a loss.
+    /// Whether the user's work in a `RoleLoop` has released the guard itself. The loop then does
+    /// not treat the entry as lost.
     released_by_work: AtomicBool,
 }
 
 impl WaitQueueEntry {
-    /// Takes over an existing key. After an error, the key is unchanged.
+    /// Creates the entry for an existing key. If this fails, the key is not deleted.
     pub(in crate::coordination) fn new(
         store: &Store,
         session_ref: SessionRef,
@@ -45,7 +46,7 @@ impl WaitQueueEntry {
         }
     }
 
-    /// Reads wait queues as this entry sees them. Fails if the entry is lost.
+    /// Runs `queries` and checks this entry's own key in the same read. Fails if the entry is lost.
     pub(in crate::coordination) async fn inspect(
         &self,
         queries: &[EntryQuery<'_>],
@@ -53,7 +54,8 @@ impl WaitQueueEntry {
     ) -> Result<WaitQueueView> {
         let reader = WaitQueueReader { store: &self.store, own_key: Some(&self.key), mode };
         let view = reader.read(queries).await?;
-        // Other entries ignore a key without its lease, so the holder must not rely on such a key.
+        // The entry is lost if its key is gone, or no longer has its lease. Other callers do not
+        // wait for a key without the lease.
         if !view.own.as_ref().is_some_and(|kv| self.matches(kv)) {
             self.mark_removed();
         }
@@ -66,7 +68,8 @@ impl WaitQueueEntry {
         self.deletion_requested.store(true, Ordering::SeqCst);
     }
 
-    /// Records that the work of a role is about to leave, unless it has lost the entry before.
+    /// Records that the work in a `RoleLoop` is releasing this entry, unless the entry is already
+    /// lost.
     pub(in crate::coordination) fn mark_released_by_work(&self) {
         if !self.is_lost() {
             self.released_by_work.store(true, Ordering::SeqCst);
@@ -84,7 +87,8 @@ impl WaitQueueEntry {
         }
     }
 
-    /// Returns the deletion of the key, unless it was requested already.
+    /// Returns the `KeyDeletion` for the caller to run, or `None` if a deletion was already
+    /// requested.
     fn start_leaving(&self) -> Option<KeyDeletion> {
         // Mark the entry as lost first: once the key is deleted, the next client can take its turn.
         self.mark_removed();
@@ -108,9 +112,9 @@ impl Deref for WaitQueueEntry {
 
 /// Deletes the key of an entry. Returns whether the key still existed.
 ///
-/// `guard` is the guard of the entry, which this drops. It is `None` if the holder keeps the guard,
-/// as a leader that resigns does. If the request fails or is dropped, the key is deleted in the
-/// background.
+/// `guard` is the entry's guard, and this function drops it. It is `None` if the holder keeps the
+/// guard, as a leader that resigns does. If the request fails or is dropped, the key is deleted in
+/// the background.
 pub(in crate::coordination) async fn leave(
     entry: Arc<WaitQueueEntry>,
     guard: Option<LockGuard>,

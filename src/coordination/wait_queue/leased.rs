@@ -1,7 +1,8 @@
 //! Entries on a lease that the caller renews itself, usually for a remote client.
 //!
-//! The key is the directory and the lease, as in etcd, so a lease has one entry in each queue. This
-//! process keeps nothing after the call has returned: the holder leaves by deleting the key.
+//! As in etcd, an entry's key is the directory followed by the lease id, so a lease has at most one
+//! entry in each queue. This process keeps nothing after the call has returned: the holder leaves
+//! by deleting the key.
 //!
 //! Several calls can share an entry, for example if a client repeats a call that it has cancelled.
 //! A call that gives up must not delete the key after another call has returned it. Therefore:
@@ -31,8 +32,9 @@ use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;
 use crate::error::{Error, ErrorKind, Result};
 
-/// The number of the oldest keys of the queue that a call reads if its key exists already. An older
-/// entry among them shows that the key still waits, so that a dropped call may delete it.
+/// If a call finds that its key exists already, it reads up to this many of the queue's oldest
+/// keys. An older entry among them proves that the call's key does not hold the lock yet. The key
+/// can then be deleted safely if the call is dropped.
 const MAX_OLDEST_KEYS: usize = 1024;
 
 /// The key with which a lease holds a lock or leads an election.
@@ -55,7 +57,8 @@ const MAX_OLDEST_KEYS: usize = 1024;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LeasedKey {
-    /// The member that has responded, and its revision when the key was first.
+    /// The member that has responded, and its revision at the time when the key was first in the
+    /// queue.
     pub header: Header,
     /// The key. It ends with "/" and the lease in lower-case hexadecimal.
     pub key: Bytes,
@@ -63,22 +66,23 @@ pub struct LeasedKey {
     pub create_revision: Revision,
 }
 
-/// The entry of a call that waits. Dropping it deletes the key, unless it was written again.
+/// The queue entry of a waiting call. Dropping it deletes the key, unless the key was written
+/// again.
 struct LeasedEntry {
     queue: WaitQueue,
     lease: LeaseId,
     key: Bytes,
     create_revision: Revision,
-    /// The revision of the write with which this call has entered.
+    /// The revision at which this call wrote the key to enter the queue.
     entered_at: Revision,
-    /// Whether dropping this leaves the key alone, because a caller may have received the key as
-    /// its lock, or because the key is gone.
+    /// If true, dropping this entry does not delete the key. It is set when a caller may have
+    /// received the key as its lock, or when the key is gone.
     is_settled: bool,
 }
 
 /// Creates a call that enters the queue `name` with a lease, and waits until its entry is first.
 ///
-/// If the entry exists already, the call keeps its position. `value` then replaces its value.
+/// If the entry already exists, it keeps its position, and `value` replaces its value.
 pub(in crate::coordination) fn wait_with_lease(
     store: &Store,
     name: &ObjectName,
@@ -107,9 +111,9 @@ impl LeasedEntry {
         queue.store.check_pending_deletions()?;
 
         let create = Op::put(key.clone(), value.clone().unwrap_or_default()).lease(lease);
-        // Change an existing key only if it has the lease. Attaching the lease to any other key
-        // would turn that key into an entry, which would overtake all entries with later create
-        // revisions.
+        // Update an existing key only if it is already attached to `lease`. Otherwise the update
+        // would turn an unrelated key into an entry, and its old create revision would put it ahead
+        // of waiting entries.
         let update = Op::txn().when(Compare::lease(key.clone()).equals(lease));
         let oldest = Selection::First.to_range(&queue.directory, MAX_OLDEST_KEYS).keys_only();
         let txn = queue.store.txn().when(Compare::absent(key.clone())).then(create);
@@ -119,7 +123,8 @@ impl LeasedEntry {
         let cleanup_key = key.clone();
         let tracked = TrackedTxn::new(txn, move |result| {
             let Ok(done) = result else { return };
-            // A key that this write has not created may belong to a holder, unless it still waits.
+            // If the key existed before this write, another call may hold the lock with it. Delete
+            // such a key only if an older entry proves that the key is still waiting.
             let waits = |(own, oldest)| waits(&cleanup_queue.directory, own, oldest);
             if !done.succeeded() && !existing_key(done).is_some_and(waits) {
                 return;
@@ -140,7 +145,7 @@ impl LeasedEntry {
         Ok(Self { queue, lease, key, create_revision, entered_at, is_settled })
     }
 
-    /// Waits until no entry is older. Fails if the key is gone.
+    /// Waits until this entry is the oldest in the queue. Fails if its key is gone.
     async fn wait_turn(mut self, context: &CallContext) -> Result<LeasedKey> {
         let WaitQueue { store, directory } = self.queue.clone();
         let key = self.key.clone();
@@ -178,7 +183,10 @@ impl LeasedEntry {
         }
     }
 
-    /// Writes the key, so that no other call can delete it. Fails if it is deleted already.
+    /// Writes the key again. Fails if the key is already gone.
+    ///
+    /// Another call has written the key after this call did. The new write prevents that call from
+    /// deleting the key if it gives up.
     async fn write_again(&self, context: &CallContext) -> Result<()> {
         let txn = self
             .queue
@@ -206,7 +214,8 @@ impl Drop for LeasedEntry {
     }
 }
 
-/// Returns the key that the write of [`LeasedEntry::enter`] has found, and the oldest keys.
+/// Extracts the existing key and the queue's oldest keys from the response in
+/// [`LeasedEntry::enter`].
 fn existing_key(done: &TxnResponse) -> Option<(&KeyValue, &[KeyValue])> {
     Some((done.get(1).ok()?.kv.as_ref()?, &done.range(2).ok()?.kvs))
 }
@@ -217,10 +226,10 @@ fn waits(directory: &[u8], own: &KeyValue, others: &[KeyValue]) -> bool {
     others.iter().any(|kv| is_older(kv) && is_wait_queue_entry(directory, kv))
 }
 
-/// Creates the key of a barrier. Returns `false` if it exists.
+/// Creates the key of a barrier. Returns `false` if the key already exists.
 ///
-/// If the call is dropped, a key that it has created is deleted. Another call that finds the key
-/// writes it again, and so prevents that deletion.
+/// If this call creates the key and is then dropped, the key is deleted. Another call that finds
+/// the key writes it again, which prevents that deletion.
 pub(in crate::coordination) async fn hold_key(
     context: &CallContext,
     key: Bytes,
@@ -240,7 +249,7 @@ pub(in crate::coordination) async fn hold_key(
     Ok(tracked?.run(context).await?.succeeded())
 }
 
-/// Returns a put with a lease. Without a value, the key keeps the one that it has.
+/// Returns a put with a lease. If `value` is `None`, the key keeps its current value.
 fn put(key: &Bytes, lease: LeaseId, value: Option<Bytes>) -> Op {
     match value {
         Some(value) => Op::put(key.clone(), value).lease(lease),

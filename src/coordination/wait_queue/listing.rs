@@ -59,8 +59,9 @@ pub(crate) fn list_contenders(
     let mut queues: BTreeMap<(Bytes, Bytes), Vec<KeyValue>> = BTreeMap::new();
     for kv in entries {
         let Some((name, _)) = classify(&kv) else { continue };
-        // Group by directory too, because the name is not unique: wait queues of different kinds
-        // can share it, and so can those of different scopes, whose prefixes are part of the name.
+        // Group by directory as well as by name, because the name is not unique. Queues of
+        // different kinds can have the same name. So can queues in different scopes, because the
+        // name includes the scope's prefix.
         let rest = ReservedKey::parse(kv.key()).map_or(kv.key().len(), |key| key.rest.len());
         let directory = Bytes::copy_from_slice(&kv.key()[..kv.key().len() - rest]);
         queues.entry((name, directory)).or_default().push(kv);
@@ -82,7 +83,8 @@ pub(crate) fn list_contenders(
     }
 }
 
-/// Returns the name and the kind of an entry, or `None` if it contends for nothing.
+/// Returns the name of the entry's queue and the kind of contender, or `None` if the key is not a
+/// contender.
 fn classify(kv: &KeyValue) -> Option<(Bytes, ContenderKind)> {
     let Some(key) = ReservedKey::parse(kv.key()) else {
         let name = &kv.key()[..kv.key().iter().rposition(|byte| *byte == b'/')?];

@@ -5,7 +5,7 @@
 //!
 //! A wait queue is a directory: all keys with a common prefix that ends with "/". Each entry of the
 //! queue is one key that is attached to the lease of a session. The order is that of the create
-//! revisions. The turn of an entry comes when a condition on the entries before it holds:
+//! revisions. Each kind of entry waits for certain earlier entries to leave:
 //!
 //! ```text
 //!   lock, election     waits for the entry directly before it
@@ -14,8 +14,8 @@
 //!   semaphore          .. for the n entries directly before it, unless there are fewer than n
 //! ```
 //!
-//! Only entering and leaving a queue are writes. A caller determines from the state of one member
-//! whose turn it is, even if that state is old. This is safe if the state has the caller's entry,
+//! Only entering and leaving a queue are writes. To find out whose turn it is, a caller reads one
+//! member's state, which may be out of date. This is safe if the state has the caller's entry,
 //! because a new entry always has a higher create revision than the existing ones. So an entry that
 //! is first stays first until its key is deleted.
 //!
@@ -25,7 +25,7 @@
 //!
 //! - Two entries never have the same key: its name contains the lease, the id of the member or the
 //!   client, and a number that this member or client uses only once. So a late deletion cannot
-//!   delete the key of another entry. The name of an entry of etcd's clients ends after the lease.
+//!   delete the key of another entry. etcd's clients use only the lease as the name.
 //!   Only create revisions decide the order, so these clients can wait in a queue that has etcd's
 //!   layout (`name.rs`).
 //! - Entries do not wait for other keys in the directory ([`is_wait_queue_entry`]). If a client
@@ -76,7 +76,7 @@ use crate::error::Result;
 #[derive(Clone, Debug)]
 pub(super) struct WaitQueue {
     pub(super) store: Store,
-    /// Ends with "/".
+    /// The common prefix of the queue's keys. It ends with "/".
     pub(super) directory: Bytes,
 }
 
@@ -105,7 +105,7 @@ pub(super) fn is_wait_queue_entry(directory: &[u8], kv: &KeyValue) -> bool {
     kv.key().strip_prefix(directory).is_some_and(|name| is_entry_name(name, kv.lease()))
 }
 
-/// Returns the suffix in the key of an entry: the last part of its name, if it has one.
+/// Returns the optional suffix of an entry's key, such as a priority or a number of permits.
 pub(super) fn entry_suffix(kv: &KeyValue) -> Option<&str> {
     let name = kv.key().rsplit(|byte| *byte == b'/').next()?;
     std::str::from_utf8(name).ok()?.split('-').nth(3)

@@ -16,19 +16,20 @@ use crate::error::{Error, Result};
 /// With more permits than this, a waiting entry watches the whole queue instead of single keys.
 pub(in crate::coordination) const MAX_WATCHED_KEYS: usize = 32;
 
-/// The rule of a lock: where a caller enters, and for which other entries its own entry waits.
+/// The rule of a lock. It defines where a caller enters the wait queue, and which other entries the
+/// caller must wait for.
 pub(in crate::coordination) struct LockRule {
     queue: WaitQueue,
     options: EnterOptions,
     blockers: Blockers,
 }
 
-/// The entries for which an entry waits. Its turn comes when there are none.
+/// The entries that an entry must wait for. The entry's turn comes when none of them is left.
 pub(in crate::coordination) enum Blockers {
-    /// The newest older entry in these directories.
+    /// An entry waits for its closest predecessor in these directories.
     Predecessor(Vec<Bytes>),
-    /// The number of permits. An entry waits for this many entries directly before it, and for none
-    /// if there are fewer.
+    /// The number of permits. An entry waits for this many entries directly ahead of it. If fewer
+    /// entries are ahead of it, it does not wait.
     Permits(usize),
 }
 
@@ -73,7 +74,7 @@ impl LockRule {
         contenders.explain(call, session.lease())
     }
 
-    /// Creates a call that acquires a lock only if its turn comes at once.
+    /// Creates a call that acquires a lock only if it need not wait.
     ///
     /// The queue is read first, so a failed attempt usually creates no entry. If another client
     /// enters the queue between the read and the write, the new entry is deleted again.
@@ -135,7 +136,8 @@ impl LockRule {
         }
     }
 
-    /// Returns what an entry with this create revision reads to find its blockers.
+    /// Returns the queries that find an entry's blockers. `position` is the entry's create
+    /// revision.
     fn queries(&self, position: Revision) -> Vec<EntryQuery<'_>> {
         match &self.blockers {
             Blockers::Predecessor(directories) => directories
@@ -146,7 +148,8 @@ impl LockRule {
         }
     }
 
-    /// Returns the keys to watch. The turn of the entry cannot come before one of them leaves.
+    /// Returns the keys to watch. The entry must wait at least until one of these keys leaves the
+    /// queue.
     fn find_blockers(&self, view: &WaitQueueView) -> Result<Vec<KeyRange>> {
         let older = view.entries.iter().flatten();
         let Blockers::Permits(permits) = self.blockers else {

@@ -18,16 +18,18 @@ use crate::error::{Error, ErrorKind, Result};
 /// one key, which is enough if the directory contains only entries.
 const PAGE_GROWTH: usize = 16;
 
-/// The maximum number of keys in the directory of a queue, because each read examines all of them.
+/// The maximum number of keys in a queue's directory. The number is limited because each read
+/// examines all of them.
 const MAX_KEYS: usize = 65_536;
 
-/// A position after all entries, from which a caller sees the queue as its new entry would.
+/// A create revision that is later than that of any real entry. A query with this revision returns
+/// the entries that a new entry would wait for.
 pub(in crate::coordination) const END_OF_QUEUE: Revision = Revision::new(u64::MAX);
 
 /// The directory of a wait queue, and the entries to read from it.
 pub(in crate::coordination) type EntryQuery<'a> = (&'a Bytes, Selection);
 
-/// Some entries of a wait queue, oldest first. The revisions are create revisions.
+/// Which entries of a wait queue to read. Entries are ordered by create revision, oldest first.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::coordination) enum Selection {
     /// All entries, with their values.
@@ -40,7 +42,8 @@ pub(in crate::coordination) enum Selection {
     Older(Revision),
     /// All entries after a revision.
     Newer(Revision),
-    /// The older entries that existed at a revision. The read fails if that is compacted.
+    /// Like `Older`, but reads the queue as it was at the given revision. The read fails if that
+    /// revision is compacted.
     OlderAt(Revision),
 }
 
@@ -61,8 +64,8 @@ pub(in crate::coordination) struct WaitQueueView {
     pub(in crate::coordination) revision: Revision,
     /// The result of each query, without the keys that are not entries.
     pub(in crate::coordination) entries: Vec<Vec<KeyValue>>,
-    /// The caller's own key. It is read last, so if it still has its create revision, it also
-    /// existed when the queries ran.
+    /// The caller's own key, which is read after the queries. If its create revision is unchanged,
+    /// the key also existed when the queries ran.
     pub(super) own: Option<KeyValue>,
 }
 
@@ -112,7 +115,8 @@ impl WaitQueueReader<'_> {
     ///
     /// Also returns the revision of the first read.
     async fn read_ranges(&self, mut ranges: Vec<Op>) -> Result<(Revision, Vec<RangeResponse>)> {
-        // A halted node can still be read, but its state no longer follows the cluster.
+        // Fail if the node has halted. Its state is still readable, but no longer follows the
+        // cluster.
         self.store.check_open()?;
         let max_ops = self.store.limits().max_txn_ops;
         let mut revision = None;

@@ -1,7 +1,7 @@
 //! A block of the history: consecutive records, with their positions and their total sizes.
 //!
 //! The records of a block are spread over many pages, and reading one misses the processor's cache.
-//! So a search uses only the array of positions, and a snapshot only that array and the totals.
+//! So a search reads only the array of positions. A snapshot reads only that array and the totals.
 
 use std::cmp::Ordering;
 use std::hint::black_box;
@@ -10,10 +10,10 @@ use std::ops::Range;
 use crate::base::ids::Revision;
 use crate::mvcc::record::{Position, Record};
 
-/// The holes of a block are closed when it has this many slots for each record.
+/// The ratio of slots to records at which a block drops its empty slots (holes).
 const MAX_SLOTS_PER_RECORD: usize = 4;
 
-/// A search first tries this many slots around its estimate.
+/// A search estimates the slot of a position, and then first looks within this many slots of it.
 const NEAR_SLOTS: usize = 32;
 
 /// Consecutive records of the history. See the module documentation.
@@ -21,15 +21,15 @@ const NEAR_SLOTS: usize = 32;
 pub(in crate::mvcc) struct HistoryBlock {
     /// The main revision to which `positions` are relative.
     base: u64,
-    /// The position of each slot, in ascending order. The high 32 bits are the distance of the main
-    /// revision from `base`, and the low 32 bits are the sub-revision.
+    /// The position of each slot, in ascending order. The high 32 bits are the main revision minus
+    /// `base`, and the low 32 bits are the sub-revision.
     positions: Vec<u64>,
-    /// The last item of `positions`, from which a search estimates where to begin.
+    /// A copy of the last item of `positions`. A search uses it to estimate a position's slot.
     last: u64,
     /// The records. A removed record leaves a hole (`None`), so that the others do not move.
     slots: Vec<Option<Record>>,
     totals: BlockTotals,
-    /// The unused bytes that removed records have left in shared pages since the last repacking.
+    /// The number of bytes in shared pages that belong to removed records. Repacking resets it.
     pub(super) gaps: usize,
     /// Whether the block waits to be repacked.
     pub(super) is_queued: bool,
@@ -39,7 +39,8 @@ pub(in crate::mvcc) struct HistoryBlock {
 #[derive(Clone, Copy, Default)]
 pub(super) struct BlockTotals {
     pub(super) records: usize,
-    /// This and the next two fields sum up the methods of [`Record`] with the same names.
+    /// The sum of `size()` over all records. The next two fields likewise sum the [`Record`]
+    /// methods of the same names.
     pub(super) size: u64,
     pub(super) large_value_bytes: u64,
     pub(super) page_bytes: usize,
@@ -76,7 +77,7 @@ impl HistoryBlock {
         &self.slots
     }
 
-    /// Returns the position of a slot, even if that is a hole.
+    /// Returns the position stored for `slot`, even if the slot's record was removed.
     pub(super) fn position(&self, slot: usize) -> Option<Position> {
         self.positions.get(slot).map(|packed| self.unpack(*packed))
     }
@@ -96,21 +97,22 @@ impl HistoryBlock {
         (Revision::new(self.base + (packed >> 32)), sub)
     }
 
-    /// Returns a position as `positions` stores it, or `None` if it is before `base` or too far
-    /// after it.
+    /// Converts a position to the packed form that `positions` uses.
+    ///
+    /// Returns `None` if the main revision is before `base`, or too far after `base` for 32 bits.
     fn pack(&self, (main, sub): Position) -> Option<u64> {
         let distance = u32::try_from(main.get().checked_sub(self.base)?).ok()?;
         Some(u64::from(distance) << 32 | u64::from(sub))
     }
 
-    /// Returns whether a later position is near enough to `base` to be stored in this block.
+    /// Returns whether `position` is near enough to `base` to be stored in this block.
     pub(super) fn reaches(&self, position: Position) -> bool {
         self.slots.is_empty() || self.pack(position).is_some()
     }
 
     /// Returns the slot that a position would have if the revisions were evenly spread.
     ///
-    /// That is exact for a new block with one record in each revision.
+    /// The estimate is exact for a new block with one record in each revision.
     fn estimate_slot(&self, packed: u64) -> usize {
         let distance = packed.min(self.last) >> 32;
         let span = (self.last >> 32).max(1);
@@ -179,7 +181,7 @@ impl HistoryBlock {
         self.positions.push(self.last);
     }
 
-    /// Moves the records of the next block to this one, which must reach them.
+    /// Appends the records of `next`. `reaches` must be true for all of their positions.
     pub(super) fn append(&mut self, next: Self) {
         let room = next.totals.records;
         self.close_holes();
@@ -230,14 +232,14 @@ impl HistoryBlock {
 
     /// Replaces the record in a slot by a copy, and returns the old record.
     ///
-    /// The copy of a whole record can be a stub, and the reverse.
+    /// `new` is the same record, except that either of the two may be a stub without the value.
     pub(super) fn replace(&mut self, slot: usize, new: Record) -> Record {
         let record = self.slots[slot].as_mut().expect("the slot is not a hole");
         self.totals.page_bytes = self.totals.page_bytes + new.page_bytes() - record.page_bytes();
         std::mem::replace(record, new)
     }
 
-    /// Returns whether there are gaps, and they take at least `1 / divisor` of the space.
+    /// Returns whether removed records waste at least `1 / divisor` of the block's page memory.
     pub(super) fn has_gaps(&self, divisor: usize) -> bool {
         self.gaps > 0 && self.gaps * divisor >= self.totals.page_bytes + self.gaps
     }

@@ -19,7 +19,7 @@ impl Record {
         bytes.first().is_some_and(|first| first & STUB_FLAG != 0)
     }
 
-    /// Returns the position of an encoded record without checking the rest, if it has a header.
+    /// Reads only the position from an encoded record. Returns `None` if the header is unreadable.
     pub fn encoded_position(bytes: &[u8]) -> Option<Position> {
         let header = bytes.get(..usize::from(bytes.first()? & !STUB_FLAG))?;
         let tag = RecordTag(u64::from_le_bytes(*header.get(TAG_AT..)?.first_chunk()?));
@@ -35,7 +35,7 @@ impl Record {
         }
     }
 
-    /// Returns the length of the encoding of the whole record.
+    /// Returns the record's encoded length with its value included, even if the record is a stub.
     pub fn whole_bytes(&self) -> usize {
         if self.is_stub() { self.head().len() + self.value_len() } else { self.as_bytes().len() }
     }
@@ -56,7 +56,7 @@ impl Record {
         XxHash3_64::oneshot_with_seed(u64::from_le_bytes(self.stub_tail()), &self.head()[TAG_AT..])
     }
 
-    /// Appends the record with a 32-bit length in front: as a stub, if its value can be evicted.
+    /// Appends a 32-bit length and the record to `out`. Writes a stub if the value is evictable.
     pub fn put_as_stub(&self, out: &mut Vec<u8>) {
         if self.evictable_bytes() == 0 {
             put_len(out, self.as_bytes().len());
@@ -70,14 +70,14 @@ impl Record {
         out.extend_from_slice(&self.stub_tail());
     }
 
-    /// Copies the record to its own allocation: as a stub, if its value can be evicted.
+    /// Copies the record to its own allocation. The copy is a stub if the value is evictable.
     pub fn to_stub(&self) -> Self {
         let mut item = Vec::new();
         self.put_as_stub(&mut item);
         Self(BytesSlice::from_bytes(&item[size_of::<u32>()..]))
     }
 
-    /// Decodes `bytes` as the whole form of this stub.
+    /// Decodes `bytes`, which should be the same record as this stub, but with the value included.
     ///
     /// Returns `None` if this record is not a stub, or if `bytes` do not match it.
     pub fn with_value(&self, bytes: &[u8]) -> Option<Self> {
@@ -99,7 +99,9 @@ impl Record {
         }
     }
 
-    /// Returns whether a stub ends with a length that an evicted value can have, and a CRC.
+    /// Returns whether the key is followed by exactly a length and a CRC, as in a valid stub.
+    ///
+    /// The length must be large enough for an evicted value.
     pub(super) fn has_valid_stub_tail(&self) -> bool {
         self.as_bytes().len() == self.head().len() + STUB_TAIL_BYTES && self.large_value_bytes() > 0
     }

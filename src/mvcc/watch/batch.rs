@@ -6,9 +6,11 @@ use super::CursorOutput;
 use crate::base::ids::Revision;
 use crate::mvcc::Event;
 
-/// Takes the next batch out of the buffer: all completely read revisions, or a fragment.
+/// Takes the next batch of events out of `buffer`.
 ///
-/// `next` is the first revision that is not read completely.
+/// `next` is the first revision that has not been read completely. A batch normally has all events
+/// before `next`. `fragment_bytes` limits the batch's size, and a larger revision is split into
+/// fragments.
 pub(super) fn take_batch(
     buffer: &mut Vec<Event>,
     next: Revision,
@@ -35,7 +37,8 @@ pub(super) fn take_batch(
         return None;
     }
 
-    // A batch that is only a part of the buffer must not keep the larger allocation.
+    // Hand over the buffer itself only if the batch has all of its events. Otherwise a small batch
+    // would keep a large allocation alive.
     let takes_all = len == buffer.len();
     let events = if takes_all { std::mem::take(buffer) } else { buffer.drain(..len).collect() };
     Some(CursorOutput::Events { events, upto, fragment })
@@ -51,7 +54,7 @@ pub(super) fn count_fitting(buffer: &[Event], bytes: usize) -> usize {
     buffer.iter().take_while(fits).count().max(1)
 }
 
-/// Returns the revision before this one, or 0: a caller can watch from revision 0.
+/// Returns `revision - 1`. It saturates, because a caller can watch from revision 0.
 pub(super) fn previous_revision(revision: Revision) -> Revision {
     Revision::new(revision.get().saturating_sub(1))
 }

@@ -16,26 +16,26 @@ use crate::base::time::Instant;
 use crate::error::Error;
 use crate::mvcc::{ChangesPage, ChangesQuery, Event, EventFilter, KeyRange, Position};
 
-/// The maximum number of events that a group caches.
+/// The maximum number of events that are cached for the other watchers of the same range.
 const MAX_CACHED_EVENTS: usize = 256;
 
 /// The range and the options of a watcher.
 #[derive(Clone, Debug)]
 pub struct WatchSpec {
     pub range: KeyRange,
-    /// The first revision to deliver. `None`: the one after the current revision.
+    /// The first revision to deliver. If `None`, the watcher starts after the current revision.
     pub from: Option<Revision>,
     pub filter: EventFilter,
     pub include_prev: bool,
-    /// The interval between progress notifications. `None`: there are none.
+    /// The interval between progress notifications. `None` disables them.
     pub progress_interval: Option<Duration>,
-    /// A revision with more bytes than this is delivered in fragments.
+    /// The size limit of a batch. A revision whose events exceed it is delivered in fragments.
     pub fragment_bytes: Option<NonZeroUsize>,
     pub needs_leader: bool,
     /// Whether each batch contains all events that were read, even if they end within a revision.
     ///
-    /// A member sets this for the watcher of a client. The client forms the batches itself, so the
-    /// member need not buffer any events.
+    /// A member sets this when it watches on behalf of a client. The client forms the batches
+    /// itself, so the member need not buffer any events.
     pub sends_pages: bool,
 }
 
@@ -58,8 +58,8 @@ impl WatchSpec {
 /// The result of polling a [`WatchCursor`].
 #[derive(Debug)]
 pub enum CursorOutput {
-    /// All events up to and including `upto` that were not delivered before. With `fragment`, also
-    /// some events of the revision after `upto`.
+    /// All undelivered events up to and including revision `upto`. If `fragment` is true, `events`
+    /// also contains some events of the next revision.
     Events {
         events: Vec<Event>,
         upto: Revision,
@@ -69,7 +69,8 @@ pub enum CursorOutput {
     Progress(Revision),
     /// There is nothing to deliver now. The waker is woken when there may be more.
     Pending,
-    /// Many changes were examined, but none is for this watcher. Run other tasks, then poll again.
+    /// The watcher examined many changes and found none to deliver. Let other tasks run, then poll
+    /// again.
     Yield,
     /// The watcher has ended, because it needs changes from before this compacted revision.
     Compacted(Revision),
@@ -87,23 +88,24 @@ pub struct WatchCursor {
     watch_hub: Arc<WatchHub>,
     group: SharedWatchGroup,
     slot: Arc<WatcherSlot>,
-    /// The first revision that was requested. 0: the one after `created_revision`.
+    /// The start revision that the caller requested, or 0 to start after `created_revision`.
     requested_start: Revision,
     filter: EventFilter,
     include_prev: bool,
     sends_pages: bool,
-    /// The caller has requested a progress notification.
+    /// Whether the caller has requested a progress notification.
     is_progress_requested: bool,
     /// The revision that was current when the watcher was created.
     created_revision: Revision,
-    /// Every event before this position was delivered or is in `buffer`.
+    /// The position at which the next read starts. Earlier events were delivered or are in
+    /// `buffer`.
     position: Position,
-    /// Events that were read but not delivered yet: those of a revision that is not read
-    /// completely, or those after a fragment.
+    /// Events that were read but not delivered yet. Either their revision is not read completely,
+    /// or they did not fit into the previous batch.
     buffer: Vec<Event>,
     state: CursorState,
-    /// Whether the values of the next page are being read from disk. The watcher is notified when
-    /// they have arrived.
+    /// Whether the next events are waiting for their values to be read from disk. The watcher is
+    /// notified when the values have arrived.
     is_loading: bool,
 }
 
@@ -121,7 +123,8 @@ enum CursorState {
 pub enum WatchProgress {
     /// The watcher has delivered all changes up to the revision.
     UpToDate,
-    /// The watcher may have more to deliver. It has notified its queue, or will after a read.
+    /// The watcher may have more to deliver. It has notified its consumer's queue, or will do so
+    /// when a pending read completes.
     Behind,
     /// The watcher starts at a later revision.
     NotStarted,
@@ -164,7 +167,8 @@ impl WatchHub {
         }
         drop(state);
 
-        // From here on, GC keeps what the watcher needs. Its start may be compacted already.
+        // Now that the watcher is registered, GC keeps the records that it needs. But `from` may
+        // have been compacted earlier, so check that now.
         let starts_compacted = self.reader.compacted().is_some_and(|compacted| from < compacted);
         WatchCursor {
             watch_hub: Arc::clone(self),
@@ -254,8 +258,8 @@ impl EventCursor for WatchCursor {
 
     fn poll(&mut self, waker: Option<&Waker>) -> CursorOutput {
         let output = self.next_output(waker);
-        // A watcher must not hold back GC after it has ended or while it has nothing to read, even
-        // if its owner neither polls nor drops it.
+        // Remove an ended watcher from its group, and mark a watcher idle if it has nothing to
+        // read. Otherwise it would hold back GC until its owner polls or drops it.
         match output {
             CursorOutput::Compacted(_)
             | CursorOutput::NoLeader
@@ -304,7 +308,8 @@ impl WatchCursor {
                     return self.end_reason().unwrap_or_else(|| CursorOutput::Failed(error.into()));
                 }
                 Err(NoPage::Compacted(compacted)) => {
-                    // GC may have moved the cursor past changes that do not concern this watcher.
+                    // GC may have advanced the cursor in `slot` past changes outside the watched
+                    // range. If so, the watcher has missed nothing and continues from there.
                     let from = self.slot.cursor();
                     if from <= self.position.0 {
                         return CursorOutput::Compacted(compacted);
@@ -317,7 +322,8 @@ impl WatchCursor {
 
     /// Makes the watcher idle if it has nothing to deliver.
     ///
-    /// Its consumer may not poll it soon, and until then an active watcher would hold back GC.
+    /// An active watcher would hold back GC until the next poll, and its consumer might not poll
+    /// soon.
     fn idle_if_read(&self) {
         let cursor = self.position.0;
         if self.buffer.is_empty()
@@ -337,9 +343,10 @@ impl WatchCursor {
         self.position.1 == 0 && self.position.0 > self.created_revision
     }
 
-    /// Makes the watcher idle if there is nothing to read, and returns the output for this case.
+    /// Makes the watcher idle if there is nothing to read, and returns what `poll` should report.
     ///
-    /// Otherwise moves the watcher to the revision at which it must read on, and returns `None`.
+    /// Otherwise moves the watcher to the revision at which it must continue reading, and returns
+    /// `None`.
     fn try_idle(&mut self, waker: Option<&Waker>) -> Option<CursorOutput> {
         if let Some(from) = self.group.unread_from(&self.slot, self.position.0) {
             self.advance_to(from);
@@ -352,8 +359,9 @@ impl WatchCursor {
         match self.group.try_idle(&self.slot, self.position.0, self.watch_hub.matched()) {
             IdleOutcome::Unread(from) => {
                 if waker.is_none() {
-                    // A task may wait for this watcher with the waker of an earlier poll. If this
-                    // call has activated the watcher, the group no longer wakes that task.
+                    // A task may still be waiting on the waker from an earlier poll. The group
+                    // wakes only idle watchers, and `try_idle` may just have made this watcher
+                    // active, so wake the task here.
                     self.slot.notify_and_wake();
                 }
                 self.advance_to(from);
@@ -376,7 +384,9 @@ impl WatchCursor {
         if self.slot.is_cancelled() {
             return Some(CursorOutput::Cancelled);
         }
-        // The state has diverged or healed since the watcher was created, or was wrong by then.
+        // The epoch changes whenever this member's state diverges from the majority or heals, and
+        // is odd while it is diverged. Fail if the epoch has changed since the watcher's creation,
+        // or was odd then.
         if self.slot.epoch != self.watch_hub.epoch() || !self.slot.epoch.is_multiple_of(2) {
             return Some(CursorOutput::Failed(Error::diverged().into()));
         }
@@ -405,7 +415,7 @@ impl WatchCursor {
         CursorOutput::Pending
     }
 
-    /// Reads the next events, or takes them from the group's cached read.
+    /// Reads the next events, or reuses the events that another watcher of the range has cached.
     fn read_changes(&mut self, waker: Option<&Waker>) -> Result<(), NoPage> {
         let from = self.position;
         let filter = self.filter;
@@ -458,13 +468,14 @@ impl WatchCursor {
         self.state = CursorState::Left;
         if self.is_loading {
             let page = self.watch_hub.loading.lock().remove(&self.slot.id);
-            // The page contains a pending request, which is dropped after the lock is released.
+            // The page owns a pending request for values. Drop it only after `loading` is unlocked.
             drop(page);
         }
 
         let mut state = self.watch_hub.state.lock();
         let remaining = self.group.leave(&self.slot);
-        // A new epoch discards all groups, so the matcher may have another group for this range.
+        // Remove the group if it is empty, but only if the epoch is unchanged. A new epoch discards
+        // all groups, so the matcher's entry for this range would be another group.
         if remaining == 0 && self.slot.epoch == self.watch_hub.epoch() {
             state.matcher.remove(&self.group.range());
         }

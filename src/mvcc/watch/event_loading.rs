@@ -1,4 +1,4 @@
-//! Events whose values are not in memory. Their watcher waits until the node has read them.
+//! Loads evicted values for watch events. The watcher waits until the node has read the values.
 //!
 //! The watcher does not advance meanwhile, so garbage collection keeps its history as usual.
 
@@ -18,7 +18,7 @@ pub type ValueLoader = Box<dyn Fn(MissingValues) -> LoadingValues + Send + Sync>
 
 type LoadingValues = Pin<Box<dyn Future<Output = Result<Vec<KeyValue>>> + Send>>;
 
-/// The pages that wait for their values, by the ID of their watcher.
+/// The pages of events that wait for values from disk, by watcher ID.
 ///
 /// A page is not a field of its watcher, because few watchers ever wait for values.
 pub(super) type LoadingPages = BTreeMap<u64, LoadingPage>;
@@ -30,9 +30,9 @@ pub(super) struct LoadingPage {
     values: LoadingValues,
 }
 
-/// The reason why a watcher has no page.
+/// The reason why `read_page` returned no events.
 pub(super) enum NoPage {
-    /// The watcher is notified when the values have been read.
+    /// Values are being read from disk. The watcher is notified when they arrive.
     Loading,
     /// The read must be repeated.
     Again,
@@ -43,7 +43,8 @@ pub(super) enum NoPage {
 impl WatchHub {
     /// Reads the next changes of a watcher, with all values.
     ///
-    /// `is_loading` is whether the last call has returned [`NoPage::Loading`].
+    /// `is_loading` must be true if the previous call for this watcher returned
+    /// [`NoPage::Loading`].
     pub(super) fn read_page(
         &self,
         slot: &Arc<WatcherSlot>,
@@ -80,12 +81,14 @@ impl WatchHub {
         }
     }
 
-    /// Fills in the values of `events` that are in the page cache, and returns the other stubs.
+    /// Fills in the values of `events` that are in the page cache, and returns the keys that still
+    /// lack their values.
     fn fill_cached(&self, events: &mut Vec<Event>) -> Result<Option<MissingValues>, NoPage> {
         if !self.reader.may_have_stubs() {
             return Ok(None);
         }
-        // A previous value belongs to the revision before its event.
+        // Find the oldest revision that the events need. An event with a previous value also needs
+        // the revision before its own.
         let oldest = |event: &Event| event.revision().get() - u64::from(event.prev().is_some());
         let oldest = Revision::new(events.iter().map(oldest).min().unwrap_or(0));
         self.reader.fill_cached(oldest, events).map_err(|_| NoPage::Again)

@@ -1,4 +1,4 @@
-//! The watchers of one range, and which of them are idle.
+//! Watch groups. A group holds all watchers of one key range, and tracks which of them are idle.
 
 use std::collections::VecDeque;
 use std::num::NonZeroUsize;
@@ -17,16 +17,17 @@ use crate::mvcc::{Event, EventFilter, KeyRange, Position};
 /// All watchers of exactly one range.
 pub(super) struct WatchGroup {
     range: GroupRange,
-    /// The newest known revision that changed something in the range. Active watchers may have read
-    /// further. Idle watchers have read up to this revision, unless `notify_from` is set. Written
-    /// under the lock of `state`; active watchers read it without the lock.
+    /// The newest known revision that changed something in the range. Active watchers may already
+    /// have read beyond it. Idle watchers have read up to this revision, unless `state.notify_from`
+    /// is set. `newest` is written only while `state` is locked, but active watchers read it
+    /// without the lock.
     newest: AtomicU64,
     state: Mutex<WatchGroupState>,
 }
 
 /// A shared [`WatchGroup`].
 ///
-/// This `Arc` has no weak count, so that a group fits into a smaller block of the allocator.
+/// This `Arc` has no weak count, so that a group fits into a smaller allocator size class.
 pub(super) type SharedWatchGroup = triomphe::Arc<WatchGroup>;
 
 /// The range of a group. A single key, the most frequent case, takes the least memory.
@@ -37,9 +38,9 @@ enum GroupRange {
 
 #[derive(Default)]
 struct WatchGroupState {
-    /// The first revision that changed the range since all idle watchers were last notified, or 0
-    /// if there is none. If it is not 0, idle watchers with a cursor up to `newest` must be
-    /// notified.
+    /// The first revision that changed the range since the last time that all idle watchers were
+    /// notified, or 0 if there is none. While it is not 0, every idle watcher whose cursor is at
+    /// most `newest` must be notified.
     notify_from: Revision,
     /// All watchers of the group. The idle ones come first.
     watchers: WatcherList,
@@ -55,44 +56,46 @@ pub(super) struct CachedRead {
     pub(super) events: Box<[Event]>,
 }
 
-/// The progress of a round, which notifies the idle watchers of a group in several steps.
+/// The progress of a *round*: one pass that notifies a group's idle watchers, in several steps.
 ///
 /// A round notifies the watchers that were idle when it began. A watcher that becomes idle later is
 /// placed after them and waits for the next round.
 #[derive(Clone, Copy, Default)]
 pub(super) struct NotifyRound {
-    /// The newest change when the round began. 0 before the round begins.
+    /// The revision of the range's newest change when the round began, or 0 before it begins.
     newest: Revision,
-    /// The number of idle watchers left to examine: those before this index.
+    /// The number of idle watchers left to examine. The round goes backwards through the group's
+    /// list, so they are at `0..remaining`.
     remaining: usize,
 }
 
-/// The state of one watcher that its group and its cursor share.
+/// The part of a watcher's state that is shared between its `WatchGroup` and its `WatchCursor`.
 pub struct WatcherSlot {
     pub(super) id: u64,
     notifier: Notifier,
-    /// The first revision that the watcher has yet to read. An active watcher updates it.
-    /// Notifications and GC (`WatchHub::skip_unrelated`) move it past changes that do not concern
-    /// the watcher.
+    /// The first revision that the watcher has yet to read. The watcher advances it while reading.
+    /// The hub also advances it past changes outside the watched range, when it notifies the
+    /// watcher and before GC (`WatchHub::skip_unrelated`).
     cursor: AtomicU64,
     /// The watcher's index in the list of its group. Only used under the group's lock.
     index: AtomicU32,
-    /// The watcher is among the idle watchers of its group. Changes under the group's lock.
+    /// Whether the watcher is idle: it has read everything and waits for a change. It is written
+    /// only under the group's lock.
     is_idle: AtomicBool,
-    /// A progress notification is due.
+    /// Whether a progress notification is due.
     is_progress_due: AtomicBool,
-    /// Events were delivered since a progress notification was last due.
+    /// Whether events were delivered since a progress notification was last due.
     has_delivered: AtomicBool,
     is_cancelled: AtomicBool,
-    /// The watcher is in its [`NotifierQueue`] and has not been polled since it was added.
+    /// Whether the watcher is in its [`NotifierQueue`] and has not been polled since it was added.
     is_queued: AtomicBool,
     pub(super) needs_leader: bool,
-    /// Only the `WatchCursor` uses this. It is stored here because the cursor would otherwise need
-    /// a larger block of the allocator.
+    /// The size limit of a batch. Only `WatchCursor` uses it, but storing it there would push that
+    /// struct into a larger allocator size class.
     pub(super) fragment_bytes: Option<NonZeroUsize>,
-    /// The interval between progress notifications, in milliseconds. 0: there are none.
+    /// The interval between progress notifications, in milliseconds. 0 disables them.
     pub(super) progress_millis: u32,
-    /// The epoch of the hub when the watcher was created.
+    /// `WatchHub::epoch` when the watcher was created. The watcher ends when that epoch changes.
     pub(super) epoch: u16,
 }
 
@@ -106,9 +109,9 @@ pub enum Notifier {
 
 /// The notified watchers of one consumer, such as a watch set.
 ///
-/// A watcher is in the queue once, however often it is notified, and watchers leave the queue in
-/// the order of their notification. The consumer is woken once, however many watchers are notified
-/// before it polls.
+/// A watcher is in the queue at most once, even if it is notified repeatedly, and watchers leave
+/// the queue in the order of their notification. The consumer is woken once, however many watchers
+/// are notified before it polls.
 #[derive(Default)]
 pub struct NotifierQueue {
     state: Mutex<NotifierQueueState>,
@@ -126,7 +129,7 @@ struct NotifierQueueState {
 /// The result of [`WatchGroup::try_idle`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IdleOutcome {
-    /// There may be something to read, from this revision on.
+    /// The watcher is active, because there may be changes at or after this revision.
     Unread(Revision),
     /// The watcher is idle, and has read everything before this revision.
     Idle(Revision),
@@ -332,7 +335,7 @@ impl WatchGroup {
         cursor <= self.newest()
     }
 
-    /// Returns the revision from which an active watcher should read on, if there is a change.
+    /// Returns the revision at which an active watcher should continue, if it has unread changes.
     ///
     /// `cursor` is the first revision that the watcher has yet to read. Takes no lock. If this
     /// returns `None`, call [`try_idle`](Self::try_idle), which checks again under the lock.
@@ -368,7 +371,8 @@ impl WatchGroup {
 
     /// Records a change in the range at `revision`.
     ///
-    /// Returns whether the group must be queued: it has idle watchers and is not queued yet.
+    /// Returns whether the caller must add the group to the hub's `notify_queue`. That is the case
+    /// if the group has idle watchers and is not queued yet.
     pub(super) fn record_change(&self, revision: Revision) -> bool {
         self.record_changes(revision, revision)
     }
@@ -422,7 +426,7 @@ impl WatchGroup {
         true
     }
 
-    /// Returns the cached read if it contains the position and was made with the same options.
+    /// Returns the cached events if they cover `position` and were read with the same options.
     pub(super) fn cached_read(
         &self,
         position: Position,
@@ -442,7 +446,7 @@ impl WatchGroup {
         self.state.lock().watchers.as_slice().len() > 1
     }
 
-    /// Caches a read for the other watchers, if there are any.
+    /// Caches the events that one watcher has read, if the group has other watchers to use them.
     pub(super) fn cache_read(&self, read: CachedRead) {
         let mut state = self.state.lock();
         let previous = state.watchers.replace_cached_read(Some(Arc::new(read)));
@@ -454,7 +458,7 @@ impl WatchGroup {
     /// Makes a watcher idle, unless there is more to read.
     ///
     /// The watcher must have read everything before `cursor`, and every change up to `matched` must
-    /// have been recorded.
+    /// have been passed to `record_change`.
     pub(super) fn try_idle(
         &self,
         slot: &Arc<WatcherSlot>,
@@ -469,7 +473,8 @@ impl WatchGroup {
         if slot.index() < state.idle_count() {
             let cursor = slot.cursor();
             if cursor <= self.newest() {
-                // The watcher was polled before its pending notification was sent.
+                // The range has changed, but this idle watcher was polled before it was notified.
+                // Activate it now.
                 let cursor = cursor.max(state.notify_from);
                 slot.set_cursor(cursor);
                 state.activate(slot);
@@ -485,7 +490,7 @@ impl WatchGroup {
             slot.set_idle(true);
         }
 
-        // No change from `cursor` to `matched` concerns the watcher.
+        // The range has no change from `cursor` to `matched`, so skip these revisions.
         let cursor = cursor.max(slot.cursor()).max(matched.next());
         slot.set_cursor(cursor);
         let all_idle = state.idle_count() == state.watchers.as_slice().len();
@@ -499,15 +504,16 @@ impl WatchGroup {
     /// Returns the oldest revision, at or after `min_protected`, that a watcher may need.
     pub(super) fn oldest_unread(&self, min_protected: Revision) -> Option<Revision> {
         let mut state = self.state.lock();
-        // The cache must not keep records in memory for long after GC has collected them.
+        // Discard old cached events. Otherwise they would keep records in memory even after GC has
+        // collected those records.
         if state.watchers.cached_read().is_some_and(|read| read.from.0 < min_protected) {
             state.watchers.replace_cached_read(None);
         }
 
         let (idle, active) = state.watchers.as_slice().split_at(state.idle_count());
-        // While the group is queued, a change can activate any of its idle watchers, which then
-        // reads on from its cursor. Therefore include the idle watchers, even those that have read
-        // everything.
+        // While the group is queued for notification (`notify_from` is set), a change can activate
+        // any idle watcher, which then continues from its cursor. So in that case include all idle
+        // watchers, even those that have read everything.
         let to_notify = state
             .notify_from()
             .map(|notify_from| idle.iter().map(move |slot| slot.cursor().max(notify_from)));
@@ -562,7 +568,8 @@ impl WatchGroupState {
             self.idle_count -= 1;
             let last = self.idle_count();
             self.swap(index, last);
-            // The cursor must be set before this: an active watcher reads it without the lock.
+            // The caller must have updated the watcher's cursor already. Once `is_idle` is false,
+            // the watcher reads its cursor without the lock.
             slot.set_idle(false);
         }
     }

@@ -58,7 +58,7 @@ impl<T> Matcher<T> {
 
     /// Calls `visit` with the value of every range that contains the key.
     ///
-    /// The range of the key alone comes first, then the others, ordered by start and then by end.
+    /// The single-key range comes first. The other ranges follow, ordered by start and then by end.
     pub(super) fn for_each_match<'a>(&'a self, key: &[u8], visit: &mut impl FnMut(&'a T)) {
         if let Some(value) = self.keys.get(key) {
             visit(value);
@@ -66,7 +66,7 @@ impl<T> Matcher<T> {
         self.ranges.for_each_match(key, visit);
     }
 
-    /// Returns every value: those of single keys, then those of other ranges, each in order.
+    /// Returns the values of single keys in order, followed by the values of other ranges in order.
     pub(super) fn values(&self) -> impl Iterator<Item = &T> {
         self.keys.values().chain(self.ranges.values())
     }

@@ -2,8 +2,8 @@
 //!
 //! A watcher is only a cursor: it has delivered exactly the events of its range that are before its
 //! cursor, in whole revisions. The store (the parent module) keeps all changes, ordered by revision
-//! and by key. The watcher reads on from its cursor when its consumer requests the next batch, on
-//! the consumer's thread. So no writer waits for a slow consumer.
+//! and by key. The watcher continues reading from its cursor when its consumer requests the next
+//! batch, on the consumer's thread. So no writer waits for a slow consumer.
 //! `docs/internals/life-of-an-event.md` follows an event through this module.
 //!
 //! ```text
@@ -24,13 +24,14 @@
 //!
 //! # Invariants
 //!
-//! - Every change up to `matched` is recorded in the groups whose range contains its key.
+//! - Every change up to the revision `matched` is recorded in each group whose range contains the
+//!   changed key.
 //! - A watcher is idle only if its group's newest change is before its cursor, or if the group is
 //!   queued for notification. Becoming idle and recording a change both take the group's lock.
 //! - A watcher is idle as soon as it has nothing to read, even if its consumer does not poll it.
 //! - An idle watcher whose group is not queued has delivered everything up to `matched`, so it does
 //!   not hold back GC. An idle watcher whose group is queued may be notified of later changes too,
-//!   and reads on from its cursor. A watcher that has ended is in no group.
+//!   and then continues from its cursor. A watcher that has ended is in no group.
 //! - A group's idle watchers are notified in rounds. A watcher that becomes idle again before the
 //!   round is over waits for the next round, so that no watcher is skipped.
 
@@ -84,11 +85,11 @@ pub struct NotifyBudget {
     pub watchers: usize,
 }
 
-/// The number of records that are matched before the lock is released for other threads.
+/// The number of records that the hub compares with the watched ranges before it releases its lock.
 const MATCH_STEP: usize = 256;
 
-/// The number of records that are examined to find out whether a watcher that holds back GC has
-/// anything to read. This takes about 100 µs, at most once per tick.
+/// The maximum number of records that `skip_unrelated` examines to check whether a watcher that
+/// holds back GC has anything to read. The check takes about 100 µs and runs at most once per tick.
 const SKIP_STEP: usize = 4096;
 
 /// All watchers of a node. See the module documentation.
@@ -97,11 +98,13 @@ pub struct WatchHub {
     state: Mutex<WatchHubState>,
     /// The number of watchers. While it is 0, `advance` returns at once.
     ///
-    /// `open_cursor` increments this and then reads the published revision. `advance` is
-    /// called after the published revision has increased, and then reads this. A fence between
-    /// these two steps ensures that at least one of the threads sees the change of the other.
+    /// `open_cursor` increments this count and then reads the published revision. The writer raises
+    /// the published revision and then reads this count in `advance`. Each thread has a fence
+    /// between its write and its read, so at least one of them sees the other's write. A new
+    /// watcher therefore cannot miss a revision.
     watcher_count: AtomicUsize,
-    /// Every change up to this revision is recorded in the groups that it concerns.
+    /// The revision up to which all changes are *matched*: compared with the watched ranges, and
+    /// recorded in the groups whose range contains the changed key.
     matched: AtomicU64,
     /// The latest time that was passed to [`advance`](Self::advance), in nanoseconds.
     now: AtomicU64,
@@ -110,13 +113,15 @@ pub struct WatchHub {
     has_leader: AtomicBool,
     /// Whether there has been no leader for too long.
     is_leaderless: AtomicBool,
-    /// The number of times that the member's state has diverged or healed. It is odd while the
-    /// state is wrong, and changes under the lock of `state`. Each change ends all watchers.
+    /// Counts how often this member's data has diverged from the majority's or has been healed. The
+    /// count is therefore odd while the data is wrong. It changes only while `state` is locked.
+    /// Each change ends all watchers.
     epoch: AtomicU64,
-    /// The limits of a read step, if not the default ones. Set at most once, before the first
-    /// watcher.
+    /// Overrides the default limits of a watcher's read. It is set at most once, before the first
+    /// watcher is created.
     read_step: OnceLock<ReadStep>,
-    /// Asks the node for values that are on disk. Set before the first watcher of a handle.
+    /// The callback that asks the node for values that are on disk. A handle sets it before
+    /// creating its first watcher.
     loader: OnceLock<ValueLoader>,
     loading: Mutex<LoadingPages>,
 }
@@ -126,7 +131,7 @@ pub struct WatchHub {
 pub struct ReadStep {
     /// The maximum number of records that one step examines.
     pub max_records: usize,
-    /// A batch ends after the event with which it reaches this size.
+    /// The step ends as soon as its events total at least this many bytes.
     pub max_bytes: usize,
 }
 
@@ -140,16 +145,17 @@ impl Default for ReadStep {
 #[derive(Default)]
 struct WatchHubState {
     matcher: Matcher<SharedWatchGroup>,
-    /// The position of the next record to match.
+    /// The position of the next record to compare with the watched ranges.
     next_position: Position,
-    /// The groups with idle watchers to notify, each once.
+    /// The groups whose idle watchers must be notified. A group is in the queue at most once.
     notify_queue: VecDeque<QueuedGroup>,
     progress_schedule: ProgressSchedule,
-    /// The queues of watch sets, by ID. A shutdown wakes their consumers even if a set is empty.
+    /// The queues of watch sets, by ID. A shutdown wakes the consumer of each queue, even if its
+    /// set is empty.
     consumer_queues: BTreeMap<u64, Arc<NotifierQueue>>,
     /// Whether the watchers that require a leader were notified that there is none.
     leaderless_notified: bool,
-    /// The wakers of the watchers that a new epoch has ended.
+    /// The wakers of the watchers that `set_diverged` has ended. The next `advance` calls them.
     ended: Vec<Waker>,
     /// The ID of the newest watcher or queue.
     last_id: u64,
@@ -194,8 +200,8 @@ impl WatchHub {
     /// Matches newly published records and notifies watchers. Returns whether work remains.
     ///
     /// Must be called after every event-loop iteration, with no lock held that a waker could take.
-    /// If `may_block` is false, it returns early if another thread holds the lock, and sends no
-    /// notifications of progress or of the loss of the leader.
+    /// If `may_block` is false, the call sends no progress notifications and no notifications about
+    /// a lost leader. Such a call also returns early if another thread holds the hub's lock.
     pub fn advance(&self, now: Instant, budget: NotifyBudget, may_block: bool) -> bool {
         self.now.fetch_max(now.nanos(), Ordering::Relaxed);
         // The documentation of `watcher_count` explains this fence.
@@ -221,7 +227,8 @@ impl WatchHub {
             let queued = if watchers > 0 { state.notify_queue.pop_front() } else { None };
             drop(state);
 
-            // Work may remain unless both steps had some budget and found nothing to do.
+            // The work is done only if both matching and notifying had budget left and found
+            // nothing to do.
             let is_done = records > 0 && examined == 0 && watchers > 0 && queued.is_none();
             if let Some(QueuedGroup { group, round }) = queued {
                 let notified = self.notify_group(&group, round, watchers, &mut wakers);
@@ -244,7 +251,8 @@ impl WatchHub {
             return None;
         }
         let state = self.state.lock();
-        // Records that are not matched yet may concern idle watchers.
+        // Also keep the records that were not yet compared with the watched ranges, because idle
+        // watchers may need them.
         let unmatched = state.next_position.0.max(min_protected);
         let unread = state.matcher.values().filter_map(|group| group.oldest_unread(min_protected));
         let oldest = unread.chain(Some(unmatched)).min();
@@ -254,10 +262,11 @@ impl WatchHub {
         oldest
     }
 
-    /// Moves an active watcher from `cursor` to the next change in its range.
+    /// Finds an active watcher whose cursor is at `cursor`, and advances that cursor to the next
+    /// change in the watcher's range.
     ///
-    /// A watcher that starts in the past may have nothing to read. Without this, it would hold back
-    /// GC until its consumer polls it.
+    /// A watcher that starts in the past may have nothing to read. If its cursor were not advanced
+    /// here, the watcher would hold back GC until its consumer polls it.
     fn skip_unrelated(&self, state: &WatchHubState, cursor: Revision) {
         let find =
             |group: &SharedWatchGroup| group.active_at(cursor).map(|slot| (group.range(), slot));
@@ -285,10 +294,10 @@ impl WatchHub {
         self.has_leader.store(has_leader, Ordering::SeqCst);
     }
 
-    /// Sets whether the state differs from that of a majority. A change ends all watchers.
+    /// Sets whether this member's data differs from the majority's. A change ends all watchers.
     ///
-    /// The next [`advance`](Self::advance) wakes them. The groups are discarded, because they refer
-    /// to events and revisions that the right state may not have.
+    /// The next [`advance`](Self::advance) wakes the watchers. All groups are discarded, because
+    /// they refer to events and revisions that may not exist in the correct data.
     pub fn set_diverged(&self, is_diverged: bool) {
         let mut state = self.state.lock();
         let was_diverged = self.check_not_diverged().is_err();
@@ -308,12 +317,13 @@ impl WatchHub {
         self.matched.store(published.get(), Ordering::Release);
     }
 
-    /// Fails while the state differs from that of a majority. Reads check this as well as watchers.
+    /// Fails while this member's data differs from the majority's. Both reads and watchers use this
+    /// check.
     pub fn check_not_diverged(&self) -> crate::Result<()> {
         if self.epoch().is_multiple_of(2) { Ok(()) } else { Err(Error::diverged()) }
     }
 
-    /// Returns the low bits of the epoch, which fit into the padding of a [`WatcherSlot`].
+    /// Returns the epoch's low 16 bits. It is truncated to fit into a [`WatcherSlot`]'s padding.
     fn epoch(&self) -> u16 {
         (self.epoch.load(Ordering::SeqCst) & 0xffff) as u16
     }
@@ -334,11 +344,11 @@ impl WatchHub {
         self.watcher_count.load(Ordering::Relaxed)
     }
 
-    /// Matches everything that is published now, and returns the published revision.
+    /// Compares all published changes with the watched ranges. Returns the published revision.
     ///
-    /// A watcher that is polled afterwards misses no change up to this revision, even if a write
-    /// was acknowledged before the thread that runs the event loop has matched it. The caller must
-    /// hold no lock that a waker could take.
+    /// A watcher that is polled afterwards misses no change up to this revision, even if the event
+    /// loop has acknowledged a write but not yet called `advance` for it. The caller must hold no
+    /// lock that a waker could take.
     pub fn catch_up(&self) -> Revision {
         let published = self.reader.revision();
         let budget = NotifyBudget { records: MATCH_STEP, watchers: MATCH_STEP };
@@ -351,7 +361,9 @@ impl WatchHub {
         published
     }
 
-    /// Records the next changes in the groups that they concern. Returns how many it has examined.
+    /// Reports up to `max` new changes to the groups that watch their keys.
+    ///
+    /// Returns the number of changes examined.
     fn match_records(&self, state: &mut WatchHubState, max: usize) -> usize {
         let WatchHubState { matcher, next_position, notify_queue, .. } = state;
         let from = *next_position;
@@ -381,7 +393,8 @@ impl WatchHub {
         examined
     }
 
-    /// Notifies up to `max` idle watchers of a group and returns how many. Collects their wakers.
+    /// Notifies up to `max` idle watchers of a group, and adds their wakers to `wakers`. Returns
+    /// the number of notified watchers.
     fn notify_group(
         &self,
         group: &SharedWatchGroup,
@@ -399,7 +412,7 @@ impl WatchHub {
         taken.len()
     }
 
-    /// Notifies the watchers that require a leader, once for each time that it is lost.
+    /// Notifies the watchers that require a leader, once each time the node becomes leaderless.
     fn notify_leaderless(&self, state: &mut WatchHubState, wakers: &mut Vec<Waker>) {
         let leaderless = self.is_leaderless.load(Ordering::SeqCst);
         let was_notified = std::mem::replace(&mut state.leaderless_notified, leaderless);

@@ -1,7 +1,7 @@
 //! The watcher of a client: it receives pages of events from a member, and forms the batches.
 //!
-//! Another member needs only the position of the watcher to continue it. Resuming on a new link
-//! therefore works like starting a watcher.
+//! After a reconnect, any member can resume the watcher from the watcher's position alone. Resuming
+//! therefore works like starting a new watcher.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -24,14 +24,15 @@ use crate::mvcc::{Event, Position};
 pub struct RemoteWatcher {
     spec: WatchSpec,
     slot: Arc<WatcherSlot>,
-    /// Every event before this position was delivered or is in `buffer`.
+    /// The position of the next event to receive. Earlier events were delivered or are in `buffer`.
     position: Position,
     buffer: Vec<Event>,
-    /// Why the watcher has ended. It reports this after it has delivered its buffered batches.
+    /// Why the watcher has ended. The watcher delivers its buffered batches first, and then reports
+    /// this reason.
     end: Option<RemoteEnd>,
-    /// The watcher delivers a progress notification once it has reached this revision.
+    /// The revision that the watcher must reach before it delivers a pending progress notification.
     progress_goal: Option<Revision>,
-    /// The watch set of the watcher is notified once the watcher has reached this revision.
+    /// The revision that this watcher's watch set waits for. Reaching it notifies the set.
     set_goal: Option<Revision>,
     /// When the next periodic progress notification is due.
     next_progress: Instant,
@@ -46,7 +47,7 @@ pub enum RemoteEnd {
 }
 
 impl RemoteWatcher {
-    /// Creates a watcher, by default for the changes after `current`.
+    /// Creates a watcher. If `spec.from` is `None`, it starts after revision `current`.
     pub fn new(now: Instant, spec: &WatchSpec, notifier: Notifier, current: Revision) -> Self {
         let from = spec.from.unwrap_or_else(|| current.next());
         let mut spec = spec.clone();
@@ -72,7 +73,7 @@ impl RemoteWatcher {
         WatchCanceller { slot: Arc::clone(&self.slot) }
     }
 
-    /// Returns the revision at which a member continues.
+    /// Returns the revision from which a member must send events when it resumes this watcher.
     pub fn resume_at(&self) -> Revision {
         self.position.0
     }
@@ -90,7 +91,9 @@ impl RemoteWatcher {
         !self.has_ended() && !self.has_batch()
     }
 
-    /// Returns whether the watcher has a goal, and needs a progress report from the member for it.
+    /// Returns whether the watcher needs a progress report from the member.
+    ///
+    /// It does if it has not yet reached `progress_goal` or `set_goal`.
     pub fn wants_progress(&self) -> bool {
         self.progress_goal.max(self.set_goal).is_some_and(|goal| self.position.0 <= goal)
     }
@@ -118,10 +121,10 @@ impl RemoteWatcher {
         self.progress_goal = Some(current);
     }
 
-    /// Adds the events up to the position `next`.
+    /// Buffers a page of events from the member. `next` is the position after the page.
     ///
-    /// A member that resumes the watcher starts at the beginning of a revision, so this skips the
-    /// events that the watcher has received before.
+    /// Skips the events that the watcher has already received. Such events can arrive because a
+    /// member resumes a watcher at the beginning of a revision.
     pub fn on_page(&mut self, events: Vec<Event>, next: Position) -> Option<Waker> {
         let is_new = |event: &Event| event.position() >= self.position;
         self.buffer.extend(events.into_iter().filter(is_new));

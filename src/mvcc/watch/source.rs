@@ -15,8 +15,8 @@ pub trait WatchSource {
     /// Sets how the watchers of a node request values that are on disk. Only the first call counts.
     fn set_loader(&self, _create: &dyn Fn() -> ValueLoader) {}
 
-    /// Returns the newest known revision. On a node, a watcher that is polled afterwards misses no
-    /// change up to it. The caller must hold no lock that a waker could take.
+    /// Returns the newest known revision. On a node, a watcher that is polled after this call sees
+    /// all changes up to that revision. The caller must not hold any lock that a waker could take.
     fn catch_up(&self) -> Revision;
 
     /// Returns the revision that a watch set reports as progress, which is at least `goal`.
@@ -24,7 +24,7 @@ pub trait WatchSource {
         self.catch_up()
     }
 
-    /// Returns whether a watcher can have failed although `catch_up` returns no new revision.
+    /// Returns whether some watcher may have failed, even if `catch_up` returns no new revision.
     fn is_interrupted(&self) -> bool {
         false
     }
@@ -58,7 +58,8 @@ pub trait EventCursor: Send + Sync {
     /// Skips all events before `revision`, because the caller knows them already.
     fn skip_to(&mut self, revision: Revision);
 
-    /// Requests one progress notification. It follows when there are no more events to deliver.
+    /// Requests one progress notification. The watcher sends it once there are no more events to
+    /// deliver.
     fn request_progress(&mut self);
 
     /// Returns a handle that ends the watcher from any thread.
@@ -84,8 +85,9 @@ pub trait EventCursor: Send + Sync {
     /// A call without a waker does not replace the waker of a waiting task.
     fn poll(&mut self, waker: Option<&Waker>) -> CursorOutput;
 
-    /// Returns the index of the next change within the revision after the last `upto`.
+    /// Returns the sub-revision at which the watcher continues reading.
     ///
-    /// Only for a watcher that [sends pages](WatchSpec::sends_pages).
+    /// The main revision is the last batch's `upto` plus one. Call this only for a watcher that
+    /// [sends pages](WatchSpec::sends_pages).
     fn next_index(&self) -> u32;
 }

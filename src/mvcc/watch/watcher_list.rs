@@ -18,8 +18,8 @@ pub(super) enum WatcherList {
 /// The list of a group with at least two watchers.
 pub(super) struct SeveralWatchers {
     slots: Vec<Arc<WatcherSlot>>,
-    /// The events that a watcher read last. Other watchers of the group that are notified of the
-    /// same change use them too. `None` while all watchers are idle.
+    /// The events of the most recent read by any watcher. Other watchers of the group reuse these
+    /// events if they are notified of the same change. `None` while all watchers are idle.
     cached_read: Option<Arc<CachedRead>>,
 }
 
@@ -63,7 +63,7 @@ impl WatcherList {
         }
     }
 
-    /// Swaps two watchers. Does nothing if an index is out of bounds, because `Drop` calls this.
+    /// Swaps two watchers. Ignores an invalid index, because `Drop` calls this and must not panic.
     pub(super) fn swap(&mut self, one: usize, other: usize) {
         if let Self::Several(several) = self
             && one.max(other) < several.slots.len()
@@ -82,7 +82,7 @@ impl WatcherList {
 
     /// Replaces the cached read, if there are several watchers.
     ///
-    /// Returns the previous one, or `read` itself if there is only one watcher.
+    /// Returns the previously cached read, or `read` itself if there is only one watcher.
     pub(super) fn replace_cached_read(
         &mut self,
         read: Option<Arc<CachedRead>>,

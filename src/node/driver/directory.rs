@@ -1,4 +1,4 @@
-//! Creates the data directory of a new member: of a founder, or of a node that joins.
+//! Creates the data directory of a new member, which either founds a cluster or joins one.
 
 use std::path::Path;
 
@@ -26,7 +26,7 @@ pub(super) fn first_state(vfs: &dyn Vfs, plan: &MemberPlan) -> Result<Option<Sta
     Ok(Some(machine))
 }
 
-/// Replaces the files in the directories with those of a new member. The old log must be closed.
+/// Replaces the files in `dirs` with a new member's files. The old log must be closed.
 pub(super) fn create_member(
     dirs: &LockedDirs,
     name: &str,
@@ -39,8 +39,9 @@ pub(super) fn create_member(
         OldFiles::Discard => dirs.discard()?,
         OldFiles::SetAside { cluster, is_fault } => {
             dirs.set_aside(cluster)?;
-            // Mark the healing only after the old files are set aside. Otherwise, after a crash
-            // in between, the old fault would look like a second one, which is not healed.
+            // Write the "healed" mark only after the old files are set aside. In the other order, a
+            // crash in between would leave the mark next to the faulty files. The same fault would
+            // then look like a second fault, which the node refuses to heal.
             if is_fault {
                 dirs.set_healed(true)?;
             }
@@ -60,7 +61,8 @@ pub(super) fn create_member(
         metadata,
         initial_snapshot: state.map(|state| InitialSnapshot {
             header: snapshot_head(state),
-            // The history files can be written only after the old files are removed.
+            // Build the sections lazily: `first_sections` writes history files, which must wait
+            // until the old files are removed.
             sections: Box::new(
                 std::iter::once_with(|| first_sections(dirs, plan, state)).flatten(),
             ),
@@ -76,9 +78,10 @@ pub(super) fn create_member(
     Ok((opened.wal, CreatedMember { machine: recovery.machine, snapshot }))
 }
 
-/// Copies the records of a founder's backup to history files, and returns its first snapshot.
+/// Copies the backup's records, if any, to history files, and returns the first snapshot's
+/// sections.
 ///
-/// The restore of this snapshot notices if the backup has changed since it was verified.
+/// If the backup has changed since it was verified, restoring this snapshot detects the change.
 fn first_sections(
     dirs: &LockedDirs,
     plan: &MemberPlan,
@@ -102,7 +105,7 @@ fn first_sections(
 pub struct VerifiedBackup {
     pub header: SnapshotHeader,
     pub file: SnapshotFileId,
-    /// The state, without the values that can be evicted.
+    /// The backup's state. Values that can be evicted from memory are not loaded.
     pub machine: StateMachine,
 }
 

@@ -24,25 +24,28 @@ use crate::storage::{
 /// The maximum number of queued snapshot jobs. The core normally stays far below it.
 pub const MAX_SNAPSHOT_JOBS: usize = 1024;
 
-/// If the free space is less than this multiple of the disk margin, the member keeps no spare log
-/// segments and no older snapshots.
+/// The amount of free space that counts as ample, in multiples of the disk margin (the space that a
+/// member tries to keep free). With less free space, the member keeps no spare log segments and no
+/// older snapshots.
 pub(super) const AMPLE_MARGINS: u64 = 4;
 
-/// The number of times that the free space is measured while the log grows by one disk margin.
+/// How often the free space is measured: this many times for every `margin_bytes` written to the
+/// log.
 const MEASUREMENTS_PER_MARGIN: u64 = 64;
 
-/// A snapshot that is being received: the snapshot worker fills it, the log storage installs it.
+/// The slot for a snapshot that is being received from the leader. `SnapshotWorker` writes the
+/// snapshot, and `LogStorage` installs it.
 pub(super) type Staging = Arc<Mutex<Option<IncomingSnapshot>>>;
 
 /// The log. `None` while the node has no usable data.
 ///
-/// The snapshot worker replaces it when it creates a member, and only while no write is pending.
+/// The snapshot worker replaces the log when it creates a member. No log write is pending then.
 pub(super) type SharedWal = Arc<Mutex<Option<Wal>>>;
 
 /// The write-ahead log, and the snapshots that can replace it. Keeps the data directory locked.
 pub struct LogStorage {
     wal: SharedWal,
-    /// The statistics as of the last use of the log, so that a query never waits for the lock.
+    /// A copy of the log's statistics, updated after each use, so that reading them needs no lock.
     stats: WalStats,
     snapshots: SnapshotStore,
     staging: Staging,
@@ -52,12 +55,12 @@ pub struct LogStorage {
     unmeasured_bytes: u64,
     /// The free space at the last measurement.
     free_bytes: u64,
-    /// The free space in the last report to the core.
+    /// The free space that was last reported to the core.
     reported_bytes: u64,
     _lock: Arc<DirLock>,
 }
 
-/// Creates the two parts of the disk I/O of a member, which share the snapshots.
+/// Creates a member's `LogStorage` and `SnapshotWorker`, which share one snapshot store.
 pub(super) fn disk_io(
     wal: Option<Wal>,
     dirs: LockedDirs,
@@ -104,7 +107,8 @@ impl LogStorage {
         Ok(room)
     }
 
-    /// Makes the last hard state of a closing node durable, unless the log already contains it.
+    /// Makes the last hard state durable when the node closes, unless the log already contains that
+    /// state.
     pub fn write_hard_state(&mut self, state: &HardState) -> Result<()> {
         let mut wal = self.wal.lock();
         let wal = wal.as_mut().expect("only a member has a hard state");
@@ -112,7 +116,10 @@ impl LogStorage {
         wal.sync()
     }
 
-    /// Adopts the received snapshot if the batch installs it, and makes room for the batch.
+    /// Makes room in the log for `batch`.
+    ///
+    /// If `batch` installs a received snapshot, this first adds that snapshot to the snapshot
+    /// store.
     fn prepare(&mut self, wal: &mut Wal, batch: &[LogWrite]) -> Result<LogRoom> {
         if batch.iter().any(|write| write.install_snapshot.is_some()) {
             let mut staging = self.staging.lock();
@@ -135,8 +142,8 @@ impl LogStorage {
             self.measure_space(wal);
         }
         if room != LogRoom::Enough {
-            // Measure again at the next call, so that the core learns the current free space
-            // together with the report that the log has room again.
+            // The log is short of room. Force a measurement at the next call, so that the core gets
+            // an up-to-date free space when it learns that the log has room again.
             self.unmeasured_bytes = u64::MAX;
         }
         Ok(room)
@@ -148,7 +155,8 @@ impl LogStorage {
         self.unmeasured_bytes = 0;
     }
 
-    /// Returns the report for the core if the free space has changed since the last call.
+    /// Returns an input that tells the core the free space, if that has changed since the last
+    /// call.
     pub fn take_space_report(&mut self) -> Option<Input> {
         let reported = std::mem::replace(&mut self.reported_bytes, self.free_bytes);
         (reported != self.free_bytes).then_some(Input::Disk(DiskInput::FreeBytes(self.free_bytes)))
@@ -156,13 +164,14 @@ impl LogStorage {
 
     /// Releases the log segments up to the index `release`, and prepares the next write.
     ///
-    /// A release also measures the free space. This is never urgent: call it when no write waits.
+    /// If `release` is set, this also measures the free space. The work is never urgent, so call
+    /// this only when no write is waiting.
     pub fn housekeep(&mut self, release: Option<Index>) -> Result<LogRoom> {
         let shared_wal = Arc::clone(&self.wal);
         let mut wal = shared_wal.lock();
         let Some(wal) = wal.as_mut() else { return Ok(LogRoom::Enough) };
-        // Never release more than the oldest snapshot covers: after a healing, `release` can be an
-        // index in the log of the former member.
+        // Never release more than the oldest snapshot covers. `release` can still refer to the
+        // former member's log if the node has just healed (replaced its data with a new member's).
         if let Some(upto) = release.min(self.snapshots.oldest_index()) {
             wal.release(upto)?;
         }
@@ -181,14 +190,15 @@ impl LogStorage {
 
 /// Returns an upper limit for the bytes that a write adds to the log.
 fn max_bytes(write: &LogWrite) -> u64 {
-    /// More than the header and the padding of a record.
+    /// An upper bound for the header and the padding of one record.
     const RECORD_OVERHEAD: u64 = 64;
-    /// More than the hard state, the metadata of a snapshot and the empty sector after a batch.
+    /// An upper bound for the fixed part of a write: the hard state, the snapshot metadata, and the
+    /// empty sector after a batch.
     const WRITE_OVERHEAD: u64 = 4096;
     let entry_bytes = |entry: &Entry| entry.data.len() as u64 + RECORD_OVERHEAD;
     let content = WRITE_OVERHEAD + write.entries.iter().map(entry_bytes).sum::<u64>();
-    // Each sector has 496 bytes of content and a footer of 16 bytes: one byte for 31 bytes of
-    // content.
+    // Add the sector footers. Each sector has 496 bytes of content and a 16-byte footer, which is
+    // one extra byte for every 31 bytes of content.
     content + content / 31
 }
 

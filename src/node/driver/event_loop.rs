@@ -29,7 +29,8 @@ use super::mailbox::{Mailbox, MailboxBatch, PendingRequest};
 use super::slow_requests::SlowRequests;
 use super::write_queue::WriteQueue;
 
-/// The name of the application code that runs when a response is sent. Logged if it panics.
+/// The name that the log message uses for application code that panics while a response is being
+/// sent.
 const WAKER: &str = "the waker of a call";
 
 /// The capacity to which the queue of envelopes shrinks after an iteration. The mailbox limits only
@@ -39,7 +40,8 @@ const KEPT_ENVELOPES: usize = 4_096;
 /// The core and the requests that wait for its responses.
 pub struct Driver {
     pub core: Core,
-    /// The requests that the core has received. Their payloads are empty.
+    /// The requests that wait for the core's response, indexed by request id. Their payloads have
+    /// been moved to the core.
     pending_requests: Vec<Option<PendingRequest>>,
     /// The indexes of unused slots in `pending_requests`.
     free_slots: Vec<usize>,
@@ -47,18 +49,22 @@ pub struct Driver {
     write_queue: WriteQueue,
     /// Applied compactions that wait for garbage collection.
     pending_compactions: Vec<PendingCompaction>,
-    /// Requests to end the sessions, which wait until no other request is pending.
+    /// The `EndSessions` requests of a closing node. Their responses are held back until no other
+    /// request is pending.
     closers: Vec<PendingRequest>,
-    /// Lookups for which the state is recent enough. Each iteration responds to some of them.
+    /// Lookups that are ready to run, because the local state is recent enough for them. Each
+    /// iteration responds to a limited number.
     lookups: VecDeque<PendingRequest>,
     timers: Timers<Instant>,
-    /// Timers that expire at a version of the members instead of a time.
+    /// Callers that wait for the member list to reach a version. The version takes the place of a
+    /// timer's deadline.
     member_watchers: Timers<u64>,
-    /// Timers that expire at a version of the attributes.
+    /// Callers that wait for the attributes to reach a version.
     attribute_watchers: Timers<u64>,
     job_waiters: JobWaiters,
     slow: SlowRequests,
-    /// Sent after the driver lock is released, because waking a caller can run the caller's code.
+    /// The responses of the current iteration. They are sent after the driver lock is released,
+    /// because waking a caller can run the caller's code.
     responses: Responses,
 }
 
@@ -104,17 +110,17 @@ impl Driver {
     ///
     /// `execute` is called with the outputs of the core, in order. It must not block.
     ///
-    /// The caller sends the envelopes after it has published the new state for its readers. An
-    /// envelope can cause another member to acknowledge a write, and from then on, no caller may
-    /// read older values from this node.
+    /// The caller must publish the new state to local readers before it sends the output envelopes.
+    /// The reason is that an envelope can cause another member to acknowledge a write. From then
+    /// on, this node must not return values from before that write.
     pub fn run_once(
         &mut self,
         read_clock: impl FnOnce() -> Instant,
         mailbox: &Mailbox,
         mut execute: impl FnMut(Output) -> Result<()>,
     ) -> Result<Responses> {
-        // Collect garbage for the writes of the previous iteration. Doing that here, and not at
-        // the end of that iteration, does not delay its responses.
+        // Collect garbage for the previous iteration's writes. This happens now because, at the end
+        // of that iteration, it would have delayed the responses.
         self.core.garbage_collector().assist();
         mailbox.take_all(&mut self.batch);
         // Read the clock after taking the input: `now` must not be earlier than any input (see
@@ -126,8 +132,8 @@ impl Driver {
         let mut crashes = Vec::new();
         while let Some(report) = self.batch.reports.pop_front() {
             match report {
-                // Handle this after the envelopes. Otherwise the last envelopes of the member that
-                // is gone would make it look alive again.
+                // Handle a `Gone` report after the envelopes. Otherwise the crashed member's last
+                // envelopes would make it look alive again.
                 Input::Replica(ReplicaInput::Gone { .. }) => crashes.push(report),
                 report => self.core.handle(now, report)?,
             }
@@ -168,7 +174,7 @@ impl Driver {
         Ok(std::mem::take(&mut self.responses))
     }
 
-    /// Responds to the timers that have expired, and to the consumers whose queues have a job.
+    /// Responds to expired timers, and to consumers whose job queue now has a ready job.
     fn finish_waits(&mut self, now: Instant) {
         let version = self.core.machine().members().version();
         let attributes_version = self.core.machine().attributes_version().get();
@@ -185,12 +191,13 @@ impl Driver {
         }
     }
 
-    /// Returns when the last slow request has ended, and its times.
+    /// Returns when the last slow request ended, and how long it waited in each stage.
     pub fn last_slow_call(&self) -> Option<(Instant, StageTimes)> {
         self.slow.last
     }
 
-    /// Returns the next request for the core. A write may have to wait for its turn.
+    /// Returns the next request for the core. Writes go through `write_queue`, which may hold them
+    /// back.
     fn next_request(&mut self, now: Instant) -> Option<PendingRequest> {
         let machine = self.core.machine();
         while let Some(request) = self.batch.requests.pop_front() {
@@ -201,7 +208,7 @@ impl Driver {
         self.write_queue.pop(now, machine)
     }
 
-    /// Returns the status of the core. Its counts include the writes that wait for their turn.
+    /// Returns the core's status, with the writes of `write_queue` added to the counters.
     pub fn status(&self) -> Status {
         let mut status = self.core.status();
         status.traffic.pending_writes += self.write_queue.len() as u64;
@@ -209,7 +216,7 @@ impl Driver {
         status
     }
 
-    /// Returns the time at which the next iteration must run at the latest.
+    /// Returns the latest time at which the next iteration may start.
     pub fn wake_at(&self) -> Instant {
         let at = self.lookups.front().map_or(self.core.wake_at(), |next| next.received_at);
         self.timers.next_due().into_iter().fold(at.min(self.write_queue.wake_at()), Instant::min)
@@ -223,15 +230,15 @@ impl Driver {
         let mut gc = self.core.garbage_collector();
         let before = gc.physically_compacted();
         let has_more = gc.collect(record_count);
-        // Return true if GC has progressed while compactions wait for it: the next iteration can
-        // respond to them.
+        // Also return true if garbage collection has progressed and compaction requests are waiting
+        // for it. The caller then runs another iteration, which can respond to these requests.
         has_more || (!self.pending_compactions.is_empty() && gc.physically_compacted() != before)
     }
 
-    /// Takes out all unanswered requests and all managed leases of a node that shuts down.
+    /// Removes and returns all unanswered requests and all managed leases when the node shuts down.
     ///
     /// The requests fail with the error from `make_error`. If the core has received a write, the
-    /// error reports its outcome as unknown, because it may still be applied.
+    /// error reports the outcome as unknown, because the write may still be applied.
     pub fn take_unanswered(
         &mut self,
         mailbox: &Mailbox,
@@ -269,7 +276,9 @@ impl Driver {
         Responses { lost_leases, ..unanswered }
     }
 
-    /// Appends the sizes and limits of everything except the core. Call it between iterations.
+    /// Appends the size and the limit of each queue outside the core to `out`.
+    ///
+    /// Call this between iterations.
     #[cfg(any(test, feature = "internals"))]
     pub fn sizes(&self, mailbox: &Mailbox, out: &mut Vec<BoundedSize>) {
         mailbox.sizes(out);
@@ -370,13 +379,15 @@ impl Driver {
     ///
     /// Rejects the request if too many of its kind are waiting.
     fn add_timer(&mut self, pending: PendingRequest, mailbox: &Mailbox) {
-        // Timers have a limit of their own, because the core has no work for them.
+        // Stop counting this as a pending request. Timers cause no work in the core, so they have a
+        // separate limit.
         mailbox.mark_completed(1, 0);
         let limit = mailbox.max_timers();
         let added = match pending.request {
             Request::Timer => self.timers.add(pending.deadline(), pending.response, limit),
             Request::MembersChanged(after) => {
-                // The caller can pass the highest version. No list of members ever reaches it.
+                // Saturate, because the caller can pass `u64::MAX`. No member list ever reaches
+                // that version.
                 self.member_watchers.add(after.get().saturating_add(1), pending.response, limit)
             }
             Request::AttributesChanged(after) => {
@@ -391,7 +402,9 @@ impl Driver {
         }
     }
 
-    /// Lets a consumer wait for a job. Like a timer, it counts towards a limit of its own.
+    /// Makes a consumer wait until its queue has a ready job.
+    ///
+    /// Like a timer, the wait no longer counts as a pending request, and has a separate limit.
     fn add_job_waiter(&mut self, pending: PendingRequest, mailbox: &Mailbox) {
         mailbox.mark_completed(1, pending.bytes);
         let Request::Lookup(lookup) = pending.request else {
@@ -415,7 +428,8 @@ impl Driver {
         let pending = self.pending_requests[index].take().expect("a request has one response");
         self.free_slots.push(index);
         self.write_queue.on_response(&pending, &response);
-        // Most outputs of a large batch are responses. Growing the list would copy them repeatedly.
+        // After a large batch, most of the core's remaining outputs are responses. Reserve room for
+        // all of them now, so that the vector is not reallocated repeatedly.
         self.responses.responses.reserve(self.core.output_count() + 1);
 
         let machine = self.core.machine();
@@ -439,7 +453,9 @@ impl Driver {
         }
     }
 
-    /// Responds to lookups. Stops when they have copied as many items as a log entry may examine.
+    /// Responds to the waiting lookups, with a limit on the work in one iteration.
+    ///
+    /// The limit is the number of items that one log entry may examine.
     fn finish_lookups(&mut self) {
         let mut items = 0;
         while items < MAX_CHANGES * KEYS_PER_CHANGE
@@ -457,10 +473,10 @@ impl Driver {
         }
     }
 
-    /// Responds to the requests of a closing node to end its sessions, so that the close continues.
+    /// Responds to a closing node's `EndSessions` requests, which lets the close continue.
     ///
-    /// That happens when no request is pending and no vote is left to hand over, or when the node
-    /// has no leader.
+    /// The responses are sent once no request is pending and this member has no vote left to hand
+    /// over. If the node has no leader, they are sent at once.
     fn finish_drain(&mut self) {
         let is_idle = self.free_slots.len() == self.pending_requests.len()
             && self.write_queue.len() == 0
@@ -491,7 +507,7 @@ impl Driver {
     }
 }
 
-/// Reads what a lookup requests from the state of this member.
+/// Answers a lookup from this member's local state.
 fn look_up(core: &Core, request: &Request) -> Result<Response> {
     let Request::Lookup(lookup) = request else {
         return Ok(Response::Members(Box::new(core.member_list())));
@@ -530,7 +546,8 @@ impl Responses {
 
     /// Sends the responses. The driver lock must be released first.
     pub fn send(self, mailbox: &Mailbox) {
-        // A timer stopped counting as a pending request when it started.
+        // Release the requests from the mailbox's limits. Skip timers, which were released when
+        // they started.
         let mut count = 0;
         let mut bytes = 0;
         for (pending, _) in &self.responses {

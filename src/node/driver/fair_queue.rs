@@ -1,4 +1,7 @@
-//! Start-time fair queueing (Goyal, Vin and Cheng): all *flows* get equal shares of the cost.
+//! Start-time fair queueing (Goyal, Vin and Cheng) for writes.
+//!
+//! A *flow* is a group of writes, such as those of one client. Each flow gets an equal share of the
+//! throughput, measured in the cost of the writes.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -8,11 +11,12 @@ use bytes::Bytes;
 use super::mailbox::PendingRequest;
 use crate::base::vec_map::VecMap;
 
-/// Flows without waiting writes are removed only above this number.
+/// The queue removes idle flows only if it has more flows than this. A flow is idle if it has no
+/// waiting writes.
 const MIN_FLOWS: usize = 64;
 
-/// Identifies a flow. The releases of a share are a separate flow, so that they do not wait for the
-/// other writes of that share.
+/// Identifies a flow. `share` names the caller, such as a client. A caller's releases (of locks,
+/// for example) form a separate flow, so that they do not wait behind its other writes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FlowId {
     pub(super) share: Option<Bytes>,
@@ -31,7 +35,7 @@ pub(super) struct WriteBacklog {
 pub(super) struct FairQueue {
     heap: BinaryHeap<Reverse<QueuedWrite>>,
     flows: VecMap<FlowId, WriteFlow>,
-    /// The virtual time: the start of the last write that has left.
+    /// The current virtual time, which is the start time of the write that was popped last.
     clock: u64,
     /// The number of writes pushed so far. It orders the writes with equal start times.
     arrivals: u64,
@@ -40,7 +44,7 @@ pub(super) struct FairQueue {
 
 #[derive(Default)]
 struct WriteFlow {
-    /// The virtual time at which the last write of the flow ends.
+    /// The virtual end time of the flow's last write: its start time plus its cost.
     end: u64,
     backlog: WriteBacklog,
 }

@@ -1,8 +1,9 @@
-//! The consumers that wait for a ready job: those of this node, and those of its clients.
+//! Tracks the consumers, on this node or on its clients, that wait for a job to become ready.
 //!
-//! A new job wakes the consumer that has waited longest, so it costs one claim for each member and
-//! not for each consumer. That consumer may never claim the job, for example because its process is
-//! paused. If the same job is the first one at two checks, all consumers of the queue are woken.
+//! A new job wakes only the consumer that has waited longest. So each member sends one claim for
+//! the job, instead of one claim per consumer. The woken consumer may never claim the job, for
+//! example because its process is paused. Therefore, if the same job is at the front of a queue at
+//! two consecutive checks, all consumers of that queue are woken.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -16,10 +17,11 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::requests::ResponseSender;
 use crate::state_machine::queue::JobIndex;
 
-/// The maximum size of all waiters. The waiter that reaches the limit may exceed it.
+/// The maximum total size of all waiters. The last waiter that is accepted may take the total above
+/// this limit.
 const MAX_BYTES: usize = 64 << 20;
 
-/// The size that a waiter counts toward the limit, in addition to the key prefix of its queue.
+/// The bytes that each waiter counts toward `MAX_BYTES`, in addition to its queue's key prefix.
 const WAITER_BYTES: usize = 256;
 
 const CHECKS_PER_ELECTION_TIMEOUT: u32 = 10;
@@ -68,7 +70,9 @@ impl JobWaiters {
         woken
     }
 
-    /// Wakes the consumers of the queues that make no progress, and removes the dropped ones.
+    /// Wakes all consumers of each stalled queue, and forgets consumers that have stopped waiting.
+    ///
+    /// A queue is stalled if its first ready job is the same as at the previous check.
     fn check(&mut self, jobs: &JobIndex, woken: &mut Vec<ResponseSender>) {
         self.bytes = 0;
         self.queues.retain(|name, queue| {

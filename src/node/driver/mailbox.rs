@@ -24,9 +24,9 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{Lookup, Request, ResponseSender, StageMark, Submission};
 use crate::state_machine::Command;
 
-/// The number of [`Mailbox::is_busy`] calls for which the node counts as busy after a request.
+/// After a request, the node still counts as busy for this many calls of [`Mailbox::is_busy`].
 ///
-/// With few callers, there is often no pending request for a moment, although they are active.
+/// This bridges short gaps: a few active callers often have no request pending for a moment.
 const BUSY_CALLS: u32 = 32;
 
 /// A request that has no response yet.
@@ -39,16 +39,17 @@ pub struct PendingRequest {
     pub received_at: Instant,
     /// The size of the request, which counts toward `max_request_bytes` until the response.
     pub bytes: usize,
-    /// The name of the share of the caller, such as that of a client.
+    /// The name under which the write queue groups this caller's writes, such as a client's name.
     pub share: Option<Bytes>,
     /// The cost of a write in the write queue (`write_queue.rs`), or 0 for other requests.
     pub cost: usize,
-    /// When the core has received the request.
+    /// When the request was passed to the core. `None` while it is still queued.
     pub admitted: Option<StageMark>,
 }
 
-/// Each limit on requests has a reserve, which is the limit divided by this number. Renewals and
-/// releases may exceed the limit of the count by its reserve, and small requests that of the bytes.
+/// Each limit on requests has a reserve, which is the limit divided by this number. Lease renewals
+/// and releases may use the reserve above `max_requests`. Small requests may use the reserve above
+/// `max_request_bytes`.
 const RESERVE_DIVISOR: usize = 16;
 
 /// While this many reports are queued, new hints (see [`Mailbox::push_hint`]) are dropped.
@@ -69,16 +70,17 @@ pub struct MailboxBatch {
     pub envelopes: VecDeque<Envelope>,
     pub requests: VecDeque<PendingRequest>,
     envelope_bytes: usize,
-    /// The pages to which concurrent small writes are copied. The buffer of a caller is then freed
-    /// by the thread that has allocated it.
+    /// Shared buffers for small writes. When several writes are pending, they are copied here. The
+    /// caller's thread can then free its own buffer, so that no other thread has to free it.
     ///
     /// A page contains consecutive writes. A write that must wait in the write queue is copied out
-    /// again ([`EntryPages::detach`]), so the windows of that queue limit the pages in use.
+    /// of its page again ([`EntryPages::detach`]). So only writes in flight keep pages alive, and
+    /// the write queue limits those writes.
     pages: EntryPages,
 }
 
 impl PendingRequest {
-    /// Wraps the sender of a timer that has expired or was rejected, so that it gets its response.
+    /// Wraps an expired or rejected timer's sender, so that it can be answered like a request.
     pub fn timer(response: ResponseSender) -> Self {
         Self {
             request: Request::Timer,
@@ -100,7 +102,7 @@ impl PendingRequest {
         self.received_at.after(self.timeout)
     }
 
-    /// Returns whether the request can take effect although it gets no response.
+    /// Returns whether the request can take effect even if the caller never gets a response.
     pub fn is_write(&self) -> bool {
         self.request.is_write() || matches!(self.request, Request::Found(_) | Request::Leave)
     }
@@ -134,7 +136,7 @@ pub struct Mailbox {
     pending: AtomicU64,
     /// The size of all requests without a response, in bytes.
     pending_bytes: AtomicUsize,
-    /// The number of further [`Mailbox::is_busy`] calls that return true without a pending request.
+    /// How many more times [`Mailbox::is_busy`] will return true although no request is pending.
     busy_calls: AtomicU32,
     /// Whether new requests that need other members are rejected.
     is_draining: AtomicBool,
@@ -171,8 +173,8 @@ impl Mailbox {
         }
 
         let pending = usize::try_from(self.pending.load(Ordering::Relaxed)).unwrap_or(usize::MAX);
-        // These requests may exceed `max_requests`, because there are few of them: the node submits
-        // them once when it closes, or once for each watcher.
+        // The requests listed here may exceed `max_requests`, because they are rare: the node
+        // submits them only once when it closes, or once per watcher.
         let is_limited = !matches!(
             request,
             Request::EndSessions | Request::Leave | Request::Values { is_limited: false, .. }
@@ -203,8 +205,9 @@ impl Mailbox {
             return Err(Error::new(ErrorKind::Overloaded, text));
         }
 
-        // Copy the write to a shared page. A single write is not worth a page. Renewals bypass the
-        // windows of the write queue, so nothing would limit the pages that they keep in use.
+        // Copy the write to a shared page, with two exceptions. If no other request is pending, a
+        // page is not worth allocating. And lease renewals bypass the write queue's limit on writes
+        // in flight, so they could keep any number of pages alive.
         if let Request::Write(payload) = &mut request
             && pending > 0
             && !Command::encoded_keeps_leases(payload)
@@ -229,7 +232,8 @@ impl Mailbox {
         Ok(())
     }
 
-    /// Rejects further writes and linearizable reads, so that the pending ones come to an end.
+    /// Rejects further writes and linearizable reads, so that the node can finish all pending
+    /// requests.
     pub fn start_drain(&self) {
         let _queues = self.queues.lock();
         self.is_draining.store(true, Ordering::Relaxed);
@@ -266,7 +270,8 @@ impl Mailbox {
         calls > 0
     }
 
-    /// Queues an envelope of `bytes` bytes from a peer, or drops it if the limit is reached.
+    /// Queues an envelope of `bytes` bytes from a peer. Drops it if other envelopes are queued and
+    /// the total would exceed `max_envelope_bytes`.
     pub fn push_envelope(&self, envelope: Envelope, bytes: usize) {
         let mut queues = self.queues.lock();
         if self.closed.load(Ordering::Relaxed) {
@@ -288,9 +293,10 @@ impl Mailbox {
         self.has_input.store(true, Ordering::Release);
     }
 
-    /// Queues a report of the transport, or a message with which a node searches for its cluster.
+    /// Queues a hint. A hint is either a report from the transport or a message used to search for
+    /// a cluster.
     ///
-    /// Both may be lost, so the input is dropped if many reports are queued.
+    /// The protocol tolerates losing a hint, so `input` is dropped if many reports are queued.
     pub fn push_hint(&self, input: Input) {
         let mut queues = self.queues.lock();
         if queues.reports.len() < MAX_HINTS {
@@ -331,12 +337,14 @@ impl Mailbox {
         self.limits.max_requests
     }
 
-    /// Returns the limit of the pending requests, with the reserve for renewals and releases.
+    /// Returns the maximum number of pending requests, including the reserve for renewals and
+    /// releases.
     pub(super) fn max_requests(&self) -> usize {
         self.limits.max_requests + self.limits.max_requests / RESERVE_DIVISOR
     }
 
-    /// Returns the limit of the bytes of pending requests, with the reserve for small requests.
+    /// Returns the maximum total size of pending requests, including the reserve for small
+    /// requests.
     fn max_bytes(&self) -> usize {
         self.limits.max_request_bytes + self.limits.max_request_bytes / RESERVE_DIVISOR
     }
@@ -360,8 +368,8 @@ impl Mailbox {
         let queues = self.queues.lock();
         let limit = if queues.envelopes.len() > 1 { max_envelope_bytes } else { usize::MAX };
         out.push(BoundedSize::new("bytes of queued envelopes", queues.envelope_bytes, limit));
-        // Reports of completed work have no limit of their own: their number is limited by the work
-        // in progress.
+        // Only hints have an enforced limit. Reports of completed work are bounded by the work in
+        // progress, so the limit here leaves some room for them.
         out.push(BoundedSize::new("queued reports", queues.reports.len(), 2 * MAX_HINTS));
     }
 

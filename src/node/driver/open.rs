@@ -26,8 +26,8 @@ use super::event_loop::Driver;
 use super::mailbox::{Mailbox, MailboxLimits};
 use super::recovery::StateRecovery;
 
-/// After an open, the log in memory has at most `snapshot_log_bytes` divided by this number. That
-/// is 4 MiB by default, or some 10,000 small entries.
+/// After a member is opened, its in-memory log holds at most `snapshot_log_bytes` divided by this
+/// number. That is 4 MiB by default, or about 10,000 small entries.
 const NEWEST_LOG_DIVISOR: u64 = 8;
 
 /// An opened member that has no threads yet.
@@ -44,8 +44,8 @@ pub struct OpenedMember {
     /// Whether recovery truncated a batch that a crash had interrupted.
     #[cfg(any(test, feature = "internals"))]
     pub was_truncated: bool,
-    /// The lock on the data directory. The log storage holds it too, so the directory stays locked
-    /// until both are dropped.
+    /// The lock on the data directory. `log` holds the same lock, so the directory stays locked
+    /// until both fields are dropped.
     pub lock: Arc<DirLock>,
 }
 
@@ -69,8 +69,8 @@ pub fn open(
     let founds_alone =
         config.found_if_all_empty && !has_seeds && settings.voters == 1 && config.may_vote;
     if founds_alone && dirs.identity()?.is_none() {
-        // The number selects the ids that are derived from the seed. The core counts from 0 for
-        // the members that it creates, so it never uses `u64::MAX`.
+        // The last argument selects which ids are derived from `seed`. The core numbers the members
+        // that it creates from 0, so `u64::MAX` cannot collide with them.
         found(&dirs, config, &MemberPlan::founder(&settings, address, seed, u64::MAX))?;
     }
 
@@ -134,19 +134,21 @@ pub fn open(
     })
 }
 
-/// Returns the cluster of the directory, or 0 if it is unknown.
+/// Returns the id of the cluster that the directory belongs to, or 0 if it is unknown.
 ///
 /// Fails if the directory was last opened in a format that is too new for this node.
 fn check_identity(config: &Config, dirs: &LockedDirs) -> Result<ClusterId> {
     // If the identity file cannot be read, `LockedDirs::open` reports why.
     let Ok(Some(found)) = dirs.identity() else { return Ok(ClusterId::default()) };
-    // Accept a format that is too old: the cluster may have raised it since the file was written.
+    // Reject only a format that is too new. A stored format that is too old may be out of date: the
+    // cluster may have raised its format since the identity file was written.
     let format = found.format.max(config.formats.oldest());
     config.formats.check(format, config.data_dir.display())?;
     Ok(found.owner.cluster)
 }
 
-/// Creates the directories of a member without opening it, so that a test can choose the cluster.
+/// Creates the directories of a member, but does not open the member. A test uses this to choose
+/// the cluster.
 #[cfg(any(test, feature = "internals"))]
 pub fn create(config: &Config, plan: &MemberPlan) -> Result<()> {
     create_in(&lock(config)?, config, plan)
@@ -181,7 +183,7 @@ fn lock(config: &Config) -> Result<LockedDirs> {
     LockedDirs::lock(vfs, options)
 }
 
-/// Returns the identity of a member, its recovered state, and the rest of its log.
+/// Returns a member's identity, its recovered state, and the part of its log that is not applied.
 fn recovered_member(
     seed: SecretSeed,
     recovery: StateRecovery,

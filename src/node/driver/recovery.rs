@@ -1,4 +1,5 @@
-//! The state of a member, built from its newest snapshot and the log while the log is being read.
+//! Rebuilds a member's state from its newest snapshot and its log, applying entries as they are
+//! read.
 
 use std::collections::VecDeque;
 
@@ -10,9 +11,10 @@ use crate::storage::{HistoryStore, SnapshotHeader, SnapshotReader, StateReceiver
 
 /// Applies the committed entries of the log, except the newest ones.
 ///
-/// The newest entries become the log in memory, from which members that lag slightly can catch up.
-/// The replica applies them later. Older entries are dropped once they are applied, so a long log
-/// needs little memory. The inspection of a stopped member keeps no entries, and applies them all.
+/// The newest entries become the in-memory log, from which slightly lagging members can catch up.
+/// The replica applies these entries later. Older entries are dropped once they are applied, so a
+/// long log needs little memory. When a stopped member is only inspected, all entries are applied
+/// and none are kept.
 pub(crate) struct StateRecovery {
     cluster: ClusterId,
     limits: MachineLimits,
@@ -52,14 +54,16 @@ impl StateRecovery {
 
     /// Appends entries, and applies all but the newest. Blocks if an entry needs values from disk.
     ///
-    /// Stops before a change of the configuration if `conf_after` does not know its result. Also
-    /// stops before an entry that needs an unreadable value, and returns the error of that read.
+    /// Stops before a configuration change for which `conf_after` returns `None`. Also stops before
+    /// an entry that needs a value that cannot be read from disk, and then returns
+    /// `Ok(Some(read_error))`.
     pub(crate) fn replay(
         &mut self,
         entries: Vec<Entry>,
         conf_after: impl Fn(&Entry) -> Option<ConfState>,
     ) -> Result<Option<Error>> {
-        // No caller waits for the responses.
+        // No caller waits for replayed entries. Pass an id that no member has, so that the state
+        // machine can skip building responses.
         self.machine.respond_only_to(NodeId::default(), BootId::default());
         self.newest_bytes += entries.iter().map(Entry::log_bytes).sum::<u64>();
         self.newest.extend(entries);
@@ -102,15 +106,17 @@ impl StateReceiver for StateRecovery {
     }
 
     fn apply(&mut self, entries: Vec<Entry>) -> Result<()> {
-        // An entry may raise the format beyond what this node supports. If that raise takes effect,
-        // the open must fail before it changes a file. So apply all entries now.
+        // An entry may raise the cluster's format beyond what this node supports. If that entry
+        // takes effect, opening the member must fail before it changes any file. To find out in
+        // time, apply all entries now instead of holding back the newest.
         let mut raises = entries.iter().filter_map(|entry| encoded_raise(&entry.data));
         if raises.any(|format| format > self.limits.formats.newest()) {
             self.max_newest_bytes = 0;
         }
-        // Only consensus can apply a change of the configuration, so the replica receives that
-        // entry and all later ones. The same holds for an entry that needs a lost value: the
-        // replica asks the other members for the value, if there are any.
+        // The replay stops at a configuration change, which only consensus can apply. That entry
+        // and all later ones are left to the replica. The replay also stops at an entry that needs
+        // an unreadable value. The replica then fetches the value from another member, so this is
+        // an error only if there is no other member.
         let read_error = self.replay(entries, |_| None)?;
         if let Some(error) = read_error
             && self.machine.members().len() <= 1

@@ -1,4 +1,4 @@
-//! Finds the slow requests among the responses of a node, and says what they have waited for.
+//! Detects slow requests when a node responds to them, and reports what they waited for.
 
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ pub(super) struct SlowRequests {
     pub(super) clock: StageClock,
     threshold: Duration,
     log: SlowCallLog,
-    /// When a quorum has first served a request of this node.
+    /// When the first request that needs a quorum succeeded on this node.
     served_since: Option<Instant>,
-    /// When the last slow request has ended, and its times.
+    /// When the last slow request ended, and how long it waited in each stage.
     pub(super) last: Option<(Instant, StageTimes)>,
 }
 
@@ -27,8 +27,8 @@ impl SlowRequests {
 
     /// Logs the slow responses of an iteration.
     ///
-    /// If a write has timed out, this appends to its error the stage in which it waited longest.
-    /// The error of a read already names its stage.
+    /// If a write has timed out, this adds the stage in which it waited longest to the error text.
+    /// A read's error already names its stage.
     pub(super) fn end_iteration(
         &mut self,
         now: Instant,
@@ -66,7 +66,8 @@ impl SlowRequests {
                     }
                     _ => times(),
                 };
-                // Waiting for the cluster at the start is normal, and the obstacle reports it.
+                // Do not log a request that waited for a quorum while the node was starting. That
+                // is normal, and the node's status already reports it as an obstacle.
                 let was_starting = self.served_since.is_none_or(|since| received_at < since);
                 if was_starting && times.longest() == WaitStage::Quorum {
                     continue;

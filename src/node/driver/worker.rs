@@ -18,7 +18,7 @@ use crate::storage::{
     encode_records, skip_lists,
 };
 
-/// The lower bound of `max_old_bytes`: no older snapshot is removed early to free fewer bytes.
+/// The minimum of `max_old_bytes`. Freeing less than this is not worth removing a snapshot early.
 const MIN_OLD_BYTES: u64 = 1 << 20;
 
 /// Runs the jobs of the snapshot thread. It owns the state of the snapshot that is being received.
@@ -32,19 +32,23 @@ pub struct SnapshotWorker {
     value_budget: u64,
     /// The maximum size of the history files that only older snapshots need.
     max_old_bytes: u64,
-    /// The space that the disk keeps free in addition to that for the next snapshot.
+    /// The disk space to keep free, in addition to the space that the next snapshot needs.
     margin_bytes: u64,
-    /// The records of the staged snapshot, or of an interrupted transfer.
+    /// The records collected so far for the snapshot that is being received. After an interrupted
+    /// transfer they are kept, so that the next transfer can reuse them.
     catch_up: Option<CatchUp>,
     /// The size of the snapshot that is being received, as far as it is known.
     received_bytes: u64,
-    /// Whether the records of this member were unreadable, or did not fit a received snapshot.
+    /// Whether the restore of the last received snapshot failed. This member's own records may then
+    /// be unreadable or may not match the snapshot, so the next transfer does not reuse them. A
+    /// failure for lack of resources (`is_exhausted`) does not count.
     distrusts_own_records: bool,
 }
 
 impl SnapshotWorker {
     pub(super) fn new(wal: SharedWal, staging: Staging, dirs: LockedDirs, config: &Config) -> Self {
-        // Each snapshot appends about `snapshot_log_bytes`, and may rewrite as much.
+        // Each snapshot appends about `snapshot_log_bytes` to the history files, and may rewrite
+        // the same amount again. Hence the factor 2.
         let max_old_bytes =
             config.snapshot_log_bytes.saturating_mul(2 * config.max_snapshots as u64);
         let worker = Self {
@@ -60,7 +64,8 @@ impl SnapshotWorker {
             received_bytes: 0,
             distrusts_own_records: false,
         };
-        // The files of a member that cannot use its data stay as they are.
+        // Remove unused files only if the log is open. Otherwise the member cannot use its data,
+        // and its files must stay untouched.
         if worker.wal.lock().is_some() {
             worker.snapshots.remove_unused(u64::MAX);
         }
@@ -69,10 +74,10 @@ impl SnapshotWorker {
 
     /// Runs one job and returns the report for the core, if the job has one.
     ///
-    /// If `should_stop` returns true while a snapshot is written, the job stops after the current
-    /// megabyte. If the disk fails, the report says so, and the core tries again later, because
-    /// the log is not affected. After an error, the node must halt: `job` is not a snapshot job, or
-    /// the files of a new member are incomplete.
+    /// If `should_stop` returns true while a snapshot is being written, the job stops after the
+    /// current megabyte. A disk failure is normally returned as a report, not as `Err`: the log is
+    /// not affected, so the core can retry later. An `Err` means that `job` is not a snapshot job,
+    /// or that a new member's files are incomplete. The node must then halt.
     pub fn run_job(
         &mut self,
         job: Output,
@@ -101,8 +106,8 @@ impl SnapshotWorker {
             Output::Scrub { files, step } => {
                 self.snapshots.scrub(&*files, step);
                 drop(files);
-                // A file that was being read when the last snapshot stopped listing it is still on
-                // the disk. Remove such files now.
+                // A history file cannot be removed while it is being read, even if no snapshot
+                // lists it any more. Remove such leftover files now.
                 self.snapshots.remove_unused(u64::MAX);
                 Ok(Some(Input::Replica(ReplicaInput::Scrubbed)))
             }
@@ -116,14 +121,16 @@ impl SnapshotWorker {
                 Ok(None)
             }
             Output::MarkOutdated(id) => {
-                // Without the mark, the other members must recognize the old copy again.
+                // A failure is tolerable: after a restart, the other members must then detect again
+                // that this directory is an old copy.
                 if let Err(error) = self.dirs.mark_outdated(id) {
                     tracing::debug!(%error, "cannot mark the data directory as an old copy");
                 }
                 Ok(Some(MemberInput::Marked.into()))
             }
             Output::MarkDiverged(id) => {
-                // Without the mark, a state check must find the difference again after a restart.
+                // A failure is tolerable: after a restart, a state check must then detect the
+                // divergence again.
                 if let Err(error) = self.dirs.mark_diverged(id) {
                     tracing::debug!(%error, "cannot mark the data directory as diverged");
                 }
@@ -145,8 +152,10 @@ impl SnapshotWorker {
         }
     }
 
-    /// Returns the ids of the history files that the snapshots list. `None` during a catch-up,
-    /// which has files of its own until the next snapshot.
+    /// Returns the ids of the history files that the snapshots list.
+    ///
+    /// Returns `None` while records are being received from the leader, because no snapshot lists
+    /// their files yet.
     #[cfg(any(test, feature = "internals"))]
     pub fn listed_files(&self) -> Option<Vec<u64>> {
         let listed = self.snapshots.listed_files().ok().filter(|_| self.catch_up.is_none())?;
@@ -164,8 +173,9 @@ impl SnapshotWorker {
         *self.staging.lock() = None;
         self.catch_up = None;
 
-        // A failed creation may be repeated only while the new files are incomplete. Otherwise the
-        // retry would set them aside, and so replace the files of the former member.
+        // A failed creation may be retried only while the new member's files are incomplete. Once
+        // they are complete, a retry would set them aside as old files. That would overwrite the
+        // former member's files, which were set aside earlier.
         let may_repeat = || match self.dirs.identity() {
             Ok(found) => {
                 found.is_none_or(|found| found.owner.incarnation != plan.identity.incarnation)
@@ -189,7 +199,8 @@ impl SnapshotWorker {
         snapshot: StateSnapshot,
         should_stop: &dyn Fn() -> bool,
     ) -> Option<Input> {
-        // The member has caught up without the interrupted transfer, so discard its records.
+        // Discard the records of any interrupted snapshot transfer. The member is taking its own
+        // snapshot, so it has caught up without them.
         self.catch_up = None;
         self.dirs.format().raise(snapshot.format());
         let pause = || if should_stop() { Err(Error::closed()) } else { Ok(()) };
@@ -284,8 +295,8 @@ impl SnapshotWorker {
             }
             match catch_up.add(records) {
                 Err(error) if error.is_invalid() => {
-                    // Keep the records received so far for the next snapshot of the leader, which
-                    // lists only records that the leader has.
+                    // Keep the records received so far. The transfer of the leader's next snapshot
+                    // can reuse them, and will ask only for records that the leader still has.
                     worker.catch_up = Some(catch_up);
                     Err(error)
                 }
@@ -295,7 +306,8 @@ impl SnapshotWorker {
         })
     }
 
-    /// Runs a step of the catch-up. Then asks for more records, or decodes the complete snapshot.
+    /// Runs `step`, then asks for the records that are still missing or decodes the complete
+    /// snapshot.
     fn continue_stage(
         &mut self,
         hash: u64,
@@ -315,7 +327,8 @@ impl SnapshotWorker {
             Ok(SnapshotInput::RecordsWanted { hash, positions }.into())
         });
         report.unwrap_or_else(|error| {
-            // After a failed sync, the file must not be used again.
+            // Discard the received file on any error. The error may be a failed sync, after which
+            // the file must not be used again.
             if let Some(stage) = slot.take() {
                 stage.discard();
             }
@@ -327,7 +340,9 @@ impl SnapshotWorker {
         })
     }
 
-    /// Returns the report that a received snapshot could not be stored, and how to make room.
+    /// Builds the report that a received snapshot could not be stored.
+    ///
+    /// If the disk is full, the report also tells the operator how to make room.
     fn receive_failed(&self, error: &Error, hash: u64) -> Input {
         let mut reason = error.to_string();
         if error.is_disk_full() {
@@ -338,7 +353,8 @@ impl SnapshotWorker {
         SnapshotInput::Failed { received: Some(hash), reason }.into()
     }
 
-    /// Returns the advice to delete the files that were set aside, or an empty text without any.
+    /// Returns advice to delete a former member's files, for an error message. Returns "" if there
+    /// are no such files.
     ///
     /// These files may be the last good copy of the data, so only an operator may delete them.
     fn set_aside_advice(&self) -> String {
@@ -355,8 +371,8 @@ impl SnapshotWorker {
 
     /// Restores the received state.
     ///
-    /// The staged file lists the history files of the sender, so this replaces it with a snapshot
-    /// that lists the history files of this member.
+    /// The received file lists the sender's history files. This function therefore replaces the
+    /// file with a snapshot that lists this member's own history files.
     fn decode(&mut self, stage: &mut IncomingSnapshot, catch_up: CatchUp) -> Result<Input> {
         let restored = catch_up.finish(self.value_budget).and_then(|mvcc| {
             let (header, sections) = stage.open_sections()?;

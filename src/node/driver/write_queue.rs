@@ -1,21 +1,23 @@
 //! Decides which write of a caller is proposed next, so that no caller can hold up the others.
 //!
-//! The log is one queue for all members, and a renewal waits for everything before it. So a member
-//! has only a [`SendWindow`] of writes in flight, and the others wait in a [`FairQueue`]: each
-//! client name and each other named share gets an equal part of the [cost](write_cost). Renewals
-//! never wait.
+//! All members share one log, and a lease renewal waits for every entry before it. To keep that
+//! wait short, a member has only a [`SendWindow`] of writes in flight. Further writes wait in a
+//! [`FairQueue`], which divides the [cost](write_cost) equally among the shares. A share is a named
+//! group of callers, such as the clients with one name. Renewals never wait in this queue.
 //!
 //! Small writes have a window of their own, so a slow or lost larger write does not stop them.
 //!
-//! A write that costs [`STEP_COST`] is *large*, and can postpone all changes while the members
-//! apply it. A member has at most one large write in flight. After it, and after an unfinished
-//! command of any member, large writes wait as long as that command took.
+//! A write that costs at least [`STEP_COST`] is *large*: it can delay all other changes while the
+//! members apply it. A member has at most one large write in flight. After a large write, the next
+//! one waits for as long as the previous one took. The same pause follows any command that was
+//! applied in several steps, whichever member proposed it.
 //!
-//! A limit on the size of requests is not enough: a transaction of 300 bytes can copy 14 MB. The
-//! queue is at the member that was called, because only that member can still reorder a write. A
-//! queue at the leader would see all callers, but followers would repeat the writes that wait
-//! there, and a new leader would start without it. A rate limit would need a setting that fits the
-//! machines, and would slow down a client that is alone.
+//! The alternatives are worse. A limit on the request size is not enough, because a transaction of
+//! 300 bytes can copy 14 MB. The queue is at the member that received the call, because only that
+//! member can still reorder a write. A queue at the leader would see all callers, but followers
+//! would resend the writes that wait there, and a new leader would start with an empty queue. A
+//! rate limit would have to be tuned to the machines, and would slow down a client even if it is
+//! the only one.
 
 use std::time::Duration;
 
@@ -29,17 +31,20 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{Deadlines, Limits, Request, Response, quota};
 use crate::state_machine::{Command, STEP_COST, StateMachine, decode_unstamped, write_cost};
 
-/// The cost up to which a write is small, like the release of a lock.
+/// A write that costs at most this much counts as small. The release of a lock is an example.
 pub(super) const SMALL_WRITE_BYTES: usize = 4 << 10;
 
-/// The size of the largest renewal that does not wait: enough for the maximum of leases.
+/// Renewals up to this size skip the queue. This size is enough to renew the maximum number of
+/// leases.
 const MAX_RENEWAL_BYTES: usize = 256 << 10;
 
-/// The size of each window after a quiet time, or with slow disks or links.
+/// The minimum size of each send window. It applies after an idle period, or with slow disks or
+/// links.
 const MIN_WINDOW_COST: usize = 64 << 10;
 
-/// A window is at most the quota divided by this number. The writes in flight can exceed the quota,
-/// and this limit keeps them from using up the reserves above it (`requests/quota.rs`).
+/// A send window is at most the storage quota divided by this number. Writes in flight can
+/// overshoot the quota, and this limit keeps them from using up the space that is reserved above
+/// the quota (`requests/quota.rs`).
 const QUOTA_DIVISOR: u64 = 64;
 
 /// The longest pause after a large command. The pause is as long as the command took, and that time
@@ -59,9 +64,10 @@ pub(super) struct WriteQueue {
     /// The number of writes that have ever expired here.
     pub(super) expired: u64,
     deadlines: Deadlines,
-    /// Since when a large write has been in flight, or a command unfinished.
+    /// When the current busy period began, or `None` outside such a period. A busy period lasts
+    /// while a large write is in flight or the state machine has a partly applied command.
     busy_since: Option<Instant>,
-    /// No large write leaves before this time.
+    /// The earliest time at which the next large write may be passed to the core.
     large_at: Instant,
 }
 
@@ -82,7 +88,8 @@ impl WindowedQueue {
         self.window.room() > 0
     }
 
-    /// Returns since when the next write has waited, if it may leave now.
+    /// Returns the arrival time of the next waiting write, or `None` if no write is waiting or the
+    /// window has no room.
     fn due(&self) -> Option<Instant> {
         self.waiting.peek().filter(|_| self.has_room()).map(|request| request.received_at)
     }
@@ -156,7 +163,10 @@ impl WriteQueue {
         [&self.small.waiting, &self.medium.waiting, &self.large]
     }
 
-    /// Fails if a flow has more than seven eighths of the room that the other flows leave.
+    /// Fails if one flow takes too much of the queue. The argument describes the flow's waiting
+    /// writes.
+    ///
+    /// A flow may use seven eighths of the capacity that the other flows leave free.
     fn check_share(&self, WriteBacklog { count, bytes }: WriteBacklog) -> Result<()> {
         let share = |max: usize, others| {
             let room = max.saturating_sub(others);
@@ -186,7 +196,8 @@ impl WriteQueue {
                 let mut queues = [&mut self.small, &mut self.medium].into_iter();
                 queues.find(|queue| queue.due().is_some())?.waiting.pop()?
             };
-            // The cost depends on the state, which may have changed while the write has waited.
+            // Estimate the cost again. It depends on the store's state, which may have changed
+            // while the write was queued.
             if let Some(cost) = estimate_cost(&request.request, machine) {
                 request.cost = cost;
             }
@@ -197,7 +208,8 @@ impl WriteQueue {
             match self.windowed(request.cost) {
                 Some(queue) if queue.has_room() => queue.window.on_sent(request.cost),
                 None if is_large => self.has_sent_large = true,
-                // With its new cost, the write belongs to another queue, and must wait there.
+                // The write's cost has changed, so it now belongs to another queue and must wait
+                // there.
                 _ => {
                     self.waiting(request.cost).push(request, flow);
                     continue;
@@ -207,11 +219,12 @@ impl WriteQueue {
         }
     }
 
-    /// Fails if earlier writes have taken the space of a write that has waited.
+    /// Checks a queued write against the quota again, since earlier writes may have used up the
+    /// space.
     fn check_quota(&self, request: &PendingRequest, machine: &StateMachine) -> Result<()> {
         let Request::Write(payload) = &request.request else { return Ok(()) };
         let mvcc = machine.mvcc();
-        // Far below the quota, the write need not be decoded.
+        // If the store is far below its quota, the write fits in any case, so skip decoding it.
         let free = self.limits.quota_bytes.saturating_sub(mvcc.live_bytes() + mvcc.history_bytes());
         if free > request.cost.saturating_add(STEP_COST) as u64 {
             return Ok(());
@@ -232,7 +245,9 @@ impl WriteQueue {
         }
     }
 
-    /// Measures how long large commands take. Runs at the end of each iteration.
+    /// Measures how long large commands take, and delays the next large write by that time.
+    ///
+    /// Runs at the end of each iteration.
     pub(super) fn observe(&mut self, now: Instant, machine: &StateMachine) {
         if self.has_sent_large || machine.unfinished_since().is_some() {
             self.busy_since.get_or_insert(now);
@@ -274,7 +289,9 @@ impl WriteQueue {
         queues.flat_map(|queue| queue.remove_where(|_| true)).chain(failed)
     }
 
-    /// Returns when a write can leave or expires, unless a response arrives before.
+    /// Returns the next time at which a write can be passed to the core or expires.
+    ///
+    /// A response from the core can make room for a write earlier.
     pub(super) fn wake_at(&self) -> Instant {
         let due = [self.small.due(), self.medium.due(), self.large_due()];
         due.into_iter().flatten().fold(self.deadlines.earliest(), Instant::min)
@@ -284,7 +301,9 @@ impl WriteQueue {
         self.all().into_iter().map(FairQueue::len).sum()
     }
 
-    /// Returns when the next large write may leave, unless none waits or a command is running.
+    /// Returns when the next large write may be passed to the core.
+    ///
+    /// Returns `None` if no large write is waiting, or if a large command is still running.
     fn large_due(&self) -> Option<Instant> {
         let is_busy = self.has_sent_large || self.busy_since.is_some();
         let next = self.large.peek().filter(|_| !is_busy)?;

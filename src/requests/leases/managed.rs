@@ -36,7 +36,7 @@ mod tests;
 
 /// Returns how long before the end of the TTL a holder stops relying on its lease.
 ///
-/// A thousandth of the TTL is more than the clocks of two machines drift apart in that time. The
+/// During one TTL, the clocks of two machines drift apart by less than a thousandth of it. The
 /// additional millisecond is the resolution of the lease clock.
 pub fn margin(ttl: Duration) -> Duration {
     ttl / 1000 + Duration::from_millis(1)
@@ -117,14 +117,15 @@ pub struct ManagedLease {
     /// The deadline in nanoseconds. The bit [`ENDED`] is set when the lease ends. Only then can the
     /// deadline move back.
     deadline: AtomicU64,
-    /// The time in nanoseconds from which the holder counts as stalled.
+    /// The time, in nanoseconds, at which the holder starts to count as stalled. The agent then
+    /// suspends the renewals. The holder moves this time forward with `renew_until`.
     stalled_at: AtomicU64,
     /// The tasks that wait for the end of the lease.
     pub wakers: Arc<WakerSet>,
     pub releases: Arc<LeaseReleases>,
 }
 
-/// The reports of callers to the agent: released leases, and keys to delete.
+/// The queues through which callers tell the agent about released leases and keys to delete.
 ///
 /// A released lease may be reported twice.
 #[derive(Debug, Default)]
@@ -136,8 +137,8 @@ pub struct LeaseReleases {
     releases: Mutex<Vec<LeaseRelease>>,
     /// Whether `deletions` has entries. Can be read without locking `deletions`.
     has_deletions: AtomicBool,
-    /// The reported deletions by their encoded commands, so that each deletion is stored once. If a
-    /// holder creates the same key several times, each creation has its own deletion.
+    /// The reported deletions, keyed by their encoded commands, so that each deletion is stored
+    /// once. If a holder creates the same key several times, each creation has its own deletion.
     deletions: Mutex<BTreeMap<Bytes, PendingDeletion>>,
     /// The number of unfinished deletions, including those that `take_deletions` has returned.
     pending_count: AtomicUsize,
@@ -156,16 +157,16 @@ pub const MAX_PENDING_DELETIONS: usize = 1 << 16;
 /// [`MAX_PENDING_DELETIONS`] alone would allow 60 GB.
 pub const MAX_PENDING_DELETION_BYTES: usize = 64 << 20;
 
-/// A deletion that a holder could not complete and that the agent executes instead.
+/// A deletion that the agent executes because a holder could not complete it.
 ///
-/// It deletes a key that is attached to a lease and has no holder any more.
+/// The key to delete is attached to a lease, but the caller that created the key no longer uses it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingDeletion {
     /// Deletes the key only if it is still the one that the holder created. Applying the command
     /// again is therefore harmless, even after another client has created the key again.
     pub command: Command,
-    /// Whether the key is known to exist. Otherwise a write that is still in progress may create
-    /// it, and the deletion must not be applied before that write.
+    /// Whether the key is known to exist. If false, a write that is still in progress may create
+    /// the key, and the deletion must not be applied before that write.
     pub key_exists: bool,
 }
 
@@ -192,12 +193,13 @@ impl LeaseReleases {
         self.is_closed.load(Ordering::SeqCst)
     }
 
-    /// Returns a number for a unique name: at least `least`, and higher than all earlier results.
+    /// Returns a number for building a unique name. It is at least `least`, and higher than all
+    /// earlier results.
     pub fn unique_number(&self, least: u64) -> u64 {
         let next = |last: u64| last.saturating_add(1).max(least);
         let update = |last| Some(next(last));
         let last = self.last_number.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update);
-        // `update` never returns `None`, and both variants contain the previous number.
+        // `update` never returns `None`, and both `Ok` and `Err` contain the previous number.
         next(last.unwrap_or_else(|last| last))
     }
 
@@ -267,7 +269,7 @@ impl LeaseReleases {
         assert!(pending_count > 0 && pending_bytes >= bytes, "a deletion is finished only once");
     }
 
-    /// Returns the number of releases that the agent has not processed, and of unfinished
+    /// Returns two counts: the releases that the agent has not processed, and the unfinished
     /// deletions.
     #[cfg(any(test, feature = "internals"))]
     pub fn sizes(&self) -> (usize, usize) {
@@ -277,8 +279,9 @@ impl LeaseReleases {
 
 /// A managed lease on its way to the caller that requested it.
 ///
-/// If the caller has stopped waiting, this value is dropped and releases the lease. A lease that
-/// was granted for the caller is also revoked. An adopted lease is not, because it existed before.
+/// If the caller has stopped waiting, this value is dropped, which releases the lease. If the lease
+/// was granted for the caller, dropping also revokes it. An adopted lease is not revoked, because
+/// it existed before.
 #[derive(Debug)]
 pub struct UnclaimedLease {
     lease: Option<Arc<ManagedLease>>,
@@ -308,7 +311,7 @@ impl UnclaimedLease {
 impl Drop for UnclaimedLease {
     fn drop(&mut self) {
         if let Some(lease) = self.lease.take() {
-            // The lease has no holder that could read when it ended, so the time does not matter.
+            // Pass an arbitrary end time, because the lease has no holder that could read it.
             if self.is_adopted {
                 lease.release(Instant::default());
             } else {
@@ -319,7 +322,8 @@ impl Drop for UnclaimedLease {
     }
 }
 
-/// The bit of a deadline that marks an ended lease. It is the highest bit, which no clock reaches.
+/// The flag in `ManagedLease::deadline` that marks an ended lease. It is the highest bit, because
+/// real times in nanoseconds never use that bit.
 const ENDED: u64 = 1 << 63;
 
 impl ManagedLease {
@@ -368,7 +372,8 @@ impl ManagedLease {
         self.releases.is_closed()
     }
 
-    /// Suspends the renewals at `stalled_at`, unless the holder calls this again.
+    /// Lets the agent renew the lease until `stalled_at`. The holder calls this again to move that
+    /// time forward.
     pub fn renew_until(&self, stalled_at: Instant) {
         self.stalled_at.store(stalled_at.nanos(), Ordering::SeqCst);
     }
@@ -389,7 +394,7 @@ impl ManagedLease {
 
     /// Returns whether the lease has ended.
     ///
-    /// The first caller that sees the deadline passed ends the lease for all callers.
+    /// The first caller to notice that the deadline has passed ends the lease for all callers.
     pub fn has_ended(&self, now: Instant) -> bool {
         let mut seen = self.deadline.load(Ordering::SeqCst);
         while seen & ENDED == 0 {

@@ -4,7 +4,7 @@
 //! contains the holder's side of such a lease, `renewals.rs` the agent's timers for it, and
 //! `pending_deletions.rs` the keys that holders failed to delete.
 //!
-//! One log entry renews all leases that wait at the same time:
+//! All renewals that are waiting at the same time share one log entry:
 //!
 //! ```text
 //!   caller ─── keep 7 ────┐
@@ -40,12 +40,13 @@ use crate::state_machine::{Command, CommandResponse, MAX_RENEWALS, Rejection};
 /// A write that the agent makes for leases.
 #[derive(Debug)]
 pub enum LeaseWrite {
-    /// Renews leases. Contains the numbers of the renewals, in the order of the command.
+    /// Renews leases. Contains their keys in `LeaseAgent::renewals`, in the order in which the
+    /// command lists the leases.
     Renewals(Vec<u64>),
     /// Deletes a key that has no holder any more. Contains the encoded command.
     Deletion(Bytes),
-    /// Grants a lease to manage, or renews an adopted one. The payload of `opening` is empty,
-    /// because the pending write has it.
+    /// Grants a new managed lease, or renews an adopted lease. The payload of `opening` is empty,
+    /// because it was moved into the pending write.
     Opening { caller: RequestId, requested_at: Instant, opening: Box<LeaseOpening> },
 }
 
@@ -53,7 +54,7 @@ pub enum LeaseWrite {
 #[derive(Clone, Copy, Debug)]
 enum RenewalOwner {
     Caller(RequestId),
-    /// A managed lease, by its number.
+    /// A managed lease, identified by `ManagedLeaseId::number`.
     Managed(u64),
 }
 
@@ -69,16 +70,16 @@ pub struct LeaseRenewal {
     deadline: Instant,
 }
 
-/// What the agent does for leases. See the module documentation.
+/// The part of the agent that renews leases, and deletes the keys that their holders abandoned.
 #[derive(Debug)]
 pub struct LeaseAgent {
-    /// The renewals without a result, by their numbers.
+    /// The renewals that still wait for a result, keyed by consecutive numbers.
     pub renewals: BTreeMap<u64, LeaseRenewal>,
     last_renewal: u64,
     /// The renewals from this number on are not part of a write yet.
     next_unsent: u64,
     pub managed: ManagedLeases,
-    /// The released leases and the failed deletions that holders have reported.
+    /// The reports from holders about released leases and failed deletions.
     pub releases: Arc<LeaseReleases>,
     pub deletions: PendingDeletions,
     /// The pending request to end all sessions.
@@ -182,8 +183,8 @@ impl LeaseAgent {
         writes: &mut PendingWrites,
         request_id: RequestId,
     ) {
-        // The loop below revokes all managed leases. First stop managing the leases that were
-        // released without a revocation: they must stay until they expire.
+        // The loop below revokes all managed leases. So first process the releases: a lease that
+        // its holder released without revoking it must not be revoked, but left to expire.
         self.process_releases(cx, writes);
         self.releases.close();
         for lease in self.managed.end_where(cx.now(), |_| true) {
@@ -214,7 +215,7 @@ impl LeaseAgent {
 
     // ---- regular work
 
-    /// Checks the managed leases that are due, and makes all waiting writes for leases.
+    /// Handles the managed leases that are due, and submits the waiting renewals and deletions.
     pub fn maintain(&mut self, cx: &mut impl AgentContext, writes: &mut PendingWrites) {
         self.process_releases(cx, writes);
         self.deletions.add_reported(writes.next_sequence());
@@ -228,8 +229,9 @@ impl LeaseAgent {
                 DueLease::Lost(lease) => cx.report_lost(lease),
             }
         }
-        // Without a route, the writes could not be sent, but would fill the window of pending
-        // writes. The renewals wait for a route instead, and then share one write.
+        // Submit writes only while there is a route (a known leader, or a link to a member).
+        // Otherwise they could not be sent, and would fill the window of pending writes. The
+        // renewals that accumulate in the meantime later share one write.
         if cx.route().is_some() {
             self.write_deletions(cx, writes);
             self.write_renewals(cx, writes);
@@ -241,7 +243,8 @@ impl LeaseAgent {
         for LeaseRelease { id, revoke } in self.releases.take_releases() {
             self.managed.remove(id.lease, id.number);
             if revoke {
-                // If there are too many pending writes, the lease expires instead.
+                // If too many writes are pending, the revocation is dropped and the lease expires
+                // instead.
                 writes.push_internal(cx, WriteOwner::Internal, id.revocation().encode());
             }
         }
@@ -253,7 +256,8 @@ impl LeaseAgent {
             let owner = WriteOwner::Lease(LeaseWrite::Deletion(deletion.clone()));
             let is_accepted = writes.push_internal(cx, owner, (&deletion[..]).into());
             if !is_accepted {
-                // The window is full. The deletion goes back to the waiting ones.
+                // Too many writes are pending. Put the deletion back in the queue, to retry it
+                // later.
                 self.deletions.finish(deletion, false);
                 return;
             }
@@ -261,7 +265,8 @@ impl LeaseAgent {
     }
 
     fn write_renewals(&mut self, cx: &mut impl AgentContext, writes: &mut PendingWrites) {
-        // A lease takes at most 20 bytes, so the request is not too large.
+        // A lease takes at most 20 bytes in the command, so allowing 32 bytes for each keeps the
+        // request below `max_request_bytes`.
         let max_leases = (cx.agent_settings().max_request_bytes / 32).clamp(1, MAX_RENEWALS);
         loop {
             let unsent = self.renewals.range(self.next_unsent..).take(max_leases);
@@ -313,7 +318,8 @@ impl LeaseAgent {
             LeaseWrite::Opening { caller, requested_at, opening } => {
                 self.managed.free_slot();
                 let response = match response {
-                    // The backend is closing, so the caller gets no lease. The lease expires.
+                    // The backend is closing, so the caller gets no lease. The lease is left to
+                    // expire.
                     Response::Applied(_) if self.releases.is_closed() => {
                         Response::Failed(closing_error().with_unknown_outcome())
                     }
@@ -354,7 +360,8 @@ impl LeaseAgent {
         })
     }
 
-    /// Gives each renewal of a write its part of the response. Skips the expired renewals.
+    /// Completes each renewal of a batched write with its own result. Skips renewals that have
+    /// timed out.
     fn complete_renewals(
         &mut self,
         cx: &mut impl AgentContext,

@@ -48,8 +48,8 @@ pub struct PendingDeletions {
     releases: Arc<LeaseReleases>,
     /// All encoded deletions that are not applied yet.
     pub known: BTreeSet<Bytes>,
-    /// The deletions that are not proposed yet. Each has a sequence number: it waits until all
-    /// writes with lower sequence numbers have ended.
+    /// The deletions that are not proposed yet, each with a sequence number. A deletion waits until
+    /// all writes below that number have ended.
     waiting: BTreeSet<(u64, Bytes)>,
     /// The total size of the proposed deletions.
     proposed_bytes: usize,
@@ -107,7 +107,7 @@ impl PendingDeletions {
         self.waiting.pop_first().map(|(_, deletion)| deletion)
     }
 
-    /// Removes a proposed deletion if it was applied. Otherwise it is proposed again.
+    /// Forgets a proposed deletion if `applied` is true. Otherwise queues it to be proposed again.
     pub fn finish(&mut self, deletion: Bytes, applied: bool) {
         self.proposed_bytes =
             self.proposed_bytes.checked_sub(deletion.len()).expect("the deletion was proposed");

@@ -36,7 +36,8 @@ const RENEWALS_PER_TTL: u32 = 3;
 /// How often per TTL the agent checks whether a stalled holder has recovered.
 const STALL_CHECKS_PER_TTL: u32 = 12;
 
-/// A lease and a number that is never reused. A lease may be managed for several holders.
+/// Identifies one holder of a lease: the lease id, and a number that is never reused. The number is
+/// needed because a lease may be managed for several holders.
 type HolderKey = (LeaseId, u64);
 
 /// The managed leases of one agent. See the module documentation.
@@ -45,7 +46,7 @@ pub struct ManagedLeases {
     /// Renewal times are multiples of this interval.
     batch_interval: Duration,
     leases: BTreeMap<HolderKey, ScheduledLease>,
-    /// The time of the next renewal or the deadline of each lease.
+    /// One timer per lease: the time of its next renewal, or its deadline during a renewal.
     due: BTreeSet<(Instant, HolderKey)>,
     last_number: u64,
     /// The number of slots reserved for leases that are being opened.
@@ -96,8 +97,9 @@ impl ManagedLeases {
         has_slot
     }
 
-    /// Frees a [reserved](Self::reserve_slot) slot when its lease was opened or could not be
-    /// opened.
+    /// Frees a [reserved](Self::reserve_slot) slot.
+    ///
+    /// Call this after the attempt to open the lease, whether it succeeded or failed.
     pub fn free_slot(&mut self) {
         self.reserved = self.reserved.checked_sub(1).expect("the slot was reserved");
     }
@@ -129,7 +131,8 @@ impl ManagedLeases {
 
     /// Returns the time of the next renewal, a third of the TTL after `requested_at`.
     ///
-    /// It is rounded down to a multiple of `batch_interval`, if that is still after `requested_at`.
+    /// The time is rounded down to a multiple of `batch_interval`, if the rounded time is still
+    /// after `requested_at`.
     fn next_renewal(&self, lease: &ManagedLease, requested_at: Instant) -> Instant {
         let at = requested_at.after(lease.ttl() / RENEWALS_PER_TTL);
         let interval = nanos(self.batch_interval).max(1);
@@ -149,7 +152,8 @@ impl ManagedLeases {
         let managed_id = lease.id();
         let deadline = lease.deadline();
         if lease.is_stalled(now) {
-            // The lease is not revoked, because its holder may rely on the deadline.
+            // Stop renewing the lease but do not revoke it, because the holder may rely on the
+            // lease until its deadline.
             let check_at = now.after(lease.ttl() / STALL_CHECKS_PER_TTL).min(deadline);
             self.reschedule((id, number), check_at);
             return Some(DueLease::Stalled);
@@ -158,7 +162,9 @@ impl ManagedLeases {
         Some(DueLease::Renew(managed_id, deadline))
     }
 
-    /// Extends a lease after a renewal. Returns the lease if it had already ended.
+    /// Extends a lease after a renewal.
+    ///
+    /// If the lease has already ended, returns it instead of extending it.
     pub fn on_renewed(
         &mut self,
         id: LeaseId,
@@ -183,7 +189,8 @@ impl ManagedLeases {
         }
     }
 
-    /// Makes the renewals of the tied leases due, unless they are in flight.
+    /// Schedules an immediate renewal of each lease that is tied to this process, unless a renewal
+    /// is already in flight.
     pub fn renew_tied(&mut self, now: Instant) {
         // While a renewal is in flight, the timer of its lease is set to the deadline.
         let waiting = self
@@ -195,7 +202,7 @@ impl ManagedLeases {
         }
     }
 
-    /// Ends the lease of one holder, because the replicated state does not contain it.
+    /// Ends the lease of one holder, because the lease no longer exists in the cluster.
     pub fn end(&mut self, id: LeaseId, number: u64, now: Instant) -> Option<Arc<ManagedLease>> {
         let lease = self.remove(id, number)?;
         lease.end(now);

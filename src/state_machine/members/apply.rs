@@ -21,7 +21,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Raises the format, unless it has risen already or a member has withdrawn its agreement.
+    /// Raises the cluster's format to `format`, if that is the next one and all members still
+    /// agree.
     ///
     /// Fails if this program does not support the new format. The node must then halt.
     pub(in crate::state_machine) fn raise_format(
@@ -53,7 +54,7 @@ impl StateMachine {
         }
     }
 
-    /// Applies the entry that ends the pending change, and returns the response to its request.
+    /// Applies the entry that ends the pending change, and returns the response for its requester.
     pub(in crate::state_machine) fn finish_change(
         &mut self,
         requested_at: Index,

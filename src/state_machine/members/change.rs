@@ -8,8 +8,8 @@
 //! ```
 //!
 //! A request is an ordinary write, so it is forwarded, repeated and applied at most once like every
-//! other one. The pending change is replicated, so a new leader continues it. If the change is not
-//! safe, the leader omits entries 2 and 3, and entry 4 contains the reason.
+//! other write. The pending change is replicated, so a new leader continues it. If the change is
+//! not safe, the leader omits entries 2 and 3, and entry 4 contains the reason.
 //!
 //! The id of a member counts as removed only after entry 4. A member that has entry 4 on its disk
 //! knows, even after a restart, that the new configuration is committed. Until a quorum knows that,
@@ -22,7 +22,8 @@ use crate::base::ids::{ClusterId, Incarnation, Index, NodeId};
 use crate::base::members::{MAX_LISTED_MEMBERS, MAX_MEMBERS, MAX_SECRETS, fits};
 use crate::state_machine::Origin;
 
-/// The maximum number of additional members that join at the same time. Each needs a snapshot.
+/// The maximum number of members that join at the same time, not counting replacements. It is
+/// limited because each joining member needs a snapshot.
 pub(super) const MAX_JOINING: usize = 2;
 
 /// A request to change the members. Repeating a request that has succeeded changes nothing.
@@ -33,7 +34,7 @@ pub enum MemberChange {
     Bind {
         id: NodeId,
         incarnation: Incarnation,
-        /// The name of the node. A member that was invited without a name gets it.
+        /// The name of the node. It becomes the member's name if the invitation had no name.
         name: String,
     },
     /// Makes a learner a voter, and removes the member that it replaces.
@@ -46,11 +47,11 @@ pub enum MemberChange {
     Remove {
         id: NodeId,
     },
-    /// Removes a silent member, unless it votes.
+    /// Removes a member that has stopped responding, unless it is a voter.
     Evict {
         id: NodeId,
     },
-    /// Removes a member at its own request. Like an evicted member, its replica may return.
+    /// Removes a member at its own request. As after an eviction, its replica may join again.
     Leave {
         id: NodeId,
     },
@@ -58,12 +59,12 @@ pub enum MemberChange {
     SetVoters {
         count: usize,
     },
-    /// Removes a member that has not used the invitation of this index.
+    /// Removes a member that has not used the invitation made at index `invited_at`.
     Expire {
         id: NodeId,
         invited_at: Index,
     },
-    /// Changes an address, after the member has responded at the new one.
+    /// Changes a member's address, after the member has responded at the new address.
     Move {
         id: NodeId,
         address: String,
@@ -72,16 +73,17 @@ pub enum MemberChange {
     CheckStop {
         id: NodeId,
     },
-    /// Changes an address if it is still `old`, without waiting for a response at the new one.
+    /// Changes a member's address if it is still `old`, without waiting for a response at `new`.
     SwapAddress {
         id: NodeId,
         old: String,
         new: String,
     },
-    /// Promotes learners and makes voters standbys in one change. The leader chooses them.
+    /// Promotes learners to voters and demotes voters to standbys, in one change. The leader
+    /// chooses the members.
     ///
-    /// It has no effect if the list has changed since `version`, on which the leader has based its
-    /// choice.
+    /// `version` is the member list's version on which the leader based its choice. The request has
+    /// no effect if the list has changed since.
     MoveVotes {
         version: Index,
         promoted: Vec<NodeId>,
@@ -118,14 +120,15 @@ pub struct InviteCommand {
     pub address: String,
     pub replaces: Option<NodeId>,
     pub stays_learner: bool,
-    /// The id that a searching node proposes, and the directory that it will create.
+    /// Set if a node asks to join by itself. Contains the id that the node proposes, and the
+    /// incarnation of the data directory that the node will create.
     pub joining: Option<(NodeId, Incarnation)>,
 }
 
 impl_encode!(struct InviteCommand { name, address, replaces, stays_learner, joining });
 
 impl MemberChange {
-    /// Returns whether its fields are within their limits.
+    /// Returns whether the fields of the change are within their limits.
     pub fn is_valid(&self) -> bool {
         match self {
             Self::Invite(invite) => fits(&invite.name, &invite.address),
@@ -155,7 +158,7 @@ impl MemberChange {
     }
 }
 
-/// A request that was accepted, and that the leader carries out or refuses.
+/// An accepted request to change the members. The leader will either carry it out or refuse it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingChange {
     pub(in crate::state_machine) origin: Origin,
@@ -163,11 +166,11 @@ pub struct PendingChange {
     pub change: MemberChange,
     /// The member that the request concerns. For an invitation, this is the new member.
     pub member: NodeId,
-    /// The change of the configuration that is still needed.
+    /// The steps that must still be applied to the consensus configuration.
     pub steps: Vec<ConfStep>,
     /// Whether the configuration has changed. The request can then no longer be refused.
     pub is_configured: bool,
-    /// The new member, until the configuration contains it.
+    /// The invited member. It is kept here until the consensus configuration contains it.
     pub(super) invited: Option<Member>,
 }
 
@@ -190,7 +193,7 @@ impl PendingChange {
     }
 }
 
-/// The state of an accepted request after its own log entry.
+/// The state of an accepted request after the log entry with the request has been applied.
 pub(super) enum RequestProgress {
     /// The request for this member is complete.
     Done(NodeId),
@@ -235,16 +238,17 @@ impl Membership {
         Ok(RequestProgress::Pending)
     }
 
-    /// Returns why the request would be rejected now.
+    /// Checks `change` against the current members, without carrying it out.
     pub fn check(&self, change: &MemberChange) -> Result<(), MemberRejection> {
-        // Planning completes simple requests at once, so it runs on a copy.
+        // Plan on a copy, because `plan` carries out simple requests immediately.
         self.clone().plan(change, ClusterId::default(), self.version)?;
         Ok(())
     }
 
     /// Ends the change that was requested at `requested_at`, if it is the pending one.
     ///
-    /// Returns the origin of the request, and its result. A removal adds `secret` to the secrets.
+    /// Returns the request's origin and result. If the change removes a member, `secret` becomes
+    /// the members' newest shared secret.
     pub(in crate::state_machine) fn finish(
         &mut self,
         requested_at: Index,
@@ -345,9 +349,11 @@ impl Membership {
         }
     }
 
-    /// Returns the steps that move votes, and that remove the members that the new voters replace.
+    /// Returns the configuration steps that promote `promoted` and demote `demoted`. If a promoted
+    /// member replaces another member, the steps also remove the replaced member.
     ///
-    /// The only voter is the leader, and keeps its vote until it can transfer its leadership.
+    /// A sole voter is neither demoted nor removed here: it is the leader, and keeps its vote until
+    /// it can transfer its leadership.
     fn vote_steps(&self, promoted: &[NodeId], demoted: &[NodeId]) -> Vec<ConfStep> {
         let may_go = |id: &NodeId| self.iter().any(|other| !other.learner && other.id != *id);
         let replaced = promoted.iter().filter_map(|id| self.get(*id)?.replaces);
@@ -373,7 +379,8 @@ impl Membership {
         Ok(ChangePlan::Done(id))
     }
 
-    /// Returns the steps of a change of the member `id`, or `None` if it is complete.
+    /// Returns the configuration steps for `change` of member `id`, or `None` if it is already
+    /// done.
     fn plan_steps(
         &mut self,
         change: &MemberChange,
@@ -458,7 +465,7 @@ impl Membership {
 
         let replaced = invite.replaces.map(|id| self.get(id).ok_or(MemberRejection::NotFound(id)));
         let replaced = replaced.transpose()?;
-        // The ids look random, so that a typing error names no member.
+        // Make ids look random, so that a mistyped id does not match another member.
         let derived = (cluster.get() ^ index.get()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let new = Member {
             id: self.unused_id(invite.joining.map_or(derived, |(id, _)| id.get())),
@@ -469,15 +476,16 @@ impl Membership {
             has_joined_itself: invite.joining.is_some(),
             has_predecessor: replaced.is_some_and(|old| old.name == invite.name),
             invited_at: index,
-            // The replacement of a learner continues where that learner has stopped.
+            // A member that replaces a learner inherits that learner's `stays_learner` and
+            // `replaces`.
             stays_learner: replaced.map_or(invite.stays_learner, |old| old.stays_learner),
             replaces: replaced
                 .and_then(|old| if old.learner { old.replaces } else { Some(old.id) }),
             ..Member::default()
         };
 
-        // Learners do not count for the quorum, so they leave at once: the replaced one, and an
-        // earlier replacement of the same voter.
+        // Remove a learner at once if the new member replaces it, or if it was invited earlier to
+        // replace the same voter. This is safe because learners do not count for the quorum.
         let (dropped, kept): (Vec<_>, Vec<_>) = self.iter().partition(|other| {
             let is_rival = other.replaces.is_some() && other.replaces == new.replaces;
             other.learner && (Some(other.id) == invite.replaces || is_rival)
@@ -488,7 +496,7 @@ impl Membership {
         Ok(ChangePlan::Invite(new, steps))
     }
 
-    /// Returns whether an earlier request that was equal to `invite` has added this member.
+    /// Returns whether `member` was added by an earlier request equal to `invite`.
     fn is_result_of(&self, invite: &InviteCommand, member: &Member) -> bool {
         (&member.name, &member.address) == (&invite.name, &invite.address)
             && match (invite.joining, invite.replaces) {
@@ -501,7 +509,7 @@ impl Membership {
             }
     }
 
-    /// Returns the first id from `id` on that no member has ever had.
+    /// Returns the first id, counting up from `id`, that no member has ever had.
     fn unused_id(&self, mut id: u64) -> NodeId {
         while id == 0 || self.get(NodeId::new(id)).is_some() || self.is_removed(NodeId::new(id)) {
             id = id.wrapping_add(1);
@@ -509,7 +517,7 @@ impl Membership {
         NodeId::new(id)
     }
 
-    /// Fails if the member `id` has no name yet, and another member has this one.
+    /// Fails if the member `id` has no name yet, and another member is already called `name`.
     fn check_name(&self, id: NodeId, name: &str) -> Result<(), MemberRejection> {
         let is_unnamed = self.get(id).is_some_and(|member| member.name.is_empty());
         match self.iter().find(|other| is_unnamed && other.id != id && other.name == name) {
@@ -518,10 +526,10 @@ impl Membership {
         }
     }
 
-    /// Fails if the member `id` cannot move to an address, because another member has it.
+    /// Checks that the member `id` can move to `address`. Fails if another member has that address.
     ///
-    /// The address of a pending invitation or move counts too. A member and its replacement may
-    /// share an address.
+    /// The address of a pending invitation or move also counts as taken. A member and its
+    /// replacement may share an address.
     fn check_address(&self, id: NodeId, address: &str) -> Result<(), MemberRejection> {
         let own = self.get(id);
         let invited = self.pending.iter().flat_map(|pending| &pending.invited);
@@ -542,7 +550,7 @@ impl Membership {
     }
 }
 
-/// Fails if a new member does not fit beside the `others`.
+/// Fails if `new` has the name or address of one of `others`, or would exceed a member limit.
 fn check_room(new: &Member, others: &[&Member], replaces: bool) -> Result<(), MemberRejection> {
     for other in others.iter().filter(|other| Some(other.id) != new.replaces) {
         if other.name == new.name && !new.name.is_empty() {
@@ -558,12 +566,12 @@ fn check_room(new: &Member, others: &[&Member], replaces: bool) -> Result<(), Me
     if others.len() >= limit {
         return Err(MemberRejection::TooManyMembers(limit));
     }
-    // A replacement may always join. For a node that joins by itself, the leader has checked the
-    // limit already, and has counted only the joiners that respond.
+    // A replacement may always join. For a node that joins by itself, the leader has already
+    // checked `MAX_JOINING`, counting only the joining members that respond.
     if replaces || new.has_joined_itself { Ok(()) } else { check_joining(others.iter().copied()) }
 }
 
-/// Fails if these members occupy all slots of joiners.
+/// Fails if `MAX_JOINING` or more of `members` are still joining.
 pub fn check_joining<'a>(members: impl Iterator<Item = &'a Member>) -> Result<(), MemberRejection> {
     let name = |member: &Member| {
         if member.name.is_empty() { member.address.clone() } else { member.name.clone() }

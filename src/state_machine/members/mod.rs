@@ -15,8 +15,9 @@
 //! - No id is used twice: the ids of removed members are part of the state.
 //! - Two members have the same name only if one of them replaces the other, or is leaving.
 //!   Addresses can repeat: a member may start at the address that is still recorded for another.
-//! - A cluster opens when a majority of its target number of voters vote, and never closes. No
-//!   two clusters that share this number of replicas can therefore both open.
+//! - A cluster opens (starts to accept requests) when it has more than half of its target number of
+//!   voters, and never closes. So if that many replicas split into two clusters, at most one of the
+//!   clusters can open.
 
 mod apply;
 mod change;
@@ -38,9 +39,10 @@ use crate::base::vec_map::VecMap;
 pub struct Member {
     /// Never 0.
     pub id: NodeId,
-    /// Empty until the member is bound, if it was invited without a name.
+    /// The member's name. If the invitation had no name, it is empty until the member is bound to a
+    /// data directory.
     pub name: String,
-    /// Only the application's transport interprets it.
+    /// The member's address. Only the application's transport interprets it.
     pub address: String,
     /// The data directory that this id is bound to. Once set, it never changes: a member with
     /// another directory has lost its disk and the votes on it, so it could vote twice in one term.
@@ -49,23 +51,27 @@ pub struct Member {
     pub learner: bool,
     /// The newest boot that the member has announced.
     pub boot: BootId,
-    /// The version of the library in that boot. Empty before the first announcement.
+    /// The library version that the member announced for `boot`. Empty before the first
+    /// announcement.
     pub version: String,
-    /// The formats to which it has agreed in that boot.
+    /// The formats that the member agreed to use when it announced `boot`.
     pub formats: Option<FormatRange>,
-    /// The index of its newest invitation. 0 for a founder, and for the seeds that it has invited.
+    /// The log index of the member's newest invitation. 0 for the founder, and for the seeds that
+    /// the founder invited.
     pub invited_at: Index,
     /// Whether the leader must not promote this learner by itself.
     pub stays_learner: bool,
-    /// The member that leaves when this one becomes a voter.
+    /// The member that this member replaces. The replaced member leaves when this member is
+    /// promoted.
     pub replaces: Option<NodeId>,
-    /// Whether its node has asked to join, without an invitation.
+    /// Whether the member's node has asked to join by itself, without an invitation.
     pub has_joined_itself: bool,
-    /// Whether it has taken the place of a member with its name.
+    /// Whether this member has taken the place of an earlier member with the same name.
     pub has_predecessor: bool,
-    /// Whether this learner has caught up or has voted, and the autopilot keeps it in reserve.
+    /// Whether the autopilot keeps this learner in reserve. Such a learner has caught up or is a
+    /// former voter.
     pub is_standby: bool,
-    /// The index at which a caller has last promoted it, or 0.
+    /// The log index at which a caller last promoted this member explicitly, or 0.
     pub promoted_at: Index,
     pub candidacy: Candidacy,
 }
@@ -75,12 +81,12 @@ impl_encode!(struct Member {
     replaces, has_joined_itself, has_predecessor, is_standby, promoted_at, candidacy
 });
 
-/// What a member says about its own vote.
+/// The facts that a member announces about its suitability as a voter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Candidacy {
     pub zone: Option<String>,
     pub never_votes: bool,
-    /// Whether its node is closing, or has closed.
+    /// Whether the member's node is closing, or has closed.
     pub is_closing: bool,
 }
 
@@ -95,7 +101,7 @@ impl Candidacy {
 /// What a member writes into the log when it has opened its data directory, and when it closes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Announcement {
-    /// The address from its configuration, if that sets one.
+    /// The member's address, if its `Config` sets one.
     pub address: Option<String>,
     /// The version of the library.
     pub version: String,
@@ -114,7 +120,7 @@ impl Announcement {
 }
 
 impl Member {
-    /// Returns whether the member occupies one of the few slots of members that join.
+    /// Returns whether the member is still joining, and so counts toward `MAX_JOINING`.
     pub fn is_joining(&self) -> bool {
         self.learner
             && !self.is_standby
@@ -122,7 +128,7 @@ impl Member {
             && (!self.stays_learner || self.incarnation.is_none())
     }
 
-    /// Returns whether the autopilot may remove this member if it is silent.
+    /// Returns whether the autopilot may remove this member when it stops responding.
     ///
     /// A member that [stays a learner](Self::stays_learner) is never removed, because its replica
     /// would join again as a new member that the leader may promote.
@@ -137,17 +143,19 @@ impl Member {
     }
 }
 
-/// The members by id, the same on all members that applied the same entries.
+/// The members by id. The list is the same on all members that have applied the same entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     by_id: VecMap<NodeId, Member>,
-    /// The index of the last entry that changed the list. A snapshot does not change it.
+    /// The index of the last entry that changed the list. Taking or restoring a snapshot preserves
+    /// it.
     version: Index,
     /// The number of voters that the autopilot keeps.
     target_voters: usize,
     /// Whether the cluster accepts requests.
     is_open: bool,
-    /// The ids of all removed members, and whether each one may return as a new member by itself.
+    /// The ids of all removed members. The flag tells whether the member's replica may rejoin as a
+    /// new member without an operator.
     removed: VecMap<NodeId, bool>,
     /// See [`ClusterView::secrets`].
     secrets: Vec<u64>,
@@ -189,7 +197,8 @@ impl Membership {
         self.is_open |= self.voter_count() > self.target_voters / 2;
     }
 
-    /// Returns the list without the secrets, and without what a node could derive them from.
+    /// Returns a copy without the shared secrets. It also omits the incarnations and boot ids, from
+    /// which a node could derive the secrets.
     pub(super) fn without_secrets(&self) -> Self {
         let anonymous = |member: &Member| Member {
             incarnation: None,
@@ -215,11 +224,12 @@ impl Membership {
         }
     }
 
-    /// Records a boot of a member, or that this boot is closing.
+    /// Records a member's announcement that it has started, or that it is closing.
     pub(super) fn announce(&mut self, origin: &Origin, announced: Announcement, index: Index) {
         let Some(member) = self.by_id.get_mut(&origin.node) else { return };
         let Announcement { address, version, formats, mut candidacy } = announced;
-        // The two announcements of one boot can enter the log in any order.
+        // Keep `is_closing` once it is set for this boot, because the start announcement can enter
+        // the log after the closing announcement.
         candidacy.is_closing |= member.candidacy.is_closing && member.boot == origin.boot;
         let address = address.unwrap_or_else(|| member.address.clone());
         let new = Member { address, version, formats: Some(formats), candidacy, ..member.clone() };
@@ -231,10 +241,12 @@ impl Membership {
         *member = Member { boot: origin.boot, ..new };
     }
 
-    /// Follows a new configuration. Members that are not in it stay until their change is finished.
+    /// Updates the list to match a new consensus configuration. A member that is not in `conf`
+    /// stays in the list until the change that removes it is finished.
     pub(super) fn apply_conf(&mut self, conf: &ConfState, index: Index) {
         if let Some(pending) = &mut self.pending {
-            // The only voter gives up its vote in a second step.
+            // A sole voter cannot be demoted in the first configuration change. If a member should
+            // be demoted but is still a voter, plan a second change that demotes it.
             let kept = pending.change.demoted().iter().filter(|id| conf.voters.contains(id));
             pending.steps = kept.copied().map(ConfStep::Learner).collect();
             pending.is_configured = pending.steps.is_empty();
@@ -270,15 +282,15 @@ impl Membership {
         self.by_id.len()
     }
 
-    /// Returns whether this is the list of a member that has no state yet.
+    /// Returns whether the list is empty, as it is on a member that has no state yet.
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
 
     /// Returns whether a member has started and no change of its role is outstanding.
     ///
-    /// This holds for a voter that replaces no other member, for a standby that is not closing, and
-    /// for a member that stays a learner.
+    /// Three roles are final: a voter that replaces no other member, a standby that is not closing,
+    /// and a learner with `stays_learner` set.
     pub fn has_final_role(&self, member: &Member) -> bool {
         let is_promoted =
             self.pending().is_some_and(|pending| pending.change.promoted().contains(&member.id));
@@ -290,7 +302,8 @@ impl Membership {
         is_final && member.incarnation.is_some() && !is_promoted
     }
 
-    /// Returns whether a member is neither closing nor set never to vote.
+    /// Returns whether a member is willing to vote: it is not closing, and `never_votes` is not
+    /// set.
     pub fn is_willing(&self, id: NodeId) -> bool {
         self.get(id).is_some_and(|member| member.candidacy.is_willing())
     }
@@ -299,7 +312,8 @@ impl Membership {
         self.iter().filter(|member| !member.learner).count()
     }
 
-    /// Returns whether all bound members have agreed to a format, and no change is pending.
+    /// Returns whether no change is pending, and all members with a data directory agree to
+    /// `format`.
     pub fn agree_to(&self, format: Format) -> bool {
         let has_agreed =
             |member: &Member| member.formats.is_some_and(|formats| formats.contains(format));

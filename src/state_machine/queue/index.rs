@@ -8,17 +8,18 @@ use super::record::{JobKey, JobOrder, JobPart, JobRecord, JobState};
 use crate::base::ids::LeaseId;
 use crate::mvcc::KeyValue;
 
-/// Ids or keys, in the order of a `K`.
+/// A set of job ids or keys, sorted by an associated value of type `K`.
 type SortedBy<K> = BTreeSet<(K, Box<[u8]>)>;
 
-/// See the module documentation. Each entry has one live key, so the quota bounds the index too.
+/// Indexes the ready jobs, the deadlines and the claims. Each index entry corresponds to a live
+/// key, so the store's quota also bounds the size of the index.
 #[derive(Debug, Default)]
 pub struct JobIndex {
     /// The ids of the ready jobs of each queue. No set is empty.
     ready: BTreeMap<Bytes, SortedBy<JobOrder>>,
     /// The keys of the records that have a deadline.
     deadlines: SortedBy<u64>,
-    /// The keys of the claims by their leases and tags.
+    /// The keys of the claim records, sorted by the lease and the tag of the claim request.
     claims: SortedBy<(LeaseId, u32)>,
     /// The number of jobs that have become ready since [`take_arrivals`](Self::take_arrivals), for
     /// the queues in `ready`. It is local to this member, and affects no command.
@@ -69,7 +70,7 @@ impl JobIndex {
         Some(record)
     }
 
-    /// Returns the queues in which jobs have become ready since the last call, with their number.
+    /// Returns the queues in which jobs have become ready since the last call, and how many jobs.
     pub fn take_arrivals(&mut self) -> BTreeMap<Bytes, usize> {
         std::mem::take(&mut self.arrivals)
     }
@@ -88,7 +89,7 @@ impl JobIndex {
         self.deadlines.first().map(|(deadline, key)| (*deadline, &**key))
     }
 
-    /// Returns the key of the claim that the request with this lease and tag has made.
+    /// Returns the key of the claim record that was created by the request with `lease` and `tag`.
     pub(super) fn find_claim(&self, lease: LeaseId, tag: u32) -> Option<&[u8]> {
         let next = self.claims.range(((lease, tag), Box::default())..).next();
         next.filter(|(found, _)| *found == (lease, tag)).map(|(_, key)| &**key)

@@ -15,8 +15,8 @@
 //! an index, which is derived from the records (`index.rs`).
 //!
 //! A consumer does not choose its job. The state machine claims the first ready one, so claims
-//! never conflict. The record of a claim has the lease of the consumer's session, and its create
-//! revision is the token of the claim.
+//! never conflict. A claim's record is attached to the lease of the consumer's session. The
+//! record's create revision is the claim's fencing token.
 //!
 //! # Invariants
 //!
@@ -44,7 +44,7 @@ use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyValue;
 
-/// The maximum length of the directory of a queue, which includes its scope and its name.
+/// The maximum length of a queue's directory. The directory includes the queue's scope and name.
 const MAX_DIRECTORY_BYTES: usize = 4096;
 
 pub const MAX_ID_BYTES: usize = 256;
@@ -52,16 +52,17 @@ pub const MAX_ID_BYTES: usize = 256;
 /// The maximum length of the reason for a failure.
 pub const MAX_REASON_BYTES: usize = 1024;
 
-/// The reason with which a member fails a claimed job whose value it cannot read.
+/// The failure reason that a member reports when it cannot read a claimed job's value.
 pub const VALUE_LOST: &[u8] = b"the value of the job is damaged, and no member has supplied it";
 
-/// The length of a reason that even a full store accepts.
+/// The maximum length of a failure reason that is accepted even when the store is full.
 pub const SHORT_REASON_BYTES: usize = 128;
 
-/// The first character of generated ids, and of no other id.
+/// The first character of generated ids. No other id starts with it.
 const GENERATED_ID_PREFIX: u8 = b'~';
 
-/// The most keys that one [`JobChange::Clear`] removes, each with the rest of its job.
+/// The maximum number of keys that one [`JobChange::Clear`] visits. For each of them, it removes
+/// all keys of that job.
 pub const CLEARED_KEYS: usize = 256;
 
 /// A request that changes the jobs of a queue. It can be an operation of a transaction.
@@ -72,24 +73,24 @@ pub struct JobCommand {
     pub change: JobChange,
 }
 
-/// What a [`JobCommand`] does. All spans are in milliseconds.
+/// What a [`JobCommand`] does. All durations are in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JobChange {
     /// Adds a job, unless its id is in use.
     Enqueue(NewJob),
-    /// Deletes a claimed job. Like the next two, it is rejected if the claim has ended.
+    /// Deletes a claimed job. Like `Fail` and `Extend`, it is rejected if the claim has ended.
     Ack(ClaimRef),
-    /// Counts an attempt. The job is tried again after its backoff, or is dead.
+    /// Counts a failed attempt. The job is retried after its backoff, or becomes a dead letter.
     Fail { claim: ClaimRef, reason: Bytes, is_permanent: bool },
-    /// Lets the time limit of a claim end this long from now.
+    /// Moves a claim's deadline to `time_limit` milliseconds from now.
     Extend { claim: ClaimRef, time_limit: u64 },
-    /// Ends a claim without an attempt, if the claim still exists.
+    /// Ends a claim without counting a failed attempt, if the claim still exists.
     Release { claim: ClaimRef, delay: u64 },
     /// Releases the claim of a [`ClaimCommand`] whose response was lost.
     Unclaim { lease: LeaseId, tag: u32 },
     /// Deletes a job that is not done.
     Cancel { id: Bytes },
-    /// Makes a dead or delayed job ready. A dead one has all its attempts again.
+    /// Makes a dead or delayed job ready. For a dead job, the count of attempts restarts.
     Retry { id: Bytes },
     /// Deletes some of the jobs: see [`CLEARED_KEYS`]. It cannot be an operation of a transaction.
     Clear,
@@ -122,7 +123,7 @@ pub struct ClaimCommand {
     pub queue: Bytes,
     /// Never 0.
     pub lease: LeaseId,
-    /// Distinguishes this request from the others with the lease.
+    /// Distinguishes this request from other claim requests with the same lease.
     pub tag: u32,
     /// In milliseconds, or 0 for no limit.
     pub time_limit: u64,
@@ -132,7 +133,7 @@ pub struct ClaimCommand {
 /// The response to a [`JobCommand`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JobOutcome {
-    /// The revision of the change, or the current one if nothing has changed.
+    /// The revision of the change, or the current revision if nothing has changed.
     pub revision: Revision,
     /// The number of enqueues that the transaction has run before this operation.
     pub position: u16,
@@ -142,7 +143,7 @@ pub struct JobOutcome {
 /// The job in the response to a [`ClaimCommand`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClaimedJob {
-    /// Its key ends with the id.
+    /// The job's value, under a key that ends with the job's id.
     pub value: KeyValue,
     pub priority: u16,
     /// The number of failed attempts before this one.
@@ -170,7 +171,8 @@ impl_encode!(struct JobOutcome { revision, position, has_changed });
 impl_encode!(struct ClaimedJob { value, priority, attempts, has_more });
 
 impl JobCommand {
-    /// Checks the directory, and the limits of the id, the reason and the spans.
+    /// Checks the queue's directory. Also checks that the job id, the failure reason and the
+    /// durations are within their limits.
     pub fn check(&self) -> Result<()> {
         check_directory(&self.queue)?;
         match &self.change {
@@ -192,7 +194,7 @@ impl JobCommand {
         }
     }
 
-    /// Returns whether the command changes a job whenever it is not rejected.
+    /// Returns whether the command always changes a job, unless the command is rejected.
     pub(super) fn always_changes(&self) -> bool {
         match &self.change {
             JobChange::Enqueue(job) => job.id.is_empty(),
@@ -206,7 +208,7 @@ impl JobCommand {
         if let JobChange::Enqueue(job) = &self.change { Some(job) } else { None }
     }
 
-    /// Returns the lease, if all that the command can do is to give up a claim of that lease.
+    /// Returns the claim's lease if the command only gives up a claim.
     pub(super) fn released_lease(&self) -> Option<LeaseId> {
         match self.change {
             JobChange::Release { claim: ClaimRef { lease, .. }, delay: 0 }
@@ -227,7 +229,7 @@ impl ClaimCommand {
     }
 }
 
-/// Returns the id of a job that was enqueued without one. No id is ever generated twice.
+/// Generates the id for a job that was enqueued without an id. No id is ever generated twice.
 pub fn generated_id(revision: Revision, position: u16) -> String {
     let prefix = char::from(GENERATED_ID_PREFIX);
     let revision = revision.get();

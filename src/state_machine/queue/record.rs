@@ -34,7 +34,7 @@ pub enum JobState {
     Claimed,
     /// The job has failed for good: it is a *dead letter*, until a call retries or deletes it.
     Dead,
-    /// The job is finished. Only a chosen id remains, for a while.
+    /// The job is finished. If the caller chose its id, the id stays in use for a while.
     Done,
 }
 
@@ -64,7 +64,7 @@ impl JobPart {
         }
     }
 
-    /// Returns the prefix of this key of all jobs of a queue.
+    /// Returns the prefix that all keys of this kind share in `queue`.
     pub fn prefix(self, queue: &[u8]) -> Bytes {
         JobKey { queue, id: b"" }.of(self)
     }
@@ -78,7 +78,7 @@ pub struct JobKey<'a> {
 }
 
 impl<'a> JobKey<'a> {
-    /// Returns the job to which a key belongs, and which of its keys that is.
+    /// Parses a key. Returns the job that the key belongs to, and the kind of key.
     pub fn parse(key: &'a [u8]) -> Option<(Self, JobPart)> {
         let (queue, rest) = ReservedKind::Queue.split(key)?;
         let mut parts = [JobPart::Value, JobPart::Error]
@@ -92,23 +92,24 @@ impl<'a> JobKey<'a> {
     }
 }
 
-/// What the state machine knows of a job. Times are those of the lease clock.
+/// The stored state of a job. All times refer to the lease clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JobRecord {
     pub order: JobOrder,
     /// The number of failed attempts.
     pub attempts: u16,
-    /// In milliseconds.
+    /// How long the job's id stays in use after the job is done, in milliseconds.
     pub id_window: u32,
     /// When the job entered its state.
     pub since: u64,
-    /// The last millisecond of a delayed, claimed or done job in its state. 0 if a claim has none.
+    /// The last millisecond in which the job stays delayed, claimed or done. 0 for a claim without
+    /// a time limit.
     pub until: u64,
     /// `None` unless the job is claimed.
     pub claim: Option<ClaimTerms>,
 }
 
-/// What the record of a claimed job keeps of the request that has claimed it.
+/// The fields of a claim request that are stored in the claimed job's record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClaimTerms {
     /// See [`ClaimCommand::tag`](super::ClaimCommand::tag).
@@ -116,7 +117,7 @@ pub struct ClaimTerms {
     pub policy: RetryPolicy,
 }
 
-/// The position of a job among the ready ones. It never changes.
+/// The sort key that orders a job among the ready jobs. It never changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct JobOrder {
     pub priority: u16,
@@ -153,7 +154,7 @@ impl JobRecord {
         bytes
     }
 
-    /// Returns the last millisecond of the job in `state`, if the clock ends that state.
+    /// Returns the last millisecond that the job spends in `state`, or `None` without a deadline.
     pub fn deadline(&self, state: JobState) -> Option<u64> {
         match state {
             JobState::Delayed | JobState::Done => Some(self.until),
@@ -170,10 +171,11 @@ impl Default for RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// Returns the backoff in milliseconds after the failure that `record` has counted last.
+    /// Returns the backoff in milliseconds after the latest failure counted in `record`.
     ///
-    /// It doubles with each attempt. Jitter shortens it by up to a half, so that jobs that have
-    /// failed together, because one of them has killed their worker, do not return together.
+    /// The backoff doubles with each attempt, and jitter shortens it by up to half. If one job
+    /// crashes its worker, the worker's other jobs fail with it. The jitter keeps them from all
+    /// being retried together again.
     pub(super) fn backoff(&self, record: &JobRecord) -> u64 {
         let doublings = record.attempts.saturating_sub(1).min(32);
         let full = (u64::from(self.first_backoff) << doublings).min(self.max_backoff.into());

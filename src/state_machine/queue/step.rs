@@ -1,4 +1,4 @@
-//! The transitions of jobs. Each one makes up to three changes, in logarithmic time.
+//! The transitions of jobs. Each transition changes up to three keys, in logarithmic time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,14 +22,14 @@ const TIME_LIMIT_PASSED: &[u8] = b"the time limit of the claim has passed";
 const SESSION_EXPIRED: &[u8] = b"the session of the worker has expired";
 const VALUE_MISSING: &[u8] = b"the job has no value";
 
-/// What the transitions of one command need besides the store.
+/// Holds what a command needs to change jobs, apart from the store: the job index and the time.
 pub(in crate::state_machine) struct JobContext<'a> {
     pub(in crate::state_machine) index: &'a mut JobIndex,
     /// The time of the lease clock when the command began.
     pub(in crate::state_machine) now: u64,
 }
 
-/// Changes the keys of jobs, and keeps the index equal to them.
+/// Changes the keys of jobs, and keeps the job index consistent with these keys.
 pub(in crate::state_machine) struct JobStep<'s, 'a> {
     step: &'s mut ChangeStep<'a>,
     index: &'s mut JobIndex,
@@ -44,7 +44,8 @@ impl<'s, 'a> JobStep<'s, 'a> {
         Self { step, index: jobs.index, now: jobs.now }
     }
 
-    /// Runs a [valid](JobValidator) command. `position` counts the enqueues before it.
+    /// Runs a [valid](JobValidator) command. `position` is the number of earlier enqueues in the
+    /// same transaction.
     pub(in crate::state_machine) fn run(
         &mut self,
         command: &JobCommand,
@@ -115,7 +116,10 @@ impl<'s, 'a> JobStep<'s, 'a> {
         }
     }
 
-    /// Deletes a key of any kind whose lease ends. If it is a claim, its job waits again.
+    /// Deletes a key whose lease ends.
+    ///
+    /// If the key is a job's claim, this releases the job, or records a failed attempt if
+    /// `has_expired` is set.
     pub(in crate::state_machine) fn end_with_lease(&mut self, key: &[u8], has_expired: bool) {
         let Some(record) = self.delete(Bytes::copy_from_slice(key)) else { return };
         match JobKey::parse(key) {
@@ -141,7 +145,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         true
     }
 
-    /// Releases the claim that the request with this lease and tag has made, if it still exists.
+    /// Releases the claim created by the request with `lease` and `tag`, if the claim still exists.
     fn unclaim(&mut self, queue: &[u8], lease: LeaseId, tag: u32) -> bool {
         let found = self.index.find_claim(lease, tag).filter(|key| key.starts_with(queue));
         let Some(key) = found.map(Vec::from) else { return false };
@@ -149,7 +153,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         true
     }
 
-    /// Acknowledges, fails, extends or releases a claim. `claim` is its live key.
+    /// Acknowledges, fails, extends or releases a claim. `claim` is the claim's stored record.
     fn change_claim(&mut self, job: JobKey<'_>, claim: &KeyValue, change: &JobChange) {
         if let JobChange::Extend { time_limit, .. } = change {
             let record = JobRecord { until: self.now + time_limit, ..JobRecord::of(claim) };
@@ -166,7 +170,8 @@ impl<'s, 'a> JobStep<'s, 'a> {
         }
     }
 
-    /// Deletes the remaining keys of a job whose record was taken. Keeps its id for `id_window`.
+    /// Deletes a job's remaining keys, after `take` has deleted its state record. The job's id
+    /// stays in use for `id_window` milliseconds.
     fn finish(&mut self, job: JobKey<'_>, record: JobRecord) {
         self.delete(job.of(JobPart::Value));
         if record.attempts > 0 {
@@ -177,7 +182,8 @@ impl<'s, 'a> JobStep<'s, 'a> {
         }
     }
 
-    /// Counts a failed attempt of a job whose record was taken. The job then waits or is dead.
+    /// Counts a failed attempt, after the job's state record was deleted. The job then waits for a
+    /// retry, or becomes a dead letter.
     fn fail(&mut self, job: JobKey<'_>, record: JobRecord, reason: &[u8], is_permanent: bool) {
         let record = JobRecord { attempts: record.attempts.saturating_add(1), ..record };
         let policy = record.claim.unwrap_or_default().policy;
@@ -214,7 +220,9 @@ impl<'s, 'a> JobStep<'s, 'a> {
         true
     }
 
-    /// Deletes the first keys of a queue, with their jobs. Returns false if the queue has no keys.
+    /// Deletes the jobs that own the first `CLEARED_KEYS` keys of a queue.
+    ///
+    /// Returns false if the queue has no keys.
     fn clear(&mut self, queue: &[u8]) -> bool {
         let query = Query { limit: CLEARED_KEYS, ..Query::new(KeyRange::prefix(queue)) };
         let first = self.step.view().query(&query).expect("the newest state is readable").kvs;
@@ -255,17 +263,18 @@ impl<'s, 'a> JobStep<'s, 'a> {
         self.delete(job.of(JobPart::State(state)))
     }
 
-    /// Deletes a key. Returns its record, if it had one.
+    /// Deletes a key. If the key held a job's state record, returns that record.
     fn delete(&mut self, key: Bytes) -> Option<JobRecord> {
         let before = self.step.delete(&KeyRange::key(key)).before.pop()?;
         self.index.remove(&before)
     }
 }
 
-/// Checks everything that can fail in the job commands of one entry, on the state before it.
+/// Validates one log entry's job commands against the state before the entry, so that they cannot
+/// fail when they run.
 #[derive(Default)]
 pub(in crate::state_machine) struct JobValidator<'c> {
-    /// The jobs that the commands so far add, by the directory of their queue.
+    /// The jobs that the commands validated so far will add, by queue directory.
     added: BTreeMap<&'c [u8], AddedJobs<'c>>,
 }
 

@@ -34,7 +34,8 @@ impl PutCommand {
 }
 
 impl DeleteCommand {
-    /// Checks the range. One key of a queue is refused, whereas a wider range skips such keys.
+    /// Checks the range. Deleting a single key of a queue is an error. A wider range is allowed,
+    /// because the deletion skips the keys of queues.
     pub fn check(&self) -> Result<()> {
         self.range.check()?;
         self.range.single().map_or(Ok(()), check_plain_write)
@@ -146,7 +147,7 @@ impl<'a> WriteSet<'a> {
     }
 
     fn merge(&mut self, other: Self) {
-        // `append` would rebuild the whole set for each operation.
+        // Use `extend`, because `append` would rebuild the whole set for each operation.
         self.puts.extend(other.puts);
         for range in other.deletes.into_values() {
             self.add_delete(range);
@@ -174,8 +175,8 @@ impl<'a> WriteSet<'a> {
 
 /// Returns a sort key that orders ranges by their end.
 ///
-/// Its parts are whether the range is unbounded, the key at its end, and whether the range includes
-/// that key.
+/// The sort key has three parts: whether the range is unbounded, the end key, and whether the range
+/// includes the end key.
 fn end_of(range: &KeyRange) -> (bool, &[u8], bool) {
     match (range.single(), range.end()) {
         (Some(key), _) => (false, key, true),

@@ -1,8 +1,8 @@
 //! Choosing the branches of a transaction, in steps.
 //!
 //! All members must need the same number of steps. The cost of a condition therefore depends only
-//! on the live keys, not on the deleted ones that a member has yet to free, or on which values it
-//! has in memory.
+//! on the live keys, which are the same on all members. It does not depend on which deleted keys a
+//! member has freed, or on which values the member has in memory.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -15,7 +15,7 @@ use crate::mvcc::{MvccView, ReadError, Record};
 use crate::state_machine::unfinished::LOOKUP_COST;
 use crate::state_machine::{AttributeTable, Rejection};
 
-/// The number of compared bytes that cost as much as one key.
+/// Comparing this many bytes of a value costs as much as examining one key.
 const COMPARED_BYTES_PER_KEY: usize = 1024;
 
 /// The reason why a transaction cannot run.
@@ -36,15 +36,17 @@ impl From<Rejection> for PlanError {
     }
 }
 
-/// The progress in choosing the branches (step 1 in `txn/mod.rs`). The default has not started.
+/// The progress in choosing the branches (step 1 in `txn/mod.rs`). The default value is the initial
+/// state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Decision {
     /// The chosen branches, in the order in which the transaction reaches them. True is `success`.
     pub(super) path: Vec<bool>,
-    /// For the next transaction whose branch is not chosen: how many of its conditions hold so far.
+    /// The number of conditions that have held so far in the current transaction, which may be a
+    /// nested one.
     holding: usize,
-    /// If a step has ended within the range of a condition: the last live key that it examined. The
-    /// condition holds for all keys up to and including this one.
+    /// The last live key examined, if a step ran out of budget in the middle of a condition's key
+    /// range. The condition holds for all keys up to and including this key.
     last_key: Option<Vec<u8>>,
     /// The cost of all steps so far.
     cost: usize,
@@ -56,7 +58,8 @@ pub(super) struct DecisionStep<'a> {
     pub(super) attributes: &'a AttributeTable,
     /// The number of keys that the step may still examine.
     pub(super) budget: &'a mut usize,
-    /// The values on disk. If some are missing after the step, its result is not valid.
+    /// Tracks the values that must be read from disk. If the step finds that some are missing, the
+    /// step's result is invalid.
     pub(super) values: &'a mut StubValues,
 }
 
@@ -123,8 +126,8 @@ impl Decision {
             return Ok(None);
         }
         let after = self.last_key.take();
-        // Only the first lookup of a condition counts, so that the total cost, which `MAX_TXN_KEYS`
-        // limits, does not depend on the size of the steps.
+        // Charge for the lookup only when a condition starts, not when a later step resumes it. The
+        // total cost, which `MAX_TXN_KEYS` limits, then does not depend on the step size.
         let mut cost = if after.is_none() { LOOKUP_COST } else { 0 };
         // Whether the condition holds for all keys so far, or `None` before the first key.
         let mut all = after.is_some().then_some(true);
@@ -167,7 +170,8 @@ impl Decision {
 impl CompareCondition {
     fn cost_of(&self, record: &Record) -> usize {
         match &self.target {
-            // A value on disk is read completely, however short the target is.
+            // Charge for the stored value's full length, because a value on disk is read completely
+            // even if the target is short.
             CompareTarget::Value(_) => 1 + record.value_len() / COMPARED_BYTES_PER_KEY,
             _ => 1,
         }
@@ -189,7 +193,7 @@ impl CompareCondition {
         })
     }
 
-    /// Returns whether the operator accepts this order of the stored value and the target.
+    /// Returns whether `ordering` (the stored value relative to the target) satisfies the operator.
     fn accepts(&self, ordering: Ordering) -> bool {
         match self.operator {
             CompareOperator::Equal => ordering.is_eq(),

@@ -11,20 +11,22 @@ use crate::mvcc::Mvcc;
 use crate::state_machine::CommandResponse;
 use crate::state_machine::lease::{LeaseTable, MAX_TTL_MS};
 
-/// A put with options that would make the entry of every plain put larger.
+/// A put with a TTL or `if_absent`. It is a separate command, so that these options do not enlarge
+/// the log entry of every plain put.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExtendedPutCommand {
-    /// The TTL of a new lease for the key in milliseconds, up to [`MAX_TTL_MS`]. 0 for no lease.
+    /// The TTL in milliseconds of a new lease for the key, up to [`MAX_TTL_MS`]. 0 means no lease.
     pub ttl: u64,
-    /// The scope of the new lease. The key begins with it, and is longer.
+    /// The scope of the new lease. The key must begin with this prefix and be longer than it.
     pub scope: Bytes,
     /// Whether the command changes nothing if the key exists.
     pub if_absent: bool,
-    /// Keeps neither the value nor the lease, and names no lease if there is a TTL.
+    /// The put itself. It must not set `ignore_value` or `ignore_lease`. If `ttl` is set, the put
+    /// must not name a lease.
     pub put: PutCommand,
 }
 
-// `Command::encoded_reads_clock` needs the TTL first.
+// `ttl` must be the first field, because `Command::encoded_reads_clock` reads it without decoding.
 impl_encode!(struct ExtendedPutCommand { ttl, scope, if_absent, put });
 
 impl ExtendedPutCommand {
@@ -43,7 +45,9 @@ impl ExtendedPutCommand {
         Ok(())
     }
 
-    /// Applies the command in `entry`. `owner` is the name of its client, or empty.
+    /// Applies the command in `entry`.
+    ///
+    /// `owner` is the name of the client that sent the command, or empty if a member sent it.
     pub(in super::super) fn apply(
         self,
         mvcc: &mut Mvcc,
@@ -58,7 +62,7 @@ impl ExtendedPutCommand {
             return CommandResponse::ExtendedPut { revision, prev, written: false, granted: None };
         }
         if ttl > 0 {
-            // A put that is rejected must not leave a lease behind.
+            // Validate the put before the grant, so that a rejected put leaves no lease behind.
             let granted = put.validate(&mvcc.view(), &|_, _| Ok(())).and_then(|()| {
                 leases.grant(LeaseId::new(0), entry.index, ttl, &scope, owner, entry.term)
             });
@@ -78,7 +82,7 @@ impl ExtendedPutCommand {
 }
 
 impl PutCommand {
-    /// Checks that the options allow a TTL, and the condition that the key is absent.
+    /// Fails if `ignore_value` or `ignore_lease` is set. They conflict with a TTL and `if_absent`.
     pub fn check_keeps_nothing(&self) -> Result<()> {
         if self.ignore_value || self.ignore_lease {
             return Err(Error::invalid(

@@ -16,8 +16,9 @@
 //!    the whole transaction.
 //! 3. *Run*. The operations run in order. Each one sees the changes of those before it. All changes
 //!    get the same revision. This step cannot fail. If it makes too many changes for one log entry,
-//!    later entries continue it. Only the member of the caller runs the reads, or every member if
-//!    the caller is a client. Reads of too many keys are left to the caller's thread (`read.rs`).
+//!    later entries continue it. Only the caller's member runs the reads. If the caller is a
+//!    client, every member runs them. Reads of too many keys are left to the caller's thread
+//!    (`read.rs`).
 //!
 //! `check.rs` checks a transaction before it is proposed: its number of operations, its nesting
 //! depth, and that it writes no key twice. When the transaction is decoded from the log, only
@@ -57,10 +58,12 @@ pub const MAX_DEPTH: usize = 16;
 /// in the log.
 pub const MAX_ITEMS: usize = 65_536;
 
-/// The maximum number of keys that a transaction compares, and also the number that it returns.
+/// The maximum number of keys that a transaction may compare. The same limit applies separately to
+/// the keys that it returns.
 ///
-/// Other writes wait for the conditions, which take about a second at this limit. Each returned key
-/// takes memory, and the ranges of a transaction can overlap.
+/// Comparisons are limited because other writes wait for them. At this limit, the wait is about a
+/// second. Results are limited because each returned key takes memory, and overlapping ranges can
+/// return a key many times.
 pub const MAX_TXN_KEYS: usize = 10_000_000;
 
 /// A request that writes a new version of a key.
@@ -130,8 +133,8 @@ pub enum CompareOperator {
 
 /// The field to compare, and the value to compare it with.
 ///
-/// The version, both revisions and the lease of a missing key are 0. A missing key has no value, so
-/// no comparison with a value holds.
+/// For a missing key, the version, both revisions and the lease count as 0. A missing key has no
+/// value, so every comparison with a value is false.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CompareTarget {
     Version(u64),
@@ -146,8 +149,8 @@ pub enum CompareTarget {
 /// The response to a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TxnCommandResponse {
-    /// The revision of the transaction's changes, or the current one if there are none. For a
-    /// nested transaction, the revision right after it ran.
+    /// The revision of the transaction's changes, or the current revision if it changed nothing.
+    /// For a nested transaction, this is the revision right after it ran.
     pub revision: Revision,
     /// Whether the `success` branch ran.
     pub succeeded: bool,
@@ -155,14 +158,16 @@ pub struct TxnCommandResponse {
     pub responses: Vec<OpCommandResponse>,
 }
 
-/// The response to an operation of a transaction, with the revision right after it ran.
+/// The response to an operation of a transaction. It includes the revision right after the
+/// operation ran.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpCommandResponse {
     Range {
         revision: Revision,
         page: RangePage,
     },
-    /// A read of too many keys for one log entry. [`RangeReads`] turns it into `Range`.
+    /// A read that covers too many keys to run while the log entry is applied. [`RangeReads`] turns
+    /// it into `Range`.
     Deferred {
         revision: Revision,
         range: Box<DeferredRange>,
@@ -181,7 +186,8 @@ pub enum OpCommandResponse {
 }
 
 impl TxnCommand {
-    /// Rebuilds the full response from the revision and the branch that a dedup window recorded.
+    /// Rebuilds the full response from `recorded`. A dedup window records only the revision and the
+    /// branch.
     ///
     /// Returns `None` unless the branch contains only [plain](OpCommand::is_plain) operations.
     pub(super) fn rebuild_response(

@@ -13,18 +13,18 @@ use crate::mvcc::{
 use crate::state_machine::AttributeTable;
 use crate::state_machine::unfinished::LOOKUP_COST;
 
-/// The progress of the range reads of a transaction. The default has not started.
+/// The progress of the range reads of a transaction. The default value is the initial state.
 #[derive(Default)]
 pub struct RangeReads {
     scan: RangeScan,
-    /// The number of keys that the complete reads have returned.
+    /// The total number of keys returned by the reads that have finished.
     returned: usize,
     /// The deferred reads that have begun. They pin their revisions until the values are read.
     pinned: Vec<DeferredRange>,
 }
 
 impl RangeReads {
-    /// Counts the keys of a complete read. Fails if all reads together have returned too many.
+    /// Adds a finished read's keys to the total. Fails if the total exceeds `MAX_TXN_KEYS`.
     fn count(&mut self, page: &RangePage) -> Result<()> {
         self.returned += page.kvs.len();
         if self.returned <= MAX_TXN_KEYS {
@@ -38,12 +38,14 @@ impl RangeReads {
         Err(Error::new(ErrorKind::TooLarge, text))
     }
 
-    /// Returns the oldest revision that a deferred read has seen, if there was one.
+    /// Returns the oldest revision that a deferred read has seen, or `None` if no deferred read has
+    /// begun.
     pub fn oldest_revision(&self) -> Option<Revision> {
         self.pinned.iter().map(DeferredRange::revision).min()
     }
 
-    /// Runs the deferred reads in a response until `budget` is 0. Returns whether none is left.
+    /// Runs the deferred reads in a response until `budget` is 0. Returns whether all have
+    /// finished.
     pub fn complete(
         &mut self,
         response: &mut TxnCommandResponse,
@@ -82,7 +84,7 @@ impl NeedsValues for RangeReads {
     }
 }
 
-/// The progress of a read-only transaction. The default has not started.
+/// The progress of a read-only transaction. The default value is the initial state.
 #[derive(Default)]
 pub struct TxnRead {
     decision: Decision,
@@ -105,7 +107,7 @@ impl NeedsValues for TxnRead {
     }
 }
 
-/// Only for a transaction that is [read-only](TxnCommand::is_read_only).
+/// Use this implementation only for a transaction that is [read-only](TxnCommand::is_read_only).
 impl ReadInSteps for TxnCommand {
     type Progress = TxnRead;
     type Output = TxnCommandResponse;
@@ -123,7 +125,8 @@ impl ReadInSteps for TxnCommand {
         view: &MvccView<'_>,
         budget: &mut usize,
     ) -> Result<Option<TxnCommandResponse>, ReadError> {
-        // Choose the branch on a copy, which is discarded if values must be read from disk first.
+        // Evaluate the conditions on a copy of `decision`. The copy is discarded if values must be
+        // read from disk first.
         let attributes = &AttributeTable::default();
         let mut trial = decision.clone();
         values.start_trial();

@@ -64,7 +64,7 @@ impl PutCommand {
     }
 }
 
-/// The keys that an unfinished deletion has deleted so far.
+/// The progress of a range deletion, which can take several steps.
 #[derive(Debug, Default)]
 pub(in super::super) struct DeleteProgress {
     pub(in super::super) count: u64,
@@ -72,7 +72,7 @@ pub(in super::super) struct DeleteProgress {
     pub(in super::super) prev: Vec<KeyValue>,
     /// Whether to discard the previous pairs, because no caller on this member waits for them.
     skips_prev: bool,
-    /// The part of the range after the reserved keys that were skipped last.
+    /// The part of the range that is left, if the deletion has skipped over reserved keys.
     rest: Option<KeyRange>,
 }
 
@@ -116,7 +116,8 @@ impl DeleteCommand {
         }
     }
 
-    /// Returns the first range of protected keys in `range`, if this step can delete that far.
+    /// Returns the first range of reserved keys that the deletion must skip. Searches only as many
+    /// keys of `range` as this step can still delete.
     fn find_protected(&self, range: &KeyRange, step: &ChangeStep<'_>) -> Option<KeyRange> {
         if range.single().is_some() {
             return None;
@@ -165,9 +166,9 @@ impl TxnCommand {
 pub(in super::super) struct TxnRun {
     /// The transaction, until its branches are chosen.
     undecided: Option<UndecidedTxn>,
-    /// For each branch that is not entered yet, in order, whether it is `success`.
+    /// The chosen branches that have not been entered yet, in order. True means `success`.
     path: std::vec::IntoIter<bool>,
-    /// The running branches: that of the transaction, and those of nested transactions.
+    /// The stack of running branches. The outermost transaction is first, the innermost is last.
     branches: Vec<RunningBranch>,
     /// The deletion that the last entry did not complete.
     deletion: Option<RunningDeletion>,
@@ -183,14 +184,14 @@ struct UndecidedTxn {
     decision: Decision,
 }
 
-/// A deletion in a transaction that has begun, and the keys that it has deleted so far.
+/// A transaction's delete operation that has started but not finished, with its progress.
 #[derive(Debug)]
 struct RunningDeletion {
     delete: DeleteCommand,
     progress: DeleteProgress,
 }
 
-/// The operations of a branch that are not complete, and the response so far.
+/// A branch's remaining operations, and the response so far.
 #[derive(Debug)]
 struct RunningBranch {
     ops: std::vec::IntoIter<OpCommand>,
@@ -240,7 +241,8 @@ impl TxnRun {
         Ok(self.run_ops(step, jobs)?.map(CommandResponse::Txn))
     }
 
-    /// Runs a trial of the next step, which may examine `budget` keys. See `stub_values.rs`.
+    /// Does a dry run of the next step, to find the values that it needs from disk. The step may
+    /// examine `budget` keys. See `stub_values.rs`.
     pub(in super::super) fn try_step(
         &self,
         view: &MvccView<'_>,
@@ -324,7 +326,7 @@ impl TxnRun {
         Ok(())
     }
 
-    /// Starts a branch of a transaction. [`plan`] chose it before the first change.
+    /// Starts a branch of a transaction. [`plan`] chose the branch before any operation ran.
     fn enter(&mut self, txn: TxnCommand, view: &MvccView<'_>) -> Result<()> {
         let next = self.path.next();
         let succeeded = next.ok_or_else(|| Error::corrupt("a transaction has no branch to run"))?;
@@ -349,7 +351,9 @@ impl TxnRun {
     }
 }
 
-/// Continues to choose the branches, and then validates them. Returns whether both are complete.
+/// Continues to choose the branches, and then validates them.
+///
+/// Returns true once the branches are chosen and validated.
 fn plan(
     txn: &TxnCommand,
     decision: &mut Decision,

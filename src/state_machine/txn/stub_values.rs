@@ -1,9 +1,10 @@
 //! The values that a transaction needs before it can run, if they are not in memory.
 //!
-//! Only a comparison of values and a put that keeps a value need one. A *trial* finds them: it runs
-//! the next step of the decision on a copy, and assumes that each unknown comparison holds. When
-//! the values have been read, the next trial knows these results. The real step runs only after a
-//! trial that has needed nothing, so it does not depend on what is in memory.
+//! Only a value comparison and a put with `ignore_value` need a stored value. A *trial* finds the
+//! values that are on disk: it runs the next step of choosing the branches on a copy, and assumes
+//! that each comparison with an unread value holds. When the values have been read, the next trial
+//! uses the real results of these comparisons. The real step runs only after a trial has found no
+//! missing value, so the step's result does not depend on what is in memory.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -13,21 +14,25 @@ use bytes::Bytes;
 use super::{CompareTarget, OpCommand, PutCommand, TxnCommand};
 use crate::mvcc::{KeyRange, KeyValue, MvccView, Position, Record, VALUE_BATCH_BYTES};
 
-/// What the current step of a transaction knows about values on disk, and what it still needs.
+/// The values that a transaction's current step needs from disk, and the results of comparing the
+/// values that were already read.
 #[derive(Debug, Default)]
 pub(in super::super) struct StubValues {
-    /// The results of comparisons, by the position of the stub and the compared target.
+    /// The results of comparisons. The key is the stub's position and the target, which is the
+    /// value that the stub was compared with.
     ///
-    /// The target itself is part of the key, because a trial can take other branches than the real
-    /// step, and so meet the conditions in another order.
+    /// The target itself is part of the key because a trial can take different branches than the
+    /// real step. The two can therefore evaluate the conditions in a different order.
     orders: BTreeMap<(Position, Bytes), Ordering>,
-    /// The stubs to read next, each with its target, or `None` if a put keeps it.
+    /// The stubs whose values must be read next. Each stub is paired with the target of its
+    /// comparison, or with `None` if a put with `ignore_value` needs the value.
     wanted: Vec<(KeyValue, Option<Bytes>)>,
     wanted_bytes: usize,
 }
 
 impl StubValues {
-    /// Compares the value of a record with a target. Returns `None` if it must be read first.
+    /// Compares the value of a record with a target. Returns `None` if the value must first be read
+    /// from disk.
     pub(super) fn compare(&mut self, record: &Record, target: &Bytes) -> Option<Ordering> {
         if !record.is_stub() {
             return Some(record.value().cmp(target));
@@ -39,7 +44,8 @@ impl StubValues {
         known
     }
 
-    /// Requests the value that a put keeps, if it is not in memory.
+    /// Requests the key's current value from disk if `put` keeps the value and the value is not in
+    /// memory.
     pub(in super::super) fn want_kept(&mut self, put: &PutCommand, view: &MvccView<'_>) {
         if put.ignore_value
             && !self.is_full()
@@ -54,7 +60,7 @@ impl StubValues {
         self.wanted.push((stub, target));
     }
 
-    /// Returns whether the trial must end, because it needs a full batch of values.
+    /// Returns whether the trial must end, because the requested values already fill a batch.
     pub(super) fn is_full(&self) -> bool {
         self.wanted_bytes >= VALUE_BATCH_BYTES
     }
@@ -63,7 +69,7 @@ impl StubValues {
         !self.wanted.is_empty()
     }
 
-    /// Forgets what the last trial has needed, before the next one.
+    /// Starts a new trial: clears the values that the previous trial requested.
     pub(in super::super) fn start_trial(&mut self) {
         self.wanted = Vec::new();
         self.wanted_bytes = 0;
@@ -73,9 +79,10 @@ impl StubValues {
         self.wanted.iter().map(|(stub, _)| stub.clone()).collect()
     }
 
-    /// Accepts the result of [`missing`](Self::missing), with the values.
+    /// Accepts the records that [`missing`](Self::missing) returned, now with their values.
     ///
-    /// Only the results of comparisons stay here. Returns the values that puts keep.
+    /// For a compared value, only the result of the comparison is stored. Returns the values that
+    /// puts with `ignore_value` need.
     pub(in super::super) fn provide(&mut self, whole: Vec<KeyValue>) -> Vec<KeyValue> {
         let mut kept = Vec::new();
         for ((_, target), kv) in self.wanted.drain(..).zip(whole) {
@@ -108,7 +115,7 @@ impl TxnCommand {
         }
     }
 
-    /// Requests the values that the puts in the chosen branches keep.
+    /// Requests the current values for the puts with `ignore_value` in the chosen branches.
     pub(super) fn want_kept(
         &self,
         path: &mut impl Iterator<Item = bool>,

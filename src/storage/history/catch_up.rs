@@ -1,8 +1,9 @@
-//! Collects the records of a snapshot from another member, except those that this member has.
+//! Fetches the records of another member's snapshot, except the records that this member already
+//! has.
 //!
-//! This member has all records up to its own revision, unless it has freed them. A record that it
-//! has freed is garbage in every later state too. So the member needs only the listed records
-//! after its revision. The list of the snapshot shows which older records are gone, even if the
+//! This member has all records up to its own revision, except those that it has freed. A freed
+//! record is garbage in every later state too, so the member only needs the records after its
+//! revision. The snapshot's record list also shows which older records are gone, even if this
 //! member never saw their deletion.
 
 use std::ops::ControlFlow;
@@ -19,25 +20,29 @@ use crate::mvcc::{
     Mvcc, PinnedHistory, Position, PositionCursor, PositionList, ReadPattern, Record, RecordPages,
 };
 
-/// The records that a follower has for the snapshot that it receives.
+/// A follower's progress in collecting the records of a snapshot that it is receiving.
 ///
 /// After an interruption, it can continue with the same snapshot or any later one.
 pub struct CatchUp {
-    /// The size of the records in the files of the sender. This member needs at most as much room.
+    /// The total size of the records in the sender's files. This is an upper bound on the space
+    /// that this member needs.
     pub sender_bytes: u64,
-    /// The size of the records in the files of this member at the start, if it had a state.
+    /// The total size of the records in this member's files when the catch-up began, or `None` if
+    /// the member had no state.
     own_bytes: Option<u64>,
     dir: Arc<HistoryDir>,
     header: SnapshotHeader,
     list: RecordList,
-    /// The listed positions from `next` on.
+    /// The positions that are still missing: those in `list` from `next` on.
     wanted: PositionCursor,
-    /// The files and the writer have all records before this position.
+    /// The position at which the catch-up continues. All earlier records are in `files` or
+    /// `writer`.
     next: Position,
-    /// The records that this member had at the start. Its files can have more, such as an old
-    /// version whose tombstone the member has freed without saving it.
+    /// The positions of the records that this member had when the catch-up began. Its files can
+    /// contain more records, which must not be loaded. An example is an old version whose tombstone
+    /// was freed before it was ever saved.
     own_positions: PositionList,
-    /// The position after the records that this member had at the start.
+    /// The position after the last record that this member had when the catch-up began.
     own_end: Position,
     /// The records whose values the sender has lost.
     lost: Vec<Position>,
@@ -49,7 +54,8 @@ pub struct CatchUp {
 impl CatchUp {
     /// Continues the interrupted catch-up `earlier`, or starts from this member's history `base`.
     ///
-    /// `earlier` is used if it has come at least as far as `base`, and is not for a later snapshot.
+    /// `earlier` is continued only if it has progressed at least to the end of `base`, and its
+    /// snapshot is not newer than the snapshot in `header`.
     pub(super) fn start(
         dir: &Arc<HistoryDir>,
         header: SnapshotHeader,
@@ -91,7 +97,8 @@ impl CatchUp {
         })
     }
 
-    /// Returns whether this member has a state, and the received one is larger.
+    /// Returns whether the sender's state is larger than this member's. Returns `false` if this
+    /// member has no state.
     pub fn enlarges_state(&self) -> bool {
         self.own_bytes.is_some_and(|own| self.sender_bytes > own)
     }
@@ -126,7 +133,9 @@ impl CatchUp {
         Ok(())
     }
 
-    /// Restores the store of the complete snapshot, with up to `budget` bytes of values in memory.
+    /// Restores the store from the complete snapshot.
+    ///
+    /// Loads up to `budget` bytes of values into memory.
     pub fn finish(self, budget: u64) -> Result<Mvcc> {
         let files = [self.files, self.writer.finish()?].concat();
         self.dir.sync()?;
@@ -136,8 +145,8 @@ impl CatchUp {
         let is_kept = &mut |position| position >= own_end || own.seek(position);
         let mvcc = load::load(&self.dir, &self.header, entries, &self.list, is_kept, budget)?;
 
-        // Read the values that the sender had lost. The read fails, and records them as damage, so
-        // that this member asks the other members for them.
+        // Try to read the values that the sender had lost. The read fails on purpose: it records
+        // those values as damaged, so that this member asks the other members for them.
         let files = mvcc.files().expect("it was loaded");
         let ignore = &mut |_, _: &_, _| ControlFlow::Continue(());
         let _ = HistoryFiles::of(&*files).read_records(&self.lost, ReadPattern::Sequential, ignore);

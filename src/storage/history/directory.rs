@@ -15,7 +15,7 @@ use crate::base::vec_map::{VecMap, VecSet};
 use crate::base::vfs::{OpenMode, Vfs, VfsFile};
 use crate::error::{Error, Result};
 
-/// The maximum number of files that stay open. With files of full size, these have 8 GiB.
+/// The maximum number of files that stay open. At the full file size, this covers 8 GiB of history.
 const MAX_OPEN_FILES: usize = 128;
 
 /// The history files of one node.
@@ -35,7 +35,8 @@ struct HistoryDirState {
     open: VecDeque<Weak<FileClaim>>,
 }
 
-/// Prevents the removal of a history file, and keeps its handle for random reads.
+/// Marks a history file as in use, so that it is not removed. It also caches the file's handle for
+/// random reads.
 pub(super) struct FileClaim {
     dir: Arc<HistoryDir>,
     pub(super) id: u64,
@@ -48,7 +49,8 @@ impl HistoryDir {
         Self { vfs, dir, format: DirFormat::default(), state: Mutex::default() }
     }
 
-    /// Returns the claim on a file, which need not exist.
+    /// Returns the shared claim on the file `id`, and creates the claim if needed. The file itself
+    /// need not exist.
     pub(super) fn claim(self: &Arc<Self>, id: u64) -> Arc<FileClaim> {
         let mut state = self.state.lock();
         if let Some(claim) = state.claims.get(&id).and_then(Weak::upgrade) {
@@ -131,12 +133,12 @@ impl HistoryDir {
 }
 
 impl FileClaim {
-    /// Opens the file for ordinary reads. A missing file is damage.
+    /// Opens the file for ordinary reads. A missing file is reported as damage.
     pub(super) fn open(&self) -> Result<Arc<dyn VfsFile>> {
         self.opened(self.dir.vfs.open(&self.path, OpenMode::Read))
     }
 
-    /// Opens the file for reads from the device. A missing file is damage.
+    /// Opens the file for reads that bypass the page cache. A missing file is reported as damage.
     pub(super) fn open_direct(&self) -> Result<Arc<dyn VfsFile>> {
         self.opened(self.dir.vfs.open_direct(&self.path))
     }
@@ -150,7 +152,8 @@ impl FileClaim {
         let replaced = self.handle.write().replace(Arc::clone(&handle));
         let mut state = self.dir.state.lock();
         state.open.retain(|claim| claim.strong_count() > 0);
-        // If another thread has opened the file meanwhile, that thread adds it to the list.
+        // Add the file to `state.open`. If another thread has opened the file meanwhile, that
+        // thread adds it instead.
         if replaced.is_none() {
             state.open.push_back(Arc::downgrade(self));
         }
@@ -206,7 +209,9 @@ impl FileClaim {
         Ok(bytes)
     }
 
-    /// Removes a file that no snapshot has listed. After a failure, it is removed later as unused.
+    /// Removes this file. It must not be listed in any snapshot.
+    ///
+    /// A failure is ignored, because `remove_unused` removes the file later.
     pub(super) fn remove_unlisted(&self) {
         let _ = self.dir.vfs.remove(&self.path);
     }

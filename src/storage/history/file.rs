@@ -22,7 +22,7 @@ use crate::mvcc::{FileDamage, Position, Record};
 /// Two blocks are fetched with a single read if at most this many bytes are between them.
 const MAX_GAP_BYTES: u64 = 8 << 10;
 
-/// A single read takes in no further block once it has reached this size.
+/// Once a read has grown to this size, no further block is added to it.
 const MAX_READ_BYTES: u64 = 256 << 10;
 
 /// The first position of a block and its offset, in 16 bytes.
@@ -34,7 +34,7 @@ pub(super) struct BlockStart {
 }
 
 impl BlockStart {
-    /// Returns `None` if `offset` does not fit into 32 bits, which no valid file reaches.
+    /// Returns `None` if `offset` does not fit into 32 bits. No valid file has such an offset.
     pub(super) fn new((main, sub): Position, offset: u64) -> Option<Self> {
         Some(Self { main, sub, offset: u32::try_from(offset).ok()? })
     }
@@ -57,9 +57,9 @@ pub(super) struct HistoryFile {
 struct KnownDamage {
     /// The offsets of the blocks and stubs that could not be read.
     offsets: BTreeSet<u64>,
-    /// The blocks for which a read has failed since the last report.
+    /// The indexes of the blocks that failed to be read since the last `take_damage`.
     unreported: BTreeSet<usize>,
-    /// The first error at a new offset since the last report.
+    /// The message of the first newly found damage since the last `take_damage`.
     new: Option<String>,
 }
 
@@ -71,8 +71,8 @@ impl KnownDamage {
     }
 }
 
-/// Receives a record that was read: the index of its position among the requested positions, its
-/// encoded bytes, and whether its block is intact.
+/// A callback for each record that is read. Its arguments are the record's index in the requested
+/// `positions`, its encoded bytes, and whether its block is intact.
 pub(super) type RecordVisitor<'a> = dyn FnMut(usize, &[u8], bool) -> ControlFlow<()> + 'a;
 
 impl HistoryFile {
@@ -103,7 +103,8 @@ impl HistoryFile {
         self.blocks[block].position()..end
     }
 
-    /// Returns the whole record for a stub, if the file is open and the block is in memory.
+    /// Reads the record with the value for `stub`, but only if the file is already open and the
+    /// block is in the page cache.
     pub(super) fn try_read(&self, stub: &Record) -> Option<Record> {
         let span = self.span(self.block_of(stub.position())?);
         let mut block = SmallVec::<[u8; 2 * BLOCK_BYTES]>::from_elem(0, span_len(&span));
@@ -111,9 +112,10 @@ impl HistoryFile {
         frame_items(&block[..read]).find_map(|item| stub.with_value(item))
     }
 
-    /// Visits the records at `positions`, which ascend. Skips those that the file does not have.
+    /// Visits the records at `positions`, which must be in ascending order. Skips the positions
+    /// that are not in the file.
     ///
-    /// Records each damage, and continues after it. Returns the first error.
+    /// If a block is damaged, this records the damage and continues. It returns the first error.
     pub(super) fn read(
         &self,
         handle: Result<Arc<dyn VfsFile>>,
@@ -148,7 +150,8 @@ impl HistoryFile {
         result
     }
 
-    /// Returns the end of a read that begins with `span`, and includes near blocks among `later`.
+    /// Returns the end offset for a read that begins with `span`. The read is extended over the
+    /// `later` blocks while they are close together.
     fn read_end(&self, span: &Range<u64>, later: &[Option<usize>]) -> u64 {
         let mut end = span.end;
         for next in later.iter().flatten().map(|block| self.span(*block)) {
@@ -160,7 +163,8 @@ impl HistoryFile {
         end
     }
 
-    /// Fails, and records the damage, unless the block is intact and has all of its values.
+    /// Checks that the block is intact and has all of its values. Otherwise records the damage and
+    /// fails.
     fn check_block(&self, bytes: &[u8], block: usize) -> Result<()> {
         let offset = u64::from(self.blocks[block].offset);
         let cause = match intact_frame(bytes, self.entry.salt, offset) {
@@ -193,12 +197,14 @@ impl HistoryFile {
             let span = self.span(block);
             let bytes = window.get(self, &*file, &span, || blocks.end);
             if bytes.and_then(|bytes| self.check_block(bytes, block)).is_ok() {
-                // If an earlier read of this block has failed, that failure was temporary.
+                // The block is intact, so any earlier read failure was temporary. Clear its damage
+                // mark.
                 self.damage.lock().offsets.remove(&span.start);
             } else if self.is_intact_in_cache(block) {
                 // The block is damaged on the device, but intact in the page cache, so no value is
-                // lost yet. Record the damage at the stubs instead: the next snapshot then rewrites
-                // the file, and reads this block from the cache.
+                // lost yet. Mark the group's stubs as damaged instead of the block. The file then
+                // still counts as damaged, so the next snapshot rewrites it, and reads this block
+                // from the cache.
                 let mut damage = self.damage.lock();
                 damage.offsets.remove(&span.start);
                 damage.unreported.remove(&block);
@@ -206,7 +212,8 @@ impl HistoryFile {
             }
         }
 
-        // No read needs the header or the padding, but a disk that has changed them is suspect.
+        // Also check the header and the padding. Reads do not need them, but a change there
+        // suggests a failing disk.
         let is_header = |bytes: &[u8]| {
             let mut reader = ByteReader::new(Bytes::copy_from_slice(bytes));
             file_header::check(&mut reader, MAGIC, &self.claim.path).is_ok()
@@ -249,7 +256,7 @@ impl HistoryFile {
     }
 
     fn note_blocks(&self, blocks: Range<usize>, error: &Error) {
-        // A lack of file descriptors says nothing about the file.
+        // Running out of file descriptors does not mean that the file is damaged.
         if error.is_exhausted() {
             return;
         }
@@ -260,7 +267,7 @@ impl HistoryFile {
         damage.unreported.extend(blocks);
     }
 
-    /// Adds the damage since the last call to a report.
+    /// Adds to `report` the damage that was found since the last call.
     pub(super) fn take_damage(&self, report: &mut FileDamage) {
         let mut damage = self.damage.lock();
         report.new = report.new.take().or(damage.new.take());
@@ -273,7 +280,7 @@ impl HistoryFile {
         }
     }
 
-    /// Returns whether the block with a position is known to be damaged.
+    /// Returns whether the block that contains `position` is known to be damaged.
     pub(super) fn is_damaged_at(&self, position: Position) -> bool {
         let damage = self.damage.lock();
         let offset = |block: usize| self.blocks[block].offset.into();
@@ -310,7 +317,8 @@ struct ReadWindow {
 }
 
 impl ReadWindow {
-    /// Returns the bytes of the block `span`. If the window lacks them, reads from there to `end`.
+    /// Returns the bytes of the block at `span`. If the window does not hold them, it is refilled
+    /// from `span.start` up to the offset `end()`.
     fn get(
         &mut self,
         history: &HistoryFile,
@@ -321,8 +329,8 @@ impl ReadWindow {
         if span.start < self.offset || span.end > self.offset + self.bytes.len() as u64 {
             self.offset = span.start;
             self.bytes = Vec::new();
-            // A bad sector fails the whole read, but may belong to another block. So after a
-            // failure, read only this block.
+            // One bad sector fails the whole read, even if it belongs to another block. So if the
+            // large read fails, retry with only this block.
             let read = history.claim.read(file, &(span.start..end()));
             let read = read.or_else(|_| history.claim.read(file, span));
             self.bytes = read.inspect_err(|error| history.note(span.start, error))?;

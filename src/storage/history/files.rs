@@ -18,12 +18,14 @@ use crate::mvcc::{FileDamage, MvccReader, Position, ReadPattern, Record, ValueFi
 /// The history files of one snapshot.
 pub struct HistoryFiles {
     pub(super) dir: Arc<HistoryDir>,
-    /// Ascending by position. Each file has the records from the previous file's end to its own.
+    /// The files, sorted by position. Each file covers the positions from the previous file's `end`
+    /// up to its own `end`.
     pub(super) files: Vec<Arc<HistoryFile>>,
     pub(super) revision: Revision,
-    /// Whether a damaged file could have been rewritten, but the attempt has failed.
+    /// Whether an attempt to rewrite a damaged file has failed, although a rewrite was possible.
     pub(super) is_rewrite_overdue: bool,
-    /// Why the snapshot file itself is damaged, until that is reported.
+    /// The damage that a scrub found in the snapshot file itself. It is kept here until
+    /// `take_damage` reports it.
     pub(super) snapshot_damage: Mutex<Option<String>>,
 }
 
@@ -47,7 +49,7 @@ impl HistoryFiles {
         (files as &dyn Any).downcast_ref().expect("a node has only history files")
     }
 
-    /// Returns each file with the positions for which it is responsible.
+    /// Returns each file with the range of positions that it covers.
     pub(super) fn ranges(&self) -> impl Iterator<Item = (&Arc<HistoryFile>, Range<Position>)> {
         let ends = self.files.iter().map(|file| file.entry.end);
         let starts = std::iter::once(Position::default()).chain(ends);
@@ -102,11 +104,11 @@ impl HistoryFiles {
     }
 }
 
-/// Encodes the records at the first `positions` for another member, with a length in front of each.
+/// Encodes the records at `positions` for another member, each as a length-prefixed item.
 ///
-/// The result has at least one item, and no further one that would exceed `max_bytes`. A record
-/// comes from the files, or else from memory, where it can be a stub. An item is empty if this
-/// member lacks the record. Returns `None` if the process has too many open files.
+/// The result always has the first item, and then as many items as fit into `max_bytes`. A record
+/// is taken from the files if possible, or else from memory, where it may be a stub. An item is
+/// empty if this member lacks the record. Returns `None` if the process has too many open files.
 pub fn encode_records(
     files: Option<&dyn ValueFiles>,
     reader: &MvccReader,
@@ -115,8 +117,9 @@ pub fn encode_records(
 ) -> Option<Bytes> {
     let mut out = BytesMut::new();
     let mut next = 0;
-    // `next` is the index of the first position that is not encoded yet. `add` encodes the
-    // positions from there up to `end` from memory, and then `found` as the record at `end`.
+    // `next` is the index of the first entry of `positions` that is not encoded yet. `add(end,
+    // found)` first encodes the records for `positions[next..end]` from memory. It then encodes
+    // `found`, which is the record for `positions[end]` as read from a file.
     let mut add = |end: usize, found: Option<&[u8]>| {
         let mut push = |bytes: &[u8]| {
             if !out.is_empty() && out.len() + size_of::<u32>() + bytes.len() > max_bytes {
@@ -126,7 +129,8 @@ pub fn encode_records(
             ControlFlow::Continue(())
         };
         let skipped = positions.get(next..end).unwrap_or_default();
-        // If the output becomes full below, this keeps later calls from adding anything.
+        // Mark all positions as done for now. If `push` returns early because the output is full,
+        // later calls of `add` then encode nothing from memory.
         next = positions.len();
         for position in skipped {
             push(reader.record_at(*position).as_ref().map_or(&[], Record::as_bytes))?;
@@ -142,7 +146,8 @@ pub fn encode_records(
             files.read_records(positions, ReadPattern::Sequential, &mut |at, record, is_intact| {
                 if is_intact { add(at, Some(record)) } else { ControlFlow::Continue(()) }
             });
-        // The files have recorded any other error as damage.
+        // Give up only if resources are exhausted. The files have already recorded any other error
+        // as damage.
         if read.is_err_and(|error| error.is_exhausted()) {
             return None;
         }
@@ -185,7 +190,8 @@ impl ValueFiles for HistoryFiles {
         let mut stubs: Vec<&mut Record> =
             records.iter_mut().filter(|record| record.is_stub()).collect();
         let positions: Vec<Position> = stubs.iter().map(|stub| stub.position()).collect();
-        // A stub has the CRC of its value, so even a damaged block can supply some records.
+        // Accept records from damaged blocks too: `with_value` checks each value against the CRC in
+        // its stub.
         let result = self.read_records(&positions, pattern, &mut |at, record, _| {
             if let Some(whole) = stubs[at].with_value(record) {
                 *stubs[at] = whole;

@@ -8,10 +8,11 @@
 //!   frame   crc 4 │ length 4 │ items                              each item: length 4 │ bytes
 //! ```
 //!
-//! The stubs of a group describe the same records as its blocks, so an open need not read the
-//! values. Either part can be rebuilt from the other, except for the values, and no page of the
-//! disk has both. The CRC of a frame is seeded with the salt of its file and its offset, so a frame
-//! in the wrong place is invalid. The snapshot has the salt, and the sizes of the groups.
+//! The stubs of a group describe the same records as its blocks, but without the values, so a node
+//! can open without reading the values. Apart from the values, either part can be rebuilt from the
+//! other. The two parts never share a disk page. A frame's CRC is seeded with the file's salt and
+//! the frame's offset, so a frame in the wrong place is invalid. The salt and the group sizes are
+//! stored in the snapshot, not in the file.
 
 use std::ops::Range;
 
@@ -24,13 +25,15 @@ pub(super) const MAGIC: Magic = *b"QUORHIS\n";
 /// The size of the magic and the format.
 pub(super) const FILE_HEADER_BYTES: u64 = 12;
 
-/// A block ends after the record with which it reaches this size. A read copies one block.
+/// The target size of a block. A block ends after the first record that makes it reach this size.
+/// Reading one value copies one block.
 pub(super) const BLOCK_BYTES: usize = 1 << 10;
 
-/// A group ends after the block with which it reaches this size. A scrub step checks one group.
+/// The target size of a group. A group ends after the first block that makes it reach this size.
+/// One scrub step checks one group.
 pub(super) const GROUP_BYTES: usize = 1 << 20;
 
-/// A file ends after the group with which it reaches this size.
+/// The target size of a file. A file ends after the first group that makes it reach this size.
 pub(super) const FILE_BYTES: u64 = 64 << 20;
 
 /// The unit in which disks lose data.
@@ -38,12 +41,12 @@ const DISK_PAGE_BYTES: u64 = 4096;
 
 const FRAME_HEADER_BYTES: usize = 8;
 
-/// What a snapshot contains about a history file.
+/// The description of a history file, as stored in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct HistoryFileEntry {
     pub(super) id: u64,
-    /// Seeds the checksums of the file. It is the id plus the digest of the first record, so that a
-    /// file of another member with the same id counts as damaged.
+    /// The seed of the file's checksums: the id plus the digest of the first record. The digest
+    /// ensures that another member's file with the same id counts as damaged.
     pub(super) salt: u64,
     /// The position after its last record.
     pub(super) end: Position,
@@ -82,7 +85,8 @@ impl HistoryFileEntry {
     }
 }
 
-/// Appends room for the header of a frame. Its items follow, and then [`seal_frame`].
+/// Appends a placeholder for a frame's header. The caller then appends the items, and calls
+/// [`seal_frame`].
 pub(super) fn begin_frame(out: &mut Vec<u8>) {
     out.extend_from_slice(&[0; FRAME_HEADER_BYTES]);
 }
@@ -95,7 +99,7 @@ pub(super) fn seal_frame(frame: &mut [u8], salt: u64, offset: u64) {
     frame[..4].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Returns the frame at the start of `bytes`, if it is intact and belongs to this place.
+/// Returns the frame at the start of `bytes`, if its CRC is valid for this `salt` and `offset`.
 pub(super) fn intact_frame(bytes: &[u8], salt: u64, offset: u64) -> Option<&[u8]> {
     let len = u32::from_le_bytes(*bytes.get(4..)?.first_chunk()?) as usize;
     let frame = bytes.get(..len).filter(|_| len >= FRAME_HEADER_BYTES)?;
@@ -111,7 +115,7 @@ pub(super) fn frame_items(frame: &[u8]) -> impl Iterator<Item = &[u8]> {
     byte_strings(frame.get(FRAME_HEADER_BYTES..).unwrap_or_default())
 }
 
-/// Returns the length of a block, if `item` is such a length and not a stub.
+/// Decodes an item of a stubs frame as a block length. Returns `None` if the item is a stub.
 ///
 /// A length has four bytes, and every stub has more.
 pub(super) fn block_length(item: &[u8]) -> Option<u32> {

@@ -1,4 +1,4 @@
-//! What a snapshot file says about the history: its files, and which of their records exist.
+//! The two lists in a snapshot file: the history files, and the records in them that still exist.
 
 use bytes::{Bytes, BytesMut};
 
@@ -16,14 +16,14 @@ const FILES_KIND: u8 = 2;
 /// The kind of the sections that list the records. They follow the files.
 const RECORDS_KIND: u8 = 3;
 
-/// The length of all sections of a kind, except for the last one, which is shorter.
+/// Each list is split into sections of this length. A shorter section marks the end of the list.
 const LIST_SECTION_BYTES: usize = 256 << 10;
 
 /// The records that exist in a snapshot. A record in a file counts only if it is listed here.
 #[derive(Clone, Debug)]
 pub struct RecordList {
     pub(super) positions: PositionList,
-    /// The revision up to which the list has no compacted records.
+    /// The revision up to which garbage collection has removed all compacted records from the list.
     pub(super) collected: Option<Revision>,
     pub(super) live_hash: u64,
     /// The size of all values that are large enough to be evicted.
@@ -42,7 +42,8 @@ impl RecordList {
         }
     }
 
-    /// Returns the first sections of a snapshot of these records, which are all in `files`.
+    /// Encodes the two lists that begin a snapshot: the list of `files`, and the list of records in
+    /// `self`. `files` must contain all of those records.
     pub fn sections(
         &self,
         files: &dyn ValueFiles,
@@ -62,7 +63,7 @@ fn to_sections<T: Encode>(kind: u8, value: &T) -> impl Iterator<Item = Section> 
     })
 }
 
-/// Reads the files of a snapshot, from its first sections.
+/// Reads the list of history files from the first sections of a snapshot.
 pub(super) fn read_entries(
     sections: &mut dyn Iterator<Item = Result<Section>>,
 ) -> Result<Vec<HistoryFileEntry>> {
@@ -80,7 +81,7 @@ pub(super) fn read_records(
     from_sections(RECORDS_KIND, sections)
 }
 
-/// Returns the sections of a snapshot after its lists.
+/// Skips a snapshot's lists of history files and records, and returns the remaining sections.
 pub fn skip_lists<I: Iterator<Item = Result<Section>>>(mut sections: I) -> Result<I> {
     read_entries(&mut sections)?;
     read_records(&mut sections)?;

@@ -1,7 +1,9 @@
 //! Restores a store from its history files.
 //!
-//! It reads the stubs of all groups, and the blocks of only the newest ones, whose values fit into
-//! the memory. If either part of a group is damaged, the other one takes its place.
+//! A file consists of groups, and each group stores its records twice: whole in *blocks*, and
+//! without values as *stubs*. Loading reads the stubs of all groups, but the blocks of only the
+//! newest groups, as far as their values fit into memory. If a group's stubs are damaged, its
+//! blocks are used instead, and vice versa.
 
 use std::sync::Arc;
 
@@ -17,9 +19,9 @@ use crate::mvcc::{Mvcc, Position, PositionCursor, Record, RecordPages};
 
 /// Restores the store of a snapshot, with at most `budget` bytes of values in memory.
 ///
-/// The files may lack listed records that are garbage. `is_kept` is called with ascending
-/// positions, and may leave out more such records. The hash of the live keys proves that no live
-/// key is missing.
+/// Some records in `list` may be garbage, and the files may lack those. `is_kept` is called with
+/// ascending positions, and may return `false` to skip further garbage records. The hash of the
+/// live keys is checked, which proves that no live key is missing.
 pub(super) fn load(
     dir: &Arc<HistoryDir>,
     header: &SnapshotHeader,
@@ -74,7 +76,8 @@ struct HistoryLoader<'a> {
 struct RecordSink<'a> {
     listed: PositionCursor,
     is_kept: &'a mut dyn FnMut(Position) -> bool,
-    /// The bytes of values that must still stay on the disk before the rest fits into the budget.
+    /// The number of value bytes that must still be left on disk. Once this reaches 0, all
+    /// remaining values fit into the memory budget and are loaded.
     surplus_bytes: u64,
     pages: RecordPages,
     loaded: Vec<Record>,
@@ -88,7 +91,7 @@ struct FileLoader {
     entry: HistoryFileEntry,
     spans: std::vec::IntoIter<GroupSpan>,
     index: Vec<BlockStart>,
-    /// The offsets of the blocks and stubs that could not be read.
+    /// The offset and the error of each block or frame of stubs that could not be read.
     damage: Vec<(u64, Error)>,
 }
 
@@ -137,7 +140,8 @@ impl FileLoader {
         }
     }
 
-    /// Loads a group from its stubs, and from its intact blocks if their values fit into memory.
+    /// Loads a group from its stubs. If the values fit into memory, also reads them from the
+    /// group's intact blocks.
     fn load_stubs(
         &mut self,
         span: &GroupSpan,
@@ -146,7 +150,8 @@ impl FileLoader {
     ) -> Result<()> {
         let needs_values =
             sink.surplus_bytes == 0 && frame_items(stubs).any(Record::is_encoded_stub);
-        // If this read fails, the values stay on the disk, and later reads find the damaged block.
+        // Ignore a failed read here. The values then stay on disk, and a later read of a value
+        // finds the damaged block.
         let blocks =
             if needs_values { self.claim.read(&*self.file, &span.blocks).ok() } else { None };
 
@@ -180,7 +185,8 @@ impl FileLoader {
         Ok(())
     }
 
-    /// Loads a group from its blocks, which must all be intact. Its values are evicted later.
+    /// Loads a group from its blocks alone, which must all be intact. This loads all of the group's
+    /// values; any that exceed the memory budget are evicted later.
     fn load_blocks(&mut self, span: &GroupSpan, sink: &mut RecordSink<'_>) -> Result<()> {
         let blocks = self.claim.read(&*self.file, &span.blocks)?;
         let mut offset = span.blocks.start;
@@ -215,7 +221,7 @@ impl FileLoader {
     }
 }
 
-/// Converts an offset in the file to one in the blocks of a group.
+/// Converts a file offset to an offset from the start of the group's blocks.
 fn offset_in(span: &GroupSpan, offset: u64) -> usize {
     super::file::span_len(&(span.blocks.start..offset))
 }

@@ -1,7 +1,8 @@
 //! History files: the records of the store on disk, which all snapshots share.
 //!
-//! A snapshot appends the records since the previous one as a new file, which never changes. The
-//! snapshot file itself only lists the files and the positions that exist (`list.rs`).
+//! Each snapshot writes the records added since the previous snapshot to a new history file, which
+//! never changes. The snapshot file itself only lists the history files and the positions of the
+//! existing records (`list.rs`).
 //!
 //! ```text
 //!   snapshot 40   files 1 2        ┌────────┐ ┌────────┐ ┌────────┐ ┌────────┐
@@ -11,15 +12,15 @@
 //!                                   half freed            rewritten   appended
 //! ```
 //!
-//! The position of a record is its only address, so a rewrite does not change the index, and the
-//! files of two members can differ.
+//! Records are addressed only by their position, never by file and offset. Rewriting a file
+//! therefore does not change the key index, and two members can have different files.
 //!
 //! # Invariants
 //!
 //! - The content and the name of a file are durable before a snapshot that lists it gets its name.
 //! - A file is removed only if no snapshot file lists it and nothing in this process claims it
 //!   (`directory.rs`). It is never truncated, because it may be mapped.
-//! - No record leaves a file unchecked: either its block or its stub has a CRC of the value.
+//! - Every value that is read from a file is checked, against the CRC in its block or in its stub.
 
 mod catch_up;
 mod directory;
@@ -86,9 +87,10 @@ impl HistoryStore {
         Ok(HistoryFiles::new(&self.dir, files, revision))
     }
 
-    /// Restores the store from the first sections of a snapshot of this member, and its files.
+    /// Restores the store from one of this member's snapshots and its history files.
     ///
-    /// The newest values are in memory, up to `budget` bytes.
+    /// The first items of `sections` list those files. Loads the newest values into memory, up to
+    /// `budget` bytes.
     pub fn load(
         &self,
         header: &SnapshotHeader,
@@ -111,7 +113,8 @@ impl HistoryStore {
 
     /// Reads the first sections of another member's snapshot, and starts to collect its records.
     ///
-    /// `earlier` is an interrupted catch-up, and `base` the history of this member.
+    /// `earlier` is an interrupted catch-up that may be continued. `base` is this member's current
+    /// history, whose records need not be fetched.
     pub fn catch_up(
         &self,
         header: SnapshotHeader,
@@ -143,10 +146,12 @@ impl HistoryStore {
 
 /// The methods of the snapshot store that concern history files.
 impl SnapshotStore {
-    /// Removes the history files that nothing needs. A failure only costs space.
+    /// Removes the history files that are no longer needed. A failure only wastes disk space.
     ///
-    /// This also removes the older snapshots, if the files that only they need have more bytes of
-    /// records than both `max_old_bytes` and the files of the newest snapshot.
+    /// This also removes all snapshots except the newest, if they keep too much data alive. That
+    /// data consists of the records in the history files that only these older snapshots use. It is
+    /// too much if its size exceeds both `max_old_bytes` and the size of the newest snapshot's
+    /// records. Snapshots that are being sent or installed stay.
     pub fn remove_unused(&self, max_old_bytes: u64) {
         if let Err(error) = self.try_remove_unused(max_old_bytes) {
             tracing::debug!(%error, "unused history files are removed later");
@@ -155,8 +160,9 @@ impl SnapshotStore {
 
     fn try_remove_unused(&self, max_old_bytes: u64) -> Result<()> {
         let dir = &self.history().dir;
-        // Check the claims before listing the snapshots. A received snapshot claims its history
-        // files until its own file has its final name, so one of the two checks finds them.
+        // Look for unclaimed files first, and read the snapshots' file lists second. A snapshot
+        // that is being received claims its history files until the snapshot file has its final
+        // name. In this order, at least one of the two steps sees that those files are in use.
         let mut unused = dir.unclaimed()?;
         let mut listed = self.listed_files()?;
         if let Some((newest, older)) = listed.split_last() {
@@ -174,7 +180,8 @@ impl SnapshotStore {
         dir.remove(&unused)
     }
 
-    /// Returns a map for each snapshot, oldest first: from a file id to the size of its records.
+    /// Returns the history files of each snapshot, oldest snapshot first. Each map leads from a
+    /// file's id to the size of its records.
     pub(crate) fn listed_files(&self) -> Result<Vec<VecMap<u64, u64>>> {
         let mut listed = Vec::new();
         for key in self.file_keys()? {
@@ -185,7 +192,7 @@ impl SnapshotStore {
                 Ok(files) => {
                     listed.push(files.iter().map(|entry| (entry.id, entry.record_bytes)).collect());
                 }
-                // No open can use a damaged snapshot, so it needs no history files.
+                // Skip a damaged snapshot. Recovery cannot use it, so it needs no history files.
                 Err(error) if error.is_corrupt() => {}
                 Err(error) => return Err(error),
             }
@@ -193,7 +200,8 @@ impl SnapshotStore {
         Ok(listed)
     }
 
-    /// Checks a part of the history files, and once in each pass the newest snapshot file.
+    /// Checks one group of blocks in the history files for damage. At the start of each pass over
+    /// the files, it also checks the newest snapshot file.
     pub fn scrub(&self, files: &dyn ValueFiles, step: u64) {
         let files = HistoryFiles::of(files);
         let is_first_group = files.scrub(step);

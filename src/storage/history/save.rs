@@ -2,7 +2,8 @@
 //!
 //! - A file whose records are all freed is dropped.
 //! - A file that is at least half freed, or damaged, is rewritten with the records that are left.
-//! - On a disk with little space, an eighth is enough, if the rest of the file fits.
+//! - On a disk with little space, a file is already rewritten when an eighth of it is freed,
+//!   provided that its remaining records fit on the disk.
 //! - If there are many small files, the smallest neighbors are merged.
 //!
 //! A rewrite that fails changes nothing, and does not fail the snapshot.
@@ -18,38 +19,42 @@ use super::writer::HistoryWriter;
 use crate::error::Result;
 use crate::mvcc::{HistoryPart, PinnedHistory, Position, Record};
 
-/// A snapshot rewrites up to this many times the bytes that it appends, and at least a full file.
-/// With files that are half freed, rewrites copy at most one byte for each new one.
+/// Limits how much old data a snapshot rewrites. The budget is this factor times the bytes that the
+/// snapshot appends, and at least one full file. If the rewritten files are half freed, the
+/// snapshot copies at most one old byte for each new byte.
 const REWRITE_FACTOR: u64 = 2;
 
-/// Files are merged if there are more than this many, plus one for each `BYTES_PER_EXTRA_FILE`.
+/// Small files are merged once the number of files exceeds this limit. The limit rises by one for
+/// every `BYTES_PER_EXTRA_FILE` bytes of live records.
 const MAX_SMALL_FILES: usize = 64;
 const BYTES_PER_EXTRA_FILE: u64 = 16 << 20;
 
 /// Rewrites leave this much of the disk free, or a quarter of the free space if that is less.
 const MIN_FREE_BYTES: u64 = 8 << 20;
 
-/// The number of neighbors that are merged.
+/// The number of adjacent files that one merge combines.
 const MERGED_FILES: usize = 8;
 
-/// Called after each written group. An error stops the work.
+/// A callback that runs after each group of blocks is written. If it fails, the save stops.
 pub type Pause<'a> = &'a dyn Fn() -> Result<()>;
 
-/// A file of the previous snapshot that has records left.
+/// A history file that belongs to the previous snapshot and still has records that are not freed.
 struct OldFile {
     file: Arc<HistoryFile>,
     positions: Range<Position>,
-    /// The size of the records that are left.
+    /// The size of the file's records that are not freed.
     live_bytes: u64,
-    /// Whether all of these records can be read, as far as that is known.
+    /// Whether all remaining records are readable, as far as is known.
     is_readable: bool,
     /// Whether this snapshot rewrites the file.
     is_selected: bool,
 }
 
-/// Writes the records that the files of `history` lack, and returns the files of its snapshot.
+/// Writes the records of `history` that are not in a file yet. Returns all files that the new
+/// snapshot must list.
 ///
-/// Pins only the records that it writes, so that GC and eviction can free the others meanwhile.
+/// Pins only the records that it will write, so that GC and eviction can free the other records
+/// meanwhile.
 pub(super) fn save(
     dir: &Arc<HistoryDir>,
     history: PinnedHistory,
@@ -58,13 +63,17 @@ pub(super) fn save(
     let mut old = old_files(&history);
     let unsaved = unsaved_positions(&history);
     let appended_bytes = history.size_in(&unsaved);
-    // The stubs make a file about a quarter larger than its records.
+    // Subtract the space for the new records. They take about 25% more space in a file than
+    // `appended_bytes`, because each record is also stored as a stub.
     let free = dir.free_bytes().saturating_sub(appended_bytes / 4 * 5);
     let room = free - MIN_FREE_BYTES.min(free / 4);
     select_rewrites(&mut old, FILE_BYTES.max(appended_bytes * REWRITE_FACTOR), room);
 
-    // Selected neighbors form one run, which is rewritten as a whole. Each other file is its own
-    // run. Pin the records of the selected runs and the new records, and release all others.
+    // Group the files into runs. Adjacent selected files form one run, which is rewritten as a
+    // whole. Each unselected file is a run by itself.
+    //
+    // Pin only the new records and the records of the selected runs. Dropping `history` releases
+    // the rest.
     let runs = old.chunk_by(|a, b| a.is_selected && b.is_selected).map(|run| {
         let positions = run[0].positions.start..run[run.len() - 1].positions.end;
         (run, run[0].is_selected.then(|| history.part(positions)))
@@ -137,7 +146,9 @@ fn old_files(history: &PinnedHistory) -> Vec<OldFile> {
     let Some(files) = history.files() else { return Vec::new() };
     let old = HistoryFiles::of(&**files).ranges().map(|(file, positions)| {
         let live_bytes = history.size_in(&positions);
-        // A damaged block may be the only copy of a value, so its file stays until that is freed.
+        // The file cannot be rewritten while a damaged block holds a value that is not in memory
+        // (its record is a stub). That block may be the value's only copy, so the file stays until
+        // the record is freed.
         let mut damaged = file.damaged_positions().into_iter();
         let is_readable = damaged.all(|range| !history.records_in(range).any(Record::is_stub));
         OldFile { file: Arc::clone(file), positions, live_bytes, is_readable, is_selected: false }
@@ -147,8 +158,8 @@ fn old_files(history: &PinnedHistory) -> Vec<OldFile> {
 
 /// Selects the files to rewrite: damaged files, partly freed files, and small files to merge.
 ///
-/// Freed files are selected until their remaining records reach `budget` bytes, and only if these
-/// records fit into the free space `room`.
+/// Partly freed files are selected until their remaining records add up to `budget` bytes. Such a
+/// file is skipped if its remaining records do not fit into `room`, the free disk space.
 fn select_rewrites(old: &mut [OldFile], mut budget: u64, mut room: u64) {
     let min_freed_divisor = if room < FILE_BYTES { 8 } else { 2 };
     for old in old.iter_mut().filter(|old| old.is_readable) {

@@ -18,12 +18,13 @@ use crate::base::vec_map::VecMap;
 use crate::error::Result;
 use crate::mvcc::{Record, RecordPages};
 
-/// The history files that snapshots list. Only a snapshot has the salt and the groups of a file.
+/// The history files that the snapshots list, by id. A file cannot be checked without its entry,
+/// because only the snapshot stores the file's checksum salt and group sizes.
 #[derive(Default)]
 pub(in crate::storage) struct ListedFiles(VecMap<u64, HistoryFileEntry>);
 
 impl ListedFiles {
-    /// Adds the files in the first sections of a snapshot.
+    /// Adds the history files that a snapshot lists in its first `sections`.
     pub(in crate::storage) fn add(
         &mut self,
         sections: &mut dyn Iterator<Item = Result<Section>>,
@@ -36,7 +37,7 @@ impl ListedFiles {
         self.0.contains_key(&id)
     }
 
-    /// Checks every byte of the files. It holds one group in memory.
+    /// Checks every byte of the listed files, reading one group of blocks at a time.
     pub(in crate::storage) fn verify(
         &self,
         history: &HistoryStore,
@@ -63,7 +64,8 @@ fn verify_file(
     let file = claim.open()?;
     let path = &*claim.path;
     let size = file.size().map_err(io_context("measure", path))?;
-    // The header has no checksum, so an unknown format is damage too.
+    // Report an unknown format as damage too. The header has no checksum, so an unknown format
+    // cannot be told apart from a damaged header.
     let header = claim.read(&*file, &(0..FILE_HEADER_BYTES));
     let header = header
         .and_then(|bytes| file_header::check(&mut ByteReader::new(bytes.into()), MAGIC, path));
@@ -116,7 +118,8 @@ fn verify_group(
         if block.is_none() || !keys.is_empty() {
             sink.report_keys(path, corrupt_error(path, offset, cause), keys)?;
         }
-        // If the stubs are damaged too, the next block cannot be found.
+        // Find the next block from this block's length, or else from the length listed in the
+        // stubs. Stop if both are damaged.
         let Some(len) = block.map(<[u8]>::len).or(listed_len) else { break };
         at = at.saturating_add(len);
     }

@@ -14,25 +14,27 @@ use crate::base::vfs::VfsFile;
 use crate::error::Result;
 use crate::mvcc::{Position, Record};
 
-/// A file is synced after this many groups. A sync of the log on the same disk then waits for at
-/// most these bytes, not for the whole file.
+/// The number of groups (about 1 MiB each) that the writer writes between two syncs. Regular syncs
+/// limit the amount of unsynced data, which can delay a sync of the log on the same disk.
 const SYNC_GROUPS: usize = 2;
 
 /// Writes records in ascending order into as many files as they need.
 ///
-/// After an error, the writer must be dropped. That removes its files, which frees their room.
+/// After an error, the writer must be dropped. Dropping it removes its files and frees their disk
+/// space.
 pub(super) struct HistoryWriter {
     dir: Arc<HistoryDir>,
     complete: Vec<Arc<HistoryFile>>,
     open: Option<UnfinishedFile>,
-    /// The blocks and the stubs of the group that is not written yet.
+    /// The two buffers of the group that is being built: `blocks` holds the whole records, and
+    /// `stubs` the same records without their values.
     blocks: Vec<u8>,
     stubs: Vec<u8>,
-    /// The last block in `blocks`, unless it is complete.
+    /// The block that is being filled at the end of `blocks`, if any.
     block: Option<UnfinishedBlock>,
 }
 
-/// The places in the buffers of a writer that are filled in when a block is complete.
+/// The offsets of the placeholders that `end_block` fills in when a block is complete.
 #[derive(Clone, Copy)]
 struct UnfinishedBlock {
     /// The offset of the block in `blocks`.
@@ -62,7 +64,8 @@ impl HistoryWriter {
         }
     }
 
-    /// Adds a record. A stub stands for a value that is lost. Returns whether it wrote a group.
+    /// Adds a record. If `record` is a stub, its value is lost and the stub is stored instead.
+    /// Returns whether the call completed a group and wrote it to the file.
     pub(super) fn push(&mut self, record: &Record) -> Result<bool> {
         let open = match &mut self.open {
             Some(open) => open,
@@ -76,7 +79,7 @@ impl HistoryWriter {
             if self.stubs.is_empty() {
                 begin_frame(&mut self.stubs);
             }
-            // Add the item for the length of the block. `end_block` fills in its value.
+            // Reserve an item in `stubs` for the block's length. `end_block` fills in the value.
             put_len(&mut self.stubs, size_of::<u32>());
             put_len(&mut self.stubs, 0);
             UnfinishedBlock { start, length_at: self.stubs.len() - size_of::<u32>() }
@@ -99,7 +102,7 @@ impl HistoryWriter {
         Ok(true)
     }
 
-    /// Makes the content of all files durable, but not their names, and returns them.
+    /// Finishes all files and returns them. Their content is durable, but their names are not yet.
     pub(super) fn finish(mut self) -> Result<Vec<Arc<HistoryFile>>> {
         self.end_block();
         self.write_group(true)?;

@@ -33,13 +33,13 @@ const SECTION_HEADER_BYTES: usize = 12;
 const TRAILER_BODY_BYTES: usize = 16;
 const TRAILER_BYTES: usize = SECTION_HEADER_BYTES + TRAILER_BODY_BYTES;
 const KIND_TRAILER: u8 = 255;
-/// A snapshot is synced each time this many bytes are written. A sync of the log on the same disk
-/// then waits for at most this many bytes, not for the whole file.
+/// The number of bytes that the writer writes between two syncs of the snapshot file. Regular syncs
+/// limit the unsynced data, which can delay a sync of the log on the same disk.
 const SYNC_BYTES: u64 = 2 << 20;
 
 /// The approximate number of bytes per read and write.
 const BUFFER_BYTES: usize = 256 << 10;
-/// The maximum length of a section and of the header, which limits what a reader allocates.
+/// The maximum length of a section and of the header. This limit bounds what a reader allocates.
 pub const MAX_SECTION_BYTES: usize = 64 << 20;
 
 /// The header of a snapshot: the cluster and the position that the state belongs to.
@@ -159,17 +159,17 @@ fn put_section(out: &mut BytesMut, crc: u32, kind: u8, bytes: &[u8]) -> u32 {
     crc
 }
 
-/// An iterator over the sections of a snapshot, which checks everything that it reads.
+/// An iterator over the sections of a snapshot. It checks everything that it reads.
 ///
 /// Each section is checked before it is returned. At the end, the iterator checks the number of
-/// sections, the hash, and that nothing follows the trailer.
+/// sections and the hash. It also checks that nothing follows the trailer.
 pub struct SnapshotReader {
     file: Box<dyn VfsFile>,
     path: PathBuf,
     size: u64,
     /// The offset of the next read from the file.
     next: u64,
-    /// The bytes before `next` that are not decoded yet.
+    /// Bytes that were read from the file but are not decoded yet. They end at the offset `next`.
     buf: BytesMut,
     crc: u32,
     count: u64,
@@ -178,11 +178,15 @@ pub struct SnapshotReader {
     digest: Option<SnapshotDigest>,
     /// Whether an error was returned. The iterator then ends.
     failed: bool,
-    /// The number of sections with a wrong checksum. Only `find_damage` reads on after one.
+    /// The number of sections with a wrong checksum. Only `find_damage` continues reading after
+    /// such a section.
     damaged_sections: u64,
 }
 
-/// Returns whether the first bytes of a file differ too much from the magic to be mere damage.
+/// Returns whether a file is not a snapshot at all, judging by its first bytes `start`.
+///
+/// If the magic consists of zeros or has only a few wrong bytes, the file counts as a damaged
+/// snapshot instead.
 pub fn is_other_kind(start: &[u8]) -> bool {
     let differing = start.iter().zip(MAGIC).filter(|(found, magic)| *found != magic).count();
     differing > MAGIC.len() / 2 && start.iter().any(|byte| *byte != 0)
@@ -267,7 +271,7 @@ impl SnapshotReader {
 
     /// Checks all remaining sections, and reports the first error of each damaged place.
     ///
-    /// It continues after a wrong checksum, unless the next section cannot be found.
+    /// The check continues after a wrong checksum, unless the next section cannot be found.
     pub fn find_damage(mut self, report: &mut dyn FnMut(Error) -> Result<()>) -> Result<()> {
         let mut follows_damage = false;
         loop {
@@ -280,7 +284,8 @@ impl SnapshotReader {
                         report(error)?;
                     }
                     follows_damage = true;
-                    // Only after a wrong checksum is the start of the next section known.
+                    // Stop unless the error was a wrong checksum. After any other error, the start
+                    // of the next section is unknown.
                     if self.damaged_sections == damaged_sections {
                         return Ok(());
                     }
@@ -336,7 +341,7 @@ impl SnapshotReader {
         Ok(())
     }
 
-    /// Returns the offset of the next byte to use.
+    /// Returns the file offset of the next byte to decode.
     fn offset(&self) -> u64 {
         self.next - self.buf.len() as u64
     }

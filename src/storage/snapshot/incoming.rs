@@ -10,7 +10,8 @@ use crate::base::ids::{Index, Term};
 use crate::base::vfs::{OpenMode, VfsFile};
 use crate::error::{Error, Result};
 
-/// The file to receive, as the sender announced it. `finish` checks the content against this.
+/// Identifies the file to receive, as the sender announced it. `finish` checks the received content
+/// against these values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotFileId {
     pub index: Index,
@@ -34,7 +35,7 @@ pub(super) struct PartialSnapshot {
 
 /// A snapshot that is being received.
 ///
-/// If this is dropped before the transfer is complete, the next transfer of the same snapshot
+/// If this value is dropped before the transfer is complete, the next transfer of the same snapshot
 /// continues with the same file.
 pub struct IncomingSnapshot {
     inner: Arc<SnapshotDir>,
@@ -44,7 +45,7 @@ pub struct IncomingSnapshot {
     received_bytes: u64,
     /// The header of the file, after `finish` has checked the content.
     verified_header: Option<SnapshotHeader>,
-    /// The size and hash of the file that has replaced the received one, if any.
+    /// The size and hash of the file that `replace` wrote in place of the received file, if any.
     replacement: Option<SnapshotDigest>,
     /// Whether the file was adopted or removed. A later transfer then cannot continue it.
     is_finished: bool,
@@ -127,9 +128,11 @@ impl IncomingSnapshot {
         }
     }
 
-    /// Replaces the checked file by one with the same header and other sections.
+    /// Replaces the received file with a new file that has the same header, but the given
+    /// `sections`.
     ///
-    /// A received snapshot lists the history files of its sender, but this member has its own.
+    /// This is needed because a received snapshot lists the sender's history files, while this
+    /// member must list its own. Call `finish` first.
     pub fn replace(
         &mut self,
         sections: impl Iterator<Item = Result<Section>>,
@@ -140,7 +143,7 @@ impl IncomingSnapshot {
         let new = vfs.open(&path, OpenMode::Create).map_err(io_context("create", &path))?;
         let written = file::write(&*new, &path, &header, sections);
         drop(new);
-        // If a removal fails, the next open removes the file.
+        // Ignore failed removals here and below: the next open removes leftover files.
         if written.is_err() {
             let _ = vfs.remove(&path);
         }
@@ -151,7 +154,7 @@ impl IncomingSnapshot {
         Ok(SnapshotInfo::new(header, digest))
     }
 
-    /// Opens the file for one operation. It must not be open when `adopt` renames it.
+    /// Opens the file for one operation. The file must not be open when `adopt` renames it.
     fn open(&self, mode: OpenMode) -> Result<Box<dyn VfsFile>> {
         self.inner.vfs.open(&self.path, mode).map_err(io_context("open", &self.path))
     }
@@ -208,7 +211,7 @@ impl IncomingSnapshot {
 
     fn remove(&mut self) {
         self.is_finished = true;
-        // If the removal fails, the next open removes the file.
+        // Ignore a failure: the next open removes the file.
         let _ = self.inner.vfs.remove(&self.path);
     }
 }
@@ -219,7 +222,7 @@ impl Drop for IncomingSnapshot {
             return;
         }
         if self.replacement.is_some() {
-            // The file is no longer the received one, so no transfer can continue it.
+            // `replace` has swapped the received file for another, so no transfer can continue it.
             self.remove();
             return;
         }
@@ -227,8 +230,8 @@ impl Drop for IncomingSnapshot {
         let partial = PartialSnapshot { id: self.id, path, received_bytes: self.received_bytes };
         let replaced = self.inner.state.lock().partial.replace(partial);
         if let Some(replaced) = replaced {
-            // Another transfer ran at the same time, and is incomplete too. Only one of them can be
-            // continued later, so remove the file of the other one.
+            // A concurrent transfer has also left an incomplete file. Only one such file is
+            // remembered, so remove the other transfer's file.
             let _ = self.inner.vfs.remove(&replaced.path);
         }
     }

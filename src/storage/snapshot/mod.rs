@@ -97,20 +97,23 @@ struct SnapshotDirState {
     /// The last received snapshot, if its installation may be incomplete. It does not count towards
     /// `max_snapshots`.
     adopted: Option<LogPosition>,
-    /// The snapshots of which parts were sent since the last snapshot was written. They do not
-    /// count either, because a transfer can take longer than the time between two snapshots.
+    /// The snapshots that this node has read for a transfer to another member since it last wrote a
+    /// snapshot. They do not count towards `max_snapshots`, because a transfer can take longer than
+    /// the time between two snapshots.
     sent: VecSet<LogPosition>,
-    /// The value that `sent` had when the last snapshot was written.
+    /// The previous value of `sent`, saved when the last snapshot was written. Transfers of these
+    /// snapshots may still be running.
     sent_before: VecSet<LogPosition>,
-    /// An incomplete received file that no [`IncomingSnapshot`] has open.
+    /// The file of an interrupted transfer, if no [`IncomingSnapshot`] has it open. A later
+    /// transfer can continue it.
     partial: Option<incoming::PartialSnapshot>,
-    /// The number of damaged snapshots that the open has found.
+    /// The number of damaged snapshots that were found when the directory was opened.
     broken: u64,
     /// A counter that makes the names of temporary files unique.
     temp_counter: u64,
 }
 
-/// Whether a log can start after a snapshot.
+/// Whether the log continues from a snapshot, so that recovery can use the two together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SnapshotMatch {
     Usable,
@@ -130,12 +133,12 @@ impl SnapshotStore {
         Self { inner: Arc::new(SnapshotDir { vfs, dir, max_snapshots, state }), history }
     }
 
-    /// Forgets all snapshots, and from now on accepts only those of `cluster`.
+    /// Forgets all snapshots, and from now on accepts only snapshots of `cluster`.
     pub(super) fn reset(&self, cluster: ClusterId) {
         *self.inner.state.lock() = SnapshotDirState { cluster, ..SnapshotDirState::default() };
     }
 
-    /// Returns the positions of all snapshot files, which may be damaged, oldest first.
+    /// Returns the positions of all snapshot files, oldest first. The files may be damaged.
     pub(super) fn file_keys(&self) -> Result<Vec<LogPosition>> {
         let names = list(&*self.inner.vfs, &self.inner.dir)?;
         Ok(names.iter().filter_map(|name| parse_name(name)).collect())
@@ -149,7 +152,7 @@ impl SnapshotStore {
         self.inner.path(key)
     }
 
-    /// Checks the whole content of the newest snapshot file on the device.
+    /// Checks the whole newest snapshot file, reading it from the device instead of the page cache.
     pub(super) fn verify_newest(&self) -> Result<()> {
         let newest = self.inner.state.lock().infos.keys().next_back().copied();
         let Some(key) = newest else { return Ok(()) };
@@ -167,7 +170,7 @@ impl SnapshotStore {
         self.inner.prune_to(max, &sent);
     }
 
-    /// Removes all older snapshots, except those whose transfer may still be running.
+    /// Removes all snapshots except the newest, and except those that may still be in transfer.
     pub fn prune_older(&self) {
         let state = self.inner.state.lock();
         let sent = state.sent.iter().chain(state.sent_before.iter()).copied().collect();
@@ -197,7 +200,7 @@ impl SnapshotStore {
         Ok(Some(SnapshotInfo::new(header, sections.verify()?)))
     }
 
-    /// Checks the directory and returns the newest intact snapshot that the log can start after.
+    /// Checks the directory, and returns the newest intact snapshot from which the log continues.
     ///
     /// It calls `restore` for each candidate, the newest first, until one is intact.
     ///
@@ -277,7 +280,8 @@ impl SnapshotStore {
         let path = inner.path(key);
         let written = write(&*inner.vfs, &temp, &path, header, sections);
         if written.is_err() && !inner.state.lock().infos.contains_key(&key) {
-            // The name may exist without being durable. Nothing else would remove that file.
+            // The write may have failed after the rename, leaving the file under its final name.
+            // Remove the file here, because nothing else would.
             let _ = inner.vfs.remove(&path);
         }
         let info = written?;
@@ -285,15 +289,16 @@ impl SnapshotStore {
         {
             let mut state = inner.state.lock();
             state.infos.insert(key, info.clone());
-            // A node writes its own snapshot at `key` only after it has installed all received
-            // snapshots up to `key`.
+            // Clear `adopted` if it is at or before `key`. That installation is complete, because a
+            // node writes its own snapshot only after it has installed all earlier received
+            // snapshots.
             state.adopted = state.adopted.filter(|adopted| *adopted > key);
         }
         inner.prune();
         Ok(info)
     }
 
-    /// Returns the number of damaged snapshots that the open has renamed.
+    /// Returns how many damaged snapshots were renamed when the directory was opened.
     pub fn broken_count(&self) -> u64 {
         self.inner.state.lock().broken
     }
@@ -372,7 +377,8 @@ impl SnapshotStore {
 
 impl SnapshotDir {
     fn path(&self, key: LogPosition) -> PathBuf {
-        // `etcdctl backup` renames each `snap/*.snap` that it cannot read, so the suffix differs.
+        // The suffix is not `.snap`, because `etcdctl backup` renames every `snap/*.snap` file that
+        // it cannot read.
         self.dir.join(format!("{:016x}-{:016x}.snapshot", key.index.get(), key.term.get()))
     }
 
@@ -435,7 +441,8 @@ impl SnapshotDir {
                 let Some(oldest) = oldest.filter(|_| count > max) else { return };
                 (oldest, state.infos.remove(&oldest).expect("the key is from this map"))
             };
-            // A concurrent `read_at` of this snapshot may return fewer bytes. Later calls fail.
+            // Removing the file can race with a `read_at` of this snapshot, which may then return
+            // fewer bytes. Later `read_at` calls fail.
             let path = self.path(key);
             match self.vfs.discard(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -465,7 +472,7 @@ fn write(
         Ok(digest)
     });
     if written.is_err() {
-        // If the removal fails, the next open or the next `save` removes the file.
+        // Ignore a failure: the next open or the next `save` removes the temporary file.
         let _ = vfs.remove(temp);
     }
     let SnapshotDigest { file_bytes, hash } = written?;
@@ -484,7 +491,7 @@ pub fn save(
     header: &SnapshotHeader,
     sections: impl Iterator<Item = Result<Section>>,
 ) -> Result<SnapshotInfo> {
-    // A crash may have left a temporary file.
+    // Remove the temporary file that a crash may have left.
     match vfs.remove(temp) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(io_error("remove", temp, error))

@@ -39,7 +39,7 @@ impl fmt::Display for Damage {
     }
 }
 
-/// The cause of an error about a known place in a file.
+/// An error cause that identifies the damaged file and the offset in it.
 #[derive(Debug, thiserror::Error)]
 #[error("{cause}")]
 pub(in crate::storage) struct DamagedBytes {
@@ -80,7 +80,7 @@ impl DamageSink<'_> {
         Ok(())
     }
 
-    /// Reads a part of a file. Returns `None` after it has reported that the part is unreadable.
+    /// Reads a part of a file. If that part is damaged, this reports the damage and returns `None`.
     pub(in crate::storage) fn read(
         &mut self,
         file: &dyn VfsFile,
@@ -99,7 +99,8 @@ impl DamageSink<'_> {
     }
 }
 
-/// Returns whether an error concerns the files, and not the process that reads them.
+/// Returns whether `error` indicates damaged files, rather than a problem of the reading process,
+/// such as missing permissions or exhausted resources.
 pub fn is_damage(error: &Error) -> bool {
     let is_denied = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
     let is_own_fault = error.is_exhausted() || error.find_cause().is_some_and(is_denied);

@@ -1,12 +1,14 @@
-//! Reads the files of a stopped member with the code of recovery, but changes none of them.
+//! Reads a stopped member's files with the same code that recovery uses, but changes none of them.
 //!
-//! All access goes through a [`ReadOnlyVfs`]. Recovery rejects a damaged log. This module instead
-//! divides it into *runs*: each run is a log that ends at a damaged place, and the next one begins
-//! after the last damage in that segment, or with the next segment. An intact log has one run.
+//! All access goes through a [`ReadOnlyVfs`]. Recovery rejects a damaged log, whereas this module
+//! divides it into *runs*, which are stretches without damage. A run ends at a damaged place. The
+//! next run begins after the last damage in the same segment, or else at the next segment. An
+//! intact log has one run.
 //!
-//! With one parser for each file, inspection and a node agree on what is damaged. Opening a node on
-//! a copy instead would need room for the copy, would repair what the operator wants to see, and
-//! would stop at the first damage.
+//! Because inspection and a node share their parsers, they agree on what is damaged. The
+//! alternative is to open a node on a copy of the files. But that would need disk space for the
+//! copy, would repair the damage that the operator wants to see, and would stop at the first
+//! damage.
 
 mod damage;
 mod view;
@@ -39,12 +41,13 @@ pub struct StoppedDirs {
     pub vfs: Arc<ReadOnlyVfs>,
     pub data_dir: PathBuf,
     pub wal_dir: PathBuf,
-    /// The owner from the identity file, or else from the first intact header of a segment.
+    /// The member that owns the directories. It comes from the identity file, or else from the
+    /// first intact segment header.
     pub owner: Option<Identity>,
     pub name: Option<String>,
     pub cluster: ClusterId,
     pub marks: HealingMarks,
-    /// The clusters that have files that were set aside.
+    /// The ids of the clusters whose files were set aside in these directories.
     pub aside_clusters: Vec<ClusterId>,
     pub snapshots: SnapshotStore,
     identity_error: Option<Error>,
@@ -53,7 +56,7 @@ pub struct StoppedDirs {
 
 /// A part of the log without damage.
 pub struct LogRun {
-    /// The log from the beginning of this run.
+    /// Where this run begins, so that it can be read again.
     start: UnreadLog,
     /// The terms and the hard state of the run. It contains no entries.
     log: RecoveredLog,
@@ -68,7 +71,8 @@ pub struct StoredFileSizes {
 }
 
 impl StoppedDirs {
-    /// Locks the directories, and finds their owner. `aside` selects files that were set aside.
+    /// Locks the directories, and finds their owner. If `aside` names a cluster, this reads that
+    /// cluster's set-aside files instead of the current files.
     pub fn open(
         mut vfs: ReadOnlyVfs,
         data_dir: PathBuf,
@@ -157,8 +161,9 @@ impl StoppedDirs {
             let all = Index::new(u64::MAX);
             let (log, error) = wal::recover_prefix(vfs, dir, &owner, &mut unread, all, &mut drop);
             let opened = start.segments.len() - unread.segments.len();
-            // A segment has only one tail, so do not search the segment again if this run began at
-            // its tail.
+            // After damage, look for intact records at the end of the damaged segment (its tail).
+            // Skip the search if this run began at the tail of the same segment, because a segment
+            // has only one tail.
             let may_have_tail = error.is_some() && (opened > 1 || start.tail.is_none());
             let last = start.segments[opened - 1];
             if let Some(log) = log {
@@ -175,7 +180,8 @@ impl StoppedDirs {
         Ok(runs)
     }
 
-    /// Passes on the committed entries of a run after `covered`, and returns its other entries.
+    /// Calls `pass_on` with the run's committed entries after `covered`. Returns the remaining
+    /// entries, which are not known to be committed.
     pub fn read_run(
         &self,
         run: &LogRun,
@@ -238,7 +244,8 @@ impl StoppedDirs {
             let checked = checked.and_then(|()| {
                 let (_, mut sections) = self.open_snapshot(key)?;
                 let added = listed.add(&mut sections);
-                // The damage of the snapshot is already reported. Its list may still be readable.
+                // If the snapshot is damaged, ignore an error from reading its list of history
+                // files: the damage was already reported above.
                 if is_intact { added } else { Ok(()) }
             });
             if let Err(error) = checked {
@@ -254,7 +261,8 @@ impl StoppedDirs {
         Ok(unlisted.map(|name| self.vfs.real_path(&dir.join(name))).collect())
     }
 
-    /// Reports a log that looks intact, but lacks the entry of the newest snapshot.
+    /// Reports damage if the log looks intact, but lacks the entry at which the newest snapshot was
+    /// taken.
     pub fn check_log_end(&self, run: &LogRun, sink: &mut DamageSink<'_>) -> Result<()> {
         let is_lacking = |key: &_| match_snapshot(&run.log, *key) == SnapshotMatch::NotInLog;
         let Some(key) = self.snapshots.file_keys()?.pop().filter(is_lacking) else { return Ok(()) };
@@ -321,11 +329,12 @@ pub fn file_bytes(vfs: &dyn Vfs, path: &Path) -> Result<u64> {
     vfs.open(path, OpenMode::Read).and_then(|file| file.size()).map_err(io_context("open", path))
 }
 
-/// Fails if a file does not begin like a backup. It accepts zeros and a few changed bytes.
+/// Fails if a file does not begin like a backup. A header that is zeroed or has a few changed bytes
+/// passes, because the file may be a damaged backup.
 pub fn check_is_backup(vfs: &dyn Vfs, path: &Path) -> Result<()> {
     let file = vfs.open(path, OpenMode::Read).map_err(io_context("open", path))?;
     let mut start = [0; SECTOR_BYTES];
-    // Ignore an error of the disk here. The call that reads the backup reports it.
+    // Ignore a disk error here. The later call that reads the backup reports it.
     let read = file.read_at(0, &mut start).unwrap_or(0);
     if snapshot::is_other_kind(&start[..read]) {
         let text = format!("{} is not a backup of quorate, or has lost its header", path.display());
@@ -334,7 +343,8 @@ pub fn check_is_backup(vfs: &dyn Vfs, path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Takes a shared lock. A copy of a directory may lack the file, and then no node has it open.
+/// Takes a shared lock on `dir`. Returns `None` if the lock file is missing, as it may be in a
+/// copied directory. No node can have such a directory open.
 fn lock_shared(vfs: &dyn Vfs, dir: &Path) -> Result<Option<VfsLock>> {
     let path = dir.join(lock::LOCK_FILE);
     match vfs.lock_shared(&path) {

@@ -14,10 +14,11 @@ pub type ReadCounter = Arc<dyn Fn(usize) + Send + Sync>;
 pub struct ReadOnlyVfs {
     pub(super) inner: Arc<dyn Vfs>,
     on_read: ReadCounter,
-    /// If set, the view has the files with this suffix, under their original names.
+    /// The suffix of files that were set aside. If it is set, the view shows only the files with
+    /// this suffix, under their original names.
     pub(super) aside_suffix: Option<String>,
-    /// Whether the view also has the files without the suffix, because the renaming was
-    /// interrupted.
+    /// Whether setting the files aside was interrupted. The view then also shows the files that do
+    /// not have the suffix yet.
     pub(super) is_partly_renamed: bool,
 }
 
@@ -26,7 +27,7 @@ impl ReadOnlyVfs {
         Self { inner, on_read, aside_suffix: None, is_partly_renamed: false }
     }
 
-    /// Returns the path of a file in the file system.
+    /// Maps a path in this view to the file's path in the underlying file system.
     pub(super) fn real_path(&self, path: &Path) -> PathBuf {
         let Some(suffix) = &self.aside_suffix else { return path.to_owned() };
         let mut aside = path.as_os_str().to_owned();

@@ -28,8 +28,8 @@
 //!   was durable. Recovery fails.
 //!
 //! Recovered records may be only in the page cache of the operating system. If an earlier sync
-//! failed, a new sync makes them durable only if they are written again. Before it uses the log,
-//! every open therefore writes the records of the last batch again, unless a sector proves that
+//! failed, a new sync makes them durable only if they are written again. Before it uses the log, a
+//! node therefore writes the last batch's records again at every open, unless a sector proves that
 //! they are durable.
 //!
 //! # Rotation
@@ -60,9 +60,9 @@
 //! # Full disks
 //!
 //! A write to the log must not fail because the disk is full. Therefore `prepare` extends the
-//! segment with zeros before a batch is written, and keeps a reserve after it. `prepare` also
-//! returns how much room there is, so that the node stops accepting entries before it needs the
-//! reserve.
+//! segment with zeros before a batch is written, and keeps a reserve of free space after the batch.
+//! `prepare` also returns how much room there is, so that the node stops accepting entries before
+//! it needs the reserve.
 //!
 //! # Scope
 //!
@@ -98,7 +98,7 @@ pub(super) use verify::{find_owner, verify_sectors};
 /// The maximum number of released segment files that are kept for reuse.
 pub(super) const MAX_SPARES: usize = 2;
 
-/// The size at which a segment is full on a disk with little space.
+/// The size at which a segment counts as full while the disk is low on space.
 const LOW_SPACE_SEGMENT_BYTES: u64 = 4 << 20;
 
 /// The log start, the hard state and the last entry of a log.
@@ -141,8 +141,8 @@ pub struct Wal {
     /// All earlier segments, oldest first. They are durable and end with a seal record.
     sealed: VecDeque<ClosedSegment>,
     current: Segment,
-    /// The next segment, from its creation until the log continues in it. In the meantime, no
-    /// records are written.
+    /// The next segment, if a rotation has created it but not yet switched to it. While this is
+    /// `Some`, no records are written.
     next: Option<ClosedSegment>,
     /// Whether a file was created, renamed or removed, and the directory is not synced yet.
     has_unsynced_names: bool,
@@ -316,7 +316,8 @@ impl Wal {
     /// Releases the oldest segments that contain only entries up to `upto`.
     ///
     /// A durable snapshot must cover these entries. The current segment is never released. If the
-    /// disk is full or no file descriptor is free, the next call releases the rest.
+    /// disk is full or no file descriptor is free, this call stops early, and the next call
+    /// releases the rest.
     pub fn release(&mut self, upto: Index) -> Result<()> {
         self.run_unless_failed(|wal| {
             // `sync_names` makes each removal durable before the next one. Otherwise, a crash could
@@ -335,7 +336,8 @@ impl Wal {
         })
     }
 
-    /// Returns the free space of the disk. Below `ample_bytes`, the log keeps no spare files.
+    /// Returns the disk's free space in bytes. If it is below `ample_bytes`, the log saves space:
+    /// it uses short segments and keeps no spare files.
     pub fn measure_space(&mut self, ample_bytes: u64) -> u64 {
         let free = free_bytes(&*self.config.vfs, &self.config.dir);
         self.is_low_on_space = free < ample_bytes;
@@ -380,10 +382,10 @@ impl Wal {
         Ok(!self.has_unsynced_names)
     }
 
-    /// Continues in a new segment if the current one is full and all its records are durable.
+    /// Switches to a new segment if the current segment is full and all its records are durable.
     ///
-    /// Returns `false` if no record can be written, because the rotation is not complete. If there
-    /// is no room for the next segment, the log continues in the current one.
+    /// Returns `false` if the rotation is not complete. No record can be written in that case. If
+    /// there is no room for the next segment, the log continues in the current one.
     fn rotate_if_full(&mut self) -> Result<bool> {
         if self.next.is_none() {
             let max_bytes = if self.is_low_on_space { LOW_SPACE_SEGMENT_BYTES } else { u64::MAX };
@@ -420,7 +422,8 @@ impl Wal {
         self.current.position() == self.current.synced_end()
     }
 
-    /// Returns an error if a rotation is not complete: the caller ignored a [`LogRoom::None`].
+    /// Fails if a rotation is still incomplete, which means that the caller ignored a
+    /// [`LogRoom::None`] from `prepare`.
     fn check_prepared(&self) -> Result<()> {
         match &self.next {
             Some(next) => Err(misuse_error(format!("{} is not ready", next.path.display()))),
@@ -462,7 +465,7 @@ fn sync_dir(config: &WalConfig) -> Result<()> {
     config.vfs.sync_dir(&config.dir).map_err(io_context("sync", &config.dir))
 }
 
-/// Returns the error for an invalid call, after which the node must stop.
+/// Returns the error for an invalid call. The node must stop after this error.
 fn misuse_error(what: impl Display) -> Error {
     Error::new(ErrorKind::Halted, format!("invalid write to the log: {what}"))
 }

@@ -23,7 +23,8 @@ pub(super) const RECORD_HEADER_BYTES: usize = 28;
 const COVERED_BYTES: usize = 24;
 pub(super) const ALIGN_BYTES: usize = 8;
 
-/// After the last record, sectors are filled with zeros. They look like a header with this kind.
+/// The kind that marks the end of the records. It is 0, because the zeros that fill a sector after
+/// the last record read as a header of this kind.
 const KIND_END: u8 = 0;
 const KIND_ENTRY: u8 = 1;
 const KIND_CONF_ENTRY: u8 = 2;
@@ -143,9 +144,9 @@ pub(super) fn peek(bytes: &[u8]) -> Option<(usize, u32)> {
     Some((length, u32::from_le_bytes([a, b, c, d])))
 }
 
-/// Decodes a record, and returns it with its checksum. `chain` is the checksum of the previous one.
+/// Decodes a record, and returns it with its checksum. `chain` is the previous record's checksum.
 ///
-/// Returns `None` if the record is damaged or does not follow the previous one.
+/// Returns `None` if the record is damaged or does not follow the record with the checksum `chain`.
 pub(super) fn decode(record: Bytes, chain: u32) -> Result<Option<(WalRecord, u32)>, Malformed> {
     let covered = record.get(..COVERED_BYTES).map(|covered| checksum(chain, covered));
     let mut reader = ByteReader::new(record);

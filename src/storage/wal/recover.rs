@@ -1,7 +1,8 @@
 //! Reads all segments of a directory into one log. Recovery changes no file.
 //!
-//! Committed entries are passed on while later ones are read, so the memory that recovery needs
-//! does not depend on the length of the log. Entries that a snapshot covers are only checked.
+//! Recovery hands committed entries to a callback while it still reads later entries, so its memory
+//! use does not depend on the length of the log. Entries that a snapshot covers are checked, but
+//! not handed on.
 //!
 //! Recovery accepts the segments only if these rules hold:
 //!
@@ -37,24 +38,27 @@ use crate::error::{Error, Result};
 pub(in crate::storage) struct RecoveredLog {
     pub(super) log_start: LogStart,
     pub(in crate::storage) terms: EntryTerms,
-    /// The entries after the committed ones that were passed on, without a gap.
+    /// The remaining entries, without a gap. They exclude the committed entries that recovery has
+    /// handed to its `pass_on` callback.
     pub(in crate::storage) entries: Vec<Entry>,
     pub(in crate::storage) hard_state: HardState,
     /// The segments before `last_segment`, oldest first. All of them end with a seal.
     pub(super) sealed: Vec<ClosedSegment>,
-    /// The last segment with records after its preamble. It may already be sealed if an empty
-    /// segment follows it.
+    /// The last non-empty segment. It may already be sealed if an empty segment follows it. A
+    /// segment is empty if it has only its preamble (the log start and the hard state).
     pub(super) last_segment: Option<ScannedSegment>,
     /// The number of the next segment to create. If a file with this number exists, it contains no
     /// records after its preamble, and is replaced.
     pub(super) next_sequence: u64,
-    /// The checksum of the last record before the seal in the segment before `next_sequence`.
+    /// The checksum from which the next segment continues: that of `last_segment`'s last record,
+    /// not counting the seal.
     pub(super) previous_chain: u32,
     pub(in crate::storage) truncated: Option<TruncatedTail>,
 }
 
 impl RecoveredLog {
-    /// Returns the log start if it is genesis, the initial state. The log then needs no snapshot.
+    /// Returns the log start if the log begins at genesis (the initial state). Such a log needs no
+    /// snapshot.
     pub(in crate::storage) fn genesis(&self) -> Option<&SnapshotMetadata> {
         let metadata = &self.log_start.metadata;
         (self.log_start.is_genesis && self.terms.floor().index == metadata.index)
@@ -63,9 +67,9 @@ impl RecoveredLog {
 
     /// Makes the recovered log durable. The caller must not rely on the log before this returns.
     ///
-    /// Only the last segment with records after its preamble can contain data that is not durable.
-    /// Such records are written only after the previous segment has a durable seal, and the
-    /// preamble is durable before the segment gets its name.
+    /// Only `last_segment` can contain data that is not durable. Earlier segments were sealed
+    /// durably before `last_segment` received new records. If an empty segment follows, it has only
+    /// its preamble. That preamble was durable before the empty segment got its name.
     pub(in crate::storage) fn make_durable(&self, vfs: &dyn Vfs) -> Result<()> {
         match &self.last_segment {
             Some(last) => last.make_durable(vfs),
@@ -115,8 +119,9 @@ pub(in crate::storage) fn recover(
 
 /// Like [`recover`], but reads only `unread`, and keeps the records before the first error.
 ///
-/// Returns the log, unless it has no start, and the error. The segments after the error stay in
-/// `unread`. After an error, nothing may be appended to the log.
+/// Returns the log that was read, or `None` if no log start record was found, together with the
+/// first error, if any. The segments after the error stay in `unread`. After an error, nothing may
+/// be appended to the log.
 pub(in crate::storage) fn recover_prefix(
     vfs: &dyn Vfs,
     dir: &Path,
@@ -144,7 +149,8 @@ fn read_segments(
     pass_on: &mut dyn FnMut(Vec<Entry>),
 ) -> Result<Vec<ScannedSegment>> {
     let mut segments: Vec<ScannedSegment> = Vec::new();
-    // The tail belongs to the first segment, even if that segment cannot be opened.
+    // Take the tail now: it applies only to the first segment, and must not stay in `unread` if
+    // that segment cannot be opened.
     let mut tail = unread.tail.take();
     while let Some(&sequence) = unread.segments.front() {
         let path = dir.join(segment::file_name(sequence));
@@ -216,7 +222,7 @@ fn check_sequence(dir: &Path, previous: &ScannedSegment, sequence: u64) -> Resul
 /// The number of records in the preamble of a segment: the log start and the hard state.
 const PREAMBLE_RECORDS: u64 = 2;
 
-/// The approximate size of the entries that are passed on together, in bytes.
+/// The approximate size in bytes of each batch of entries that `pass_on` receives.
 const PASSED_BYTES: usize = 1 << 20;
 
 /// The log that results from the records read so far.
@@ -234,9 +240,10 @@ struct LogBuilder {
     hard_state: HardState,
     /// A snapshot covers all entries up to this index, so they are not kept.
     covered: Index,
-    /// The last entry that was passed on, or `covered`.
+    /// The index of the last entry that was handed to `pass_on`; initially `covered`.
     passed: Index,
-    /// Whether the log start and the hard state can be outdated, because reading began at a tail.
+    /// Whether reading began in the middle of a damaged segment, and so skipped its preamble. The
+    /// log start and the hard state may then be outdated.
     lacks_preamble: bool,
 }
 
@@ -248,9 +255,11 @@ impl LogBuilder {
         self.add_record(WalRecord::LogStart(unknown), floor)
     }
 
-    /// Adopts the log start or the hard state from the first preamble after a tail.
+    /// Adopts the log start or the hard state from a preamble `record`, without checking it.
     ///
-    /// The records before the tail are lost, so there is nothing to compare this preamble with.
+    /// This is used when reading starts in the middle of a damaged segment, for the first preamble
+    /// that follows. The earlier records are lost, so there is nothing to compare the preamble
+    /// with.
     fn adopt_preamble(&mut self, record: &WalRecord) {
         match record {
             WalRecord::LogStart(log_start) => self.log_start = Some(log_start.clone()),
@@ -262,7 +271,8 @@ impl LogBuilder {
         }
     }
 
-    /// Returns whether there are enough entries, and at least half of them are committed.
+    /// Returns whether the entries take at least `PASSED_BYTES` and at least half of them are
+    /// committed.
     fn has_many_committed(&self) -> bool {
         let middle = self.entries.get(self.entries.len() / 2);
         self.entry_bytes >= PASSED_BYTES
@@ -271,7 +281,7 @@ impl LogBuilder {
 
     /// Removes and returns the entries that are known to be committed.
     ///
-    /// They are never replaced, so this need not wait for the end of the log.
+    /// Committed entries are never replaced, so they can be taken before the whole log is read.
     fn take_committed(&mut self) -> Vec<Entry> {
         let commit = self.hard_state.commit;
         let count = self.entries.partition_point(|entry| entry.index <= commit);
@@ -294,7 +304,8 @@ impl LogBuilder {
         HardState { term, vote: NodeId::default(), ..self.hard_state }
     }
 
-    /// Checks that a segment continues the previous one, whose records were all added.
+    /// Checks that the segment with `header` continues `previous`. All records of `previous` must
+    /// already have been added.
     fn check_link(&self, previous: &ScannedSegment, header: &SegmentHeader) -> Result<(), String> {
         if header.previous_chain != previous.chain_before_seal {
             return Err("the segment does not continue the previous one".to_owned());
@@ -390,17 +401,18 @@ impl LogBuilder {
         self.entries.truncate(self.entries.partition_point(|entry| entry.index < index));
     }
 
-    /// Removes all entries. The next one follows `floor`.
+    /// Removes all entries. The next entry to be added must follow `floor`.
     fn restart(&mut self, floor: LogPosition) {
         self.terms = EntryTerms::new(floor);
         self.entries.clear();
     }
 
-    /// Lowers `floor`, the position before the first entry, unless it is already before `index`.
+    /// Lowers `floor` so that it is before `index`, unless it already is. `floor` is the position
+    /// before the first entry.
     ///
-    /// This is necessary if the oldest remaining segment replaces entries of a released segment.
-    /// The term of the new floor is unknown, but not needed: segments are released only if a
-    /// snapshot at or after the old floor exists.
+    /// The floor must be lowered if the oldest remaining segment replaces entries of a released
+    /// segment. The term of the new floor is unknown. That term is not needed, because segments are
+    /// released only if a snapshot covers the old floor.
     fn lower_floor(&mut self, index: Index) {
         let Some(log_start) = &self.log_start else { return };
         let start = log_start.metadata.position();
@@ -419,7 +431,8 @@ impl LogBuilder {
         let log_start = self.log_start.ok_or_else(|| {
             Error::corrupt(format!("the log in {} has no log start record", dir.display()))
         })?;
-        // An empty segment has no records after its preamble. The next segment replaces it.
+        // Set the last segment aside if it is empty, that is, has only its preamble. The next
+        // segment to be created replaces it.
         let empty = segments.pop_if(|last| last.records == PREAMBLE_RECORDS);
         let last = segments.pop();
         let next_sequence = match (&empty, &last) {
@@ -427,7 +440,7 @@ impl LogBuilder {
             (None, Some(last)) => last.segment.header.sequence + 1,
             (None, None) => 1,
         };
-        // The torn batch is in the last segment with records, or in the empty segment after it.
+        // A partly written (torn) batch can be in `last`, or in the `empty` segment after it.
         let truncated =
             [&last, &empty].into_iter().flatten().find_map(|scanned| scanned.truncated.clone());
         Ok(RecoveredLog {

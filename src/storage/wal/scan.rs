@@ -35,9 +35,11 @@ const WINDOW_BYTES: usize = 256 << 10;
 /// The reason why no further complete record can be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StopReason {
-    /// Zeros follow in a valid sector: the log ends, or a later write of the sector was lost.
+    /// A valid sector has zeros where the next record would begin. Either the log ends here, or a
+    /// later write of that sector was lost.
     Zeros,
-    /// A checksum is wrong although the sectors are valid: they come from different writes.
+    /// A record's checksum is wrong although its sectors are valid. This means that the sectors
+    /// come from different writes.
     BrokenChain,
     /// A sector is not valid.
     InvalidSector(SectorStatus),
@@ -73,15 +75,17 @@ pub(super) struct ScannedSegment {
     /// The number of records, including the seal.
     pub(super) records: u64,
     pub(super) is_sealed: bool,
-    /// The checksum of the last record before the seal. The next segment contains a copy of it.
+    /// The checksum of the last record before the seal. The next segment's header repeats this
+    /// checksum.
     pub(super) chain_before_seal: u32,
-    /// Where the log was truncated, if the last batch is torn.
+    /// Where the log was truncated, if the last batch was only partly written (torn).
     pub(super) truncated: Option<TruncatedTail>,
-    /// The last sectors with records, except those that a later sector proves durable.
+    /// The bytes of the final record sectors, which are not known to be durable because no later
+    /// sector confirms them.
     ///
-    /// These sectors contain at most one batch, and may be only in the page cache. In the last of
-    /// them, zeros replace everything after the records. Otherwise, the beginning of a torn record
-    /// could remain there, and a later write could make that record valid.
+    /// These sectors contain at most one batch, and may be only in the page cache. In the last
+    /// sector, zeros replace everything after the records. Otherwise, the beginning of a torn
+    /// record could remain there, and a later write could make that record valid.
     unconfirmed: Vec<u8>,
 }
 
@@ -115,10 +119,10 @@ pub(super) struct SegmentScanner<'a> {
     path: &'a Path,
     header: SegmentHeader,
     window: Vec<u8>,
-    /// The offset of the next sector to read.
+    /// The file offset of the next sector to read.
     next_sector: u64,
-    /// The content of the sectors that were read, except the records that were returned. The data
-    /// of an entry is a slice of this buffer, not a copy.
+    /// The sector content that has been read, but not yet returned as records. An entry's data is a
+    /// slice of this buffer, not a copy.
     stream: BytesMut,
     /// The position of the next record, as the number of content bytes since the first record.
     content_position: u64,
@@ -126,12 +130,13 @@ pub(super) struct SegmentScanner<'a> {
     chain: u32,
     /// The value of `chain` before the last record.
     previous_chain: u32,
-    /// Set once no further record can be read. The later sectors are then read only for
-    /// `synced_end` and `last_valid_sector`.
+    /// Why and where the records ended, or `None` while more may follow. Once this is set, the
+    /// remaining sectors are read only to update `synced_end` and `last_valid_sector`.
     stop: Option<ScanStop>,
     highest: Index,
     is_sealed: bool,
-    /// Everything before this offset was durable when one of the valid sectors was written.
+    /// The offset up to which the segment is known to be durable. Each sector stores such an
+    /// offset, and this is the highest among the valid sectors read so far.
     synced_end: u64,
     last_valid_sector: u64,
     /// The sectors from `unconfirmed_from` on. See [`ScannedSegment::unconfirmed`].
@@ -162,7 +167,8 @@ impl<'a> SegmentScanner<'a> {
         }
     }
 
-    /// Moves to the tail of a damaged segment, and counts `records` records as read.
+    /// Skips to `tail`, the intact end of a damaged segment, and sets the record count to
+    /// `records`.
     pub(super) fn skip_to(&mut self, tail: &IntactTail, records: u64) -> Result<()> {
         self.content_position = tail.content_position;
         self.chain = tail.chain;
@@ -237,12 +243,12 @@ impl<'a> SegmentScanner<'a> {
         })
     }
 
-    /// Replaces everything after `end` in `unconfirmed` by zeros, and removes complete sectors of
-    /// zeros. Returns the content of the last sector up to `end`.
+    /// Cuts `unconfirmed` at the file offset `end`: zeroes the rest of that sector, and drops all
+    /// later sectors. Returns the last sector's content up to `end`.
     fn truncate_unconfirmed(&mut self, end: u64) -> Vec<u8> {
         let last = sector::start_of(end);
-        // The subtraction saturates, because a forged sector can claim a synced end after the end
-        // of the records.
+        // Saturate, because a forged sector can claim that more was synced than the records cover.
+        // `unconfirmed_from` can then be greater than `last`.
         let complete_bytes = usize::try_from(last.saturating_sub(self.unconfirmed_from))
             .expect("these sectors are in memory");
         let used_bytes = usize::try_from(end - last).expect("an offset within a sector");
@@ -262,7 +268,8 @@ impl<'a> SegmentScanner<'a> {
     fn find_truncation(&mut self, end: u64) -> Result<Option<TruncatedTail>> {
         let end_of_file = ScanStop { reason: StopReason::EndOfFile, sector: end };
         let ScanStop { reason: stop, sector } = self.stop.unwrap_or(end_of_file);
-        // Any later sector may prove that more was durable, so read the rest of the file.
+        // Read the rest of the file, because any later sector may prove that data after `end` was
+        // durable.
         while self.read_window()? {}
         let synced_end = self.synced_end;
         if end < synced_end {
@@ -276,7 +283,8 @@ impl<'a> SegmentScanner<'a> {
 
         let has_partial_record =
             stop == StopReason::BrokenChain || self.stream.iter().any(|&byte| byte != 0);
-        // One empty sector after the end is normal: every batch ends with one.
+        // One empty sector after `end` does not indicate a torn batch, because every batch ends
+        // with such a sector.
         if !has_partial_record
             && self.last_valid_sector <= end.next_multiple_of(SECTOR_BYTES as u64)
         {
@@ -347,8 +355,8 @@ impl<'a> SegmentScanner<'a> {
         Ok(!is_end)
     }
 
-    /// Adds the first `len` bytes of the window to `unconfirmed`, and removes all sectors that a
-    /// later one proves durable.
+    /// Appends the first `len` bytes of `window` to `unconfirmed`, and drops the sectors that
+    /// `synced_end` now proves durable.
     fn add_unconfirmed(&mut self, len: usize) {
         let durable = sector::start_of(self.synced_end) - self.unconfirmed_from;
         let durable = usize::try_from(durable).unwrap_or(usize::MAX);

@@ -9,11 +9,11 @@
 //! A [`Segment`] is open for writing, and a [`ClosedSegment`] has no open file. Some operating
 //! systems cannot rename an open file, so a segment is closed before its file gets another name.
 //!
-//! A sync should overwrite blocks that exist, so that it writes no metadata of the file system. A
-//! segment therefore reuses a spare file, or writes zeros ahead of its records. `fallocate` is no
-//! substitute, because the first write to a reserved block still changes metadata: the test disk
-//! makes 4,200 syncs a second into reserved space, and 8,000 over written blocks. Filling a whole
-//! new segment with zeros would delay every open.
+//! A sync is fastest if it overwrites existing blocks, because the file system then writes no
+//! metadata. A segment therefore reuses a spare file, or writes zeros ahead of its records.
+//! `fallocate` is no substitute, because the first write to a reserved block still changes
+//! metadata: the test disk manages 4,200 syncs a second into reserved space, and 8,000 over written
+//! blocks. Filling a whole new segment with zeros would delay every open.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -43,22 +43,25 @@ pub(super) struct SegmentHeader {
     pub(super) owner: Identity,
     /// The number of the segment. Consecutive segments have consecutive numbers.
     pub(super) sequence: u64,
-    /// The index and term of the last entry before the segment. The first entry of the segment
-    /// follows that entry, or replaces it or an earlier one.
+    /// The index and term of the last log entry when the segment was created. The segment's first
+    /// entry either follows that entry, or replaces an entry at the same or a lower index.
     pub(super) last_before: LogPosition,
-    /// The checksum of the last record before the seal of the previous segment; 0 if there is none.
+    /// The checksum of the previous segment's last record, not counting its seal; 0 if there is no
+    /// previous segment.
     pub(super) previous_chain: u32,
-    /// The checksum of the fields above, which differs for each segment in the same file. It is the
-    /// start value of the checksum chain, and the tag of the sectors.
+    /// The checksum of the fields above. It changes whenever the file is reused for a new segment.
+    /// It serves as the start value of the records' checksum chain, and as the tag in each sector.
     pub(super) seed: u32,
-    /// Identifies the file: the seed of the first segment in it.
+    /// The id of the file, which survives reuse. It is the `seed` of the first segment that the
+    /// file held.
     pub(super) file_id: u32,
     /// The minimum length of the file. If the file is shorter, it has lost durable data.
     pub(super) synced_length: u64,
 }
 
 impl SegmentHeader {
-    /// Returns this header with its seed. `reused` is the id of the file if it was used before.
+    /// Returns this header with `seed` and `file_id` filled in. If the segment reuses a file,
+    /// `reused` is that file's id.
     fn with_seed(self, reused: Option<u32>) -> Self {
         let seed = checksum(0, &self.encode_identity());
         Self { seed, file_id: reused.unwrap_or(seed), ..self }
@@ -86,7 +89,7 @@ impl SegmentHeader {
         sector::encode(&out, 0, SectorOwner::default(), 0)
     }
 
-    /// Decodes the fields of a header that follow the format.
+    /// Decodes the rest of a header, after the caller has read its `format`.
     fn decode(format: Format, mut reader: ByteReader) -> Result<Self, Malformed> {
         let previous_chain = reader.u32("previous chain")?;
         let owner = Identity {
@@ -148,7 +151,7 @@ impl SegmentHeader {
         Ok(header)
     }
 
-    /// Fails if the file has lost a part of its durable length.
+    /// Fails if the file is shorter than its last synced length.
     pub(super) fn check_length(&self, file: &dyn VfsFile, path: &Path) -> Result<()> {
         let size = file.size().map_err(io_context("measure", path))?;
         let expected = self.synced_length;
@@ -159,7 +162,7 @@ impl SegmentHeader {
         Ok(())
     }
 
-    /// Returns the owner of the sectors after the header.
+    /// Returns the file id and the tag that each record sector of this segment must carry.
     pub(super) fn sector_owner(&self) -> SectorOwner {
         SectorOwner { file: self.file_id, tag: self.seed }
     }
@@ -188,8 +191,9 @@ pub(super) struct SpareFile {
 impl SpareFile {
     /// Reads the id of a spare file from an earlier boot.
     ///
-    /// If the header is damaged, the id is lost. This removes the file and returns `None`, because
-    /// the old sectors would look damaged if the file were reused with a new id.
+    /// If the header is damaged, the id is lost. In that case, this function removes the file and
+    /// returns `None`, because the old sectors would look damaged if the file were reused with a
+    /// new id.
     pub(super) fn read(vfs: &dyn Vfs, path: PathBuf) -> Result<Option<Self>> {
         let file = vfs.open(&path, OpenMode::Read).map_err(io_context("open", &path))?;
         let header = SegmentHeader::read(&*file, &path);
@@ -205,14 +209,14 @@ impl SpareFile {
     }
 }
 
-/// A segment whose file is not open, and the place where its records end.
+/// A segment whose file is not open. Also stores where the segment's records end.
 #[derive(Clone, Debug)]
 pub(super) struct ClosedSegment {
     pub(super) path: PathBuf,
     pub(super) header: SegmentHeader,
     /// The offset after the last record.
     pub(super) end: u64,
-    /// The content of the last sector, up to `end`.
+    /// The content of the partly filled last sector, up to `end`.
     pub(super) partial: Vec<u8>,
     /// The checksum of the last record.
     pub(super) chain: u32,
@@ -227,8 +231,8 @@ impl ClosedSegment {
     /// replaces an existing file with that name. A file with a segment name is therefore always
     /// readable. The caller must make the name durable.
     ///
-    /// With `needs_reserve`, this fails if the disk has no room for the reserve. If this fails, the
-    /// log has not changed, and the call can be repeated.
+    /// If `needs_reserve` is set, the call fails unless the disk has room for the reserve (see
+    /// `ALLOCATION_STEP_BYTES`). A failed call leaves the log unchanged, and can be repeated.
     pub(super) fn create(
         config: &WalConfig,
         state: &WalState,
@@ -263,7 +267,7 @@ impl ClosedSegment {
                 Ok(Self { path, ..created })
             });
         if created.is_err() && spare.is_none() {
-            // If the removal fails, the next open removes the file.
+            // Ignore a failure: the next open of the log removes the temporary file.
             let _ = vfs.remove(&temp);
         }
         created
@@ -303,9 +307,10 @@ pub(super) struct Segment {
     /// The value of `allocated_end` at the last sync.
     synced_allocated_end: u64,
     /// The largest file length that `allocate` has tried to reach, including the reserve. It never
-    /// decreases, so a disk stays full until it has more room, even if the next batch is smaller.
+    /// decreases, so that a smaller next batch cannot make a full disk appear to have room again.
     reserve_end: u64,
-    /// The size of the reserve. The file is extended to multiples of this size.
+    /// The size of the reserve, which is the zeroed space kept free after the records. The file
+    /// length grows in multiples of this size.
     step_bytes: u64,
     /// See [`ClosedSegment::highest`].
     highest: Index,
@@ -313,8 +318,8 @@ pub(super) struct Segment {
 
 /// The file is extended with zeros in steps of this size, or of the segment size if it is smaller.
 ///
-/// One step is always kept in reserve. A full disk is therefore noticed while the log can still
-/// store small entries, such as lease renewals.
+/// One step of unused space, the *reserve*, is always kept after the records. A full disk is
+/// therefore noticed while the log can still store small entries, such as lease renewals.
 ///
 /// Measured on ext4: the median time to append and sync entries of 300 bytes.
 ///
@@ -327,7 +332,7 @@ pub(super) struct Segment {
 const ALLOCATION_STEP_BYTES: u64 = 1 << 20;
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// The room for new records in the log.
+/// Whether the log has room for new records, and for the reserve of free space after them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogRoom {
     /// The records fit, and the reserve after them is complete.
@@ -361,7 +366,8 @@ impl Segment {
     /// Writes the header, the log start and the hard state, makes them durable and closes the file.
     fn begin(mut self, state: &WalState, needs_reserve: bool) -> Result<ClosedSegment> {
         if self.allocated_end > 0 {
-            // An earlier process may have extended this file without a successful sync.
+            // An earlier process may have extended this file without a successful sync. Rewrite the
+            // last sector, so that the next sync makes the file's length durable.
             rewrite_last_sector(&*self.file, &self.path)?;
         }
         self.put(|out, chain| record::put_log_start(out, chain, &state.log_start));
@@ -369,8 +375,8 @@ impl Segment {
         if self.allocate(0)? != LogRoom::Enough && needs_reserve {
             return Err(io_error("extend", &self.path, io::ErrorKind::StorageFull.into()));
         }
-        // The header and this length become durable with the same sync, before the file gets the
-        // name of a segment.
+        // The header may already record the new length, although that length is not durable yet.
+        // One sync makes both durable, and the file gets its segment name only afterwards.
         self.synced_allocated_end = self.allocated_end.max(self.position());
         self.sync()?;
         Ok(self.close())
@@ -396,7 +402,8 @@ impl Segment {
         }
     }
 
-    /// Returns the sequence number and the checksum chain that the next segment continues.
+    /// Returns the next segment's sequence number, and the checksum from which that segment
+    /// continues.
     pub(super) fn next(&self) -> (u64, u32) {
         (self.header.sequence + 1, self.chain)
     }
@@ -417,7 +424,8 @@ impl Segment {
         self.highest = self.highest.max(entry.index);
     }
 
-    /// Adds a record. `put` receives the checksum of the previous record, and returns the new one.
+    /// Adds a record. The closure `put` receives the previous record's checksum, writes the record,
+    /// and returns the new record's checksum.
     pub(super) fn put(&mut self, put: impl FnOnce(&mut SectorWriter, u32) -> u32) {
         self.chain = put(&mut self.writer, self.chain);
     }
@@ -426,8 +434,8 @@ impl Segment {
     ///
     /// The sync writes only one contiguous range if possible, because each additional range costs a
     /// disk request: rewriting the header in every sync made a sync of 300 bytes a third slower.
-    /// The header is therefore rewritten only after the file has grown, by the first sync after the
-    /// new length is durable.
+    /// The header is therefore rewritten only when the file has grown: once the new length is
+    /// durable, the next sync records it in the header.
     pub(super) fn sync(&mut self) -> Result<()> {
         let (offset, bytes) = self.writer.finish();
         let reached = offset + bytes.len() as u64;
@@ -479,8 +487,8 @@ impl Segment {
 
 /// Rewrites the last sector of a file, so that the next sync makes the file length durable.
 ///
-/// If that sector is incomplete, zeros replace it. No record was read from it, and it would look
-/// damaged after the file is extended.
+/// If the file ends in the middle of a sector, zeros replace that partial sector. Recovery read no
+/// record from it, and its bytes would look like damage once the file is extended.
 pub(super) fn rewrite_last_sector(file: &dyn VfsFile, path: &Path) -> Result<()> {
     let size = file.size().map_err(io_context("measure", path))?;
     let last = sector::start_of(size.saturating_sub(1));

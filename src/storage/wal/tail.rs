@@ -1,9 +1,10 @@
-//! Finds the records after the last damaged sector of a segment, for a salvage.
+//! Finds the intact records after a segment's last damaged sector, so that they can be salvaged.
 //!
-//! A sector does not tell where its records begin. But each record stores the checksum from which
-//! the next one continues, so a wrong offset fails at the second record. A value can contain bytes
-//! that look like records, so the chain must also contain the first record of the last batch. The
-//! sectors tell where that record begins, and its checksum depends on the seed of the segment.
+//! A sector does not say where its records begin, so the search tries each possible offset. Each
+//! record's checksum continues from the previous record's checksum, so a wrong offset fails at the
+//! second record. However, a stored value can contain bytes that look like a chain of records. A
+//! chain is therefore accepted only if it includes the first record of the last batch. The sectors
+//! store that record's offset, and its checksum depends on the segment's seed.
 
 use std::ops::Range;
 use std::path::Path;
@@ -22,18 +23,19 @@ use crate::error::Result;
 /// The number of bytes per read. It is small, because all sectors of a failed read count as lost.
 const WINDOW_BYTES: usize = 4096;
 
-/// The place in a damaged segment from which its records are intact.
+/// The start of a damaged segment's tail, which is the part where the records are intact again.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::storage) struct IntactTail {
-    /// The entry or the log start before the place.
+    /// The log position of the entry or log start record that precedes the tail.
     pub(super) floor: LogPosition,
-    /// The checksum of that record.
+    /// The checksum of the record that precedes the tail.
     pub(super) chain: u32,
-    /// The number of content bytes before the place.
+    /// The number of content bytes in the segment before the tail.
     pub(super) content_position: u64,
 }
 
-/// Returns the tail of a segment, if a synced sector is damaged and an entry follows it.
+/// Returns the intact tail of a damaged segment. Returns `None` if no synced sector is damaged, or
+/// if no entry follows the damage.
 ///
 /// The search holds the sectors after the damage in memory.
 pub(in crate::storage) fn find_intact_tail(
@@ -60,8 +62,9 @@ fn search_segment(
         synced_end = synced_end.max(sector.map_or(0, sector::synced_end));
     })?;
 
-    // Collect the content after the last invalid sector that was synced. An invalid sector after
-    // the synced end is the end of the records. `start` stays 0 if there is no damage.
+    // Collect the content that follows the last damaged sector. An invalid sector counts as damaged
+    // only if it lies before `synced_end`; a later one just marks the end of the records. `start`
+    // stays 0 if there is no damage.
     let mut content = BytesMut::new();
     let mut start = 0;
     let mut has_ended = false;
@@ -77,7 +80,8 @@ fn search_segment(
     Ok(if start > 0 { search_content(&content.freeze(), start, synced) } else { None })
 }
 
-/// Calls `visit` with the offset of each sector of records, and with the sector if it is valid.
+/// Calls `visit` for each sector in the segment's record area, with the sector's offset and bytes.
+/// The bytes are `None` if the sector is invalid.
 fn visit_sectors(
     file: &dyn VfsFile,
     path: &Path,
@@ -99,10 +103,10 @@ fn visit_sectors(
     Ok(())
 }
 
-/// Searches `content` for a chain of records in which one record begins at `synced`.
+/// Searches `content` for a chain of records. One record of the chain must begin at `synced`.
 ///
-/// `start` is the content position of the first byte of `content`. Returns the place after the
-/// first entry or log start of that chain.
+/// `content` begins at content position `start` of the segment. The returned tail begins after the
+/// chain's first entry or log start record.
 fn search_content(content: &Bytes, start: u64, synced: u64) -> Option<IntactTail> {
     let mut candidate = 0;
     while candidate < content.len() {

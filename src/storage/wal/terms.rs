@@ -1,4 +1,4 @@
-//! The terms of all entries of a log, in a few bytes for each term.
+//! Stores the term of every log entry compactly, by recording only where each term begins.
 
 use crate::base::entry::LogPosition;
 use crate::base::ids::{Index, Term};
@@ -24,7 +24,7 @@ impl EntryTerms {
         self.floor
     }
 
-    /// Returns the last entry, or the position before the first one if there is none.
+    /// Returns the position of the last entry, or `floor` if there are no entries.
     pub(in crate::storage) fn last(&self) -> LogPosition {
         self.last
     }

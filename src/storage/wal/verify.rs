@@ -1,4 +1,4 @@
-//! Checks all sectors of a log, also those that recovery does not reach.
+//! Checks all sectors of a log, including sectors that recovery never reads.
 
 use std::path::Path;
 
@@ -19,7 +19,7 @@ pub(in crate::storage) fn find_owner(vfs: &dyn Vfs, dir: &Path, sequence: u64) -
     SegmentHeader::read(&*file, &path).ok().map(|header| header.owner)
 }
 
-/// Reports the first sector of each run of corrupt sectors in a segment.
+/// Reports corrupt sectors in a segment. Of consecutive corrupt sectors, it reports only the first.
 ///
 /// A torn write is not reported, because it leaves no corrupt sector.
 pub(in crate::storage) fn verify_sectors(

@@ -19,21 +19,22 @@ use super::super::rng::SimRng;
 /// The number of bytes that a disk writes either completely or not at all.
 pub(super) const SECTOR: usize = 512;
 
-/// The capacity to which a sync shrinks the list of images.
+/// A sync shrinks the capacity of `SectorFile::images` to this number, to free memory.
 const IMAGE_CAPACITY_AFTER_SYNC: usize = 2_000;
 
-/// The content of a file, with the images that a power failure may restore.
+/// The content of a file, with the old sector contents (images) that a power failure may restore.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SectorFile {
     /// The current content.
     bytes: Vec<u8>,
     /// The minimum length after a power failure. It is never more than the current length.
     synced_len: usize,
-    /// The largest offset at which a write since the last sync ended.
+    /// The highest end offset of all writes since the last sync.
     written_end: usize,
     /// The old content of each overwritten sector, in the order of the writes.
     images: Vec<SectorImage>,
-    /// The number of images at the start of `images` that were saved before a sync failed.
+    /// How many of the first `images` are older than a failed sync. A later successful sync
+    /// discards such an image only if its sector was written again.
     failed_sync_images: usize,
 }
 
@@ -86,8 +87,8 @@ impl SectorFile {
 
     /// Makes everything that was written since the last sync durable.
     ///
-    /// Sectors are written completely, so the durable length includes the whole last sector. Of the
-    /// data of a failed sync, only the sectors that were written again become durable.
+    /// Sectors are written completely, so the durable length includes the whole last sector. If an
+    /// earlier sync failed, its sectors become durable only if they were written again since.
     pub(super) fn sync(&mut self) {
         let written_end = self.written_end.next_multiple_of(SECTOR).min(self.bytes.len());
         self.synced_len = self.synced_len.max(written_end);
@@ -129,7 +130,8 @@ impl SectorFile {
         self.bytes.resize(kept.next_multiple_of(SECTOR), 0);
         self.images.sort_by_key(|image| image.sector);
         for images in self.images.chunk_by(|a, b| a.sector == b.sector) {
-            // The last choice keeps the current content of the sector.
+            // Pick a random old image. The extra choice, `images.len()`, keeps the sector's current
+            // content.
             let drawn = rng.position(images.len() + 1);
             if let Some(image) = images.get(drawn) {
                 image.restore(&mut self.bytes);

@@ -102,7 +102,8 @@ impl PlannedFaults {
     }
 }
 
-/// Decrements the countdown to a single failure. Returns whether this operation must fail.
+/// Decrements `left`, the number of operations before a planned failure. Returns whether the
+/// current operation must fail.
 pub(super) fn count_down(left: &mut Option<u64>) -> bool {
     let is_due = *left == Some(0);
     *left = left.and_then(|count| count.checked_sub(1));

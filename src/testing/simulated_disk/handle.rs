@@ -15,7 +15,8 @@ const MAX_FILE_BYTES: u64 = 1 << 32;
 pub(super) struct OpenFile {
     pub(super) disk: MemoryDisk,
     pub(super) slot: FileId,
-    /// The disk's `generation` when the file was opened. All calls fail after it changes.
+    /// The disk's `generation` when the file was opened. Once the disk's generation has changed,
+    /// all calls on this file fail.
     pub(super) generation: u64,
     pub(super) is_writable: bool,
 }
@@ -68,8 +69,9 @@ impl VfsFile for OpenFile {
         if is_cached { self.read_at(offset, buf) } else { Err(ErrorKind::WouldBlock.into()) }
     }
 
-    /// Writes `bytes`. If the power fails during the write, the file contains all bytes, but none
-    /// of them is durable. The power failure then loses a part of them, as in an interrupted write.
+    /// Writes `bytes`. If the simulated power fails during the write, all bytes still reach the
+    /// file, but none is durable. The crash that follows can then lose some of them, which models
+    /// an interrupted write.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let text = |state: &MemoryDiskState| {
             format!("write {} {offset}+{}", self.name(state), bytes.len())
@@ -142,7 +144,8 @@ impl Drop for OpenFile {
 pub(super) struct FileLock {
     pub(super) disk: MemoryDisk,
     pub(super) path: PathBuf,
-    /// The disk's `generation` when the lock was acquired. The lock is void after it changes.
+    /// The disk's `generation` when the lock was acquired. Once the disk's generation has changed,
+    /// the lock is no longer held.
     pub(super) generation: u64,
 }
 

@@ -106,12 +106,12 @@ struct MemoryDiskState {
     locks: BTreeSet<PathBuf>,
     faults: PlannedFaults,
     counters: DiskCounters,
-    /// The operations as text, if they are recorded.
+    /// The operation log, or `None` if operations are not being recorded.
     log: Option<Vec<String>>,
     /// Increases whenever all open files and locks become invalid.
     generation: u64,
-    /// One bit for each of the next calls of `try_read_at`, the lowest first. A set bit means that
-    /// the call succeeds. The pattern repeats after 64 calls.
+    /// A bit pattern that decides which calls of `try_read_at` succeed. Each call uses one bit,
+    /// lowest first, and succeeds if the bit is set. The pattern repeats after 64 calls.
     cached_reads: u64,
 }
 
@@ -135,8 +135,8 @@ impl MemoryDisk {
 
     /// Simulates a power failure and the restart of the machine.
     ///
-    /// The seed determines which of the sectors and names that were not synced are lost. All locks
-    /// are released, and all calls on open files fail from then on.
+    /// The seed determines which unsynced sectors and file names are lost. All locks are released,
+    /// and all calls on open files fail from then on.
     pub fn power_failure(&self, seed: Seed) {
         self.crash(&mut SimRng::new(seed));
     }
@@ -198,7 +198,8 @@ impl MemoryDisk {
         Ok(())
     }
 
-    /// Sets which reads find their bytes in the page cache: one bit for each read, repeated.
+    /// Sets which reads find their bytes in the page cache. Each read uses the next bit of
+    /// `pattern`, and the pattern repeats.
     pub fn set_cached_reads(&self, pattern: u64) {
         self.state.lock().cached_reads = pattern;
     }
@@ -302,7 +303,7 @@ impl MemoryDisk {
         self.state.lock().log.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    // ---- access without the operations of a file system
+    // ---- direct access to files, which bypasses `Vfs`
 
     /// Returns the paths of all files.
     pub fn paths(&self) -> Vec<PathBuf> {
@@ -377,8 +378,8 @@ impl MemoryDiskState {
         self.files.get_mut(slot).ok_or_else(|| ErrorKind::NotFound.into())
     }
 
-    /// Returns the total size of the files that are accessible. A file that only a power failure
-    /// can restore does not count.
+    /// Returns the total size of all files that have a name or an open handle. A removed and closed
+    /// file does not count, even if a power failure could bring it back.
     fn used(&self) -> u64 {
         let mut used = 0;
         for (slot, file) in self.files.iter().enumerate() {

@@ -163,7 +163,7 @@ impl Namespace {
         self.unsynced = kept;
     }
 
-    /// Simulates a power failure that loses a random part of the changes that are not durable.
+    /// Simulates a power failure in which each unsynced name change is randomly kept or lost.
     pub(super) fn lose_some(&mut self, rng: &mut SimRng) {
         for change in std::mem::take(&mut self.unsynced) {
             if rng.below(2) == 0 {

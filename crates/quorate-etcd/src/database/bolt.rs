@@ -9,9 +9,10 @@
 //!   bucket   root page 8 | sequence 8 | its only page, if the root page is 0
 //! ```
 //!
-//! Pages 0 and 1 contain a meta instead of elements, and the meta with the later transaction is
-//! the valid one. An offset is relative to the start of its element. Each bucket is a B+ tree, and
-//! the root tree lists the buckets. Free pages contain old data, so a reader must follow the trees.
+//! Pages 0 and 1 each contain a meta (bbolt's file header) instead of elements. The meta with the
+//! higher transaction number is the valid one. An offset is relative to the start of its element.
+//! Each bucket is a B+ tree, and the root tree lists the buckets. Free pages contain old data, so a
+//! reader must follow the trees.
 
 pub(super) const MAGIC: u32 = 0xED0C_DAED;
 pub(super) const VERSION: u32 = 2;
@@ -20,7 +21,7 @@ pub(super) const HEADER_BYTES: usize = 16;
 pub(super) const ELEMENT_BYTES: usize = 16;
 pub(super) const BUCKET_BYTES: usize = 16;
 
-/// The size of a meta without its checksum.
+/// The size of a meta (bbolt's file header) without its checksum.
 pub(super) const META_BYTES: usize = 56;
 
 /// The page size of the files that this module writes. A reader takes the size from the meta.
@@ -33,7 +34,7 @@ pub(super) const META_PAGE: u16 = 4;
 /// The flag of a leaf element whose value is a bucket.
 pub(super) const BUCKET_FLAG: u32 = 1;
 
-/// The root page and the number of pages, which the metas of a file contain.
+/// The root page and the total number of pages. Both meta pages of a file record these values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BoltLayout {
     pub(super) root: u64,

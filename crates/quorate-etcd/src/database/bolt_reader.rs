@@ -1,7 +1,7 @@
 //! Reads the buckets of a bbolt file that may be damaged.
 //!
-//! A walk reads no page twice, and no two elements share bytes. Its time and its memory are
-//! therefore limited by the size of the file, whatever the file contains.
+//! A walk over a tree fails if it reaches a page twice, or if two elements overlap. The file size
+//! therefore limits the walk's time and memory, whatever the file contains.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -41,7 +41,7 @@ struct BoltMeta {
 }
 
 impl<F: Read + Seek> BoltReader<F> {
-    /// Reads the metas and the list of the buckets.
+    /// Opens a database by reading its two meta pages and its list of buckets.
     pub(super) fn open(mut file: F) -> io::Result<Self> {
         let file_bytes = file.seek(SeekFrom::End(0))?;
         let first = read_meta(&mut file, 0, 0)?;
@@ -126,7 +126,7 @@ pub(super) struct BoltWalk<'a, F> {
     pending: Vec<u64>,
     /// The remaining entries of the current leaf.
     entries: std::vec::IntoIter<BoltEntry>,
-    /// Whether the walk has read each page, by page id. Pages beyond its end are unread.
+    /// For each page id, whether the walk has read that page. Ids beyond this vector are unread.
     is_read: Vec<bool>,
     last_key: Option<Bytes>,
 }
@@ -171,7 +171,8 @@ impl<'a, F: Read + Seek> BoltWalk<'a, F> {
         Ok(bytes.into())
     }
 
-    /// Adds the children of a branch, or the entries of a leaf.
+    /// Adds a page's elements to the walk: a branch's children to `pending`, or a leaf's entries to
+    /// `entries`.
     fn add_elements(&mut self, page: u64, bytes: &Bytes) -> io::Result<()> {
         let too_short = || damaged(page, "its elements exceed it");
         let mut header = bytes.get(8..HEADER_BYTES).ok_or_else(too_short)?;

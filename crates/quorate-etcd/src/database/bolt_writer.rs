@@ -1,7 +1,8 @@
-//! Writes a bbolt file from its first byte to its last one, with one page of each level in memory.
+//! Writes a bbolt file sequentially, keeping only one page per tree level in memory.
 //!
-//! Each page follows its children. Only the metas come before the pages that they describe, so the
-//! caller writes the file twice: first into a sink, to learn its layout.
+//! Each page is written after its children. The exception is the two meta pages: they start the
+//! file, but record its root page and its size. So the caller writes the file twice. The first pass
+//! goes to `io::sink` and only determines that layout.
 
 use std::io::{self, Write};
 
@@ -12,12 +13,14 @@ use super::bolt::{
     PAGE_BYTES, VERSION, meta_checksum,
 };
 
-/// The number of children at which a branch is written.
+/// The number of children at which `add_child` treats a branch as full and writes it.
 ///
-/// A page holds 120. One place stays free, because `write_tree` adds a last child to each level.
+/// A page has room for 120 children. One slot stays free, because `write_tree` finally adds one
+/// more child to each level.
 const MAX_CHILDREN: usize = 119;
 
-/// The file has no list of free pages, as in etcd. bbolt then derives it from the trees.
+/// The freelist page id that means "this file has no list of free pages". etcd's files have none
+/// either. bbolt then finds the free pages by scanning the trees.
 const NO_FREELIST: u64 = u64::MAX;
 
 /// A key and its value.
@@ -30,14 +33,14 @@ pub(super) struct BoltWriter<W> {
     buckets: Vec<BoltPair>,
 }
 
-/// A written page.
+/// A page that has been written, with the data that its parent branch needs to refer to it.
 struct BoltChild {
     first_key: Vec<u8>,
     page: u64,
 }
 
 impl<W: Write> BoltWriter<W> {
-    /// Writes the metas.
+    /// Starts a file by writing its two meta pages, which record `layout`.
     pub(super) fn new(out: W, layout: BoltLayout) -> io::Result<Self> {
         let mut writer = Self { out, next_page: 0, buckets: Vec::new() };
         // bbolt writes even transactions to page 0, and odd transactions to page 1.
@@ -55,7 +58,7 @@ impl<W: Write> BoltWriter<W> {
         Ok(writer)
     }
 
-    /// Writes a bucket. The keys of its entries ascend.
+    /// Writes a bucket. `entries` must be in ascending key order.
     pub(super) fn write_bucket(
         &mut self,
         name: &str,
@@ -66,7 +69,7 @@ impl<W: Write> BoltWriter<W> {
         Ok(())
     }
 
-    /// Writes the list of the buckets, and returns the layout that the metas must contain.
+    /// Writes the list of buckets, and returns the layout that the meta pages must record.
     pub(super) fn finish(mut self) -> io::Result<BoltLayout> {
         let mut buckets = std::mem::take(&mut self.buckets);
         buckets.sort();
@@ -99,8 +102,9 @@ impl<W: Write> BoltWriter<W> {
             leaf.push((key, value));
         }
 
-        // No level is empty, so each branch gets at least two children. bbolt panics on a branch
-        // with only one child.
+        // Write the last leaf, and then each level's unfinished branch. Every level already has a
+        // child and gets another here. That matters, because bbolt panics on a branch with only one
+        // child.
         let mut child = self.write_leaf(flags, &leaf)?;
         for mut children in levels {
             children.push(child);
@@ -109,9 +113,10 @@ impl<W: Write> BoltWriter<W> {
         Ok(child.page)
     }
 
-    /// Adds a leaf to the lowest unwritten branch, and writes the branches that are full.
+    /// Adds `leaf` to the lowest unwritten branch, and writes the branches that are full.
     ///
-    /// `levels` has the children of the unwritten branch of each level, lowest level first.
+    /// Each tree level has one unwritten branch. `levels` holds these branches' children, lowest
+    /// level first.
     fn add_child(&mut self, levels: &mut Vec<Vec<BoltChild>>, leaf: BoltChild) -> io::Result<()> {
         let mut child = leaf;
         for children in &mut *levels {

@@ -107,7 +107,8 @@ fn decode_version(entry: &BoltEntry) -> io::Result<BackupVersion> {
         sub_revision: sub,
         ..BackupVersion::default()
     };
-    // The `bump-revision` of etcd writes an empty value, which only raises the revision.
+    // etcd's restore option `bump-revision` writes an entry with an empty value, just to raise the
+    // revision. Treat such an entry like a deletion.
     if !mark.is_empty() || entry.value.is_empty() {
         return Ok(deletion);
     }
@@ -127,7 +128,10 @@ fn decode_version(entry: &BoltEntry) -> io::Result<BackupVersion> {
     })
 }
 
-/// Reads the head. `last` is the revision of the last version, which a compaction can exceed.
+/// Reads everything except the key versions: the revision, the leases and the attributes.
+///
+/// `last` is the revision of the newest stored version. If the compaction revision is higher, the
+/// result uses the compaction revision instead.
 fn read_head(bolt: &mut BoltReader<impl Read + Seek>, last: Revision) -> io::Result<BackupHead> {
     let mut head = BackupHead::new(last);
     for key in schema::COMPACTIONS {
@@ -151,7 +155,8 @@ fn read_head(bolt: &mut BoltReader<impl Read + Seek>, last: Revision) -> io::Res
         head.leases.insert(LeaseId::new(id), lease);
     }
 
-    // If an etcd has served the database, the bucket of this program is outdated.
+    // Read this program's extra bucket only if no etcd has run on the database. etcd writes
+    // `CLUSTER_VERSION` but never updates the extra bucket, which is then outdated.
     if bolt.get(schema::CLUSTER, schema::CLUSTER_VERSION)?.is_none() {
         for entry in bolt.entries(schema::OWN)? {
             add_own_entry(&mut head, &entry?)?;

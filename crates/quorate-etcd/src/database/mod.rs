@@ -1,15 +1,16 @@
 //! Reads and writes the database file of etcd, which is the content of its snapshots.
 //!
-//! The file is a bbolt database (module `bolt`) with etcd's buckets. Both directions stream
-//! the versions. The fuzz targets include this folder, so it uses no other module of its crate.
+//! The file is a bbolt database (module `bolt`) with etcd's buckets. Both the reader and the writer
+//! stream the key versions. The fuzz targets include this folder, so it uses no other module of its
+//! crate.
 //!
 //! No crate for bbolt fits: `bolt-lite` 0.1.0 keeps the file in memory and does not check for
 //! cycles, `nut` 0.1.6 and `jammdb` 0.11.0 cannot open the snapshots, and `bbolt-rs` 1.3.10 is a
 //! whole database on a mapped file. None of them can write to a connection, and with a temporary
 //! file, a member with a full disk could not save its data.
 //!
-//! An extra bucket contains the attributes and the remaining time of each lease. It counts only
-//! until an etcd has served the database, because etcd does not update it.
+//! An extra bucket contains the attributes and each lease's remaining time. etcd does not update
+//! that bucket, so the reader ignores it once an etcd has run on the database.
 
 mod bolt;
 mod bolt_reader;

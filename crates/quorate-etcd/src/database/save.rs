@@ -1,6 +1,6 @@
 //! Writes the content of a backup as a database of etcd.
 //!
-//! The file names no version of etcd, because etcd refuses the data of a later version.
+//! The file records no etcd version, because an older etcd would refuse data from a newer one.
 
 use std::io::{self, Write};
 use std::time::Duration;

@@ -36,7 +36,8 @@ pub(super) const AUTH_ENABLED: &str = "authEnabled";
 pub(super) const AUTH_REVISION: &str = "authRevision";
 pub(super) const CLUSTER_VERSION: &str = "clusterVersion";
 
-/// A copy of the applied index, because the restore of etcd resets the index in `meta`.
+/// The key under which the bucket `OWN` stores a copy of the applied index. The copy is needed
+/// because etcd's restore resets the index in the bucket `meta`.
 pub(super) const OWN_INDEX: &str = "applied";
 pub(super) const OWN_ATTRIBUTE: &[u8] = b"attribute/";
 pub(super) const OWN_LEASE: &[u8] = b"lease/";
@@ -61,7 +62,8 @@ pub(super) struct StoredVersion {
     pub(super) lease: u64,
 }
 
-/// A lease. The remaining time is omitted, because etcd could limit every later renewal to it.
+/// A lease in etcd's format. The field for the remaining time is omitted, because etcd could limit
+/// every later renewal to that time.
 #[derive(Message)]
 pub(super) struct StoredLease {
     #[prost(uint64, tag = "1")]
@@ -88,7 +90,8 @@ pub(super) struct StoredAlarm {
     pub(super) kind: i32,
 }
 
-/// Encodes a revision, and the number of a change within it.
+/// Encodes the position of a change: `main` is its revision, and `sub` is its number within that
+/// revision.
 pub(super) fn encode_position(main: u64, sub: u32) -> Vec<u8> {
     [&main.to_be_bytes()[..], b"_", &u64::from(sub).to_be_bytes()].concat()
 }

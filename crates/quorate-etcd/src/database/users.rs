@@ -32,7 +32,8 @@ pub const SECRET_ATTRIBUTE: &str = "auth/secret";
 const RECORDS: [(&str, &str); 2] =
     [(schema::ROLES, ROLE_ATTRIBUTES), (schema::USERS, USER_ATTRIBUTES)];
 
-/// The highest auth revision in a valid database. etcd reads the revision in a JWT as a `float64`.
+/// The highest auth revision in a valid database. etcd reads a JWT's revision as a `float64`, which
+/// is exact only up to this value.
 const MAX_REVISION: u64 = 1 << 53;
 
 /// Whether authentication is on, and the auth revision.
@@ -66,7 +67,7 @@ impl AuthMode {
     }
 }
 
-/// Replaces the attributes of authentication by the content of the buckets.
+/// Replaces the authentication entries in `attributes` by the content of etcd's auth buckets.
 pub(super) fn read_buckets(
     bolt: &mut BoltReader<impl Read + Seek>,
     attributes: &mut BTreeMap<Bytes, Bytes>,

@@ -1,8 +1,8 @@
 //! The NOSPACE alarm, which rejects writes that add data until an operator disarms it.
 //!
-//! The alarm of a member that has reached the quota is a replicated attribute. Each put runs in a
-//! transaction that requires that no such attribute exists, so an alarm starts and ends at the same
-//! log position on all members.
+//! A member that reaches the quota stores its alarm as a replicated attribute. Each put runs in a
+//! transaction that fails if any such attribute exists. So an alarm starts and ends at the same log
+//! position on all members.
 
 use bytes::Bytes;
 use quorate::members::MemberList;
@@ -12,7 +12,7 @@ use quorate::{Compare, KeyRange, Node, NodeId, Op, Store};
 use super::Services;
 use super::error::EtcdError;
 
-/// The prefix of the attributes. The id of the member follows.
+/// The key prefix of the attributes that store alarms. The member's id follows the prefix.
 const PREFIX: &str = "nospace/";
 
 /// Returns the members that have a NOSPACE alarm, from local data and without a quorum.
@@ -25,7 +25,8 @@ pub async fn alarms(node: &Node) -> quorate::Result<Vec<NodeId>> {
     Ok(members_of(attributes.iter().map(|(key, _)| key)))
 }
 
-/// Adds the members whose disks are full to a list of alarms. Those alarms end by themselves.
+/// Adds each member with a full disk to `alarms`. An operator need not disarm such an alarm: it
+/// ends when the disk has space again.
 pub(super) fn with_full_disks(
     mut alarms: Vec<NodeId>,
     status: &quorate::Status,
@@ -63,18 +64,20 @@ impl Services {
 
     /// Fails if there is an alarm. This is for writes that cannot be part of a transaction.
     pub(super) async fn check_no_alarm(&self) -> Result<(), EtcdError> {
-        // The local list can still contain an alarm that another member has disarmed, so a
-        // linearizable read confirms the alarm.
+        // Check the local list first. It may still contain an alarm that was disarmed through
+        // another member, so confirm any alarm with a linearizable read.
         if alarms(&self.node).await?.is_empty() || self.list_alarms().await?.is_empty() {
             return Ok(());
         }
         Err(EtcdError::NoSpace)
     }
 
-    /// Converts the error of a write, and raises the alarm of this member if it has no space.
+    /// Converts a write's error. If the error reports an exceeded quota, also raises this member's
+    /// alarm.
     pub(super) async fn raise_if_no_space(&self, error: quorate::Error) -> EtcdError {
         let id = self.node.id();
-        // A full disk gets no attribute, because its alarm must end without an operator.
+        // Store no alarm for a full disk. A stored alarm lasts until an operator disarms it, but a
+        // disk alarm must end automatically.
         let is_disk = error.io_error().is_some();
         if error.is_no_space()
             && !is_disk
@@ -106,7 +109,7 @@ pub(super) async fn disarm_alarm(store: &Store, member: NodeId) -> Result<bool, 
     Ok(store.attributes().delete(key).await?)
 }
 
-/// Returns the members whose alarms are among these keys of attributes.
+/// Extracts the member ids from those attribute keys that denote an alarm.
 pub(super) fn members_of<'a>(keys: impl Iterator<Item = &'a Bytes>) -> Vec<NodeId> {
     let member = |key: &[u8]| str::from_utf8(key).ok()?.strip_prefix(PREFIX)?.parse().ok();
     keys.filter_map(|key| member(key)).collect()

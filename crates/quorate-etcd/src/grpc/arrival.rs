@@ -24,7 +24,8 @@ const MAX_MEMBER_BYTES: usize = 128 << 20;
 /// A large request fails if the other incomplete requests of its connection hold this many bytes.
 const MAX_CONNECTION_BYTES: usize = 32 << 20;
 
-/// The body of a call with one request. Its bytes count against the limits until it is dropped.
+/// The request body of a call that takes a single message. The received bytes count against the
+/// member's and the connection's limits until the body is dropped.
 struct ArrivingBody {
     body: Body,
     member: Arc<AtomicUsize>,
@@ -32,7 +33,8 @@ struct ArrivingBody {
     received: usize,
 }
 
-/// Makes a large request fail if too many are arriving. `member` counts their bytes.
+/// Wraps `request` so that it fails if it is large and too many other large requests are still
+/// arriving. `member` counts the bytes of all such requests at this member.
 pub fn limit_arrival(request: Request, member: &Arc<AtomicUsize>) -> Request {
     let Some(connection) = request.extensions().get().cloned() else { return request };
     let member = Arc::clone(member);
@@ -51,7 +53,7 @@ impl ArrivingBody {
 
     /// Counts `data`, and returns whether the request is still within the limits.
     ///
-    /// The only large request of a connection is always admitted.
+    /// A large request is always admitted if its connection has no other large request.
     fn admit(&mut self, data: &[u8]) -> bool {
         let before = self.counted();
         self.received += data.len();
@@ -59,7 +61,7 @@ impl ArrivingBody {
         if added == 0 {
             return true;
         }
-        // The bytes that the other requests hold.
+        // Add the new bytes to both counters, and compute how many bytes the other requests hold.
         let [member, connection] =
             self.counters().map(|counter| counter.fetch_add(added, Ordering::Relaxed) - before);
         connection == 0 || (member < MAX_MEMBER_BYTES && connection < MAX_CONNECTION_BYTES)

@@ -1,16 +1,16 @@
 //! The memory budget that all responses in flight share.
 //!
 //! A response reserves its size before it is encoded, and releases it when its last byte is written
-//! to the socket. It takes the bytes from two pools, first from the share of its connection, then
-//! from the budget of the member. Both serve waiting responses in order. A response that is larger
-//! than a pool takes all of it, and so runs alone.
+//! to the socket. The response reserves that size in two pools: first in its connection's pool (the
+//! connection's share), then in the member's pool. Each pool serves waiting responses in order. A
+//! response that is larger than a pool takes the whole pool, and so runs alone.
 //!
 //! Each [`ResponseClass`] has its own pools, so that a huge range delays no read of a single key,
 //! and a stalled watcher delays only streams and responses above 4 MiB.
 //!
 //! Ten concurrent ranges over 200 MiB take 431 MiB at their peak with the budget, and 2,427 MiB
-//! without it. The member closes a stream that is not read only if the stream delays other
-//! responses, because a client may pause a watch.
+//! without it. A client may pause a watch, so the member closes an unread stream only if that
+//! stream delays other responses.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -30,16 +30,18 @@ const MAX_CONNECTION_LOGINS: usize = 128;
 /// Responses above this size are in [`ResponseClass::Large`].
 const MAX_REGULAR_BYTES: usize = 4 << 20;
 
-/// The share of a connection is the budget divided by this.
+/// One connection may use at most the member's budget divided by this number.
 const SHARE_DIVISOR: u32 = 4;
 
 /// The time between two checks of the progress of a response.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A response is stalled after this many checks without progress, even if no other response waits.
+/// A response counts as stalled after this many consecutive checks without progress, even if no
+/// other response is waiting for memory.
 const MAX_IDLE_CHECKS: u32 = 4;
 
-/// What a connection must read between two checks while responses wait for the budget: 1 MiB/s.
+/// The bytes that a client must read between two checks while other responses are waiting for
+/// memory. This amounts to 1 MiB/s.
 const MIN_PROGRESS_BYTES: u64 = 5 << 20;
 
 /// A kind of response. Each kind has its own pools.
@@ -58,7 +60,7 @@ struct BytePool {
     free: Arc<Semaphore>,
     capacity: u32,
     waiting: AtomicUsize,
-    /// The bytes that were written to the socket. Only the pools of a connection count them.
+    /// The number of bytes written to the socket. Only a connection's pools update this counter.
     sent_bytes: AtomicU64,
 }
 
@@ -68,7 +70,8 @@ impl BytePool {
         Self { free, capacity, waiting: AtomicUsize::new(0), sent_bytes: AtomicU64::new(0) }
     }
 
-    /// Waits for `bytes`, or for the whole pool. The result is always `Some`: no pool is closed.
+    /// Waits for `bytes` bytes, or for the whole pool if it is smaller, and takes them. Always
+    /// returns `Some`, because the semaphore is never closed.
     async fn take(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.capacity);
         if let Ok(permit) = Arc::clone(&self.free).try_acquire_many_owned(bytes) {
@@ -125,7 +128,7 @@ struct ConnectionShare {
     pools: ClassPools,
     stall: Notify,
     logins: Semaphore,
-    /// The bytes of the requests that are arriving.
+    /// The bytes received so far for this connection's large, incomplete requests.
     arriving: AtomicUsize,
 }
 
@@ -215,22 +218,23 @@ impl Reservation {
         self.class == ResponseClass::Large
     }
 
-    /// Returns the pool of the connection from which the bytes are taken.
+    /// Returns the connection's pool that this reservation draws from.
     fn share(&self) -> &BytePool {
         self.connection.0.pools.of(self.class)
     }
 }
 
-/// What the checks of a response have seen.
+/// The state that one response's periodic progress checks carry from one check to the next.
 ///
-/// Responses of one class share the connection in any order, so their progress counts together.
+/// A connection sends its responses in any order, so progress on any response of the same class
+/// counts as progress for this response.
 #[derive(Debug, Default)]
 struct ProgressChecks {
-    /// The sent bytes of the connection at the last check.
+    /// The value of `sent_bytes` in the connection's pool at the last check.
     sent_bytes: u64,
     /// The number of checks in a row without progress.
     idle: u32,
-    /// Whether responses waited for the budget at the last check.
+    /// Whether other responses were waiting for the member's budget at the last check.
     had_waiters: bool,
 }
 
@@ -247,7 +251,8 @@ impl ProgressChecks {
         self.sent_bytes = sent_bytes;
         self.idle = if progress == 0 { self.idle.saturating_add(1) } else { 0 };
 
-        // A burst has waiters for a moment, so one check with waiters is not enough.
+        // Require the minimum speed only if other responses were waiting at two consecutive checks.
+        // A single check could have hit a short burst.
         let has_waiters = reservation.budget.0.of(reservation.class).has_waiters();
         let had_waiters = std::mem::replace(&mut self.had_waiters, has_waiters);
         if had_waiters && has_waiters {

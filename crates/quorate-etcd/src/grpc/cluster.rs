@@ -4,9 +4,9 @@
 //! URLs are an attribute. Every new member is listed as a learner until it votes. The leader
 //! promotes it automatically, unless it was added as a learner.
 //!
-//! After an update, the address is `FORMER,,NEW`. The transport tries all of these URLs, so the
-//! member stays reachable before and after its restart. Clients see only the new ones. The program
-//! removes the former ones when the member answers at a new one.
+//! After `MemberUpdate`, the address has the form `FORMER,,NEW`. The transport tries both sets of
+//! URLs, so the member is reachable before and after it restarts with its new URLs. Clients see
+//! only the new URLs. The program removes the former URLs once the member answers at a new URL.
 
 use axum::http::Uri;
 use quorate::members::{MemberInfo, MemberList, MemberRole};
@@ -17,13 +17,13 @@ use super::error::{EtcdError, status};
 use super::{RpcResult, Services};
 use crate::proto::etcdserverpb::{self as pb, cluster_server::Cluster};
 
-/// The prefix of the attributes with client URLs. The id of the member follows.
+/// The key prefix of the attributes that store client URLs. The member's id follows the prefix.
 const CLIENT_URLS: &str = "client-urls/";
 
 /// Separates the former peer URLs in an address from the advertised ones.
 const MOVE_SEPARATOR: &str = ",,";
 
-/// The number of attempts of an update. It retries after a concurrent change of the address.
+/// How often `update_address` tries at most. An attempt fails if the address changes concurrently.
 const UPDATE_ATTEMPTS: usize = 4;
 
 /// Returns the peer URLs in the address of a member, without those that an update has replaced.
@@ -103,7 +103,7 @@ impl Cluster for Services {
         members.retain(|member| member.id != id.get());
         let removed = self.node.members().remove(id).await;
         removed.map_err(|error| change_error(error, EtcdError::Unhealthy))?;
-        // If this fails, the next start of a member deletes the attribute.
+        // Ignore a failure: the next member that starts deletes this attribute anyway.
         let _ = self.store.attributes().delete(client_urls_key(id)).await;
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
     }
@@ -169,9 +169,9 @@ impl Services {
             let list = self.list_with(id).await?;
             check_unused(&list, urls, Some(id))?;
             let member = list.get(id).ok_or(EtcdError::MemberNotFound)?;
-            // The former URLs are dropped if no other member connects to them: the member is alone,
-            // or it has not joined yet. A joining member must find exactly its own URLs in the
-            // list.
+            // Keep the former URLs only if other members may be using them. They are unused if the
+            // member is alone or has not joined yet. A member that has not joined must not keep
+            // them, because it will look for exactly its own URLs in the member list.
             let is_unused = member.role == MemberRole::Invited || list.members.len() == 1;
             let new = with_former_urls(if is_unused { "" } else { &member.address }, urls);
             let change = self.node.members().compare_and_set_address(id, &member.address, new);
@@ -205,7 +205,8 @@ impl Services {
     }
 }
 
-/// Converts the error of a change. `unresponsive` is for a member that does not respond in time.
+/// Converts the error of a membership change. Returns `unresponsive` if the change failed because a
+/// member did not respond in time.
 fn change_error(error: quorate::Error, unresponsive: EtcdError) -> EtcdError {
     // Log the reason for the operator, because the client gets only the fixed text of etcd.
     tracing::warn!(%error, "a change of the members has failed");
@@ -216,7 +217,8 @@ fn change_error(error: quorate::Error, unresponsive: EtcdError) -> EtcdError {
     }
 }
 
-/// Returns the address of a member. Each URL must name a socket file, or only a host and a port.
+/// Validates `urls`, and joins them into a member's address. Each URL must name a socket file, or
+/// only a host and a port.
 fn address(mut urls: Vec<String>) -> Result<String, EtcdError> {
     let is_valid = |url: &String| {
         if let Some(path) = url.strip_prefix("unix://").or_else(|| url.strip_prefix("unixs://")) {
@@ -234,7 +236,7 @@ fn address(mut urls: Vec<String>) -> Result<String, EtcdError> {
     Ok(urls.join(","))
 }
 
-/// Returns an address that advertises `urls`, and keeps all other URLs of the `current` one.
+/// Returns an address that advertises `urls`, and keeps the other URLs in `current` as former URLs.
 ///
 /// The member may still listen at any of the current URLs, including those that an earlier,
 /// incomplete update has replaced.

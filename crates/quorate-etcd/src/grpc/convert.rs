@@ -1,4 +1,5 @@
-//! Converts the values that several services use. The numbers of etcd are signed.
+//! Converts the values that several services use. etcd's numbers are signed, and the library's
+//! numbers are unsigned.
 
 use bytes::Bytes;
 use quorate::{Header, KeyRange, KeyValue, LeaseId, Revision};
@@ -33,7 +34,8 @@ pub(super) fn signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-/// Converts a revision. A negative one becomes 0, which stands for the newest or for none.
+/// Converts a revision. A negative number becomes 0, which means "the newest revision" or "not
+/// set", depending on the field.
 pub(super) fn revision(number: i64) -> Revision {
     Revision::new(u64::try_from(number).unwrap_or(0))
 }

@@ -112,16 +112,18 @@ impl Election for Services {
     }
 }
 
-/// Reports each leader and each of its values.
+/// Reports each new leader of an election, and each value that a leader proclaims.
 ///
-/// The observer of the library cannot be used: it lacks the revisions and the lease that a response
-/// must contain.
+/// The library's own observer does not provide the revisions and the lease that a response must
+/// contain, so it cannot be used here.
 struct LeaderObserver {
     store: Store,
     directory: Bytes,
-    /// `None` at the start, and after a compaction has removed unread changes.
+    /// Watches the candidates' keys. `None` at the start, and after a compaction has removed unread
+    /// changes.
     watcher: Option<Watcher>,
-    /// The revisions at which the candidates have changed, and that the observer has yet to read.
+    /// The revisions at which the candidates changed. The observer has yet to read the keys at each
+    /// of them.
     unread: VecDeque<Revision>,
     /// The revision that wrote the last reported value.
     reported: Revision,
@@ -147,9 +149,10 @@ impl LeaderObserver {
         }
     }
 
-    /// Returns the revision of the next change and the keys of the election at that revision.
+    /// Returns the next revision at which the candidates changed, with their keys at that revision.
     ///
-    /// Without a watcher, returns the current keys. Returns `None` if the change is compacted.
+    /// If there is no watcher yet, starts one and returns the current keys. Returns `None` if the
+    /// next change has been compacted.
     async fn next_candidates(&mut self) -> quorate::Result<Option<(Revision, Vec<KeyValue>)>> {
         let range = KeyRange::prefix(&self.directory);
         let Some(watcher) = &mut self.watcher else {
@@ -176,14 +179,16 @@ impl LeaderObserver {
     }
 }
 
-/// Returns the key of a candidate, and the condition that it is still the same candidate.
+/// Returns the candidate's key, and a condition that holds as long as that key has not been deleted
+/// or recreated.
 fn candidacy(leader: Option<pb::LeaderKey>) -> Result<(Bytes, Compare), EtcdError> {
     let pb::LeaderKey { key, rev, .. } = leader.ok_or(EtcdError::MissingLeaderKey)?;
     let range = convert::key_range(key.clone(), Bytes::new())?;
     Ok((key, Compare::create_revision(range).equals(convert::revision(rev))))
 }
 
-/// Returns the leader. Like a campaign, this ignores keys that are not named after their lease.
+/// Returns the leader, which is the oldest candidate. As in a campaign, a key is a candidate only
+/// if its name is `directory` followed by its lease id.
 fn first_candidate<'a>(directory: &[u8], kvs: &'a [KeyValue]) -> Option<&'a KeyValue> {
     let is_candidate = |kv: &&KeyValue| {
         let lease = kv.lease().get();

@@ -82,7 +82,8 @@ etcd_errors! {
     AuthFailed: InvalidArgument, "etcdserver: authentication failed, invalid user ID or password";
     InvalidToken: Unauthenticated, "etcdserver: invalid auth token";
     OldAuthRevision: InvalidArgument, "etcdserver: revision of auth store is old";
-    // A write had no effect, and the services repeat it with the new users and roles.
+    // A write had no effect because the users or roles had changed. The services retry it under the
+    // new policy.
     PolicyChanged: InvalidArgument, "etcdserver: revision of auth store is old";
     PermissionDenied: PermissionDenied, "etcdserver: permission denied";
     InvalidAuthManagement: InvalidArgument, "etcdserver: invalid auth management";
@@ -100,7 +101,7 @@ etcd_errors! {
 }
 
 impl EtcdError {
-    /// Returns the error for a number that is not in its enumeration.
+    /// Returns the error for a `value` that is not a known variant of the enum `field`.
     pub(super) fn unknown_value(field: &str, value: i32) -> Self {
         Self::Other(Code::InvalidArgument, format!("unknown {field}: {value}"))
     }
@@ -140,7 +141,7 @@ impl From<quorate::Error> for EtcdError {
             ErrorKind::NoQuorum => Self::Unhealthy,
             ErrorKind::Timeout => Self::Timeout,
             ErrorKind::Closed | ErrorKind::Halted | ErrorKind::Removed => Self::Stopped,
-            // The text names the keys whose values cannot be read.
+            // Keep the library's message, because it names the keys whose values are unreadable.
             _ if error.is_corrupt() => Self::Other(Code::DataLoss, error.to_string()),
             // The arms after this one tell a client that its write has had no effect, so a write
             // with an unknown outcome must not reach them.

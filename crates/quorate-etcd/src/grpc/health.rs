@@ -51,7 +51,8 @@ impl Health for Services {
         let statuses = if request.get_ref().service.is_empty() {
             status_changes(Arc::clone(&self.node))
         } else {
-            // An empty watch set yields an item only when the node ends.
+            // Keep the stream open until the node ends. An empty watch set yields an item only
+            // then.
             let end = self.store.watch_set().map(|_| ServingStatus::NotServing);
             stream::iter([ServingStatus::ServiceUnknown]).chain(end).boxed()
         };

@@ -27,7 +27,8 @@ const MAX_TXN_RESPONSE_BYTES: usize = 2 << 30;
 macro_rules! with_range_options {
     ($read:expr, $request:ident) => {{
         let (sort_by, order) = sorting($request.sort_target, $request.sort_order)?;
-        // No key has a revision below a negative maximum.
+        // A negative maximum matches no key, but would be converted to 0, which means "no limit".
+        // So exclude all keys with an unreachable minimum instead.
         let excludes_all = $request.max_mod_revision < 0 || $request.max_create_revision < 0;
         let min_mod_revision = if excludes_all { i64::MAX } else { $request.min_mod_revision };
         let mut read = $read
@@ -60,14 +61,16 @@ impl Kv for Services {
             return convert_and_send(reservation, move || Ok(range_response(&response))).await;
         }
 
-        // The budget is used up. Many waiting results would take much memory themselves, so discard
-        // the result, and read again after the wait.
+        // The memory budget for responses is used up, so this call must wait. If many calls kept
+        // their results while waiting, those would take much memory too. So discard the result, and
+        // read again after the wait.
         drop(response);
         let mut reservation = self.reserve(&connection, bytes).await;
         let response = caller.read(read).await?;
         let new_bytes = size_of_keys(&response.kvs);
         if new_bytes > bytes + bytes / 8 {
-            // Release the reservation first, or this call could wait for its own bytes.
+            // The result has grown, so reserve again. Release the old reservation first, or this
+            // call could wait for memory that it holds itself.
             drop(reservation);
             reservation = self.reserve(&connection, new_bytes).await;
         }
@@ -208,7 +211,7 @@ pub(super) fn delete_op(request: pb::DeleteRangeRequest) -> Result<Op, EtcdError
     Ok(if request.prev_kv { delete.prev_values() } else { delete })
 }
 
-/// Converts the response to a range read, and counts the read.
+/// Converts a range response to etcd's message, and increments the metric for range reads.
 pub(super) fn range_response(response: &RangeResponse) -> pb::RangeResponse {
     counter!("etcd_mvcc_range_total").increment(1);
     pb::RangeResponse {
@@ -219,7 +222,9 @@ pub(super) fn range_response(response: &RangeResponse) -> pb::RangeResponse {
     }
 }
 
-/// Converts the response to a put, and counts the put. Unlike in etcd, only this member counts it.
+/// Converts a put response to etcd's message, and increments the metric for puts.
+///
+/// In etcd, every member counts each put. Here, only the member that serves the call counts it.
 pub(super) fn put_response(response: &PutResponse) -> pb::PutResponse {
     counter!("etcd_mvcc_put_total").increment(1);
     pb::PutResponse {
@@ -228,7 +233,9 @@ pub(super) fn put_response(response: &PutResponse) -> pb::PutResponse {
     }
 }
 
-/// Converts the response to a deletion, and counts the deletion, only on this member.
+/// Converts a delete response to etcd's message, and increments the metric for deletions.
+///
+/// Only the member that serves the call counts the deletion.
 pub(super) fn delete_response(response: &DeleteResponse) -> pb::DeleteRangeResponse {
     counter!("etcd_mvcc_delete_total").increment(1);
     pb::DeleteRangeResponse {

@@ -1,4 +1,5 @@
-//! The metadata `hasleader`, with which a client requires that its member has a leader.
+//! Handles the gRPC metadata `hasleader`. A client sets it to make its call fail if the member
+//! knows no leader.
 
 use std::task::Poll;
 
@@ -26,10 +27,12 @@ pub(super) fn is_required(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
 }
 
-/// Ends a stream that requires a leader, after three election timeouts without one.
+/// Ends a stream that requires a leader, once the member has had no leader for three election
+/// timeouts.
 ///
-/// The guard holds a watcher that requires a leader and waits for a revision that never comes. So
-/// the watcher yields nothing until it ends. It is `None` if the stream requires no leader.
+/// The guard detects this with a dummy watcher, which also requires a leader. That watcher starts
+/// at an unreachable revision, so it yields nothing but its final error. The field is `None` if the
+/// stream requires no leader.
 pub(super) struct LeaderGuard(Option<Watcher>);
 
 impl Services {
@@ -45,7 +48,8 @@ impl Services {
 }
 
 impl LeaderGuard {
-    /// Returns `responses`, with an error if the leader is lost while they have nothing to send.
+    /// Wraps `responses` so that the stream fails if the leader is lost. Responses that are ready
+    /// are sent before the error.
     pub(super) fn wrap<T: 'static>(
         self,
         responses: impl Stream<Item = Result<T, Status>> + Send + 'static,

@@ -14,7 +14,7 @@ use crate::proto::etcdserverpb::{self as pb, lease_server::Lease};
 
 const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 
-/// The number of renewals of one stream that are in progress at a time.
+/// The maximum number of concurrent renewals per keep-alive stream.
 const MAX_PENDING_RENEWALS: usize = 256;
 
 #[tonic::async_trait]
@@ -128,10 +128,11 @@ async fn renew(
     id: i64,
 ) -> Result<pb::LeaseKeepAliveResponse, Status> {
     let shared = &shared;
-    // A renewal is safe to repeat, so its rights are checked like those of a read.
+    // A renewal is safe to repeat, so run it through `read`, which repeats the call if the caller's
+    // rights change meanwhile.
     let renewal = caller.read(|rights| async move {
-        // Use the unrestricted store if the caller may do everything, because only its renewals are
-        // combined into shared log entries.
+        // If the caller may do everything, use the unrestricted store `shared`. Only renewals
+        // through that store are batched into common log entries.
         let store = if rights.check_root().is_ok() { shared } else { &rights.store };
         match store.keep_alive(convert::lease(id)).await {
             Ok(renewed) => Ok((renewed.header, seconds(renewed.ttl))),

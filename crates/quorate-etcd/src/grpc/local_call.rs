@@ -1,8 +1,8 @@
 //! Calls the services from within the process, for the HTTP APIs.
 //!
-//! The bytes of a large message hold its reservation in the budget for responses, and dropping them
-//! counts as progress of the client. A tonic client cannot be used here: it copies the bytes, and
-//! so would release the reservation too early.
+//! A large message keeps its reservation in the response memory budget until its `Bytes` are
+//! dropped. Dropping them also tells the budget that the client is still reading. A tonic client
+//! cannot be used here: it copies the bytes, and so would release the reservation too early.
 
 use axum::Router;
 use axum::body::Body;
@@ -24,7 +24,7 @@ pub(crate) struct LocalCall {
 }
 
 impl LocalCall {
-    /// Sends the messages, the metadata and the extensions of `request` to the call at `path`.
+    /// Starts the gRPC call at `path`, with the messages, metadata and extensions of `request`.
     pub(crate) async fn start(
         services: Router,
         path: &'static str,
@@ -78,7 +78,8 @@ fn check_status(headers: &HeaderMap) -> Result<(), Status> {
     }
 }
 
-/// An encoded message, in the parts that hold its share of the budget.
+/// An encoded message, split into parts. The message keeps its reservation in the response memory
+/// budget until all parts are dropped.
 #[derive(Default)]
 pub(crate) struct MessageParts(pub(crate) Vec<Bytes>);
 

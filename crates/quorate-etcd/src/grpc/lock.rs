@@ -10,7 +10,8 @@ use super::error::EtcdError;
 use super::{RpcResult, Services, convert};
 use crate::proto::v3lockpb::{self as pb, lock_server::Lock};
 
-/// The TTL of the lease for a request that has none. As in etcd, nothing renews this lease.
+/// The TTL of the lease that is granted if a request names no lease. As in etcd, nothing renews
+/// this lease.
 const DEFAULT_TTL_SECONDS: i64 = 60;
 
 #[tonic::async_trait]
@@ -41,7 +42,8 @@ impl Lock for Services {
 }
 
 impl Services {
-    /// Enters the wait queue of a lock or an election, and waits until the key is the first.
+    /// Adds a key to a lock's or an election's wait queue, and waits until that key is first in
+    /// line.
     ///
     /// Returns `None` if the key is deleted meanwhile. If the client cancels its call or loses its
     /// permission, the wait is dropped, and the library deletes the key.
@@ -75,7 +77,7 @@ impl Services {
 
         // The caller may have lost its permission just before the wait ended.
         if let Err(refusal) = caller.rights().await.and_then(|rights| check(&rights)) {
-            // If this fails, the key is deleted when its lease expires.
+            // Ignore a failure: the key is deleted anyway when its lease expires.
             let _ = self.store.delete(&held.key).await;
             return Err(refusal);
         }

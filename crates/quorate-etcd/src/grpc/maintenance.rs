@@ -98,7 +98,7 @@ impl Maintenance for Services {
             version: VERSION.to_owned(),
             storage_version: CLUSTER_VERSION.to_owned(),
             downgrade_info: Some(pb::DowngradeInfo::default()),
-            // The two sizes are equal, so that tools find nothing to defragment.
+            // Report the same value for both sizes, so that tools find nothing to defragment.
             db_size: convert::signed(node_status.store.data_bytes),
             db_size_in_use: convert::signed(node_status.store.data_bytes),
             db_size_quota: convert::signed(node_status.store.quota_bytes),
@@ -117,7 +117,7 @@ impl Maintenance for Services {
         request: Request<pb::DefragmentRequest>,
     ) -> RpcResult<pb::DefragmentResponse> {
         self.caller(&request).require(UserRights::check_root).await?;
-        // As in etcd, the response has no header. The tests of a client rely on this.
+        // As in etcd, the response has no header. One client library's tests rely on this.
         Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
 
@@ -151,8 +151,8 @@ impl Maintenance for Services {
         let permit = Arc::clone(&self.downloads).try_acquire_owned();
         let permit = permit.or(Err(EtcdError::TooManyRequests))?;
         let header = self.current_header()?;
-        // If the members cannot be read, save the data without them. A restore replaces them
-        // anyway.
+        // If the member list cannot be read, send the snapshot without it. A restore replaces the
+        // member list anyway.
         let members = self.local_members().await.unwrap_or_default();
         let reader = self.node.backup_reader().await.map_err(status)?;
         let chunks = snapshot::download(reader, members, header, permit);
@@ -171,14 +171,15 @@ impl Maintenance for Services {
             ErrorKind::Timeout => EtcdError::TransferTimeout,
             _ => error.into(),
         })?;
-        // As in etcd, the response has no header if the leader stays.
+        // As in etcd, the response has no header if the target is already the leader.
         let header = if target == self.node.id() { None } else { self.current_header()? };
         Ok(Response::new(pb::MoveLeaderResponse { header }))
     }
 }
 
 impl Services {
-    /// Hashes the history up to `revision`, after the hashes that were requested earlier.
+    /// Hashes the history up to `revision`. Only one hash runs at a time, so this may wait for
+    /// others.
     async fn hash_keys(
         &self,
         mut caller: RpcCaller,
@@ -192,7 +193,8 @@ impl Services {
     }
 }
 
-/// Replaces the error by an empty list on a diverged member, which cannot read its attributes.
+/// Returns `alarms`, but replaces an error by an empty list if this member has diverged from the
+/// others. A diverged member cannot read the attributes that store the alarms.
 fn none_if_diverged<E>(
     node_status: &quorate::Status,
     alarms: Result<Vec<NodeId>, E>,

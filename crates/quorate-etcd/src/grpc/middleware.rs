@@ -1,4 +1,5 @@
-//! What all calls have in common: the requirement of a leader, metrics, and the limit of a message.
+//! Middleware for all gRPC calls: it checks for a leader if required, records metrics, and reports
+//! oversized messages.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -22,7 +23,7 @@ use super::arrival::limit_arrival;
 use super::error::EtcdError;
 use super::{leader, sending};
 
-/// The services with their type of call and their methods. Only these become labels of metrics.
+/// The known methods, as (service, call type, method names). Only these names become metric labels.
 const METHODS: &[(&str, &str, &[&str])] = &[
     ("etcdserverpb.KV", "unary", &["Range", "Put", "DeleteRange", "Txn", "Compact"]),
     ("etcdserverpb.KV", "server_stream", &["RangeStream"]),
@@ -65,14 +66,15 @@ pub(super) fn wrap(
         }
     }
     let state = Arc::new(MiddlewareState { node, methods, arriving_bytes: Arc::default() });
-    // `with_state` builds the layers once, and not for every request.
+    // The final `with_state` makes axum build the layers once, instead of for every request.
     let layer = axum::middleware::from_fn_with_state(state, handle);
     services.route_layer(layer).fallback(unknown_path).with_state(())
 }
 
 struct MiddlewareState {
     node: Arc<Node>,
-    /// The metrics by path. Only the counter of an error code is registered on its first use.
+    /// The metrics of each method, by request path. They are registered in advance, except that
+    /// each error code's counter is registered on first use.
     methods: HashMap<String, Arc<MethodMetrics>>,
     arriving_bytes: Arc<AtomicUsize>,
 }
@@ -97,7 +99,8 @@ async fn handle(
         Status::from(EtcdError::NoLeader).into_http()
     } else {
         let bytes = metrics.received_bytes.clone();
-        // Only the requests of the KV service can be large and numerous.
+        // Limit the memory of incomplete requests only for the KV service. No other service gets
+        // many large requests.
         let is_kv = request.uri().path().starts_with("/etcdserverpb.KV/");
         let request = if is_kv { limit_arrival(request, &state.arriving_bytes) } else { request };
         next.run(request.map(|body| Body::new(CountedBody { body, bytes, call: None }))).await
@@ -167,7 +170,8 @@ fn handled_counter(labels: &[Label], code: String) -> Counter {
     counter!("grpc_server_handled_total", [&[Label::new("grpc_code", code)], labels].concat())
 }
 
-/// Counts a call as handled when it is dropped. Dashboards derive the open streams from that.
+/// A running call. Dropping it increments the metric for handled calls, which dashboards use to
+/// compute the number of open streams.
 struct CallInProgress {
     metrics: Arc<MethodMetrics>,
     started_at: Instant,
@@ -193,7 +197,7 @@ impl Drop for CallInProgress {
 struct CountedBody {
     body: Body,
     bytes: Counter,
-    /// The call that ends with this body, if this is a response.
+    /// For a response body, the call that ends when the body ends. `None` for a request body.
     call: Option<CallInProgress>,
 }
 

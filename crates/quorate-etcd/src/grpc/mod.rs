@@ -76,7 +76,8 @@ pub const CLUSTER_VERSION: &str = "3.6.0";
 /// The size of the prefix of a gRPC message: a flag for compression, and the length.
 pub const PREFIX_BYTES: usize = 5;
 
-/// How much larger than `max_request_bytes` a message may be before it is refused unread.
+/// The bytes by which a message may exceed `max_request_bytes` and still be decoded. A larger
+/// message is refused without being read.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
 
 /// The number of snapshots that clients can download at a time. Each needs a thread.
@@ -153,7 +154,8 @@ struct Services {
     budget: ResponseBudget,
     /// Limits the threads that write snapshots.
     downloads: Arc<Semaphore>,
-    /// Allows one hash at a time: each one keeps a thread of the runtime busy and pins the history.
+    /// Allows one hash call at a time, because each call occupies a runtime thread and keeps the
+    /// history from being freed.
     hashing: Semaphore,
 }
 

@@ -1,7 +1,8 @@
 //! The call `RangeStream`, which returns a range read in several messages.
 //!
-//! It reads pages at one revision as the client takes them, so a slow client costs one page.
-//! A compaction of that revision ends the stream with an error.
+//! All pages are read at the same revision. The next page is read only when the client needs it, so
+//! a slow client holds only one page in memory. A compaction of that revision ends the stream with
+//! an error.
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
@@ -17,10 +18,11 @@ use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
 const PAGE_KEYS: i64 = 4_096;
 
-/// A message ends with the key that takes it to this size.
+/// The target size of a message. Keys are added until the message reaches or exceeds this size.
 const MESSAGE_BYTES: usize = 1 << 20;
 
-/// Reads the first page, and returns all messages. Only the last has a header, `more` and `count`.
+/// Reads the first page, and returns the stream of messages. Only the last message has a header,
+/// `more` and `count`.
 pub(super) async fn start(
     store: Store,
     request: pb::RangeRequest,
@@ -72,11 +74,12 @@ struct RangePages {
     store: Store,
     /// The request for the next page.
     request: pb::RangeRequest,
-    /// The number of keys that the limit of the client still allows to read.
+    /// How many more keys may be read before the client's `limit` is reached.
     unread: i64,
-    /// The keys that were read and not sent.
+    /// The keys of the current page that have not been sent yet.
     page: std::vec::IntoIter<KeyValue>,
-    /// The last message without its keys. Its field `more` comes from the latest page.
+    /// The template for the stream's final message, without keys. Its field `more` is copied from
+    /// the most recent page.
     last: pb::RangeResponse,
 }
 

@@ -28,10 +28,11 @@ use super::budget::{
 use super::error::EtcdError;
 use super::{PREFIX_BYTES, RpcResult, Services};
 
-/// The size of the parts in which the progress of a response is measured.
+/// A response is sent in chunks of this size, so that the client's progress can be measured.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The approximate memory that the conversion of a key takes, beyond its encoded key and value.
+/// The approximate memory needed to convert one key-value pair, in addition to the key and value
+/// bytes.
 const KEY_OVERHEAD_BYTES: usize = 256;
 
 type MessageStream<T> = BoxStream<'static, Result<T, Status>>;
@@ -46,7 +47,7 @@ impl Services {
         self.budget.reserve(connection, ResponseClass::Unary, bytes).await
     }
 
-    /// Returns a unary response, when it fits into the budget.
+    /// Waits until `message` fits into the memory budget, and returns it as a unary response.
     pub(super) async fn send<T: Message + Default + 'static>(
         &self,
         connection: &ClientConnection,
@@ -65,7 +66,7 @@ impl Services {
         let batches = stream::unfold(Some(state), |state| async move {
             let (mut messages, budget, connection) = state?;
             let MessageBatch { messages: batch, bytes, end } = next_batch(&mut messages).await;
-            // The wait is boxed, so that it does not enlarge the future of an idle stream.
+            // Box the waiting future. Otherwise it would enlarge the future of every idle stream.
             let reservation =
                 Box::pin(budget.reserve(&connection, ResponseClass::Stream, bytes)).await;
             let state = end.is_none().then_some((messages, budget, connection));
@@ -75,7 +76,8 @@ impl Services {
     }
 }
 
-/// The budget for the responses of the v2 API, each of which can combine several calls.
+/// The memory budget for v2 API responses. One such response can combine the results of several
+/// gRPC calls.
 pub(crate) struct HttpBudget(ResponseBudget);
 
 impl HttpBudget {
@@ -151,7 +153,8 @@ struct MessageBatch<T> {
     end: Option<Status>,
 }
 
-/// Waits for a message, and adds the messages that are ready too, as long as the batch is small.
+/// Waits for one message, then adds further messages that are already available, as long as the
+/// batch stays small.
 async fn next_batch<T: Message>(stream: &mut MessageStream<T>) -> MessageBatch<T> {
     let mut item = stream.next().await;
     let mut messages = Vec::new();
@@ -193,7 +196,8 @@ fn frames<T: Message>(
     }))
 }
 
-/// Splits a response into parts that hold the reservation, and report when they are sent.
+/// Splits a response into chunks. The chunks share `reservation`, and each chunk reports progress
+/// when it has been sent.
 fn chunks(mut rest: Bytes, reservation: Option<Reservation>) -> impl Iterator<Item = Frame<Bytes>> {
     let response = reservation.map(ResponseInFlight::start);
     std::iter::from_fn(move || {
@@ -228,7 +232,8 @@ pub(crate) fn encode<T: Message>(messages: &[T]) -> Result<Bytes, Status> {
     Ok(buffer.into())
 }
 
-/// A part of a response. The connection drops it when it has written it to the socket.
+/// A chunk of a response. The connection drops the chunk after writing it to the socket, so `drop`
+/// records its bytes as sent.
 struct ResponseChunk {
     data: Bytes,
     response: Arc<ResponseInFlight>,
@@ -246,7 +251,11 @@ impl Drop for ResponseChunk {
     }
 }
 
-/// The real body of a response. An extension must be `Clone` and `Sync`.
+/// Carries a response's encoded body from the handler to `replace_body`, which puts it in place of
+/// tonic's empty body.
+///
+/// The body travels as a response extension. An extension must be `Clone` and `Sync`, and `Body` is
+/// neither, so it is wrapped in `Arc<Mutex<_>>`.
 #[derive(Clone)]
 struct BodyExtension(Arc<Mutex<Body>>);
 
@@ -257,7 +266,7 @@ fn with_body<T>(empty: T, frames: BoxStream<'static, Frame<Bytes>>) -> Response<
     response
 }
 
-/// Replaces the body of a response by the one that its handler has encoded, if there is one.
+/// Replaces tonic's empty body by the body that the handler has encoded itself, if there is one.
 pub(super) fn replace_body(response: &mut axum::response::Response) {
     if let Some(BodyExtension(body)) = response.extensions_mut().remove() {
         *response.body_mut() = std::mem::take(&mut *body.lock());

@@ -19,14 +19,16 @@ use super::alarm::members_of;
 use crate::database::DatabaseContent;
 use crate::proto::etcdserverpb::{Member, ResponseHeader, SnapshotResponse};
 
-/// The size of a database is a multiple of this, which reveals whether a digest follows.
+/// A database's size is always a multiple of this value, so a file's size reveals whether a digest
+/// follows the database.
 const BLOCK_BYTES: u64 = 512;
 const DIGEST_BYTES: u64 = 32;
 
 const CHUNK_BYTES: usize = 32 * 1024;
 const MAX_QUEUED_CHUNKS: usize = 8;
 
-/// The call fails if the client reads nothing for this long, because a snapshot pins memory.
+/// A download fails if the client reads nothing for this long. The limit is needed because an open
+/// snapshot keeps memory from being freed.
 const MAX_STALL: Duration = Duration::from_secs(60);
 
 /// Verifies the digest at the end of a snapshot.
@@ -53,7 +55,8 @@ pub fn check_digest(mut file: impl Read, file_bytes: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Starts a snapshot, and returns its messages. It proceeds as fast as the client reads.
+/// Starts writing a snapshot on a blocking thread, and returns the stream of its messages. The
+/// thread advances only as fast as the client reads.
 pub(super) fn download(
     reader: BackupReader,
     members: Vec<Member>,
@@ -130,7 +133,8 @@ impl<W: Write> Write for DigestWriter<W> {
     }
 }
 
-/// The sending side of a snapshot, on a thread that may block.
+/// A writer that sends its bytes to the client as snapshot messages. It blocks while the queue is
+/// full.
 struct ChunkWriter {
     sender: mpsc::Sender<SnapshotResponse>,
     runtime: Handle,

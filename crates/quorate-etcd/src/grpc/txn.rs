@@ -17,7 +17,8 @@ use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUn
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 
-/// The maximum nesting depth. The check of the alarm takes one of the library's 16 levels.
+/// The maximum nesting depth. The library allows 16 levels, but the alarm check uses one of them by
+/// wrapping the request in another transaction.
 const MAX_DEPTH: usize = 15;
 
 impl Services {
@@ -69,7 +70,7 @@ fn changes_keys(txn: &pb::TxnRequest) -> bool {
     })
 }
 
-/// The lists of one transaction.
+/// The converted conditions and branches of one transaction.
 struct TxnParts {
     compares: Vec<Compare>,
     success: Vec<Op>,
@@ -95,8 +96,8 @@ struct TxnContents {
 impl TxnContents {
     /// Converts a transaction.
     ///
-    /// As in etcd, a nested transaction is limited to `max_ops` minus the longest list of the
-    /// transaction around it.
+    /// Each of its three lists may have up to `max_ops` items. As in etcd, the length of the
+    /// longest list is subtracted from the limit for nested transactions.
     fn convert(
         &mut self,
         request: &pb::TxnRequest,
@@ -140,7 +141,8 @@ impl TxnContents {
     }
 }
 
-/// Converts a condition. An operand that is missing or belongs to another target is 0 or empty.
+/// Converts a condition. If the operand is missing or does not fit the compared field, it defaults
+/// to 0 or the empty value.
 fn condition(compare: pb::Compare) -> Result<Compare, EtcdError> {
     let range = convert::key_range(compare.key, compare.range_end)?;
     let operator = CompareResult::try_from(compare.result)
@@ -155,12 +157,14 @@ fn condition(compare: pb::Compare) -> Result<Compare, EtcdError> {
         (CompareTarget::Value, Some(TargetUnion::Value(value))) => (0, value),
         _ => (0, Bytes::new()),
     };
-    // The numbers of the library are unsigned, so each is greater than a negative operand. Only the
-    // id of a lease can be equal to one.
+    // The library's numbers are unsigned, so every stored number is greater than a negative
+    // operand, and the result is known in advance. The exception is a lease id, which can equal a
+    // negative operand.
     let is_equality = matches!(operator, CompareResult::Equal | CompareResult::NotEqual);
     if number < 0 && !(target == CompareTarget::Lease && is_equality) {
         let holds = matches!(operator, CompareResult::Greater | CompareResult::NotEqual);
-        // Every version is less than `u64::MAX`, and no version is less than 0.
+        // Build a condition with that fixed result: every version is less than `u64::MAX`, and no
+        // version is less than 0.
         return Ok(Compare::version(range).less_than(if holds { u64::MAX } else { 0 }));
     }
     macro_rules! compare {

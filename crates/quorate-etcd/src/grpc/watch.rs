@@ -3,8 +3,8 @@
 //! A stream has no task and no queue. The connection polls it when the client has room for more, so
 //! a client that does not read costs only the cursors of its watchers, and one response.
 //!
-//! The stream checks the rights of its caller after it has taken an update and before it sends it.
-//! So a watcher delivers no event that follows the loss of its permission.
+//! The stream checks its caller's rights between receiving an update and sending it. So a watcher
+//! never delivers an event that happened after the caller lost its permission.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -26,10 +26,11 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{self as pb, watch_server::Watch};
 use crate::proto::mvccpb::{self, event::EventType};
 
-/// The id in a response that concerns no single watcher.
+/// The `watch_id` of a response that does not belong to a particular watcher.
 const NO_WATCHER: i64 = -1;
 
-/// The number of requests without a response after which a stream lets other tasks run.
+/// The maximum number of requests that a stream handles in one poll. The stream then yields, so
+/// that a flood of requests that need no response cannot starve other tasks.
 const MAX_REQUESTS_PER_POLL: usize = 256;
 
 #[tonic::async_trait]
@@ -65,17 +66,20 @@ impl Watch for Services {
 
 /// The responses of one stream. The connection drops the stream after its first error.
 struct WatchResponses {
-    /// `None` after the client has sent its last request. The watchers continue.
+    /// The client's requests, or `None` after its last request. The watchers keep running even
+    /// then.
     requests: Option<Streaming<pb::WatchRequest>>,
     store: Store,
     settings: ServiceSettings,
     watchers: WatchSet,
-    /// The options of each watcher whose end the stream has not reported yet.
+    /// The options of each watcher. An entry is removed when the stream reports the watcher's end.
     options: BTreeMap<WatchId, WatcherOptions>,
-    /// The next responses. Clients expect the fragments of a response without others in between.
+    /// The responses to send next. All fragments of a split response are queued together, because
+    /// clients expect no other response between them.
     queued: VecDeque<pb::WatchResponse>,
     caller: RpcCaller,
-    /// The rights that all watchers were last checked against. The check repeats when they change.
+    /// The caller's rights when the watchers' permissions were last checked. The check is repeated
+    /// only when the rights change.
     checked: Option<Arc<UserRights>>,
 }
 
@@ -107,7 +111,7 @@ impl WatchResponses {
             };
             self.end_refused_watchers().await?;
             match input {
-                // The future is boxed, so that it does not enlarge the future of an idle stream.
+                // Box this future. Otherwise it would enlarge the future of every idle stream.
                 WatchInput::Create(request) => Box::pin(self.create(*request)).await?,
                 WatchInput::Cancel(id) => self.end(id, pb::WatchResponse::default())?,
                 WatchInput::Update(update) => self.convert(update)?,
@@ -148,7 +152,7 @@ impl WatchResponses {
                     }
                 }
                 Some(RequestUnion::ProgressRequest(_)) => self.watchers.request_progress(),
-                // A request of a newer version of etcd.
+                // Ignore an unknown request type, which a newer version of etcd may have added.
                 None => {}
             }
         }
@@ -186,7 +190,8 @@ impl WatchResponses {
         Ok(())
     }
 
-    /// Ends a watcher, unless it has ended. `cause` has the fields that explain the end.
+    /// Cancels a watcher and queues its final response, unless the watcher has already ended. The
+    /// response takes its explanatory fields, such as `cancel_reason`, from `cause`.
     fn end(&mut self, id: WatchId, cause: pb::WatchResponse) -> Result<(), EtcdError> {
         self.watchers.cancel(id);
         if self.options.remove(&id).is_some() {
@@ -210,8 +215,8 @@ impl WatchResponses {
         if id.is_some_and(|id| self.options.contains_key(&id)) {
             return self.refuse(&EtcdError::DuplicateWatchId);
         }
-        // `checked` stays valid: if this check uses other rights, the policy has changed, and the
-        // next `end_refused_watchers` checks all watchers again.
+        // There is no need to update `self.checked` here. If this check sees different rights, then
+        // the policy has changed, and the next `end_refused_watchers` checks all watchers again.
         match self.caller.require(|rights| rights.check_read(&range)).await {
             Err(error) if error.is_refusal() => return self.refuse(&error),
             result => result?,
@@ -244,7 +249,7 @@ impl WatchResponses {
         Ok(())
     }
 
-    /// Responds for a watcher that cannot be created. The stream continues.
+    /// Queues the response that rejects a request to create a watcher. The stream continues.
     fn refuse(&mut self, error: &EtcdError) -> Result<(), EtcdError> {
         let cancel_reason = reason(error);
         let response = self.response(NO_WATCHER, None)?;
@@ -280,7 +285,8 @@ impl WatchResponses {
         }
     }
 
-    /// Splits a large response between events. Returns the last fragment, and queues the others.
+    /// Splits a large response into fragments at event boundaries. Returns the last fragment, and
+    /// queues the others.
     fn split(&mut self, mut response: pb::WatchResponse) -> pb::WatchResponse {
         let events = std::mem::take(&mut response.events);
         let mut bytes = 0;
@@ -313,7 +319,8 @@ impl WatchResponses {
 
 /// Returns the `cancel_reason` for an error.
 ///
-/// Clients compare the reason of a refusal with the text that gRPC for Go gives to the error.
+/// An authentication or permission error is formatted as Go's gRPC library would format it, because
+/// clients compare the reason with that exact text.
 fn reason(error: &EtcdError) -> String {
     if error.is_refusal() {
         return format!("rpc error: code = {:?} desc = {}", error.code(), error.text());

@@ -1,6 +1,7 @@
 //! Rewrites the JSON that any version of etcd accepts into the standard mapping of protobuf.
 //!
-//! etcd has changed its JSON library, and each of the two accepts forms that the other rejects.
+//! Old and new versions of etcd use different JSON libraries, and each library accepts some forms
+//! that the other rejects.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -10,9 +11,10 @@ use serde_json::{Map, Number, Value};
 /// 2^53. A number with a fraction or an exponent is parsed as a float, which is exact below this.
 const MAX_EXACT_FLOAT: f64 = 9_007_199_254_740_992.0;
 
-/// Returns a message without unknown fields, in which each field has one name and a standard form.
+/// Rewrites `value` as standard JSON for `message`: drops unknown fields, keeps only one spelling
+/// of each field, and converts nonstandard values.
 ///
-/// Other invalid values remain, and fail in the conversion that follows.
+/// Invalid values may remain. The later conversion to protobuf rejects them.
 pub(super) fn normalize(value: Value, message: &MessageDescriptor) -> Result<Value, String> {
     let mut members = match value {
         Value::Null => Map::new(),
@@ -58,7 +60,8 @@ fn normalize_value(value: Value, kind: &Kind) -> Result<Value, String> {
     }
 }
 
-/// Fails for a number that the parser has rounded, which could name another lease or member.
+/// Fails if the parser may have rounded `number`. A rounded id could name the wrong lease or
+/// member.
 fn exact(number: Number) -> Result<Value, String> {
     if number.is_f64() && number.as_f64().is_some_and(|float| float.abs() >= MAX_EXACT_FLOAT) {
         return Err(format!("{number} is not an exact 64-bit integer"));

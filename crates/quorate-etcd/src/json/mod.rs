@@ -4,11 +4,11 @@
 //! process, and converts their response. The conversion follows the descriptors of the `.proto`
 //! files, so a new call needs only a row in `ROUTES`.
 //!
-//! Everything around a call therefore exists once: the refusal by a member that is not ready, the
-//! limits, the alarm, the budget for responses and the metrics. Generated `serde` code with direct
-//! calls of the services would save one encoding in each direction, but would need thousands of
-//! generated lines and a second copy of the middleware. The cost is memory: while a large range is
-//! converted, it takes several times the bytes that it has reserved.
+//! The gateway therefore shares all surrounding logic with gRPC: the readiness check, the limits,
+//! the alarm, the budget for responses and the metrics. Generated `serde` code with direct calls of
+//! the services would save one encoding in each direction, but would need thousands of generated
+//! lines and a second copy of the middleware. The cost is memory: while a large range is converted,
+//! it takes several times the bytes that it has reserved.
 
 mod dialects;
 mod request;
@@ -94,14 +94,14 @@ pub const ROUTES: &[(&str, &str)] = &[
     ("election/resign", "/v3electionpb.Election/Resign"),
 ];
 
-/// The path of the call that only etcd has.
+/// The path of an etcd call that this program does not support.
 const UNSUPPORTED: &str = "maintenance/downgrade";
 
-/// The prefix of a header that becomes metadata of the call.
+/// An HTTP header with this prefix is passed to the gRPC call as metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
-/// Another thread converts a message above this size. The threads of the runtime also carry the
-/// heartbeats of the members and the renewals of leases.
+/// A message above this size is converted on a blocking thread. The runtime's threads must stay
+/// free for member heartbeats and lease renewals.
 const MAX_INLINE_BYTES: usize = 64 << 10;
 
 /// Returns the routes below `/v3/` and `/v3beta/`. `calls` serves the gRPC API.
@@ -114,7 +114,8 @@ pub fn router(calls: Router, settings: ServiceSettings) -> Router {
     let gateway = JsonGateway {
         calls,
         routes: routes.collect(),
-        // Base64 adds a third. The services apply the exact limit to the decoded message.
+        // Allow twice the gRPC limit, because Base64 makes data a third larger. The services apply
+        // the exact limit to the decoded message.
         max_request_bytes: settings.max_message_bytes().saturating_mul(2),
         parsing: Arc::new(Semaphore::new(1)),
     };
@@ -132,9 +133,10 @@ fn find_method(pool: &DescriptorPool, path: &str) -> Option<MethodDescriptor> {
 struct JsonGateway {
     calls: Router,
     routes: HashMap<&'static str, GatewayRoute>,
-    /// The limit of the text of one request.
+    /// The maximum size of one request's JSON text.
     max_request_bytes: usize,
-    /// Allows one large request at a time, because parsed JSON can be far larger than its text.
+    /// Allows parsing only one large request at a time, because parsed JSON can be far larger than
+    /// its text.
     parsing: Arc<Semaphore>,
 }
 
@@ -183,7 +185,8 @@ async fn grpc_body(mut requests: RequestReader, method: &MethodDescriptor) -> Re
         return Ok(Body::from(requests.only_message().await?));
     }
     let Some(first) = requests.next_message().await? else { return Ok(Body::empty()) };
-    // As in etcd, an invalid message after the first ends the requests, and the responses continue.
+    // As in etcd, if a later message is invalid, the request stream just ends there. The
+    // response stream continues.
     let others = stream::unfold(requests, async |mut requests| {
         Some((requests.next_message().await.ok()??, requests))
     });
@@ -192,10 +195,10 @@ async fn grpc_body(mut requests: RequestReader, method: &MethodDescriptor) -> Re
 
 fn grpc_request(head: Parts, body: Body) -> Request {
     let mut request = Request::new(body);
-    // The extensions contain the share that the connection has of the budget for responses.
+    // Keep the extensions: they hold the connection's share of the response memory budget.
     *request.extensions_mut() = head.extensions;
-    // A browser presents its certificate even when a foreign page makes the request, so such a
-    // request must not get the rights of the certificate.
+    // A browser presents its certificate even when another site's page makes the request. So a
+    // request with an `Origin` header must not run as the certificate's user.
     if head.headers.contains_key(ORIGIN) {
         request.extensions_mut().remove::<CertificateUser>();
     }
@@ -211,7 +214,7 @@ fn grpc_request(head: Parts, body: Body) -> Request {
     request
 }
 
-/// Returns the end of the time in `Grpc-Timeout`, which has up to eight digits and a unit.
+/// Computes the deadline from the `Grpc-Timeout` header, which has up to eight digits and a unit.
 fn deadline_of(headers: &HeaderMap) -> Result<Option<Instant>, Status> {
     let Some(value) = headers.get("grpc-timeout") else { return Ok(None) };
     let parse = || {

@@ -12,7 +12,8 @@ use super::{MAX_INLINE_BYTES, dialects};
 use crate::grpc::{self, on_other_thread};
 use crate::request_body::{RequestBody, in_time};
 
-/// An error quotes at most this many characters of the reason, which can contain the input.
+/// The maximum length of the parser's message in an error. The limit is needed because that message
+/// can quote the input.
 const MAX_REASON_CHARS: usize = 300;
 
 pub(super) struct RequestReader {
@@ -39,7 +40,7 @@ impl RequestReader {
     /// Returns the next message of a stream, or `None` at its end.
     pub(super) async fn next_message(&mut self) -> Result<Option<Bytes>, Status> {
         while self.body.buffer.trim_ascii_start().is_empty() {
-            // An idle stream keeps no buffer.
+            // Free the buffer before waiting, so that an idle stream holds no memory.
             self.body.buffer = BytesMut::new();
             if !self.body.read_more().await? {
                 return Ok(None);
@@ -49,7 +50,8 @@ impl RequestReader {
         self.convert(text).await.map(Some)
     }
 
-    /// Returns the text up to the end of the next object, or else up to the end of the body.
+    /// Returns the text up to the end of the next JSON object. If the body ends first, returns all
+    /// remaining text.
     async fn next_value(&mut self) -> Result<BytesMut, Status> {
         let mut scan = ObjectScan::default();
         let mut scanned = 0;
@@ -97,7 +99,8 @@ fn to_grpc(text: &[u8], descriptor: MessageDescriptor) -> Result<Bytes, Status> 
     grpc::encode(&[message])
 }
 
-/// Finds the end of a JSON object without parsing it. The object can arrive in any parts.
+/// Finds the end of a JSON object without parsing it. It scans byte by byte, so the object may
+/// arrive in pieces.
 #[derive(Default)]
 struct ObjectScan {
     depth: usize,

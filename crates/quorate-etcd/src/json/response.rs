@@ -26,7 +26,8 @@ struct JsonWrapper {
 const BARE: JsonWrapper = JsonWrapper { before: "", after: "" };
 const RESULT: JsonWrapper = JsonWrapper { before: r#"{"result":"#, after: "}\n" };
 
-/// A larger message of a stream takes several chunks, so that a slow client shows progress.
+/// A message above this size is sent in several chunks. Each sent chunk counts as progress, so a
+/// slow client is not mistaken for a stalled one.
 const MAX_CHUNK_BYTES: usize = 4 << 20;
 
 /// Reads the messages of a call as JSON.
@@ -65,14 +66,16 @@ fn to_json(
     Ok(text.into())
 }
 
-/// JSON text with the gRPC bytes that it came from, which hold the budget until the text is sent.
+/// JSON text, together with the gRPC bytes that it was converted from. Keeping `source` keeps the
+/// response's memory reservation until the text has been sent.
 struct JsonPart {
     text: Bytes,
     source: MessageParts,
 }
 
 impl JsonPart {
-    /// Returns one chunk, or for a large message one for each part of its source.
+    /// Splits the text into HTTP chunks. A small message is one chunk. A large message gets one
+    /// chunk per part of `source`.
     fn into_chunks(mut self) -> Vec<Bytes> {
         if self.source.bytes() <= MAX_CHUNK_BYTES {
             return vec![Bytes::from_owner(self)];
@@ -96,7 +99,7 @@ impl AsRef<[u8]> for JsonPart {
 pub(super) async fn unary(mut responses: ResponseReader) -> Result<Response, Status> {
     let message = responses.next(BARE).await?;
     let message = message.ok_or_else(|| Status::internal("the call has no response"))?;
-    // The metrics count a call as canceled unless its status is read.
+    // Read on to the call's final status. Otherwise the metrics would count the call as canceled.
     responses.next(BARE).await?;
     let length = message.text.len();
     let mut response = json_response(StatusCode::OK, body_of(stream::iter(message.into_chunks())));
@@ -104,9 +107,11 @@ pub(super) async fn unary(mut responses: ResponseReader) -> Result<Response, Sta
     Ok(response)
 }
 
-/// Returns the messages of a stream. Some clients expect each in a chunk of its own.
+/// Returns the HTTP response for a stream. Each message starts a new HTTP chunk, because some
+/// clients rely on that.
 ///
-/// This waits for the first message, because an error instead of that message sets the HTTP status.
+/// This waits for the first message, because an error before that message determines the HTTP
+/// status.
 pub(super) async fn stream(
     responses: Result<ResponseReader, Status>,
     deadline: Option<Instant>,
@@ -128,7 +133,8 @@ fn body_of(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Body {
     Body::from_stream(chunks.map(Ok::<_, Infallible>))
 }
 
-/// Returns an error with the fields of all versions of etcd.
+/// Returns the HTTP response for a failed call. Versions of etcd use different JSON fields for
+/// errors, so the body contains all of them.
 pub(super) fn unary_error(error: &Status) -> Response {
     let code = i32::from(error.code());
     let text = error.message();
@@ -136,7 +142,8 @@ pub(super) fn unary_error(error: &Status) -> Response {
     json_response(http_status(error.code()), body.to_string())
 }
 
-/// Returns the last message of a stream that has failed, with the fields of all versions of etcd.
+/// Returns the final message of a failed stream. Versions of etcd use different JSON fields for
+/// errors, so the message contains all of them.
 fn stream_error(error: &Status) -> Bytes {
     let code = i32::from(error.code());
     let status = http_status(error.code());
@@ -167,7 +174,7 @@ fn http_status(code: Code) -> StatusCode {
         Code::Unauthenticated => StatusCode::UNAUTHORIZED,
         Code::PermissionDenied => StatusCode::FORBIDDEN,
         Code::NotFound => StatusCode::NOT_FOUND,
-        // The source has 499 here, which is not a standard status.
+        // `code.proto` specifies 499 here, but that is not a standard HTTP status.
         Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
         Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
         Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,

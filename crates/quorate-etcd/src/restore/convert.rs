@@ -9,7 +9,7 @@ use quorate::{Backup, ErrorKind, NodeId};
 use quorate_etcd::database::{self, AUTH_ATTRIBUTE, DatabaseReader};
 use quorate_etcd::grpc::{alarm_attribute, prepare_restored_users, snapshot};
 
-/// What a conversion omits.
+/// Selects what a conversion skips: the digest check, or the users and roles.
 #[derive(Clone, Copy)]
 pub(super) struct ConvertOptions {
     pub(super) skips_digest: bool,
@@ -24,7 +24,7 @@ pub(super) fn is_database(file: &Path) -> Result<bool> {
     Ok(database::is_database(&start))
 }
 
-/// Writes the data of the database `file` to a backup in `dir`. Returns its path and its summary.
+/// Converts the etcd database `file` to a backup in `dir`. Returns the backup's path and summary.
 pub(super) async fn convert(
     file: &Path,
     dir: &Path,

@@ -24,14 +24,16 @@ use crate::settings::MemberSettings;
 const DATABASE: &str = "db";
 const CONVERTED_DATABASE: &str = "db.converted";
 
-/// The only segment of the log after a restore, and its name during the conversion.
+/// The name of the only log segment that etcd's restore writes. During the conversion, the file is
+/// renamed to `RENAMED_SEGMENT`.
 const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 const RENAMED_SEGMENT: &str = "etcd-log.converting";
 
 const REMEDY: &str = "start that etcd, run `etcdctl snapshot save FILE`, and create a new \
                       directory with `quorate-etcd restore FILE`";
 
-/// Prepares the directory for the start of a member. Fails if an etcd has used it.
+/// Prepares a member's directory for its start. Converts a directory that etcd's tools have
+/// restored, and fails if an etcd server has run in it.
 pub(crate) async fn prepare_start(member: &MemberSettings) -> Result<()> {
     let paths = MemberPaths::new(member);
     if paths.snap.join(DATABASE).exists() {
@@ -54,7 +56,7 @@ pub(crate) async fn prepare_start(member: &MemberSettings) -> Result<()> {
     paths.create()
 }
 
-/// Returns whether the member was made from the directory of a restored etcd.
+/// Returns whether the member's directory was converted from one that etcd's tools restored.
 pub(super) fn was_converted(member: &MemberSettings) -> bool {
     MemberPaths::new(member).snap.join(CONVERTED_DATABASE).exists()
 }
@@ -79,7 +81,8 @@ async fn convert_directory(member: &MemberSettings, paths: &MemberPaths) -> Resu
     let options = ConvertOptions { skips_digest: true, discards_auth: false };
     let converted = convert(&database, &paths.staging, options).await;
     if converted.is_err() {
-        // The error of the conversion is the one to report. The next start cleans up again.
+        // Ignore a cleanup failure, so that the conversion's error is reported. The next start
+        // cleans up again.
         let _ = paths.end_restore();
     }
     let (file, backup) = converted?;
@@ -101,17 +104,18 @@ async fn convert_directory(member: &MemberSettings, paths: &MemberPaths) -> Resu
     Ok(())
 }
 
-/// Returns the segments of an etcd, which are named SEQUENCE-INDEX.wal.
+/// Returns the log segments written by etcd, which are named SEQUENCE-INDEX.wal.
 fn find_logs(paths: &MemberPaths) -> Result<Vec<PathBuf>> {
     let is_log = |name: &str| {
         name == RENAMED_SEGMENT || name.strip_suffix(".wal").is_some_and(|stem| stem.contains('-'))
     };
-    // The restore may have run without `wal-dir`.
+    // Fall back to the default log directory, because the restore may have run without `wal-dir`.
     let logs = find_files(&paths.wal, is_log)?;
     if logs.is_empty() { find_files(&paths.member.join("wal"), is_log) } else { Ok(logs) }
 }
 
-/// Fails if files of this program are beside the database. Either may be the wanted data.
+/// Fails if the directory holds this program's files as well as etcd's database, because it is then
+/// unclear which data the operator wants.
 fn check_no_node(paths: &MemberPaths) -> Result<()> {
     let is_segment = |name: &str| name.strip_suffix(".wal").is_some_and(|stem| !stem.contains('-'));
     ensure!(
@@ -128,7 +132,7 @@ fn check_no_node(paths: &MemberPaths) -> Result<()> {
     Ok(())
 }
 
-/// Returns the log of the restore, and the members in it.
+/// Returns the path of the log that etcd's restore wrote, and the members listed in that log.
 fn read_log<'a>(paths: &MemberPaths, logs: &'a [PathBuf]) -> Result<(&'a Path, Vec<ListedMember>)> {
     let dir = paths.member.display();
     match logs {
@@ -149,7 +153,7 @@ fn read_log<'a>(paths: &MemberPaths, logs: &'a [PathBuf]) -> Result<(&'a Path, V
     bail!("an etcd has used {dir}, and its log has another format: {REMEDY}")
 }
 
-/// Returns `member` with the members and the peer URLs that the restore has recorded.
+/// Returns a copy of `member` that uses the member list and peer URLs from etcd's restore.
 ///
 /// As in etcd, the name of this member still comes from the current settings.
 fn restored_settings(member: &MemberSettings, listed: Vec<ListedMember>) -> Result<MemberSettings> {

@@ -1,8 +1,10 @@
-//! Reads the log that the restore of etcd writes, which is the only reliable list of the members.
+//! Reads the log that etcd's restore writes. That log is the only reliable source of the member
+//! list.
 //!
-//! Each record starts with 8 bytes for its length. The highest byte has the length of the padding.
-//! A restore writes one entry in term 1 for each member, and then the position of a snapshot. An
-//! etcd must elect a leader, in a later term, before it changes any data.
+//! Each record starts with its length in 8 bytes, of which the highest byte holds the padding
+//! length. A restore writes one entry in term 1 for each member, and then a snapshot position. An
+//! etcd server must elect a leader in a later term before it changes any data. So a later term
+//! reveals that a server has used the log.
 
 use std::io::Read;
 
@@ -17,7 +19,7 @@ const ENTRY_RECORD: i64 = 2;
 const STATE_RECORD: i64 = 3;
 const SNAPSHOT_RECORD: i64 = 5;
 
-/// The log of a restore has a few hundred bytes for each member.
+/// The maximum number of log bytes to read. A restore writes only a few hundred bytes per member.
 const MAX_LOG_BYTES: u64 = 1 << 20;
 
 #[derive(Message)]
@@ -28,8 +30,8 @@ struct EtcdRecord {
     data: Vec<u8>,
 }
 
-/// The first field of a record: the member id in metadata, the term in a state, or the index in a
-/// snapshot.
+/// Decodes only a record's first field. That is the member id in a metadata record, the term in a
+/// state record, and the index in a snapshot record.
 #[derive(Message)]
 struct FirstField {
     #[prost(uint64, tag = "1")]
@@ -90,7 +92,7 @@ pub(super) fn read_members(file: impl Read) -> Result<Option<Vec<ListedMember>>>
     Ok(has_snapshot.then_some(members))
 }
 
-/// Returns the record at `offset`, and advances it. Zeros follow the last record.
+/// Returns the record at `offset`, and advances `offset`. Returns `None` if only zeros remain.
 fn next_record(log: &[u8], offset: &mut usize) -> Result<Option<EtcdRecord>> {
     let rest = log.get(*offset..).unwrap_or_default();
     let Some((length, rest)) =

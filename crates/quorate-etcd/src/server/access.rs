@@ -1,6 +1,7 @@
 //! `cors` and `host-whitelist`, which limit what the pages in a browser can do with the HTTP APIs.
 //!
-//! As in etcd, `cors` only hides the response from other origins. Their requests still run.
+//! As in etcd, a request from an origin that `cors` does not allow still runs. The browser only
+//! hides the response from the page.
 
 use std::sync::Arc;
 
@@ -17,7 +18,8 @@ use axum::response::{IntoResponse, Response};
 
 use crate::settings::SettingValues;
 
-/// The origins and the names with which a browser may use the member. `None` allows all.
+/// The origins and host names with which a browser may use the member. In either field, `None`
+/// allows all.
 #[derive(Clone, Debug)]
 pub(crate) struct BrowserAccess {
     origins: Option<Vec<String>>,
@@ -33,10 +35,10 @@ impl BrowserAccess {
         Self { origins: allowed("cors"), hosts: allowed("host-whitelist") }
     }
 
-    /// Returns the routes with both checks.
+    /// Wraps `routes` with the checks for `cors` and `host-whitelist`.
     pub(super) fn protect(&self, routes: Router, has_tls: bool) -> Router {
-        // The list of hosts protects against DNS rebinding. With TLS, the browser detects that
-        // itself, because the certificate does not match the name.
+        // Skip the host check with TLS. The check protects against DNS rebinding, and with TLS the
+        // browser detects that attack itself, because the certificate does not match the host name.
         let hosts = self.hosts.clone().filter(|_| !has_tls);
         let access = Self { origins: self.origins.clone(), hosts };
         routes.layer(from_fn_with_state(Arc::new(access), check_request))

@@ -1,8 +1,8 @@
 //! Decides which calls the member accepts. Clients repeat a refused call on another member.
 //!
-//! An etcd that is not ready hides from clients by not completing the handshake of HTTP/2. This
-//! member cannot do that, because `etcdctl snapshot save` must reach it. So it refuses a call
-//! instead, before the node sees the call.
+//! An etcd that is not ready keeps clients away by not completing the HTTP/2 handshake. This member
+//! cannot do that, because `etcdctl snapshot save` must still reach it. So it refuses individual
+//! calls instead, before they reach the node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,19 +23,21 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tonic::Status;
 
-/// The text with which etcd's client repeats even a write, on its next endpoint.
+/// The error text that makes etcd's client retry a call on its next endpoint, even a write.
 ///
 /// The client then assumes that the call has had no effect, so no other error may have this text.
 const REFUSAL: &str = "there is no connection available";
 
-/// The calls that save the data of a member that has restarted without a quorum.
+/// The calls needed to save a snapshot. They must work even if the member has restarted and has no
+/// quorum.
 const BACKUP_CALLS: [&str; 3] = [
     "/etcdserverpb.Auth/Authenticate",
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Maintenance/Snapshot",
 ];
 
-/// The calls that wait for other clients. A member that stops cancels them.
+/// The calls that can block until another client acts. A stopping member cancels them instead of
+/// waiting for them.
 const WAITING_CALLS: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
 
 /// The services whose calls need a quorum, except for serializable reads and [`BACKUP_CALLS`].
@@ -56,7 +58,8 @@ const MAX_READ_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ServicePhase {
-    /// The member is not ready yet, or heals. Its data may be old or missing, so it serves no keys.
+    /// The member is not ready yet, or is fetching lost data from its peers. Its data may be old or
+    /// missing, so it serves no keys.
     Starting,
     Serving,
     /// The member has lost the quorum. It refuses the calls that could only time out.
@@ -68,7 +71,8 @@ enum ServicePhase {
 pub(crate) struct Availability {
     node: Arc<Node>,
     phase: watch::Sender<ServicePhase>,
-    /// Each call holds a receiver until its response begins.
+    /// Counts the calls in progress: each call holds a receiver of this channel until its response
+    /// begins.
     calls: watch::Sender<()>,
 }
 
@@ -86,9 +90,10 @@ impl Availability {
         self.phase.send_replace(ServicePhase::Serving);
     }
 
-    /// Notices when a member that has started is cut off, and when it is back.
+    /// Switches between `Serving` and `CutOff` as the member loses and regains the quorum.
     ///
-    /// Returns, and refuses calls as at the start, when the node no longer runs the member `id`.
+    /// If the node starts healing, or its id is no longer `id`, this switches back to `Starting`
+    /// and returns.
     pub(super) async fn monitor(&self, id: NodeId, election_timeout: Duration) {
         let mut ticks = interval(election_timeout / 2);
         let mut ready_at = Instant::now();
@@ -120,7 +125,7 @@ impl Availability {
     }
 
     pub(super) async fn wait_for_start(&self) {
-        // This fails only without the sender, which `self` owns.
+        // Ignore the error: it means that the sender was dropped, but `self` owns the sender.
         let _ = self.phase.subscribe().wait_for(|phase| *phase != ServicePhase::Starting).await;
     }
 
@@ -131,7 +136,8 @@ impl Availability {
     /// Returns the request if the member accepts it.
     async fn accept(&self, mut request: Request) -> Option<Request> {
         let phase = *self.phase.borrow();
-        // Mark the request in `Stopping` too, because a member can stop before it has caught up.
+        // `StartingMember` warns the services that this member may not have caught up since its
+        // start. Set it in `Stopping` too, because a member can stop before catching up.
         if matches!(phase, ServicePhase::Starting | ServicePhase::Stopping) {
             request.extensions_mut().insert(StartingMember);
         }
@@ -143,8 +149,8 @@ impl Availability {
                     || (BACKUP_CALLS.contains(&path) && self.node.status().store.keys > 0)
             }
             ServicePhase::CutOff => {
-                // A call that requires a leader passes, because its client expects the error "no
-                // leader" from the services.
+                // Refuse the calls that need a quorum. Let a call with `hasleader` through, because
+                // its client expects the error "no leader" from the services.
                 if QUORUM_SERVICES.iter().any(|service| path.starts_with(service))
                     && !BACKUP_CALLS.contains(&path)
                     && request.headers().get("hasleader").is_none_or(|value| value != "true")
@@ -168,7 +174,8 @@ pub(super) async fn filter_calls(
     let content_type = request.headers().get(header::CONTENT_TYPE);
     let is_grpc =
         content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
-    // With HTTP/1.1, a page in a browser could make a call, and avoid `host-whitelist`.
+    // Accept only gRPC over HTTP/2. Over HTTP/1.1, a web page could make a gRPC call and so bypass
+    // `host-whitelist`.
     if !is_grpc || request.version() != Version::HTTP_2 {
         return (StatusCode::NOT_FOUND, "404 page not found\n").into_response();
     }
@@ -183,11 +190,13 @@ pub(super) async fn filter_calls(
         return next.run(request).await;
     }
 
-    // Dropping the call deletes its key while the node still runs. Otherwise the lease of the
-    // client would get the lock later, without the knowledge of the client.
+    // Cancel a waiting lock or campaign call when the member stops. Dropping the call while the
+    // node still runs deletes its key from the wait queue. If the key stayed, the client could
+    // later get the lock without knowing it.
     let mut phase = availability.phase.subscribe();
     let stop = async {
-        // This fails only without the sender, which `availability` owns.
+        // Ignore the error: it means that the sender was dropped, but `availability` owns the
+        // sender.
         let _ = phase.wait_for(|phase| *phase == ServicePhase::Stopping).await;
     };
     tokio::select! {

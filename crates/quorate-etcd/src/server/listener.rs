@@ -28,13 +28,14 @@ use crate::settings::{ConnectionSettings, KeepAlive};
 /// The time in which a new connection must complete its TLS handshake, or send its first byte.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time in which a rejected client can read the reason.
+/// How long a rejected connection stays open, so that the client can read the reason.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time between attempts to accept a connection, while the process has too many open files.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The limit of the buffers of a connection with HTTP/1.1, and so of the headers of a request.
+/// The maximum buffer size of an HTTP/1.1 connection. This also limits the size of a request's
+/// headers.
 const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 
 /// The time in which a connection with HTTP/1.1 must send the headers of its next request.
@@ -42,7 +43,8 @@ const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 /// It is long, because a request fails if the client sends it just as the connection is closed.
 const HTTP1_IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// The most calls that a client can cancel before the server has seen them.
+/// The maximum number of calls per connection that a client has canceled before the server has
+/// accepted them.
 const MAX_EARLY_RESETS: usize = 1_024;
 
 /// Returns the next connection and its remote address. Retries after errors.
@@ -62,10 +64,11 @@ pub(crate) async fn accept(listener: &SocketListener) -> (Socket, SocketAddr) {
     }
 }
 
-/// The connections that several ports may have together.
+/// A limit on the number of open connections, which several ports can share.
 pub(super) struct ConnectionSlots {
     free: Arc<Semaphore>,
-    /// Keeps the clients with one common name from taking all slots.
+    /// Limits the connections per certificate common name, so that clients with the same name
+    /// cannot take all slots.
     names: ClientAdmission,
 }
 
@@ -123,8 +126,8 @@ impl HttpListener {
                 _ = stop.changed() => return,
             };
 
-            // The two cases spawn different futures, so that a connection without TLS does not take
-            // the memory for the state of TLS.
+            // Spawn different futures with and without TLS, so that a plain connection's task does
+            // not reserve memory for the TLS state.
             let this = Arc::clone(&shared);
             let release = move |()| drop(slot);
             match shared.tls.clone() {
@@ -167,7 +170,8 @@ impl HttpListener {
         remote: SocketAddr,
         stop: watch::Receiver<()>,
     ) {
-        // The boxes keep the state of the handshake, and copies of the stream, out of the task.
+        // Box the handshake and the stream. Otherwise the task's future would need room for the
+        // handshake state and several copies of the stream.
         let handshake = Box::pin(async move {
             tls.accept(socket).await.map(|(stream, certificate)| (Box::new(stream), certificate))
         });
@@ -198,8 +202,9 @@ impl HttpListener {
             tracing::warn!(%remote, %error, "rejected the connection of a client");
         }
         if let Some(mut socket) = rejected {
-            // With TLS 1.3, the client is sending its request already. If that stayed unread, the
-            // system would reset the connection, and the client would miss the alert.
+            // Read and discard the client's data before closing. With TLS 1.3, the client is
+            // already sending its request. Closing with unread data would reset the connection, and
+            // the client would miss the TLS alert that explains the rejection.
             let _ = socket.shutdown().await;
             let _ = timeout(LINGER_TIMEOUT, copy(&mut socket, &mut sink())).await;
         }

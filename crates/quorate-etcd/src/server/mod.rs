@@ -30,7 +30,8 @@ use self::sockets::SocketBinder;
 use crate::restore::RestoreMark;
 use crate::settings::{ServerSettings, Url};
 
-/// How long the node may take to close. It hands over the leadership in a quarter of this.
+/// How long the node may take to close. It uses up to a quarter of this time to hand over the
+/// leadership.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long clients may take to notice that the member stops, and to read their last responses.
@@ -44,13 +45,16 @@ const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// For this many election timeouts, new connections wait until a starting member is ready.
+/// While a member is starting, new connections wait for it to become ready, for up to this many
+/// election timeouts.
 ///
-/// So a client with only this endpoint does not fail during an ordinary start. Other clients skip
-/// an endpoint that has not completed its handshake.
+/// The wait keeps a client with only this endpoint from failing during a normal start. A client
+/// with several endpoints is not delayed, because it skips an endpoint that has not completed the
+/// handshake.
 const START_TIMEOUTS: u32 = 3;
 
-/// The connections to `listen-metrics-urls`, which clients cannot use up.
+/// The maximum number of connections to `listen-metrics-urls`. This limit is separate, so that
+/// ordinary clients cannot lock out monitoring.
 const MAX_METRICS_CONNECTIONS: usize = 64;
 
 /// Runs a member until a signal arrives or its node halts.
@@ -113,15 +117,16 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
     stop.send_replace(());
     let _ = timeout(CLIENT_TIMEOUT, stop.closed()).await;
     let _ = timeout(DRAIN_TIMEOUT, availability.drain()).await;
-    // This hands over the leadership and ends all streams. It succeeds for a removed member, and
-    // returns the cause of any other halt.
+    // Closing hands over the leadership and ends all streams. If the node has halted, `close`
+    // returns the cause as an error, unless the cause is the member's removal.
     let closed = node.close(CLOSE_TIMEOUT).await;
     let _ = timeout(CLIENT_TIMEOUT, stop.closed()).await;
     closed?;
     result
 }
 
-/// Admits clients when the member is ready, and again whenever the node has become a new member.
+/// Admits clients once the member is ready. Repeats this whenever the node has rejoined as a new
+/// member.
 async fn serve(node: &Node, settings: &ServerSettings, availability: &Availability) -> Infallible {
     if let Some(mark) = RestoreMark::read(&settings.member.member_dir()) {
         mark.explain_wait(node);
@@ -154,7 +159,7 @@ async fn announce(node: &Node, settings: &ServerSettings) -> NodeId {
         };
         match attempt.await {
             Ok(id) => return id,
-            // Only clients can free space, so they must be admitted.
+            // The store is full. Admit clients anyway, because only they can free space.
             Err(error) if error.is_no_space() => {
                 tracing::warn!(%error, "cannot publish advertise-client-urls");
                 return node.id();

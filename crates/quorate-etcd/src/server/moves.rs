@@ -4,17 +4,17 @@
 //! member tries the new URLs of the others. The first member that gets an answer at the new URLs
 //! removes the former URLs.
 //!
-//! The guides of etcd update a member before they restart it, so `Members::set_address`, which
-//! first tries the new address, does not fit. etcd survives the time between both steps because it
-//! uses each open connection in both directions. A connection of `quorate-tcp` has one direction,
-//! so with only the new URLs, one typing error would stop a cluster of two members, and correcting
-//! it needs a quorum. Another member does the check, because a member would also reach itself at
-//! `localhost`.
+//! etcd's guides update a member's URLs first, and restart the member afterwards. So
+//! `Members::set_address` does not fit, because it first tries the new address. etcd keeps working
+//! between the two steps because it uses each open connection in both directions. A `quorate-tcp`
+//! connection is one-way. If an update dropped the former URLs at once, a typo could stop a
+//! two-member cluster, which would then lack the quorum to correct it. A member does not test its
+//! own new URLs, because it would reach itself even at `localhost`.
 //!
 //! The scheme of a peer URL decides whether its connections use TLS. A member that listens with TLS
 //! accepts plain text while its own address has an `http` or `unix` URL, including a former one.
-//! The sender of plain text can claim to be any member, so a cluster is as open as its last member
-//! with such a URL.
+//! The sender of plain text can claim to be any member, so the cluster is unprotected as long as
+//! any member has such a URL.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -45,7 +45,8 @@ pub(super) async fn complete_moves(
 ) -> Infallible {
     let mut ticks = interval(settings.service.election_timeout);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // A check is kept until the address changes, because it remembers the results of slow lookups.
+    // Reuse each member's `AddressCheck` until its address changes, because the check caches the
+    // results of slow DNS lookups.
     let mut moves = BTreeMap::<(NodeId, String), PendingMove>::new();
     loop {
         ticks.tick().await;
@@ -94,7 +95,7 @@ impl PendingMove {
         }
         match node.members().compare_and_set_address(*id, address, urls).await {
             Ok(true) => tracing::info!(peer, urls, "a member has moved to its new peer URLs"),
-            // The member was updated again.
+            // Another update has changed the address meanwhile.
             Ok(false) => {}
             Err(error) => tracing::warn!(peer, %error, "cannot remove the former peer URLs"),
         }

@@ -17,16 +17,19 @@ use crate::directory::MemberPaths;
 use crate::restore::RestoreMark;
 use crate::settings::{ServerSettings, Url};
 
-/// For how many election timeouts a sole founder waits for a probe of an existing cluster.
+/// How many election timeouts a lone member without data waits before it founds a cluster. An
+/// existing cluster can contact the member during that time.
 ///
-/// The other members notice its silence after one timeout, and then probe it twice per timeout.
+/// Members of an existing cluster notice this member's silence after one timeout, and then probe it
+/// twice per timeout.
 const LISTEN_TIMEOUTS: u32 = 2;
 
-/// With short timeouts, the wait must still allow for a connection on a busy machine.
+/// The minimum wait before founding a cluster alone. Even with a short election timeout, another
+/// member needs time to connect on a busy machine.
 const MIN_LISTEN_TIME: Duration = Duration::from_millis(1_500);
 
-/// The file with the token of the first start. It is hidden, because a node refuses a new directory
-/// that contains other files.
+/// The file that stores the cluster token from the member's first start. Its name starts with a
+/// dot, because a node refuses a new directory that contains visible foreign files.
 const TOKEN_FILE: &str = ".token";
 
 /// Opens the node of the member.
@@ -62,7 +65,8 @@ pub(super) async fn open_node(
     Ok(node)
 }
 
-/// Opens a used directory. Returns `None` if the member must begin like one without data.
+/// Opens the node in a directory that has been used before. Returns `None` if the caller must start
+/// the member as if it had no data.
 async fn open_with_data(
     settings: &ServerSettings,
     config: Config,
@@ -117,7 +121,8 @@ async fn explain_ignored_address(node: &Node, settings: &ServerSettings) {
     }
 }
 
-/// Adds a remedy to the error of a damaged directory, if the member has no seed to heal from.
+/// Adds advice to a "damaged directory" error if the member knows no peer from which it could fetch
+/// its data.
 fn add_healing_advice(error: anyhow::Error, settings: &ServerSettings) -> anyhow::Error {
     let is_damaged = error.downcast_ref().is_some_and(quorate::Error::is_corrupt);
     if !is_damaged || !settings.seeds_with_data().is_empty() {
@@ -129,7 +134,8 @@ fn add_healing_advice(error: anyhow::Error, settings: &ServerSettings) -> anyhow
     )
 }
 
-/// Founds a cluster of one member, unless a member of an existing cluster looks for it.
+/// Founds a single-member cluster. Waits briefly first, and fails if a member of an existing
+/// cluster contacts this node meanwhile.
 async fn found_alone(node: &Node, settings: &ServerSettings) -> Result<()> {
     tracing::info!("this member has no data: listening for members of an existing cluster first");
     let listen_time = settings.service.election_timeout * LISTEN_TIMEOUTS;

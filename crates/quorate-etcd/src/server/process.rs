@@ -38,16 +38,18 @@ fn socket_address(name: &OsStr) -> io::Result<SocketAddr> {
     SocketAddr::from_pathname(name)
 }
 
-/// Raises the limit of open files as far as possible, as etcd does. Each client needs a file.
+/// Raises the open-file limit as far as possible, as etcd does. Each client connection needs a file
+/// descriptor.
 pub(crate) fn raise_file_limit() {
     let maximum = getrlimit(Resource::Nofile).maximum;
-    // Some systems reject an unlimited number. The program then works with the old limit.
+    // Ignore a failure: some systems reject an unlimited value, and the old limit then stays.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
 /// Returns how many connections the clients may have. Further connections wait.
 ///
-/// The rest of the limit of open files is for the log, snapshots, other members and monitoring.
+/// The result is below the open-file limit, to leave file descriptors for the log, snapshots, other
+/// members and monitoring.
 pub(crate) fn max_client_connections() -> usize {
     const RESERVED_FILES: u32 = 256;
     let files = getrlimit(Resource::Nofile).current.and_then(|limit| u32::try_from(limit).ok());

@@ -54,7 +54,10 @@ impl MemberRoutes {
         let calls = grpc::router(Arc::clone(node), settings.service, &settings.auth)
             .layer(from_fn_with_state(Arc::clone(availability), filter_calls));
         let monitoring = crate::http::router(Arc::clone(node), recorder, Arc::clone(availability));
-        // With this route, `OPTIONS /` succeeds, which is the default health check of HAProxy.
+        // HAProxy's default health check is `OPTIONS /`. The CORS middleware that `of_port` adds to
+        // these routes answers `OPTIONS` with 200. But on a port that also serves gRPC, a path
+        // without a route goes to the gRPC fallback instead. So add a route for `/`. Other methods
+        // still get 404.
         let mut http = monitoring.clone().route("/", any(StatusCode::NOT_FOUND));
         if settings.has_json_gateway {
             http = http.merge(json::router(calls.clone(), settings.service));

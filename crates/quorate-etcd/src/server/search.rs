@@ -1,4 +1,5 @@
-//! Monitors a node without data while it looks for its cluster: logs hints, founds, or gives up.
+//! Monitors a node without data while it looks for its cluster. Depending on the settings, it logs
+//! hints, founds the cluster, or gives up.
 
 use anyhow::{Result, bail};
 use quorate::Node;
@@ -13,8 +14,9 @@ const HINT_TIMEOUTS: usize = 3;
 /// After this many election timeouts, a member that cannot join its cluster fails.
 const JOIN_TIMEOUTS: usize = 60;
 
-/// The prefixes of `Status::obstacle` for a node that has heard of no cluster, and for a node that
-/// a leader refuses. The status has no other sign of this, so the tests check both texts.
+/// Prefixes of the text in `Status::obstacle`. The first means that the node has found no cluster,
+/// and the second that a leader refuses the node. `Status` reports these cases only as text, so
+/// tests check that both prefixes still match.
 const WAITING_OBSTACLE: &str = "a new cluster needs";
 const REFUSED_OBSTACLE: &str = "the leader of cluster";
 

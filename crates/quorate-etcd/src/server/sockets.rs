@@ -15,7 +15,8 @@ use tokio::net::{TcpListener, UnixListener};
 
 use crate::settings::Url;
 
-/// The length of the accept queue. All clients of a failed member connect at the same moment.
+/// The length of the accept queue. It is large, because all clients of a failed member reconnect at
+/// the same moment.
 const BACKLOG: i32 = 4_096;
 
 /// The time between the TCP probes of a silent connection, as in etcd.
@@ -30,7 +31,8 @@ pub(crate) struct SocketBinder {
 
 struct SocketFile {
     path: PathBuf,
-    /// Reveals whether another process has replaced the file.
+    /// The file's inode at creation. A different inode reveals that another process has replaced
+    /// the file.
     inode: u64,
 }
 
@@ -47,13 +49,15 @@ impl SocketBinder {
         listener.with_context(|| format!("cannot listen on {url}"))
     }
 
-    /// Binds a port. Each wildcard address stands for all IP versions that the machine has.
+    /// Binds a port. A wildcard address (`0.0.0.0` or `[::]`) listens on both IPv4 and IPv6, if the
+    /// machine supports them.
     fn bind_port(&self, address: SocketAddr) -> io::Result<TcpListener> {
         if !address.ip().is_unspecified() {
             return self.listen(address);
         }
         match self.listen((Ipv6Addr::UNSPECIFIED, address.port()).into()) {
-            // Systems without IPv6 fail in different steps, and with different errors.
+            // Fall back to IPv4 after any error but "address in use". Systems without IPv6 fail
+            // with various errors.
             Err(error) if error.kind() != ErrorKind::AddrInUse => {
                 self.listen((Ipv4Addr::UNSPECIFIED, address.port()).into())
             }
@@ -71,8 +75,8 @@ impl SocketBinder {
         if self.reuses_port {
             socket.set_reuse_port(true)?;
         }
-        // Accepted connections inherit the probes. Without them, an idle watch over HTTP/1.1 would
-        // stay open forever after its host has vanished.
+        // Enable TCP keepalive, which accepted connections inherit. Without it, an idle watch over
+        // HTTP/1.1 would stay open forever after the client's host has vanished.
         let probes = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL);
         socket.set_tcp_keepalive(&probes.with_interval(KEEPALIVE_INTERVAL))?;
         socket.set_nonblocking(true)?;

@@ -29,7 +29,8 @@ pub(crate) fn parse(args: impl IntoIterator<Item = String>) -> Result<ArgMatches
         .map_err(without_distant_suggestion)
 }
 
-/// Removes the flag that `clap` suggests, unless the given flag is a typo of it.
+/// Removes the "did you mean" suggestion from a `clap` error, unless the given flag looks like a
+/// typo of the suggested flag.
 fn without_distant_suggestion(mut error: Error) -> Error {
     let given = error.get(ContextKind::InvalidArg).map(ToString::to_string);
     let suggested = error.get(ContextKind::SuggestedArg).map(ToString::to_string);
@@ -75,7 +76,8 @@ fn flag(setting: &Setting) -> Arg {
     flag.action(action).allow_hyphen_values(true).default_value(default)
 }
 
-/// Gives each flag two dashes and its name in the table. In Go, a flag can also have one dash.
+/// Rewrites each flag to the form that `clap` expects: two dashes, and the name from the settings
+/// table. etcd, being a Go program, also accepts a single dash.
 fn normalize(args: impl IntoIterator<Item = String>) -> Result<Vec<String>> {
     let mut args = args.into_iter().peekable();
     let mut result = Vec::new();
@@ -83,7 +85,7 @@ fn normalize(args: impl IntoIterator<Item = String>) -> Result<Vec<String>> {
         let flag = arg.strip_prefix("--").or(arg.strip_prefix('-')).unwrap_or_default();
         let (name, value) = flag.split_at(flag.find('=').unwrap_or(flag.len()));
         let name = table::current_name(name);
-        // An operand has no name, and `-h` is a short flag.
+        // Leave two kinds of argument unchanged: a positional argument (`name` is empty), and `-h`.
         let is_long = !["", "h"].contains(&name);
         result.push(if is_long { format!("--{name}{value}") } else { arg.clone() });
         if arg == "--" {

@@ -18,7 +18,8 @@ pub(crate) struct MemberSettings {
     pub(crate) peer_urls: Vec<Url>,
     /// The peer URLs of each member of `initial-cluster`, by its name.
     pub(crate) initial_cluster: BTreeMap<String, Vec<Url>>,
-    /// Why an entry of `initial-cluster` is invalid. As in etcd, this matters only without data.
+    /// The parse error, if an entry of `initial-cluster` is invalid. As in etcd, the error is
+    /// reported only if the member has no data.
     pub(crate) list_error: Option<String>,
 }
 
@@ -58,7 +59,8 @@ impl MemberSettings {
         self.data_dir.join("member")
     }
 
-    /// Returns the configuration without an address. As in etcd, only operators change the members.
+    /// Returns the node's configuration, without an address. Autopilot is off, because as in etcd,
+    /// only operators change the membership.
     pub(crate) fn config(&self) -> Config {
         let config = Config::new(&self.name, self.member_dir())
             .autopilot(false)
@@ -85,7 +87,8 @@ impl MemberSettings {
         self.initial_cluster.keys().any(|name| *name != self.name)
     }
 
-    /// Returns the address of this member in `initial-cluster`, if it matches the peer URLs.
+    /// Returns this member's address from `initial-cluster`. Fails if that list is invalid, or if
+    /// the address differs from `initial-advertise-peer-urls`.
     pub(crate) fn listed_address(&self) -> Result<String> {
         if let Some(error) = &self.list_error {
             bail!("{error}");
@@ -115,7 +118,8 @@ fn parse_entry(item: &str) -> Result<(&str, Url)> {
     Ok((name, url.parse().context("initial-cluster")?))
 }
 
-/// Returns whether two lists have the same URLs, before or after their names are resolved.
+/// Returns whether two lists contain the same URLs, either literally or after resolving their host
+/// names.
 fn are_same(first: &[Url], second: &[Url]) -> bool {
     let resolve = |urls: &[Url]| {
         let resolved = urls.iter().map(|url| Some((url.is_https, url.resolve().ok()?)));

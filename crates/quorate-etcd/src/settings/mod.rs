@@ -2,9 +2,9 @@
 //!
 //! The program accepts what etcd accepts, so that existing images and scripts start. Unknown names
 //! cause a warning (`unknown.rs`), and a limit above what a node can do is lowered with a warning.
-//! The exception is a setting that only seems to protect: a required certificate, a revocation list
-//! or an allowed name that nothing would enforce is an error, although etcd starts with it
-//! (`tls.rs`).
+//! The exception is a security setting that would not be enforced, such as a required certificate,
+//! a revocation list or an allowed name. Such a setting is an error here, although etcd starts with
+//! it (`tls.rs`).
 
 mod auth;
 pub(crate) mod command_line;
@@ -32,25 +32,29 @@ use self::url::member_address;
 pub(crate) use self::values::SettingValues;
 use crate::server::access::BrowserAccess;
 
-/// The services enforce the limits of etcd. The node allows more, for what they add to a request.
+/// How much the node's limits exceed the configured ones. The gRPC services enforce the configured
+/// limits, but then add to a request, for example the alarm check.
 const EXTRA_REQUEST_BYTES: usize = 4 << 10;
 const EXTRA_TXN_OPS: usize = 2;
 
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
-/// The smallest quota and the smallest limit of a request that a node accepts.
+/// The smallest value that a node accepts for its quota or its request size limit.
 const MIN_LIMIT_BYTES: usize = 1 << 10;
-/// The largest limits of a request that a node accepts, less what the services add.
+/// The largest allowed values of `max-request-bytes` and `max-txn-ops`: the node's own maximums,
+/// minus what the gRPC services add to a request.
 const MAX_REQUEST_BYTES: usize = (64 << 20) - EXTRA_REQUEST_BYTES;
 const MAX_TXN_OPS: usize = 10_000 - EXTRA_TXN_OPS;
 
 /// The most snapshots that a node can keep.
 const MAX_SNAPSHOTS: usize = 100;
 
-/// Ten years, because in etcd a member that was added can start at any later time.
+/// How long a newly added member may take to start. It is ten years, because etcd has no such
+/// limit.
 const INVITATION_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 
-/// The `cluster_token` that matches every other one. `etcdctl member add` prints no token.
+/// The `cluster_token` that matches any token. A joining member uses it, because `etcdctl member
+/// add` does not print the cluster's token.
 const ANY_TOKEN: &str = "*";
 
 /// The settings of a running member.
@@ -59,17 +63,18 @@ pub(crate) struct ServerSettings {
     pub(crate) member: MemberSettings,
     /// The configuration of the node, without the settings that depend on its directory.
     config: Config,
-    /// The token with which a member without data begins.
+    /// The cluster token that the member uses if it starts without data.
     pub(crate) token: String,
     /// Whether `initial-advertise-peer-urls` is set.
     is_address_set: bool,
-    /// Whether a member with data moves to `initial-advertise-peer-urls`, which needs no quorum.
+    /// Whether `force-peer-urls` is set. A member with data then changes its address to
+    /// `initial-advertise-peer-urls`, without needing a quorum.
     pub(crate) forces_address: bool,
     /// Whether a member without data joins a running cluster.
     pub(crate) joins: bool,
     /// Whether a new cluster begins without waiting for all of its members.
     pub(crate) founds_with_majority: bool,
-    /// Whether no setting concerns other members.
+    /// Whether the user has set neither peer URLs nor `initial-cluster`.
     pub(crate) is_standalone: bool,
     pub(crate) service: ServiceSettings,
     pub(crate) auth: AuthSettings,
@@ -94,7 +99,8 @@ pub(crate) struct ConnectionSettings {
     pub(crate) max_streams: u32,
     /// `None` if the member sends no pings.
     pub(crate) keep_alive: Option<KeepAlive>,
-    /// Whether the common name of a certificate is the user of the calls without a token.
+    /// Whether client certificates identify users (`client-cert-auth`). If so, a call that carries
+    /// no auth token runs as the user whose name is the certificate's common name.
     pub(crate) has_certificate_users: bool,
 }
 
@@ -191,8 +197,8 @@ impl ServerSettings {
                 || !self.member.peer_urls.iter().any(|url| url.is_https),
             "initial-advertise-peer-urls is https: listen-peer-urls must be https too"
         );
-        // A restriction without an https URL protects nothing. It is allowed only for a member that
-        // joins a running cluster, which may be changing to TLS.
+        // A restriction on peer certificates has no effect unless some peer URL is https, so reject
+        // it. A joining member is exempt, because its cluster may be switching to TLS.
         let mut urls = self.member.initial_cluster.values().flatten().chain(&self.peer_urls);
         if let Some(name) = &self.peer_tls.restriction {
             ensure!(
@@ -204,25 +210,29 @@ impl ServerSettings {
         Ok(config.found_if_all_empty(!self.joins && !self.listens_before_founding()))
     }
 
-    /// Returns whether a member without data founds alone, unless a member probes it first.
+    /// Returns whether a member without data must wait briefly before it founds a cluster alone.
     ///
-    /// It has no seeds to ask, but its cluster may have grown since `initial-cluster` was written.
+    /// Its `initial-cluster` lists no other member to ask, but its cluster may have grown since
+    /// that list was written. The wait gives such a cluster time to contact the member.
     pub(crate) fn listens_before_founding(&self) -> bool {
         !self.joins && !self.member.has_others() && !self.is_standalone
     }
 
-    /// Returns the configuration for a directory with data. `token` is from its first start.
+    /// Returns the configuration for a directory with data. `token` is the cluster token saved at
+    /// the member's first start.
     ///
     /// The member keeps the address that the cluster has recorded.
     pub(crate) fn config_with_data(&self, token: Option<&str>) -> Config {
-        // A member that has stopped before its first snapshot is still one of the empty founders.
+        // A member that stopped before its first snapshot still counts as empty. So it must still
+        // be allowed to found the cluster together with the other empty members.
         let may_found =
             !self.joins && self.member.has_others() && self.member.listed_address().is_ok();
         let config = self.config.clone().cluster_token(token.unwrap_or(ANY_TOKEN));
         config.seeds(self.seeds_with_data()).found_if_all_empty(may_found)
     }
 
-    /// Returns the other members of `initial-cluster`, which may be from before a change to TLS.
+    /// Returns the addresses of the other members in `initial-cluster`. That list may predate a
+    /// switch to TLS, so plain-text URLs are omitted if this member listens only with TLS.
     pub(crate) fn seeds_with_data(&self) -> Vec<String> {
         self.member.seeds(self.peer_urls.iter().any(|url| !url.is_https)).collect()
     }
@@ -285,7 +295,8 @@ fn with_limits(config: Config, values: &SettingValues, api: &ServiceSettings) ->
             0 => MAX_SNAPSHOTS,
             snapshots => snapshots,
         });
-    // For etcd, 0 is the default and means no checks. Many configurations contain it.
+    // In etcd, 0 is the default and disables the checks, so many configurations contain it. Here, 0
+    // keeps the library's default interval.
     let config = match values.duration("corrupt-check-time")? {
         Duration::ZERO => config,
         interval => config.state_check_interval(interval.max(api.election_timeout)),
@@ -299,10 +310,11 @@ fn with_limits(config: Config, values: &SettingValues, api: &ServiceSettings) ->
 /// Keeps all history, as etcd does, unless `auto-compaction-retention` limits it.
 fn with_history(config: Config, values: &SettingValues) -> Result<Config> {
     const RETENTION: &str = "auto-compaction-retention";
-    // Unlike the other numbers, this one is always decimal.
+    // Parse this number as decimal only. Other numeric settings also accept octal and hexadecimal.
     let number = values.text(RETENTION).parse::<u64>();
     if values.choice("auto-compaction-mode", &["periodic", "revision"])? == "revision" {
-        // etcd takes the nanoseconds of a duration as the number of revisions.
+        // If the value is a duration, etcd uses its length in nanoseconds as the number of
+        // revisions. Do the same.
         let nanoseconds = |time: Duration| time.as_nanos().try_into().unwrap_or(u64::MAX);
         return Ok(match number.or_else(|_| values.duration(RETENTION).map(nanoseconds))? {
             0 => config.retain_all(true),

@@ -1,7 +1,7 @@
 //! Every setting of etcd 3.3 to 3.7, and what this program does with it.
 //!
 //! Only `found-with-majority`, `force-peer-urls` and the settings of the history files are not
-//! settings of etcd. `client-cert-allowed-cn` is one only in the YAML file.
+//! settings of etcd. etcd accepts `client-cert-allowed-cn` only in the YAML file.
 //!
 //! The flags of `clap` are built from this table, and the `ETCD_*` variables and the YAML file are
 //! read with it. A derived struct would be a second list, and `clap` lacks the rules of etcd: the
@@ -15,7 +15,7 @@ pub(crate) struct Setting {
     pub(crate) name: &'static str,
     /// Whether the flag is complete without a value.
     pub(crate) is_boolean: bool,
-    /// The value that has the same effect as no value.
+    /// The value that applies if the setting is not given.
     pub(crate) default: &'static str,
     pub(crate) support: Support,
 }
@@ -31,7 +31,8 @@ pub(crate) enum Support {
     Refused(&'static str),
 }
 
-/// The protections: a member starts without these settings, but is then less protected.
+/// The security settings, called protections. A member starts without them, but is then less
+/// protected.
 pub(super) const PROTECTIONS: [&str; 14] = [
     "trusted-ca-file",
     "client-cert-auth",
@@ -273,7 +274,8 @@ pub(super) fn find_flag(name: &str) -> Option<&'static Setting> {
 
 /// Returns the name that a setting has in the tables.
 ///
-/// Versions of etcd differ in some names, and in what they call experimental.
+/// Versions of etcd use different names for some settings, and differ in which settings have the
+/// prefix `experimental-`.
 pub(super) fn current_name(name: &str) -> &str {
     match name.strip_prefix("experimental-").unwrap_or(name) {
         "log-output" => "log-outputs",

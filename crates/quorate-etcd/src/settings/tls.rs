@@ -12,11 +12,13 @@ use super::values::SettingValues;
 /// The TLS settings for clients, or for other members.
 #[derive(Debug)]
 pub(crate) struct TlsSettings {
-    /// If it has authorities, the other side needs a certificate, as in etcd.
+    /// The certificate files and checks. As in etcd, if `options.authorities` is set, the other
+    /// side must present a certificate.
     pub(crate) options: TlsOptions,
     /// Whether to generate a certificate if there is none.
     pub(crate) is_automatic: bool,
-    /// A setting that promises that only some certificates are accepted.
+    /// The name of a setting in use that restricts which certificates are accepted, if there is
+    /// one. It is reported in an error if nothing would enforce the restriction.
     pub(crate) restriction: Option<String>,
 }
 
@@ -39,8 +41,10 @@ impl TlsSettings {
         if values.is_true("peer-skip-client-san-verification") {
             options.member_check = MemberNameCheck::Never;
         } else if options.client_identity.is_some() {
-            // etcd always accepts a certificate without names. But the clients often have the same
-            // authority as the members, and their certificates have no names either.
+            // Accept a member certificate without names only in this case, where a separate
+            // certificate is set for outgoing connections. etcd always accepts one. That is unsafe,
+            // because clients often share the members' authority and also have certificates without
+            // names.
             options.member_check = MemberNameCheck::IfNamed;
         }
         Ok(settings)
@@ -48,7 +52,8 @@ impl TlsSettings {
 
     /// Reads the settings for clients or for peers.
     ///
-    /// Most names start with `prefix`, which is empty for clients. The others start with `side`.
+    /// Most setting names start with `prefix`, which is "" or "peer-". The others start with
+    /// `side`, which is "client-" or "peer-".
     fn new(values: &SettingValues, prefix: &str, side: &str) -> Result<Self> {
         let auth = format!("{prefix}client-cert-auth");
         let revocations = format!("{side}crl-file");
@@ -57,8 +62,8 @@ impl TlsSettings {
         let restrictions = [&auth, &revocations, &common_names, &hosts];
         let restriction = restrictions.into_iter().find(|name| values.is_changed(name)).cloned();
         let authorities = values.path(&format!("{prefix}trusted-ca-file"));
-        // Fail where etcd would accept the certificates of all public authorities, or check
-        // nothing.
+        // A restriction needs a trusted CA file, so fail without one. etcd would instead accept
+        // certificates from any public authority, or check nothing.
         if let (Some(name), None) = (&restriction, &authorities) {
             bail!("{name} is set: {prefix}trusted-ca-file must be set too");
         }
@@ -132,7 +137,7 @@ fn unused_cipher_suites(values: &SettingValues) -> Vec<&str> {
 
 fn is_named(suite: &SupportedCipherSuite, name: &str) -> bool {
     let own = go_name(suite);
-    // Go also has the names of the suites with ChaCha20 without their hash.
+    // Go also accepts the ChaCha20 suite names without the suffix `_SHA256`.
     name == own || name == own.replace("POLY1305_SHA256", "POLY1305")
 }
 

@@ -1,7 +1,8 @@
 //! Recognizes unknown names that are misspelled settings.
 //!
 //! Like etcd, a member starts despite unknown variables and YAML keys: images and scripts export
-//! dozens with the prefix `ETCD_`. Only a near miss of a protection is an error.
+//! dozens of variables with the prefix `ETCD_`. An unknown name is an error only if it closely
+//! resembles a security setting (one of `PROTECTIONS`).
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,8 @@ use super::table::{PROTECTIONS, SERVER, Support};
 /// Short names must match exactly, because `crl` and `crt` are different words.
 const LETTERS_PER_TYPO: usize = 8;
 
-/// Returns the supported setting of which `name` is a misspelling, if there is exactly one.
+/// Returns the supported setting that `name` probably misspells. Returns `None` if several settings
+/// are similar.
 pub(super) fn misspelled_setting(name: &str) -> Option<&'static str> {
     let mut similar = SERVER.iter().filter(|setting| is_typo(name, setting.name));
     let setting = similar.next()?;
@@ -22,9 +24,9 @@ pub(super) fn misspelled_setting(name: &str) -> Option<&'static str> {
     matches!(setting.support, Support::Supported(_)).then_some(setting.name)
 }
 
-/// Returns the protection that `name` is probably meant to set.
+/// Returns the security setting (one of `PROTECTIONS`) that the unknown `name` probably means.
 pub(super) fn missed_protection(name: &str) -> Option<&'static str> {
-    // The names of etcd have these words in some places and not in others.
+    // Ignore the words "client" and "file", because etcd's setting names use them inconsistently.
     let essence = |name: &str| {
         name.split(['-', '_']).filter(|word| !["client", "file"].contains(word)).collect::<String>()
     };

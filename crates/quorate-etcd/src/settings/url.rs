@@ -6,7 +6,8 @@ use std::str::FromStr;
 
 use anyhow::{Context, Error, Result, ensure};
 
-/// Addresses that are reserved for documentation, so the system reaches them by its default route.
+/// Addresses from the ranges reserved for documentation. They are on no local network, so the
+/// system would reach them through its default route.
 const REMOTE_ADDRESSES: [&str; 2] = ["203.0.113.1:9", "[2001:db8::1]:9"];
 
 /// A URL of the form `http://HOST:PORT` or `unix://PATH`, or with `https` or `unixs` for TLS.
@@ -87,10 +88,10 @@ pub(crate) fn member_address(urls: &[Url]) -> String {
     texts.join(",")
 }
 
-/// Returns the URL to advertise instead of `advertised`, if that has its `default` value.
+/// Returns a URL to advertise in place of `advertised`, or `None` to keep `advertised`.
 ///
-/// As in etcd, a member whose first listen URL has the host 0.0.0.0 then advertises the IP address
-/// of its default route, if it has one.
+/// As in etcd, the URL is replaced only if `advertised` equals `default` and the first listen URL
+/// has the host 0.0.0.0. The new URL has the machine's IP address on its default route.
 pub(super) fn detect_url(advertised: &[Url], default: &str, listen: &[Url]) -> Option<Url> {
     let first = listen.iter().min_by_key(ToString::to_string)?;
     if member_address(advertised) != default || first.host != "0.0.0.0" || first.path.is_some() {

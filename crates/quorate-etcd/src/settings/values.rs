@@ -82,7 +82,8 @@ impl SettingValues {
             let Some(name) = variable.strip_prefix("ETCD_") else { continue };
             variables.push((name.to_lowercase().replace('_', "-"), variable, value));
         }
-        // The current name of a setting wins over a former one.
+        // Process current setting names before former names, so that the current name wins if both
+        // are set.
         variables.sort_by_key(|(name, ..)| table::current_name(name) != name);
         let mut unknown = Vec::new();
         for (name, variable, value) in variables {
@@ -96,7 +97,10 @@ impl SettingValues {
             };
             let earlier = self.values.get(setting.name).cloned();
             self.set(setting, value)?;
-            // The systemd units for etcd 3.3 pass variables as flags too, and a flag wins.
+            // A flag or an earlier variable may have set this setting already. The same value twice
+            // is fine: the systemd units for etcd 3.3 pass some settings in both ways. If the
+            // values differ, the earlier value wins with a warning, but a conflict in a security
+            // setting is an error.
             let Some(earlier) = earlier.filter(|earlier| earlier != self.text(setting.name)) else {
                 continue;
             };
@@ -120,7 +124,8 @@ impl SettingValues {
                 unknown.push(UnknownName { written: path, name, is_off });
                 continue;
             };
-            // A comma would split one allowed name into two.
+            // Reject a comma in an allowed certificate name. Lists are stored comma-separated, so
+            // the name would turn into two names.
             let items = value.as_array().map_or(std::slice::from_ref(&value), Vec::as_slice);
             let has_comma =
                 items.iter().any(|item| item.as_str().is_some_and(|text| text.contains(',')));
@@ -135,7 +140,8 @@ impl SettingValues {
         self.report_unknown("keys", &unknown, str::to_owned)
     }
 
-    /// Fails for a near miss of a protection that is not set, and lists the others in one warning.
+    /// Reports the `unknown` names in one warning. Fails instead if a name looks like a misspelled
+    /// security setting, and that setting is not set.
     fn report_unknown(
         &mut self,
         kind: &str,
@@ -163,7 +169,7 @@ impl SettingValues {
     }
 
     fn set(&mut self, setting: Setting, value: &str) -> Result<()> {
-        // The flags that etcd itself ignores have any value, or none.
+        // Validate booleans, except for ignored settings: those accept any value, or none.
         let value = match (setting.is_boolean && setting.support != Support::Ignored, value) {
             (_, "") => return Ok(()),
             (false, value) => value,
@@ -232,7 +238,8 @@ impl SettingValues {
         self.text(name).split(',').map(str::trim).filter(|item| !item.is_empty())
     }
 
-    /// Returns each URL once. A template such as `$IP,127.0.0.1` can repeat one.
+    /// Parses a list of URLs, and removes duplicates. Duplicates can come from a template such as
+    /// `$IP,127.0.0.1`.
     pub(crate) fn urls(&self, name: &str) -> Result<Vec<Url>> {
         let urls = self.list(name).map(str::parse).collect::<Result<Vec<Url>>>();
         let mut urls = urls.context(name.to_owned())?;
@@ -248,7 +255,7 @@ impl SettingValues {
         })
     }
 
-    /// Returns a limit, or `max` with a warning if the setting asks for more than a node can do.
+    /// Returns the numeric setting `name`. If it exceeds `max`, logs a warning and returns `max`.
     pub(crate) fn number_up_to(&self, name: &str, max: usize) -> Result<usize> {
         let number = self.number(name)?;
         if number > max {
@@ -266,7 +273,7 @@ impl SettingValues {
         })
     }
 
-    /// Returns the value of a setting that has few valid values.
+    /// Returns a setting's value. Fails unless the value is one of `choices`.
     pub(crate) fn choice(&self, name: &str, choices: &[&str]) -> Result<&str> {
         let text = self.text(name);
         let valid = choices.join(", ");
@@ -280,7 +287,8 @@ struct UnknownName {
     written: String,
     /// The name in the form of a flag.
     name: String,
-    /// Whether its value is `false` or absent, which promises no protection.
+    /// Whether the value is `false` or absent. The user then expects no protection from it, so a
+    /// misspelled security setting is harmless.
     is_off: bool,
 }
 
@@ -295,11 +303,11 @@ fn parse_integer(text: &str) -> Option<i128> {
     Some(if text.starts_with('-') { -number } else { number })
 }
 
-/// Parses a duration of Go, such as `1.5h`. A negative one means none, like 0.
+/// Parses a duration in Go's syntax, such as `1.5h`. A negative duration becomes 0.
 pub(super) fn parse_duration(text: &str) -> Option<Duration> {
     let mut normal = String::new();
     for letter in text.strip_prefix(['+', '-']).unwrap_or(text).replace(['µ', 'μ'], "u").chars() {
-        // Go allows `.5s` and `5.s`.
+        // Go allows `.5s` and `5.s`, so insert the missing zero for `humantime`.
         let lacks_digit = match letter {
             '.' => !normal.ends_with(|last: char| last.is_ascii_digit()),
             _ => normal.ends_with('.') && !letter.is_ascii_digit(),

@@ -7,7 +7,7 @@ use super::table::find_flag;
 
 /// A key of the file that contains no other keys.
 pub(super) struct YamlEntry {
-    /// The key with the names of its sections.
+    /// The key's full path: the enclosing sections and the key, joined with dots.
     pub(super) path: String,
     /// The name that the key has as a flag.
     pub(super) name: String,
@@ -24,7 +24,7 @@ pub(super) fn entries(text: &str) -> Result<Vec<YamlEntry>> {
     Ok(entries)
 }
 
-/// Adds the entries of a mapping, whose flags begin with `prefix`.
+/// Adds the entries of `mapping` to `entries`. Their flag names start with `prefix`.
 ///
 /// `prefix` is `None` for a mapping that etcd does not read.
 fn add_entries(
@@ -60,7 +60,8 @@ fn add_entries(
 
 fn section_prefix(parent: &str, key: &str) -> Option<&'static str> {
     match (parent, key) {
-        // etcd also reads the fields of its structs by their names in Go. Only `CRLFile` counts.
+        // etcd also accepts the Go field names `ClientTLSInfo` and `PeerTLSInfo` as sections.
+        // Within those, only the key `CRLFile` matters.
         ("", "client-transport-security" | "clienttlsinfo") => Some(""),
         ("", "peer-transport-security" | "peertlsinfo") => Some("peer-"),
         ("", "socket-options") => Some("socket-"),
@@ -83,7 +84,7 @@ pub(super) fn text_of(value: &Value) -> Result<String> {
     Ok(match value {
         Value::Null => String::new(),
         Value::Bool(value) => value.to_string(),
-        // Go accepts 8e9 as an integer.
+        // Go accepts `8e9` as an integer, so format a float without an exponent or a trailing `.0`.
         Value::Number(value) if value.is_f64() => value.as_f64().context("no number")?.to_string(),
         Value::Number(value) => value.to_string(),
         Value::String(value) => value.clone(),

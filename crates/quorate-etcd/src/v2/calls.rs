@@ -12,7 +12,7 @@ use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::{self as pb, request_op, response_op, watch_request};
 use crate::proto::mvccpb::KeyValue;
 
-/// The services, as one connection of a client uses them.
+/// Calls the gRPC services on behalf of one client connection.
 pub(super) struct GrpcCalls {
     router: Router,
     pub(super) connection: ClientConnection,
@@ -99,7 +99,8 @@ impl GrpcCalls {
 /// The responses of one watcher.
 pub(super) struct V2Watcher {
     call: LocalCall,
-    /// Holds the budget of the last response, until the connection has room for the next one.
+    /// The last response's bytes. Keeping them keeps their reservation in the response memory
+    /// budget until the next response is requested.
     last: MessageParts,
 }
 
@@ -125,7 +126,7 @@ impl KeySpan {
         Self { start: key, end: Bytes::new() }
     }
 
-    /// Returns `key`, which ends with a slash, and all keys that begin with it.
+    /// Returns the range of `key` and all keys that begin with it. `key` must end with a slash.
     pub(super) fn tree(key: Bytes) -> Self {
         let parent = key.strip_suffix(b"/").expect("the key of a path ends with a slash");
         // "0" is the byte after "/".

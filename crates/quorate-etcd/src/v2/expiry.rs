@@ -1,7 +1,8 @@
 //! Deletes the files and directories whose TTL has run out.
 //!
-//! As in etcd, a deadline is a time of day, and the leader compares it with its clock. The other
-//! members delete only what is long overdue, in case the leader does not serve the v2 API.
+//! As in etcd, a deadline is a wall-clock time, which the leader compares with its own clock. The
+//! leader might not have the v2 API enabled, so followers also delete entries, but only those that
+//! are long overdue.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::mvccpb::KeyValue;
 
-/// The time between two checks of the leader.
+/// How often the leader looks for expired files and directories.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A follower checks once in this many intervals.
@@ -34,7 +35,7 @@ const PAGE_KEYS: i64 = 1_024;
 /// The number of deletions that are in progress at a time.
 const MAX_PENDING_DELETIONS: usize = 64;
 
-/// Deletes expired nodes for as long as the API exists.
+/// Deletes expired files and directories until `api` is dropped.
 pub(super) async fn run(api: Weak<V2Api>) {
     let mut checks = interval(CHECK_INTERVAL);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -76,12 +77,14 @@ impl V2Api {
         }
     }
 
-    /// Deletes the node of a deadline, unless a write has changed it since the deadline was read.
+    /// Deletes the file or directory that `deadline` belongs to, unless a write has changed the
+    /// deadline since it was read.
     async fn expire(&self, calls: &GrpcCalls, deadline: KeyValue) -> Result<(), Status> {
         let key = KeySpan::key(deadline.key.clone());
         let conditions = vec![key.clone().was_modified_at(deadline.mod_revision)];
         let Some(path) = self.layout.deadlines.path(&deadline.key) else {
-            // A client of v3 has written this key. Delete it, or it would stay in the first page.
+            // This key names no v2 path, so a v3 client must have written it. Delete it, or every
+            // later read of the earliest deadlines would return it again.
             calls.txn(conditions, vec![key.delete()]).await?;
             return Ok(());
         };

@@ -16,16 +16,18 @@ use bytes::Bytes;
 
 use crate::proto::mvccpb::KeyValue;
 
-/// The most names in a path. A write reads each parent in one transaction.
+/// The maximum number of components in a path. It is limited because a write reads all parents in
+/// one transaction.
 pub(super) const MAX_PATH_DEPTH: usize = 64;
 
 /// The start of the stored value of a file.
 ///
-/// The value of a directory sorts before it, so a transaction can check for a file by comparing.
+/// `DIRECTORY_MARK` sorts before this prefix. So a transaction can test for a file by checking that
+/// the stored value is greater than `FILE_MARK`.
 pub(super) const FILE_MARK: &str = "v2 file";
 const DIRECTORY_MARK: &str = "v2 directory";
 
-/// Stands for the action of a write that waiting clients do not see.
+/// The action that is stored for a write that must not be reported to waiting clients.
 const NO_ACTION: &str = "none";
 
 /// The names from the root to a file or a directory. A parent sorts directly before its contents.
@@ -67,7 +69,8 @@ impl V2Path {
         self.0.starts_with(&other.0)
     }
 
-    /// Returns whether a name after those of `directory` begins with an underscore.
+    /// Returns whether this path is hidden in `directory`, which is the case if a component below
+    /// `directory` begins with an underscore.
     pub(super) fn is_hidden_in(&self, directory: &Self) -> bool {
         self.0.iter().skip(directory.depth()).any(|name| name.starts_with(b"_"))
     }
@@ -82,7 +85,7 @@ impl V2Path {
     }
 }
 
-/// The root is empty, as in the responses of etcd.
+/// Formats the path as `/a/b`. The root is the empty string, as in etcd's responses.
 impl fmt::Display for V2Path {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|name| write!(formatter, "/{}", String::from_utf8_lossy(name)))
@@ -98,7 +101,7 @@ impl PathTable {
         path.append_to(self.0.as_bytes())
     }
 
-    /// Returns the path of a key, or `None` if no request can name this key.
+    /// Returns the path that `key` stands for, or `None` if no valid path maps to this key.
     pub(super) fn path(&self, key: &Bytes) -> Option<V2Path> {
         let names = key.slice_ref(key.strip_prefix(self.0.as_bytes())?);
         let slashes = names.iter().filter(|byte| **byte == b'/').count();
@@ -166,9 +169,11 @@ impl V2Action {
 pub(super) struct V2Node {
     /// `None` for a directory.
     pub(super) value: Option<Bytes>,
-    /// `None` after a refresh, and for a parent that a write has created on its way.
+    /// The action to report to waiting clients. `None` after a TTL refresh, and for a parent
+    /// directory that was created implicitly.
     pub(super) action: Option<V2Action>,
-    /// The revision of the creation. The creating write cannot know its revision, and stores 0.
+    /// The revision that created the node. The creating write cannot know its own revision, so it
+    /// stores 0, and `written_at` fills in the real value.
     pub(super) created: i64,
     /// The revision of the last write. It is not stored.
     pub(super) modified: i64,
@@ -177,7 +182,7 @@ pub(super) struct V2Node {
 }
 
 impl V2Node {
-    /// Reads a node. Any value in another format is the value of a file.
+    /// Decodes a stored node. A value in an unknown format is treated as the content of a file.
     pub(super) fn decode(kv: &KeyValue) -> Self {
         let node = Self::parse(&kv.value).unwrap_or_else(|| Self {
             value: Some(kv.value.clone()),
@@ -206,7 +211,7 @@ impl V2Node {
         Some(Self { value, action, created, modified: 0, written_ns, deadline_ns })
     }
 
-    /// Sets the indexes of a node that was written at `revision`.
+    /// Sets `modified` to `revision`. Also sets `created`, if that is still 0.
     pub(super) fn written_at(self, revision: i64) -> Self {
         let created = if self.created == 0 { revision } else { self.created };
         Self { created, modified: revision, ..self }
@@ -230,7 +235,8 @@ impl V2Node {
     }
 }
 
-/// The action, the time and the path of a deletion, which its tombstones do not contain.
+/// The action, time and path of a deletion. They are stored in a separate key, because the store's
+/// deletion events do not carry them.
 pub(super) struct DeletionNote {
     pub(super) action: V2Action,
     pub(super) time_ns: i64,

@@ -78,7 +78,7 @@ async fn machines(State(api): State<Arc<V2Api>>, request: Request) -> MembersRes
 
 /// Returns the fields from which scripts and clients learn the leader. `/metrics` has the counters.
 async fn own_statistics(State(api): State<Arc<V2Api>>, request: Request) -> MembersResult {
-    // This fails while authentication is on.
+    // Read the members only as an access check: the read fails while authentication is on.
     read_members(&api, request).await?;
     let status = api.node.status();
     let leader = visible_leader(&status);
@@ -127,7 +127,8 @@ fn member_id(request: &Request) -> Result<u64, MembersError> {
 
 async fn peer_urls(request: Request) -> Result<Vec<String>, MembersError> {
     let media_type = media_type(request.headers());
-    // A web page can send other types without the consent of this server.
+    // Require JSON, because a web page can send other content types without a CORS preflight
+    // request.
     if !media_type.eq_ignore_ascii_case("application/json") {
         let message = format!("Bad Content-Type {media_type}, accept application/json");
         return Err(MembersError(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));

@@ -61,7 +61,7 @@ pub fn router(calls: Router, node: Arc<Node>, settings: &V2Settings) -> Router {
         calls,
         node,
         layout: KeyLayout::new(&settings.prefix),
-        // A form takes up to three bytes for each byte of a value.
+        // URL encoding turns one byte of a value into up to three bytes.
         max_body_bytes: settings.max_request_bytes.saturating_mul(3),
         budget: HttpBudget::new(),
         retry_queues: RetryQueues::default(),
@@ -127,9 +127,10 @@ impl V2Api {
         result
     }
 
-    /// Waits until the JSON fits into the budget, and returns it as a response.
+    /// Waits until the JSON fits into the response memory budget, and returns it as a response.
     ///
-    /// Many waiting responses would take much memory, so `again` rebuilds the JSON after a wait.
+    /// If it must wait, this drops the JSON, because many waiting responses would take much memory.
+    /// It then calls `again` to rebuild the JSON.
     async fn respond<F: Future<Output = Result<IndexedJson, V2Error>>>(
         &self,
         calls: &GrpcCalls,
@@ -145,8 +146,8 @@ impl V2Api {
 
         drop(json);
         let mut reservation = reserve(bytes).await;
-        // The reservation can hold the whole share of the connection. So `again` uses a share of
-        // its own, or its calls would wait for this reservation forever.
+        // The reservation may hold this connection's whole share of the budget. So run `again` as a
+        // separate connection. Otherwise its calls could wait forever for that reservation.
         let unshared = GrpcCalls::new(self.calls.clone(), ClientConnection::default());
         let IndexedJson { index, json } = again(unshared).await?;
         if json.len() > bytes + bytes / 8 {

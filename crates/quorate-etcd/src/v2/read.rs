@@ -18,7 +18,7 @@ use crate::proto::mvccpb::KeyValue;
 /// If a page ends inside a subdirectory, the next read starts after that subdirectory.
 const PAGE_KEYS: i64 = 1_000;
 
-/// Another thread writes the JSON of a listing with more keys or bytes than these.
+/// If a listing has more keys or bytes than these limits, a blocking thread builds its JSON.
 const MAX_INLINE_KEYS: usize = 4_096;
 const MAX_INLINE_BYTES: usize = 4 << 20;
 
@@ -26,14 +26,15 @@ const MAX_INLINE_BYTES: usize = 4 << 20;
 pub(super) struct PathLookup {
     pub(super) path: V2Path,
     pub(super) revision: i64,
-    /// The number of names that exist. All but the last one are directories.
+    /// How many leading components of `path` exist. All but the last of these are directories.
     pub(super) depth: usize,
-    /// The key of the last name that exists, or `None` if only the root does.
+    /// The stored entry of the deepest existing component, or `None` if only the root exists.
     pub(super) last: Option<KeyValue>,
 }
 
 impl PathLookup {
-    /// Returns the node at the path, or `None` if it can be created. The root is `None` too.
+    /// Returns the node at the path, or `None` if it is missing or is the root. Fails if one of its
+    /// parents is a file.
     pub(super) fn node(&self) -> Result<Option<V2Node>, V2Error> {
         match self.last.as_ref().map(V2Node::decode) {
             node if self.depth == self.path.depth() => Ok(node),
@@ -45,7 +46,7 @@ impl PathLookup {
         }
     }
 
-    /// Returns the node at the path, which is not the root.
+    /// Returns the node at the path, or fails if it is missing. The path must not be the root.
     pub(super) fn existing_node(&self) -> Result<V2Node, V2Error> {
         let missing = || self.path.ancestor(self.depth + 1).to_string();
         self.node()?.ok_or_else(|| V2ErrorCode::KeyNotFound.at(self.revision, missing()))
@@ -58,7 +59,8 @@ impl PathLookup {
 }
 
 impl V2Api {
-    /// Reads the path and `other` at one revision. The read is serializable if `other` is.
+    /// Looks up `path` and runs the range request `other`, both at the same revision. The whole
+    /// read is serializable if `other` is.
     pub(super) async fn look_up(
         &self,
         calls: &GrpcCalls,

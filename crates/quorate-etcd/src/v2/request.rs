@@ -10,7 +10,8 @@ use super::layout::{MAX_PATH_DEPTH, V2Action, V2Path};
 use super::{KEYS_PATH, media_type};
 use crate::request_body::RequestBody;
 
-/// The size of the longest path. A write repeats it for each parent.
+/// The maximum size of a path. It is limited because a write's transaction contains a key for each
+/// parent of the path.
 const MAX_PATH_BYTES: usize = 4 << 10;
 
 /// The most parameters of a request, which limits the time for parsing them.
@@ -49,7 +50,8 @@ impl KeysRequest {
         Self::from_form(head.method, path, &form)
     }
 
-    /// Checks the parameters in the order of etcd, which determines the error.
+    /// Validates the parameters in the same order as etcd, so that a request with several mistakes
+    /// gets the same error.
     fn from_form(method: Method, path: V2Path, form: &V2Form) -> Result<Self, V2Error> {
         let prev_index = form.number("prevIndex", V2ErrorCode::InvalidIndex)?.unwrap_or(0);
         let wait_index = form.number("waitIndex", V2ErrorCode::InvalidIndex)?.unwrap_or(0);
@@ -149,7 +151,8 @@ fn check_escapes(text: &[u8]) -> Result<(), V2Error> {
     Ok(())
 }
 
-/// The first value of each parameter that the API has. Others take no memory.
+/// The first value of each known parameter, in the order of `NAMES`. Unknown parameters are not
+/// stored.
 struct V2Form([Option<Bytes>; Self::NAMES.len()]);
 
 impl V2Form {
@@ -212,7 +215,8 @@ impl V2Form {
         Ok(self.boolean(name, "\"")? == Some(true))
     }
 
-    /// Parses a boolean of Go. An error puts `quote` around the name, as etcd does for some.
+    /// Parses a boolean in Go's syntax. The error text puts `quote` around `name`, because etcd
+    /// quotes only some parameter names.
     fn boolean(&self, name: &str, quote: &str) -> Result<Option<bool>, V2Error> {
         match self.get(name).map(|text| &text[..]) {
             None => Ok(None),

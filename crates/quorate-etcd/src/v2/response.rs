@@ -16,7 +16,7 @@ pub(super) struct V2Change {
     pub(super) action: V2Action,
     pub(super) path: V2Path,
     pub(super) revision: i64,
-    /// The time of the change, from which the TTLs count.
+    /// The time of the change. Remaining TTLs are computed relative to this time.
     pub(super) time_ns: i64,
     /// `None` after a deletion.
     pub(super) node: Option<V2Node>,
@@ -88,7 +88,7 @@ impl NodeWriter {
         self.end(node.modified_index(), node.created);
     }
 
-    /// Writes the contents of a directory. Skips nodes whose parent a client of v3 has removed.
+    /// Writes the contents of a directory. Skips orphans, whose parent a v3 client has deleted.
     fn children(&mut self, directory: &V2Path, rest: &mut SortedNodes) {
         let mut is_empty = true;
         while let Some((path, node)) = rest.next_if(|(path, _)| path.starts_with(directory)) {

@@ -1,4 +1,5 @@
-//! Waits for changes. Each waiting request is one watcher, and one revision is at most one change.
+//! Serves v2 requests that wait for changes. Each request uses one watcher, and reports at most one
+//! change per revision.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,7 +23,8 @@ use crate::proto::mvccpb::{Event, event::EventType};
 impl V2Api {
     /// Returns a response whose body is the next change, or with `stream` all further changes.
     ///
-    /// If the watcher ends, so does the body. Clients then repeat the request, and get the reason.
+    /// If the watcher fails, the body simply ends. The client then repeats its request, and that
+    /// request returns the error.
     pub(super) async fn wait(
         self: &Arc<Self>,
         calls: GrpcCalls,
@@ -42,7 +44,8 @@ impl V2Api {
         };
         let span = if request.recursive { KeySpan::tree(key) } else { KeySpan::key(key) };
         if start <= index {
-            // A change includes the state before it, so that must not be compacted either.
+            // A reported change includes the previous node, so check that revision `start - 1` is
+            // not compacted.
             match calls.range(pb::RangeRequest { revision: start - 1, ..current }).await {
                 Err(status) if status.code() == Code::OutOfRange => {
                     let oldest = compacted_revision(&calls, span).await?.saturating_add(1);
@@ -64,8 +67,8 @@ impl V2Api {
             events: Vec::new().into_iter(),
             deleted_at: 0,
         };
-        // The waiter holds the budget for its last change. So even without `stream`, it is dropped
-        // only when the connection polls again, after it has taken that change.
+        // `waiter` holds the memory reservation for its last change. So keep it alive even without
+        // `stream`, until the connection has taken that change and polls again.
         let is_stream = request.stream;
         let changes = stream::unfold((waiter, true), move |(mut waiter, wants_more)| async move {
             if !wants_more {
@@ -78,7 +81,8 @@ impl V2Api {
     }
 }
 
-/// Returns the revision of the last compaction. Only a watcher that starts before it reports it.
+/// Returns the revision of the last compaction. The only way to learn it is to start a watcher at
+/// an older revision, and read the resulting error.
 async fn compacted_revision(calls: &GrpcCalls, span: KeySpan) -> Result<i64, Status> {
     let mut responses = calls.watch(span, 1).await?;
     while let Some(response) = responses.message().await? {
@@ -95,10 +99,10 @@ struct ChangeWaiter {
     calls: GrpcCalls,
     path: V2Path,
     responses: V2Watcher,
-    /// The rest of the last response.
+    /// The unprocessed events of the last watch response.
     events: vec::IntoIter<Event>,
-    /// The revision of the last deletion. Only its first event counts, which is for the topmost
-    /// node.
+    /// The revision of the last deletion seen. Deleting a directory causes one event per node, but
+    /// only the first event, for the topmost node, is reported.
     deleted_at: i64,
 }
 
@@ -113,7 +117,7 @@ impl ChangeWaiter {
                 self.events = response.ok_or_else(history_is_gone)?.events.into_iter();
                 continue;
             };
-            // The future is boxed, so that it does not enlarge the future of an idle waiter.
+            // Box this future. Otherwise it would enlarge the future of every idle waiter.
             let change = Box::pin(self.convert(event)).await?;
             if let Some(change) = change.filter(|change| !change.path.is_hidden_in(&self.path)) {
                 return Ok(change);
@@ -144,7 +148,8 @@ impl ChangeWaiter {
         let stored = self.calls.get_at(self.api.layout.deletion.clone(), revision).await?;
         let note = stored.filter(|kv| kv.mod_revision == revision);
         let note = note.and_then(|kv| DeletionNote::decode(&kv.value));
-        // A deletion has no note if the store was at its quota, or if a client of v3 made it.
+        // A deletion has no `DeletionNote` if the store was at its quota, or if a v3 client made
+        // it. Report it as a plain delete then.
         let note = note.filter(|note| path.starts_with(&note.path)).unwrap_or_else(|| {
             DeletionNote { action: V2Action::Delete, time_ns: wall_clock_ns(), path: path.clone() }
         });

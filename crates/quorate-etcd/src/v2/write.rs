@@ -1,8 +1,9 @@
 //! Changes files and directories.
 //!
-//! A write reads its path, decides, and commits if what it has relied on is unchanged. Otherwise it
-//! starts again. It relies only on its own node, or on the nearest parent that exists: a directory
-//! is deleted with its contents, so the other parents are then intact too.
+//! A write is optimistic: it reads its path, decides what to do, and commits only if the data that
+//! it read is unchanged. Otherwise it starts again. The commit checks only the node itself, or the
+//! nearest existing parent. That suffices, because deleting a higher parent would delete the
+//! checked node too.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -26,7 +27,8 @@ use crate::proto::etcdserverpb::{self as pb, request_op};
 
 const MAX_ATTEMPTS: i64 = 100;
 
-/// An error quotes only the start of a value, because errors have no budget.
+/// The maximum number of value bytes that an error quotes. Error responses bypass the response
+/// memory budget, so they must stay small.
 const MAX_QUOTED_BYTES: usize = 1 << 10;
 
 /// The time for all attempts of a write.
@@ -48,7 +50,7 @@ impl RetryQueues {
     }
 }
 
-/// A transaction without a second branch.
+/// The conditions and operations of a transaction that has no "else" branch.
 #[derive(Clone, Default)]
 pub(super) struct WritePlan {
     pub(super) conditions: Vec<pb::Compare>,
@@ -72,7 +74,8 @@ impl V2Api {
         };
         let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
 
-        // Free the nodes, because `respond` may wait. `again` then reads them from the history.
+        // Free the old and new node, because `respond` may have to wait for memory. In that case,
+        // `again` reloads them from the history.
         let index = change.revision;
         change.node = None;
         change.prev = None;
@@ -82,7 +85,7 @@ impl V2Api {
         self.respond(calls, status, IndexedJson { index, json }, again).await
     }
 
-    /// Reads the nodes of a change from the history.
+    /// Returns `change` with its `node` and `prev` reloaded from the history.
     async fn with_nodes(&self, calls: &GrpcCalls, change: V2Change) -> Result<V2Change, V2Error> {
         let key = self.layout.nodes.key(&change.path);
         let node = calls.get_at(key.clone(), change.revision).await?;
@@ -112,7 +115,7 @@ impl V2Api {
         Err(V2ErrorCode::Internal.because(cause))
     }
 
-    /// Returns `None` after a conflict with another write.
+    /// Makes one attempt at a write. Returns `None` after a conflict with another write.
     async fn try_write(
         &self,
         calls: &GrpcCalls,
@@ -134,8 +137,8 @@ impl V2Api {
         let key = self.layout.nodes.key(&lookup.path);
         let time_ns = wall_clock_ns();
         plan.conditions.extend(self.conditions(request, &lookup));
-        // Read the node again in the transaction, for the response. The conditions can allow a
-        // later version of a file than the version that `look_up` has returned.
+        // Read the previous node again inside the transaction, for the response. The conditions may
+        // let the write succeed on a newer version than `look_up` returned.
         plan.ops.push(request_op::Request::RequestRange(KeySpan::key(key.clone()).range()));
         let (node, mut result) = if action.is_deletion() {
             if !request.recursive && prev.is_some_and(|prev| prev.is_directory()) {
@@ -160,10 +163,11 @@ impl V2Api {
         }))
     }
 
-    /// Chooses the name of a new key in `directory`, which is greater than all earlier ones.
+    /// Chooses a numeric name for a new key in `directory`, greater than all names chosen earlier.
     ///
-    /// The name is the revision of the write, unless another write commits first. Each attempt
-    /// skips one more number, so that writes through a faster member cannot always take its name.
+    /// The name normally equals the write's revision, unless another write commits first. Each
+    /// retry skips one more number. Otherwise writes through a faster member could keep taking the
+    /// chosen name first.
     async fn next_in_order(
         &self,
         calls: &GrpcCalls,
@@ -203,14 +207,15 @@ impl V2Api {
             }
             parent => {
                 let missing = self.layout.nodes.key(&lookup.path.ancestor(lookup.depth + 1));
-                // A new TTL of the parent is no conflict. Only a deletion can make it a file.
+                // Compare the parent's create revision, so that a mere TTL update is no conflict.
+                // The parent cannot become a file without being deleted first.
                 let parent = parent.map(|(kv, key)| key.was_created_at(kv.create_revision));
                 parent.into_iter().chain([KeySpan::key(missing).has_no_key()]).collect()
             }
         }
     }
 
-    /// Adds the writes of a node, of its deadline, and of the parents that it lacks.
+    /// Adds the operations to `plan` that write `node`, its deadline and its missing parents.
     fn add_puts(&self, plan: &mut WritePlan, lookup: &PathLookup, node: &V2Node) {
         let parent = V2Node { value: None, action: None, deadline_ns: None, ..node.clone() };
         for depth in lookup.depth + 1..lookup.path.depth() {
@@ -237,7 +242,8 @@ impl V2Api {
         let mut noted = plan.clone();
         noted.ops.push(put(self.layout.deletion.clone(), note.encode()));
         match calls.txn(noted.conditions, noted.ops).await {
-            // At the quota, deletions must work, but every put fails.
+            // At the quota, every put fails, but deletions must still work. So retry without
+            // storing `note`.
             Err(status) if status.code() == Code::ResourceExhausted && is_no_space(&status) => {
                 calls.txn(plan.conditions, plan.ops).await
             }
@@ -250,7 +256,8 @@ fn is_no_space(status: &Status) -> bool {
     status.message().ends_with("database space exceeded")
 }
 
-/// Returns the node that a write replaces, or the error that etcd finds first.
+/// Checks that the write is allowed, and returns the node that it replaces, if any. If several
+/// errors apply, returns the same one as etcd.
 fn check(
     request: &KeysRequest,
     lookup: &PathLookup,
@@ -288,7 +295,8 @@ fn check(
     Err(lookup.error(code))
 }
 
-/// Describes the comparisons of a request that a file fails. The text is empty if there are none.
+/// Describes how a file fails the request's `prevValue` and `prevIndex` conditions. Returns an
+/// empty string if both hold.
 fn mismatches(request: &KeysRequest, value: &Bytes, modified: i64) -> String {
     let mut failures = Vec::new();
     if !request.prev_value.is_empty() && request.prev_value != value {

@@ -6,7 +6,8 @@ use crate::checker::CheckOutcome;
 use quorate::internals::{Command, CommandResponse, Member, StateMachine};
 use quorate::{Format, FormatRange, NodeId};
 
-/// The announcements in the log, which the replay passes in entry by entry.
+/// The range of formats that each member last announced in the log. The replay updates this map as
+/// it applies entries.
 #[derive(Debug, Default)]
 pub struct AnnouncedFormats(BTreeMap<NodeId, FormatRange>);
 

@@ -28,7 +28,7 @@ pub struct BarrierRounds {
     entered: BTreeMap<BarrierRound, BTreeSet<Revision>>,
 }
 
-/// Returns whether the key was absent at any of these revisions.
+/// Returns whether `key` was absent at any revision in `when`.
 pub fn was_absent(model: &Model, key: &[u8], when: RangeInclusive<Revision>) -> bool {
     let is_absent = |at| model.last(key, at).is_none_or(|change| change.kv.is_none());
     let mut changes = model.between(when.clone()).iter();

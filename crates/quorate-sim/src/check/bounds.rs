@@ -85,7 +85,7 @@ impl BoundsState {
             self.may_keep_more = was_sending;
         }
 
-        // The log of a member that joins is empty until it receives a snapshot.
+        // A joining member has no entries to count: its log is empty until it receives a snapshot.
         let kept =
             if base.get() == 0 { 0 } else { snapshot_index.get().saturating_sub(base.get()) };
         if kept > max_catchup_entries && !self.may_keep_more {

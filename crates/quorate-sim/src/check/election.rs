@@ -27,12 +27,12 @@ pub type ObservedLeader = Option<(Revision, Bytes)>;
 #[derive(Debug)]
 pub struct ObserverHistory {
     directory: Bytes,
-    /// The newest revision when the observer started.
+    /// The store's newest revision when the observer started.
     ///
-    /// The first state is from this revision or a later one.
+    /// The first state that the observer returns must not be older than this revision.
     since: Revision,
-    /// The states in the order in which the observer returned them. `None` stands for a report of
-    /// skipped changes.
+    /// The states, in the order in which the observer returned them. `None` means that the observer
+    /// reported skipped changes.
     states: Vec<Option<ObservedLeader>>,
 }
 

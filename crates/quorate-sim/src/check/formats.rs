@@ -1,12 +1,13 @@
-//! Checks when the format of a cluster rises, and that nothing uses a format before that.
+//! Checks that a cluster raises its format only when allowed, and that nothing uses the new format
+//! earlier.
 //!
 //! - The format rises by one, and only if the last announcement of every member in the log has the
 //!   new format (`BST-26`).
 //! - Until then, no command, envelope or file has that format (`BST-26`).
 //! - A release refuses a directory or halts only if the format is outside its range (`BST-27`).
 //!
-//! `announcements.rs` checks the announcements, for the replay.
-//! `world/open.rs` checks that a release that refuses a directory has not changed it.
+//! The replay checks the announcements, with `announcements.rs`. `world/open.rs` checks that a
+//! release leaves a directory unchanged if it refuses to open it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -22,9 +23,10 @@ use quorate::{Format, FormatRange, Index, NodeId};
 /// cluster.
 #[derive(Debug, Default)]
 pub struct FormatChecker {
-    /// Whether a machine has run another release. Until then, there is only one format.
+    /// Whether any machine has run a different release of the library. Until then, only one format
+    /// exists.
     has_releases: bool,
-    /// The newest format of any state.
+    /// The newest format seen in any member's state.
     newest: Format,
     /// The last index in the log of each machine.
     scanned: BTreeMap<NodeId, Index>,
@@ -32,7 +34,8 @@ pub struct FormatChecker {
     last_raise: Option<Index>,
     /// The index at which the format must have risen, according to a member that has stopped.
     ///
-    /// That member may be the first to apply the raise, so only later states can confirm this.
+    /// The stopped member may have been the first to apply the command that raises the format. So
+    /// the checker can verify this index only later, in the states of other members.
     risen_at: Option<Index>,
 }
 

@@ -19,7 +19,8 @@ pub struct LifecycleChecker {
     directories: BTreeMap<NodeId, ObservedDirectory>,
     /// Whether any node has run an iteration of its event loop.
     ///
-    /// Until then, a node may open with an unknown cluster: the one that the simulation prepared.
+    /// Before the first iteration, a node may open with a cluster that this checker has not seen,
+    /// because the simulation prepares the initial cluster.
     has_iterated: bool,
 }
 
@@ -42,7 +43,7 @@ struct ObservedDirectory {
     has_files: bool,
     /// The cluster whose state the directory contains.
     state_of: Option<ClusterId>,
-    /// Whether the cluster is open in that state.
+    /// Whether the cluster is open (accepts requests) according to the directory's state.
     is_open: bool,
     /// Whether the simulation has damaged or replaced the disk since the directory was created.
     is_damaged: bool,
@@ -126,8 +127,8 @@ impl LifecycleChecker {
                     "invariant 14: member {id} is created before its id is committed"
                 ));
             }
-            // A damaged disk is exempt: the node cannot read its cluster id from a damaged identity
-            // file.
+            // Skip the check if the disk is damaged, because the node cannot read its cluster id
+            // from a damaged identity file.
             if old.is_open && old.state_of != Some(cluster) && !old.is_damaged {
                 return Err(format!(
                     "invariant 10: a member leaves its open cluster for {cluster}"

@@ -28,7 +28,7 @@ use quorate::Revision;
 /// The scope of all locks, elections and barriers of the workloads.
 pub const HOLDER_SCOPE: &str = "k/";
 
-/// Returns the prefix of the reserved keys of a kind, such as "lock".
+/// Returns the prefix of the reserved keys for one `kind` of primitive, such as "lock".
 pub fn reserved_prefix(kind: &str) -> Bytes {
     [HOLDER_SCOPE.as_bytes(), b"\xffquorate/", kind.as_bytes(), b"/"].concat().into()
 }
@@ -38,7 +38,8 @@ pub fn reserved_prefix(kind: &str) -> Bytes {
 pub struct QueueName(pub Bytes);
 
 impl QueueName {
-    /// Returns the full name for a name without "/" in [`HOLDER_SCOPE`].
+    /// Returns the full name of the wait queue `name` in [`HOLDER_SCOPE`]. `name` must not contain
+    /// "/".
     pub fn reserved(kind: &str, name: &str) -> Self {
         Self([&reserved_prefix(kind)[..], name.as_bytes()].concat().into())
     }
@@ -81,7 +82,8 @@ impl HoldMode {
         modes.len() <= limit && modes.iter().all(|mode| mode == first)
     }
 
-    /// Returns how many older conflicting entries may exist while this entry holds the lock.
+    /// Returns how many older conflicting entries may exist while an entry of this mode holds the
+    /// lock.
     fn tolerated_conflicts(self) -> usize {
         match self {
             Self::Exclusive | Self::Shared => 0,
@@ -144,7 +146,7 @@ impl WaitQueues {
         Ok(())
     }
 
-    /// Checks a response that says that a client resumed its leadership with its earlier token.
+    /// Checks a response in which a client resumed its leadership with its earlier `token`.
     ///
     /// The key must still have existed at `since`, the newest revision at the time of the request.
     pub fn check_resumed(
@@ -167,7 +169,7 @@ impl WaitQueues {
         self.writes.insert(value, GuardedWrite { name: name.clone(), mode, token, written: None });
     }
 
-    /// Records whether this write was reported as committed.
+    /// Records whether the write of `value` was reported as committed.
     pub fn end_write(&mut self, value: &Bytes, written: bool) {
         if let Some(write) = self.writes.get_mut(value) {
             write.written = Some(written);
@@ -250,7 +252,8 @@ fn check_could_hold(
         return Err(format!("REC-5: no key of {name:?} was created at {token}"));
     };
 
-    // The number of older entries only decreases, so it is lowest just before the key's deletion.
+    // Count the older entries just before `key` is deleted. Their number only decreases, so it is
+    // lowest at that point.
     before.retain(|(_, deleted_at)| {
         deleted_at.is_none_or(|deleted_at| own.is_some_and(|own| deleted_at >= own))
     });
@@ -263,7 +266,8 @@ fn check_could_hold(
     })
 }
 
-/// Returns whether the key with this token existed when a value was written at `at`.
+/// Returns whether the wait queue entry with `token` existed when a value was written at revision
+/// `at`.
 fn is_held(model: &Model, name: &QueueName, token: Revision, at: Revision) -> bool {
     let mut own = entries(model, name).filter(|(created, _)| created.at.0 == token);
     own.any(|(_, deleted_at)| token < at && deleted_at.is_none_or(|deleted_at| deleted_at > at))

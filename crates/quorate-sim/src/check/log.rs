@@ -56,7 +56,7 @@ pub struct LogChecker {
     committed: CommittedLog,
     /// The member on each machine.
     members: BTreeMap<NodeId, MemberLog>,
-    /// The disks that the simulation or a new member has replaced, by the ids of their members.
+    /// For each member id, the old disks that the simulation or a new member has replaced.
     replaced: BTreeMap<NodeId, Vec<SyncedDisk>>,
     /// The leader of each term.
     leaders: BTreeMap<Term, NodeId>,
@@ -68,7 +68,7 @@ struct CommittedLog {
     terms: TermLog,
     /// For each term, the highest index that was first reported as committed in that term.
     ///
-    /// The leader that committed the entry is in that term, or has just left it.
+    /// The leader that committed that index is still in the term, or has only just left it.
     highest: BTreeMap<Term, Index>,
 }
 
@@ -130,7 +130,7 @@ struct SyncedDisk {
     stored_vote: TermAndVote,
     /// The index of the newest snapshot that was received. The log has no entries before it.
     installed: Index,
-    /// The first entry of each unfinished write that overwrites other entries.
+    /// The position of the first entry of each unfinished write that overwrites existing entries.
     ///
     /// The overwritten entries are on the disk or in another unfinished write. After a power
     /// failure, the disk may contain the old or the new entries.
@@ -143,7 +143,8 @@ struct SyncedDisk {
 impl LogChecker {
     fn on_opened(&mut self, node: NodeId, core: &Core) -> CheckOutcome {
         let Some(view) = &core.inspect() else {
-            // `lifecycle.rs` checks that the node has a reason not to use its data.
+            // The node has opened without its data, so treat its disk as replaced. `lifecycle.rs`
+            // checks that the node has a reason for this.
             self.on_disk_replaced(node);
             return Ok(());
         };
@@ -194,7 +195,8 @@ impl LogChecker {
         self.members.insert(node, member);
     }
 
-    /// Checks an iteration against Raft's active configuration, which may not be applied yet.
+    /// Checks a member after an event-loop iteration. Uses Raft's active configuration, which the
+    /// state machine may not have applied yet.
     fn check_iteration(&mut self, node: NodeId, core: &Core) -> CheckOutcome {
         let Some(view) = core.inspect() else { return Ok(()) };
         let active = core.has_unapplied().then(|| core.inspector().active_conf());
@@ -229,8 +231,9 @@ impl LogChecker {
             return Err(format!("its snapshot is at {now}, but there was a snapshot at {was}"));
         }
         if base.index > begin.index && disk.log.term(base.index) != Some(base.term) {
-            // The log starts at a received snapshot whose installation was not synced yet. The
-            // previous log was shorter, or had different entries from this position on.
+            // The log starts at a snapshot that the member received, although the installation was
+            // not synced yet. The previous log was shorter than the snapshot or conflicted with it,
+            // so only check that the snapshot is committed.
             if self.committed.terms.contains(base) {
                 return Ok(());
             }
@@ -281,7 +284,8 @@ impl LogChecker {
             self.check_new_leader(node, view)?;
         }
 
-        // Update this last: the checks above may need the configuration before a change.
+        // Update the recorded configuration last, because the checks above may need the previous
+        // configuration.
         if let Some(member) = self.members.get_mut(&node).filter(|member| member.conf != *view.conf)
         {
             member.conf.clone_from(view.conf);
@@ -379,7 +383,8 @@ impl LogChecker {
 
             let first = write.entries.first();
             let terms = &self.committed.terms;
-            // A write that overwrites entries must keep the last committed entry on this disk.
+            // A write that overwrites entries must not remove the last committed entry that this
+            // disk has.
             let replaces = first.is_some_and(|first| first.index <= disk.log.last().index);
             let last_common = if replaces {
                 terms.last_common_index(&disk.log, Index::new(u64::MAX))
@@ -455,8 +460,9 @@ impl MemberLog {
                 self.commit, self.applied
             ));
         }
-        // An unchanged applied index may exceed the commit index, because a new member keeps the
-        // state of its predecessor until it installs its first snapshot.
+        // The applied index may exceed the commit index as long as it does not change. This happens
+        // on a new member, which keeps its predecessor's state until it installs its first
+        // snapshot.
         if applied > commit && applied != self.applied {
             return Err(format!(
                 "member {node} has applied entry {applied}, but its commit index is only {commit}"
@@ -474,7 +480,7 @@ impl MemberLog {
 }
 
 impl SyncedDisk {
-    /// Records that the write that starts at `first` and all earlier writes are synced.
+    /// Marks the write whose first entry is `first` as synced, together with all earlier writes.
     fn mark_synced(&mut self, first: LogPosition) {
         if let Some(at) = self.replacing.iter().position(|new| *new == first) {
             self.replacing.drain(..=at);
@@ -482,7 +488,8 @@ impl SyncedDisk {
     }
 }
 
-/// Returns the index of the first new entry. Fails if the log changed in a way that is not allowed.
+/// Returns the index of the first entry that is new since the last check. Fails if the log has
+/// changed illegally.
 fn first_new_index(
     node: NodeId,
     member: &MemberLog,
@@ -506,7 +513,8 @@ fn first_new_index(
     Ok(new)
 }
 
-/// Checks that the synced entries from `index` on are present.
+/// Checks that the log in `view` contains all entries that were synced to `disk`, starting at
+/// `index`.
 fn check_synced_entries(
     disk: &SyncedDisk,
     view: &ReplicaView<'_>,

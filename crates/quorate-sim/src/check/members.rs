@@ -62,7 +62,7 @@ pub struct MembersChecker {
     membership_entries: BTreeSet<Index>,
     /// Every member list that was seen, by its version.
     views: BTreeMap<Index, ClusterView>,
-    /// The removed members, each with an index at which the member was no longer listed.
+    /// Maps each removed member to a log index at which it was no longer in the member list.
     removed: BTreeMap<NodeId, Index>,
     machines: BTreeMap<NodeId, ObservedNode>,
     /// The highest index that each member has ever had on its disk.
@@ -75,7 +75,7 @@ pub struct MembersChecker {
     has_autopilot: bool,
 }
 
-/// The node on a machine after its last event-loop iteration.
+/// The state of a machine's node after its last event-loop iteration.
 #[derive(Debug, Default)]
 struct ObservedNode {
     id: NodeId,
@@ -107,7 +107,8 @@ impl MembersChecker {
         let previous_last = std::mem::replace(&mut observed.last, last);
         observed.iterations += 1;
 
-        // Building a status is too slow to repeat in every iteration of a busy member.
+        // Check the status only every few iterations, because building it in every iteration is too
+        // slow on a busy member.
         let status_interval = if core.has_leader() { 16 } else { 4 };
         if is_new || observed.iterations.is_multiple_of(status_interval) {
             check_obstacle(core)?;
@@ -122,7 +123,7 @@ impl MembersChecker {
         self.check_leader(core, previous_last)
     }
 
-    /// Records and checks the entries that this member commits or applies before any other.
+    /// Records and checks the entries that this member is the first to commit or apply.
     fn record_new_entries(&mut self, core: &Core) -> CheckOutcome {
         let Some(view) = core.inspect() else { return Ok(()) };
         let members = core.machine().members();
@@ -236,7 +237,8 @@ impl MembersChecker {
     }
 }
 
-/// Checks that a node in its own member list is ready only if it counts toward the quorum.
+/// Checks that a node reports itself as ready only if it counts toward the quorum. Skips standbys,
+/// permanent learners and nodes that are not in their own member list.
 fn check_readiness(core: &Core) -> CheckOutcome {
     let id = core.address().node;
     let machine = core.machine();

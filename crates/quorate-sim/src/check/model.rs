@@ -25,7 +25,7 @@ pub struct Model {
     compacted: Option<Revision>,
     /// All changes, in ascending order of their positions.
     changes: Vec<Change>,
-    /// For each key, the indexes of its changes.
+    /// For each key, the indexes of its changes in `changes`.
     keys: BTreeMap<Bytes, Vec<usize>>,
     /// The existing leases, each with its scope: the prefix that its keys must have.
     leases: BTreeMap<LeaseId, Bytes>,
@@ -140,7 +140,8 @@ impl Model {
     }
 
     /// Deletes all keys of a range at one revision (`KV-51`). An empty range changes nothing
-    /// (`KV-52`). Reserved keys stay, unless the range starts among them. Keys of queues stay.
+    /// (`KV-52`). Reserved keys are deleted only if the range starts inside their reserved prefix.
+    /// The keys of job queues are never deleted.
     fn delete(&mut self, delete: &DeleteCommand, at: Revision) -> CallResponse {
         let is_meant = |key: &[u8]| {
             reserved_prefix(key).is_none_or(|prefix| delete.range.start().starts_with(prefix))
@@ -291,7 +292,8 @@ impl Model {
         self.changes.push(change);
     }
 
-    /// Replaces the changes of the newest or the next revision, and returns the replaced changes.
+    /// Replaces the changes of revision `at` with `changes`, and returns the old changes. `at` must
+    /// be the newest or the next revision.
     pub fn replace_revision(&mut self, at: Revision, changes: Vec<Change>) -> Vec<Change> {
         let replaced =
             self.changes.split_off(self.changes.partition_point(|change| change.at.0 < at));
@@ -306,7 +308,7 @@ impl Model {
         replaced
     }
 
-    /// Returns the changes of these revisions, in order.
+    /// Returns the changes in the range `revisions`, in order.
     pub fn between(&self, revisions: RangeInclusive<Revision>) -> &[Change] {
         let begin = self.changes.partition_point(|change| change.at.0 < *revisions.start());
         let end = self.changes.partition_point(|change| change.at.0 <= *revisions.end());

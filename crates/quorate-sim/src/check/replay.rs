@@ -18,8 +18,8 @@
 //! with the model. The other checkers use the same model to check the observations of clients:
 //! watchers, locks, queues and so on.
 //!
-//! A search for a linearization has no limit in time, and would give up on some histories. The
-//! injected bugs find errors in the replay itself.
+//! The alternative, a search for a linearization, can take unbounded time and would have to give up
+//! on some histories. Tests with injected bugs verify the replay itself.
 
 mod calls;
 pub mod clients;
@@ -54,7 +54,8 @@ pub struct Replay {
     pub jobs: ReferenceJobs,
     stored_jobs: StoredJobs,
     pub clients: ReplayedClients,
-    /// Applies the same entries as the model. `None` until a cluster has opened.
+    /// The replay's private state machine, which applies the same entries as the model. `None`
+    /// until a cluster has opened.
     machine: Option<StateMachine>,
     /// The cluster that is replayed, which is the first one that opened.
     ///
@@ -67,11 +68,13 @@ pub struct Replay {
     committed: BTreeMap<Index, Entry>,
     limits: MachineLimits,
     announced: AnnouncedFormats,
-    /// A command that makes too many changes for one entry, so a later entry completes it.
+    /// The command in progress, if it makes too many changes for one entry. A later entry completes
+    /// it.
     unfinished: Option<SentCommand>,
     /// The proposals that have taken effect.
     applied: BTreeSet<(Proposer, u64)>,
-    /// For each member, its newest boot and the lowest sequence number that was still pending.
+    /// For each member, its newest boot and the lowest sequence number that was still pending in
+    /// that boot. Older proposals must not take effect.
     watermarks: BTreeMap<(NodeId, Incarnation), Watermark>,
     /// The state of the member on each machine.
     members: BTreeMap<NodeId, ReplayedMember>,
@@ -79,7 +82,7 @@ pub struct Replay {
     machines: BTreeMap<NodeId, NodeId>,
     /// The writes that took effect, and that no response has confirmed yet.
     unconfirmed: Vec<AppliedWrite>,
-    /// The newest state in any response to a client.
+    /// The newest version of the store that any response has shown to a client.
     acknowledged: StateVersion,
 }
 
@@ -309,8 +312,7 @@ impl Replay {
                 return Ok(());
             }
             CommandResponse::Ticked { expired } => return self.execute_tick(expired),
-            // A lease that ends without a command has expired, and its deletion took several
-            // entries.
+            // If there is no command, the lease has expired, and its deletion took several entries.
             CommandResponse::Revoked { lease, .. } => self.end_lease(*lease, command.is_none())?,
             CommandResponse::Granted { lease, .. } => {
                 if let Some(Command::Grant { scope, .. }) = &command {
@@ -331,8 +333,9 @@ impl Replay {
             return Ok(());
         };
         if let CallResponse::Failed { error: CallError::Other, .. } = response {
-            // The lease of a put has expired, or the member is not known. `lease.rs` checks whether
-            // leases expire in time.
+            // The state machine has rejected the command, because a put's lease has expired or the
+            // member is unknown. Skip the model: `lease.rs` checks that leases expire at the right
+            // time.
             return Ok(());
         }
 
@@ -363,7 +366,8 @@ impl Replay {
     fn check_end(&self, core: &Core) -> CheckOutcome {
         self.check_rebuilt_index()?;
         let snapshot = core.machine().snapshot();
-        // The private machine has all values, so the check does not read the member's disk.
+        // Take missing values from the replay's own state machine, which has all of them. Then the
+        // check need not read the member's disk.
         let whole = |record: &Record| {
             let own = self
                 .machine

@@ -1,7 +1,9 @@
-//! Checks each change of the record of a schedule, together with the jobs of its revision.
+//! Checks each change to a schedule's record, together with the jobs that the same revision
+//! enqueues.
 //!
-//! The checker knows every time that a wall clock has shown. A step of a cursor is correct if the
-//! policy of the schedule leads to it for a time that was read since the previous change.
+//! The checker knows every time that was read from a wall clock. A schedule's cursor may advance
+//! only as the schedule's policy prescribes for one of the times read since the record last
+//! changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
@@ -19,7 +21,7 @@ pub const QUEUE: &str = "runs";
 /// How late a run can be with [`MissedRuns::Skip`], in milliseconds.
 const MAX_LATENESS: u64 = 60_000;
 
-/// A schedule of a run. Times and spans are in milliseconds.
+/// A schedule that the simulation uses. Times and durations are in milliseconds.
 #[derive(Clone, Debug)]
 pub struct SimSchedule {
     pub name: String,
@@ -28,13 +30,13 @@ pub struct SimSchedule {
     pub allows_overlap: bool,
 }
 
-/// The schedules of a run, and what their runners and operators have seen.
+/// The schedules of a simulation, and what their runners and operators have seen.
 #[derive(Debug, Default)]
 pub struct ScheduleCalls {
     pub schedules: Vec<SimSchedule>,
-    /// The times that runners have read, each with the newest revision at that moment.
+    /// The wall-clock times that runners have read, each with the store's revision at that moment.
     readings: BTreeSet<(Revision, u64)>,
-    /// The times of the calls of `reset` and of `resume`, each with its schedule.
+    /// The schedule name and the time of each call of `reset`, and of each call of `resume`.
     pub resets: BTreeSet<(String, u64)>,
     pub resumptions: BTreeSet<(String, u64)>,
 }
@@ -101,7 +103,8 @@ impl ScheduleCalls {
             }
             self.check_step(model, schedule, &before, &after, job)
                 .map_err(|error| format!("{error}, from {before:?} to {after:?}"))?;
-            // A reset lets the later due times run again.
+            // After a reset, due times after the new cursor may run again, so forget that they were
+            // enqueued.
             enqueued.split_off(&(after.cursor + 1));
         }
         let Some((revision, cause)) = jobs.pop_first() else { return Ok(()) };
@@ -134,7 +137,7 @@ impl ScheduleCalls {
         let overlaps = |at| !schedule.allows_overlap && exists("ready", &before.last_job, at);
         let has_run = after.runs != before.runs;
         let just_before = Revision::new(after.revision.get() - 1);
-        // After a reset, the job of a due time can still exist.
+        // After a reset, a due time can run again while the job from its earlier run still exists.
         let is_duplicate = has_run && exists("value", &after.last_job, just_before);
         if after.runs != before.runs + u64::from(job.is_some() || is_duplicate) {
             return Err("SCH-1: the number of runs does not match the jobs");

@@ -31,7 +31,8 @@ pub fn check_owner(model: &Model, index: usize, worker: &str, token: Revision) -
     ))
 }
 
-/// Checks that each value of `key` is the token of the owner at the revision of its write.
+/// Checks that each value written to `key` is the token of the worker that owned shard `index` at
+/// the time of the write.
 ///
 /// This implies that no former owner has written after its successor.
 pub fn check_writes(model: &Model, index: usize, key: &[u8]) -> CheckOutcome {

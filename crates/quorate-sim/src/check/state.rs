@@ -9,7 +9,8 @@
 //!
 //! At the end, when all members have applied the same entries, all members are hashed.
 //!
-//! Because the states are equal, a divergence alarm is always false. The checker reports it too.
+//! The checker also fails if a member raises a divergence alarm. The states of the members are
+//! equal, so any such alarm is a false alarm.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,8 @@ const HASH_INTERVAL: u64 = 32;
 /// The checker of the replicated state. See the module documentation.
 #[derive(Debug, Default)]
 pub struct StateChecker {
-    /// For each applied index, the state of the first member that ended an iteration there.
+    /// For each log index, the state of the first member that ended an event-loop iteration with
+    /// that applied index.
     samples: BTreeMap<Index, StateSample>,
     /// The applied index of each member after its last iteration.
     last: BTreeMap<NodeId, Index>,
@@ -58,7 +60,8 @@ impl StateSummary {
 }
 
 fn is_hashed(index: Index) -> bool {
-    // Mix the bits, so that members that stop only at every second index are hashed too.
+    // Mix the bits of the index. Otherwise, a member whose applied index always advances by two
+    // could miss every index that is hashed.
     let mixed = index.get().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
     mixed.is_multiple_of(HASH_INTERVAL)
 }
@@ -66,7 +69,8 @@ fn is_hashed(index: Index) -> bool {
 impl StateChecker {
     /// Compares a member with the first member that was sampled at the same applied index.
     ///
-    /// `hash` computes the hash of the whole state. It is called only at the selected indexes.
+    /// `hash` computes the hash of the whole state. It is called only if `is_hashed` selects the
+    /// applied index.
     fn compare(
         &mut self,
         node: NodeId,
@@ -124,8 +128,8 @@ impl Checker for StateChecker {
     fn on_event(&mut self, event: &MemberEvent<'_>, _: Clocks<'_>) -> CheckOutcome {
         let (node, core) = match event {
             MemberEvent::Opened { node, core } | MemberEvent::Created { node, core } => {
-                // The member may restart at the same index, with the state from its disk. Compare
-                // it again.
+                // A restarted member has loaded its state from disk, possibly at the same applied
+                // index as before. Forget that index, so that `compare` does not skip the member.
                 self.last.remove(node);
                 (*node, core)
             }

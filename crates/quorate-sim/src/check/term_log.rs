@@ -112,7 +112,7 @@ pub(super) struct EntryRegistry(BTreeMap<LogPosition, EntryFingerprint>);
 /// The properties of an entry that are compared.
 #[derive(Clone, Copy, Debug)]
 struct EntryFingerprint {
-    /// The term of the entry before it.
+    /// The term of the preceding entry.
     before: Option<Term>,
     content: EntryDigest,
     /// The member on which the entry was seen first.

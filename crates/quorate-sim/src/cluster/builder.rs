@@ -22,7 +22,7 @@ const DEFAULT_MEMBERS: usize = 3;
 /// The maximum number of members.
 const MAX_MEMBERS: usize = 16;
 
-/// The log index of the initial state of a cluster that the builder creates already founded.
+/// The log index of the initial state, if the builder creates an already founded cluster.
 pub(crate) const GENESIS_INDEX: u64 = 2;
 
 /// Builds a simulated [`Cluster`].
@@ -125,7 +125,8 @@ impl Builder {
         self
     }
 
-    /// Lowers the maximum number of origins, so that a few clients evict each other.
+    /// Lowers the maximum number of origins (senders of writes) that the cluster tracks, so that
+    /// even a few clients evict each other's origins.
     #[cfg(feature = "selftest")]
     pub(crate) fn max_origins(mut self, count: usize) -> Self {
         self.limits.max_origins = count;

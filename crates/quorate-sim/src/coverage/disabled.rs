@@ -1,4 +1,5 @@
-//! Replaces the coverage in a build without the feature `selftest`, where no run reports it.
+//! A stand-in for `Coverage` that counts nothing. It is used without the feature `selftest`, where
+//! no run reports coverage.
 
 use super::RarePath;
 use crate::checker::MemberEvent;

@@ -54,14 +54,15 @@ struct ObservedMember {
     log: WalStats,
     /// Whether the current sync takes too long.
     overdue: bool,
-    /// The last snapshot transfer that the member acknowledged.
+    /// The id of the last snapshot transfer that the member acknowledged.
     transfer: u64,
     /// Whether the disk is full.
     is_disk_full: bool,
     /// Whether the disk was full, and the member has applied no entry since space was freed.
     awaits_recovery: bool,
     applied: Index,
-    /// The time since which both this member and a member in a higher term have been leaders.
+    /// The time at which this member became a stale leader, because another member became leader in
+    /// a higher term.
     stale_since: Option<u64>,
 }
 
@@ -251,8 +252,8 @@ impl Coverage {
         let view = core.inspect().expect("a leader is a member");
         let term = view.log.term;
         let commit = view.log.commit;
-        // Find the last entry from before the election. The log already ends with an entry of the
-        // new term, so the search skips that term.
+        // Find the last entry from before the election. Search backward, and skip the entries that
+        // the new leader has already appended in its own term.
         let inherited = view.log.entries.iter().rev().find(|entry| entry.term < term);
         let inherited = inherited.map_or(view.log.base.index, |entry| entry.index);
         if inherited > commit {
@@ -272,7 +273,7 @@ impl Coverage {
         }
     }
 
-    /// Counts the earlier terms in which no candidate won.
+    /// Counts the terms before `term` in which no candidate won.
     fn count_failed_elections(&mut self, term: Term) {
         let later = self.candidates_by_term.split_off(&term);
         for candidates in std::mem::replace(&mut self.candidates_by_term, later).into_values() {
@@ -388,7 +389,8 @@ impl ObservedMember {
         }
     }
 
-    /// Adds to `counts` how much the member's own counters have grown since its last iteration.
+    /// Adds to `counts` how much each of the member's counters has grown since its last iteration.
+    /// `now` contains the current values.
     fn count_counter_changes(&mut self, now: CoreCounters, counts: &mut CoverageCounts) {
         let before = std::mem::replace(&mut self.counters, now);
         if before == now {

@@ -170,7 +170,8 @@ fn write_reads_and_writes(
     write!(out, "]")
 }
 
-/// Returns whether the call writes one value, or reads whole values of the newest state.
+/// Returns whether the call uses keys as plain registers: it writes one value, or reads whole
+/// values from the newest state.
 fn is_register_access(op: &Operation) -> bool {
     let is_newest = !op.is_serializable() && op.requested(None).is_empty();
     match op {

@@ -281,7 +281,7 @@ impl ClusterScript {
         Ok(())
     }
 
-    /// Queues the deletion of a key at the node of a session, as a dropped lock guard does.
+    /// Asks the node that has a session to delete a key later, as a dropped lock guard does.
     fn delete_later(&self, args: &mut ScriptArgs<'_>) -> ScriptResult {
         let opened_by: u64 = args.next()?;
         let member = args.next::<String>()?;

@@ -11,7 +11,8 @@ use crate::world::World;
 use crate::world::events::ProcessEvent;
 use crate::world::stop::{InterruptedIo, PowerFailure};
 
-/// The values of the argument `kind=`, each with the prefix of the matching envelopes' text.
+/// Maps each value of the argument `kind=` to a prefix. An envelope is of that kind if its printed
+/// text starts with the prefix.
 const ENVELOPE_KINDS: [(&str, &str); 18] = [
     ("append", "append after"),
     ("refusal", "append rejected"),
@@ -45,7 +46,7 @@ pub(super) struct EnvelopeFilter {
     /// The prefix of the envelope's text.
     kind: Option<&'static str>,
     term: Option<u64>,
-    /// The maximum number of envelopes, oldest first.
+    /// The maximum number of envelopes to select. The oldest are selected first.
     count: Option<usize>,
 }
 
@@ -135,7 +136,7 @@ impl ClusterScript {
         self.run_until_idle()
     }
 
-    /// Sets whether new envelopes between these members are held.
+    /// Sets whether the links from the members in `from` to those in `to` hold back new envelopes.
     pub(super) fn hold(&self, from: &[usize], to: &[usize], held: bool) -> ScriptResult {
         let mut world = self.world()?.lock();
         for from in from {
@@ -151,7 +152,8 @@ impl ClusterScript {
         let positions = filter.positions(&world);
         let mut taken = Vec::new();
         for position in positions {
-            // Each removal moves the later envelopes one place forward.
+            // Subtract the number of envelopes already removed, because each removal shifts the
+            // later envelopes down by one.
             taken.push(world.network.held.remove(position - taken.len()));
         }
         Ok(taken)
@@ -286,7 +288,7 @@ impl ClusterScript {
         let newest = paths.iter().rfind(|path| path.to_string_lossy().ends_with(&suffix));
         let path = newest.ok_or("no such file")?;
         disk.edit(path, |bytes| {
-            // After the last byte that was written, the file contains zeros.
+            // Find the end of the data. The rest of the file contains only zeros.
             let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
             let end = i64::try_from(end).unwrap_or_default();
             let at = at.map_or(end / 2, |at| if at < 0 { end + at } else { at });

@@ -128,7 +128,8 @@ impl ClusterScript {
         Ok(())
     }
 
-    /// Runs a command that prints one line for each of the named members, or for all.
+    /// Runs a command that prints one line for each member named in `args`, or for every member if
+    /// `args` names none.
     pub(super) fn print_members(&mut self, name: &str, args: &mut ScriptArgs<'_>) -> ScriptResult {
         // `sizes a of=TEXT` prints only the sizes whose names contain `TEXT`.
         let size_name = if name == "sizes" { args.key::<String>("of")? } else { None };

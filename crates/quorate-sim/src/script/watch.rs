@@ -1,7 +1,7 @@
 //! Commands for watchers.
 //!
-//! A followed watcher prints its events as soon as they arrive. Any other watcher prints one batch
-//! for each `next` command.
+//! If the script follows a watcher, its events are printed as soon as they arrive. Otherwise, each
+//! `next` command prints one batch.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -90,7 +90,7 @@ pub(crate) struct ProcessId {
 impl HolderChecks {
     /// Creates the records of a cluster whose clients have no leases yet.
     ///
-    /// `unreliable_clocks` means that the clock errors exceed the margin of lease deadlines.
+    /// `unreliable_clocks` means that clock errors may exceed the safety margin of lease deadlines.
     pub(crate) fn new(cluster: &Cluster, replay: &SharedReplay, unreliable_clocks: bool) -> Self {
         let leases = Arc::<Mutex<Leases>>::default();
         leases.lock().set_unreliable_clocks(unreliable_clocks);
@@ -133,7 +133,7 @@ impl HolderChecks {
         self.replay.lock().model.revision()
     }
 
-    /// Records that a client of this member received a lease.
+    /// Records that a holder in `process` was granted `lease`.
     pub(crate) fn record_grant(
         &self,
         process: ProcessId,
@@ -151,8 +151,9 @@ impl HolderChecks {
 
     /// Records that a lease may end early when its process crashes.
     ///
-    /// A late report of an earlier crash must not end the lease. If the simulation has reported a
-    /// crash falsely, or the process is a client, the lease may end at any time.
+    /// Only a crash of this very process may end the lease, not a late report of an earlier crash.
+    /// However, the lease may end at any time if the simulation has injected a false crash report,
+    /// or if the process is a client.
     pub(crate) fn record_tied(&self, process: ProcessId, lease: LeaseId) {
         let world = self.cluster.shared.world.lock();
         let is_member = world.machines.iter().any(|node| node.id == process.node);
@@ -244,7 +245,7 @@ impl HolderChecks {
         self.check_conflicts();
     }
 
-    /// Checks that no two guards conflict that are both valid on their own members' clocks.
+    /// Checks that no two conflicting guards are valid now, each judged by its own member's clock.
     ///
     /// Guards are exempt if their lease may have been revoked, or if the clocks are unreliable.
     pub(crate) fn check_conflicts(&self) {
@@ -300,7 +301,7 @@ impl HolderChecks {
 
     // ---- other observations
 
-    /// Checks that a barrier's key was absent at some revision at or after `since`.
+    /// Checks that a barrier's key was absent at revision `since` or at some later revision.
     pub(crate) fn check_was_absent(&self, name: &[u8], since: Revision) {
         self.check(|_, model| {
             let newest = model.revision();
@@ -312,7 +313,8 @@ impl HolderChecks {
         });
     }
 
-    /// Returns an error message if an observer of this election has not seen its current state yet.
+    /// Returns an error message if an observer has not yet seen `leader`, the current state of the
+    /// election in `directory`.
     pub(crate) fn find_lagging_observer(
         &self,
         directory: &[u8],
@@ -325,7 +327,7 @@ impl HolderChecks {
         })
     }
 
-    /// Returns a key that is in a wait queue at the newest revision.
+    /// Returns any key that is still in a wait queue at the newest revision.
     pub(crate) fn find_queue_entry(&self) -> Option<String> {
         let model = &self.replay.lock().model;
         let mut waiting = WAIT_QUEUE_KINDS.iter().filter_map(|kind| {

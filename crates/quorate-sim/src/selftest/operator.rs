@@ -32,7 +32,7 @@ const MAX_MEMBERS: usize = 6;
 /// The names of the machines that the operator uses.
 const MACHINE_NAMES: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
 
-/// What the operator is doing. `None` when it has finished.
+/// A description of what the operator is doing, or `None` when it has finished.
 pub(crate) type Activity = Arc<Mutex<Option<String>>>;
 
 /// The parameters of the run that the operator needs.
@@ -42,7 +42,8 @@ pub(crate) struct OperatorPlan {
     /// The time after which the operator starts no new changes.
     pub(crate) duration: Duration,
     pub(crate) has_autopilot: bool,
-    /// Whether clients hold leases. If so, no member calls `leave`, which would end its sessions.
+    /// Whether clients hold leases. If so, the operator never calls `leave`, because a member that
+    /// leaves ends its sessions.
     pub(crate) has_holders: bool,
 }
 
@@ -102,7 +103,8 @@ impl Operator {
         *self.activity.lock() = None;
     }
 
-    /// Sets the seed of all replicas to `SEED_NAME`, and adds an attacking stranger to some runs.
+    /// Configures all replicas to find their cluster at the address `SEED_NAME`. In some runs, also
+    /// adds a stranger: a node outside the cluster that attacks it.
     ///
     /// `SEED_NAME` resolves to all machines in use, so it stays valid when their addresses change.
     fn take_over(&mut self) {
@@ -162,7 +164,7 @@ impl Operator {
         self.set_activity(&format!("lets {} request a change of {}", through.name, member.name));
         let call = call.timeout(self.rng.duration(self.plan.election / 10, self.plan.election * 4));
         self.cluster.spawn(async move {
-            // The change may succeed or fail. `repair` finishes it if necessary.
+            // Ignore the result. If the change remains incomplete, `repair` finishes it.
             let _ = call.await;
         });
         Some(())
@@ -321,7 +323,7 @@ impl Operator {
 
     /// Retries a call through random members until it succeeds or is refused.
     ///
-    /// The first attempt uses the member `first`, if given.
+    /// The first attempt goes through the member named in `first`, if there is one.
     async fn call_with_retries<T: Send + 'static>(
         &mut self,
         mut first: Option<&str>,

@@ -85,7 +85,7 @@ pub struct Run {
     holders: bool,
     /// Whether most calls are made in processes that are not members.
     clients: bool,
-    /// Whether most values are on disk, whatever the seed is.
+    /// Whether to keep most values on disk. If false, the seed decides.
     values_on_disk: bool,
     upgrades: bool,
     ticks: Option<u64>,
@@ -410,7 +410,8 @@ impl Run {
         self.faults.is_none() && self.profile.changes_members(self.seed)
     }
 
-    /// Runs the first phase. If the members change, the phase lasts until all changes are complete.
+    /// Runs the first phase, in which faults occur. If the run changes the membership, the phase
+    /// lasts until all changes are complete.
     fn run_faults(
         &self,
         cluster: &Cluster,
@@ -499,8 +500,9 @@ fn check_recovery(
     cluster.end_faults();
     cluster
         .run_until(Duration::from_secs(60), |cluster| cluster.shared.world.lock().is_unblocked())?;
-    // Writes fail until all reports of a full disk have expired, both at the leader and at the
-    // followers. A delayed envelope may still carry such a report.
+    // Wait until no disk is reported as full, because writes fail until all such reports have
+    // expired at the leader and at the followers. A delayed envelope may still carry such a report,
+    // so wait for those envelopes too.
     cluster.run_until(Duration::from_secs(60), |cluster| {
         !cluster.shared.world.lock().machines.has_full_disk()
     })?;
@@ -519,11 +521,12 @@ fn check_recovery(
 
     let refuses = |name: &String| cluster.refuses(name).unwrap_or_default();
     if !cluster.has_quorum() {
-        // The disks of too many members are damaged, so they cannot heal.
+        // The voters have no quorum. This is acceptable only if too many disks are damaged for the
+        // members to heal.
         if !cluster.shared.world.lock().machines.iter().any(|node| node.is_damaged) {
             cluster.fail("the voters have no quorum, although no disk is damaged");
         }
-        // A client that no member serves cannot finish its work.
+        // Stop the clients, because they cannot finish their work when no member serves them.
         endpoints.stop_clients();
         cluster.run_for(bound)?;
         return Ok(0);
@@ -567,7 +570,8 @@ fn check_watchers_catch_up(
     watch_checks.set_phase(WatchPhase::ReceiveOnly);
     cluster.run_until(SETTLE_TIMEOUT, Cluster::is_settled)?;
 
-    // A client needs a round trip for each page of events, and a ping to learn the newest revision.
+    // Give clients extra time, until no more events arrive. A client needs a round trip for each
+    // page of events, and a ping to learn the newest revision.
     let has_clients = !cluster.shared.world.lock().clients.as_slice().is_empty();
     let mut received = None;
     while has_clients && received != Some(watch_checks.counts()) {
@@ -575,7 +579,8 @@ fn check_watchers_catch_up(
         cluster.run_for(settings.election)?;
     }
 
-    // A slow consumer can have a backlog of any length, so only the time without events counts.
+    // Only rounds without any event count toward the timeout, because a slow consumer can have a
+    // backlog of any length.
     let mut idle_rounds = 0;
     let missing = loop {
         let events = watch_checks.counts().events;

@@ -142,9 +142,10 @@ impl WatchChecks {
 
     /// Checks that a new watcher does not begin in the past.
     ///
-    /// It must begin at the revision of its member, or after all that its client has seen. Do not
-    /// call this for the watcher of a listing, which may begin earlier because the listing reads
-    /// its values afterwards.
+    /// On a member, the watcher must begin at the member's revision. On a client, it must begin
+    /// after everything that the client has seen. Do not call this for a watcher that comes with a
+    /// listing of its range: that watcher may begin earlier, because the listing reads its values
+    /// afterwards.
     pub(crate) fn check_start(&self, cluster: &Cluster, node: NodeId, created: Revision) {
         let replay = self.replay.lock();
         let (rule, seen) = match replay.clients.get(node) {
@@ -313,7 +314,8 @@ impl WatchChecks {
         selected.find_map(|watcher| Some(format!("{watcher}: {}", watcher.missing(&replay)?)))
     }
 
-    /// Describes the first watcher that has not reported the newest revision on request.
+    /// Describes the first watcher that has not reported the newest revision after a progress
+    /// request.
     pub(crate) fn first_without_progress(&self) -> Option<String> {
         let state = self.state.lock();
         let replay = self.replay.lock();

@@ -36,7 +36,7 @@ use quorate::{KeyRange, Revision, Store};
 #[derive(Clone, Debug)]
 pub(crate) struct KvWorkload {
     pub(crate) clients: u32,
-    /// The number of calls of all clients together.
+    /// The total number of calls that all clients make.
     pub(crate) calls: u64,
     /// The number of keys. Clients use the first few more often than the others.
     pub(crate) keys: u64,
@@ -44,7 +44,8 @@ pub(crate) struct KvWorkload {
     hot: u32,
     /// The maximum size of a value.
     value_bytes: usize,
-    /// Whether most values are large enough to leave the memory, and many calls depend on them.
+    /// Whether most values are large enough to be evicted from memory, and many calls need to read
+    /// them.
     needs_values: bool,
     /// The maximum pause of a client between two bursts.
     pause: Duration,
@@ -74,16 +75,16 @@ struct CallMix {
     leader_transfers: u32,
 }
 
-/// The size of the shortest values that can leave the memory.
+/// The minimum size of a value that can be evicted from memory.
 const LARGE_VALUE_BYTES: usize = 65;
 
-/// The number of hot keys.
+/// The number of hot keys, which the clients use more often than the other keys.
 const HOT_KEYS: u64 = 3;
 
 /// The maximum number of levels of nested transactions in a transaction.
 const MAX_NESTING: u32 = 2;
 
-/// The maximum number of calls of one compare-and-set: a read and two transactions.
+/// The maximum number of calls in one compare-and-set: a read and two transactions.
 const MAX_CAS_CALLS: u32 = 3;
 
 impl KvWorkload {
@@ -156,7 +157,7 @@ struct KvClient {
     recorder: CheckedCaller,
     /// The number of values that this client has created. The count makes each value unique.
     writes: u64,
-    /// The highest revision in the responses to this client.
+    /// The highest revision that this client has seen in a response.
     newest: Revision,
 }
 

@@ -1,4 +1,4 @@
-//! Passes what happens to the checkers, and fails the simulation if one of them finds a violation.
+//! Passes events to the checkers, and fails the simulation if a checker finds a violation.
 
 use super::clients::Clients;
 use super::context::Context;
@@ -66,17 +66,19 @@ impl Checkers {
         self.check(cx, node, |checker| checker.on_sent(envelope));
     }
 
-    /// Checks the reason of a member that halts because it was removed or has lost its data.
+    /// Checks the reason that a member gives when it halts because it was removed or has lost its
+    /// data.
     pub(super) fn check_retired(&mut self, cx: &mut Context, node: &SimNode, error: &Error) {
         self.check(cx, node, |checker| checker.on_retired(node.id, error));
     }
 
-    /// Checks that the release on a machine is right to stop because of a format.
+    /// Checks that the release installed on `node` was right to stop because of an unsupported
+    /// format.
     pub(super) fn check_unsupported_format(&mut self, cx: &mut Context, node: &SimNode) {
         self.check(cx, node, |checker| checker.on_unsupported_format(node.settings.formats));
     }
 
-    /// Checks the driver and the mailbox of a member after some of the event loop iterations.
+    /// Checks a member's driver and mailbox, but only once in `DRIVER_CHECK_INTERVAL` calls.
     ///
     /// Occasional checks are sufficient, because a leak makes the queues grow only slowly.
     pub(super) fn check_driver(&mut self, cx: &mut Context, node: &SimNode) {
@@ -120,7 +122,8 @@ impl Checkers {
     }
 }
 
-/// Passes each [`MemberEvent`] to the coverage and to the checkers, with the clocks of that moment.
+/// Passes each [`MemberEvent`] to the coverage counters and to the checkers, together with the
+/// current clock readings.
 pub(crate) struct CheckHandler<'a> {
     pub(super) cx: &'a mut Context,
     pub(super) machines: &'a Machines,
@@ -172,7 +175,7 @@ impl<'a> CheckHandler<'a> {
         self.notify(node, &MemberEvent::Ended { node: node.id });
     }
 
-    /// Passes the running members to the newest checker, as if they had just opened.
+    /// Sends the most recently added checker an `Opened` event for each running member.
     #[cfg(feature = "selftest")]
     pub(crate) fn replay_opened(&mut self) {
         let clocks = self.clocks();

@@ -1,6 +1,7 @@
 //! The processes of the clients in a simulation.
 //!
-//! Clients have the positions from [`MAX_MACHINES`] on, so one number identifies any process.
+//! Machines have the positions below [`MAX_MACHINES`], and clients have the positions from there
+//! on. So a position identifies any process.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -45,7 +46,7 @@ impl Clients {
         position
     }
 
-    /// Records that a client has ended, and wakes its task, which fails the remaining calls.
+    /// Records that a client has ended, and wakes its task so that the client's pending calls fail.
     pub(crate) fn end(&mut self, checkers: &mut Checkers, position: usize) {
         let Some(client) = self.get_mut(position) else { return };
         if client.is_running {
@@ -74,7 +75,8 @@ impl Clients {
         all.filter(|(_, client)| client.is_running).map(|(position, _)| position).collect()
     }
 
-    /// Returns all clients, oldest first. An index in the slice is not a position.
+    /// Returns all clients, oldest first. A client's position is its index in this slice plus
+    /// `MAX_MACHINES`.
     pub(crate) fn as_slice(&self) -> &[SimClient] {
         &self.0
     }

@@ -16,7 +16,7 @@ use quorate::internals::nanos;
 /// The possible sizes of the buffers of a connection, in bytes.
 const CAPACITIES: [usize; 3] = [2 << 10, 64 << 10, 1 << 20];
 
-/// The most bytes that arrive at once, as in a record of TLS.
+/// The maximum number of bytes that arrive together, which is the size of a TLS record.
 const MAX_PIECE_BYTES: usize = 16 << 10;
 
 /// The chance, in parts per million, that the bytes of a write arrive in several pieces.
@@ -34,7 +34,8 @@ pub(crate) enum SocketRead {
     Bytes(Bytes),
     /// The other end has closed the stream, and all its bytes were read.
     End,
-    /// Nothing has arrived. The time of the next arrival is `u64::MAX` if it is unknown.
+    /// Nothing has arrived yet. `arrives_at` is the time of the next arrival, or `u64::MAX` if that
+    /// is unknown.
     Pending {
         arrives_at: u64,
     },
@@ -77,7 +78,7 @@ impl Connections {
         }
     }
 
-    /// Lets nothing arrive on the current connections of a client before the time `until`.
+    /// Delays all bytes on a client's current connections until the time `until`.
     pub(super) fn hold(&mut self, position: usize, until: u64) {
         for id in self.sockets_of(position) {
             let connection = self.connection(id);
@@ -98,7 +99,8 @@ impl Connections {
 
     /// Returns the position of the member to which a client is connected.
     pub(crate) fn member_of(&self, client: usize) -> Option<usize> {
-        // The oldest socket carries the requests. A client opens further ones only to probe.
+        // Use the oldest socket, which carries the requests. A client opens more sockets only to
+        // probe other members.
         let socket = *self.sockets_of(client).first()?;
         Some(self.owners(socket.connection)[MEMBER_END])
     }
@@ -132,7 +134,8 @@ impl ConnectionHandler<'_> {
         let [own, other] = connection.ends(id.end);
         let wanted = bytes.len().min(MAX_PIECE_BYTES);
         let room = capacity - other.inbox_bytes;
-        // As in TCP, a writer waits for more room, or the pieces would become ever smaller.
+        // If there is little room, write nothing and wait for more, as TCP does. Otherwise the
+        // pieces would become smaller and smaller.
         let mut len = if room < wanted.min(capacity / 2) { 0 } else { wanted.min(room) };
         own.is_blocked = len == 0;
         if own.is_blocked {
@@ -147,7 +150,8 @@ impl ConnectionHandler<'_> {
         true
     }
 
-    /// Closes a socket. With `is_noticed`, the stream of the other end ends after its last bytes.
+    /// Closes a socket. If `is_noticed` is true, the peer reads the end of the stream after the
+    /// last bytes.
     pub(crate) fn close(&mut self, id: SocketId, is_noticed: bool) {
         if let Some(socket) = self.connections.socket(id) {
             socket.is_closed = true;
@@ -172,7 +176,8 @@ impl ConnectionHandler<'_> {
         let arrives_at = leaves_at.saturating_add(nanos(self.network.draw_stream_delay()));
         self.faults.record_arrival(arrives_at);
 
-        // If the inbox has an earlier piece, the reader sets its own alarm after reading that one.
+        // Schedule the reader's wake-up only if its inbox is empty. Otherwise, the reader sets its
+        // own alarm after it has read the earlier piece.
         if other.inbox.is_empty()
             && !other.is_closed
             && let Some(waker) = &other.waker

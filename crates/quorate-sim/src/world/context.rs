@@ -11,7 +11,8 @@ use crate::rng::{Seed, SimRng};
 use crate::trace::{Trace, TraceEvent};
 use quorate::internals::nanos;
 
-/// The time, the future events, the random numbers, and the records of a run.
+/// The state that all components share: the time, the event queue, the rng, and the run's event
+/// log, coverage and failure.
 pub(crate) struct Context {
     pub(crate) seed: Seed,
     /// The simulation's global time, in nanoseconds. It never goes back.

@@ -53,7 +53,8 @@ impl DeliveryHandler<'_> {
         self.deliver_hint(to, MemberInput::Search(SearchInput::Message(from, message)).into());
     }
 
-    /// Reports to `witness` that its connection to `member` has ended, and cannot be opened again.
+    /// Tells the member at position `witness` that its connection to `member` has ended and cannot
+    /// be reopened.
     pub(super) fn deliver_gone(&mut self, witness: usize, member: NodeId, ended_at: Instant) {
         self.deliver_hint(witness, Input::Replica(ReplicaInput::Gone { member, ended_at }));
     }

@@ -41,7 +41,7 @@ impl DiskFaultHandler<'_> {
         format!("{} delayed by {delay:?}", self.machines.name(position))
     }
 
-    /// Lets a disk complete no operation for `duration`.
+    /// Stalls a disk, so that it completes no operation for `duration`.
     pub(crate) fn stall(&mut self, position: usize, duration: Duration) {
         let node = &mut self.machines[position];
         node.stalled_until = node.stalled_until.max(self.cx.after(duration));
@@ -79,8 +79,8 @@ impl DiskFaultHandler<'_> {
         if fault == Fault::BitRot && !node.is_damaged && !is_repairable {
             return None;
         }
-        // A member with a damaged history file still opens, so the checkers expect it to serve the
-        // lost value. Damage such a file only if the other members can repair it.
+        // Damage a history file only if the other members can repair it. A member with such damage
+        // still opens, so the checkers expect it to serve the damaged value.
         let may_damage = |path: &Path| is_repairable || path.extension() != Some(HISTORY.as_ref());
         let (path, offset) = node.disk.corrupt_among(&mut self.cx.rng, may_damage)?;
         Some(format!("{} at byte {offset} of {}", node.name, path.display()))

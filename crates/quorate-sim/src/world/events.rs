@@ -29,7 +29,8 @@ pub(crate) enum SimEvent {
     Process { position: usize, generation: u64, event: ProcessEvent },
     /// The sleep of a task ends.
     Wake(Waker),
-    /// A random fault begins, unless the random faults were replaced after `generation`.
+    /// A random fault begins. The event is ignored if the fault configuration has been replaced
+    /// since, which makes `generation` outdated.
     BeginFault { fault: Fault, generation: u64 },
     /// A fault ends.
     EndFault(ActiveFault),
@@ -59,7 +60,7 @@ pub(crate) enum ProcessEvent {
 /// A fault that lasts until its scheduled end.
 #[derive(Clone, Debug)]
 pub(crate) enum ActiveFault {
-    /// Links are cut. `heal_count` is the number of times that the network was healed before.
+    /// Links are cut. `heal_count` is the network's heal count when the cut began.
     CutLinks { fault: Fault, links: Vec<(usize, usize)>, heal_count: u64 },
     /// The link from one member to another has an additional delay.
     SlowLink { from: usize, to: usize },

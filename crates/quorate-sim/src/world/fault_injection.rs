@@ -13,7 +13,7 @@ use quorate::internals::ClientHost;
 /// The drift of a clock that has almost stopped, in parts per million.
 const STOPPED_CLOCK_RATE: i64 = -999_000;
 
-/// The time for which a member is down when it restarts in order to find damage on its disk.
+/// The downtime of a member that is restarted so that it finds the damage on its disk.
 const DOWNTIME_AFTER_DAMAGE: Duration = Duration::from_millis(10);
 
 /// Begins and ends faults.
@@ -27,7 +27,8 @@ pub(crate) struct FaultHandler<'a> {
 impl FaultHandler<'_> {
     // ---- random faults
 
-    /// Injects these faults from now on. Each fault schedules its next occurrence.
+    /// Enables the random `faults` from now on. Each fault that occurs schedules the next fault of
+    /// its kind.
     pub(crate) fn enable(&mut self, faults: Faults) {
         let kinds: Vec<Fault> = faults.kinds().collect();
         self.world.network.set_faults(&faults);
@@ -224,7 +225,7 @@ impl FaultHandler<'_> {
         }
     }
 
-    /// Stops the clock of a member for `duration`, or lets it jump ahead by that time.
+    /// Almost stops a member's clock for `duration`, or moves it ahead by `duration`.
     fn inject_clock_fault(&mut self, position: usize, duration: Duration) -> String {
         let World { cx, machines, .. } = &mut *self.world;
         let clock = &mut machines[position].clock;
@@ -249,7 +250,7 @@ impl FaultHandler<'_> {
         self.world.clients.end(&mut self.world.checkers, position);
     }
 
-    /// Lets nothing arrive on the current connections of a client for `duration`.
+    /// Delays all bytes on a client's current connections for `duration`.
     pub(crate) fn hold_connections(&mut self, position: usize, duration: Duration) {
         let World { cx, connections, faults, .. } = &mut *self.world;
         let until = cx.after(duration);

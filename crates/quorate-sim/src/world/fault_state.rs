@@ -1,4 +1,4 @@
-//! Which random faults can occur at the moment, and what earlier faults have left behind.
+//! Tracks which random faults can occur now, and the lasting effects of earlier faults.
 
 use crate::faults::{Fault, Faults};
 
@@ -8,8 +8,8 @@ pub(crate) struct FaultState {
     pub(super) rates: Faults,
     /// Whether random faults occur.
     pub(crate) is_enabled: bool,
-    /// Increases when the random faults are replaced. Scheduled faults of earlier generations are
-    /// ignored.
+    /// A counter that increases whenever `rates` is replaced. Faults that were scheduled in an
+    /// earlier generation are ignored.
     pub(super) generation: u64,
     /// The latest arrival time of any message that was sent while faults were enabled.
     pub(crate) delayed_until: u64,

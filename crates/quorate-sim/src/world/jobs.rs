@@ -18,7 +18,7 @@ use quorate::internals::{
     Input, MemberInput, Output, Record, ReplicaInput, SnapshotInput, byte_strings,
 };
 
-/// Does the work of the snapshot thread of a node. After an error, the caller must halt the member.
+/// Does the work of a node's snapshot thread. If a method fails, the caller must halt the member.
 pub(super) struct JobHandler<'a> {
     pub(super) cx: &'a mut Context,
     pub(super) machines: &'a mut Machines,
@@ -28,8 +28,8 @@ pub(super) struct JobHandler<'a> {
 }
 
 impl JobHandler<'_> {
-    /// Schedules the end of the oldest job, unless a job is running. The job does all its work at
-    /// that time.
+    /// Schedules the completion of the oldest job, unless a job is already running. The job does
+    /// all its work at the moment when it completes.
     pub(super) fn start_next(&mut self, position: usize) {
         let latency = self.cx.draw_latency(SYNC_LATENCY.start..SYNC_LATENCY.end * 10);
         let node = &mut self.machines[position];
@@ -42,9 +42,9 @@ impl JobHandler<'_> {
         self.machines.schedule(self.cx, position, latency, ProcessEvent::JobDone);
     }
 
-    /// Decides at random whether the process crashes in its oldest job.
+    /// Decides at random whether the process crashes during its oldest job.
     ///
-    /// This affects only the jobs that create a member or write history files.
+    /// Only jobs that create a member or write history files can crash in this way.
     pub(super) fn draw_crash(&mut self, position: usize) -> Option<PlannedCrash> {
         if self.machines[position].running_plan().is_some() {
             let crash = PlannedCrash::draw(self.faults, &mut self.cx.rng)?;
@@ -110,14 +110,16 @@ impl JobHandler<'_> {
         self.checks().notify_created(position);
     }
 
-    /// Examines the job that is about to run. Returns the history files if it takes a snapshot.
+    /// Examines the job that is about to run. If the job takes a snapshot, returns the paths of the
+    /// current history files.
     fn examine_oldest(&mut self, position: usize) -> Vec<PathBuf> {
         match self.oldest(position) {
             Some(Output::TakeSnapshot(_)) => return self.machines[position].files(HISTORY),
             Some(Output::StageFinish { base: Some(_), .. }) => {
                 self.cx.coverage.hit(RarePath::OwnRecordsKept);
             }
-            // The sender has lost a value, so its damage spreads to the disk of the receiver.
+            // A received record lacks its value, because the sender has lost that value. So the
+            // damage spreads to the receiver's disk.
             Some(Output::StageRecords { records, .. })
                 if byte_strings(records).any(Record::is_encoded_stub) =>
             {
@@ -132,7 +134,8 @@ impl JobHandler<'_> {
         Vec::new()
     }
 
-    /// Counts a snapshot that has written another file besides the one with its new records.
+    /// Counts `RarePath::FileRewritten` if a snapshot has written more than one history file. One
+    /// file is for the new records, so any other is a rewritten file.
     fn count_rewrite(&mut self, position: usize, old_files: &[PathBuf]) {
         let files = self.machines[position].files(HISTORY);
         let new_files = files.iter().filter(|path| Some(*path) > old_files.last());

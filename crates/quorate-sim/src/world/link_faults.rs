@@ -8,7 +8,7 @@ use super::machines::Machines;
 use crate::faults::Fault;
 use crate::network::Network;
 
-/// When a transport tries to connect again, in milliseconds after the end of a connection.
+/// The times at which a transport tries to reconnect, in milliseconds after its connection ended.
 const CONNECTION_ATTEMPTS_MS: [u64; 3] = [10, 30, 70];
 
 /// The maximum delay of a late report that a member is gone.
@@ -63,9 +63,11 @@ impl LinkFaultHandler<'_> {
         Some(format!("{} delayed by {delay:?}", self.link_name(from, to)))
     }
 
-    /// Ends the connection of `witness` to a member now, and refuses its next attempts.
+    /// Ends the connection from `witness` to the member at `position`, and refuses the attempts to
+    /// reconnect.
     ///
-    /// The reports of the transport arrive after the additional `delay`.
+    /// The witness's transport then reports the member as gone. Each report arrives after an
+    /// additional `delay`.
     pub(crate) fn report_gone(&mut self, position: usize, witness: usize, delay: Duration) {
         let node = &self.machines[witness];
         let is_cut =
@@ -81,7 +83,8 @@ impl LinkFaultHandler<'_> {
         }
     }
 
-    /// Lets each member report that a process is gone, with a chance of `rate` in a million.
+    /// Makes each other member report the process at `position` as gone, with a chance of `rate` in
+    /// a million.
     pub(super) fn report_gone_at_random(&mut self, position: usize, rate: u32) {
         let max_delay = if self.cx.rng.chance(300_000) { MAX_REPORT_DELAY } else { Duration::ZERO };
         for witness in 0..self.machines.len() {

@@ -19,7 +19,7 @@ pub(super) const SYNC_LATENCY: Range<Duration> =
 /// The interval at which a full disk is checked for free space.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Does the work of the log thread of a node. After an error, the caller must halt the member.
+/// Does the work of a node's log thread. If a method fails, the caller must halt the member.
 pub(crate) struct LogHandler<'a> {
     pub(super) cx: &'a mut Context,
     pub(super) machines: &'a mut Machines,
@@ -28,7 +28,8 @@ pub(crate) struct LogHandler<'a> {
 }
 
 impl LogHandler<'_> {
-    /// Passes the queued writes to the disk as one batch, unless the disk is writing another one.
+    /// Passes the queued writes to the disk as one batch, unless the disk is still writing an
+    /// earlier batch.
     ///
     /// The batch is empty if it only serves to release old segments, or to check for free space.
     pub(super) fn start_writing(&mut self, position: usize) {

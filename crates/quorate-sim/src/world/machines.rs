@@ -19,8 +19,8 @@ use quorate::{ClusterId, Config, Error, Format, Incarnation, NodeId, Result};
 /// The maximum number of machines, including those whose members have left.
 pub(crate) const MAX_MACHINES: usize = 32;
 
-/// The ids of the first machines. Election timeouts derive from ids, so the golden scripts depend
-/// on these arbitrary numbers.
+/// The ids of the first machines. The numbers are arbitrary, but election timeouts are derived from
+/// ids, so changing them changes the output of the golden scripts.
 const FIRST_IDS: [u64; 7] = [
     0x0c3c_c6bf_f089_45b1,
     0x30ba_501f_2ffc_8b95,
@@ -43,7 +43,7 @@ pub(crate) type Configure = Box<dyn Fn(Config) -> Config + Send>;
 /// All machines. Dereferences to a slice, in which the index of a machine is its position.
 pub(crate) struct Machines {
     nodes: Vec<SimNode>,
-    /// The change that the test makes to the configuration of every new machine.
+    /// The function that the test applies to the configuration of every new machine.
     pub(crate) configure: Configure,
     /// Whether the first machines have a backup, from which the cluster starts.
     pub(crate) has_backup: bool,
@@ -96,7 +96,8 @@ impl Machines {
         Ok(config)
     }
 
-    /// Records the ids of a node that has opened, or has become a new member.
+    /// Records the cluster id and the member id of a node that has just opened or become a new
+    /// member.
     pub(super) fn update_ids(&mut self, cx: &mut Context, position: usize) {
         let node = &mut self.nodes[position];
         let Some(address) = node.core().map(|core| *core.address()) else { return };
@@ -142,7 +143,8 @@ impl Machines {
         self.schedule(cx, position, delay, ProcessEvent::Open);
     }
 
-    /// Restarts a process after a random delay, as a supervisor does. A script has no supervisor.
+    /// Restarts a process after a random delay, as a supervisor does. Does nothing if a script
+    /// controls the simulation.
     pub(super) fn open_later(&self, cx: &mut Context, position: usize) {
         if !cx.is_manual {
             let delay = cx.draw_latency(RESTART_DELAY);
@@ -173,8 +175,8 @@ impl Machines {
 
     /// Handles [`ProcessEvent::Iteration`], and returns whether the event loop must run now.
     ///
-    /// The loop does not run if an earlier iteration has replaced this one. If the process is
-    /// paused, the iteration moves to the end of the pause.
+    /// Returns false if this event is outdated, because an earlier iteration was scheduled in its
+    /// place. If the process is paused, postpones the iteration until the pause ends.
     pub(super) fn take_due_iteration(&mut self, cx: &mut Context, position: usize) -> bool {
         let node = &mut self.nodes[position];
         if node.iteration_at != Some(cx.now) {
@@ -274,7 +276,8 @@ impl Machines {
         self.has_quorum_of(|_| true)
     }
 
-    /// Works like [`has_quorum`](Self::has_quorum), but only for machines that `filter` selects.
+    /// Works like [`has_quorum`](Self::has_quorum), but counts only the machines that `filter`
+    /// selects.
     pub(crate) fn has_quorum_of(&self, filter: impl Fn(&SimNode) -> bool) -> bool {
         let Some(newest) = self.newest() else { return false };
         newest.machine().conf().is_quorum(|id| self.machine_of(id).is_some_and(&filter))

@@ -52,7 +52,7 @@ impl OpenHandler<'_> {
 
         if let Some(crash) = crash {
             node.disk.plan(Plan::StopAt(crash.disk_ops));
-            // The process crashes, so the result does not matter.
+            // Ignore the result, because the process crashes during this call or right after it.
             let _ = open_with_limits(&node.config, now, limits, seed);
             self.on_crash(position, crash.power);
             return;
@@ -80,7 +80,8 @@ impl OpenHandler<'_> {
             backend.watches.set_read_step(step);
         }
 
-        // The member has fallen back to an older snapshot if it has just set a newer one aside.
+        // Detect a fallback to an older snapshot: during this open, the member has marked a
+        // snapshot as broken that is newer than its current snapshot.
         let status = core.status();
         let has_fallen_back = broken_snapshots(node)
             .difference(&broken_before)
@@ -162,15 +163,16 @@ impl OpenHandler<'_> {
         }
     }
 
-    /// Checks a release that refuses its directory: it needs a reason, and may change no file.
+    /// Handles a release that refuses to open its directory because of the format. Checks that the
+    /// refusal is justified, and that no file has changed.
     fn on_format_refused(&mut self, position: usize, error: &Error, before: Option<DiskContents>) {
         let node = &mut self.machines[position];
         node.format_error = Some(format!("refuses: {error}"));
         self.checkers.check_unsupported_format(self.cx, node);
         self.cx.coverage.hit(RarePath::FormatRefused);
 
-        // If only a log entry reveals the new format, the member may find it only while its replica
-        // applies the log. The open may have changed files by then.
+        // Allow changed files if only a log entry reveals the new format. The member may find that
+        // entry only while it applies the log, and opening may have changed files by then.
         let is_only_in_log = error.to_string().starts_with("the cluster has format");
         if !is_only_in_log && let Some(before) = before {
             let after = contents(node);
@@ -195,7 +197,8 @@ fn broken_snapshots(node: &SimNode) -> BTreeSet<Index> {
     broken.collect()
 }
 
-/// Returns the files that the next open must not change if it refuses their format.
+/// Returns the current files, so that the caller can check that an open that refuses their format
+/// leaves them unchanged.
 ///
 /// Returns `None` unless a test has installed the previous release, because no other release can
 /// refuse. Also returns `None` for a faulty disk, on which the member may set a snapshot aside

@@ -33,7 +33,7 @@ pub(super) struct SendHandler<'a> {
 }
 
 impl SendHandler<'_> {
-    /// Sends an envelope to the machine at its address.
+    /// Sends `outgoing` to the machine that has the envelope's destination address.
     pub(super) fn send(&mut self, from: usize, outgoing: OutgoingEnvelope) {
         let OutgoingEnvelope { address, lane, envelope } = outgoing;
         self.checkers.check_sent(self.cx, &self.machines[from], &envelope);
@@ -79,7 +79,7 @@ impl SendHandler<'_> {
         self.cx.record(TraceEvent::Sent { from, to, envelope, arrives });
     }
 
-    /// Sends a probe or an answer to every machine at its address.
+    /// Sends a probe or an answer to every machine that its destination address resolves to.
     pub(super) fn send_search(&mut self, from: usize, outgoing: &OutgoingSearch) {
         let node = &self.machines[from];
         let Some(core) = node.core() else { return };

@@ -44,8 +44,8 @@ pub(crate) struct StopHandler<'a> {
 impl StopHandler<'_> {
     /// Halts a member after an error, and schedules its restart.
     ///
-    /// This is a violation unless a disk fault or the format explains it. A member that was removed
-    /// or has lost its data is not restarted, and the checkers verify the reason.
+    /// The halt is a violation unless a disk fault or an unsupported format explains it. A member
+    /// that was removed or has lost its data is not restarted, and the checkers verify its reason.
     pub(crate) fn halt(&mut self, position: usize, error: Error) {
         let text = match std::error::Error::source(&error) {
             Some(cause) => format!("{error}: {cause}"),
@@ -84,7 +84,8 @@ impl StopHandler<'_> {
         let has_lost_data = |core: &Core| core.status().state == MemberState::DataLost;
         let next = match retired {
             Some(state) => ProcessState::Retired(state),
-            // A member that may not heal would halt again after each restart.
+            // Do not restart a member that has lost its data and is not allowed to heal, because it
+            // would halt again each time.
             None if node.core().is_some_and(has_lost_data) => ProcessState::Refused,
             None => ProcessState::Down,
         };
@@ -137,8 +138,8 @@ impl StopHandler<'_> {
             synced = interrupted.run(&node.disk, &mut running);
             let RunningProcess { backend, driver, .. } = &mut *running;
             backend.end(None);
-            // Handles keep the mailbox alive. Drop its pending requests, or their callers would
-            // wait forever.
+            // Drop the mailbox's pending requests, or their callers would wait forever. The mailbox
+            // itself is not dropped, because handles keep it alive.
             driver.take_unanswered(&backend.mailbox, || backend.end_error()).drop_silently();
         }
         let loses_power = power.loses_power();
@@ -169,7 +170,7 @@ impl StopHandler<'_> {
         node.disk = disk;
         node.state = ProcessState::Down;
         node.is_damaged = false;
-        // This points the configuration to the new disk.
+        // Set the same configuration again, so that it refers to the new disk.
         node.set_config(node.config.clone());
         self.checkers.on_disk_replaced(node);
         let member = node.member;
@@ -232,7 +233,7 @@ impl InterruptedIo {
                 if running.is_job_running
                     && let Some(job) = job
                 {
-                    // The process is dead, so the report of the job is lost.
+                    // Discard the job's report, because the dead process cannot receive it.
                     let _ = running.worker.run_job(job, || false);
                 }
             }
@@ -261,7 +262,7 @@ impl PowerFailure {
         !matches!(self, Self::None)
     }
 
-    /// Leaves a disk as the next process finds it.
+    /// Puts `disk` into the state that the next process finds after the crash or power failure.
     pub(super) fn apply_to(self, disk: &MemoryDisk) {
         match self {
             Self::None => disk.kill(),
@@ -272,7 +273,7 @@ impl PowerFailure {
     }
 }
 
-/// A crash in the middle of opening a member, or of a snapshot job.
+/// A crash that is planned to interrupt a snapshot job or the opening of a member.
 ///
 /// These operations are so short that the regular random crashes would hardly ever interrupt them.
 pub(super) struct PlannedCrash {

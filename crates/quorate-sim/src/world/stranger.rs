@@ -40,7 +40,8 @@ const TOKEN: &str = "quorate";
 #[derive(Debug)]
 pub(crate) struct Stranger {
     pub(crate) rng: SimRng,
-    /// The chance, in parts per million, that an envelope triggers an attack on both its endpoints.
+    /// The chance, in parts per million, that an envelope triggers an attack on its sender and its
+    /// receiver.
     rate: u32,
     /// The number of forged envelopes that the transport has delivered, by their kind.
     pub(crate) delivered: BTreeMap<u8, u64>,
@@ -77,8 +78,8 @@ impl Stranger {
         // Do not copy hellos: they contain the secrets, which the stranger must not learn.
         let is_hello = envelope.get(1) == Some(&EnvelopeBody::Hello(Box::default()).kind());
         if !is_hello {
-            // Send copies with the sender ids 1 and 4. The receiver may already know id 1 from the
-            // stranger's hellos, which never use id 4.
+            // Send two copies, with the forged sender ids 1 and 4. The receiver may already know id
+            // 1 from the stranger's hellos. It cannot know id 4, which those hellos never use.
             for id in [1, 4].map(NodeId::new) {
                 if let Some(copy) = with_sender(envelope, id) {
                     self.send(cx, machines, id, to, copy);
@@ -165,7 +166,8 @@ impl Stranger {
         Some((node, EnvelopeBody::Hello(Box::new(hello)).seal(&from, own.node, own.incarnation)))
     }
 
-    /// Forges a member's report about itself. The transport verifies only the sender's address.
+    /// Forges the report in which a member describes itself. The forgery is delivered because the
+    /// transport verifies only the sender's address.
     fn forge_report(&mut self, newest: &Core) -> Option<(Contact, NodeReport)> {
         let members = newest.machine().members();
         let rng = &mut self.rng;
@@ -208,7 +210,8 @@ impl Stranger {
         Some((contact, SearchMessage::Probe(probe)))
     }
 
-    /// Forges an answer to a probe of `victim`, with a view that accepts its request to join.
+    /// Forges an answer to `victim`'s probe. The answer contains a view in which `victim`'s request
+    /// to join was accepted.
     ///
     /// The answer has the correct nonce only if `victim` is a member of an open cluster. This
     /// models a former member that still runs at its old address and receives probes there. Other
@@ -248,7 +251,7 @@ fn view_entry(id: NodeId, incarnation: Incarnation) -> ViewMember {
     }
 }
 
-/// Returns a view that claims to be newer than `known`, but lacks the newest secret of `known`.
+/// Returns a forged view that claims to be newer than `known`, but lacks `known`'s newest secret.
 fn forged_view(rng: &mut SimRng, known: &ClusterView, stranger_entry: ViewMember) -> ClusterView {
     let mut view = ClusterView { version: Index::new(u64::MAX), ..known.clone() };
     view.secrets.pop();
@@ -299,7 +302,8 @@ impl DeliveryHandler<'_> {
     }
 }
 
-/// Checks that a search message sent to the stranger is an answer that reveals no member.
+/// Checks that `message`, which is sent to the stranger, is an answer that reveals nothing about
+/// any member.
 pub(super) fn check_search_disclosure(cx: &mut Context, sender: &SimNode, message: &SearchMessage) {
     let is_bare = |answer: &Answer| answer.view.is_none() && answer.sender.member.is_none();
     if !sender.settings.autopilot
@@ -309,7 +313,8 @@ pub(super) fn check_search_disclosure(cx: &mut Context, sender: &SimNode, messag
     }
 }
 
-/// Checks that an envelope to the stranger is a hello without an incarnation, a boot or a view.
+/// Checks that an envelope sent to the stranger is only a hello, and reveals no incarnation, boot
+/// id or view.
 pub(super) fn check_disclosure(cx: &mut Context, sender: &SimNode, envelope: Bytes) {
     let Some(address) = sender.core().map(Core::address) else { return };
     let [from, node] = named_ends(&envelope);

@@ -14,7 +14,7 @@ use quorate::internals::{Input, Output, ReplicaInput};
 /// The duration of a read from a healthy disk.
 const READ_LATENCY: Range<Duration> = Duration::from_micros(20)..Duration::from_micros(500);
 
-/// Does the work of the threads of a node that read values.
+/// Does the work of the threads with which a node reads values from disk.
 pub(super) struct ValueHandler<'a> {
     pub(super) cx: &'a mut Context,
     pub(super) machines: &'a mut Machines,
@@ -22,7 +22,7 @@ pub(super) struct ValueHandler<'a> {
 }
 
 impl ValueHandler<'_> {
-    /// Schedules the end of each read of values that the last iteration has requested.
+    /// Schedules the completion of each value read that the last event loop iteration requested.
     pub(super) fn start_reads(&mut self, position: usize) {
         let Some(running) = self.machines.running_mut(position) else { return };
         for _ in 0..take(&mut running.queues.new_value_reads) {
@@ -45,7 +45,8 @@ impl ValueHandler<'_> {
         self.cx.draw_latency(READ_LATENCY.start..longest).saturating_add(node.disk_delay)
     }
 
-    /// Completes a random read of values, or the oldest one in a script.
+    /// Completes one pending value read. Picks it at random, or takes the oldest if a script
+    /// controls the simulation.
     ///
     /// If the process is paused or the disk is stalled, the read completes later.
     pub(super) fn on_read_done(&mut self, position: usize) {

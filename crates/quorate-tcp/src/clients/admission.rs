@@ -5,16 +5,17 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// The default limit of the connections: a cluster has at most this number of clients that write.
+/// The default connection limit. It equals the maximum number of writing clients in a cluster.
 const MAX_CONNECTIONS: usize = 4_096;
-/// A name gets a connection only while it has at most this number of connections for each free
-/// slot. So it leaves an eighth of the room to the next name (Choudhury and Hahne, "Dynamic queue
-/// length thresholds for shared-memory packet switches").
+/// Keeps one client name from taking all connections. A name gets another connection only while it
+/// has at most this many for each slot that stays free. It therefore leaves an eighth of the room
+/// to other names (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet
+/// switches").
 const CONNECTIONS_PER_FREE: usize = 7;
 /// The maximum number of connections whose client is not accepted yet.
 const MAX_HANDSHAKES: usize = 2_048;
 
-/// The connections whose client has a name.
+/// Counts and limits a port's client connections, by client name.
 #[derive(Debug)]
 pub struct ClientAdmission {
     /// The number of files that the process may open.
@@ -34,7 +35,7 @@ struct AdmissionTable {
 #[derive(Clone, Debug, Default)]
 struct NameConnections {
     count: usize,
-    /// A notification closes all these connections.
+    /// Sending on this channel closes all connections with this name.
     closing: watch::Sender<()>,
 }
 
@@ -48,7 +49,7 @@ impl ClientAdmission {
         Self { open_files, table }
     }
 
-    /// Creates the table of a port whose connections take `count` of the open files.
+    /// Creates the table for a port that may have up to `count` connections.
     pub fn with_connections(count: usize) -> Self {
         let admission = Self::new(count.saturating_mul(2));
         admission.set_max_connections(usize::MAX);
@@ -85,9 +86,10 @@ impl ClientAdmission {
         Ok(AdmittedClient { admission: self, name, closing: closing.subscribe() })
     }
 
-    /// Ends [`AdmittedClient::closed`] for the current connections of the selected names.
+    /// Closes the current connections of the selected names, by completing their
+    /// [`AdmittedClient::closed`] futures.
     pub(super) fn close(&self, mut is_selected: impl FnMut(&str) -> bool) {
-        // The function belongs to the application, so it runs without the lock.
+        // Copy the table, so that `is_selected`, which is application code, runs without the lock.
         let names = self.table.lock().names.clone();
         for (name, connections) in &names {
             if is_selected(name) {
@@ -116,7 +118,7 @@ pub struct AdmittedClient<'a> {
 impl AdmittedClient<'_> {
     /// Waits until the application closes the connections of this name.
     pub(super) async fn closed(&mut self) {
-        // The table keeps the sender while this connection counts.
+        // This cannot fail: the table keeps the sender as long as this `AdmittedClient` exists.
         let _ = self.closing.changed().await;
     }
 }

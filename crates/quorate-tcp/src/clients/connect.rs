@@ -204,7 +204,8 @@ impl TcpConnector {
 
 impl Connector for TcpConnector {
     fn open(&self, link: Link) {
-        // The task ends with its link. It outlives the connector while it writes the last bytes.
+        // Detach the task, which ends with its link. It may outlive the connector, so that it can
+        // write the link's last bytes.
         self.dialer.runtime.handle.spawn(Arc::clone(&self.dialer).run(link));
     }
 }
@@ -219,7 +220,8 @@ fn check_seed(seed: AddressPart<'_>, tls: Option<&Tls>) -> io::Result<()> {
 
 /// Returns the resolver that all clients on a runtime use for `host`.
 ///
-/// A lookup takes a thread, and all clients of a member that has failed need one at the same time.
+/// Sharing saves threads: each lookup blocks a thread, and all clients of a failed member resolve
+/// names at the same time.
 fn shared_resolver(host: &str, runtime: &Handle) -> Arc<HostResolver> {
     static RESOLVERS: Mutex<Vec<(runtime::Id, Weak<HostResolver>)>> = Mutex::new(Vec::new());
     let mut all = RESOLVERS.lock();
@@ -239,7 +241,7 @@ fn shared_resolver(host: &str, runtime: &Handle) -> Arc<HostResolver> {
 struct ClientDialer {
     /// The resolver of each seed.
     resolvers: Vec<Arc<HostResolver>>,
-    /// The only address to connect to. It replaces the seeds for an [`Admin`].
+    /// For an [`Admin`], the single address to connect to instead of the seeds.
     fixed: Option<FixedTarget>,
     tls: Option<Tls>,
     runtime: ChosenRuntime,
@@ -295,7 +297,8 @@ impl ClientDialer {
         Ok(MemberConnection { address, connection: Box::new(stream), certificate })
     }
 
-    /// Resolves the seeds, and returns the address at a position and the host of its seed.
+    /// Resolves the seeds, and picks the address at `position` (wrapping around) from the sorted
+    /// results. Returns that address and its seed's host name.
     async fn choose_address(&self, position: usize) -> io::Result<(SocketAddr, &str)> {
         if let Some(FixedTarget { address, host }) = &self.fixed {
             return Ok((*address, host));
@@ -303,8 +306,8 @@ impl ClientDialer {
         if self.resolvers.iter().all(|resolver| resolver.known_addresses().is_empty()) {
             join_all(self.resolvers.iter().map(|resolver| resolver.resolve())).await;
         } else {
-            // Resolve in the background. The wait for a dead name server can take longer than the
-            // link lasts, and then no attempt would ever connect.
+            // Use the known addresses, and refresh them in the background. Waiting for a dead name
+            // server could outlast the link, so that no attempt would ever connect.
             for resolver in self.resolvers.iter().map(Arc::clone) {
                 self.runtime.handle.spawn(async move { resolver.resolve().await });
             }
@@ -314,7 +317,8 @@ impl ClientDialer {
             let host = parts(resolver.host()).next().map_or("", AddressPart::host);
             all.extend(resolver.known_addresses().into_iter().map(|address| (address, host)));
         }
-        // Sorting keeps the positions stable, although a name server reorders its answers.
+        // Sort the addresses, so that `position` selects the same address even if the name server
+        // reorders its answers.
         all.sort_unstable();
         all.dedup_by_key(|(address, _)| *address);
         if all.is_empty() {

@@ -1,8 +1,8 @@
-//! Orders the computations of TLS handshakes, and limits their threads.
+//! Schedules the CPU work of TLS handshakes, and limits how many threads it occupies.
 //!
-//! All clients of a member that has failed connect at once. Their handshakes must leave threads for
-//! the heartbeats and for the connected clients. A handshake that has begun must also take
-//! precedence over new ones: if all advanced together, all could miss their time limits.
+//! When a member fails, all its clients connect to other members at once. Their handshakes must
+//! leave threads free for heartbeats and for connected clients. A handshake in progress must also
+//! take precedence over new handshakes: if all advanced together, all could time out.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -11,9 +11,11 @@ use std::task::ready;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 pub(super) struct HandshakeQueue {
-    /// A new handshake holds a permit until its first poll, so that few wait for `threads`.
+    /// Admits new handshakes. Each holds a permit until its first poll, so that only a few new
+    /// handshakes compete for `threads` with those in progress.
     turns: Semaphore,
-    /// A handshake holds a permit during each poll. One that waits for its client delays no other.
+    /// Limits how many handshakes are polled at once. A permit is held only during a poll, so a
+    /// handshake that waits for its client delays no other.
     threads: Semaphore,
 }
 
@@ -22,7 +24,7 @@ impl HandshakeQueue {
         Self { turns: Semaphore::new(threads), threads: Semaphore::new(threads) }
     }
 
-    /// Waits until the earlier new handshakes have begun.
+    /// Waits until the handshakes that queued earlier have begun.
     pub(super) async fn wait_for_turn(&self) -> HandshakeTurn<'_> {
         let permit = self.turns.acquire().await.expect("the semaphore is never closed");
         HandshakeTurn { permit, threads: &self.threads }

@@ -16,8 +16,9 @@ use crate::scoped_task::ScopedTask;
 use crate::socket::SocketListener;
 use crate::tls::{ClientPortTls, TlsContext};
 
-/// The connections that the operating system queues. All clients of a member that has failed arrive
-/// together, and one that finds the queue full tries again only after a second.
+/// The listen backlog: how many connections the operating system queues. It is large because all
+/// clients of a failed member arrive together, and a client that finds the queue full retries only
+/// after a second.
 const BACKLOG: u32 = 4_096;
 
 /// Lets [clients](crate::connect) use the store of `node`, until the result is dropped.
@@ -95,8 +96,8 @@ pub fn serve_clients_without_tls(
 #[must_use = "if unused, the port is closed immediately"]
 pub struct ClientListener {
     pub(crate) port: Arc<ClientPort>,
-    /// The order of the drops matters: the first task closes the sockets, the last task publishes
-    /// the final metrics, and then the runtime ends.
+    /// The port's tasks. The drop order matters: the first task closes the sockets, the last task
+    /// publishes the final metrics, and only then may `_runtime` be dropped.
     _tasks: Vec<ScopedTask>,
     _runtime: ChosenRuntime,
 }
@@ -170,7 +171,7 @@ impl fmt::Debug for ClientListener {
 pub(crate) fn bind(addresses: impl ToSocketAddrs) -> io::Result<TcpListener> {
     let listen = |address: SocketAddr| {
         let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        // On Windows, this option would let another process take the port.
+        // Set `SO_REUSEADDR` only on Unix. On Windows, it would let another process take the port.
         socket.set_reuseaddr(cfg!(unix))?;
         socket.bind(address)?;
         socket.listen(BACKLOG)

@@ -24,7 +24,7 @@ use crate::tls::{PeerCertificate, TlsContext, wait_for_distrust};
 /// The name of every client without TLS.
 const ANONYMOUS: &str = "anonymous";
 
-/// Returns what the client with a name may do, or `None` to refuse it.
+/// A function that maps a client's name to its access rights, or to `None` to refuse the client.
 pub(super) type AccessPolicy = Box<dyn Fn(&str) -> Option<Access> + Send + Sync>;
 
 /// What all connections of a client port share.
@@ -80,8 +80,8 @@ impl ClientPort {
         let pending = ConnectionLimit::new(self.admission.max_handshakes());
         let mut is_failing = false;
         loop {
-            // A burst of connections waits in the queue of the operating system, so that it does
-            // not displace the handshakes that have begun.
+            // Accept no new connection while handshakes are waiting to begin. A burst then stays in
+            // the operating system's backlog, and does not displace handshakes in progress.
             drop(self.handshakes.wait_for_turn().await);
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
@@ -111,18 +111,21 @@ impl ClientPort {
             }
         }
         drop(listener);
-        // The tasks end with their links. Dropping them could deadlock: see `ConnectionLimit`.
+        // Wait forever instead of returning, which would drop `tasks` and could deadlock (see
+        // `ConnectionLimit`). Each task ends with its link.
         std::future::pending::<()>().await;
     }
 
-    /// Serves a connection. It counts as a handshake until its client is accepted.
+    /// Serves a connection. Until its client is accepted, it counts toward the handshake limit, and
+    /// `replaced` fires if a newer connection displaces it.
     async fn serve(
         self: Arc<Self>,
         socket: Socket,
         remote: SocketAddr,
         mut replaced: oneshot::Receiver<()>,
     ) {
-        // With the box, the task does not keep the memory of the handshake.
+        // Box the handshake future, so that its memory is freed afterwards instead of staying part
+        // of this task.
         let handshake = Box::pin(timeout(HANDSHAKE_TIMEOUT, self.handshake(socket, remote)));
         let Some(in_time) = unless_replaced(&mut replaced, handshake).await else { return };
         let Ok(accepted) = in_time else {
@@ -141,11 +144,13 @@ impl ClientPort {
             }
         };
 
-        // Admit the client before calling `access`. Otherwise `close_connections` could miss a
-        // connection that has just received the former access.
+        // Register the connection with `admit` before calling `access`. Otherwise a concurrent
+        // `close_connections` could miss a connection that has just received outdated access
+        // rights.
         let mut admitted = match self.admission.admit(&name) {
             Ok(admitted) => admitted,
-            // Only close the connection. After a refusal, the client would not try another member.
+            // A connection limit is reached. Close the connection without sending a refusal,
+            // because a refused client would not try another member.
             Err(reason) => {
                 self.reject(remote, &reason);
                 return;
@@ -159,7 +164,7 @@ impl ClientPort {
             return;
         };
 
-        // The connection no longer counts as a handshake.
+        // Dropping `replaced` removes this connection from the count of pending handshakes.
         drop(replaced);
         tokio::select! {
             biased;
@@ -177,7 +182,8 @@ impl ClientPort {
         socket.readable().await.ok()?;
         let files = tls.read_files().await;
         let turn = self.handshakes.wait_for_turn().await;
-        // Under overload, the clients at the front of the queue have given up already.
+        // Skip the handshake if the client has closed the socket. Under overload, clients often
+        // give up before they reach the front of the queue.
         if socket.has_ended().await {
             return None;
         }
@@ -186,7 +192,7 @@ impl ClientPort {
                 Some(AcceptedConnection { connection: Box::new(stream), certificate })
             }
             Err((error, mut socket)) => {
-                // Port scanners and health checks only connect and disconnect.
+                // Do not log a plain disconnect, which port scanners and health checks cause.
                 if !is_disconnect(&error) {
                     self.reject(remote, &error.to_string());
                     close(&mut socket).await;

@@ -14,7 +14,8 @@ use tokio::time::timeout;
 
 use crate::frames::Connection;
 
-/// The size of the largest TLS record. The buffer is on the stack, so an idle link has none.
+/// The size of the read buffer, which holds the largest TLS record. The buffer is on the stack, so
+/// an idle link uses no memory for it.
 const READ_BYTES: usize = 16 << 10;
 /// How long a side that closes a connection waits for the other side to close it too.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,7 +35,8 @@ enum PumpEnd {
 
 /// Runs a link until it ends, and closes its connection.
 ///
-/// If the connection fails or `interruption` returns, the link fails with the text of `describe`.
+/// If the connection fails or `interruption` completes, the link fails. `describe` turns the error
+/// into the reason.
 pub(super) async fn run_link(
     mut link: Link,
     connection: &mut dyn Connection,
@@ -60,7 +62,8 @@ pub(super) async fn run_link(
     }
 }
 
-/// Ends a link with the text of `describe`. An error of TLS counts as a refusal, because it recurs.
+/// Ends a link, with `describe(error)` as the reason. A TLS error counts as a refusal, because a
+/// retry would hit the same error.
 pub(super) fn fail_link(link: Link, error: io::Error, describe: impl FnOnce(io::Error) -> String) {
     if error.kind() == io::ErrorKind::InvalidData {
         link.refuse(describe(error));
@@ -110,7 +113,8 @@ pub(super) async fn close(connection: &mut dyn Connection) {
     // This fails only if the other side has gone.
     let _ = timeout(CLOSE_TIMEOUT, async {
         connection.shutdown().await?;
-        // If there were unread data, the operating system would discard what was sent last.
+        // Read the connection to its end. Closing it with unread input would make the operating
+        // system discard the data that was just sent.
         tokio::io::copy(connection, &mut tokio::io::sink()).await
     })
     .await;
@@ -119,10 +123,10 @@ pub(super) async fn close(connection: &mut dyn Connection) {
 struct LinkPump<'a> {
     link: &'a mut Link,
     connection: &'a mut dyn Connection,
-    /// The rest of the last output of the link.
+    /// The part of the link's last output that is not written yet.
     unsent: Bytes,
     is_flushed: bool,
-    /// Whether the last step has written.
+    /// Whether the last `poll_step` wrote any data.
     has_written: bool,
 }
 
@@ -153,8 +157,8 @@ impl LinkPump<'_> {
             return Poll::Ready(Ok(None));
         }
         if !wanted_input && self.link.wants_input() {
-            // The link wants input again, but this step has not read, so the connection does not
-            // have the waker. Poll again.
+            // The link has just started to want input again. This step skipped the read, so no
+            // waker is registered for incoming data. Schedule another poll.
             context.waker().wake_by_ref();
         }
         Poll::Pending
@@ -165,7 +169,8 @@ impl LinkPump<'_> {
         let mut buffer = ReadBuf::uninit(&mut buffer);
         match ready!(Pin::new(&mut *self.connection).poll_read(context, &mut buffer)) {
             Ok(()) if !buffer.filled().is_empty() => self.link.receive(buffer.filled()),
-            // rustls reports this error if a process ends without closing its connection.
+            // `UnexpectedEof` is handled below as a normal close. rustls reports it if the other
+            // process ends without closing its connection.
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
                 return Poll::Ready(Err(error));
             }
@@ -188,7 +193,7 @@ impl LinkPump<'_> {
             }
         }
         if self.unsent.is_empty() {
-            // Even an empty slice keeps its allocation.
+            // Replace the empty `Bytes`, which would otherwise keep its allocation alive.
             self.unsent = Bytes::new();
             self.is_flushed = connection.poll_flush(context)?.is_ready();
         }

@@ -29,13 +29,14 @@ use crate::scoped_task::ScopedTask;
 const PROBES_PORT: u16 = 8080;
 const PAGE_PORT: u16 = 8081;
 
-/// Beyond this number of connections, a port ends the oldest one, so idle ones block nothing.
+/// The maximum number of connections per port. Beyond it, the oldest connection is closed, so idle
+/// connections cannot block new ones.
 const MAX_CONNECTIONS: usize = 64;
 
 /// A connection carries one request, and ends after this time.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The limit of the head of a request.
+/// The maximum size of a request's head (its request line and headers).
 const MAX_BUFFER_BYTES: usize = 32 << 10;
 
 /// The pause after a failure to accept, such as a lack of file descriptors.
@@ -47,7 +48,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 ///
 /// The errors of [`serve_on`].
 pub fn serve(node: &Node) -> io::Result<HttpListener> {
-    // On most systems, the first address also covers IPv4.
+    // Try `[::]` first, which on most systems also accepts IPv4. `0.0.0.0` is the fallback.
     let all = [Ipv6Addr::UNSPECIFIED.into(), Ipv4Addr::UNSPECIFIED.into()];
     let all = all.map(|address: IpAddr| SocketAddr::new(address, PROBES_PORT));
     serve_on(node, &all[..], (Ipv4Addr::LOCALHOST, PAGE_PORT))
@@ -137,7 +138,7 @@ async fn accept(listener: TcpListener, routes: Router) {
             connections.pop_front();
         }
         let run = async {
-            // A failed or slow connection concerns only its client.
+            // Ignore errors and timeouts, which affect only this connection's client.
             let _ = timeout(CONNECTION_TIMEOUT, connection).await;
         };
         connections.push_back(ScopedTask::spawn(&Handle::current(), run));

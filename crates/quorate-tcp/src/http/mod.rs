@@ -34,7 +34,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(1);
 /// All requests within this time share one overview.
 const OVERVIEW_LIFETIME: Duration = Duration::from_secs(1);
 
-/// The page loads nothing from other hosts, and runs no script in its markup.
+/// The content security policy: the page may load nothing from other hosts, and run no inline
+/// script.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
                               connect-src 'self'; frame-ancestors 'none'; base-uri 'none'";
 
@@ -78,7 +79,7 @@ async fn live(State(monitor): State<Monitor>) -> (StatusCode, &'static str) {
 async fn ready(State(monitor): State<Monitor>) -> (StatusCode, &'static str) {
     match monitor.wait_ready(READY_TIMEOUT).await {
         Ok(()) => (StatusCode::OK, "ready\n"),
-        // The reason names other members, and anyone can reach a probe.
+        // Do not return the reason: it names other members, and anyone can reach this route.
         Err(_) => (StatusCode::SERVICE_UNAVAILABLE, "not ready: see `quorate status`\n"),
     }
 }
@@ -99,7 +100,8 @@ struct CachedOverview {
 
 async fn overview_json(State(OverviewCache { monitor, last }): State<OverviewCache>) -> Response {
     let mut last = last.lock_owned().await;
-    // The task keeps the lock if the request is dropped, so only one overview runs at a time.
+    // Compute the overview in a task that owns the lock. The task continues if the request is
+    // dropped, so only one overview is computed at a time.
     let refresh = tokio::spawn(async move {
         if let Some(cached) = &*last
             && Instant::now() < cached.expires_at

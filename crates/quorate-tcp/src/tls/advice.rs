@@ -1,4 +1,5 @@
-//! The causes of rejections, and their remedies. rustls has only names, such as `UnknownIssuer`.
+//! Explains why a certificate is rejected, and how to fix it. rustls only gives error names, such
+//! as `UnknownIssuer`.
 //!
 //! A text never contains the current time, so that callers can recognize a repeated failure.
 
@@ -23,7 +24,8 @@ pub(crate) const CREATE_CERTIFICATE: &str = "create a certificate with `openssl 
 pub(super) const SUPPORTED_KEYS: &str =
     "RSA with at least 2048 bits, ECDSA with P-256, P-384 or P-521, or Ed25519";
 
-/// The limit for each quoted text, such as a name, because the other side chooses its length.
+/// The maximum length of a text that is quoted from a certificate, such as a name. The other side
+/// controls these texts, so they could be very long.
 const MAX_QUOTED_CHARS: usize = 200;
 
 /// Returns why the first certificate of `chain` is rejected, and what to do.
@@ -52,9 +54,11 @@ pub(super) fn explain_rejection(
             let names = fields.as_ref().map(unsupported_extensions).unwrap_or_default();
             (format!("has a critical extension that is not supported: {}", quote(&names)), &*add_it)
         }
-        // Do not advise adding it to the file, where it could sign any other certificate.
+        // Do not advise adding this certificate to the authorities file: there it could sign any
+        // other certificate.
         Error::CaUsedAsEndEntity => ("is marked as an authority (CA:TRUE)".into(), ""),
-        // An unknown authority with the name of a trusted one causes an invalid signature.
+        // Treat an invalid signature like an unknown issuer: it occurs if an unknown authority has
+        // the same name as a trusted authority.
         Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => {
             let issuer = quoted(|fields| fields.0.issuer().to_string());
             (
@@ -132,7 +136,8 @@ pub(super) fn explain_forbidden_name(
     )
 }
 
-/// Returns the text for the certificate of a node that claims to be `peer`, and is not.
+/// Returns the error text for a node that claims to be `peer`, but whose certificate does not
+/// identify `peer`.
 pub(super) fn explain_false_claim(certificate: &CertificateDer<'_>, peer: &Peer) -> String {
     let names =
         CertificateFields::parse(certificate).map(|fields| fields.names()).unwrap_or_default();
@@ -167,7 +172,7 @@ fn quote(text: &str) -> String {
     format!("{:?}", text.chars().take(MAX_QUOTED_CHARS).collect::<String>())
 }
 
-/// Formats the seconds since 1970.
+/// Formats a time, given in seconds since 1970, as a date.
 pub(super) fn date(seconds: u64) -> String {
     let date = DateTime::from_unix_duration(Duration::from_secs(seconds));
     date.map_or_else(|_| format!("{seconds} seconds after 1970"), |date| date.to_string())

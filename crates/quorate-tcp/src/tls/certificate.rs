@@ -59,7 +59,8 @@ impl CertificateFields {
         }
     }
 
-    /// Returns whether the certificate may sign others. Version 1 has no field for this.
+    /// Returns whether the certificate may sign others. Version 1 has no CA flag, so such a
+    /// certificate counts as an authority if it is its own issuer.
     pub(super) fn is_authority(&self) -> bool {
         if self.0.version() == Version::V1 {
             return self.0.issuer() == self.0.subject();
@@ -67,7 +68,8 @@ impl CertificateFields {
         matches!(self.0.get_extension(), Ok(Some((_, BasicConstraints { ca: true, .. }))))
     }
 
-    /// Returns whether both certificates name the same issuer, and the same id of its key, if any.
+    /// Returns whether both certificates have the same issuer name and the same issuer key id, if
+    /// any.
     pub(super) fn has_same_issuer(&self, other: &Self) -> bool {
         let key_id = |fields: &Self| {
             let (_, extension) = fields.0.get_extension::<AuthorityKeyIdentifier>().ok()??;
@@ -154,8 +156,8 @@ pub(super) fn contains_name(certificate: &CertificateDer<'_>, name: &ServerName<
     if let Ok(parsed) = EndEntityCert::try_from(certificate) {
         return parsed.verify_is_valid_for_subject_name(name).is_ok();
     }
-    // webpki cannot read the certificate. It is then accepted only if it is itself in the file of
-    // the authorities.
+    // webpki cannot parse the certificate, so match its names by hand. Such a certificate is
+    // trusted only if it is itself listed in the authorities file.
     let text = name.to_str();
     let parent = text.split_once('.').filter(|_| matches!(name, ServerName::DnsName(_)));
     let wildcard = parent.map(|(_, parent)| format!("*.{parent}"));

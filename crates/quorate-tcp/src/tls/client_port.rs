@@ -10,7 +10,8 @@ use crate::codec::invalid_data;
 ///
 /// There are two authorities. The member presents its usual certificate, which a client verifies
 /// with the authority of the members. A client presents a certificate of the authority of the
-/// clients. Neither members nor other clients trust that one, so a client cannot pose as a member.
+/// clients. Neither members nor other clients trust the clients' authority, so a client cannot pose
+/// as a member.
 ///
 /// ```no_run
 /// # fn main() -> std::io::Result<()> {

@@ -25,7 +25,7 @@ use super::verifier::HandshakeVerifier;
 use super::{MemberNameCheck, Tls, TlsOptions, names_of};
 use crate::codec::invalid_data;
 
-/// The limit of the library for the name of a client.
+/// The maximum length of a client's name, as the library defines it.
 const MAX_NAME_BYTES: usize = 255;
 
 type AcceptResult<S> = Result<(server::TlsStream<S>, Option<PeerCertificate>), (io::Error, S)>;
@@ -44,7 +44,7 @@ impl TlsContext {
         Ok(Self(Arc::new(CertificateFiles::load(options)?)))
     }
 
-    /// Returns this context as the TLS of a transport.
+    /// Wraps this context in the `Tls` type that a transport takes.
     pub fn into_tls(self) -> Tls {
         Tls(self)
     }
@@ -53,12 +53,14 @@ impl TlsContext {
         &self.0.options
     }
 
-    /// Fails if these authorities of clients may overlap with `members`, and prevents that later.
+    /// Fails if the client authorities in `self` may overlap with those of `members`. On success,
+    /// later changes to either file are rejected if they would create an overlap.
     pub(super) fn separate_from(&self, members: &Self) -> io::Result<()> {
         self.0.separate_from(&members.0).map_err(invalid_data)
     }
 
-    /// Fails if a client with this context would accept its own certificate as that of a member.
+    /// Fails if this client's own certificate is covered by the authorities that it trusts for
+    /// members.
     pub(crate) fn check_client(&self) -> io::Result<()> {
         let Credentials { trusted, own, .. } = self.0.current();
         match trusted.zip(own) {
@@ -98,7 +100,8 @@ impl TlsContext {
         HandshakeFiles { settled, credentials: self.0.reload().await }
     }
 
-    /// Like [`accept`](Self::accept), but waits only for the socket.
+    /// Like [`accept`](Self::accept), but uses files that were already read, so it waits only for
+    /// the socket.
     pub(crate) async fn accept_with<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         HandshakeFiles { settled, credentials }: HandshakeFiles,
@@ -148,7 +151,8 @@ impl TlsContext {
     ) -> io::Result<(client::TlsStream<S>, Option<PeerCertificate>)> {
         let requested = match ServerName::try_from(host) {
             Ok(name) => name.to_owned(),
-            // Any IP address will do, because a handshake never sends one as the server name.
+            // `host` is not a valid server name, so use a placeholder. Any IP address will do,
+            // because a handshake never sends an IP address as the server name.
             Err(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED).into(),
         };
         self.connect_to(requested, None, socket).await
@@ -171,7 +175,8 @@ impl TlsContext {
         Ok((stream, peer))
     }
 
-    /// Replaces an error of a client by its cause and its remedy, if it is an error of rustls.
+    /// Rewrites a rustls error on the client side to state its cause and remedy. Other errors are
+    /// returned unchanged.
     pub(crate) fn explain(&self, error: io::Error) -> io::Error {
         self.explain_for(error, KeyPurpose::Client)
     }
@@ -223,7 +228,8 @@ impl TlsContext {
         verifier.rejection.get().map_or_else(|| self.explain_for(error, role), invalid_data)
     }
 
-    /// Returns `None` only without authorities: with them, a handshake needs a certificate.
+    /// Returns the other side's verified certificate. The result is `None` only if no authorities
+    /// are configured, because otherwise the handshake requires a certificate.
     fn peer_certificate(
         &self,
         state: &CommonState,
@@ -265,7 +271,8 @@ impl TlsContext {
             .with_client_cert_verifier(Arc::clone(verifier) as _)
             .with_cert_resolver(own.ok_or_else(|| io::Error::other("a server needs a key"))?);
         config.alpn_protocols.clone_from(&self.0.options.protocols);
-        // A resumed session would skip the check of the certificate, whose authority may be gone.
+        // Disable session resumption. A resumed session would skip the certificate check, although
+        // the certificate's authority may have been removed since.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(config)
@@ -296,7 +303,7 @@ impl fmt::Debug for TlsContext {
     }
 }
 
-/// The content of the files at the start of a handshake, and their later changes.
+/// The credentials for one handshake, and a receiver for later changes of the trusted certificates.
 pub(crate) struct HandshakeFiles {
     settled: watch::Receiver<Option<Arc<TrustedCertificates>>>,
     credentials: Credentials,
@@ -313,7 +320,8 @@ pub struct PeerCertificate {
     purpose: KeyPurpose,
     verified_at: UnixTime,
     member_check: MemberNameCheck,
-    /// The receiver exists since before the handshake has read the files, so it misses no change.
+    /// Receives changes of the trusted certificates. It was subscribed before the handshake read
+    /// the files, so it misses no change.
     settled: watch::Receiver<Option<Arc<TrustedCertificates>>>,
 }
 
@@ -356,8 +364,8 @@ impl PeerCertificate {
 
 /// Waits until a certificate is revoked or has lost its authority, and returns the reason.
 ///
-/// This repeats the check for the time of the handshake, so an expiry does not end a connection.
-/// Without a certificate, it never returns.
+/// The certificate is verified as of the time of the handshake, so its expiry does not end a
+/// connection. If `certificate` is `None`, the call never returns.
 pub async fn wait_for_distrust(certificate: Option<PeerCertificate>) -> io::Error {
     if let Some(PeerCertificate { chain, purpose, verified_at, mut settled, .. }) = certificate {
         while settled.changed().await.is_ok() {

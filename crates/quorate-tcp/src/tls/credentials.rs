@@ -50,8 +50,8 @@ impl OwnCertificate {
                  {CREATE_CERTIFICATE}"
             )
         })?;
-        // Compare the keys here. The check in rustls fails for some certificates that other
-        // programs can read.
+        // Check here that the private key belongs to the certificate. rustls's own check fails for
+        // some certificates that other programs can read.
         let certified = chain.first().and_then(public_key);
         let certified = certified.ok_or_else(|| unreadable(certificate_file))?;
         if key.public_key().is_some_and(|own| own != certified) {
@@ -66,12 +66,13 @@ impl OwnCertificate {
     }
 }
 
-/// The content of the file of the authorities, less the revoked certificates.
+/// The certificates in the authorities file, together with the revocations that limit them.
 #[derive(Clone, Debug)]
 pub(super) struct TrustedCertificates {
     pub(super) path: PathBuf,
     pub(super) periods: Vec<ValidityPeriod>,
-    /// The issuers that are named to a client, so that it can choose its certificate.
+    /// The issuer names that the server sends to a client, so that the client can choose a matching
+    /// certificate.
     pub(super) issuers: Vec<DistinguishedName>,
     pub(super) revoked: Option<Arc<RevokedSerials>>,
     /// All certificates in the file. Each is trusted directly, without a signature.
@@ -99,7 +100,8 @@ impl TrustedCertificates {
         let mut issuers = Vec::new();
         for certificate in &certificates {
             let fields = CertificateFields::parse(certificate).ok_or_else(|| unreadable(path))?;
-            // rustls would let every certificate sign others, even one with CA:FALSE.
+            // Use only CA certificates as trust anchors. rustls would let any trust anchor sign
+            // certificates, even one with CA:FALSE.
             if fields.is_authority() {
                 let anchor = anchor_from_trusted_cert(certificate).map_err(|_| unreadable(path))?;
                 issuers.push(DistinguishedName::in_sequence(&anchor.subject));
@@ -114,7 +116,8 @@ impl TrustedCertificates {
         Ok(Self { path, periods, issuers, revoked: None, certificates, authorities, algorithms })
     }
 
-    /// Checks that the first certificate of `chain` is in the file, or has an authority in it.
+    /// Checks that the first certificate of `chain` is in this file, or chains up to an authority
+    /// in this file.
     ///
     /// No certificate of `chain` may be revoked.
     pub(super) fn verify(
@@ -152,7 +155,8 @@ impl TrustedCertificates {
         let (first, intermediates) = chain.split_first().ok_or(webpki::Error::BadDer)?;
         if let Some(fields) = self.find(first) {
             fields.validity().check(time)?;
-            // Otherwise, the check below fails too, and reports the purpose.
+            // If the certificate does not allow `purpose`, fall through: the check below then fails
+            // and reports the wrong purpose.
             if fields.allows(purpose) {
                 return Ok(());
             }
@@ -168,7 +172,8 @@ impl TrustedCertificates {
         Ok(())
     }
 
-    /// Fails if `members` could accept a certificate that this file accepts for a client.
+    /// Fails if the members' authorities (`members`) could accept a certificate that the clients'
+    /// authorities (`self`) accept.
     pub(super) fn check_separate(&self, members: &Self) -> Result<(), String> {
         let path = self.path.display();
         let members_path = members.path.display();
@@ -181,7 +186,10 @@ impl TrustedCertificates {
                  clients"
             ));
         }
-        // A client can present intermediate certificates that neither file contains.
+        // The files do not overlap directly. But a client can present intermediate certificates
+        // that neither file contains, and so link its certificate to the members' authority.
+        // Succeed only if each certificate in this file has its issuer here too, or shares its
+        // issuer with the members' authorities.
         if self
             .certificates
             .iter()
@@ -200,9 +208,11 @@ impl TrustedCertificates {
         self.certificates.iter().any(|listed| is_signed_by(certificate, listed, self.algorithms))
     }
 
-    /// Returns whether all authorities are intermediate ones with the issuer of `certificate`.
+    /// Returns whether every authority in this file is an intermediate with the same issuer as
+    /// `certificate`.
     ///
-    /// One such authority is not enough, because another one could be above their issuer.
+    /// It must hold for all of them, because any other authority in the file could be above that
+    /// issuer in the chain.
     fn is_sibling(&self, certificate: &CertificateDer<'_>) -> bool {
         let Some(fields) = CertificateFields::parse(certificate) else { return false };
         self.certificates.iter().all(|listed| {
@@ -213,16 +223,18 @@ impl TrustedCertificates {
         })
     }
 
-    /// Returns whether the file has the key of a certificate, or the authority that has signed it.
+    /// Returns whether this file contains `certificate`'s public key, or a certificate that signed
+    /// it.
     ///
-    /// Unlike [`verify`](Self::verify), this works for authorities, and ignores dates and purposes.
+    /// Unlike [`verify`](Self::verify), this also works if `certificate` is itself an authority,
+    /// and it ignores dates and purposes.
     pub(super) fn covers(&self, certificate: &CertificateDer<'_>) -> bool {
         let key = public_key(certificate);
         self.certificates.iter().any(|listed| public_key(listed) == key)
             || self.contains_issuer(certificate)
     }
 
-    /// Fails if a side with these authorities could not even read `own`.
+    /// Fails if a peer that trusts these authorities could not parse the certificate `own`.
     pub(super) fn check_form(&self, own: &OwnCertificate) -> Result<(), String> {
         let chain = &own.key.cert;
         let unlisted = chain.first().filter(|first| self.find(first).is_none());

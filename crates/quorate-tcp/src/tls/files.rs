@@ -1,7 +1,7 @@
-//! Reads the files again and again, and warns before a certificate expires.
+//! Rereads the certificate files regularly, and warns before a certificate expires.
 //!
-//! Only the content of a file shows a change. Its time and its size can stay the same, and its path
-//! can lead to another file.
+//! Changes are detected by comparing the files' contents. A file's modification time and size are
+//! not reliable: they can stay the same, and the path can come to point at another file.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -26,15 +26,19 @@ use super::revocation::RevokedSerials;
 use crate::codec::invalid_data;
 use crate::logging::log_event;
 
-/// How often the files are read if there is no new connection. Unit tests wait for these reads.
+/// How often the files are reread when no new connection triggers a read. The interval is short in
+/// unit tests, which wait for these reads.
 const READ_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 1_000 });
-/// How long a connection waits for the files, before it uses their previous content.
+/// How long a new connection waits for the files to be reread. After that, it uses their previous
+/// content.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const DAY_SECONDS: u64 = 24 * 60 * 60;
-/// The earliest warning before a certificate expires.
+/// Warnings about a certificate begin at most this long before it expires.
 const WARNING_SECONDS: u64 = 30 * DAY_SECONDS;
 
-/// Locked while new authorities are compared and adopted, because two files can change together.
+/// Held while new authorities are checked for overlap and adopted. The members' file and a client
+/// port's file can change at the same time, and each must be checked against the other's latest
+/// content.
 static ADOPTION: Mutex<()> = Mutex::new(());
 
 /// What the files contained when they were last valid.
@@ -48,22 +52,27 @@ pub(super) struct Credentials {
 pub(super) struct CertificateFiles {
     pub(super) options: TlsOptions,
     pub(super) provider: Arc<CryptoProvider>,
-    /// Changes when new authorities or revocations have lasted for a whole interval. A file that is
-    /// being written can be valid and incomplete, and this must not end open connections.
+    /// The trusted certificates against which open connections are rechecked. New authorities or
+    /// revocations appear here only after they have stayed the same for one `READ_INTERVAL`. A
+    /// half-written file can be valid but incomplete, and must not end open connections.
     pub(super) settled: watch::Sender<Option<Arc<TrustedCertificates>>>,
     current: Mutex<Credentials>,
-    /// Locked during a read, so that an older content never replaces a newer one.
+    /// The file contents at the last read. The lock is held throughout a read, so that older
+    /// content never replaces newer content.
     last_read: Arc<tokio::sync::Mutex<Option<FileContents>>>,
     started_reads: AtomicU64,
     /// Whether the last wait for the files has timed out.
     is_slow: AtomicBool,
-    /// The files of the members, if these are the files of a port for clients.
+    /// If `self` belongs to a client port: the certificate files used between members. The
+    /// authorities of clients and of members must not overlap.
     members: Mutex<Weak<Self>>,
-    /// The files of the ports for clients, if these are the files of the members.
+    /// If `self` is used between members: the certificate files of all client ports.
     client_ports: Mutex<Vec<Weak<Self>>>,
-    /// Whether the last read has rejected the authorities because of those of the other side.
+    /// Whether the last read rejected the authorities file because the authorities of clients and
+    /// of members would overlap. If so, the next read checks again even if the file is unchanged.
     has_overlap: AtomicBool,
-    /// Locked by the running [`monitor`](Self::monitor), because many clients can share the files.
+    /// Held by the running [`monitor`](Self::monitor), so that only one runs even if many clients
+    /// share these files.
     monitoring: tokio::sync::Mutex<()>,
 }
 
@@ -72,7 +81,7 @@ pub(super) struct CertificateFiles {
 struct FileContents {
     authorities: Option<ReadResult<Vec<u8>>>,
     revocations: Option<ReadResult<Vec<u8>>>,
-    /// For `identity` and `client_identity`.
+    /// The certificate and the key, first of `TlsOptions::identity` and then of `client_identity`.
     identities: [Option<ReadResult<[Vec<u8>; 2]>>; 2],
 }
 
@@ -103,9 +112,10 @@ impl CertificateFiles {
         Ok(files)
     }
 
-    /// Fails if these authorities of clients may overlap with the authorities of `members`.
+    /// Fails if the client authorities in `self` may overlap with the authorities in `members`.
     ///
-    /// After a success, both sides reject each new file that would create an overlap.
+    /// On success, it links `self` and `members`, so that both reject any later file that would
+    /// create an overlap.
     pub(super) fn separate_from(self: &Arc<Self>, members: &Arc<Self>) -> Result<(), String> {
         let _adoption = ADOPTION.lock();
         if let Some((own, members)) = self.current().trusted.zip(members.current().trusted) {
@@ -118,7 +128,8 @@ impl CertificateFiles {
         Ok(())
     }
 
-    /// Fails if the new authorities may overlap with the current ones of the other side.
+    /// Fails if the `new` authorities may overlap with those of the linked files, which are
+    /// `members` or `client_ports`.
     fn check_overlap(&self, new: &TrustedCertificates) -> Result<(), String> {
         let trusted_by = |files: &Weak<Self>| files.upgrade()?.current().trusted;
         let members = self.members.lock().clone();
@@ -141,7 +152,8 @@ impl CertificateFiles {
         let reads_before = self.started_reads.load(Ordering::SeqCst);
         let read = async {
             let mut last_read = Arc::clone(&self.last_read).lock_owned().await;
-            // Many connections that arrive together share one read, and one thread.
+            // If another read has started since this call began, its result is fresh enough.
+            // Connections that arrive together thus share one read and one thread.
             if self.started_reads.load(Ordering::SeqCst) != reads_before {
                 return;
             }
@@ -188,7 +200,8 @@ impl CertificateFiles {
         };
 
         let is_unchanged = last_read.as_ref() == Some(&contents);
-        // An overlap also ends when the file of the other side changes.
+        // If the last read found an overlap of client and member authorities, check again even if
+        // these files are unchanged. A change to the linked files may have ended the overlap.
         let had_overlap = self.has_overlap.swap(false, Ordering::Relaxed);
         if is_unchanged && !had_overlap {
             return Vec::new();
@@ -257,7 +270,8 @@ impl CertificateFiles {
         if is_unchanged { Vec::new() } else { errors }
     }
 
-    /// Reads the files once a second, announces new authorities, and reports the times to expiry.
+    /// Rereads the files once a second, publishes new authorities in `settled`, and reports when
+    /// the certificates expire.
     pub(super) async fn monitor(self: Arc<Self>) -> Infallible {
         let _monitoring = self.monitoring.lock().await;
         let mut interval = interval(READ_INTERVAL);
@@ -277,7 +291,8 @@ impl CertificateFiles {
             let now = UnixTime::now().as_secs();
             let own = own.iter().chain(&own_as_client).map(|own| (&own.path, &own.periods));
             let mut files = BTreeMap::<_, Vec<_>>::new();
-            // One file can hold both the authorities and the certificate of this side.
+            // Group the validity periods by file, because one file can hold both the authorities
+            // and this side's own certificate.
             for (path, periods) in
                 own.chain(trusted.iter().map(|trusted| (&trusted.path, &trusted.periods)))
             {
@@ -301,11 +316,12 @@ fn read_file(path: &Path) -> ReadResult<Vec<u8>> {
 struct ExpiryWarning {
     /// The time at which the certificate expires, in seconds since 1970.
     not_after: u64,
-    /// The whole days until then. They are negative after the expiry.
+    /// The number of whole days until `not_after`; negative once the certificate has expired.
     days_left: i128,
 }
 
-/// Publishes the time until the first certificate of a file expires, and logs a due warning.
+/// Publishes the time until a file's earliest certificate expiry, and logs a warning if one is due.
+/// `logged` is the last warning, which is not repeated.
 fn report_expiry(
     path: &Path,
     periods: &[ValidityPeriod],

@@ -14,8 +14,9 @@
 //!
 //! The design follows these rules:
 //!
-//! - The certificate of a member must be valid for the id in its hello. Otherwise any member could
-//!   vote in the name of the others.
+//! - If a hello has the id of a listed member, the certificate must contain that member's name or
+//!   address, unless `MemberNameCheck` waives this. Otherwise any member could vote in the name of
+//!   the others.
 //! - The files are read for each connection, so a new certificate needs no signal and no call. TLS
 //!   sessions are not resumed, because that would skip the check.
 //! - A removed authority also ends open connections. They last for months, so a check of new

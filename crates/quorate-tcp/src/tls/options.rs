@@ -31,7 +31,8 @@ pub struct TlsOptions {
     pub cipher_suites: Vec<SupportedCipherSuite>,
     /// The application protocols for ALPN.
     pub protocols: Vec<Vec<u8>>,
-    /// The content for each path above that stands for data in memory instead of a file.
+    /// In-memory contents that stand in for files. A path above is looked up here before it is read
+    /// from disk.
     pub in_memory: InMemoryFiles,
 }
 
@@ -52,7 +53,8 @@ impl Default for TlsOptions {
     }
 }
 
-/// Content that the application has passed instead of files, by the names that messages use.
+/// PEM data that the application passed from memory instead of as files. Each item has a pseudo
+/// path, such as `<certificate>`, which error messages show.
 #[derive(Clone, Default)]
 pub struct InMemoryFiles(BTreeMap<PathBuf, Vec<u8>>);
 
@@ -106,7 +108,8 @@ impl AllowedNames {
             Self::Hosts(allowed) => allowed.iter().any(|host| {
                 match ServerName::try_from(host.trim_matches(['[', ']'])) {
                     Ok(name) => contains_name(certificate, &name),
-                    // As in Go, a text such as `*.example.com` matches only itself.
+                    // `host` is not a valid server name, for example `*.example.com`. As in Go,
+                    // compare it literally with the certificate's names.
                     Err(_) => fields
                         .iter()
                         .flat_map(CertificateFields::names)

@@ -1,8 +1,9 @@
 //! Reads the serial numbers in certificate revocation lists (RFC 5280, 5.1).
 //!
 //! As in etcd, only the serial numbers count. The operator has chosen the file, so a list needs no
-//! valid signature, and one that is out of date still revokes. rustls and `x509-cert` cannot read
-//! version 1, which `openssl ca -gencrl` writes unless it numbers the lists.
+//! valid signature, and an expired list still revokes. This module has its own parser because
+//! rustls and `x509-cert` cannot read version 1 lists, which `openssl ca -gencrl` writes unless it
+//! numbers the lists.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -16,7 +17,7 @@ use x509_cert::der::{Decode, Tag, Tagged};
 use super::certificate::CertificateFields;
 use super::credentials::FileContent;
 
-/// The content of the file of the revocation lists.
+/// The serial numbers that a file of revocation lists revokes.
 #[derive(Debug)]
 pub(super) struct RevokedSerials {
     pub(super) path: PathBuf,
@@ -45,7 +46,8 @@ impl RevokedSerials {
     }
 
     pub(super) fn contains(&self, certificate: &CertificateDer<'_>) -> bool {
-        // A certificate that neither parser reads is part of no trusted chain.
+        // If neither parser can read the certificate, treat it as not revoked. That is safe,
+        // because it cannot be part of a trusted chain.
         let serial = match EndEntityCert::try_from(certificate) {
             Ok(parsed) => Some(trim(parsed.serial())),
             Err(_) => CertificateFields::parse(certificate)
@@ -57,7 +59,8 @@ impl RevokedSerials {
 
 fn serials_of(list: &[u8]) -> Option<Vec<Vec<u8>>> {
     let fields = items(*items(AnyRef::from_der(list).ok()?)?.first()?)?;
-    // The entries are the only sequence after the date of the list. An empty list omits them.
+    // Find the revoked entries: they are the only sequence field after the list's issue date. An
+    // empty list omits that field.
     let date =
         fields.iter().position(|field| [Tag::UtcTime, Tag::GeneralizedTime].contains(&field.tag()));
     let Some(entries) = fields[date?..].iter().find(|field| field.tag() == Tag::Sequence) else {

@@ -25,10 +25,11 @@ use super::credentials::{CertificateRejection, TrustedCertificates};
 /// Accepts the other side if its certificate is trusted, and it has the key of that certificate.
 #[derive(Debug)]
 pub(super) struct HandshakeVerifier {
-    /// If this is `None`, a client needs no certificate, and a server only its key.
+    /// The trusted certificates. If this is `None`, a client needs no certificate, and a server
+    /// only has to prove that it has its certificate's key.
     pub(super) trusted: Option<Arc<TrustedCertificates>>,
     pub(super) allowed_names: Option<AllowedNames>,
-    /// The certificate of a server must contain one of these. With `None`, it needs no name.
+    /// A server's certificate must contain one of these names. `None` disables the name check.
     pub(super) server_names: Option<Vec<ServerName<'static>>>,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
     /// The time at which the certificate was accepted.
@@ -66,8 +67,8 @@ impl HandshakeVerifier {
         Ok(())
     }
 
-    // The signature checks of rustls cannot read every trusted certificate, so `verify_tls12` and
-    // `verify_tls13` take only the key from the certificate.
+    // rustls's own signature checks parse the whole certificate, and reject some certificates that
+    // are trusted here. So `verify_tls12` and `verify_tls13` extract only the public key.
     fn verify_tls12(
         &self,
         message: &[u8],
@@ -77,7 +78,8 @@ impl HandshakeVerifier {
         let key = public_key(certificate).ok_or(CertificateError::BadEncoding)?;
         let key = RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
         let mapping = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
-        // In TLS 1.2, a scheme does not determine the curve.
+        // Try every algorithm of the signature scheme, because in TLS 1.2 a scheme does not
+        // determine the curve.
         let is_valid = mapping
             .flat_map(|(_, algorithms)| *algorithms)
             .any(|algorithm| key.verify_signature(*algorithm, message, signed.signature()).is_ok());

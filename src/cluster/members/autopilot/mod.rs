@@ -1,4 +1,4 @@
-//! The policy of the leader: which change of the members it requests by itself.
+//! The autopilot: the policy that decides which membership change the leader requests by itself.
 //!
 //! The policy is a function of the members and of what the leader has observed about them. It has
 //! no state, and returns the first of these changes that is due:
@@ -23,13 +23,14 @@ use crate::base::members::PromotionDelay;
 use crate::base::vec_map::VecMap;
 use crate::state_machine::{Member, MemberChange, Membership};
 
-/// For how many election timeouts a silent member may only be stalled, and so may return soon.
+/// The number of election timeouts during which a silent member counts as merely stalled. Such a
+/// member is likely to return soon.
 pub const STALL_TIMEOUTS: u32 = 10;
 
-/// The settings of the leader that the policy uses. See [`Config`](crate::Config).
+/// The leader's settings, as far as the policy needs them. See [`Config`](crate::Config).
 #[derive(Clone, Copy, Debug)]
 pub struct AutopilotSettings {
-    /// Whether the leader chooses the voters, and removes silent members.
+    /// Whether the leader chooses the voters and removes silent members.
     pub is_enabled: bool,
     pub election: Duration,
     pub promotion_delay: Duration,
@@ -40,18 +41,20 @@ pub struct AutopilotSettings {
 /// What the leader has observed about one member.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MemberObservation {
-    /// The time since its last envelope, if that has arrived within an election timeout.
+    /// The time since the member's last envelope, or `None` if none arrived within an election
+    /// timeout.
     pub silence: Option<Duration>,
-    /// For how long the member has not responded to leaders, if this leader counts it as lost.
+    /// How long the member has not responded to any leader. Set only if this leader counts the
+    /// member as lost.
     pub absence: Option<Duration>,
     /// For how long a learner has kept up with the log.
     pub current_for: Option<Duration>,
-    /// Whether this leader has watched a learner too briefly to conclude that it lags or is silent.
+    /// Whether the leader needs more time to tell if this learner lags or is silent.
     pub is_unmeasured: bool,
     pub is_disk_full: bool,
     /// How often the member has recently lost its vote because it was silent.
     pub failures: u32,
-    /// The age of an unused invitation that can expire.
+    /// How long ago the member was invited, if its invitation is unused and can expire.
     pub invited_for: Option<Duration>,
 }
 
@@ -62,7 +65,8 @@ pub struct Autopilot<'a> {
     pub members: &'a Membership,
     pub leader: NodeId,
     pub observations: VecMap<NodeId, MemberObservation>,
-    /// Whether this cluster is new, and must give way if an open one elects a leader.
+    /// Whether this newly founded cluster must not open yet, because another open cluster has been
+    /// seen. The other cluster takes precedence if it elects a leader.
     pub awaits_other_cluster: bool,
 }
 
@@ -101,7 +105,8 @@ impl Autopilot<'_> {
         let needed = self.planner().map(|planner| planner.needed_learners()).unwrap_or_default();
         let delay = |member: &Member| {
             let observed = self.observed(member);
-            // A change of the leader must not end the readiness of all standbys.
+            // Assume that a standby is healthy until this leader has observed it long enough.
+            // Otherwise every leader change would make all standbys unready.
             let is_measured = !(member.is_standby && observed.is_unmeasured);
             match observed.current_for {
                 _ if member.incarnation.is_none() => PromotionDelay::NotStarted,
@@ -130,15 +135,18 @@ impl Autopilot<'_> {
         self.chooses_voters().then(|| VotePlanner::new(self))
     }
 
-    /// Returns the member that `new` replaces, once its vote has moved to `new` or a standby.
+    /// Returns the member that `new` replaces, if that member can be removed now.
+    ///
+    /// The old member's vote must first have moved to `new` or to a standby.
     fn member_replaced_by(&self, new: &Member) -> Option<NodeId> {
         let old = self.members.get(new.replaces?)?;
-        // A member that a caller replaces may be running, and its replacement may never start.
+        // If a caller requested the replacement, the old member may still be running, and `new` may
+        // never start. So wait until `new` has caught up.
         let has_arrived = new.has_joined_itself || self.observed(new).current_for.is_some();
         (!new.learner || (old.learner && has_arrived && self.chooses_voters())).then_some(old.id)
     }
 
-    /// Returns whether the promotion of a learner is due, regardless of the other learners.
+    /// Returns whether `member` is due for a promotion that does not involve the `VotePlanner`.
     fn is_promoted_alone(&self, member: &Member) -> bool {
         let Some(current_for) = self.observed(member).current_for else { return false };
         let former = member.replaces.filter(|_| member.has_joined_itself);
@@ -152,10 +160,11 @@ impl Autopilot<'_> {
             && (is_urgent || current_for >= self.settings.promotion_delay)
     }
 
-    /// Returns whether a learner has caught up, and the cluster is known not to need its vote.
+    /// Returns whether a learner has caught up and the cluster is known not to need its vote.
     ///
-    /// The learner then becomes ready, which lets a deployment stop the next voter. The previous
-    /// voter may have stopped a moment ago, so each voter must have responded since the learner has
+    /// The learner then reports that it is ready, so a rolling deployment may stop the next voter.
+    /// But the deployment may have stopped another voter a moment ago, and this learner would have
+    /// to take over that vote. To rule that out, every voter must have responded since the learner
     /// caught up.
     fn has_joined(&self, member: &Member) -> bool {
         let Some(current_for) = self.observed(member).current_for else { return false };

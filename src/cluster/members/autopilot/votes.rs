@@ -9,17 +9,19 @@
 //! | a voter that is silent, closing, or set never to vote | a learner takes its vote |
 //! | a zone with two voters more than that of a stable learner | the learner takes one vote |
 //!
-//! A member that has lost its vote by silence must keep up four times as long after each failure,
-//! so a flapping replica causes ever fewer moves.
+//! A member that lost its vote by being silent must keep up with the log for some time before it
+//! gets a vote again. Each failure multiplies that time by four, so a flapping replica causes ever
+//! fewer moves.
 //!
-//! Further replicas are standbys, because deployments add replicas before they remove others. If
-//! each replica voted, a blue-green deployment would need four of six votes, and then stop three
-//! replicas.
+//! Replicas beyond the target number of voters are standbys, because deployments add replicas
+//! before they remove others. If each replica voted, a blue-green deployment would need four of six
+//! votes, and then stop three replicas.
 //!
 //! Only the leader moves votes. A closing member writes into the log that it is closing, and waits.
-//! If it chose its successor itself, as in dqlite, voters that close at once could choose the same
-//! standby, or one that is closing too. A silent voter is demoted and not removed: it keeps its
-//! data, so a mistake costs no snapshot, and the leader need not wait long.
+//! If it chose its successor itself, as in dqlite, voters that close at the same time could choose
+//! the same standby, or a standby that is closing too. A silent voter is demoted, not removed. It
+//! keeps its data, so a mistaken demotion costs no snapshot, and the leader can act after a short
+//! silence.
 
 use std::cmp::Reverse;
 
@@ -70,7 +72,7 @@ impl<'a> VotePlanner<'a> {
         self.shrink().or_else(|| self.grow()).or_else(|| self.relieve()).or_else(|| self.spread())
     }
 
-    /// Returns the learners that will get a vote if the silent and unwilling voters stay so.
+    /// Returns the learners that will be promoted, unless silent or unwilling voters recover first.
     pub(super) fn needed_learners(&self) -> Vec<NodeId> {
         let mut needed = self.additional_voters();
         for _ in self.voters.iter().filter(|voter| !self.stays(voter)) {
@@ -106,8 +108,9 @@ impl<'a> VotePlanner<'a> {
         {
             promoted.push(learner);
         }
-        // An even number of voters tolerates no more failures than the odd number below it, and has
-        // more voters that can fail.
+        // If the target cannot be reached, stop at an odd number of voters. An even number
+        // tolerates no more failures than the odd number below it, and has more voters that can
+        // fail.
         let count = self.voters.len() + promoted.len();
         if count < target && count.is_multiple_of(2) {
             promoted.pop();
@@ -115,20 +118,22 @@ impl<'a> VotePlanner<'a> {
         promoted
     }
 
-    /// Moves the vote of a voter that does not want it, or stays silent.
+    /// Replaces one voter with a learner. The voter must be closing, have `never_votes` set, or
+    /// have been silent for too long.
     fn relieve(&self) -> Option<VoteMove> {
         let min_absence = self.policy.settings.election * SILENT_TIMEOUTS;
         let absence = |voter: &Member| self.policy.observed(voter).absence;
         let is_due =
             |voter: &&Member| !voter.candidacy.is_willing() || absence(voter) >= Some(min_absence);
-        // The leader gives up its vote first if another voter stays, and last otherwise.
+        // The leader may have to give up its own vote too. In that case, replace the leader first
+        // if some voter stays and can succeed it. Otherwise replace the leader last.
         let has_successor = self.voters.iter().any(|voter| self.stays(voter));
         let urgency =
             |voter: &&Member| (absence(voter), (voter.id == self.policy.leader) == has_successor);
         let mut due: Vec<_> = self.voters.iter().copied().filter(is_due).collect();
         due.sort_by_key(|voter| Reverse(urgency(voter)));
         due.into_iter().find_map(|voter| {
-            // Any learner is better than a voter that does not return.
+            // If the voter is unlikely to return, accept even a learner that has failed recently.
             let is_gone = voter.candidacy.is_closing
                 || absence(voter) >= Some(self.policy.settings.election * STALL_TIMEOUTS);
             let is_eligible = |learner: &Member| is_gone || self.is_reliable(learner);
@@ -176,20 +181,23 @@ impl<'a> VotePlanner<'a> {
         })
     }
 
-    /// Returns whether a voter wants to keep its vote, and is not lost.
+    /// Returns whether a voter wants to keep its vote, and the leader has not observed it as
+    /// absent.
     fn stays(&self, voter: &Member) -> bool {
         voter.candidacy.is_willing() && self.policy.observed(voter).absence.is_none()
     }
 
-    /// Returns whether a learner may get a vote that the cluster needs.
+    /// Returns whether `learner` is reliable enough to fill a missing or failing voter's place.
     ///
-    /// The first failure has no probation, and the probation stops growing at the fourth one.
+    /// A learner with at most one recent failure qualifies at once. With more failures, it must
+    /// first keep up with the log for a probation period, which stops growing at the fourth
+    /// failure.
     fn is_reliable(&self, learner: &Member) -> bool {
         let repeats = self.policy.observed(learner).failures.checked_sub(2);
         repeats.is_none_or(|repeats| self.has_passed_probation(learner, repeats.min(2)))
     }
 
-    /// Returns whether a learner may get the vote of a voter that works.
+    /// Returns whether `learner` has kept up long enough to take the vote of a healthy voter.
     fn is_stable(&self, learner: &Member) -> bool {
         self.has_passed_probation(learner, self.policy.observed(learner).failures)
     }

@@ -1,4 +1,4 @@
-//! Passes the reports of the disk about snapshots to the components that they concern.
+//! Passes the results of snapshot jobs from the disk to the responsible components.
 
 use super::Snapshots;
 use crate::base::ids::NodeId;
@@ -12,10 +12,11 @@ use crate::cluster::replication::value_reads::ValueReads;
 use crate::cluster::replication::{Context, ServingState};
 use crate::state_machine::StateMachine;
 
-/// A member takes no new entries while more than this many bytes of entries wait for values.
+/// The limit on the size of the unapplied entries while the next committed entry waits for values
+/// from the disk. Above this limit, the member accepts no new entries.
 const MAX_WAITING_BYTES: u64 = 64 << 20;
 
-/// Continues the snapshots, and keeps room for them on the disk.
+/// Drives the taking and transfer of snapshots, and keeps disk space free for the next snapshot.
 pub struct SnapshotHandler<'a> {
     cx: &'a mut Context,
     machine: &'a mut StateMachine,
@@ -33,14 +34,17 @@ impl<'a> SnapshotHandler<'a> {
         Self { cx, machine, disk, values, consensus, snapshots, apply_queue }
     }
 
-    /// Handles a report. Returns the Raft message of a received snapshot that is complete.
+    /// Handles the result of a snapshot job.
+    ///
+    /// If a received snapshot is now complete, returns its sender and the Raft message that
+    /// installs it.
     pub fn on_report(&mut self, report: SnapshotInput) -> Option<(NodeId, Message)> {
         let Self { cx, snapshots, machine, .. } = self;
         match report {
             SnapshotInput::Failed { received, reason } => {
                 snapshots.on_failed(cx, received, reason);
-                // A follower waits for the failed snapshot. Another leader may be able to write
-                // one.
+                // If a follower is waiting for the snapshot that this leader failed to write, hand
+                // over the leadership. Another leader may be able to write a snapshot.
                 if received.is_none() && snapshots.is_requested {
                     resign(cx, machine, self.consensus);
                 }
@@ -91,7 +95,10 @@ impl<'a> SnapshotHandler<'a> {
         self.check_space();
     }
 
-    /// Keeps room on the disk for the next snapshot. Runs once per tick, and after a measurement.
+    /// Compares the free disk space with what the next snapshot needs, and reacts if space is
+    /// short.
+    ///
+    /// Runs once per tick, and after each measurement of the free space.
     pub fn check_space(&mut self) {
         let has_own_files = self.snapshots.has_own_files(self.cx, self.machine);
         let Self { cx, snapshots, disk, machine, .. } = self;
@@ -113,7 +120,8 @@ impl<'a> SnapshotHandler<'a> {
         }
     }
 
-    /// Reports full disks, and transfers the leadership if only this leader has no room.
+    /// Reports full disks. Transfers the leadership if this leader is short of disk space and a
+    /// majority of the voters has more room.
     pub fn report_disk(&mut self) {
         if self.disk.report(self.cx, &self.machine.conf().voters) {
             resign(self.cx, self.machine, self.consensus);

@@ -16,7 +16,8 @@ use crate::state_machine::StateMachine;
 
 /// The maximum number of received chunks that wait for the disk.
 ///
-/// A sender that respects its window stays within this limit, even if it restarts the transfer.
+/// A sender has at most `WINDOW_CHUNKS` unacknowledged chunks, so it stays within this limit even
+/// if it restarts the transfer.
 pub const MAX_PENDING_CHUNKS: u64 = 2 * WINDOW_CHUNKS;
 
 /// The transfer of a snapshot to this member. There is at most one.
@@ -33,8 +34,8 @@ pub struct IncomingTransfer {
     stored_bytes: u64,
     /// The number of chunks that were passed to the disk and are not stored yet.
     ///
-    /// At most [`MAX_PENDING_CHUNKS`]. There is also a limit on their bytes (twice the window), but
-    /// it is not enough: each chunk is a disk job, and a node with too many pending jobs halts.
+    /// At most [`MAX_PENDING_CHUNKS`]. Limiting only the pending bytes would not be enough: each
+    /// chunk is a disk job, however small, and a node with too many pending jobs halts.
     pub pending_chunks: u64,
     /// When the last message from the sender arrived.
     pub(super) last_heard: Instant,
@@ -43,7 +44,7 @@ pub struct IncomingTransfer {
 
 #[derive(Debug)]
 pub(super) enum IncomingState {
-    /// The staging file is being opened.
+    /// The disk is opening the staging file, which collects the received chunks.
     Opening,
     Receiving,
     /// The file is complete. The disk verifies it, stores records, or decodes the state.
@@ -94,7 +95,8 @@ impl Snapshots {
             return;
         }
         if file.metadata.index <= applied {
-            // The snapshot is installed already, and the acknowledgement was lost.
+            // This member has already applied everything in the snapshot. Report `Done`, because an
+            // earlier acknowledgement may have been lost.
             let stored_bytes = file.file_bytes;
             let stage = TransferStage::Done;
             cx.send(from, &EnvelopeBody::ChunkAck { transfer, stored_bytes, stage });
@@ -102,15 +104,16 @@ impl Snapshots {
         }
         if let Some(incoming) = &mut self.incoming {
             match incoming.state {
-                // The sender receives an acknowledgement at the end.
+                // Ignore the offer. The sender will receive `Done` when the current installation
+                // ends.
                 IncomingState::Proposed(_) | IncomingState::Installing(_) => return,
                 _ if incoming.file == file => {
                     incoming.from = from;
                     incoming.transfer = transfer;
                     incoming.term = term;
                     incoming.last_heard = cx.now;
-                    // While disk jobs are pending, the sender receives an acknowledgement when they
-                    // are done.
+                    // Acknowledge now only if no disk job is pending. Otherwise `on_staged` sends
+                    // the acknowledgement when a job is done.
                     let is_opening = matches!(incoming.state, IncomingState::Opening);
                     if incoming.pending_chunks == 0 && !is_opening {
                         // Continue after the stored bytes: a chunk may have been lost.
@@ -119,8 +122,8 @@ impl Snapshots {
                     }
                     return;
                 }
-                // Queue no other disk job before the previous staging file is open. The sender will
-                // repeat the offer.
+                // Ignore the offer of a different file while the disk is still opening the previous
+                // staging file. The sender will repeat the offer.
                 IncomingState::Opening => return,
                 _ => {}
             }
@@ -139,7 +142,8 @@ impl Snapshots {
         });
     }
 
-    /// Handles a chunk. If it is out of order, the sender receives the number of stored bytes.
+    /// Passes a chunk to the disk. If the chunk is out of order, tells the sender how much is
+    /// stored instead.
     pub fn on_chunk(
         &mut self,
         cx: &mut Context,
@@ -186,23 +190,25 @@ impl Snapshots {
         match incoming.state {
             IncomingState::Opening => incoming.state = IncomingState::Receiving,
             IncomingState::Receiving => {
-                // The report may belong to an abandoned transfer of the same file.
+                // Saturate, because this report may belong to an abandoned transfer of the same
+                // file.
                 incoming.pending_chunks = incoming.pending_chunks.saturating_sub(1);
             }
             _ => return,
         }
         incoming.stored_bytes = stored_bytes;
         if incoming.pending_chunks == 0 {
-            // The disk ignores chunks after a gap. The sender must send them again.
+            // Expect the next chunk right after the stored bytes. The disk ignores chunks after a
+            // gap, so the sender must send those again.
             incoming.next_offset = stored_bytes;
         }
         incoming.acknowledge(cx, TransferStage::Receiving);
         if stored_bytes == incoming.file.file_bytes {
             incoming.state = IncomingState::Verifying;
-            // The records of this member's state need not be fetched, with two exceptions. Without
-            // a saved snapshot, the state is empty or belongs to a former member. And a state that
-            // has passed the incoming snapshot may have freed records that the snapshot still
-            // needs.
+            // Reuse the records in this member's current state (`base`) instead of fetching them,
+            // except in two cases. Without a saved snapshot, the state is empty or belongs to a
+            // former member. And a state that is ahead of the incoming snapshot may have freed
+            // records that the snapshot still needs.
             let is_base =
                 self.saved.is_some() && machine.applied().0 <= incoming.file.metadata.index;
             let base = is_base.then(|| Box::new(machine.mvcc().pin_history()));
@@ -225,7 +231,7 @@ impl Snapshots {
         Some((incoming.from, Message::snapshot(incoming.term, &incoming.file.metadata)))
     }
 
-    /// Rejects the incoming snapshot if it has this hash, because it is invalid.
+    /// Rejects the incoming snapshot with this `hash`, after the disk has found it invalid.
     pub fn on_stage_failed(&mut self, cx: &mut Context, hash: u64, reason: String) {
         cx.report(move |cluster, member| {
             tracing::warn!(
@@ -252,7 +258,9 @@ impl Snapshots {
         };
     }
 
-    /// Ends the transfer of a snapshot that consensus ignored because the log has its entries.
+    /// Ends the incoming transfer if consensus has ignored the snapshot.
+    ///
+    /// Consensus does so if the log already contains the snapshot's entries.
     pub fn finish_ignored(&mut self, cx: &mut Context) {
         let is_ignored =
             |incoming: &mut IncomingTransfer| matches!(incoming.state, IncomingState::Proposed(_));
@@ -262,7 +270,7 @@ impl Snapshots {
         }
     }
 
-    /// Returns the state of the received snapshot, which consensus has installed.
+    /// Returns the state from the received snapshot, after consensus has installed that snapshot.
     pub fn install(
         &mut self,
         cx: &mut Context,

@@ -21,10 +21,11 @@
 //! After a lost envelope, the sender repeats its offer, and continues at the offset that the
 //! receiver reports.
 //!
-//! Each snapshot file repeats all leases, attributes, dedup windows and positions of records.
-//! [`Snapshots::take_if_due`] limits that cost by the size of the log, which suits a file of any
-//! size, unlike a higher `snapshot_count`. Files with only the changes would be smaller, but a
-//! start would need a chain of them, and damage to one file would break all later ones.
+//! Each snapshot file repeats all leases, attributes, dedup windows and record positions. To limit
+//! that cost, [`Snapshots::take_if_due`] waits until the log is as large as the last file. Unlike a
+//! higher `snapshot_count`, this works for files of any size. Incremental files would be smaller,
+//! but a restart would need a whole chain of them, and damage to one file would break all later
+//! files.
 
 mod handler;
 mod incoming;
@@ -53,11 +54,13 @@ use crate::cluster::replication::context::Context;
 use crate::mvcc::{Mvcc, ValueFiles};
 use crate::state_machine::StateMachine;
 
-/// Up to this many bytes of freed records in the history files never cause a snapshot.
+/// The number of bytes of freed records that the history files may hold without causing a cleanup
+/// snapshot.
 const MIN_FREED_BYTES: u64 = 1 << 20;
 
-/// Writes are refused if values of this size wait for a snapshot and exceed the memory for values.
-/// The limit is at least eight times `snapshot_log_bytes`.
+/// The maximum size of the values that no snapshot has saved yet. The actual limit is the larger of
+/// this constant and eight times `snapshot_log_bytes`. Writes are refused if the unsaved values
+/// exceed that limit and the values in memory also exceed `value_memory_bytes`.
 const MAX_UNSAVED_BYTES: u64 = 256 << 20;
 
 /// The maximum delay before a failed snapshot is retried, in election timeouts.
@@ -73,37 +76,40 @@ pub struct Snapshots {
     pub saved: Option<SnapshotFile>,
     /// Set while a snapshot is being written.
     writing: Option<SnapshotInProgress>,
-    /// [`Mvcc::written_value_bytes`] as of `saved`.
+    /// The value of [`Mvcc::written_value_bytes`] when the snapshot `saved` was taken.
     saved_value_bytes: u64,
     /// When the last snapshot was started.
     started_at: Instant,
-    /// [`Mvcc::collected`] when the last snapshot was started.
+    /// The value of [`Mvcc::collected`] when the last snapshot was started.
     collected: Option<Revision>,
-    /// Values of a damaged file are in memory, and no snapshot has been started since.
+    /// Whether a repair needs a snapshot that has not started yet. The snapshot saves the restored
+    /// values, and replaces the damaged files.
     pub is_repair_unsaved: bool,
-    /// A snapshot would free much disk space, or replace a damaged one.
+    /// Whether a snapshot is due because it would free much disk space, or replace a damaged file.
     is_cleanup_due: bool,
-    /// A follower needs a newer snapshot than `saved`.
+    /// Whether a follower needs a newer snapshot than `saved`.
     pub is_requested: bool,
     /// Bytes of log entries applied since the last snapshot was started.
     pub log_bytes: u64,
-    /// The earliest time of the next snapshot, after one could not be stored.
+    /// When snapshots may be attempted again, after a snapshot could not be stored.
     pub retry_at: Instant,
     /// The delay between the last failed snapshot and the next one.
     retry_delay: Duration,
-    /// The free space of the disk just before the last or the next attempt to store a snapshot.
+    /// The free disk space just before the latest (or imminent) attempt to store a snapshot. After
+    /// a failure, `retry_if_room` compares it with the current free space.
     free_bytes: u64,
     /// Why the last snapshot could not be stored. The next stored snapshot clears it.
     pub failure: Option<String>,
-    /// The number of the last outgoing transfer.
+    /// The id of the last outgoing transfer.
     last_transfer: u64,
-    /// The number of the last request for the records of an incoming snapshot.
+    /// The id of the last `FetchRecords` request that this member sent for an incoming snapshot.
     last_request: u64,
-    /// The requests of other members whose records are being read, by member and request number.
+    /// The `FetchRecords` requests that this member is serving from its disk, as pairs of sender
+    /// and request id.
     pub reading: VecSet<(NodeId, u64)>,
     pub outgoing: VecMap<NodeId, OutgoingTransfer>,
     pub incoming: Option<IncomingTransfer>,
-    /// The results of outgoing transfers that consensus does not know yet.
+    /// The results of outgoing transfers that have not been reported to consensus yet.
     pub results: Vec<TransferResult>,
 }
 
@@ -114,18 +120,18 @@ pub struct TransferResult {
     pub is_sent: bool,
 }
 
-/// What the snapshot that is being written covers.
+/// Facts about the snapshot that is being written, recorded when it started.
 #[derive(Clone, Copy, Debug)]
 struct SnapshotInProgress {
     /// The bytes of log entries since the previous snapshot.
     log_bytes: u64,
-    /// [`Mvcc::written_value_bytes`] at its start.
+    /// The value of [`Mvcc::written_value_bytes`] when this snapshot started.
     value_bytes: u64,
     saves_repair: bool,
 }
 
 impl Snapshots {
-    /// Creates the state without a snapshot. `boot` makes the numbers of transfers unique.
+    /// Creates the state without a snapshot. `boot` makes transfer ids unique across restarts.
     pub fn new(boot: BootId) -> Self {
         Self {
             saved: None,
@@ -155,7 +161,8 @@ impl Snapshots {
         self.saved.as_ref().map_or(Index::new(1), |saved| saved.metadata.index)
     }
 
-    /// Returns whether the history files of a state belong to this member, and not to a former one.
+    /// Returns whether `machine`'s history files belong to this member rather than to the member's
+    /// predecessor.
     pub fn has_own_files(&self, cx: &Context, machine: &StateMachine) -> bool {
         self.saved.is_some() && cx.owns(machine)
     }
@@ -168,22 +175,26 @@ impl Snapshots {
     /// Takes a snapshot if the log since the last one is long, or if a follower needs one.
     ///
     /// After `snapshot_count` entries, a snapshot is due only if the log is also at least as large
-    /// as the last snapshot file. That file has all leases and the position of each record, so with
-    /// a limit on the count alone, a large file would be written again and again.
+    /// as the last snapshot file. That file can be large, because it lists all leases and the
+    /// position of each record. With only the entry count as a limit, it would be rewritten too
+    /// often.
     pub fn take_if_due(&mut self, cx: &mut Context, machine: &StateMachine) {
-        // A member that has no state yet is at index 0.
+        // Saturate, because a member without a state has applied index 0, while `self.index()` is
+        // 1.
         let entries = machine.applied().0.get().saturating_sub(self.index().get());
         let is_long = self.log_bytes >= self.saved.as_ref().map_or(0, |saved| saved.file_bytes);
-        // A put that keeps its value has a short entry.
+        // Also consider the unsaved values. A put that keeps the key's existing value has a short
+        // log entry, but still writes the whole value.
         let new_bytes = self.log_bytes.max(self.unsaved_value_bytes(machine.mvcc()));
-        // After a raise of the format, the directory needs a snapshot in the new format: the
-        // previous release must refuse the directory, and the next release must accept it.
+        // After a format upgrade, take a snapshot in the new format. It makes the previous release
+        // refuse the data directory, and lets the next release accept it.
         let has_risen = self.saved.as_ref().is_some_and(|saved| saved.format < machine.format());
-        // Without new entries, the new snapshot has the file name of the last snapshot. So wait
-        // while a follower may be receiving that file.
+        // Without new entries, a repair or cleanup snapshot would get the same file name as the
+        // last snapshot. So postpone it while a follower may be receiving that file.
         let is_upkeep_due = (self.is_repair_unsaved || self.is_cleanup_due)
             && (entries > 0 || self.outgoing.is_empty());
-        // Without new entries, a follower can need a snapshot because the last one is damaged.
+        // `is_requested` counts even without new entries, because a follower may have rejected the
+        // last snapshot as damaged.
         let is_due = self.is_requested
             || has_risen
             || is_upkeep_due
@@ -203,12 +214,13 @@ impl Snapshots {
         }
     }
 
-    /// Notes whether files must be rewritten, also without new entries. Runs once per tick.
+    /// Sets `is_cleanup_due` if the history files need a rewrite. Runs once per tick.
     pub fn check_freed(&mut self, cx: &Context, mvcc: &Mvcc) {
         let needs_rewrite = |files: Arc<dyn ValueFiles>| {
             let is_mostly_freed =
                 files.record_bytes() > 2 * mvcc.stats().bytes as u64 + MIN_FREED_BYTES;
-            // GC may have freed the lost values. A snapshot then drops their file.
+            // If a file is damaged and GC has advanced, the damaged values may no longer be needed.
+            // A snapshot would then drop that file.
             let may_be_needless = mvcc.collected() != self.collected && files.is_damaged();
             files.is_rewrite_overdue()
                 || ((is_mostly_freed || may_be_needless) && mvcc.is_gc_complete())
@@ -218,17 +230,18 @@ impl Snapshots {
             && mvcc.files().is_some_and(needs_rewrite);
     }
 
-    /// Returns about how much space the snapshots of the applied entries still need.
+    /// Estimates the disk space that is still needed to save all applied entries in snapshots.
     pub fn next_bytes(&self, mvcc: &Mvcc) -> u64 {
         let log_bytes = self.log_bytes + self.writing.map_or(0, |writing| writing.log_bytes);
-        // A history file has each key twice, so the result adds a quarter to the records.
+        // A history file stores each key twice, so the result below adds a quarter to `records`.
         let records = log_bytes.max(self.unsaved_value_bytes(mvcc));
-        // Data that is deleted frees space only after its file is rewritten.
+        // Allow room for rewriting a history file, because only a rewrite frees the space of
+        // deleted data.
         let rewrite = mvcc.files().map_or(0, |files| files.largest_file_bytes() / 2);
         records + records / 4 + rewrite + self.saved.as_ref().map_or(0, |saved| saved.file_bytes)
     }
 
-    /// Notes whether a snapshot would free space on a disk that has little.
+    /// Sets `is_cleanup_due` if the disk is short of space and a snapshot would free some.
     pub fn check_space(&mut self, cx: &Context, mvcc: &Mvcc, space: DiskSpace) {
         if space == DiskSpace::Ample || self.is_busy(cx) {
             return;
@@ -240,9 +253,9 @@ impl Snapshots {
         let has_freed = files
             .is_some_and(|files| files.record_bytes() > kept + kept / 7 + margin / 16)
             && mvcc.is_gc_complete();
-        // The last snapshot may have lacked room for a rewrite, or have ended within a segment. It
-        // may also have kept an older snapshot for a transfer. So another snapshot after a pause
-        // can free more.
+        // While space is low, take another snapshot after a pause, because it can free more. The
+        // last snapshot may have lacked room to rewrite a file, may have ended in the middle of a
+        // log segment, or may have kept an older snapshot for a transfer.
         let pause = match self.log_bytes {
             bytes if bytes >= margin / 32 => cx.settings.election,
             0 if !has_freed => cx.settings.stall_timeout() * 6,
@@ -258,7 +271,7 @@ impl Snapshots {
         self.is_repair_unsaved || self.writing.is_some_and(|writing| writing.saves_repair)
     }
 
-    /// Returns whether so many values wait for a snapshot that the member must take no more.
+    /// Returns whether so many values are unsaved that the member must refuse new data.
     pub fn is_overdue(&self, cx: &Context, mvcc: &Mvcc) -> bool {
         let limit = MAX_UNSAVED_BYTES.max(cx.settings.snapshot_log_bytes.saturating_mul(8));
         self.unsaved_value_bytes(mvcc) > limit
@@ -266,11 +279,12 @@ impl Snapshots {
     }
 
     fn unsaved_value_bytes(&self, mvcc: &Mvcc) -> u64 {
-        // The state of a former member stays in memory until a snapshot replaces it.
+        // Saturate, because the two counts can belong to different states: after this node becomes
+        // a new member, the old member's state stays in memory until a snapshot replaces it.
         mvcc.written_value_bytes().saturating_sub(self.saved_value_bytes)
     }
 
-    /// Handles a snapshot of this member that is durable now.
+    /// Handles the report that this member's snapshot in progress has become durable.
     pub fn on_taken(&mut self, cx: &mut Context, consensus: &mut Consensus, file: SnapshotFile) {
         let SnapshotInProgress { log_bytes, value_bytes, .. } =
             self.writing.take().expect("a snapshot was being written");
@@ -278,20 +292,23 @@ impl Snapshots {
         self.is_requested = false;
         let index = file.metadata.index;
         let bytes = file.file_bytes;
-        // A newer snapshot may have been installed meanwhile.
+        // Saturate, because a newer snapshot may have been installed while this one was being
+        // written.
         let entries = index.get().saturating_sub(self.index().get());
         cx.report(move |cluster, member| {
             tracing::info!(%cluster, member, %index, bytes, "saved a snapshot");
         });
         self.set_saved(consensus, file);
 
-        // Keep some entries before the snapshot for members that lag slightly. Entries of average
-        // size take at most a quarter of `snapshot_log_bytes`.
+        // Keep some entries from before the snapshot for members that lag slightly. Limit their
+        // number so that, at the average entry size, they take at most a quarter of
+        // `snapshot_log_bytes`.
         let bytes_per_entry = (log_bytes / entries.max(1)).max(1);
         let max_entries = cx.settings.snapshot_log_bytes / 4 / bytes_per_entry;
         let kept = cx.settings.snapshot_catchup_entries.min(max_entries);
         let upto = Index::new(index.get().saturating_sub(kept));
-        // The receiver of a snapshot needs the entries after it next.
+        // Also keep all entries after any snapshot that is being sent. Its receiver needs them
+        // next.
         let sent = self.outgoing.values().map(|outgoing| outgoing.file.metadata.index).min();
         consensus.compact(sent.map_or(upto, |lowest| upto.min(lowest)));
     }
@@ -303,15 +320,17 @@ impl Snapshots {
         self.failure = None;
     }
 
-    /// Handles a snapshot that could not be stored: one of this member, or the received one with
-    /// the hash `received`.
+    /// Handles the failure to store a snapshot, and delays the next attempt.
+    ///
+    /// `received` is the hash of the incoming snapshot that failed, or `None` if this member's own
+    /// snapshot failed.
     pub fn on_failed(&mut self, cx: &Context, received: Option<u64>, reason: String) {
         self.failure = Some(reason.clone());
         cx.report(move |cluster, member| {
             tracing::warn!(%cluster, member, reason, "cannot write a snapshot: retrying later");
         });
         match received {
-            // The sender offers the snapshot again.
+            // Drop the transfer. The sender will offer the snapshot again.
             Some(hash) => {
                 self.incoming.take_if(|incoming| incoming.file.hash == hash);
             }
@@ -328,8 +347,8 @@ impl Snapshots {
 
     /// Ends the delay after a failure if the disk has more room now. Runs at least once per tick.
     ///
-    /// A failed attempt frees its own files, so only room beyond the free space before the attempt
-    /// counts.
+    /// The comparison is with the free space before the failed attempt. The attempt deletes its own
+    /// partial files, and that freed space must not count as new room.
     pub fn retry_if_room(&mut self, cx: &Context, free_bytes: u64) {
         if self.writing.is_some() || self.incoming.is_some() {
             return;

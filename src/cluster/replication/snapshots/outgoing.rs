@@ -21,7 +21,8 @@ pub struct OutgoingTransfer {
     /// The term in which this member leads.
     term: Term,
     pub file: SnapshotFile,
-    /// The history files of the snapshot, which must stay until the receiver has its records.
+    /// The snapshot's history files. This reference keeps them on disk until the receiver has
+    /// fetched the snapshot's records.
     pub(super) files: Option<Arc<dyn ValueFiles>>,
     /// The receiver has stored all bytes before this offset.
     acked: u64,
@@ -82,7 +83,7 @@ impl Snapshots {
         self.outgoing.insert(to, outgoing);
     }
 
-    /// Records that a transfer which consensus has requested does not start.
+    /// Records a failed result for a transfer that consensus requested, but that will not start.
     pub fn refuse_transfer(&mut self, to: NodeId) {
         self.results.push(TransferResult { to, is_sent: false });
     }
@@ -127,8 +128,9 @@ impl Snapshots {
         let chunk_bytes = chunk_bytes(cx.peers.max_envelope_bytes(from));
         let window = WINDOW_CHUNKS * u64::from(chunk_bytes);
         let window_end = (outgoing.acked + window).min(outgoing.file.file_bytes);
-        // A delayed acknowledgement can move the window while chunks of the previous window are
-        // still being read. These chunks count towards the limit as well.
+        // Request chunks up to the end of the window, but limit the pending disk reads too. A
+        // delayed acknowledgement can move the window while chunks of the previous window are still
+        // being read.
         while requested < window_end && outgoing.pending_reads < MAX_PENDING_READS {
             let remaining = outgoing.file.file_bytes - requested;
             let len = u32::try_from(remaining.min(chunk_bytes.into())).expect("at most one chunk");
@@ -177,7 +179,8 @@ impl Snapshots {
         cx.send(to, &EnvelopeBody::Chunk { transfer, offset, bytes });
     }
 
-    /// Ends a transfer whose snapshot file no longer exists, if it is still running.
+    /// Ends a transfer because its snapshot file no longer exists. Does nothing if the transfer has
+    /// already ended.
     pub fn on_chunk_lost(&mut self, cx: &Context, to: NodeId, transfer: u64) {
         if self.outgoing.get(&to).is_some_and(|outgoing| outgoing.transfer == transfer) {
             self.finish(cx, to, false);
@@ -195,7 +198,8 @@ impl Snapshots {
             if idle_time >= stall_timeout {
                 stalled.push(to);
             } else if idle_time.min(now.since(outgoing.last_offer)) >= retry_interval
-                // While the disk is slow, a new offer would only cause more reads.
+                // Do not repeat the offer while chunks are still being read. With a slow disk, a
+                // new offer would only cause more reads.
                 && outgoing.pending_reads == 0
             {
                 outgoing.last_offer = now;
@@ -208,8 +212,9 @@ impl Snapshots {
         }
 
         self.send_request(cx, false);
-        // A sender that has disappeared must not prevent this member from taking snapshots itself.
-        // The staged bytes stay on disk: if the same file is offered again, the transfer resumes.
+        // Drop a stalled incoming transfer, because it prevents this member from taking its own
+        // snapshots. The received bytes stay on disk, so the transfer resumes if the same file is
+        // offered again.
         self.incoming.take_if(|incoming| incoming.is_stalled(now, stall_timeout));
     }
 }

@@ -1,7 +1,9 @@
-//! The records of a snapshot, which the receiver fetches after the file that lists them.
+//! Fetching the records of a snapshot. The snapshot file only lists the records, so its receiver
+//! requests them separately.
 //!
-//! A repair uses the same two messages (`../repair.rs`). Each member has at most one request of
-//! each kind under way, and repeats it if no response arrives.
+//! A repair (`../repair.rs`) uses the same two messages, `FetchRecords` and `Records`. A member has
+//! at most one request in flight for a snapshot and one for a repair, and retries if no response
+//! arrives.
 
 use bytes::Bytes;
 
@@ -14,13 +16,13 @@ use crate::cluster::io::{Output, RecordsRead};
 use crate::cluster::replication::context::Context;
 use crate::mvcc::{Mvcc, PositionList};
 
-/// The maximum number of requests of one member whose records are being read.
+/// The maximum number of `FetchRecords` requests from one member that are served at the same time.
 pub const MAX_READS_PER_MEMBER: usize = 2;
 
 /// The maximum size of the records in a response. A single record can be larger.
 const MAX_RECORDS_BYTES: usize = 2 << 20;
 
-/// The request of a receiver for the next records.
+/// This member's pending request for the next records of an incoming snapshot.
 #[derive(Debug)]
 pub(super) struct RecordsRequest {
     positions: PositionList,
@@ -82,8 +84,8 @@ impl Snapshots {
         }
         self.reading.insert((to, request));
 
-        // Read from the files of the snapshot in transfer, if there is one. The current files may
-        // no longer have its records.
+        // If a snapshot is being sent to `to`, read from that snapshot's history files. The current
+        // files may no longer contain the requested records.
         let transfer = self.outgoing.get(&to).and_then(|outgoing| outgoing.files.clone());
         let files = transfer.or_else(|| mvcc.files());
         let reader = mvcc.reader();

@@ -1,11 +1,11 @@
-//! The comparison of the hashes that the voters have at one log entry.
+//! Compares the voters' state hashes, all taken after the same log entry.
 
 use crate::base::codec::impl_encode;
 use crate::base::entry::{ConfState, LogPosition};
 use crate::base::ids::{Index, NodeId, Term};
 use crate::base::vec_map::VecMap;
 
-/// The hash of the sender's state after the entry of a check.
+/// The hash of the sender's state, taken right after it applied a `CheckState` entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashReport {
     pub index: Index,
@@ -29,7 +29,7 @@ impl HashReport {
 #[derive(Debug)]
 pub struct HashComparison {
     pub own: HashReport,
-    /// The configuration as of the entry.
+    /// The Raft configuration when the check's log entry was applied.
     conf: ConfState,
     /// The hashes of the voters, including the hash of this member if it votes.
     hashes: VecMap<NodeId, u64>,
@@ -42,7 +42,7 @@ impl HashComparison {
         comparison
     }
 
-    /// Records the first hash of a voter for this entry, and ignores all other reports.
+    /// Records a voter's hash. Ignores repeats, non-voters, and reports about another log entry.
     pub fn add(&mut self, from: NodeId, report: &HashReport) {
         if self.own.is_comparable(report) && self.conf.is_voter(from) {
             self.hashes.get_or_insert_with(from, || report.hash);
@@ -56,8 +56,8 @@ impl HashComparison {
 
     /// Returns whether a majority of the voters agrees on another hash.
     ///
-    /// The only voter is a majority too, but one faulty member must not cost another member its
-    /// data. So at least two voters must agree.
+    /// At least two voters must agree. A sole voter would be a majority by itself, but one faulty
+    /// member must not make another member discard its data.
     pub fn is_outvoted(&self) -> bool {
         let count = |hash: u64| self.hashes.values().filter(|other| **other == hash).count();
         let mut others = self.hashes.values().filter(|hash| **hash != self.own.hash);
@@ -69,7 +69,7 @@ impl HashComparison {
         !self.differing().is_empty() && !self.is_confirmed()
     }
 
-    /// Returns the voters with another hash than this member.
+    /// Returns the voters whose hash differs from this member's hash.
     pub fn differing(&self) -> Vec<NodeId> {
         self.hashes.iter().filter(|(_, hash)| **hash != self.own.hash).map(|(id, _)| *id).collect()
     }
@@ -88,7 +88,9 @@ impl HashComparison {
     }
 }
 
-/// Returns whether `counts` selects a majority of the voters, and of any outgoing voters.
+/// Returns whether `counts` is true for a majority of the voters.
+///
+/// In a joint configuration, it must also be true for a majority of the outgoing voters.
 pub fn is_majority(conf: &ConfState, counts: impl Fn(NodeId) -> bool) -> bool {
     let holds = |ids: &[NodeId]| ids.iter().filter(|id| counts(**id)).count() > ids.len() / 2;
     holds(&conf.voters) && (conf.voters_outgoing.is_empty() || holds(&conf.voters_outgoing))

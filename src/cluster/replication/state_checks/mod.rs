@@ -1,9 +1,9 @@
 //! State checks: the members compare their states regularly, to find one that has diverged.
 //!
-//! The leader proposes an entry without an effect. Each member that applies it takes the
-//! [fingerprint](crate::state_machine::StateMachine::fingerprint) of its state, and asks all voters
-//! for theirs. Each member decides only about itself, so the hash of the leader counts once, like
-//! that of any other voter:
+//! The leader proposes an entry that has no effect. Each member that applies the entry takes the
+//! [fingerprint](crate::state_machine::StateMachine::fingerprint) (hash) of its state, and asks all
+//! voters for their hashes. Each member decides only about itself, and the leader's hash counts no
+//! more than any other voter's:
 //!
 //! | a member finds | result |
 //! |---|---|
@@ -13,8 +13,9 @@
 //! | another hash, and no majority for any | it raises its alarm, and continues |
 //! | too few hashes at the deadline | the check is incomplete, and an alarm stays |
 //!
-//! A snapshot copies the state of the leader, and its receiver would then confirm a wrong hash. So
-//! the leader checks its state before it sends a snapshot, and sends none while it is disputed.
+//! A snapshot copies the leader's state. If that state were wrong, the receiver would then confirm
+//! the wrong hash. So the leader checks its state before it sends a snapshot, and sends none while
+//! its own hash is disputed.
 
 mod comparison;
 
@@ -36,7 +37,7 @@ use crate::cluster::replication::ServingState;
 use crate::cluster::replication::context::Context;
 use crate::state_machine::{Command, StateMachine};
 
-/// The number of its own hashes that a member keeps for members that lag.
+/// How many of its recent hashes a member keeps, to answer members that apply a check late.
 const KEPT_HASHES: usize = 16;
 
 /// The state checks of this member. See the module documentation.
@@ -49,17 +50,19 @@ pub struct StateChecks {
     /// The hashes of this member at the last checks, the oldest first.
     own: VecDeque<HashReport>,
     running: Option<RunningCheck>,
-    /// The last check in which a majority had the hash of this member.
+    /// The log index of the last check in which a majority had the same hash as this member.
     confirmed: Index,
-    /// Since when the snapshot for each member has waited for a check.
+    /// The time since which this leader has delayed the snapshot for each member that needs one.
+    /// The leader delays a snapshot to check its own state first.
     waiting: VecMap<NodeId, Instant>,
     /// The voters that differed in the last check. The same list is not logged again.
     logged_differing: Vec<NodeId>,
     /// The voters that were missing in the last check. The same list is not logged again.
     logged_missing: Vec<NodeId>,
-    /// Whether a voter had another hash, and no majority has confirmed this member since.
+    /// Whether some voter reported a different hash, and no majority has confirmed this member's
+    /// hash since then.
     pub has_alarm: bool,
-    /// The last check in which all voters had the hash of this member.
+    /// The log index of the last check in which all voters had the same hash as this member.
     pub passed: Index,
 }
 
@@ -67,8 +70,9 @@ pub struct StateChecks {
 #[derive(Debug)]
 struct RunningCheck {
     comparison: HashComparison,
-    /// When this member first asked for the hashes. It asks at the next tick, and so only for the
-    /// last of many checks in a row.
+    /// When this member first asked the voters for their hashes, or `None` if it has not asked yet.
+    /// The member waits until the next tick before it asks. If many checks are applied in a row,
+    /// only the last check therefore causes requests.
     asked_at: Option<Instant>,
     retry_at: Instant,
 }
@@ -89,7 +93,7 @@ impl StateChecks {
         }
     }
 
-    /// Ends the check of a state that a snapshot has replaced.
+    /// Cancels the running check, because a snapshot has replaced the state.
     pub fn on_state_replaced(&mut self) {
         self.running = None;
     }
@@ -141,7 +145,7 @@ impl StateChecks {
         }
     }
 
-    /// Draws the conclusions from the hashes so far. Returns whether this member has diverged.
+    /// Evaluates the hashes received so far. Returns whether this member has diverged.
     fn evaluate(&mut self, cx: &mut Context) -> bool {
         let Some(RunningCheck { comparison, .. }) = &self.running else { return false };
         if comparison.is_outvoted() {
@@ -180,7 +184,8 @@ impl StateChecks {
         if differing.is_empty() && missing.is_empty() {
             self.passed = index;
         }
-        // A member that was replaced meanwhile needs no attention.
+        // Do not report missing hashes from voters that have left the cluster since the check
+        // began.
         missing.retain(|id| cx.peers.is_member(*id));
         cx.counters.incomplete_checks += u64::from(!missing.is_empty());
 
@@ -241,7 +246,8 @@ impl<'a> StateCheckHandler<'a> {
         }
         let Self { cx, checks, .. } = self;
         checks.waiting.retain(|_, since| cx.now.since(*since) < cx.settings.election * 2);
-        // A check must not use up the reserve of a full disk.
+        // Propose no check while a full disk restricts writes, because the entry would use up the
+        // log's reserve.
         let is_due = cx.is_leader()
             && cx.now >= checks.next_at
             && is_enabled(cx)
@@ -280,10 +286,13 @@ impl<'a> StateCheckHandler<'a> {
         }
     }
 
-    /// Returns whether this leader may send its snapshot at `index`. If not, consensus asks again.
+    /// Returns whether this leader may send its snapshot at `index` now.
     ///
-    /// The snapshot waits for a check for at most an election timeout, and only if the other voters
-    /// can complete one: the quorum may depend on the receiver.
+    /// If not, consensus requests the transfer again later.
+    ///
+    /// The leader first waits for a state check, for at most an election timeout. It skips the wait
+    /// if the voters other than `to` cannot complete a check, because the cluster may then need
+    /// `to` for its quorum.
     pub fn may_send_snapshot(&mut self, to: NodeId, index: Index) -> bool {
         let Self { cx, checks, .. } = self;
         if !self.admission.is_admitted() || checks.is_disputed() {

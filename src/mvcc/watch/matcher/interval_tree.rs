@@ -147,7 +147,7 @@ struct IntervalNode<T> {
     left: Subtree<T>,
     /// All nodes in this subtree are after this node.
     right: Subtree<T>,
-    /// The largest end in the subtree of this node.
+    /// The largest `end` of this node and all of its descendants.
     max_end: IntervalEnd<Bytes>,
     /// The height of the taller child plus one.
     height: u8,
@@ -179,7 +179,7 @@ impl<T> IntervalNode<T> {
         Box::new(Self { start, end, value, left: None, right: None, max_end, height: 1 })
     }
 
-    /// Inserts a node for this range into the subtree, if there is none. Returns whether it did.
+    /// Inserts a node for `range` unless the subtree has one. Returns whether a node was inserted.
     fn insert(self: &mut Box<Self>, range: &KeyRange, make: impl FnOnce() -> T) -> bool {
         let Some(side) = self.side_of(&sort_key(range)) else { return false };
         let is_new = match self.child_mut(side) {

@@ -1,4 +1,5 @@
-//! Follows the users and roles of this member, and issues and verifies tokens.
+//! Keeps this member's copy of the users and roles (the policy) current, and issues and verifies
+//! tokens.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,13 +20,14 @@ use crate::grpc::error::EtcdError;
 use crate::grpc::{ClientConnection, visible_leader};
 use crate::proto::etcdserverpb::AuthenticateRequest;
 
-/// Limits concurrent catch-up reads, so that unauthenticated callers cannot overload the node.
+/// The maximum number of concurrent `catch_up` calls. Each makes a linearizable read, so without a
+/// limit, unauthenticated callers could overload the node.
 const MAX_CATCH_UPS: usize = 64;
 
-/// The time between attempts to read the attributes of an overloaded node.
+/// How long to wait before reading the attributes again after a failure, such as an overload.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The maximum number of attempts of a call while the users and roles keep changing.
+/// How often a call is attempted at most, if the users and roles change during every attempt.
 pub(super) const MAX_ATTEMPTS: usize = 64;
 
 /// The settings of authentication. The settings for tokens must be the same on all members.
@@ -48,7 +50,8 @@ pub(super) struct LoadedPolicy {
 
 pub(in crate::grpc) struct Authenticator {
     node: Arc<Node>,
-    /// Holds `None` until the first read of the attributes. The channel closes when the node ends.
+    /// The latest policy, or `None` until the attributes have been read once. The channel closes
+    /// when the node ends.
     pub(super) loaded: watch::Receiver<Option<LoadedPolicy>>,
     jwt: Option<Arc<JwtKeys>>,
     simple_tokens: SimpleTokens,
@@ -59,7 +62,8 @@ pub(in crate::grpc) struct Authenticator {
 }
 
 impl Authenticator {
-    /// Starts the task that follows the attributes. It ends with the node or the authenticator.
+    /// Creates an authenticator, and starts a task that reloads the policy whenever the attributes
+    /// change. The task ends when the node ends or the authenticator is dropped.
     pub(in crate::grpc) fn start(node: Arc<Node>, settings: &AuthSettings) -> Self {
         let (sender, loaded) = watch::channel(None);
         let followed = Arc::clone(&node);
@@ -90,7 +94,8 @@ impl Authenticator {
         if let Some(policy) = current(&self.loaded.borrow()) {
             return Ok(policy);
         }
-        // The wait is boxed, so that it does not enlarge the future of every call and idle stream.
+        // Box the waiting future. Otherwise it would enlarge the future of every call and idle
+        // stream.
         Box::pin(async {
             let mut receiver = self.loaded.clone();
             let loaded = receiver.wait_for(|loaded| current(loaded).is_some()).await;
@@ -105,7 +110,7 @@ impl Authenticator {
         Ok(if is_starting { policy.enabled_if_possible() } else { policy })
     }
 
-    /// Waits until this member has all changes of users and roles that have completed.
+    /// Waits until this member has applied every completed change to the users and roles.
     pub(super) async fn catch_up(&self) -> Result<(), EtcdError> {
         let _permit = self.catch_ups.acquire().await.expect("the semaphore is never closed");
         self.node.store().attributes().get(AUTH_ATTRIBUTE).await?;
@@ -130,16 +135,17 @@ impl Authenticator {
         is_starting: bool,
     ) -> Result<String, EtcdError> {
         let permit = self.hasher.admit_login(connection)?;
-        // A waiting login must hold little memory, so keep only what can match a user. No user has
-        // a longer name, and bcrypt ignores the rest of a longer password.
+        // Many logins may be waiting, so copy only the bytes that matter and drop the request. A
+        // name above `MAX_NAME_BYTES` matches no user, and bcrypt ignores everything after
+        // `MAX_PASSWORD_BYTES`.
         let name =
             if request.name.len() > MAX_NAME_BYTES { String::new() } else { request.name.clone() };
         let password: Vec<u8> = request.password.bytes().take(MAX_PASSWORD_BYTES).collect();
         drop(request);
         self.catch_up_if_possible().await?;
 
-        // The password can change while bcrypt runs. So the token is issued in the next iteration,
-        // and only if the user still has the hash that was verified.
+        // The password can change while bcrypt runs. So one iteration verifies the password, and
+        // the next iteration issues the token if the user's hash is still the same.
         let mut verified: Option<Bytes> = None;
         for _ in 0..MAX_ATTEMPTS {
             let policy = self.policy_for(is_starting).await?;
@@ -154,8 +160,8 @@ impl Authenticator {
                 let claims = keys.claims(&policy, wall_clock_ms(), &name);
                 return permit.run(move || keys.sign(&claims)).await?;
             }
-            // Release the policy before the wait. Otherwise waiting logins would keep many versions
-            // of it in memory.
+            // Release the policy before waiting for bcrypt. Otherwise waiting logins would keep
+            // many old policies in memory.
             drop(policy);
             if !permit.verify(&password, &hash).await? {
                 return Err(EtcdError::AuthFailed);
@@ -165,7 +171,7 @@ impl Authenticator {
         Err(EtcdError::OldAuthRevision)
     }
 
-    /// Returns the rights of the user of a token. See [`JwtKeys::verify`] for `accepts_old`.
+    /// Verifies `token`, and returns its user's rights. See [`JwtKeys::verify`] for `accepts_old`.
     pub(super) fn verify(
         &self,
         policy: &AuthPolicy,

@@ -1,8 +1,9 @@
-//! Runs calls with the rights of their user.
+//! Runs each call with its user's rights.
 //!
-//! A write carries the auth revision under which it was checked, and has no effect if the policy
-//! has changed before its log entry. A read is checked again after it has its result. A call that
-//! was refused is checked again after this member has caught up.
+//! The policy (the users and roles) can change while a call runs. A write therefore carries the
+//! auth revision under which it was checked, and has no effect if the policy changes before the
+//! write is applied. For a read, the rights are checked again once the result is ready. A refused
+//! call is checked again after this member has caught up with the cluster.
 
 use std::sync::Arc;
 
@@ -42,8 +43,8 @@ pub(in crate::grpc) struct RpcCaller {
     token: Option<HeaderValue>,
     certificate: Option<CertificateUser>,
     connection: Option<ClientConnection>,
-    /// The user of the token, after its first verification. The token is not verified again, so a
-    /// call continues after its token has expired.
+    /// The rights of the token's user, saved when the token was first verified. The token is not
+    /// verified again, so a call continues after its token has expired.
     login: Option<Arc<UserRights>>,
     accepts_old_token: bool,
     is_starting: bool,
@@ -66,12 +67,13 @@ impl Services {
 }
 
 impl RpcCaller {
-    /// Accepts a JWT with an old auth revision, so that one login suffices for several changes.
+    /// Makes the caller accept a JWT with an outdated auth revision. Each change to users or roles
+    /// raises that revision, so an administrator would otherwise have to log in after every change.
     pub(super) fn accepting_old_token(self) -> Self {
         Self { accepts_old_token: true, ..self }
     }
 
-    /// Runs a call that only reads. The rights are checked again after it has its result.
+    /// Runs a read-only call, and checks the caller's rights again once the result is ready.
     pub(in crate::grpc) async fn read<T, F: Future<Output = Result<T, EtcdError>>>(
         &mut self,
         call: impl Fn(Arc<UserRights>) -> F,
@@ -79,7 +81,8 @@ impl RpcCaller {
         self.run(false, call).await
     }
 
-    /// Runs a call that makes one write. The call must use the store of the rights that it gets.
+    /// Runs a call that makes one write. `call` must write through the `store` field of its
+    /// argument.
     pub(in crate::grpc) async fn write<T, F: Future<Output = Result<T, EtcdError>>>(
         &mut self,
         call: impl Fn(Arc<UserRights>) -> F,
@@ -95,18 +98,19 @@ impl RpcCaller {
         self.read(|rights| std::future::ready(check(&rights))).await
     }
 
-    /// Catches up, and fails unless the caller is root.
+    /// Catches up with the latest users and roles, and fails unless the caller is root.
     ///
-    /// Use this for changes that do not go through the store, and so carry no auth revision.
+    /// Use this for changes that bypass the store. Unlike a write, such a change is not checked
+    /// again when it is applied.
     pub(in crate::grpc) async fn require_current_root(&mut self) -> Result<(), EtcdError> {
         self.auth.catch_up().await?;
         self.require(UserRights::check_root).await
     }
 
-    /// Waits for `work`, unless the rights of the caller stop passing `check` first.
+    /// Waits for `work`, but fails as soon as the caller's rights no longer pass `check`.
     ///
-    /// `work` can finish just after the rights were lost, so check them again before using its
-    /// result.
+    /// `work` can finish just after the caller has lost its rights, so check the rights again
+    /// before using the result.
     pub(in crate::grpc) async fn unless_refused<T>(
         &mut self,
         check: impl Fn(&UserRights) -> Result<(), EtcdError>,
@@ -124,7 +128,8 @@ impl RpcCaller {
         }
     }
 
-    /// Returns `messages`, which end with an error when the rights stop passing `check`.
+    /// Wraps `messages` so that the stream ends with an error once the caller's rights fail
+    /// `check`.
     pub(in crate::grpc) fn restrict<T: Send + 'static>(
         self,
         check: impl Fn(&UserRights) -> Result<(), EtcdError> + Send + Sync + 'static,
@@ -176,7 +181,8 @@ impl RpcCaller {
         Ok(rights)
     }
 
-    /// Returns the rights for one attempt. A write without a user counts for its connection.
+    /// Returns the rights to use for one attempt at a call. If the call is a write without a user,
+    /// it counts against its connection's share of the node's capacity.
     fn with_share(&self, rights: &Arc<UserRights>, is_write: bool) -> Arc<UserRights> {
         match &self.connection {
             Some(connection) if is_write => Arc::clone(rights).for_connection(connection),
@@ -210,9 +216,9 @@ impl RpcCaller {
                 return Err(error);
             }
 
-            // This member may not know the user or the permission yet, so catch up and try again.
-            // If that fails, return the refusal: any other error would end a whole stream because
-            // of one refused watcher.
+            // This member may not have applied the new user or permission yet, so catch up and try
+            // again. If catching up fails, return the original refusal. On a watch stream, a
+            // refusal ends only one watcher, but any other error would end the whole stream.
             has_caught_up = true;
             if self.auth.catch_up_if_possible().await.is_err() {
                 return Err(error);

@@ -20,13 +20,15 @@ pub(super) const MAX_NAME_BYTES: usize = 1_000;
 /// The maximum size of one user or role, which is the maximum size of an attribute.
 const MAX_RECORD_BYTES: usize = 64 << 10;
 
-/// The limit of all users and roles. It leaves room for the URLs and alarms of the members.
+/// The maximum total size of all users and roles. It leaves room for the other attributes: the
+/// members' URLs and alarms.
 const MAX_TOTAL_BYTES: usize = 3 << 20;
 
-/// What the library counts for an attribute in addition to its key and its value.
+/// The bytes that the library adds to each attribute's key and value when it computes the size.
 const ATTRIBUTE_OVERHEAD_BYTES: usize = 64;
 
-/// The attributes to write, or to delete if they have no value. Empty if nothing changes.
+/// The attribute writes that make up one policy change. A value of `None` deletes the attribute.
+/// The list is empty if nothing changes.
 pub(super) type PolicyChange = Result<Vec<(Bytes, Option<Bytes>)>, EtcdError>;
 
 impl AuthPolicy {
@@ -129,7 +131,7 @@ impl AuthPolicy {
         Ok(changes)
     }
 
-    /// Adds a permission, which replaces all those with the same range.
+    /// Adds a permission to the role `name`, replacing any of its permissions for the same range.
     pub(super) fn grant_permission(&self, name: &str, new: Option<&Permission>) -> PolicyChange {
         let new = new.ok_or(EtcdError::PermissionNotGiven)?;
         PermissionType::try_from(new.perm_type)

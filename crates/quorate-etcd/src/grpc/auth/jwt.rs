@@ -28,7 +28,7 @@ const METHODS: &str = "HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, P
 /// The keys with which a member signs and verifies JSON web tokens.
 pub struct JwtKeys {
     algorithm: Algorithm,
-    /// `None` if another program issues the tokens.
+    /// The signing key, or `None` if another program issues the tokens.
     private: Option<EncodingKey>,
     public: DecodingKey,
     validation: Validation,
@@ -97,10 +97,11 @@ impl JwtKeys {
             .map_err(|error| EtcdError::Other(Code::Internal, format!("cannot sign: {error}")))
     }
 
-    /// Returns the rights of the user of a token.
+    /// Verifies `token`, and returns its user's rights.
     ///
-    /// A token with an old auth revision is rejected. With `accepts_old`, it stays valid as long as
-    /// its `login` claim matches, so changes of other users and of roles do not affect it.
+    /// A token with an outdated auth revision is normally rejected. If `accepts_old` is set, the
+    /// token stays valid as long as its `login` claim matches, so changes to roles or to other
+    /// users do not affect it.
     pub(super) fn verify(
         &self,
         policy: &AuthPolicy,

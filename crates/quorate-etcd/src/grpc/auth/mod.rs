@@ -224,7 +224,8 @@ impl Auth for Services {
 }
 
 impl Services {
-    /// Returns the latest policy, if the caller is root or asks for its own record (`is_own`).
+    /// Returns the latest policy. Fails unless the caller is root, or `is_own` confirms that the
+    /// caller asks about its own user or role.
     async fn read_policy<T>(
         &self,
         request: &Request<T>,
@@ -240,7 +241,7 @@ impl Services {
         Ok(policy)
     }
 
-    /// Catches up, and returns the caller if it is root.
+    /// Catches up with the latest users and roles, and returns the caller. Fails unless it is root.
     async fn administrator<T>(&self, request: &Request<T>) -> Result<RpcCaller, EtcdError> {
         let mut caller = self.caller(request).accepting_old_token();
         self.auth.catch_up().await?;
@@ -248,7 +249,8 @@ impl Services {
         Ok(caller)
     }
 
-    /// Writes the result of `change`. Repeats it if another member has changed the policy first.
+    /// Calls `change` with the current policy, and writes the result. Starts over if another member
+    /// has changed the policy in the meantime.
     async fn change_policy(
         &self,
         mut caller: RpcCaller,

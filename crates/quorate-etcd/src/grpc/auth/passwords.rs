@@ -13,7 +13,7 @@ use tonic::Code;
 use crate::grpc::ClientConnection;
 use crate::grpc::error::EtcdError;
 
-/// bcrypt ignores the rest of a longer password.
+/// The number of password bytes that bcrypt uses. It ignores any further bytes.
 pub(super) const MAX_PASSWORD_BYTES: usize = 72;
 
 /// The maximum number of logins in progress at a member. Further logins fail.
@@ -24,9 +24,11 @@ const MAX_PENDING_LOGINS: usize = 1_024;
 pub struct PasswordHasher {
     cost: u32,
     permits: Semaphore,
-    /// Half of the processors, so that other calls still run during a flood of logins.
+    /// Limits the threads that verify logins to half of the processors, so that other calls still
+    /// run during a flood of logins.
     login_threads: Arc<Semaphore>,
-    /// A separate thread, so that root can set a password during a flood of logins.
+    /// Allows one extra thread for hashing new passwords, so that root can set a password during a
+    /// flood of logins.
     new_password_thread: Arc<Semaphore>,
 }
 
@@ -63,7 +65,8 @@ impl PasswordHasher {
         Ok(HashingPermit { hasher: self, _permits: permits })
     }
 
-    /// Returns the hash of `password`, or if that is empty, the hash that `hashed` has in Base64.
+    /// Returns the hash of `password`. If `password` is empty, decodes `hashed` from Base64
+    /// instead.
     ///
     /// # Errors
     ///
@@ -92,7 +95,7 @@ impl PasswordHasher {
 }
 
 impl HashingPermit<'_> {
-    /// Returns whether a password matches. Without a valid hash, this takes as long as with one.
+    /// Returns whether a password matches. The check takes just as long if `hash` is invalid.
     ///
     /// # Errors
     ///
@@ -104,7 +107,8 @@ impl HashingPermit<'_> {
         self.run(move || match hash {
             Some(hash) => bcrypt::verify(password, &hash).unwrap_or(false),
             None => {
-                // Only the time matters: it must not reveal whether the user exists.
+                // Compute a dummy hash, so that the response time does not reveal whether the user
+                // exists.
                 let _ = std::hint::black_box(bcrypt::hash_with_salt(password, cost, [0; 16]));
                 false
             }
@@ -125,7 +129,7 @@ impl HashingPermit<'_> {
     }
 }
 
-/// Runs `work` on a blocking thread, when `threads` has a permit.
+/// Waits for a permit from `threads`, and then runs `work` on a blocking thread.
 ///
 /// The permit is held until the work ends, even if the client cancels.
 async fn run_on<T: Send + 'static>(
@@ -140,7 +144,7 @@ async fn run_on<T: Send + 'static>(
     task.await.map_err(|error| EtcdError::Other(Code::Internal, error.to_string()))
 }
 
-/// Returns the text of a valid hash.
+/// Returns `hash` as a string, or `None` if it is not a valid bcrypt hash.
 fn parse(hash: &[u8]) -> Option<&str> {
     let is_valid = |parts: HashParts| (4..=31).contains(&parts.get_cost());
     str::from_utf8(hash).ok().filter(|text| text.parse().is_ok_and(is_valid))

@@ -27,10 +27,11 @@ pub(super) const ROOT: &str = "root";
 /// The cache can outgrow the attributes, because each user has its own copy of a shared role.
 const MAX_CACHED_BYTES: usize = 32 << 20;
 
-/// The approximate memory of a permission in an [`Access`], or of a user, beyond its bytes.
+/// The approximate memory overhead of one cached user, or of one permission in an [`Access`].
 const ITEM_OVERHEAD_BYTES: usize = 256;
 
-/// The attributes of authentication. A record is decoded when it is needed.
+/// A snapshot of the attributes that define authentication. Users and roles stay encoded until they
+/// are needed.
 pub(in crate::grpc) struct AuthPolicy {
     pub(super) mode: AuthMode,
     pub(super) attributes: BTreeMap<Bytes, Bytes>,
@@ -66,7 +67,8 @@ impl AuthPolicy {
         }
     }
 
-    /// Returns the policy that `auth enable` would create, or this one if it would change nothing.
+    /// Returns this policy as it would be after `auth enable`. Returns `self` if authentication is
+    /// already on, or cannot be turned on.
     pub(super) fn enabled_if_possible(self: Arc<Self>) -> Arc<Self> {
         let enabled = self.enabled.get_or_init(|| {
             let changes = self.enable().ok().filter(|changes| !changes.is_empty())?;
@@ -140,7 +142,8 @@ impl AuthPolicy {
         Ok(rights)
     }
 
-    /// Returns a value that stays the same as long as the logins of a user stay valid.
+    /// Returns a value that identifies the user's current logins. It changes whenever those logins
+    /// become invalid, for example after a password change.
     pub(super) fn login_id(&self, name: &str) -> Vec<u8> {
         self.sign(name, b"login").as_ref().to_vec()
     }
@@ -164,12 +167,13 @@ impl AuthPolicy {
 
 /// What a caller may do under one policy.
 pub(in crate::grpc) struct UserRights {
-    /// Allows only the ranges of the user. Its writes fail if the policy has changed.
+    /// A store handle that allows only the user's key ranges. Writes through it fail if the policy
+    /// has changed.
     pub(in crate::grpc) store: Store,
     pub(super) name: String,
-    /// `None` if the user does not exist, or authentication is off.
+    /// The user's record. `None` if the user does not exist, or authentication is off.
     pub(super) user: Option<User>,
-    /// `None` allows everything.
+    /// The key ranges that the user may read or write. `None` allows everything.
     pub(super) access: Option<Access>,
     /// See [`AuthPolicy::login_id`]. Empty while authentication is off.
     pub(super) login_id: Vec<u8>,
@@ -183,17 +187,19 @@ impl UserRights {
         user: Option<User>,
         access: Option<Access>,
     ) -> Self {
-        // Every user needs maintenance access, because each put reads the alarms, which are
-        // attributes. The services themselves reserve all other maintenance for root.
+        // Grant maintenance access to every user. Each put reads the alarms, and reading these
+        // attributes requires that access. The services separately check that only root performs
+        // other maintenance.
         let enforced = access.clone().map_or_else(Access::all, Access::maintenance);
         let store = store.restricted(enforced.only_while(AUTH_ATTRIBUTE, mode.cloned()));
         let store = store.with_share(name.to_owned());
         Self { store, name: name.to_owned(), user, access, login_id: Vec::new() }
     }
 
-    /// Makes the writes of a caller without a user count against the share of its connection.
+    /// Returns rights whose writes count against `connection`'s share of the node's capacity.
     ///
-    /// The writes of a user already count against the share of that user.
+    /// This applies only to a caller without a user. Otherwise the rights are returned unchanged,
+    /// because each user already has its own share.
     pub(super) fn for_connection(self: Arc<Self>, connection: &ClientConnection) -> Arc<Self> {
         if !self.name.is_empty() || self.access.is_some() {
             return self;
@@ -233,7 +239,8 @@ impl UserRights {
     }
 }
 
-/// Adds a permission. A snapshot of etcd 3.4 can have an empty key, or a range without keys.
+/// Adds `permission` to `access`. Tolerates an empty key or an empty range, both of which can occur
+/// in a snapshot from etcd 3.4.
 fn add_permission(access: Access, permission: Permission) -> Access {
     let Permission { perm_type, key, range_end } = permission;
     let key = if key.is_empty() && !range_end.is_empty() { Bytes::from_static(&[0]) } else { key };

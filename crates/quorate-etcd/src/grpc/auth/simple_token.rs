@@ -1,7 +1,7 @@
 //! Simple tokens: the time of the login and the name of the user, with a signature.
 //!
-//! Each member can verify a token without a record of it, so a login writes nothing. As in etcd,
-//! a use extends a token only at the member that serves it.
+//! Any member can verify a token from its signature alone, so a login writes nothing. Using a token
+//! extends its lifetime, but as in etcd, only at the member that serves the call.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ impl SimpleTokens {
         BASE64_URL_SAFE_NO_PAD.encode(token)
     }
 
-    /// Returns the rights of the user of a token, and extends the token.
+    /// Verifies `token`, extends its lifetime, and returns its user's rights.
     pub(super) fn verify(
         &self,
         policy: &AuthPolicy,
@@ -72,7 +72,8 @@ impl SimpleTokens {
 #[derive(Debug, Default)]
 pub struct TokenUses {
     recent: HashMap<TokenSignature, u64>,
-    /// The former content of `recent`, which moves here after one TTL, or when it is full.
+    /// The previous content of `recent`. Once per TTL, or when `recent` is full, `recent` replaces
+    /// this table and starts empty again.
     older: HashMap<TokenSignature, u64>,
     moved_at_ms: u64,
 }

@@ -17,11 +17,12 @@ pub(super) const END_HEADERS: u8 = 0x04;
 pub(super) const PADDED: u8 = 0x08;
 pub(super) const PRIORITY: u8 = 0x20;
 
-/// `h2` closes a connection that has a larger frame, or a header block with more frames.
+/// The limits that `h2` enforces: it closes a connection if a frame is larger, or if a header block
+/// has more frames.
 const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 const MAX_BLOCK_FRAMES: usize = 8;
 
-/// Follows the frames in the bytes that a client sends.
+/// Tracks the HTTP/2 frame boundaries in the bytes that a client sends.
 #[derive(Default)]
 pub(super) struct FrameScanner {
     position: ScanPosition,
@@ -34,11 +35,13 @@ enum ScanPosition {
     Preface,
     /// The next frame begins after this number of bytes.
     Frames(usize),
-    /// The connection uses HTTP/1.1, or has an error that `h2` will find. All bytes pass as is.
+    /// Scanning has stopped, and all further bytes pass unchanged. The connection either uses
+    /// HTTP/1.1, or has a protocol error that `h2` will report.
     Stopped,
 }
 
-/// The first part of the input of a scan. It is empty if only the position has changed.
+/// The bytes that one call of `scan` has consumed from the start of its input. `length` is 0 if the
+/// scanner has only changed its state.
 pub(super) struct ScannedPart {
     pub(super) length: usize,
     /// The frames that replace the part, if it contains an invalid authority.
@@ -52,7 +55,7 @@ impl ScannedPart {
 }
 
 impl FrameScanner {
-    /// Scans the next part of `input`. Returns `None` if that takes more input.
+    /// Scans the start of `input`. Returns `None` if more input is needed first.
     pub(super) fn scan(&mut self, input: &[u8]) -> Option<ScannedPart> {
         if input.is_empty() {
             return None;
@@ -124,7 +127,8 @@ enum BlockError {
     Invalid,
 }
 
-/// Returns the length of the frames of the header block at the start of `input`, and the block.
+/// Reads the header block at the start of `input`. Returns the total length of its frames, and the
+/// block itself.
 fn read_block(first: FrameHeader, input: &[u8]) -> Result<(usize, Cow<'_, [u8]>), BlockError> {
     let mut fragments = [[].as_slice(); MAX_BLOCK_FRAMES];
     let mut rest = input;
@@ -147,7 +151,7 @@ fn read_block(first: FrameHeader, input: &[u8]) -> Result<(usize, Cow<'_, [u8]>)
     Err(BlockError::Invalid)
 }
 
-/// Returns the frames of a header block. They have no padding and no priority, which `h2` ignores.
+/// Encodes a header block as frames. Omits padding and priority, because `h2` ignores both.
 fn write_block(first: FrameHeader, block: &[u8]) -> Vec<u8> {
     let mut frames = Vec::new();
     let mut fragments = block.chunks(MAX_PAYLOAD_BYTES).peekable();

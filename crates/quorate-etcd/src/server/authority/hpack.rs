@@ -1,44 +1,50 @@
 //! Finds and replaces the authority in a header block (RFC 7541), and decodes no other field.
 //!
-//! A client sends a value once, and then refers to its entry in the dynamic table. The table of
-//! `h2` has the replacement there, so these references need no change. An index counts from the
-//! newest entry, so it also stays valid although the replacement is shorter: `h2` only evicts old
-//! entries later than the client. The replacement is longer only for an empty value, which encoders
-//! do not add to the dynamic table, because the static table has it.
+//! A client sends a header value once, and later refers to it by its index in the dynamic table.
+//! These references need no change, because `h2` has stored the replacement in its own copy of that
+//! table.
+//!
+//! A shorter replacement does not invalidate any index. Indexes count from the newest entry, and
+//! `h2` merely evicts old entries later than the client does. The replacement is longer only if the
+//! original value is empty. Encoders never add an empty authority to the dynamic table, because the
+//! static table already has one.
 
 use axum::http::uri::Authority;
 use httlib_huffman::DecoderSpeed;
 
-/// The name `:authority`: as text, in the Huffman code, and as an index of the static table.
+/// The header name `:authority` in three forms: plain text, Huffman-coded, and as an index into the
+/// static table.
 const NAME: &[u8] = b":authority";
 const HUFFMAN_NAME: &[u8] = &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f];
 const NAME_INDEX: u8 = 1;
 
 const FIRST_DYNAMIC_INDEX: usize = 62;
 
-/// The first bits of a field that is in a table, and of one that is added to the dynamic table.
+/// Bits in a field's first byte. `INDEXED` marks a reference to a table entry. `ADDED` marks a
+/// literal field that is added to the dynamic table.
 const INDEXED: u8 = 0x80;
 const ADDED: u8 = 0x40;
-/// The first bits of a change of the size of the dynamic table.
+/// The bit pattern that starts an instruction to resize the dynamic table.
 const SIZE_UPDATE: u8 = 0x20;
 
 const REPLACEMENT: u8 = b'!';
 
-/// Has a set bit for each authority in the dynamic table. Bit 0 is the newest entry.
+/// A bit set that marks the `:authority` entries in the dynamic table. Bit 0 is the newest entry.
 ///
 /// 128 bits suffice: the table has at most 4096 bytes, and each entry takes more than 32.
 #[derive(Default)]
 pub(super) struct AuthorityEntries(u128);
 
 impl AuthorityEntries {
-    /// Returns a block in which the invalid authorities are replaced, if `block` has any.
+    /// Returns a copy of `block` with each invalid authority replaced, or `None` if `block` needs
+    /// no repair.
     pub(super) fn repair(&mut self, block: &[u8]) -> Option<Vec<u8>> {
         let mut repaired = Vec::new();
         let mut copied = 0;
         let mut rest = block;
         while let Some(&first) = rest.first() {
             let start = block.len() - rest.len();
-            // If the block is malformed, `h2` closes the connection.
+            // Give up on a malformed block. `h2` will close the connection anyway.
             let is_invalid_authority = self.read_field(&mut rest)?;
             if is_invalid_authority {
                 let added = if first & INDEXED == 0 { first & ADDED } else { 0 };
@@ -54,7 +60,8 @@ impl AuthorityEntries {
     fn read_field(&mut self, input: &mut &[u8]) -> Option<bool> {
         let first = *input.first()?;
         if first & INDEXED != 0 {
-            // The authority in the static table is empty.
+            // The field refers to a table entry. The static table's `:authority` entry has an empty
+            // value, so a reference to that entry is invalid.
             return Some(read_integer(input, 7)? == usize::from(NAME_INDEX));
         }
         let is_added = first & ADDED != 0;
@@ -102,7 +109,7 @@ fn read_integer(input: &mut &[u8], bits: u8) -> Option<usize> {
     None
 }
 
-/// Reads a string. Returns whether it has the Huffman code, and its bytes.
+/// Reads a string. Returns whether it is Huffman-coded, and its raw bytes.
 fn read_string<'a>(input: &mut &'a [u8]) -> Option<(bool, &'a [u8])> {
     let is_huffman = input.first()? & 0x80 != 0;
     let length = read_integer(input, 7)?;

@@ -28,13 +28,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use self::frames::{FrameScanner, ScannedPart};
 
-/// The connection of a client, in whose requests each authority is valid.
+/// Wraps a client's connection, and replaces each invalid `:authority` in the incoming requests.
 ///
-/// Bytes are copied only if a read ends in the headers of a request, or if they need a repair.
+/// Bytes are copied only if a read ends in the middle of a request's headers, or if the headers
+/// need a repair.
 pub(super) struct AuthorityRepair<S> {
     stream: S,
     scanner: FrameScanner,
-    /// The start of a frame header or of a header block. The scanner limits it to 129 KiB.
+    /// The bytes of a frame header or header block that has not fully arrived. The scanner limits
+    /// this buffer to 129 KiB.
     incomplete: Vec<u8>,
     /// Scanned bytes that the reader has not received yet. They precede `incomplete`.
     scanned: Bytes,
@@ -46,10 +48,10 @@ impl<S> AuthorityRepair<S> {
         Self { stream, scanner, incomplete: Vec::new(), scanned: Bytes::new() }
     }
 
-    /// Scans new bytes, and returns how many bytes at their start the reader can use unchanged.
+    /// Scans `new`, and returns how many of its leading bytes the reader can use unchanged.
     ///
-    /// The other bytes move to `incomplete`, or replace `scanned`, which the reader must have
-    /// taken.
+    /// The remaining bytes go to `scanned` or `incomplete`. This overwrites `scanned`, so `scanned`
+    /// must be empty before the call.
     fn receive(&mut self, new: &[u8]) -> usize {
         let is_continued = !self.incomplete.is_empty();
         if is_continued {

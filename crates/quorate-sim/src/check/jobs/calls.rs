@@ -1,4 +1,5 @@
-//! What producers and consumers have requested and observed, compared with the model.
+//! Records what producers and consumers request and observe, and compares it with the reference
+//! model.
 //!
 //! Each job has a unique value. All times are on the simulation's clock, which is read when a call
 //! begins.
@@ -15,18 +16,19 @@ use crate::checker::CheckOutcome;
 use crate::coverage::RarePath;
 use quorate::{LeaseId, Revision};
 
-/// The keys, in the scope of a queue, to which a consumer writes its token. The consumer writes the
-/// result together with the ack, and the progress through the fenced handle.
+/// The keys to which a consumer writes its fencing token, relative to the queue's scope. The
+/// consumer writes `RESULT_KEY` together with its ack, and `PROGRESS_KEY` through its fenced
+/// handle.
 pub const RESULT_KEY: &str = "result";
 pub const PROGRESS_KEY: &str = "progress";
 
-/// The beginning of the values that no consumer can decode.
+/// The prefix that marks a job's value as one that consumers cannot decode.
 pub const UNDECODABLE: &str = "garbage";
 
 /// The calls of all producers and consumers.
 #[derive(Debug, Default)]
 pub struct JobCalls {
-    /// The enqueues by their values.
+    /// The enqueue calls, indexed by the job's unique value.
     enqueues: BTreeMap<Bytes, EnqueueCall>,
     /// The claims that consumers have received, by their tokens.
     deliveries: BTreeMap<Revision, ConsumerCalls>,
@@ -61,8 +63,8 @@ pub struct DeliveredJob {
 /// What a consumer has done with a claim.
 #[derive(Debug, Default)]
 struct ConsumerCalls {
-    /// The endings that the consumer has requested, each with the earliest time of the next
-    /// delivery.
+    /// The ways in which the consumer has asked to end the claim. Each comes with the earliest time
+    /// at which the job may then be delivered again.
     requested: Vec<(ClaimEnding, Duration)>,
     /// Whether the consumer has left the ack to its worker, which writes no result.
     has_no_result: bool,
@@ -111,12 +113,14 @@ impl JobCalls {
         Ok((claim.lease, history.claims[0].token))
     }
 
-    /// Records that a consumer may end its claim in this way.
+    /// Records that a consumer is about to request `ending` for the claim with `token`. The job
+    /// must then not be delivered again before `not_before`.
     pub fn begin_end(&mut self, token: Revision, ending: ClaimEnding, not_before: Duration) {
         self.deliveries.entry(token).or_default().requested.push((ending, not_before));
     }
 
-    /// Records that the work has returned without an ack of its own.
+    /// Records that the consumer's handler has returned without acking the job, so the worker acks
+    /// it.
     pub fn leave_ack_to_worker(&mut self, token: Revision) {
         self.begin_end(token, ClaimEnding::Acked, Duration::ZERO);
         self.deliveries.entry(token).or_default().has_no_result = true;
@@ -165,8 +169,8 @@ impl JobCalls {
         Ok(paths)
     }
 
-    /// Checks that no member has reported the value of a job as lost. This holds if all disks were
-    /// intact.
+    /// Checks that no member has reported a job's value as lost. The check is valid only if all
+    /// disks were intact.
     pub fn check_no_value_lost(jobs: &ReferenceJobs) -> CheckOutcome {
         let is_lost = |claim: &ClaimHistory| claim.ending() == Some(ClaimEnding::ValueLost);
         match jobs.histories().find(|(_, job)| job.claims.iter().any(is_lost)) {
@@ -205,7 +209,8 @@ impl JobCalls {
         Ok(())
     }
 
-    /// Returns the earliest next delivery, if the claim has ended as its consumer has requested.
+    /// Returns the earliest time at which the job may be delivered again after `claim`. Returns
+    /// `None` unless the claim ended in a way that its consumer requested.
     fn requested(&self, claim: &ClaimHistory) -> Option<Duration> {
         let mut requested = self.deliveries.get(&claim.token)?.requested.iter();
         requested.find(|(ending, _)| Some(*ending) == claim.ending()).map(|(_, due)| *due)
@@ -239,7 +244,8 @@ fn is_undecodable(job: &JobHistory) -> bool {
     job.value.starts_with(UNDECODABLE.as_bytes())
 }
 
-/// Returns the revisions at which a key in the scope of a job's queue was set to `token`.
+/// Returns the revisions at which `token` was written to `key` as its value. `key` is relative to
+/// the scope (the key prefix) that contains `job`'s queue.
 fn writes(model: &Model, job: &JobHistory, key: &str, token: Revision) -> Vec<Revision> {
     let prefix = reserved_prefix(&job.name.queue).expect("the directory of a queue is reserved");
     let scope = prefix.split(|byte| *byte == 0xff).next().unwrap_or_default();

@@ -46,7 +46,7 @@ impl JobName {
     }
 }
 
-/// Returns the scope and the marker of a reserved key.
+/// Returns the start of `key` up to and including `MARKER`, or `None` if `key` is not reserved.
 pub fn reserved_prefix(key: &[u8]) -> Option<&[u8]> {
     (0..key.len()).find(|at| key[*at..].starts_with(MARKER)).map(|at| &key[..at + MARKER.len()])
 }
@@ -60,7 +60,8 @@ pub fn is_queue_key(key: &[u8]) -> bool {
 pub struct StoredJobs(BTreeMap<Vec<u8>, KeyValue>);
 
 impl StoredJobs {
-    /// Records a change. Returns the job, if the key belongs to one.
+    /// Stores the change in `record` and returns the job that its key belongs to. Ignores the
+    /// record if the key belongs to no job.
     pub fn apply(&mut self, record: &Record) -> Option<JobName> {
         let name = JobName::of_key(record.key())?;
         if record.is_tombstone() {

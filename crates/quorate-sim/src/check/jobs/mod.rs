@@ -10,8 +10,8 @@
 //! 6. Only failures cost attempts: a dropped call and a stop of the worker do not.
 //! 7. Without faults, a waiting consumer soon receives a ready job.
 //!
-//! `check/replay/jobs.rs` checks the first two for each entry. `calls.rs` compares what producers
-//! and consumers observe with the histories that the model keeps.
+//! `check/replay/jobs.rs` checks invariants 1 and 2 for each log entry. `calls.rs` compares what
+//! producers and consumers observe with the model's history of each job.
 
 mod calls;
 mod keys;

@@ -23,10 +23,11 @@ pub type EnqueuePosition = (Revision, u16);
 #[derive(Debug, Default)]
 pub struct ReferenceJobs {
     jobs: BTreeMap<JobName, ReferenceJob>,
-    /// The sum of all ticks, in milliseconds.
+    /// The clock of the jobs: the total time that tick entries have added, in milliseconds.
     clock: u64,
     last_tick_term: Term,
-    /// The clock when the current command began. Ticks continue during a large command.
+    /// The value of `clock` when the current command began. `clock` can advance during a large
+    /// command that spans several entries.
     now: u64,
     /// The jobs that have changed since the last comparison.
     changed: BTreeMap<JobName, OpenChoices>,
@@ -43,7 +44,7 @@ pub struct ReferenceJob {
     pub attempts: u16,
     pub id_window: u64,
     pub since: u64,
-    /// The last millisecond of the job in its state.
+    /// The last millisecond that the job spends in its current state, if that state has a deadline.
     pub until: Option<u64>,
     pub claim: Option<ReferenceClaim>,
 }
@@ -65,10 +66,10 @@ pub struct ExpectedClaim {
     pub has_more: bool,
 }
 
-/// How a stored job may differ from the model after a failure.
+/// The ways in which a failed job in the state machine may differ from the job in the model.
 #[derive(Clone, Copy, Debug, Default)]
 struct OpenChoices {
-    /// The deadline may be this many milliseconds earlier.
+    /// The stored deadline may be up to this many milliseconds earlier than the model's deadline.
     jitter: u64,
     /// The model knows only a part of the error text, which the stored text must contain.
     is_reason_partial: bool,
@@ -81,7 +82,7 @@ pub struct JobHistory {
     pub value: Bytes,
     pub priority: u16,
     pub claims: Vec<ClaimHistory>,
-    /// Whether a call has made the job ready before its time.
+    /// Whether a call has made the job ready early, without waiting for its delay or backoff.
     pub was_retried: bool,
 }
 
@@ -135,10 +136,10 @@ impl ReferenceJobs {
         self.now = self.clock;
     }
 
-    /// Ends the states whose deadlines have passed, for the jobs in `handled`.
+    /// Moves each job in `handled` out of its current state, if that state's deadline has passed.
     ///
-    /// These jobs must have the earliest deadlines. Returns the first job that is due but not in
-    /// `handled`.
+    /// No other job may have an earlier deadline than the jobs in `handled`. Returns the first job
+    /// that is due but not in `handled`.
     pub fn pass_deadlines(
         &mut self,
         handled: &BTreeSet<JobName>,
@@ -163,7 +164,8 @@ impl ReferenceJobs {
         Ok(first_left.map(|(_, name)| name))
     }
 
-    /// Ends the claims of a lease. Only an expiry counts as an attempt.
+    /// Ends all claims that use `lease`. This costs the jobs an attempt only if the lease has
+    /// expired.
     pub fn end_lease(&mut self, lease: LeaseId, has_expired: bool, at: Revision) {
         for name in self.find_claims(|_, claim| claim.lease == lease) {
             if has_expired {
@@ -176,7 +178,8 @@ impl ReferenceJobs {
 
     // ---- commands
 
-    /// Returns why the commands of one write must be rejected, on the state before that write.
+    /// Returns the reason to reject the write that contains `commands`, if there is one. Uses the
+    /// state before that write.
     pub fn find_rejection(&self, commands: &[&JobCommand]) -> Option<Rejection> {
         let mut added: Vec<JobName> = Vec::new();
         for command in commands {
@@ -442,7 +445,8 @@ impl ReferenceJobs {
 
     // ---- the comparison
 
-    /// Compares the jobs that the model or the state machine has changed in one revision.
+    /// Compares the model with `stored`, for each job that either side has changed in one revision.
+    /// `written` contains the jobs that the state machine has changed.
     pub fn compare(&mut self, stored: &StoredJobs, written: BTreeSet<JobName>) -> CheckOutcome {
         for name in written {
             self.changed.entry(name).or_default();
@@ -482,7 +486,7 @@ impl ReferenceJobs {
         self.jobs.iter().filter(move |(name, _)| name.queue == queue)
     }
 
-    /// Returns the histories of all jobs that were ever enqueued, in that order.
+    /// Returns the histories of all jobs that were ever enqueued, in enqueue order.
     pub fn histories(&self) -> impl Iterator<Item = (EnqueuePosition, &JobHistory)> {
         self.histories.iter().map(|(enqueued, history)| (*enqueued, history))
     }
@@ -502,7 +506,8 @@ impl ReferenceJobs {
 }
 
 impl OpenChoices {
-    /// Copies the choices of the state machine to the model, if they are allowed.
+    /// Copies the values that the state machine was free to choose from `actual` to `expected`, if
+    /// they are within the allowed limits.
     fn adopt(self, actual: &ReferenceJob, expected: &mut ReferenceJob) {
         if let (Some(chosen), Some(latest)) = (actual.until, expected.until)
             && (latest - self.jitter..=latest).contains(&chosen)

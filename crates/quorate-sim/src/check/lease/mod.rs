@@ -32,7 +32,8 @@ pub struct Leases {
     unreliable_clocks: bool,
     leases: BTreeMap<LeaseId, LeaseRecord>,
     claims: Vec<LeaseClaim>,
-    /// The leases that may end as soon as their process stops, each with that process.
+    /// Maps a lease to the process that it is tied to. The lease may end as soon as that process
+    /// stops.
     tied: BTreeMap<LeaseId, NodeId>,
     /// See [`expired_in_later_term`](Self::expired_in_later_term).
     expired_in_later_term: usize,
@@ -93,9 +94,9 @@ impl LeaseClaim {
         claim
     }
 
-    /// Records the maximum deadline that the holder has seen. If a lease ends early, its deadline
-    /// changes to a time in the past. The later deadline that the holder received before still
-    /// counts.
+    /// Raises `latest` to the lease's current deadline. `latest` never decreases: if a lease ends
+    /// early, its deadline moves into the past, but the holder has already relied on the old
+    /// deadline.
     fn record_deadline(&mut self) {
         let Some(managed) = &self.managed else { return };
         match managed.upgrade() {
@@ -132,7 +133,8 @@ impl Leases {
         }
     }
 
-    /// Records a lease whose session no client can observe, unless the lease is known.
+    /// Records `lease`, unless it is already recorded. Used for leases whose session no client can
+    /// observe.
     pub fn begin_if_unknown(&mut self, lease: LeaseId, from: Index, term: Term) {
         if !self.leases.contains_key(&lease) {
             self.begin(lease, Duration::ZERO, from, term);
@@ -146,7 +148,7 @@ impl Leases {
         }
     }
 
-    /// Records that the lease may end early after this process has stopped.
+    /// Records that `lease` may end early once `process` has stopped.
     pub fn tie(&mut self, lease: LeaseId, process: NodeId) {
         self.tied.insert(lease, process);
     }
@@ -213,7 +215,7 @@ impl Leases {
         self.check_deadlines()
     }
 
-    /// Compares all deadlines with the ends of their leases.
+    /// Checks that no lease ended before a deadline that its holder received.
     fn check_deadlines(&mut self) -> CheckOutcome {
         for claim in &mut self.claims {
             claim.record_deadline();
@@ -241,7 +243,8 @@ impl Leases {
             }
         }
 
-        // Keep only the claims whose result can still change.
+        // Keep a claim only while it can still fail the check: its deadline can be extended, or its
+        // lease has not ended yet.
         let leases = &self.leases;
         let may_change = |claim: &LeaseClaim| {
             claim.managed.is_some()

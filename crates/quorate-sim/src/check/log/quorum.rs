@@ -55,7 +55,8 @@ impl LogChecker {
     ) -> bool {
         let counts = |id| self.disks_of(id).any(|disk| predicate(id, disk));
         let before = self.members.get(&node).map(|member| &member.conf);
-        // Count the majority here, so that the checker also finds a bug in `ConfState::is_quorum`.
+        // Count the majority here instead of calling `ConfState::is_quorum`, so that the checker
+        // also finds a bug in that method.
         let is_majority =
             |ids: &[NodeId]| ids.iter().filter(|id| counts(**id)).count() * 2 > ids.len();
         std::iter::once(view.conf).chain(before).any(|conf| {

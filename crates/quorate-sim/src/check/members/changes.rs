@@ -94,7 +94,8 @@ impl MembersChecker {
             if !old.learners.contains(id) {
                 return fail("invariant 2: a new voter was not a learner");
             }
-            // A sole voter is exempt: it must stay until it has transferred its leadership to its
+            // A replacement must not vote together with its predecessor, unless the predecessor is
+            // the only voter. That voter must stay until it has transferred its leadership to the
             // replacement.
             let replaced = self.members.get(*id).and_then(|member| member.replaces);
             if replaced.is_some_and(|predecessor| {
@@ -106,7 +107,7 @@ impl MembersChecker {
         Ok(())
     }
 
-    /// Returns whether `change` may leave the cluster with `new` voters (invariant 18).
+    /// Returns whether invariant 18 allows `change` to set the number of voters to `new`.
     fn is_allowed_count(&self, change: &MemberChange, new: usize) -> bool {
         let MemberChange::MoveVotes { promoted, demoted, .. } = change else { return true };
         let old = self.conf.voters.len();

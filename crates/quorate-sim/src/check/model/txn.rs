@@ -41,7 +41,7 @@ impl Model {
         Ok(CallResponse::Txn { revision: self.revision, succeeded, responses })
     }
 
-    /// Returns the response to a read-only transaction when `now` was the newest revision.
+    /// Returns the response that a read-only transaction gets if it executes at revision `now`.
     pub(super) fn read_txn(&self, txn: &TxnCommand, now: Revision) -> CallResponse {
         let ChosenBranch { succeeded, steps } = self.choose_branch(txn, now);
         let responses = steps.iter().map(|step| match step {
@@ -51,7 +51,7 @@ impl Model {
         CallResponse::Txn { revision: now, succeeded, responses: responses.collect() }
     }
 
-    /// Returns the operations on jobs in the branches that a transaction would take now.
+    /// Returns the job commands that `txn` would execute on the current state.
     pub fn chosen_jobs<'a>(&self, txn: &'a TxnCommand) -> Vec<&'a JobCommand> {
         self.choose_branch(txn, self.revision).jobs()
     }
@@ -122,7 +122,7 @@ fn holds_for(compare: &CompareCondition, kv: Option<&Kv>) -> bool {
         CompareTarget::CreateRevision(operand) => kv.map_or(missing, |kv| kv.create).cmp(operand),
         CompareTarget::ModRevision(operand) => kv.map_or(missing, |kv| kv.modified).cmp(operand),
         CompareTarget::Lease(operand) => kv.map(|kv| kv.lease).unwrap_or_default().cmp(operand),
-        // No call of the model writes an attribute.
+        // The stored attribute is always `None`, because no call in the model writes an attribute.
         CompareTarget::Attribute(operand) => None.cmp(operand),
         CompareTarget::Value(operand) => match kv {
             Some(kv) => kv.value.cmp(operand),

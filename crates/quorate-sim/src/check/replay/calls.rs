@@ -75,8 +75,8 @@ impl Replay {
 
     /// Finds the applied write that explains the response, and removes it from `unconfirmed`.
     fn confirm_write(&mut self, call: &RecordedCall, response: &CallResponse) -> CheckOutcome {
-        // Equal writes are interchangeable. Take the earliest write, because a call that began
-        // later may match only the later entries.
+        // If several equal writes match, take the earliest. A call that began later may match only
+        // the later writes, so leave those for it.
         let explains_response =
             |write: &AppliedWrite| write.matches_call(call) && write.response == *response;
         if let Some(at) = self.unconfirmed.iter().position(explains_response) {
@@ -148,7 +148,7 @@ impl Replay {
         Err(format!("{rule}: wrong response, expected {:.1000}", expected.to_string()))
     }
 
-    /// Checks that every unconfirmed change comes from a call whose outcome is unknown.
+    /// Checks that each change in `unconfirmed` comes from a call whose outcome is unknown.
     ///
     /// All changes must come from recorded calls, and all of these calls must have ended.
     pub fn check_unconfirmed(&self, history: &History) -> CheckOutcome {

@@ -20,14 +20,16 @@ use quorate::{Access, Index, KeyRange, NodeId, Revision};
 /// The prefix of the names of the clients that have [`guest_access`].
 pub const GUEST: &str = "guest";
 
-/// Each range of a workload that leaves [`guest_access`] contains one of these keys.
+/// Keys that a guest must not read or write. If a workload uses a range that is not within
+/// [`guest_access`], the range contains one of these keys.
 const UNREADABLE: [&[u8]; 3] = [b"a", b"k0002", b"z"];
 const UNWRITABLE: [&[u8]; 3] = [b"a", b"k0000", b"z"];
 
-/// No workload requests this many keys, so a higher limit was set by a member.
+/// No workload requests more keys than this, so a higher limit must have been set by a member.
 const MAX_REQUESTED_KEYS: usize = 1_000;
 
-/// Returns a narrow access. Of the hot keys, one is only readable and one is only writable.
+/// Returns the restricted access of a guest. Among the frequently used keys, one is read-only and
+/// another is write-only.
 pub fn guest_access() -> Access {
     let range = |start: &'static str, end: &'static str| {
         KeyRange::from(Bytes::from(start)..Bytes::from(end))
@@ -42,7 +44,7 @@ pub struct ReplayedClients {
     processes: BTreeMap<NodeId, ReplayedClient>,
     /// All origins that were ever opened.
     origins: BTreeMap<Index, ReplayedOrigin>,
-    /// The rare paths that the stamps have reached.
+    /// The rare code paths that the clients' stamped writes have reached.
     pub paths: Vec<RarePath>,
 }
 
@@ -58,7 +60,7 @@ pub struct ReplayedClient {
 struct ReplayedOrigin {
     name: Bytes,
     watermark: u64,
-    /// The sequences that were applied or rejected.
+    /// The sequence numbers of this origin's writes that were applied or rejected.
     executed: BTreeSet<u64>,
 }
 
@@ -74,7 +76,8 @@ impl ReplayedClients {
         }
     }
 
-    /// Records that a process has returned a revision, if it is a client.
+    /// Records that process `id` has returned `revision`. Does nothing unless the process is a
+    /// client.
     pub fn on_seen(&mut self, id: NodeId, revision: Revision) {
         if let Some(client) = self.processes.get_mut(&id) {
             client.seen = client.seen.max(revision);
@@ -94,7 +97,7 @@ impl ReplayedClients {
         self.origins.iter().rfind(|(_, origin)| !is_guest(&origin.name)).map(|(id, _)| *id)
     }
 
-    /// Checks a proposal that the dedup window of its member has accepted.
+    /// Checks a proposal that has passed the proposing member's dedup window.
     pub(super) fn check_proposal(
         &mut self,
         command: &Command,
@@ -124,8 +127,8 @@ impl ReplayedClients {
             NotMember(_) | IncarnationMismatch { .. } | BootRepeated(_),
         ) = response
         {
-            // The proposing member was rejected, so the client can still send the stamp through
-            // another member.
+            // The rejection concerns the proposing member, not the write. So the client can still
+            // send a write with the same stamp through another member.
             return Ok(());
         }
 
@@ -161,7 +164,7 @@ impl ReplayedClients {
         Err(format!("client invariant 1: {stamp:?} {wrong}"))
     }
 
-    /// Checks that a call outside of the access of a guest has revealed nothing.
+    /// Checks that a guest learns nothing from a call that its access forbids.
     pub(super) fn check_access(&self, call: &RecordedCall) -> CheckOutcome {
         use CallError::{Compacted, FutureRevision, KeyNotFound};
         let reveals = match call.response() {
@@ -178,7 +181,7 @@ impl ReplayedClients {
     }
 }
 
-/// Removes the limits that a member sets on the reads in the transaction of a client.
+/// Removes the page limits that a member has added to the reads in a client's transaction.
 pub(super) fn remove_page_limits(txn: &mut TxnCommand) {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match op {

@@ -19,7 +19,7 @@ use quorate::internals::{
 };
 use quorate::{LeaseId, Revision, Term};
 
-/// The number of entries between two rebuilds of the index.
+/// The number of log entries between two checks that rebuild the job index from the keys.
 pub(super) const REBUILD_INTERVAL: u64 = 128;
 
 impl Replay {
@@ -38,7 +38,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Advances the clock of the jobs, and checks that no command has used an outdated one.
+    /// Advances the clock of the jobs, and checks that no command has used an outdated time.
     pub(super) fn check_job_clock(
         &mut self,
         term: Term,
@@ -60,7 +60,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Ends the expired leases, and then the states of the jobs whose deadlines have passed.
+    /// Executes a tick: ends the leases in `expired`, then handles the jobs whose deadlines have
+    /// passed.
     pub(super) fn execute_tick(&mut self, expired: &[LeaseId]) -> CheckOutcome {
         let first = self.model.revision().next();
         for lease in expired {
@@ -72,7 +73,8 @@ impl Replay {
         let at = self.model.revision().next();
         let left = self.jobs.pass_deadlines(&self.written_jobs(at), at)?;
         self.adopt_revision(at)?;
-        // A tick may leave due jobs only if it has reached the limit of changes for one entry.
+        // A tick must handle all due jobs, unless it has reached the limit of changes for one
+        // entry.
         if let Some(name) = left
             && self.model.between(first..=at).len() < self.limits.max_changes
         {
@@ -169,7 +171,8 @@ impl Replay {
         true
     }
 
-    /// Compares a revision with both models, and copies its changes to the model of the store.
+    /// Compares revision `at` with the store model and the job model. Then copies the revision's
+    /// changes to the store model.
     ///
     /// Does nothing if neither the state machine nor the model has changed a job in this revision.
     fn adopt_revision(&mut self, at: Revision) -> CheckOutcome {
@@ -207,7 +210,8 @@ impl Replay {
         if let Some(machine) =
             self.machine.as_ref().filter(|machine| at <= machine.mvcc().revision())
         {
-            // After an error, the changes are missing, which the comparison detects.
+            // Ignore a read error: some changes are then missing, and the comparison with the model
+            // detects that.
             let add = |record: &Record| records.push(record.clone());
             let _ = machine.reader().replay((at, 0), usize::MAX, add);
         }
@@ -219,7 +223,8 @@ impl Replay {
         self.machine.as_ref().is_some_and(|machine| machine.unfinished_since().is_some())
     }
 
-    /// Checks the index of a state machine that has applied the same entries as the replay.
+    /// Checks that `other` has the same job index as the replay's state machine. Both must have
+    /// applied the same entries.
     pub(super) fn check_job_index(&self, other: &StateMachine, whose: &str) -> CheckOutcome {
         match self.machine.as_ref().map(StateMachine::jobs) {
             Some(own) if own != other.jobs() => Err(format!(

@@ -117,7 +117,7 @@ pub enum EndReason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SetId(pub u64);
 
-/// The state of the checker for one watcher: its options, and what it has delivered.
+/// What the checker knows about one watcher: its options, and what it has delivered.
 #[derive(Clone, Debug)]
 pub struct WatcherCheck {
     options: WatcherSpec,
@@ -128,7 +128,8 @@ pub struct WatcherCheck {
     created: Revision,
     /// The number of snapshots that the member had installed when the watcher started.
     installs: u64,
-    /// Whether the watcher started at a readable revision, and never lagged beyond `max_pinned`.
+    /// Whether garbage collection must keep the events that the watcher needs. This holds if the
+    /// watcher started at a readable revision, and never lagged by more than `max_pinned`.
     is_protected: bool,
     /// Garbage collection waits for the watcher if it lags by at most this many revisions.
     max_pinned: u64,
@@ -136,7 +137,7 @@ pub struct WatcherCheck {
     first: Revision,
     /// The watcher has delivered all events before this revision.
     next: Revision,
-    /// The number of events of the revision `next` that were delivered in fragments.
+    /// The number of events in revision `next` that earlier fragments have already delivered.
     fragment_events: usize,
     /// The position of the last delivered event.
     last: Option<Position>,
@@ -171,7 +172,8 @@ impl WatcherCheck {
             boot: member.boot,
             created,
             installs: member.installs,
-            // No member delays a compaction for a client that is between two members.
+            // A client's watcher is never protected, because no member delays a compaction while
+            // the client switches members.
             is_protected: member.compacted <= first && !is_client,
             max_pinned,
             first,
@@ -239,14 +241,15 @@ impl WatcherCheck {
         let continues_revision = upto.next() == self.next;
         self.fragment_events =
             if continues_revision { self.fragment_events + begun } else { begun };
-        // A garbage collection that has begun continues, even if the watcher catches up meanwhile.
+        // Once the watcher has lagged too far, it stays unprotected: a garbage collection that has
+        // begun continues even if the watcher catches up.
         self.is_protected &= self.lag(replay) <= self.max_pinned;
         self.next = self.next.max(upto.next());
         self.last = last;
         Ok(())
     }
 
-    /// Returns the number of its member's revisions that the watcher has not delivered.
+    /// Returns how many revisions the watcher is behind its member.
     fn lag(&self, replay: &Replay) -> u64 {
         replay.member(self.node).revision.next().get().saturating_sub(self.next.get())
     }
@@ -317,7 +320,8 @@ impl WatcherCheck {
         }
     }
 
-    /// Checks the bookmark and the size of a batch, and whether it may be empty or a fragment.
+    /// Checks a batch's size and its bookmark `upto`, and whether the batch may be empty or a
+    /// fragment.
     fn check_bookmark_and_size(
         &self,
         replay: &Replay,
@@ -479,7 +483,8 @@ impl WatcherCheck {
 
     /// Returns an error message if the watcher still has something to deliver at the end of a run.
     ///
-    /// That is either an event, or the error that reports that its node has stopped.
+    /// The missing item is either an event, or the error that tells the watcher that its node has
+    /// stopped.
     pub fn missing(&self, replay: &Replay) -> Option<String> {
         let member = replay.member(self.node);
         if self.ended.is_some() {

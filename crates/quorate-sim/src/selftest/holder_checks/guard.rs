@@ -54,7 +54,7 @@ impl QueueGuard {
             Self::Lock(guard) => guard.release().timeout(timeout).await,
             Self::Lead(leadership) => {
                 let resigned = leadership.resign().timeout(timeout).await;
-                // A second call does nothing (REC-21).
+                // Resign again, to test that a second call does nothing (REC-21).
                 let _ = leadership.resign().timeout(timeout).await;
                 resigned
             }

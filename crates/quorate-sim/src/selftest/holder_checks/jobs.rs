@@ -8,11 +8,12 @@ use crate::check::jobs::{DeliveredJob, JobCalls};
 use crate::check::lock::{HoldMode, QueueName};
 use crate::check::replay::Replay;
 
-/// Reliable clocks drift by less than one part in this many.
+/// A reliable clock drifts by less than `1 / DRIFT_DIVISOR` of the elapsed time.
 const DRIFT_DIVISOR: u32 = 1_000;
 
 impl HolderChecks {
-    /// Calls `check` with the calls and the replayed log, and fails the run on an error.
+    /// Calls `check` with the recorded job calls and the replayed log. Fails the run if `check`
+    /// returns an error.
     pub(crate) fn check_jobs<T: Default>(
         &self,
         check: impl FnOnce(&mut JobCalls, &Replay) -> Result<T, String>,
@@ -24,7 +25,8 @@ impl HolderChecks {
         })
     }
 
-    /// Returns the earliest true time at which the cluster may end a span that begins now.
+    /// Returns the earliest simulation time at which the cluster may consider `span` to have
+    /// elapsed, counted from now. Allows for clock drift.
     pub(crate) fn earliest_end(&self, span: Duration) -> Duration {
         if self.leases.lock().has_unreliable_clocks() {
             return Duration::ZERO;
@@ -34,7 +36,7 @@ impl HolderChecks {
 
     /// Checks a job that a consumer has received.
     ///
-    /// Also records its guard, to check that no two consumers rely on the same job at once.
+    /// Also records the job's guard, to check that no two consumers rely on the same job at once.
     pub(crate) fn check_delivered(
         &self,
         job: &DeliveredJob,
@@ -46,7 +48,8 @@ impl HolderChecks {
             .check_jobs(|calls, replay| calls.check_delivered(&replay.jobs, job, now).map(Some));
         let (Some((lease, first_token)), Some(guard)) = (claim, guard) else { return };
 
-        // A worker opens its own sessions, and closes them only after it has dropped its jobs.
+        // The checker may not know this lease yet, because a worker opens its own sessions. The
+        // worker closes them only after it has dropped its jobs.
         let (applied, term) = self.replay.lock().applied();
         self.leases.lock().begin_if_unknown(lease, applied, term);
         let name = QueueName::of(&job.name.queue, '#', first_token);

@@ -138,8 +138,8 @@ impl Operator {
             is_idle(world)
                 && world.machines.has_quorum_of(|node| node.id != twin && !node.is_damaged)
         };
-        // A member never finds damage in a file that it does not read, so the operator wipes that
-        // member's disk.
+        // If a member's disk is damaged, wipe it. The member would never find damage in a file that
+        // it does not read.
         let damaged = |world: &World| {
             let has_spare = is_idle(world) && world.machines.has_quorum_of(|node| !node.is_damaged);
             let is_other = |node: &SimNode| node.name != TWIN_MACHINE && node.can_run();
@@ -159,7 +159,8 @@ impl Operator {
         self.cluster.wipe(TWIN_MACHINE).and_then(|()| self.cluster.switch_off(TWIN_MACHINE)).ok()
     }
 
-    /// Restarts one machine after the other with an empty disk, and waits only for readiness.
+    /// Restarts the machines one at a time, each with an empty disk. Between restarts, waits only
+    /// until the nodes report that they are ready.
     async fn update_in_turn(&mut self) -> Option<()> {
         let list = self.repair().await?;
         if list.target_voters < 3 || list.members.len() < 3 {
@@ -173,8 +174,8 @@ impl Operator {
             }
 
             let mut world = self.world();
-            // Stop the update if a disk is damaged. A node reports that it is ready until it reads
-            // the damaged data.
+            // Stop the update if a disk is damaged. Readiness is then misleading, because a node
+            // reports that it is ready until it reads the damaged data.
             let has_damage = world.machines.iter().any(|node| node.is_damaged && node.can_run());
             if !world.faults.is_enabled || has_damage {
                 return None;
@@ -206,7 +207,8 @@ impl Operator {
 
     /// Sets the number of voters to the current number of members.
     ///
-    /// The final checks stop members for a long time, and the autopilot must not remove them.
+    /// This makes every member a voter, so the autopilot does not remove the members that the final
+    /// checks stop for a long time.
     pub(super) async fn keep_all_voters(&mut self) -> Option<()> {
         let count = self.cluster.names().len();
         self.set_activity(&format!("sets the number of voters to {count}"));

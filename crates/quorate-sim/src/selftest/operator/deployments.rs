@@ -16,7 +16,8 @@ const ZONES: [&str; 3] = ["x", "y", "z"];
 const CLOSE_ELECTIONS: u32 = 20;
 
 impl Operator {
-    /// Runs a last deployment, in which each hand-over must succeed.
+    /// Runs a final deployment after the faults have ended. Each closing voter must then hand its
+    /// vote over to a standby.
     pub(super) async fn deploy_without_faults(&mut self) -> Option<()> {
         while !is_calm(&self.world()) {
             self.pause().await?;
@@ -29,7 +30,7 @@ impl Operator {
     }
 
     pub(super) async fn deploy(&mut self) -> Option<()> {
-        // A close ends the sessions of its member.
+        // Skip the deployment if clients hold leases, because closing a member ends its sessions.
         if self.plan.has_holders {
             return None;
         }
@@ -86,7 +87,8 @@ impl Operator {
         self.start_again(names);
     }
 
-    /// Closes replicas for good. If any replica keeps its vote, all start again.
+    /// Closes the replicas in `names` permanently. If any of them keeps its vote, restarts them
+    /// all.
     ///
     /// If `is_strict` and enough standbys exist, a replica that keeps its vote fails the run.
     /// Returns `Some` only if several voters have handed their votes over.
@@ -100,8 +102,9 @@ impl Operator {
         let must_hand_over = is_strict && count(MemberRole::Standby, false) >= voters;
         self.close_group(names).await;
 
-        // The other members may learn of the last change a moment later. The wait is too short for
-        // the autopilot to take the vote from a silent voter.
+        // Wait up to one election timeout, because the other members may learn of the last change
+        // late. This is too short for the autopilot to demote a silent voter, so it cannot hide a
+        // failed hand-over.
         let until = self.cluster.clock().now() + self.plan.election;
         while !has_handed_over(&self.world(), names, is_strict) {
             if self.cluster.clock().now() > until {
@@ -124,7 +127,8 @@ impl Operator {
     async fn close_group(&mut self, names: &[String]) {
         self.set_activity(&format!("closes {names:?}"));
         let election = self.plan.election;
-        // Each task holds a clone until its member has ended.
+        // Counts the members that are still closing: each task holds a clone of this `Arc` until
+        // its member has stopped.
         let closing = Arc::new(());
         let spread = [Duration::ZERO, election / 20, election][self.rng.position(3)];
         for name in names {
@@ -148,7 +152,7 @@ impl Operator {
     fn start_again(&self, names: &[String]) {
         self.set_activity(&format!("starts {names:?} again"));
         for name in names {
-            // `repair` handles a member that cannot start.
+            // Ignore the error: `repair` handles a member that cannot start.
             let _ = self.cluster.start(name);
         }
     }
@@ -161,7 +165,7 @@ fn is_calm(world: &World) -> bool {
     !has_faults && world.cx.now >= world.faults.delayed_until
 }
 
-/// Returns whether none of these members votes, and the others have a quorum.
+/// Returns whether no member in `names` is a voter, and the other members have a quorum.
 fn has_handed_over(world: &World, names: &[String], is_calm: bool) -> bool {
     let Some(members) = world.machines.newest().map(|core| core.machine().members()) else {
         return false;

@@ -26,8 +26,8 @@ impl Operator {
 
     /// Starts a member with an old copy of its disk, and waits until it has halted or healed.
     ///
-    /// The other members detect the old copy from state that is only in their memory, so crashes
-    /// are suspended until the copy is detected.
+    /// Crashes are suspended until the other members have detected the old copy, because they need
+    /// state for this that is only in their memory.
     pub(super) async fn restore(&mut self) -> Option<()> {
         let member = self
             .pick_when(|world, node| may_lose_disk(world, node) && has_stored_members(world, node));
@@ -73,7 +73,7 @@ impl Operator {
         Some(())
     }
 
-    /// Starts a machine, configured with the address under which the cluster knows the member.
+    /// Starts `member`'s machine, configured with the address that the cluster has for `member`.
     ///
     /// The address must come from the configuration because a new directory does not contain it.
     fn start_without_data(&self, member: &MemberInfo) -> Option<()> {
@@ -82,7 +82,8 @@ impl Operator {
         self.cluster.start(name).ok()
     }
 
-    /// Finishes all changes, and returns a random member as soon as it meets a condition.
+    /// Finishes all membership changes, picks a random member, and returns it once it meets
+    /// `condition`.
     pub(super) async fn pick_when(
         &mut self,
         condition: impl Fn(&World, &SimNode) -> bool,
@@ -97,7 +98,8 @@ impl Operator {
         Some(member.clone())
     }
 
-    /// Waits for some time until a member meets a condition while no change is in progress.
+    /// Waits until `member` meets `condition` while no membership change is in progress. Returns
+    /// `None` if that takes too long.
     async fn wait_for(
         &mut self,
         member: &MemberInfo,

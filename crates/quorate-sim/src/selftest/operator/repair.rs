@@ -6,13 +6,14 @@ use crate::world::World;
 use quorate::NodeId;
 use quorate::members::{MemberInfo, MemberList, MemberRole, MemberState, PromotionDelay};
 
-/// The next step that the operator takes to finish the changes of the members.
+/// The operator's next step toward finishing the membership changes.
 enum Repair {
     /// The operator only has to wait for the described event.
     Await(String),
     /// This member has lost its data, and no node is about to take its place.
     Replace(MemberInfo),
-    /// This replacement was demoted, so it replaces the old voter only after a call to `promote`.
+    /// This member was added to replace a voter, but has been demoted. The operator must call
+    /// `promote` to complete the replacement.
     Promote(NodeId),
     /// The node on this machine was removed but cannot learn of its removal, so the operator stops
     /// it.
@@ -99,7 +100,8 @@ fn next_repair(world: &World, list: &MemberList) -> Option<Repair> {
     })
 }
 
-/// Returns the next step towards a cluster in which exactly the machines in use are members.
+/// Returns the next step in a cluster with the autopilot. The goal is that the members are exactly
+/// the machines in use.
 fn next_physical_repair(world: &World, list: &MemberList) -> Option<Repair> {
     if let Some(node) = world.machines.iter().find(|node| needs_empty_disk(node)) {
         return Some(Repair::Wipe(node.name.clone()));
@@ -139,7 +141,8 @@ pub(super) fn claims(node: &SimNode, address: &str) -> bool {
     }
 }
 
-/// Returns whether a running member knows the id and the address of a current member.
+/// Returns whether `node` is a running member that knows the id and the address of at least one
+/// member in `list`.
 fn knows_a_member(world: &World, list: &MemberList, node: &SimNode) -> bool {
     let running = node.running().filter(|process| process.driver.core.inspector().is_member());
     let peers = running.into_iter().flat_map(|running| &running.queues.peers);

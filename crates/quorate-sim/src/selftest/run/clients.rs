@@ -12,11 +12,12 @@ use crate::selftest::workload::{CheckedCaller, Endpoints};
 use quorate::WriteOutcome;
 use quorate::internals::MAX_ORIGINS;
 
-/// Adds a random selection of the faults of clients.
+/// Adds a random selection of client faults to `faults`.
 pub(super) fn add_faults(mut faults: Faults, seed: Seed) -> Faults {
     let mut rng = SimRng::for_component(seed, "client faults");
     for fault in Fault::ALL.into_iter().filter(|fault| fault.needs_clients()) {
-        // A reset needs a write in flight to have an effect, so it is more frequent.
+        // Make connection resets more frequent than other faults, because a reset has an effect
+        // only while a write is in flight.
         let shortest =
             Duration::from_millis(if fault == Fault::ConnectionReset { 10 } else { 300 });
         let every = rng.duration(shortest, shortest * 20);
@@ -28,13 +29,14 @@ pub(super) fn add_faults(mut faults: Faults, seed: Seed) -> Faults {
     faults
 }
 
-/// Returns the maximum number of origins. In half of the runs, the clients evict each other.
+/// Draws the maximum number of origins (senders of writes) that the cluster tracks. In half of the
+/// runs, it is so low that the clients evict each other's origins.
 pub(super) fn draw_max_origins(seed: Seed) -> usize {
     let drawn = SimRng::for_component(seed, "max origins").position(4);
     [2, 3].get(drawn).copied().unwrap_or(MAX_ORIGINS)
 }
 
-/// Starts the clients of the workloads, and a hostile one that stops after `duration`.
+/// Starts the workloads' clients, and a hostile client that stops after `duration`.
 pub(super) fn start(endpoints: &Endpoints, duration: Duration) {
     let mut rng = SimRng::for_component(endpoints.cluster.seed(), "clients");
     endpoints.start_clients(1 + rng.position(4));
@@ -47,7 +49,8 @@ pub(super) fn check_recovery(
     settings: &RunSettings,
     recorder: &CheckedCaller,
 ) -> Result<(), Failure> {
-    // Until its first welcome, a client assumes an election timeout of one second.
+    // Allow three extra seconds, because a client assumes an election timeout of one second until a
+    // member first welcomes it.
     let bound = settings.election * RECOVERY_ELECTIONS + Duration::from_secs(3);
     if !endpoints.cluster.run_until(bound, |_| endpoints.clients().is_some())? {
         endpoints.cluster.fail(format!("a client cannot connect {bound:?} after the last fault"));
@@ -58,8 +61,8 @@ pub(super) fn check_recovery(
     clients.try_for_each(|client| check_serves(recorder, &client.name, &client.store, deadline))
 }
 
-/// Returns whether the cluster may have forgotten a client while the client was repeating this
-/// call.
+/// Returns whether the cluster may have forgotten the client `name` while that client was retrying
+/// the call that ended with `response`.
 pub(super) fn may_be_forgotten(
     caller: &CheckedCaller,
     name: &str,

@@ -47,7 +47,8 @@ impl Founding {
             6 | 7 => FoundingMethod::Calls(max_founders),
             _ => FoundingMethod::IfAllEmpty,
         };
-        // Without the autopilot, a founder invites the addresses of its seeds.
+        // Without the autopilot, the seeds must list each address, because the founder invites the
+        // addresses in its seeds.
         let lists_seeds = !settings.autopilot || (!changes_members && rng.chance(500_000));
         Self { method, members: settings.members, election: settings.election, lists_seeds }
     }
@@ -97,7 +98,7 @@ impl Founding {
     async fn call_found(self, cluster: Cluster, name: String) {
         while cluster.shared.world.lock().faults.is_founding {
             if let Ok(call) = cluster.found(&name) {
-                // `watch` detects when the founding is complete.
+                // Ignore the result: `watch` detects when the founding is complete.
                 let _ = call.await;
             }
             cluster.clock().sleep(self.election).await;

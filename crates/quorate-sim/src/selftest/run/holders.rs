@@ -19,12 +19,12 @@ use crate::selftest::workload::{Endpoints, ScheduleWorkload};
 /// 0.1%, which is the safety margin of lease deadlines.
 const MAX_CLOCK_RATE: u32 = 499;
 
-/// The number of TTLs for which a session is kept after the faults.
+/// How long `check_sessions` keeps its sessions open, as a multiple of their TTL.
 const KEPT_TTLS: u32 = 4;
 
-/// Limits the clock errors of these faults to those that lease deadlines tolerate.
+/// Reduces the clock errors in `faults` to what lease deadlines tolerate.
 ///
-/// 30% of the runs with larger clock errors keep their faults unchanged. The returned flag is then
+/// If `faults` has larger clock errors, 30% of the runs keep them anyway. The returned flag is then
 /// `true`, which means that deadlines are unreliable.
 pub(super) fn limit_clock_faults(faults: Faults, seed: Seed) -> (Faults, bool) {
     let mut rng = SimRng::for_component(seed, "clocks");
@@ -68,7 +68,7 @@ pub(super) fn check_after_faults(
 ///
 /// Also checks that no lease outlives its session (`REC-3`).
 ///
-/// The sessions have the shortest TTL.
+/// The test sessions use the shortest allowed TTL.
 fn check_sessions(
     endpoints: &Endpoints,
     settings: &RunSettings,

@@ -19,7 +19,7 @@ pub(super) struct RunSettings {
     pub(super) snapshot_count: u64,
     pub(super) catchup: u64,
     snapshots: usize,
-    /// Members whose names sort before this string get the smallest limit on the size of envelopes.
+    /// Members whose names sort before this string get the smallest allowed envelope size.
     small_envelopes_before: &'static str,
     inflight: usize,
     pub(super) autopilot: bool,
@@ -62,8 +62,8 @@ impl RunSettings {
         if Settings::new(&config).name.as_str() >= self.small_envelopes_before {
             return config;
         }
-        // The smallest allowed limits: snapshots are sent in many chunks, and other members must
-        // split what they would otherwise send in one envelope.
+        // Use the smallest allowed limits. Snapshots are then sent in many chunks, and other
+        // members must split data that they would otherwise send in one envelope.
         config.max_request_bytes(48 << 10).max_message_bytes(64 << 10).snapshot_log_bytes(64 << 10)
     }
 }

@@ -25,7 +25,7 @@ use quorate::{Config, Format, FormatRange};
 /// The value of `max_format` that allows every format.
 const NO_LIMIT: u8 = u8::MAX;
 
-/// How often per election timeout a rollback looks for the moment of the raise.
+/// How often per election timeout `approach_raise` checks whether the format is about to rise.
 const POLLS_PER_ELECTION: u32 = 50;
 
 /// The task that installs the releases. See the module documentation.
@@ -101,8 +101,9 @@ impl Rollout {
         let has_risen = world.machines.newest().is_some_and(has_risen);
         let is_due = |position: &usize| {
             let node = &world.machines[*position];
-            // Upgrade a stranded node even while crashes are suspended. The operator may be waiting
-            // for it, and it has no state in memory that must be kept.
+            // Upgrade a stranded node (whose release does not support the format) even while
+            // crashes are suspended. The operator may be waiting for the node, and the restart
+            // loses no state in memory that must be kept.
             let is_stranded =
                 node.format_error.is_some() || (has_risen && node.settings.formats != NEXT_RELEASE);
             !is_upgraded(node, max_format) && (is_stranded || !world.faults.suspends_crashes)
@@ -140,7 +141,7 @@ impl Rollout {
         self.rest(self.election / 10).await;
     }
 
-    /// Lets all later replicas start with the next release.
+    /// Makes all replicas that are added from now on start with the next release.
     fn upgrade_new_replicas(&self) {
         let mut world = self.cluster.shared.world.lock();
         let configure = std::mem::replace(&mut world.machines.configure, Box::new(|config| config));

@@ -15,14 +15,14 @@ use quorate::internals::{
     open_with_limits,
 };
 
-/// The time limit for the upkeep of the files after a run, in election timeouts. It covers the
-/// longest delay after a failed snapshot, and some passes of the scrub.
+/// The time that members get after a run to repair and clean up their history files, in election
+/// timeouts. It covers the longest delay after a failed snapshot, and several passes of the scrub.
 const UPKEEP_ELECTIONS: u32 = 250;
 
 /// The time between two checks of the files, in election timeouts.
 const CHECK_ELECTIONS: u32 = 10;
 
-/// The size of freed records that the files of a member may always have.
+/// A member's history files may always contain up to this many bytes of freed records.
 const MIN_FREED_BYTES: u64 = 1 << 20;
 
 /// The number of backups in a run.
@@ -32,7 +32,8 @@ const BACKUPS: u32 = 4;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ValuesOnDisk {
     budget: u64,
-    /// Only values in a snapshot leave the memory, so snapshots are frequent.
+    /// The number of entries between two snapshots. It is small, because a value can leave memory
+    /// only once it is in a snapshot.
     snapshot_count: u64,
     scrub_interval: Duration,
     cached_reads: u64,
@@ -40,7 +41,7 @@ pub(super) struct ValuesOnDisk {
 }
 
 impl ValuesOnDisk {
-    /// Returns the settings for half of the seeds, or for all if `is_forced`.
+    /// Draws the settings. Returns `None` for half of the seeds, unless `is_forced` is set.
     pub(super) fn draw(seed: Seed, is_forced: bool, election: Duration) -> Option<Self> {
         let mut rng = SimRng::for_component(seed, "values");
         (rng.chance(500_000) || is_forced).then(|| Self {
@@ -135,7 +136,7 @@ impl ValuesOnDisk {
 
         let Some(files) = copy.driver.core.machine().mvcc().files() else { return Ok(()) };
         for step in 0..files.scrub_steps() {
-            // The scrub records its findings in `files`.
+            // Ignore the result: the scrub records any damage in `files`.
             let _ =
                 copy.worker.run_job(Output::Scrub { files: Arc::clone(&files), step }, || false);
         }
@@ -144,7 +145,7 @@ impl ValuesOnDisk {
     }
 }
 
-/// Adds damage of history files to the profiles with disk faults.
+/// Adds history file damage to `faults` for `Disk` and `BitRot`, and for half of the `Swarm` runs.
 pub(super) fn add_faults(faults: Faults, profile: Profile, seed: Seed) -> Faults {
     let mut rng = SimRng::for_component(seed, "history damage");
     let is_drawn = profile == Profile::Swarm && rng.chance(500_000);
@@ -155,10 +156,11 @@ pub(super) fn add_faults(faults: Faults, profile: Profile, seed: Seed) -> Faults
     faults.with(Fault::HistoryDamage, every, Duration::ZERO..Duration::ZERO)
 }
 
-/// Returns whether a store has a damaged value that none of `stores` can supply.
+/// Returns whether `mvcc` has a damaged value that none of `stores` can supply.
 ///
-/// The operator can remove all members with an intact copy before the damage is found. The other
-/// members can also have freed a compacted version that a slow watcher of this store still needs.
+/// This can happen in two ways. The operator may remove all members with an intact copy before the
+/// damage is found. Or the other members may have freed a compacted version that `mvcc` still keeps
+/// for a slow watcher.
 fn has_lost_value(mvcc: &Mvcc, stores: &[&Mvcc]) -> bool {
     let is_unreadable = |store: &Mvcc, record: &Record| {
         record.is_stub()
@@ -173,7 +175,8 @@ fn has_lost_value(mvcc: &Mvcc, stores: &[&Mvcc]) -> bool {
     })
 }
 
-/// Checks the size of the values in memory, and that of the records in the files.
+/// Checks the total size of the values in memory, and the total size of the records in the history
+/// files.
 fn check_sizes(mvcc: &Mvcc, budget: u64) -> Result<(), String> {
     let Some(files) = mvcc.files() else { return Ok(()) };
     let history = mvcc.pin_history();
@@ -227,7 +230,7 @@ async fn take_backups(cluster: Cluster, interval: Duration) {
     }
 }
 
-/// Returns whether the backup of a state restores the same state.
+/// Returns whether restoring from `snapshot` yields a state with the same hash.
 fn is_restored(snapshot: &StateSnapshot) -> quorate::Result<bool> {
     let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata())?;
     Ok(restored.hash() == snapshot.hash())

@@ -122,7 +122,8 @@ impl KvClient {
         CompareCondition { range, operator, target }
     }
 
-    /// Draws a comparison of values. Some hold for all keys of a range, and so read all values.
+    /// Draws a condition that compares values. Some conditions hold for all keys of a range, so the
+    /// store must read all their values.
     fn draw_value_condition(&mut self) -> CompareCondition {
         let range =
             if self.rng.chance(500_000) { KeyRange::key(self.key()) } else { self.draw_range() };
@@ -210,7 +211,7 @@ impl KvClient {
         }
     }
 
-    /// Returns a unique value. It contains the number of the client and the number of its write.
+    /// Returns a unique value, which contains the client's number and its count of writes.
     pub(super) fn value(&mut self) -> Bytes {
         self.writes += 1;
         let mut value = format!("{}.{}", self.number, self.writes).into_bytes();

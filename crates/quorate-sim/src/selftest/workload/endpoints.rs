@@ -27,7 +27,8 @@ pub(crate) struct Endpoint {
 pub(crate) struct Endpoints {
     pub(crate) cluster: Cluster,
     pub(crate) replay: SharedReplay,
-    /// The clients, each `None` while it connects. The first one is a guest.
+    /// The clients. A slot is `None` while its client connects. Slot 0 has the guest, a client with
+    /// restricted access.
     slots: Arc<Mutex<Vec<Option<Endpoint>>>>,
 }
 
@@ -37,7 +38,7 @@ impl Endpoints {
         Self { cluster: cluster.clone(), replay: Arc::clone(replay), slots: Arc::default() }
     }
 
-    /// Starts a guest, and `count` clients that may do everything.
+    /// Starts a guest (a client with restricted access), and `count` clients with full access.
     pub(crate) fn start_clients(&self, count: usize) {
         self.slots.lock().resize(count + 1, None);
         for slot in 0..=count {
@@ -78,7 +79,8 @@ impl Endpoints {
         });
     }
 
-    /// Returns the client in a slot if it is connected, and replaces it if it has crashed.
+    /// Returns the client in `slot` if it is connected. If the client has crashed, starts a new
+    /// one.
     fn client(&self, slot: usize) -> Option<Endpoint> {
         let client = self.slots.lock()[slot].clone()?;
         if self.cluster.is_running(client.process) {
@@ -89,7 +91,7 @@ impl Endpoints {
         None
     }
 
-    /// Returns the clients that may do everything, or `None` while one of them connects.
+    /// Returns the clients with full access, or `None` while any of them is connecting.
     pub(crate) fn clients(&self) -> Option<Vec<Endpoint>> {
         let slots = self.slots.lock().len();
         // Visit every slot before looking for a `None`, so that all crashed clients are replaced.
@@ -110,7 +112,7 @@ impl Endpoints {
         self.client(first + rng.position(slots - first))
     }
 
-    /// Draws a running member, or a client that may do everything.
+    /// Draws a running member, or a client with full access.
     pub(crate) fn draw(&self, rng: &mut SimRng) -> Option<Endpoint> {
         self.draw_client(rng, 1).or_else(|| self.draw_member(rng))
     }

@@ -1,6 +1,7 @@
 //! Random clients that use leases, sessions, locks, elections, queues and barriers.
 //!
-//! A client uses one lease after the other, each through a random endpoint, its "member":
+//! A client uses one lease at a time. For each lease it picks a random endpoint (a member or a
+//! client process), which this module calls its "member":
 //!
 //! - It opens a session, or adopts the lease of another client. It puts keys with the lease and
 //!   detaches keys from it, and is sometimes paused together with its member. In the end it closes,
@@ -14,8 +15,8 @@
 //!
 //! Other clients only observe elections, or enqueue jobs, run workers and manage the queues.
 //!
-//! Any call can fail while faults occur. Where the checkers verify the effect of a call in the log,
-//! the clients ignore its result.
+//! Any call can fail while faults occur. The clients ignore a call's result if the checkers verify
+//! the call's effect in the log.
 
 mod barrier;
 mod election;
@@ -55,7 +56,7 @@ const MAX_WORKERS: u64 = 4;
 /// The delay is measured on the member's clock.
 const MAX_WAKE_DELAY: Duration = Duration::from_millis(50);
 
-/// The parameters of the clients that use leases in one run.
+/// The parameters of one run's lease-holding clients.
 ///
 /// They are drawn from the seed with a separate rng.
 #[derive(Clone, Debug)]
@@ -146,11 +147,13 @@ struct SharedByHolders {
     orphaned_leases: Mutex<Vec<LeaseId>>,
     /// Leaderships that other clients can resume.
     abandoned: Mutex<Vec<AbandonedLeadership>>,
-    /// The guards of the abandoned leaderships. Dropping them would delete the keys.
+    /// Keeps the guards of the abandoned leaderships alive, because dropping a guard would delete
+    /// its key.
     abandoned_guards: Mutex<Vec<Arc<dyn Guard>>>,
     /// The number of clients that are still running and use sessions of their own.
     active_clients: AtomicUsize,
-    /// The queues and barriers at which clients wait, once for each waiting client.
+    /// The queues and barriers at which clients are waiting, with one element for each waiting
+    /// client.
     waiting: Mutex<Vec<Bytes>>,
 }
 
@@ -173,14 +176,15 @@ struct HeldSession {
     session: Session,
     member: Endpoint,
     view: SessionView,
-    /// Whether the session has a key that is never released.
+    /// Whether the client has leaked a guard, so that the session has a key that is never released.
     ///
     /// Other clients wait for that key until the session ends.
     has_leaked_key: bool,
-    /// Whether the session has waited in a queue, in which case its lease is not offered to others.
+    /// Whether the session has ever waited in a queue. If so, its lease is not offered to other
+    /// clients for adoption.
     ///
-    /// A client that adopts the lease could otherwise wait for a key of the same lease that the
-    /// previous process has not deleted yet.
+    /// Otherwise, the adopting client could end up waiting for a key of its own lease, which the
+    /// lease's previous holder has not deleted yet.
     has_waited: bool,
     /// Whether the session has left a leadership for another client to resume.
     ///
@@ -275,7 +279,7 @@ impl Holder {
 
     // ---- leases without sessions
 
-    /// Opens a session and drops the call after up to 5 ms, which may leak a lease.
+    /// Starts to open a session, and drops the call after up to 5 ms. This may leak a lease.
     async fn open_and_cancel(&mut self, member: &Endpoint) {
         let open = member.store.session(self.ttl()).timeout(self.workload.timeout);
         let max_wait = self.rng.duration(Duration::ZERO, Duration::from_millis(5));
@@ -439,7 +443,7 @@ impl Holder {
     async fn pause_process(&mut self, held: &mut HeldSession, ttl: Duration) {
         let duration = self.rng.duration(Duration::ZERO, ttl * 2);
         self.note(|| format!("is paused with {} for {duration:?}", held.member.name));
-        // The member must not be paused after the last fault.
+        // Skip the pause if it would last beyond the end of the faults.
         let ends = self.cluster.clock().now() + duration;
         if self.cluster.is_running(held.member.process) && ends < self.workload.until {
             self.cluster.pause_process(held.member.process, duration);
@@ -515,7 +519,8 @@ impl Holder {
     fn orphan(&mut self, held: HeldSession) {
         let lease = held.session.lease();
         self.note(|| format!("orphans {lease}"));
-        // The lease is not revoked. It lasts until its deadline, and another client may adopt it.
+        // Orphaning a session does not revoke its lease. The lease lasts until its deadline, and
+        // another client may adopt it.
         let HeldSession { session, has_waited, .. } = held;
         session.orphan();
         if !has_waited && self.rng.chance(500_000) {
@@ -552,7 +557,7 @@ struct SessionView {
 impl SessionView {
     /// Checks a session, and returns whether it is lost.
     ///
-    /// `now` is the time of the member's clock. `is_alive` is true if the lease still exists and
+    /// `now` is the reading of the member's clock. `is_alive` is true if the lease still exists and
     /// the member is still running. In that case, the session may be lost only after its deadline.
     fn check(&mut self, session: &Session, now: Instant, is_alive: bool) -> Result<bool, String> {
         let deadline = session.managed_lease().deadline();

@@ -25,7 +25,7 @@ use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, Lane, LeaseId, Re
 /// The number of bytes that a member may accept from a client that has stopped reading.
 const MAX_UNPROCESSED_BYTES: usize = MAX_WINDOW_BYTES + (1 << 20) + (128 << 10);
 
-/// The longest pause between two links, and the longest use of a link.
+/// The maximum pause between two hostile links, and also the maximum time for which a link is used.
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 /// The number of forged requests on one link.
@@ -47,14 +47,15 @@ pub(crate) async fn run_hostile(endpoints: Endpoints, mut rng: SimRng, until: Du
     }
 }
 
-/// Waits for jobs and events, and then sends as much as possible without ever reading.
+/// Acts as a client that never reads. It starts a watch and waits for jobs, and then sends as many
+/// requests as the member accepts.
 pub(crate) async fn stall(cluster: &Cluster, member: &str, queues: &[SimQueue]) -> Option<()> {
     let mut raw = RawLink::open(cluster, member, "stalled", Access::all()).await?;
     raw.send(&watch_all(1));
     for (id, queue) in (2..).zip(queues) {
         raw.send(&lookup(id, &Lookup::AwaitJob(queue.directory())));
     }
-    // Poll the output once, and never again.
+    // Poll the link's output only once, like a client that then stops reading.
     let _ = raw.link.poll_output(&mut Context::from_waker(Waker::noop()));
 
     let flood = lookup(0, &Lookup::AwaitJob(vec![b'/'; 8 << 10].into()));
@@ -166,7 +167,8 @@ fn lookup(id: u64, lookup: &Lookup) -> ClientFrame {
     ClientFrame::Lookup { id, timeout: MAX_PAUSE, lookup: Some(lookup.encode()) }
 }
 
-/// The member's end of a link, without a connection.
+/// The member's end of a link, which the hostile client drives directly instead of through a
+/// simulated connection.
 struct RawLink {
     link: Link,
     stream: LinkStream,
@@ -174,7 +176,7 @@ struct RawLink {
 }
 
 impl RawLink {
-    /// Returns a link after the member has welcomed it.
+    /// Opens a link to `member`, and waits for the member's welcome message.
     async fn open(cluster: &Cluster, member: &str, name: &str, access: Access) -> Option<Self> {
         let position = cluster.position(member).ok()?;
         let server = cluster.shared.world.lock().machines.client_server(position)?;

@@ -20,10 +20,12 @@ use quorate::internals::{ErrorInternals, with_decoder};
 use quorate::queue::{Enqueue, Job, Queue};
 use quorate::{Compare, Error, Op, Result, Revision, Store};
 
-/// The longest delay, backoff, time limit and id window.
+/// The upper limit for a job's delay, backoff and time limit, and for the time that a queue
+/// remembers a job's id.
 pub(crate) const MAX_SPAN: Duration = Duration::from_secs(2);
 
-/// The numbers of priorities and of chosen ids. They are small, so that jobs often share one.
+/// The number of distinct priorities and of distinct explicit job ids. Both are small, so that jobs
+/// often share a priority or an id.
 const PRIORITIES: u64 = 3;
 const IDS: u64 = 4;
 
@@ -91,7 +93,7 @@ pub(super) fn draw_enqueue(
     DrawnEnqueue { call, has_id }
 }
 
-/// Draws a span from a millisecond to [`MAX_SPAN`]. Short ones are frequent.
+/// Draws a duration from a millisecond to [`MAX_SPAN`]. Short durations are more likely.
 fn draw_span(rng: &mut SimRng) -> Duration {
     let max = if rng.chance(500_000) { MAX_SPAN / 20 } else { MAX_SPAN };
     rng.duration(Duration::from_millis(1), max)
@@ -133,7 +135,7 @@ macro_rules! with_settings {
 
 pub(crate) use with_settings;
 
-/// A claimed job, on which its consumer relies as on a lock.
+/// A claimed job. Its consumer relies on the claim in the same way as on a lock.
 #[derive(Debug)]
 pub(super) struct HeldJob(pub(super) Job);
 
@@ -183,7 +185,7 @@ impl JobHandler {
                 held.0.stopping().await;
                 self.finish(&into_job(held), &mut rng).await
             }
-            // This unwinds without printing a message.
+            // Unlike `panic!`, `resume_unwind` does not print a message.
             2 => resume_unwind(Box::new(self.give_up(&held.0, "on purpose"))),
             3 | 4 => {
                 self.checks.record(|records| records.jobs.leave_ack_to_worker(held.token()));
@@ -204,7 +206,8 @@ impl JobHandler {
         };
         self.cluster.note(format!("a consumer receives {delivered:?}"));
         let held = Arc::new(HeldJob(job));
-        // A consumer cannot know when the cluster ends a claim at its time limit.
+        // Treat the job as a guard only if its claim has no time limit. A consumer cannot know
+        // exactly when the cluster enforces that limit.
         let guard = self.settings.time_limit.is_none().then(|| Arc::clone(&held) as Arc<dyn Guard>);
         self.checks.check_delivered(&delivered, self.process, guard.as_ref());
         held
@@ -247,7 +250,8 @@ impl JobHandler {
         ended.map_err(|error| self.give_up(job, &error))
     }
 
-    /// Acknowledges a job with its result, and sometimes with a further job.
+    /// Acknowledges a job and writes its result. Sometimes enqueues a follow-up job in the same
+    /// call.
     async fn ack(&self, job: &Job, rng: &mut SimRng) -> Result<()> {
         if rng.chance(100_000) {
             let refused = ack(job).when(Compare::exists("missing")).timeout(self.timeout).await;
@@ -260,7 +264,7 @@ impl JobHandler {
         let next = Bytes::from(format!("after {}", job.token()));
         let has_next = rng.chance(150_000);
         if has_next {
-            // The handle of the job has the scope of the queue already.
+            // Use an empty scope, because `job.store()` is already scoped to the queue's scope.
             let queue = SimQueue { scope: "", ..self.queue };
             let directory = self.queue.directory();
             let now = Duration::ZERO;
@@ -285,7 +289,8 @@ impl JobHandler {
         acked.map(drop)
     }
 
-    /// Makes a call that ends the claim, after which the job must wait for `wait`.
+    /// Runs a call that ends the claim with `ending`. The job must then not be delivered again
+    /// before `wait` has passed.
     async fn end<T>(
         &self,
         job: &Job,
@@ -301,7 +306,7 @@ impl JobHandler {
         Ok(response)
     }
 
-    /// Records that the job may fail from now on, and returns the reason.
+    /// Tells the checker that the job may fail from now on. Returns `reason` as a string.
     pub(super) fn give_up(&self, job: &Job, reason: impl std::fmt::Display) -> String {
         let not_before = self.checks.earliest_end(self.min_backoff(job));
         self.checks
@@ -309,7 +314,8 @@ impl JobHandler {
         reason.to_string()
     }
 
-    /// Returns the backoff after a failure of this attempt, with the greatest jitter.
+    /// Returns the shortest backoff that can follow if the job's current attempt fails. Jitter can
+    /// halve the backoff.
     fn min_backoff(&self, job: &Job) -> Duration {
         let ClaimSettings { first_backoff, max_backoff, .. } = self.settings;
         first_backoff.saturating_mul(1 << (job.attempt() - 1).min(16)).min(max_backoff) / 2
@@ -320,14 +326,14 @@ fn ack(job: &Job) -> quorate::queue::Ack {
     job.ack().then(Op::put(RESULT_KEY, job.token().to_string()))
 }
 
-/// Returns the job, so that the checkers no longer count its consumer as relying on the claim.
+/// Unwraps the job. The checkers then no longer assume that its consumer relies on the claim.
 ///
 /// Call this before any call that can end the claim.
 pub(super) fn into_job(held: Arc<HeldJob>) -> Job {
     Arc::into_inner(held).expect("the checkers keep no guard alive").0
 }
 
-/// Returns what the result of a write says about a job that it enqueues.
+/// Returns whether a job was enqueued, judging by the `result` of the write that enqueues it.
 pub(super) fn enqueue_outcome<T>(
     result: &Result<T>,
     of_response: impl FnOnce(&T) -> EnqueueOutcome,

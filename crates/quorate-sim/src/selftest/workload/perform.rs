@@ -77,7 +77,7 @@ impl CheckedCaller {
     }
 }
 
-/// Reads a range in chunks, and returns the response of the same read in one piece.
+/// Reads a range in chunks, and combines them into the response that a single read would return.
 async fn read_chunks(read: ChunkedRead) -> CallResponse {
     let all = async {
         let mut chunks = read.await?;
@@ -90,7 +90,8 @@ async fn read_chunks(read: ChunkedRead) -> CallResponse {
         Ok(CallResponse::Range { revision, kvs, more: false, count })
     };
     all.await.unwrap_or_else(|error: Error| {
-        // Unlike a single read, the chunks can lose their revision to a compaction.
+        // Unlike a single read, a chunked read can fail midway because its revision is compacted.
+        // Record that as `Other`, which the checker does not compare with the model.
         let failed = CallResponse::Failed { outcome: error.outcome(), error: CallError::Other };
         if error.is_compacted() { failed } else { CallResponse::from(&error) }
     })

@@ -1,4 +1,4 @@
-//! Runners of schedules whose wall clocks differ and jump, and an operator.
+//! Random tasks that use schedules: runners, whose wall clocks differ and jump, and an operator.
 //!
 //! Each runner uses a random member or client for a while, and is then dropped at any step. The
 //! operator pauses, resumes, triggers, resets and changes the schedules, and cancels their jobs.
@@ -14,7 +14,7 @@ use crate::selftest::holder_checks::HolderChecks;
 use quorate::schedule::{MissedRuns, Schedule};
 use quorate::{Result, Store};
 
-/// The wall time at which a run begins, since the Unix epoch.
+/// The wall-clock time at the start of a run, as a duration since the Unix epoch.
 const START: Duration = Duration::from_secs(1_800_000_000);
 
 /// The greatest error of a wall clock.
@@ -23,7 +23,7 @@ const MAX_SKEW: Duration = Duration::from_secs(300);
 /// The timeout of the calls of the operator.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The longest time that a runner holds back, sleeps, and pauses after a failure.
+/// An upper bound on a runner's own delays: holding back, sleeping, and pausing after a failure.
 const MAX_RUNNER_DELAY: Duration = Duration::from_secs(7);
 
 /// What the tasks that use schedules share.
@@ -38,7 +38,8 @@ impl ScheduleWorkload {
         Self { endpoints: endpoints.clone(), checks: checks.clone() }
     }
 
-    /// Starts tasks that end at the time `until`. Half of the runs have none.
+    /// Starts the runners and the operator, which end at the time `until`. In half of the runs,
+    /// starts nothing.
     pub(crate) fn start(&self, until: Duration) {
         let cluster = &self.endpoints.cluster;
         let mut rng = SimRng::for_component(cluster.seed(), "schedules");
@@ -47,8 +48,8 @@ impl ScheduleWorkload {
         }
         let schedules = (0..=rng.below(3)).map(|number| draw_schedule(&mut rng, number)).collect();
         self.checks.record(|records| records.schedules.schedules = schedules);
-        // A runner whose clock is far ahead leaves no due times for the others, so most runs have a
-        // small skew.
+        // Use a small clock skew in most runs, because a runner whose clock is far ahead handles
+        // all due times before the other runners see them.
         let skew = *rng.pick(&[MAX_SKEW / 10_000, MAX_SKEW / 200, MAX_SKEW]).expect("not empty");
         for _ in 0..2 + rng.below(3) {
             cluster.spawn(self.clone().run(rng.fork(), skew, until));
@@ -106,7 +107,7 @@ impl ScheduleWorkload {
             let time = draw_start(&mut rng, skew) + clock.now();
             let schedule = rng.pick(&all).expect("the run has a schedule");
             let call = self.call(draw_call(&mut rng), &store, schedule, time);
-            // Any call can fail. The checker verifies its effect.
+            // Ignore the result. Any call can fail, and the checker verifies its effect in the log.
             let _ = with_timeout(&clock, TIMEOUT, call).await;
         }
     }
@@ -144,7 +145,7 @@ impl ScheduleWorkload {
         }
     }
 
-    /// Checks that every schedule runs again after the faults, however its cursor was left.
+    /// Checks that every schedule runs again after the faults, wherever they have left its cursor.
     pub(crate) fn check_progress(&self) -> Result<(), Failure> {
         let cluster = &self.endpoints.cluster;
         let all = self.schedules();

@@ -24,10 +24,11 @@ use quorate::{Result, Revision, Store};
 
 /// The time after the faults within which the shards must be balanced.
 ///
-/// It covers the longest pause of a worker, the timeouts of its requests, and old sessions.
+/// It allows for a worker's longest pause, the timeouts of its requests, and the expiry of old
+/// sessions.
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The longest pause between two writes of the work of a shard.
+/// The longest pause between two writes by the task that works on a shard.
 const MAX_WRITE_PAUSE: Duration = Duration::from_secs(2);
 
 /// How often a worker checks whether the run is over.
@@ -48,13 +49,15 @@ pub(crate) struct ShardWorkload {
     ended_workers: AtomicUsize,
 }
 
-/// The work of a shard, and the process that runs it. The work exists as long as `shard` does.
+/// A task that works on a shard, and the process that runs it. The task exists as long as `shard`
+/// does.
 struct RunningWork {
     shard: Weak<Shard>,
     process: ProcessId,
 }
 
-/// The fenced handle of earlier work, through which later work tries to write.
+/// A fenced handle that was kept from earlier work on a shard. A later task tries to write through
+/// it.
 struct OutlivedHandle {
     store: Store,
     index: usize,
@@ -62,7 +65,8 @@ struct OutlivedHandle {
 }
 
 impl ShardWorkload {
-    /// Starts the workers as tasks that run until [`finish`](Self::finish), if the seed has any.
+    /// Starts the workers as tasks that run until [`finish`](Self::finish). Returns `None` if this
+    /// run has no shards.
     pub(crate) fn start(
         endpoints: &Endpoints,
         checks: Option<&HolderChecks>,
@@ -145,8 +149,8 @@ impl ShardWorkload {
         self.checks.check(|_, model| check_owner(model, index, worker, token));
         self.check_alone(&shard, process);
 
-        // Write through the handle of earlier work, like a spawned task that has outlived the
-        // ownership. `check_writes` verifies that the write is fenced.
+        // Write through a handle kept from earlier work, as a spawned task might do after its
+        // worker has lost the shard. `check_writes` verifies that such a write is fenced.
         let outlived = self.outlived.lock().pop();
         self.outlived.lock().push(OutlivedHandle { store: shard.store().clone(), index, token });
         if let Some(OutlivedHandle { store, index, token }) = outlived {
@@ -167,7 +171,8 @@ impl ShardWorkload {
         shard.store().put(data_key(index), token.to_string()).await.map(drop)
     }
 
-    /// Records new work, and checks that no other work relies on its shard, by its own clock.
+    /// Records that work on `shard` has started, and checks that no other task still considers
+    /// itself the shard's owner, according to that task's own clock.
     fn check_alone(&self, shard: &Arc<Shard>, process: ProcessId) {
         let mut running = self.running.lock();
         running.retain(|work| work.shard.strong_count() > 0);
@@ -184,7 +189,7 @@ impl ShardWorkload {
         }
     }
 
-    /// Returns why the shards are not balanced, or which one has no work.
+    /// Describes a problem, if the shards are not balanced or no task works on one of them.
     fn find_problem(&self) -> Option<String> {
         let balance = self
             .checks

@@ -39,7 +39,7 @@ impl WakeTracker {
         self.is_woken.store(true, Ordering::Relaxed);
     }
 
-    /// Polls with `poll` if the waker was called since the last poll.
+    /// Calls `poll`, but only if this tracker was woken since the last poll.
     pub(super) fn poll_if_woken<T>(
         self: &Arc<Self>,
         context: &Context<'_>,

@@ -120,7 +120,8 @@ struct ConsumerBehavior {
     requests_progress: bool,
 }
 
-/// The options that resume a dropped or ended watcher, and the reason why the watcher ended.
+/// The options with which to resume a watcher that was dropped or has ended, and the reason why it
+/// ended.
 struct ResumePoint {
     options: WatcherSpec,
     end: Option<WatchEnd>,
@@ -168,7 +169,8 @@ impl Consumer {
         Some((target, client))
     }
 
-    /// Returns the request for a watcher, with a random interval of progress notifications.
+    /// Builds the watch request for `options`. If they ask for progress notifications, draws a
+    /// random interval for them.
     fn watch_request(&mut self, store: &Store, options: &WatcherSpec) -> Watch {
         let watch = watch(store, options);
         if options.reports_progress {
@@ -183,7 +185,7 @@ impl Consumer {
         self.rng.duration(Duration::from_millis(50), Duration::from_secs(1))
     }
 
-    /// Creates a watch set with this watcher and up to three others.
+    /// Creates a watch set that has a watcher with `options`, and up to three random watchers.
     fn start_set(&mut self, target: &Endpoint, options: &WatcherSpec) -> Option<WatchClient> {
         let mut client = WatchClient::set(target.store.watch_set(), &self.watch_checks);
         let others = self.rng.below(4);
@@ -247,7 +249,8 @@ impl Consumer {
         Some(WatcherSpec { from: Some(at.next()), ..options.clone() })
     }
 
-    /// Checks that a list is not older than the changes that were received before it.
+    /// Checks that the revision `at` of a listing is not older than the changes that the consumer
+    /// has already received.
     fn check_list_revision(&mut self, options: &WatcherSpec, at: Revision) -> Option<()> {
         self.newest = self.newest.max(at);
         match options.from {
@@ -261,7 +264,8 @@ impl Consumer {
 
     // ---- watching
 
-    /// Uses watchers at one member, and starts again from a list after a compaction.
+    /// Reads from `client`'s watchers at `target`. After a compaction, lists the range and starts
+    /// watching again.
     ///
     /// Returns the options of the consumer's next watcher, or `None` to draw new options.
     async fn watch(&mut self, target: &Endpoint, mut client: WatchClient) -> Option<WatcherSpec> {

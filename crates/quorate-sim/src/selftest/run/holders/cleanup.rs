@@ -57,7 +57,8 @@ pub(super) fn check_cleanup(
     cluster.failure().map_or(Ok(()), Err)
 }
 
-/// Checks that the first caller holds `name` and that the second caller timed out.
+/// Checks that the call with the result `holds` acquired `name`, and that the call with the result
+/// `waits` timed out.
 fn expect_timeout<T: std::fmt::Debug, U: std::fmt::Debug>(
     cluster: &Cluster,
     name: &str,

@@ -18,14 +18,14 @@ use quorate::internals::deadline;
 /// A tick is a log entry that replicates the lease clock.
 const CHECKPOINT_ELECTIONS: u32 = 10;
 
-/// The timing of the lease when all members restart.
+/// The age and the remaining TTL of the test lease at the moment when all members restart.
 ///
 /// The age is greater than the time by which a restart may set the lease clock back. Otherwise, the
 /// check would not detect a restart that wrongly resets the lease to its full TTL.
 const RESTART_TIMING: LeaseTiming =
     LeaseTiming { age: 2 * CHECKPOINT_ELECTIONS, remaining: CHECKPOINT_ELECTIONS };
 
-/// The maximum number of entries to write until a member needs a snapshot.
+/// The maximum number of entries that the check writes to make a stopped member need a snapshot.
 const MAX_ENTRIES: u64 = 400;
 
 /// The age and the remaining TTL of a lease when the leader changes, in election timeouts.
@@ -54,11 +54,11 @@ impl LeaderChange {
 
 /// Checks that all leases expire on time even if the leader changes (`LSE-16`).
 ///
-/// A lease may expire late by one election timeout, plus the time between the last tick and the
-/// moment at which the new leader received it. This lag is at most the time that the members take
-/// to settle in this function. The lag never exceeds a checkpoint interval, because the next tick
-/// is due then. After a restart of all members (`LSE-18`), the lag may be a whole checkpoint
-/// interval.
+/// A lease may expire late by one election timeout plus a lag. The lag is the time that the last
+/// tick (a log entry with the lease clock) took to reach the new leader. It is at most the time
+/// that the members take to settle in this function. It also never exceeds a checkpoint interval,
+/// because the next tick is due then. After a restart of all members (`LSE-18`), the lag may be a
+/// whole checkpoint interval.
 pub(super) fn check_expiry(
     cluster: &Cluster,
     settings: &RunSettings,
@@ -85,13 +85,13 @@ pub(super) fn check_expiry(
         let _ = cluster.start(absent);
     }
 
-    // Once the cluster has settled, the restarted member's lease clock runs too, whether the member
-    // caught up from a snapshot or from entries.
+    // Wait until the cluster has settled. The restarted member's lease clock then runs too, whether
+    // the member caught up from a snapshot or from log entries.
     cluster.run_until(settings.election * RECOVERY_ELECTIONS, Cluster::is_settled)?;
     let checkpoint = settings.election * CHECKPOINT_ELECTIONS;
     let lag = cluster.clock().now().saturating_sub(requested_at).min(checkpoint);
 
-    // The log does not contain the time that passes from here on. Only the clocks measure it.
+    // Let the lease age. The log does not record this time, so only the members' clocks measure it.
     cluster.run_for(settings.election * timing.age)?;
     let left = cluster.remaining_ttls();
     if change == LeaderChange::Restart {
@@ -138,7 +138,7 @@ fn grant(cluster: &Cluster, ttl: Duration, checks: &HolderChecks) -> Result<(), 
     Ok(())
 }
 
-/// Returns whether a member can be stopped, and would then need a snapshot after a few writes.
+/// Returns whether the check can stop a member, and make it need a snapshot with only a few writes.
 fn can_force_snapshot_transfer(cluster: &Cluster, settings: &RunSettings) -> bool {
     let names = cluster.names();
     let all_up = names.iter().all(|name| cluster.is_up(name).unwrap_or_default());
@@ -146,7 +146,7 @@ fn can_force_snapshot_transfer(cluster: &Cluster, settings: &RunSettings) -> boo
     all_up && names.len() > 2 && entries < MAX_ENTRIES
 }
 
-/// Writes enough entries that a member that is down needs a snapshot.
+/// Writes so many entries that a stopped member needs a snapshot to catch up.
 fn write_until_snapshot(cluster: &Cluster, settings: &RunSettings) -> Result<(), Failure> {
     let Some(store) = cluster.leader().and_then(|leader| cluster.store(&leader).ok()) else {
         return Ok(());

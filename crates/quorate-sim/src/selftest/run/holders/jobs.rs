@@ -20,8 +20,8 @@ use crate::selftest::workload::{Endpoint, Endpoints, with_timeout};
 use quorate::Store;
 use quorate::queue::JobState;
 
-/// The settings of the draining workers: an undecodable job becomes a dead letter at its next
-/// failure.
+/// The settings of the workers that drain the queues. With them, an undecodable job becomes a dead
+/// letter at its next failure.
 const LAST_ATTEMPT: ClaimSettings = ClaimSettings {
     max_attempts: 1,
     first_backoff: Duration::ZERO,
@@ -55,8 +55,8 @@ pub(super) fn drain_queues(
     });
 
     let states = [JobState::Delayed, JobState::Ready, JobState::Claimed, JobState::Done];
-    // Measures progress: a job counts one step for each state in `states` that it has yet to leave.
-    // A job leaves `Done` when the queue forgets its id.
+    // Measures the remaining work. Each job adds one step for each state in `states` that it still
+    // has to leave. A job leaves `Done` when the queue forgets its id.
     let steps_left = || {
         let mut steps = 0;
         for (position, state) in states.into_iter().enumerate() {
@@ -88,7 +88,7 @@ pub(super) fn drain_queues(
     QUEUES.into_iter().try_for_each(|queue| check_dead_letters(cluster, checks, queue, store))
 }
 
-/// Checks that an operator sees each dead letter with its reason, and no other job.
+/// Checks that the list of dead letters shows each dead letter with its reason, and no other job.
 fn check_dead_letters(
     cluster: &Cluster,
     checks: &HolderChecks,
@@ -115,7 +115,7 @@ fn check_dead_letters(
     cluster.failure().map_or(Ok(()), Err)
 }
 
-/// Returns the ids of the jobs that the model has in a state.
+/// Returns the ids of the jobs in `queue` that are in `state`, according to the model.
 fn ids(checks: &HolderChecks, queue: SimQueue, state: JobState) -> Vec<String> {
     checks.check_jobs(|_, replay| {
         let directory = queue.directory();
@@ -124,7 +124,7 @@ fn ids(checks: &HolderChecks, queue: SimQueue, state: JobState) -> Vec<String> {
     })
 }
 
-/// Checks that each new job goes to exactly one waiting consumer, also after a delay.
+/// Checks that each new job, delayed or not, goes to exactly one waiting consumer.
 pub(super) fn check_waiting_consumers(
     cluster: &Cluster,
     settings: &RunSettings,
@@ -147,7 +147,7 @@ pub(super) fn check_waiting_consumers(
     Ok(())
 }
 
-/// Checks that claims that are dropped at any moment leave their job ready, without an attempt.
+/// Checks that dropping a claim call at any moment leaves the job ready, and costs it no attempt.
 pub(super) fn check_dropped_claims(
     cluster: &Cluster,
     settings: &RunSettings,

@@ -51,7 +51,7 @@ impl<T: Send + 'static> ConcurrentCalls<T> {
         });
     }
 
-    /// Waits until `count` calls have returned, and checks that no more of them return.
+    /// Waits until `count` calls have returned, and checks that no further call returns.
     pub(super) fn expect_returned(
         &self,
         settings: &RunSettings,

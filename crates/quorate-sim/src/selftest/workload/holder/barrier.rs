@@ -47,7 +47,8 @@ impl Holder {
         let hold = if with_session { barrier.hold_with(&held.session) } else { barrier.hold() };
         let Ok(is_created) = hold.timeout(self.workload.timeout).await else { return };
         if is_created {
-            // The call has created the key, so the key did not exist at that moment.
+            // The call has created the barrier's key, so the key must have been absent at some
+            // moment during the call.
             self.checks.check_was_absent(name, since);
         }
     }
@@ -88,8 +89,8 @@ impl Holder {
 
     /// Enters a double barrier and leaves it.
     ///
-    /// Clients normally agree on the number of participants. A client with a different number is
-    /// rejected, unless it is the first participant.
+    /// Clients normally agree on the number of participants. Occasionally a client passes a
+    /// different number, and is then rejected unless it is the first participant.
     async fn use_double_barrier(&mut self, held: &mut HeldSession) {
         let number = self.rng.below(BARRIERS_PER_KIND);
         let usual = usize::try_from(number).unwrap_or_default() + 2;

@@ -19,7 +19,7 @@ use crate::selftest::workload::waker::with_timeout;
 use quorate::election::{Leadership, Observed, Observer};
 use quorate::{LeaseId, Op, Revision};
 
-/// A leadership that its client has left without ending the lease.
+/// A leadership that its client has stopped using, while the lease still exists.
 ///
 /// A client that adopts the lease can resume the leadership.
 pub(super) struct AbandonedLeadership {
@@ -118,7 +118,8 @@ impl Holder {
         let process = held.member.process;
         match with_timeout(&self.cluster.clock(), limit, run.as_mut()).await {
             Some(Ok(())) => {}
-            // If the session still exists, a candidate with a higher priority has taken over.
+            // The leadership is lost. If the session still exists, the cause must be that a
+            // candidate with a higher priority has taken over.
             Some(Err(error)) if error.is_lost() => {
                 let is_alive = !self.check_session(held) && self.cluster.is_running(process);
                 if is_alive && !self.checks.leases.lock().has_ended(held.session.lease()) {
@@ -129,7 +130,8 @@ impl Holder {
                 self.cluster.fail(format!("REC-25: work fails with {error}"));
             }
             Some(Err(_)) => {}
-            // After the end of the work, `run` may still delete the key, which takes time.
+            // Fail only if the work itself is still running. After the work has ended, `run` may
+            // still need time to delete the key.
             None if !is_finished.load(Ordering::Relaxed) && self.is_wake_late(held) => {
                 let max_delay = MAX_WAKE_DELAY;
                 self.cluster.fail(format!(
@@ -144,8 +146,8 @@ impl Holder {
 
     /// Leaves the leadership to a client that adopts the lease.
     ///
-    /// The guard is kept while other clients rely on the leadership. In 20% of the cases the guard
-    /// is dropped at once, so resuming may fail.
+    /// The guard is normally kept alive, so that another client can resume the leadership. In 20%
+    /// of the cases the guard is dropped at once, so resuming may fail.
     pub(super) fn abandon(
         &mut self,
         held: &mut HeldSession,
@@ -253,7 +255,7 @@ impl Holder {
                 }
             });
             if self.rng.chance(100_000) {
-                // Observers are slow only while faults occur.
+                // Pause to simulate a slow observer, but only until the faults end.
                 let left = self.workload.until.saturating_sub(clock.now());
                 self.pause(left.min(Duration::from_secs(1))).await;
             }

@@ -77,8 +77,8 @@ impl Holder {
 
     /// Checks the error of a request.
     ///
-    /// A request may report a loss only if the session is lost, because no client deletes the keys
-    /// of others.
+    /// A request may report that it was lost only if its session is lost, because no client deletes
+    /// another client's keys.
     pub(super) fn check_error(&self, held: &mut HeldSession, error: &Error) {
         self.note(|| format!("receives an error: {error}"));
         let is_alive = self.cluster.is_running(held.member.process)
@@ -182,7 +182,8 @@ impl Holder {
         }
     }
 
-    /// Returns whether a task that waits for a loss should have been woken already.
+    /// Returns whether a task that waits for the loss of `held`'s session should have been woken by
+    /// now.
     pub(super) fn is_wake_late(&self, held: &HeldSession) -> bool {
         let process = held.member.process;
         let latest_wake = held.session.managed_lease().deadline().after(MAX_WAKE_DELAY);
@@ -204,7 +205,7 @@ impl Holder {
                 self.abandon(held, name, scope, guard);
             }
             0 => {
-                // The key is deleted when the session ends, and not before.
+                // Leak the guard, so that its key stays until the session ends.
                 held.has_leaked_key = true;
                 self.leaked.push(Arc::new(guard));
             }

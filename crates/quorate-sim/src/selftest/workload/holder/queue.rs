@@ -68,7 +68,8 @@ impl Holder {
             };
             let (Some(name), Some(member)) = (name, self.draw_endpoint()) else { continue };
             match QUEUES.into_iter().find(|queue| queue.directory() == name) {
-                // Add no job while one is ready, because a new job would hide a missed wake-up.
+                // Do not add a job while another job is ready. The new job would wake the waiting
+                // consumer, and so hide a missed wake-up.
                 Some(_) if clock.now() > self.workload.until && self.has_ready_job(&name) => {}
                 Some(queue) if self.rng.chance(700_000) => self.enqueue(&member, queue).await,
                 Some(queue) => self.enqueue_in_txn(&member, queue).await,
@@ -95,7 +96,8 @@ impl Holder {
         self.checks.record(|records| records.jobs.end_enqueue(&value, outcome));
     }
 
-    /// Enqueues up to four jobs and puts a key, which can take several entries.
+    /// Enqueues up to four jobs and puts a key in one transaction, which can take several log
+    /// entries.
     async fn enqueue_in_txn(&mut self, member: &Endpoint, first: SimQueue) {
         let mut ops = vec![Op::put("j/batch", self.value())];
         let mut jobs = Vec::new();
@@ -110,7 +112,8 @@ impl Holder {
 
         let result = member.store.txn().then(ops).timeout(self.workload.timeout).await;
         for (value, has_id) in jobs {
-            // A job with an id may be a duplicate.
+            // If the job has an explicit id, it may be a duplicate, so its outcome is unknown even
+            // if the transaction succeeds.
             let outcome = enqueue_outcome(&result, |response| {
                 let added = EnqueueOutcome::Added(response.header.revision, None);
                 if has_id { EnqueueOutcome::Unknown } else { added }
@@ -166,7 +169,8 @@ impl Holder {
         };
 
         let limit = match self.rng.below(4) {
-            // The call is often dropped while its write is pending.
+            // Enqueue a job and wait only briefly, so that the claim call is often dropped while
+            // its write is pending.
             0 => {
                 self.enqueue(&member, handler.queue).await;
                 self.rng.duration(Duration::ZERO, Duration::from_millis(3))
@@ -175,7 +179,8 @@ impl Holder {
             _ => MAX_WAIT,
         };
 
-        // The producer (`produce`) eventually enqueues a job.
+        // Mark this client as waiting, so that the producer (`produce`) eventually enqueues a job
+        // for it.
         let waiting = WaitingClient::new(&self.shared, &handler.queue.directory());
         let result = with_timeout(&clock, limit, call).await;
         drop(waiting);
@@ -214,13 +219,14 @@ impl Holder {
         }
 
         if self.rng.chance(150_000) {
-            // The job fails if it still has its claim when this client ends.
+            // Leak the job. If its claim is still valid when this client ends, the job is dropped
+            // and fails, so tell the checker now.
             handler.give_up(&job.0, "leaked");
             held.has_leaked_key = true;
             self.leaked.push(job);
             return;
         }
-        // After an error, dropping the job lets it fail.
+        // If `finish` returns an error, the job is dropped here, which makes it fail.
         let _ = handler.finish(&into_job(job), &mut self.rng).await;
     }
 
@@ -286,7 +292,7 @@ impl Holder {
         }
     }
 
-    /// Checks that a put or a deletion of a key of a job is refused.
+    /// Checks that the store refuses a plain put or deletion of a job's key.
     async fn write_job_key(&mut self, member: &Endpoint, queue: SimQueue, id: &str) {
         let key = Bytes::from([&queue.directory()[..], b"value/", id.as_bytes()].concat());
         let store = &member.store;

@@ -12,7 +12,8 @@ use crate::selftest::workload::waker::with_timeout;
 use quorate::election::Election;
 use quorate::{Error, Result, Session, Store};
 
-/// The number of names of each kind. It is small, so that clients compete for them.
+/// The number of distinct names for each kind of primitive. It is small, so that clients compete
+/// for the same locks.
 const NAMES_PER_KIND: u64 = 3;
 
 /// The maximum time that a client may wait. A longer wait fails the run.
@@ -20,7 +21,8 @@ pub(super) const MAX_WAIT: Duration = Duration::from_secs(600);
 
 /// A lock, permit or leadership that a client wants to acquire.
 pub(super) struct GuardRequest {
-    /// The full name. It starts with `scope`, which the handle adds.
+    /// The full name of the wait queue. It starts with `scope`, the prefix that the scoped handle
+    /// adds.
     pub(super) name: QueueName,
     pub(super) scope: &'static str,
     pub(super) mode: HoldMode,
@@ -78,7 +80,8 @@ pub(super) fn draw_election(
     if rng.chance(500_000) {
         return (name, HOLDER_SCOPE, store.election(number.to_string()));
     }
-    // With etcd's layout, the full name leads to the same keys.
+    // Open the election by its full name with etcd's key layout. This uses the same keys as the
+    // scoped handle with the default layout.
     (name.clone(), "", member.store.election(name.0).etcd_layout())
 }
 
@@ -89,7 +92,7 @@ pub(crate) fn election_names() -> impl Iterator<Item = String> {
 
 /// Draws a number as the name of a lock, semaphore or election.
 ///
-/// Returns the number, the full name and a handle with the scope.
+/// Returns the number, the full name, and a store handle scoped to `HOLDER_SCOPE`.
 fn draw_name(rng: &mut SimRng, member: &Endpoint, kind: &str) -> (u64, QueueName, Store) {
     let number = rng.below(NAMES_PER_KIND);
     (number, QueueName::reserved(kind, &number.to_string()), member.store.scoped(HOLDER_SCOPE))

@@ -44,7 +44,7 @@ pub(super) struct ActiveWatcher {
     pub(super) options: WatcherSpec,
 }
 
-/// An item of the stream. An error ends all watchers of the watch set.
+/// An item from the stream of a watcher or a watch set. An error ends all watchers of the set.
 pub(super) type StreamItem = Option<Result<WatchUpdate, WatchEnd>>;
 
 /// The reason why a consumer wakes.
@@ -60,7 +60,7 @@ impl WatchClient {
         Self::new(WatchSource::One(watcher), vec![active])
     }
 
-    /// Returns the client of an empty watch set.
+    /// Wraps `set`, which has no watchers yet.
     pub(super) fn set(set: WatchSet, watch_checks: &WatchChecks) -> Self {
         Self::new(
             WatchSource::Set { set, id: watch_checks.new_set(), is_requested: false },
@@ -88,7 +88,8 @@ impl WatchClient {
         let WatchSource::Set { set, id, .. } = &mut self.source else { return None };
         let name = set.add(watch).ok()?;
         self.waker.mark_woken();
-        // A watch set does not report the revision at which it has created a watcher.
+        // Take the creation revision from the store's header, because a watch set does not report
+        // the revision at which it creates a watcher.
         let created = target.store.header().ok()?.revision;
         let id = watch_checks.begin_in_set(cluster, target.process.node, *id, created, options);
         if self.watchers.iter().any(|active| active.name == name) {
@@ -130,7 +131,7 @@ impl WatchClient {
         match &mut self.source {
             WatchSource::One(watcher) => watcher.canceller().cancel(),
             WatchSource::Set { set, .. } => {
-                // Only the first of two calls may find the watcher.
+                // Cancel twice. The first call must find the watcher, and the second must not.
                 if !set.cancel(active.name) || set.cancel(active.name) {
                     cluster.fail(format!("WAT-8: {} was not cancelled exactly once", active.name));
                 }

@@ -69,7 +69,8 @@ impl Consumer {
         (Bytes::new(), self.range_around(key, 4))
     }
 
-    /// Draws a range that contains `key`. A prefix range uses its first `shared` bytes.
+    /// Draws a range that contains `key`. If the range is a prefix range, the prefix is the first
+    /// `shared` bytes of `key`.
     fn range_around(&mut self, key: Bytes, shared: usize) -> KeyRange {
         match self.rng.below(5) {
             0 | 1 => KeyRange::key(key),

@@ -40,8 +40,8 @@ struct PipeState {
     stream: LinkStream,
     /// Wakes the task of the transport.
     waker: Option<Waker>,
-    /// When the last bytes have arrived.
-    received_at: Instant,
+    /// When the last bytes have arrived, or `None` if the other side has sent nothing yet.
+    received_at: Option<Instant>,
     /// Whether the next output must contain a ping (from an administrator) or the answer to a ping
     /// (from a node).
     must_ping: bool,
@@ -75,7 +75,7 @@ pub(super) fn pipe(stream: LinkStream, side: PipeSide, max_frame_bytes: usize) -
     let state = PipeState {
         stream,
         waker: None,
-        received_at: Instant::default(),
+        received_at: None,
         must_ping: false,
         is_finished: false,
         failure: None,
@@ -123,7 +123,7 @@ impl Pipe {
                         state.must_ping = true;
                         ping_at = now.after(PING_INTERVAL);
                     }
-                    (started_at.max(state.received_at), limit)
+                    (started_at.max(state.received_at.unwrap_or_default()), limit)
                 }
                 PipeSide::Node(limit) => (started_at, limit),
             };
@@ -179,7 +179,7 @@ impl PipeLink {
 impl LinkEnd for PipeLink {
     fn receive(&mut self, bytes: &[u8]) {
         let mut state = self.state.lock();
-        state.received_at = self.clock.now();
+        state.received_at = Some(self.clock.now());
         state.stream.receive(bytes, self.max_frame_bytes);
         while state.stream.next_frame(Lane::Urgent).is_some() {
             state.must_ping |= self.is_node();
@@ -207,7 +207,10 @@ impl LinkEnd for PipeLink {
 
         let waker = context.waker().clone();
         let mut state = self.state.lock();
-        if std::mem::take(&mut state.must_ping) {
+        // Send no ping before the node has responded. A ping overtakes the first frame, and the
+        // node would refuse the link, because it does not know yet that the peer is an
+        // administrator.
+        if std::mem::take(&mut state.must_ping) && state.received_at.is_some() {
             state.stream.send(Lane::Urgent, &true);
         }
         let output = state.stream.take_output(self.clock.now(), LINK_PERIOD);
@@ -250,5 +253,39 @@ impl LinkEnd for PipeLink {
 impl Drop for PipeLink {
     fn drop(&mut self) {
         self.fail(LinkFailure::temporary("the connection was closed"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAX_FRAME_BYTES: usize = 1024;
+
+    /// Makes a ping due, and returns whether the next output of an administrator contains it.
+    fn sends_ping(has_node_responded: bool) -> bool {
+        let side = PipeSide::Administrator(LINK_PERIOD);
+        let (administrator, mut link) = pipe(LinkStream::default(), side, MAX_FRAME_BYTES);
+        administrator.send(&"the first frame".to_owned()).unwrap();
+        let mut node = LinkStream::default();
+        if has_node_responded {
+            node.send(Lane::Bulk, &"accepted".to_owned());
+            link.receive(&node.take_output(Instant::default(), LINK_PERIOD).unwrap());
+        }
+
+        administrator.state.lock().must_ping = true;
+        let mut context = Context::from_waker(Waker::noop());
+        while let Poll::Ready(Some(output)) = link.poll_output(&mut context) {
+            node.receive(&output, MAX_FRAME_BYTES);
+        }
+        assert!(node.has_frame(Lane::Bulk));
+        node.has_frame(Lane::Urgent)
+    }
+
+    /// A slow connection or TLS handshake takes longer than the interval of the pings.
+    #[test]
+    fn an_administrator_pings_only_after_the_node_has_responded() {
+        assert!(!sends_ping(false));
+        assert!(sends_ping(true));
     }
 }

@@ -351,9 +351,9 @@ pub mod group {
 
 /// Reads the directory of a stopped member, or a backup file, and changes neither.
 ///
-/// An [`Inspector`] describes and verifies the files, and lists the log. Its [`StoredState`] has
-/// the keys, and rescues them into a backup. All calls block. The program `quorate` of the crate
-/// `quorate-cli` has a command for each of them.
+/// An [`Inspector`](inspect::Inspector) describes and verifies the files, and lists the log. Its
+/// [`StoredState`](inspect::StoredState) has the keys, and rescues them into a backup. All calls
+/// block. The program `quorate` of the crate `quorate-cli` has a command for each of them.
 ///
 /// ```no_run
 /// # fn example() -> quorate::Result<()> {

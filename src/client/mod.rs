@@ -1,10 +1,10 @@
-//! Clients: the same [`Store`] in a process that neither votes nor holds the data.
+//! Clients: the same [`Store`](crate::Store) in a process that neither votes nor holds the data.
 //!
 //! The crate `quorate-tcp` connects clients over TCP with TLS. The items of this module are for
-//! other transports. A client has all calls of a store, within its [`Access`]. When its member
-//! fails, it continues on another one: each write is applied at most once and has its response,
-//! revisions never go back, and watchers miss nothing. The [guide](guides::clients) lists
-//! what differs from a node.
+//! other transports. A client has all calls of a store, within its [`Access`](crate::Access). When
+//! its member fails, it continues on another one: each write is applied at most once and has its
+//! response, revisions never go back, and watchers miss nothing. The
+//! [guide](crate::guides::clients) lists what differs from a node.
 //!
 //! ```no_run
 //! # async fn example(connector: impl quorate::client::Connector) -> quorate::Result<()> {

@@ -25,7 +25,7 @@ pub(super) const SEED_NAME: &str = "cluster";
 pub(super) const HISTORY: &str = "history";
 
 /// A member and its machine. All times are simulated times in nanoseconds.
-pub(super) struct SimNode {
+pub(crate) struct SimNode {
     /// The id by which the checkers identify the machine.
     ///
     /// If the builder creates an already founded cluster, this is also the id of the machine's

@@ -43,10 +43,11 @@ pub use self::backend::{
     Backend, BackendInfo, ConnectionState, Limits, LocalData, MAX_RESPONSE_BYTES, ResponseSender,
     Scheduler, Submission, SubmitMode, check_response_size, response_lost, shutdown_error,
 };
+#[cfg(any(test, feature = "internals"))]
+pub use self::leases::managed::MAX_PENDING_DELETIONS;
 pub use self::leases::managed::{
-    LeaseInfo, LeaseOpened, LeaseOpening, LeaseRelease, LeaseReleases, LeaseState,
-    MAX_PENDING_DELETIONS, ManagedLease, ManagedLeaseId, PendingDeletion, UnclaimedLease,
-    closing_error, deadline,
+    LeaseInfo, LeaseOpened, LeaseOpening, LeaseRelease, LeaseReleases, LeaseState, ManagedLease,
+    ManagedLeaseId, PendingDeletion, UnclaimedLease, closing_error, deadline,
 };
 pub use self::leases::{LeaseAgent, LeaseWrite};
 pub use self::request::{

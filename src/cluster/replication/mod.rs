@@ -61,7 +61,9 @@ pub(super) mod state_checks;
 mod value_reads;
 mod writes;
 
-pub use self::context::{Context, CoreCounters, DueWork, MemberIdentity};
+#[cfg(any(test, feature = "internals"))]
+pub use self::context::CoreCounters;
+pub use self::context::{Context, DueWork, MemberIdentity};
 pub use self::leadership::successor;
 pub use self::peers::Peers;
 pub use self::replica::{Replica, StoredLog};

@@ -6,7 +6,15 @@
 use std::cmp::Ordering::{Equal, Greater, Less};
 use std::ops::Index;
 
+use smallvec::SmallVec;
+
 use super::leaf::key_head;
+
+/// The number of fence keys whose ends and heads are stored in the node itself.
+///
+/// A node has up to 32 children, and a few more just before it is split. After a large deletion,
+/// each separate allocation of a node would keep a memory page of 4 KiB in use.
+const INLINE_FENCES: usize = 36;
 
 /// A non-empty list of fence keys in ascending order.
 ///
@@ -18,11 +26,11 @@ use super::leaf::key_head;
 pub(super) struct FenceKeys {
     bytes: Vec<u8>,
     /// The end of each fence key in `bytes`.
-    ends: Vec<usize>,
+    ends: SmallVec<[usize; INLINE_FENCES]>,
     /// The length of the common prefix of all fence keys except the first.
     prefix_len: usize,
     /// `heads[i]` is the head of fence key `i + 1`. In ascending order.
-    heads: Vec<u64>,
+    heads: SmallVec<[u64; INLINE_FENCES]>,
 }
 
 /// Returns the length of the common prefix of `a` and `b`.
@@ -146,7 +154,7 @@ impl FenceKeys {
         assert!(self.iter().skip(1).all(|fence| fence.starts_with(prefix)));
         let heads: Vec<_> =
             self.iter().skip(1).map(|fence| key_head(fence, self.prefix_len)).collect();
-        assert_eq!(self.heads, heads);
+        assert_eq!(self.heads[..], heads[..]);
         assert!(heads.is_sorted(), "heads have the order of the fence keys");
     }
 }

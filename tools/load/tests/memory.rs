@@ -21,8 +21,11 @@ const MAX_BYTES_PER_WATCHER: u64 = 500;
 ///
 /// The keys have 32 bytes, and the values 256 bytes.
 fn store_bytes(case: &str, keys: u64) -> u64 {
-    let out = Command::new(env!("CARGO_BIN_EXE_memory")).args([case, &keys.to_string()]).output();
-    let out = out.unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_memory"));
+    // glibc keeps some hundred freed chunks in a cache that it never returns to the system. Each of
+    // them can keep a page in use, although the store has freed it.
+    command.env("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0");
+    let out = command.args([case, &keys.to_string()]).output().unwrap();
     let stdout = String::from_utf8(out.stdout).unwrap();
     let stderr = String::from_utf8(out.stderr).unwrap();
     assert!(out.status.success(), "{case}: {stderr}");

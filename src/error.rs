@@ -6,6 +6,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use bytes::BytesMut;
+
 use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::base::ids::Revision;
 
@@ -534,8 +536,38 @@ impl Error {
     }
 }
 
+/// The fill character with which [`Error::kind_of`] asks an error for its kind. It is a Unicode
+/// noncharacter, so no other program pads text with it.
+const KIND_PROBE: char = '\u{fdd0}';
+
+impl Error {
+    /// Returns the kind of `error` if it is an [`Error`], or a transparent wrapper of one.
+    ///
+    /// A transparent wrapper, such as a variant with `#[error(transparent)]`, cannot be downcast,
+    /// and does not list the wrapped error as its source. It only passes its formatter on. So this
+    /// function formats the wrapper with [`KIND_PROBE`], to which an `Error` answers with its kind.
+    /// The alternative is to give every `Error` a source, which all error reports would print.
+    pub(crate) fn kind_of(error: &dyn fmt::Display) -> Option<ErrorKind> {
+        let answer = format!("{error:\u{fdd0}<}");
+        let encoded = answer.strip_prefix(KIND_PROBE)?.chars().map(|char| u8::try_from(char).ok());
+        let mut reader = ByteReader::new(encoded.collect::<Option<_>>()?);
+        ErrorKind::decode_from(&mut reader, "kind").ok()
+    }
+
+    /// Writes [`KIND_PROBE`], and then one character for each byte of the encoded kind.
+    fn answer_probe(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut encoded = BytesMut::new();
+        self.0.kind.encode_to(&mut encoded);
+        let text: String = encoded.into_iter().map(char::from).collect();
+        write!(f, "{KIND_PROBE}{text}")
+    }
+}
+
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if f.fill() == KIND_PROBE {
+            return self.answer_probe(f);
+        }
         f.write_str(&self.0.message)
     }
 }

@@ -477,6 +477,30 @@ pub mod queue {
 /// lead.until(shutdown).await
 /// # }
 /// ```
+///
+/// # Errors
+///
+/// One rule applies to everything that runs until it is stopped: each [`RoleLoop`](role::RoleLoop),
+/// the [runner of schedules](schedule::ScheduleRunner), [`Cache::run`](watch::Cache::run), and the
+/// streams that follow an election, a group or shards. Such a loop ends only for these causes:
+///
+/// | cause | result |
+/// |---|---|
+/// | The loop was stopped. | `Ok` |
+/// | Its node or client has ended. | [`ErrorKind::Closed`], [`ErrorKind::Halted`] |
+/// | The members refuse its client. | [`ErrorKind::Refused`] |
+/// | It writes through the store of a guard that is lost. | [`ErrorKind::Lost`] |
+/// | A right is missing. | [`ErrorKind::PermissionDenied`] |
+/// | An argument is wrong. | [`ErrorKind::Invalid`], `TooLarge`, `Config`, `DuplicateKey` |
+/// | The work of `lead` or `hold` returns `Ok`, or an [own error](role::WorkError). | that result |
+///
+/// After any other error of this crate, the loop pauses and tries again. The pause doubles from
+/// 100 ms to 5 s. The loop logs the error at the level `warn`, at most once a minute, and a
+/// [`RoleHandle`](role::RoleHandle) shows it as the [obstacle](role::RoleStatus::obstacle). Pausing,
+/// stopping and releasing also work on a node or a client that is overloaded.
+///
+/// A damaged record affects only itself: the other schedules, shards, members of a group and keys
+/// of a cache continue.
 pub mod role {
     pub use crate::coordination::{RoleHandle, RoleLoop, RoleStatus, WorkError};
 }

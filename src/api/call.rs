@@ -14,6 +14,7 @@ mod method_call;
 mod notice;
 mod response;
 mod steps;
+mod task;
 
 use std::fmt;
 use std::future::Future;
@@ -28,6 +29,7 @@ pub(crate) use self::method_call::{Method, MethodCall, PlainMethod, SubmitContex
 pub use self::notice::Notice;
 pub(crate) use self::response::{FromResponse, PendingResponse, unexpected_response};
 pub(crate) use self::steps::{Steps, StepsLeft, yield_now};
+pub(crate) use self::task::BackgroundTask;
 use super::kv::encode_command;
 use crate::api::Store;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
@@ -265,6 +267,11 @@ impl CallContext {
         Self { store, timeout: None, runs_log_io: false }
     }
 
+    /// Like [`new`](Self::new), but each request waits as long as possible.
+    pub(crate) fn without_timeout(store: Store) -> Self {
+        Self { timeout: Some(Duration::MAX), ..Self::new(store) }
+    }
+
     /// Runs a request builder, such as a [`Get`](crate::kv::Get).
     pub(crate) async fn run<R: BuiltRequest>(&self, request: R) -> Result<R::Response> {
         let request = match self.timeout {
@@ -302,14 +309,6 @@ pub(crate) trait BuiltRequest: Future<Output = Result<Self::Response>> + Sized {
 
 pub(crate) fn polled_after_completion() -> Error {
     Error::invalid("future polled after completion")
-}
-
-/// Waits for `span`, with a timer of the backend.
-///
-/// Fails if the backend shuts down, or has too many timers.
-pub(crate) async fn wait_for_timer(store: &Store, span: Duration) -> Result<()> {
-    store.start(Request::Timer, span)?.await?;
-    Ok(())
 }
 
 /// Blocks the thread until `poll` is ready.

@@ -10,7 +10,7 @@ use super::kv::encode_command;
 use super::txn::{Compare, Op, Txn, TxnResponse};
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, Result};
-use crate::requests::{PendingDeletion, Request, Submission, SubmitMode};
+use crate::requests::{PendingDeletion, Request, Submission, SubmitMode, must_repeat_cleanup};
 use crate::state_machine::{Command, CommandResponse};
 
 /// The deletion of a key that its caller no longer needs.
@@ -87,7 +87,9 @@ impl Store {
             return;
         }
         on_response(self, receiver.into_future(), move |result| {
-            if !matches!(result, Ok(Ok(_))) {
+            // Leave every error to the backend, which logs the errors that are final.
+            let is_done = matches!(&result, Ok(Ok(response)) if !must_repeat_cleanup(response));
+            if !is_done {
                 backend.lease_releases().delete_later(pending);
             }
         });

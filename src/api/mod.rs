@@ -43,6 +43,7 @@ mod read;
 mod read_completion;
 mod read_query;
 pub(crate) mod response;
+pub(crate) mod retry;
 pub(crate) mod scope;
 mod session;
 mod store;
@@ -103,7 +104,8 @@ pub use watch::{
     WatchIter, WatchSet, WatchUpdate, Watcher,
 };
 
-pub(crate) use crate::state_machine::is_entry_name;
+pub(crate) use crate::requests::quota::max_holder_puts;
 pub(crate) use crate::state_machine::reserved::{
     ReservedKey, ReservedKind, escape_name, unescape_name,
 };
+pub(crate) use crate::state_machine::{SHARD_COUNT_KEY, is_entry_name};

@@ -21,9 +21,7 @@ use crate::api::lease::{effective_ttl, renew_command};
 use crate::base::ids::LeaseId;
 use crate::base::waker_set::WakerSlot;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{
-    LeaseOpened, LeaseOpening, ManagedLease, Request, Submission, SubmitMode, closing_error,
-};
+use crate::requests::{LeaseOpened, LeaseOpening, ManagedLease, Request, closing_error};
 use crate::state_machine::{Command, CommandResponse, Rejection};
 
 /// A request that opens a [`Session`], created by [`Store::session`](crate::Store::session).
@@ -377,11 +375,7 @@ impl Drop for SessionOwner {
         let SessionRef { store, managed_lease } = &self.0;
         // If the session ended earlier, leave the lease alone: another session may have adopted it.
         if self.0.end() {
-            let request = Request::Write(managed_lease.id().revocation().encode());
-            let (submission, _) = Submission::new(request, store.limits().request_timeout);
-            if store.backend().submit(submission, SubmitMode::Async).is_err() {
-                managed_lease.revoke_later();
-            }
+            store.write_in_background(managed_lease.id().revocation());
         }
     }
 }

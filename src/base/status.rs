@@ -131,6 +131,8 @@ pub struct StoreStatus {
     pub data_bytes: u64,
     /// The part of `data_bytes` that belongs to the current versions of live keys.
     /// [`quota_bytes`](crate::Config::quota_bytes) limits it.
+    ///
+    /// Both sizes include about 200 bytes for each job, which are set aside for its error.
     pub live_bytes: u64,
     /// The size of the values in memory that count toward
     /// [`value_memory_bytes`](crate::Config::value_memory_bytes).

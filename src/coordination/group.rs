@@ -11,15 +11,18 @@ use std::task::Waker;
 use bytes::Bytes;
 
 use super::guard::LockGuard;
-use super::mirror::DirectoryMirror;
+use super::mirror::{Directory, DirectoryMirror};
 use super::name::ObjectName;
 use super::role::{RoleLoop, Tenure, keep_role};
 use super::wait_queue::{EnterOptions, WaitQueue, is_entry_of_any_wait_queue};
 use crate::api::call::Call;
-use crate::api::watch::{Next, Pull, PullResult, WatchEnd, WatchEndState, WatchIter, impl_stream};
+use crate::api::retry::LoopMonitor;
+use crate::api::watch::{
+    Next, Pull, PullResult, RangeContents, WatchEnd, WatchEndState, WatchIter, impl_stream,
+};
 use crate::api::{
-    IntoBytes, KeyValue, ReservedKind, Session, SessionRef, Store, decode_text, escape_name,
-    unescape_name,
+    IntoBytes, KeyRange, KeyValue, ReservedKind, Session, SessionRef, Store, decode_text,
+    escape_name, unescape_name,
 };
 use crate::base::ids::Revision;
 use crate::error::{Error, Result};
@@ -98,10 +101,12 @@ impl Group {
         let directory = self.name.directory()?;
         let guard = register(&self.store, &tenure.session, &directory, &name, options)?.await?;
         tenure.begin(Some(&guard));
-        guard.run_unless(guard.lost(), tenure.stop.raised()).await
+        guard.run_while_held(tenure.stop.raised()).await
     }
 
     /// Returns the members in the order of their names. The read is linearizable.
+    ///
+    /// A member whose value is damaged is left out, here and by [`watch`](Self::watch).
     ///
     /// # Errors
     ///
@@ -110,7 +115,8 @@ impl Group {
     pub fn members(&self) -> Call<Vec<GroupMember>> {
         let directory = self.name.directory();
         Call::new(&self.store, async move |context| {
-            Ok(list_members(&DirectoryMirror::open(&context, directory?).await?))
+            let watch = context.store.watch(KeyRange::prefix(directory?));
+            Ok(list_members(&Directory::new(&RangeContents::read(&context, watch).await?)))
         })
     }
 
@@ -120,9 +126,11 @@ impl Group {
     ///
     /// The errors of [`members`](Self::members).
     pub fn watch(&self) -> Call<GroupWatcher> {
+        let label = format!("watcher of the group {}", self.name.escape_ascii());
+        let monitor = LoopMonitor::of_reader(&self.store, label);
         let directory = self.name.directory();
         Call::new(&self.store, async move |context| {
-            let mirror = DirectoryMirror::open(&context, directory?).await?;
+            let mirror = DirectoryMirror::open(&context, directory?, &monitor).await?;
             Ok(GroupWatcher { mirror, last: None, end_state: WatchEndState::default() })
         })
     }
@@ -151,8 +159,7 @@ pub(super) fn newest_by_name<'a>(
 ) -> BTreeMap<Bytes, &'a KeyValue> {
     let mut newest = BTreeMap::new();
     for kv in kvs.filter(|kv| is_entry_of_any_wait_queue(kv)) {
-        let name = kv.key().rsplit(|byte| *byte == b'/').nth(1).unwrap_or_default();
-        let known = newest.entry(unescape_name(name)).or_insert(kv);
+        let known = newest.entry(registered_name(kv)).or_insert(kv);
         if known.create_revision() < kv.create_revision() {
             *known = kv;
         }
@@ -160,20 +167,26 @@ pub(super) fn newest_by_name<'a>(
     newest
 }
 
-fn list_members(mirror: &DirectoryMirror) -> Vec<GroupMember> {
+/// Returns the name of the process to which a registration belongs.
+pub(super) fn registered_name(kv: &KeyValue) -> Bytes {
+    unescape_name(kv.key().rsplit(|byte| *byte == b'/').nth(1).unwrap_or_default())
+}
+
+fn list_members(directory: &Directory) -> Vec<GroupMember> {
     let to_member = |(name, kv): (Bytes, &KeyValue)| GroupMember {
         name: String::from_utf8_lossy(&name).into_owned(),
         value: Bytes::copy_from_slice(kv.value()),
         joined_at: kv.create_revision(),
     };
-    newest_by_name(mirror.below(b"")).into_iter().map(to_member).collect()
+    let newest = newest_by_name(directory.below(b"")).into_iter();
+    newest.filter(|(_, kv)| directory.is_readable(kv)).map(to_member).collect()
 }
 
 /// A stream of the members of a group, returned by [`Group::watch`].
 ///
 /// Each item lists all members. The first item is available at once, and another one follows after
-/// changes. A slow reader skips to the newest list. The stream ends like a
-/// [`Watcher`](crate::watch::Watcher), except that a compaction does not end it.
+/// changes. A slow reader skips to the newest list. The stream ends only with an
+/// [error that ends loops](crate::role#errors).
 ///
 /// ```no_run
 /// # fn example(store: quorate::Store) -> quorate::Result<()> {
@@ -205,7 +218,7 @@ impl Pull for GroupWatcher {
     type Item = Vec<GroupMember>;
 
     fn try_pull(&mut self, waker: Option<&Waker>) -> PullResult<Self::Item> {
-        self.mirror.pull_state(waker, &mut self.last, |mirror| Ok(list_members(mirror)))
+        self.mirror.pull_state(waker, &mut self.last, |directory| Ok(list_members(directory)))
     }
 
     fn store(&self) -> &Store {

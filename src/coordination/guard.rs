@@ -12,7 +12,7 @@ use super::wait_queue::{WaitQueueEntry, leave};
 use crate::api::call::{Call, CallContext, Notice};
 use crate::api::{KeyAge, KeyDeletion, SessionRef, Store};
 use crate::base::ids::Revision;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::Result;
 
 /// The ownership of a [`Lock`](crate::lock::Lock), of an [`RwLock`](crate::lock::RwLock), or of a
 /// permit of a [`Semaphore`](crate::lock::Semaphore).
@@ -43,14 +43,16 @@ use crate::error::{Error, ErrorKind, Result};
 pub struct LockGuard {
     entry: Arc<WaitQueueEntry>,
     store: Store,
-    /// The stop signal, if a `RoleLoop` has passed this guard to the user's work closure. The
-    /// `RoleLoop` then owns the entry, and dropping this guard releases nothing.
+    /// The signal that asks the holder to finish. `None` if nothing supervises the holder's work.
     stop: Option<StopSignal>,
+    /// Whether a `RoleLoop` has passed this guard to the user's work closure. The `RoleLoop` then
+    /// owns the entry, and dropping this guard releases nothing.
+    is_of_work: bool,
 }
 
 impl LockGuard {
     pub(super) fn new(entry: WaitQueueEntry) -> Self {
-        Self { store: entry.fenced_store(), entry: Arc::new(entry), stop: None }
+        Self { store: entry.fenced_store(), entry: Arc::new(entry), stop: None, is_of_work: false }
     }
 
     /// Creates a guard for a key that the caller has just created.
@@ -76,7 +78,7 @@ impl LockGuard {
     /// Creates the guard that a `RoleLoop` passes to the user's work closure. Dropping this guard
     /// releases nothing.
     pub(super) fn for_work(entry: Arc<WaitQueueEntry>, stop: &StopSignal) -> Self {
-        Self { store: entry.fenced_store(), entry, stop: Some(stop.clone()) }
+        Self { store: entry.fenced_store(), entry, stop: Some(stop.clone()), is_of_work: true }
     }
 
     /// Returns a second guard for the same entry, of the kind that [`for_work`](Self::for_work)
@@ -85,32 +87,32 @@ impl LockGuard {
         Self::for_work(Arc::clone(&self.entry), stop)
     }
 
-    /// Runs `work`. Fails if `over` completes first, or if the guard is lost when `work` completes.
+    /// Returns the signal that [`is_stopping`](Self::is_stopping) shows, and creates it if needed.
+    pub(super) fn stop_signal(&mut self) -> StopSignal {
+        self.stop.get_or_insert_default().clone()
+    }
+
+    /// Runs `work`. Fails if the guard is lost before `work` has completed.
     ///
     /// If `work` releases the guard itself, the guard does not count as lost, and `work` runs to
     /// its end. Reporting a loss would make the `RoleLoop` run `work` again.
-    pub(super) async fn run_unless<T>(
-        &self,
-        over: Notice,
-        work: impl Future<Output = T>,
-    ) -> Result<T> {
+    pub(super) async fn run_while_held<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         let is_released = || self.entry.is_released_by_work();
-        let over = async {
-            over.await;
+        let lost = async {
+            self.lost().await;
             if is_released() {
                 pending::<()>().await;
             }
         };
-        match run_unless(over, work).await {
-            _ if self.is_lost() && !is_released() => Err(self.entry.lost_error()),
-            Ok(output) => Ok(output),
-            Err(()) => Err(Error::new(ErrorKind::Lost, "a candidate with a higher priority waits")),
+        match run_unless(lost, work).await {
+            Ok(output) if is_released() || !self.is_lost() => Ok(output),
+            _ => Err(self.entry.lost_error()),
         }
     }
 
     /// Returns whether this guard was created by [`for_work`](Self::for_work), for a `RoleLoop`.
     pub(super) fn is_of_work(&self) -> bool {
-        self.stop.is_some()
+        self.is_of_work
     }
 
     pub(super) fn entry(&self) -> &Arc<WaitQueueEntry> {
@@ -200,9 +202,9 @@ impl LockGuard {
     /// Returns whether the holder should finish, because its loop has asked it to stop or the guard
     /// is lost.
     ///
-    /// Only the work of a [`RoleLoop`](crate::role::RoleLoop) is asked to stop. The work still
-    /// holds its role during the [`grace`](crate::role::RoleLoop::grace) period, so it can save its
-    /// state.
+    /// Only the work of a [`RoleLoop`](crate::role::RoleLoop) or of
+    /// [`Leadership::run`](crate::election::Leadership::run) is asked to stop. The work still holds
+    /// its role during the [`grace`](crate::role::RoleLoop::grace) period, so it can save its state.
     pub fn is_stopping(&self) -> bool {
         self.stop.as_ref().is_some_and(StopSignal::is_raised) || self.is_lost()
     }
@@ -246,7 +248,7 @@ impl fmt::Debug for LockGuard {
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
-        if self.stop.is_none() {
+        if !self.is_of_work {
             self.entry.leave_in_background();
         }
     }

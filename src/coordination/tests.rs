@@ -1,6 +1,7 @@
 //! Drops each call of this module after every number of steps, and checks what remains.
 
 mod client;
+mod loops;
 
 use std::future::Future;
 use std::pin::Pin;

@@ -355,9 +355,18 @@ impl Mvcc {
         self.suspended.map_or(self.live_hash, |txn| txn.live_hash_before)
     }
 
-    /// Returns the total size of the newest records of all live keys, in bytes.
+    /// Sets the space that is promised to future writes. It counts as live data for the quota.
+    pub fn set_allowance(&mut self, bytes: usize) {
+        self.index.sizes.set_allowance(bytes);
+    }
+
+    pub fn allowance(&self) -> u64 {
+        self.index.sizes.allowance() as u64
+    }
+
+    /// Returns the size of the newest records of all live keys and of the allowance, in bytes.
     pub fn live_bytes(&self) -> u64 {
-        self.index.sizes.live() as u64
+        self.index.sizes.live() as u64 + self.allowance()
     }
 
     /// Returns the total size in bytes of the records that are kept only for reads of past

@@ -37,14 +37,14 @@ impl MvccReader {
         self.index.compacted()
     }
 
-    /// Returns the total size of the newest records of all live keys, in bytes.
+    /// Returns the size of the newest records of all live keys and of the allowance, in bytes.
     pub fn live_bytes(&self) -> usize {
-        self.index.sizes.live()
+        self.index.sizes.live() + self.index.sizes.allowance()
     }
 
-    /// Returns the total size of the live keys and the readable history, in bytes.
+    /// Returns [`live_bytes`](Self::live_bytes) plus the size of the readable history.
     pub fn readable_bytes(&self) -> usize {
-        self.index.sizes.readable()
+        self.index.sizes.readable() + self.index.sizes.allowance()
     }
 
     /// Returns a key if it is live, and the revision that was read.

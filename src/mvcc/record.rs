@@ -347,6 +347,11 @@ impl Record {
         self.whole_bytes() - self.key_at() + OVERHEAD_BYTES
     }
 
+    /// Returns the [size](Self::size) of a record with a key and a value of these lengths.
+    pub fn size_of(key_len: usize, value_len: usize) -> usize {
+        key_len + value_len + OVERHEAD_BYTES
+    }
+
     /// Returns the size that the record takes in a shared page, or 0 if it has its own allocation.
     pub(super) fn page_bytes(&self) -> usize {
         let len = self.as_bytes().len();

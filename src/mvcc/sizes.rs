@@ -24,6 +24,8 @@ pub(super) struct RecordSizes {
     readable: AtomicUsize,
     /// The size of the values that are in memory and can be evicted.
     values: AtomicUsize,
+    /// See [`Mvcc::set_allowance`](super::Mvcc::set_allowance). No other field includes it.
+    allowance: AtomicUsize,
 }
 
 impl RecordSizes {
@@ -51,6 +53,14 @@ impl RecordSizes {
     pub(super) fn change_values(&self, added: usize, removed: usize) {
         let values = (self.values() + added).checked_sub(removed);
         self.values.store(values.expect("the value was counted"), Ordering::Relaxed);
+    }
+
+    pub(super) fn allowance(&self) -> usize {
+        self.allowance.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_allowance(&self, bytes: usize) {
+        self.allowance.store(bytes, Ordering::Relaxed);
     }
 
     /// Counts a new record.
@@ -88,11 +98,12 @@ impl RecordSizes {
 
     /// Swaps all sizes with `other`, when two stores swap their contents.
     pub(super) fn swap(&self, other: &Self) {
-        let Self { all, live, readable, values } = self;
+        let Self { all, live, readable, values, allowance } = self;
         exchange(all, &other.all);
         exchange(live, &other.live);
         exchange(readable, &other.readable);
         exchange(values, &other.values);
+        exchange(allowance, &other.allowance);
     }
 }
 

@@ -46,9 +46,10 @@ pub use self::backend::{
 #[cfg(any(test, feature = "internals"))]
 pub use self::leases::managed::MAX_PENDING_DELETIONS;
 pub use self::leases::managed::{
-    LeaseInfo, LeaseOpened, LeaseOpening, LeaseRelease, LeaseReleases, LeaseState, ManagedLease,
-    ManagedLeaseId, PendingDeletion, UnclaimedLease, closing_error, deadline,
+    LeaseInfo, LeaseOpened, LeaseOpening, LeaseReleases, LeaseState, ManagedLease, ManagedLeaseId,
+    PendingDeletion, UnclaimedLease, closing_error, deadline,
 };
+pub use self::leases::pending_deletions::must_repeat_cleanup;
 pub use self::leases::{LeaseAgent, LeaseWrite};
 pub use self::request::{
     ChunkPage, ChunkQuery, Freshness, KeyHash, Lookup, MAX_NAMED_LEASES, Request, Response,

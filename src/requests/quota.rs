@@ -13,13 +13,13 @@
 //! | write | limit of the live data |
 //! |---|---|
 //! | adds nothing, grants a lease, or only changes the state of a job | none |
-//! | a lock, which a client may need before it can delete; a long reason | an eighth more |
+//! | a lock or a shard, which a client may need before it can delete | an eighth more |
 //! | replaces or deletes at least as much as it adds | a sixteenth more |
 //! | any other | the quota |
 //!
-//! The first row has no limit, because the error texts of failed jobs can take the live data beyond
-//! all other limits, and a worker must still be able to open a session then. The "long reason" of
-//! the second row is the error text of a failed job.
+//! The first row includes the failure of a job with a short reason. That failure adds no live data,
+//! because the live data includes an allowance for it (`state_machine/queue/allowance.rs`). The rest
+//! of a longer reason is data like any other.
 //!
 //! The third row rests on an estimate: concurrent writes can all count the same deleted key as
 //! freed. The third row's limit is lower than the second row's, which keeps these writes from using
@@ -39,8 +39,8 @@ use crate::state_machine::{Command, txn};
 const VERSION_BYTES: usize = 256;
 const LEASE_BYTES: usize = 64;
 
-/// Some space above the quota is reserved for locks and for long error texts of failed jobs. A
-/// write may use that space only if it adds at most this many bytes.
+/// Some space above the quota is reserved for locks. A write may use that space only if it adds at
+/// most this many bytes.
 const MAX_RESERVE_BYTES: usize = 16 << 10;
 
 /// When estimating the space that a range deletion frees, count at most this many keys.
@@ -74,6 +74,12 @@ pub fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> Result<
          {remedy}"
     );
     Err(Error::new(ErrorKind::NoSpace, message))
+}
+
+/// Returns how many holder keys one transaction can put if the store is full. Each key has
+/// `put_bytes` together with its value.
+pub fn max_holder_puts(put_bytes: usize) -> usize {
+    MAX_RESERVE_BYTES / (VERSION_BYTES + put_bytes)
 }
 
 /// Returns whether a command helps to free space, and so may run on a disk that is almost full.

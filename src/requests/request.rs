@@ -35,6 +35,9 @@ pub enum Request {
     /// A timer. The response is sent when the timeout expires. Dropping the receiver cancels the
     /// timer.
     Timer,
+    /// The timer of a loop (`api/retry.rs`). No limit applies to it, because a loop must be able to
+    /// pause when the backend is overloaded. Each part of a loop has at most one pause at a time.
+    Pause,
     /// Ends the sessions of the backend before it closes. The response waits until the sessions'
     /// leases are revoked. It also waits until each other request has its response or has waited
     /// too long.

@@ -42,16 +42,29 @@ impl<Due: Copy + Ord> Timers<Due> {
         response: ResponseSender,
         limit: usize,
     ) -> Result<(), ResponseSender> {
-        if self.pending.len() >= self.sweep_at.max(MIN_SWEEP_LEN).min(limit) {
-            self.pending.retain(|_, response| !response.is_closed());
-            self.sweep_at = self.pending.len() * 2;
+        if self.pending.len() >= limit {
+            self.sweep();
         }
         if self.pending.len() >= limit {
             return Err(response);
         }
+        self.add_unlimited(due, response);
+        Ok(())
+    }
+
+    /// Adds a timer that expires at `due`, however many timers are pending.
+    pub fn add_unlimited(&mut self, due: Due, response: ResponseSender) {
+        if self.pending.len() >= self.sweep_at.max(MIN_SWEEP_LEN) {
+            self.sweep();
+        }
         self.last_id += 1;
         self.pending.insert((due, self.last_id), response);
-        Ok(())
+    }
+
+    /// Removes the timers that their callers have dropped.
+    fn sweep(&mut self) {
+        self.pending.retain(|_, response| !response.is_closed());
+        self.sweep_at = self.pending.len() * 2;
     }
 
     /// Removes and returns the first timer if it has expired.

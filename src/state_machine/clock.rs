@@ -4,7 +4,8 @@
 //! time has passed since the previous tick. No member's own clock decides anything. So a deadline
 //! passes at the same log position on all members, a new leader continues from the current time,
 //! and a deposed leader can expire nothing, since its ticks are never committed. Without a quorum,
-//! the clock stands still.
+//! no deadline passes, but the first tick afterwards counts a limited part of the outage
+//! (`cluster/replication/lease_clock.rs`).
 //!
 //! The clock counts whole milliseconds, but a TTL or a delay can start in the middle of a
 //! millisecond. To keep it from ending early, a deadline counts as passed only when the clock is
@@ -50,7 +51,7 @@ impl LeaseClock {
 #[derive(Clone, Copy, Debug)]
 pub struct TickDemand {
     pub clock: LeaseClock,
-    /// Whether there is a lease, or a job with a deadline.
+    /// Whether there is a lease or a job. A job needs the clock even without a deadline, for its age.
     pub is_running: bool,
     /// The time of the lease clock at which the next lease expires or the next job is due.
     pub next_due: Option<u64>,

@@ -170,6 +170,9 @@ const EXTENDED_PUT_TAG: u8 = 20;
 const PROCESS_GONE_TAG: u8 = 21;
 const PROCESS_CONNECTED_TAG: u8 = 22;
 
+/// The tag of `JobChange::Enqueue`.
+const ENQUEUE_TAG: u8 = 1;
+
 /// The node that made a proposal, and the number of the proposal on that node.
 ///
 /// `(node, incarnation, boot, sequence)` is never reused. A proposal is applied at most once,
@@ -418,6 +421,18 @@ impl Command {
     /// Returns whether a payload is a deletion or a revocation, which can visit many keys.
     pub fn encoded_may_scan(payload: &[u8]) -> bool {
         matches!(payload.get(COMMAND_HEADER_BYTES), Some(&(DELETE_TAG | REVOKE_TAG)))
+    }
+
+    /// Returns whether a payload may enqueue a job by itself. The check is faster than decoding, and
+    /// can return a false positive.
+    pub fn encoded_may_enqueue(payload: &[u8]) -> bool {
+        match payload.get(COMMAND_HEADER_BYTES..) {
+            Some([JOB_TAG, queue_len @ ..0x80, rest @ ..]) => {
+                rest.get(usize::from(*queue_len)) == Some(&ENQUEUE_TAG)
+            }
+            Some([JOB_TAG, ..]) => true,
+            _ => false,
+        }
     }
 
     /// Returns the key of an encoded put, if the key is under 128 bytes. Does not validate the

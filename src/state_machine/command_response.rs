@@ -3,7 +3,7 @@
 use super::attributes::attributes_full_error;
 use super::client_origins::CLIENT_WINDOW;
 use super::dedup::MAX_WINDOW;
-use super::lease::{LeaseTerms, MAX_OWNER_BYTES};
+use super::lease::{LeaseTerms, MAX_IMPLICIT_OWNER_BYTES, MAX_OWNER_BYTES};
 use super::members::MemberRejection;
 use super::queue::{ClaimedJob, JobOutcome};
 use super::txn::{MAX_TXN_KEYS, TxnCommandResponse};
@@ -238,7 +238,8 @@ impl From<Rejection> for Error {
                 ErrorKind::NoSpace,
                 format!(
                     "the leases of the clients with this name would take {bytes} bytes (limit \
-                     {MAX_OWNER_BYTES}): revoke some first"
+                     {MAX_OWNER_BYTES}, or {MAX_IMPLICIT_OWNER_BYTES} for a put with a TTL): \
+                     revoke some first"
                 ),
             ),
             Rejection::FenceLost(token) => Self::new(

@@ -21,8 +21,15 @@ const UNKNOWN_COST: usize = 64 << 10;
 /// Comparing this many bytes costs as much as copying one.
 const COMPARED_BYTES_PER_COST: usize = 20;
 
+/// The space that a new job takes beyond its request, for its record and its allowance. It is part
+/// of the cost, because the cost in flight limits how far writes can overshoot the quota.
+const NEW_JOB_COST: usize = 256;
+
 /// Returns the cost of a payload from [`Command::encode`], if `machine` applied it now.
 pub fn write_cost(payload: &[u8], machine: &StateMachine) -> usize {
+    if Command::encoded_may_enqueue(payload) {
+        return payload.len() + NEW_JOB_COST;
+    }
     if !Command::encoded_may_need_values(payload) && !Command::encoded_may_scan(payload) {
         return payload.len();
     }

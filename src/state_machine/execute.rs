@@ -138,6 +138,7 @@ impl StateMachine {
         }
 
         let MachineState { leases, attributes, clients, .. } = state;
+        command.for_each_lease(&mut |id| leases.mark_named(id));
         match command {
             Command::Put(put) => Ok(put.apply(mvcc, leases)),
             Command::Delete(_) | Command::Txn(_) => self.start_proposal(proposal, client, command),

@@ -16,6 +16,12 @@ use crate::base::ids::LeaseId;
 /// not use the reserved space.
 const MAX_HOLDER_BYTES: usize = 4 << 10;
 
+/// The name of the key that has the number of shards, in the directory of these shards.
+pub const SHARD_COUNT_KEY: &str = "count";
+
+/// The number of shards has at most this many decimal digits.
+const MAX_SHARD_COUNT_DIGITS: usize = 5;
+
 /// Returns whether `name`, the last part of a key, names a wait queue entry of `lease`.
 ///
 /// Such a name begins with the lease id in hexadecimal. For etcd clients, that is the whole name.
@@ -50,7 +56,14 @@ impl PutCommand {
     /// Returns whether the put writes anything other than a small holder key.
     fn is_data(&self) -> bool {
         self.key.len() + self.value.len() > MAX_HOLDER_BYTES
-            || !is_holder_key(&self.key, self.lease)
+            || !(is_holder_key(&self.key, self.lease) || self.is_shard_count())
+    }
+
+    /// Returns whether the put stores a number of shards. That key has no lease, but no shard can
+    /// have an owner without it.
+    fn is_shard_count(&self) -> bool {
+        let name = ReservedKind::Shards.split(&self.key).map(|(_, name)| name);
+        name == Some(SHARD_COUNT_KEY.as_bytes()) && self.value.len() <= MAX_SHARD_COUNT_DIGITS
     }
 }
 
@@ -58,7 +71,7 @@ fn txn_adds_data(txn: &TxnCommand) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
         OpCommand::Put(put) => put.is_data(),
         OpCommand::Txn(nested) => txn_adds_data(nested),
-        OpCommand::Job(job) => job.new_job().is_some(),
+        OpCommand::Job(job) => job.adds_data(),
         OpCommand::Range(_) | OpCommand::Delete(_) => false,
     })
 }
@@ -71,7 +84,7 @@ impl Command {
             Self::ExtendedPut(extended) => extended.put.is_data(),
             Self::Put(put) => put.is_data(),
             Self::Txn(txn) => txn_adds_data(txn),
-            Self::Job(job) => job.new_job().is_some(),
+            Self::Job(job) => job.adds_data(),
             _ => false,
         }
     }

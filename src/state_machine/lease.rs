@@ -37,6 +37,9 @@
 //! state snapshot does not contain the attachments: each record names the lease of its key, so a
 //! restore can derive them.
 //!
+//! A lease that a put with a TTL has granted is *implicit*, until a command renews it or names it.
+//! An implicit lease ends when it loses its key. Otherwise each overwrite would leave a lease behind.
+//!
 //! # Scopes
 //!
 //! A scope is a key prefix. A lease belongs to the scope of the store handle that granted it, and
@@ -79,6 +82,10 @@ pub const MAX_EXPIRED: usize = 1000;
 /// The maximum size of the leases of one owner. The quota does not count leases.
 pub const MAX_OWNER_BYTES: usize = 32 << 20;
 
+/// An owner whose leases have this size gets no further implicit lease. The rest of
+/// [`MAX_OWNER_BYTES`] is reserved for its sessions.
+pub const MAX_IMPLICIT_OWNER_BYTES: usize = MAX_OWNER_BYTES / 8 * 7;
+
 /// The bytes that count toward the size of a lease in addition to its scope and its owner.
 const LEASE_OVERHEAD_BYTES: usize = 256;
 
@@ -95,6 +102,8 @@ pub struct LeaseTable {
     by_expiry: BTreeSet<(u64, LeaseId)>,
     /// The total size of each owner's leases, by client name. An owner without leases has no entry.
     owner_bytes: BTreeMap<Bytes, usize>,
+    /// The implicit leases that have no key. `remove_abandoned` removes them after each entry.
+    abandoned: BTreeSet<LeaseId>,
     pub(super) processes: ProcessTable,
     /// True while a command is unfinished (`unfinished.rs`). Ticks then delete no leases.
     is_expiry_paused: bool,
@@ -163,6 +172,8 @@ pub struct Lease {
     pub scope: Bytes,
     /// The name of the client that granted the lease, or empty if a member did.
     pub owner: Bytes,
+    /// Whether the lease ends when it loses its key: see the module documentation.
+    is_implicit: bool,
     /// The keys whose live version names this lease.
     keys: BTreeSet<Box<[u8]>>,
 }
@@ -176,7 +187,10 @@ impl LeaseTable {
         for lease in by_id.values().filter(|lease| !lease.owner.is_empty()) {
             *owner_bytes.entry(lease.owner.clone()).or_default() += lease.bytes();
         }
-        Self { clock, by_id, by_expiry, owner_bytes, ..Self::default() }
+        // `attach` takes out the leases that have a key.
+        let abandoned =
+            by_id.iter().filter(|(_, lease)| lease.is_implicit).map(|(id, _)| *id).collect();
+        Self { clock, by_id, by_expiry, owner_bytes, abandoned, ..Self::default() }
     }
 
     pub fn clock(&self) -> LeaseClock {
@@ -258,6 +272,9 @@ impl LeaseTable {
         if self.is_expiry_paused {
             return None;
         }
+        if !self.abandoned.is_empty() {
+            return Some(self.clock.now);
+        }
         let first = self.by_expiry.first().filter(|(until, _)| *until != FRESH);
         let expiry = first.map(|(until, _)| until + 1);
         expiry.into_iter().chain(self.processes.next_end()).min()
@@ -322,6 +339,41 @@ impl LeaseTable {
         Ok(id)
     }
 
+    /// Fails if another implicit lease of `owner` would take the space for its sessions.
+    pub(super) fn check_implicit_room(&self, owner: &[u8]) -> Result<(), Rejection> {
+        match self.owner_bytes.get(owner) {
+            Some(&bytes) if bytes >= MAX_IMPLICIT_OWNER_BYTES => Err(Rejection::OwnerFull(bytes)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes a lease end with its only key, which a put has just attached.
+    pub(super) fn mark_implicit(&mut self, id: LeaseId) {
+        self.by_id.get_mut(&id).expect("the put has granted the lease").is_implicit = true;
+    }
+
+    /// Records that a command has named a lease, which from now on outlives its keys.
+    pub(super) fn mark_named(&mut self, id: LeaseId) {
+        if let Some(lease) = self.by_id.get_mut(&id) {
+            lease.is_implicit = false;
+            self.abandoned.remove(&id);
+        }
+    }
+
+    /// Removes up to [`MAX_EXPIRED`] implicit leases that have lost their keys.
+    ///
+    /// Nothing is removed while a command is unfinished, because a snapshot still has the keys that
+    /// this command has deleted so far.
+    pub(super) fn remove_abandoned(&mut self) {
+        if self.is_expiry_paused {
+            return;
+        }
+        for _ in 0..MAX_EXPIRED {
+            let Some(id) = self.abandoned.pop_first() else { return };
+            self.remove_without_keys(id);
+        }
+    }
+
     /// Generates a free id for the grant at `index`.
     fn generate_id(&self, index: Index) -> LeaseId {
         let last = self.by_id.len() as u64;
@@ -375,6 +427,7 @@ impl LeaseTable {
             }
         }
         self.processes.untie(id);
+        self.abandoned.remove(&id);
         let was_listed = self.by_expiry.remove(&(lease.expiry_key(), id));
         assert!(was_listed, "every lease is listed by its expiry");
         true
@@ -405,6 +458,7 @@ impl LeaseTable {
     /// Attaches a restored key. Returns false if there is no such lease, or the key is not in its
     /// scope.
     pub(super) fn attach(&mut self, key: &[u8], id: LeaseId) -> bool {
+        self.abandoned.remove(&id);
         match self.by_id.get_mut(&id) {
             Some(lease) if lease.covers(key) => lease.keys.insert(key.into()),
             _ => false,
@@ -436,6 +490,9 @@ impl LeaseTable {
         };
         let lease = self.by_id.get_mut(&before.lease()).expect("the lease of a live key exists");
         lease.keys.remove(before.key());
+        if lease.is_implicit && lease.keys.is_empty() {
+            self.abandoned.insert(before.lease());
+        }
     }
 }
 
@@ -473,7 +530,7 @@ impl Encode for LeaseTable {
     }
 }
 
-impl_encode!(struct Lease { ttl, granted_at, until, scope, owner; skip keys });
+impl_encode!(struct Lease { ttl, granted_at, until, scope, owner, is_implicit; skip keys });
 
 /// Converts a number to a lease id. The mapping is one-to-one for numbers below
 /// [`GENERATED_ID_BIT`].
@@ -494,7 +551,15 @@ impl Lease {
     pub fn new(ttl: u64, granted_at: Index, until: Option<u64>, scope: &[u8]) -> Self {
         // Copy the scope: a slice would keep the whole log entry or snapshot section in memory.
         let scope = Bytes::copy_from_slice(scope);
-        Self { ttl, granted_at, until, scope, owner: Bytes::new(), keys: BTreeSet::new() }
+        Self {
+            ttl,
+            granted_at,
+            until,
+            scope,
+            owner: Bytes::new(),
+            is_implicit: false,
+            keys: BTreeSet::new(),
+        }
     }
 
     /// Returns whether a client with this name has granted the lease.

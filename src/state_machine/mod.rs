@@ -110,7 +110,7 @@ pub use command::{
 pub use command_response::{CommandResponse, Rejection};
 pub use cost::{STEP_COST, write_cost};
 pub use dedup::MAX_WINDOW;
-pub use holder_keys::is_entry_name;
+pub use holder_keys::{SHARD_COUNT_KEY, is_entry_name};
 pub use lease_keys::LeaseKeys;
 pub use members::{
     Announcement, Candidacy, InviteCommand, Member, MemberChange, MemberRejection, Membership,
@@ -390,6 +390,8 @@ impl StateMachine {
                 }
             }
         };
+        self.state.leases.remove_abandoned();
+        self.publish_allowance();
         if std::mem::take(&mut self.keeps_values) {
             self.values = StubValues::default();
         }
@@ -405,6 +407,10 @@ impl StateMachine {
     /// Makes everything applied so far visible to readers. Called once per batch of entries.
     pub fn publish(&mut self) {
         self.mvcc.publish();
+    }
+
+    fn publish_allowance(&mut self) {
+        self.mvcc.set_allowance(self.jobs.unused_allowance());
     }
 
     /// Removes some compacted records from memory. Returns whether more can be removed now.
@@ -487,7 +493,7 @@ impl StateMachine {
             deadline.filter(|_| self.unfinished.is_none()).map(|(at, _)| at.saturating_add(1));
         TickDemand {
             clock: leases.clock(),
-            is_running: !leases.is_empty() || deadline.is_some(),
+            is_running: !leases.is_empty() || deadline.is_some() || self.jobs.has_jobs(),
             next_due: leases.next_expiry().into_iter().chain(job_due).min(),
         }
     }

@@ -25,6 +25,7 @@ use super::MachineState;
 use super::command::Command;
 use super::command_response::Rejection;
 use super::lease::Lease;
+use super::queue::{JobChange, JobCommand};
 use super::unfinished::LOOKUP_COST;
 use crate::base::codec::{Encode, impl_encode};
 use crate::base::ids::{Index, LeaseId, Revision};
@@ -122,6 +123,14 @@ impl Restriction {
             if !view.get(&fence.key).is_some_and(|kv| fence.matches(&kv)) {
                 return Err(Rejection::FenceLost(fence.create_revision));
             }
+        }
+
+        // An ack whose lease has ended can never succeed. Say so before checking the attributes,
+        // because a client repeats an ack for as long as a changed attribute rejects it.
+        if let Command::Job(JobCommand { change: JobChange::Ack(claim), .. }) = command
+            && state.leases.get(claim.lease).is_none()
+        {
+            return Err(Rejection::FenceLost(claim.token));
         }
 
         let released = self.client.as_ref().and_then(|_| command.released_lease());

@@ -27,7 +27,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::client_origins::ClientOrigins;
 use super::lease::LeaseTable;
-use super::queue::{JobIndex, JobKey, JobPart};
+use super::queue::{JobIndex, JobKey};
 use super::{BackupHead, CommandProgress, DedupWindows, MachineState, Membership, StateMachine};
 use crate::base::codec::{self, ByteReader, Encode, Malformed, decode_all};
 use crate::base::entry::{Section, SnapshotMetadata};
@@ -316,6 +316,7 @@ pub(super) fn restore(
     if let Some(progress) = unfinished {
         machine.resume(progress)?;
     }
+    machine.publish_allowance();
     Ok(machine)
 }
 
@@ -323,7 +324,7 @@ pub(super) fn restore(
 fn derive_indexes(mvcc: &Mvcc, leases: &mut LeaseTable) -> Result<JobIndex> {
     let mut jobs = JobIndex::default();
     let mut is_consistent = true;
-    let is_job = |key: &[u8]| matches!(JobKey::parse(key), Some((_, JobPart::State(_))));
+    let is_job = |key: &[u8]| JobKey::parse(key).is_some();
     let is_indexed = |record: &Record| record.lease().get() != 0 || is_job(record.key());
     mvcc.for_each_live(is_indexed, |kv| {
         if kv.lease().get() != 0 {

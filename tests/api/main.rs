@@ -50,6 +50,7 @@ mod lifecycle;
 mod local_cluster;
 mod locks;
 mod log_events;
+mod loops;
 mod lost_data;
 mod members;
 mod message_sizes;

@@ -86,11 +86,15 @@ fn overwrite(path: &Path, offset: usize, bytes: &[u8]) {
 
 /// Changes the value of a key in each history file that has it.
 fn damage_value(dir: &Path, number: usize) {
-    let value = value_of(number);
+    replace_in_history(dir, &value_of(number), b"V");
+}
+
+/// Overwrites the start of the last occurrence of `old` in each history file with `new`.
+pub(crate) fn replace_in_history(dir: &Path, old: &[u8], new: &[u8]) {
     for path in history_files(dir) {
         let Ok(bytes) = fs::read(&path) else { continue };
-        if let Some(at) = bytes.windows(value.len()).position(|window| window == value) {
-            overwrite(&path, at, b"V");
+        if let Some(at) = bytes.windows(old.len()).rposition(|window| window == old) {
+            overwrite(&path, at, new);
         }
     }
 }

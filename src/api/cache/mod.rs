@@ -15,7 +15,8 @@
 //!
 //! # Invariants
 //!
-//! - The cache contains exactly the keys and values that its range had at `revision`.
+//! - The cache contains exactly the keys and values that its range had at `revision`, apart from
+//!   the values that cannot be read.
 //! - Every callback has received every change once, except for the changes that are still queued.
 //! - No lock is held while a waker or a callback runs.
 
@@ -33,6 +34,7 @@ use self::callbacks::CacheCallback;
 use self::state::{CacheState, key_bounds};
 use super::call::{Call, MethodCall, impl_call};
 use super::read_query::{Read, ReadQuery, impl_freshness_options};
+use super::retry::LoopMonitor;
 use super::watch::{ListQuery, Listing, Watch};
 use crate::api::Store;
 use crate::api::call::Steps;
@@ -83,7 +85,8 @@ impl CacheQuery {
         let range = self.range.clone();
         Steps::of(async move {
             let listing = listing.complete().await?;
-            let state = Mutex::new(CacheState::new(listing, store.now()).await);
+            let monitor = LoopMonitor::of_reader(&store, format!("cache {range:?}"));
+            let state = Mutex::new(CacheState::new(listing, &monitor, store.now()).await);
             let shared = CacheShared { store, range, state, wakers: Arc::default() };
             Ok(Cache { shared: Arc::new(shared) })
         })
@@ -151,6 +154,14 @@ impl ReadQuery for CacheQuery {
 /// [`is_halted`](crate::Error::is_halted). While the members refuse a client, they fail with
 /// [`is_refused`](crate::Error::is_refused).
 ///
+/// The cache outlasts [other errors](crate::role#errors): it is [stale](Self::stale_since) until it
+/// has read its range again. Reads fail in two such cases, but [`run`](Self::run) continues:
+///
+/// - If the value of a key is damaged, the reads that include this key fail with
+///   [`is_corrupt`](crate::Error::is_corrupt), and the callbacks do not receive that value.
+/// - If the state of the member has [diverged](crate::CheckStatus::divergence_alarm), all reads
+///   fail with [`is_unavailable`](crate::Error::is_unavailable) until the member has healed.
+///
 /// ```no_run
 /// # fn example(store: quorate::Store) -> quorate::Result<()> {
 /// use quorate::KeyRange;
@@ -199,7 +210,7 @@ impl Cache {
                 "the key \"{key}\" is outside the cached range {range:?}"
             )));
         }
-        self.read_current(|state| state.get(key).cloned())
+        self.read_current(|state| state.get(key))
     }
 
     /// Returns the keys of `range` that are in the cache, with their values, in ascending order.
@@ -214,7 +225,7 @@ impl Cache {
         let range = range.into();
         range.check()?;
         let bounds = key_bounds(&range);
-        self.read_current(|state| bounds.map_or_else(Vec::new, |bounds| state.range(bounds)))
+        self.read_current(|state| bounds.map_or(Ok(Vec::new()), |bounds| state.range(bounds)))
     }
 
     /// Returns the number of keys.
@@ -223,7 +234,7 @@ impl Cache {
     ///
     /// The errors of [`Cache`].
     pub fn len(&self) -> Result<usize> {
-        self.read_current(CacheState::len)
+        self.read_current(|state| Ok(state.len()))
     }
 
     /// Returns whether the cache contains no keys.
@@ -243,7 +254,7 @@ impl Cache {
     ///
     /// The errors of [`Cache`].
     pub fn revision(&self) -> Result<Revision> {
-        self.read_current(CacheState::revision)
+        self.read_current(|state| Ok(state.revision()))
     }
 
     /// Returns the time at which the cache became stale, or `None` if the cache is receiving all
@@ -255,7 +266,7 @@ impl Cache {
         match self.shared.store.connection_state() {
             ConnectionState::Connected => {
                 let shared = &*self.shared;
-                let is_stale = self.read_current(|state| state.is_relisting).unwrap_or(true);
+                let is_stale = self.read_current(|state| Ok(state.is_relisting())).unwrap_or(true);
                 is_stale.then(|| shared.store.system_time(shared.state.lock().watched_at))
             }
             ConnectionState::Reconnecting { since, .. }
@@ -343,18 +354,21 @@ impl Cache {
     }
 
     /// Updates the cache if a newer revision has been published, and then calls `read`.
-    fn read_current<T>(&self, read: impl FnOnce(&CacheState) -> T) -> Result<T> {
+    fn read_current<T>(&self, read: impl FnOnce(&CacheState) -> Result<T>) -> Result<T> {
         let shared = &*self.shared;
         shared.store.check_open()?;
         let watches = shared.store.backend().watches();
         let published = watches.catch_up();
         if !watches.is_interrupted() {
             let state = shared.state.lock();
-            if state.revision() >= published {
-                return Ok(read(&state));
+            if state.revision() >= published && state.is_complete() {
+                return read(&state);
             }
         }
-        self.update(|state| read(state))
+        self.update(|state| {
+            state.check_not_diverged()?;
+            read(state)
+        })?
     }
 
     /// Updates the cache, calls `read`, and then runs the callbacks.
@@ -370,7 +384,11 @@ impl Cache {
         let previous = state.last_change();
         let updated =
             state.read_watcher(&Waker::from(Arc::clone(&shared.wakers)), shared.store.now());
-        let result = updated.map(|()| read(&mut state));
+        // After an error, `read` must outlive the lock, because it may own a callback.
+        let result = match updated {
+            Ok(()) => Ok(read(&mut state)),
+            Err(error) => Err(error),
+        };
         let has_changed = state.last_change() > previous;
         drop(state);
 

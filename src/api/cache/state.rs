@@ -2,23 +2,28 @@
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::ops::Bound;
-use std::task::{Poll, Waker};
+use std::sync::Arc;
+use std::task::Waker;
 
 use super::callbacks::{CacheCallback, CacheChange, CacheNotification, CallbackQueue};
 use crate::api::call::yield_now;
-use crate::api::watch::{Listing, WatchEnd, Watcher};
+use crate::api::retry::LoopMonitor;
+use crate::api::watch::{Listing, Pull, PullResult, RangeContents, RangeUpdate, Reflector};
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::mvcc::{Event, EventKind, KeyRange, KeyValue, STEP_KEYS};
 
 /// The part of a cache that its lock protects.
 pub(super) struct CacheState {
-    watcher: Watcher,
+    reflector: Reflector,
     kvs: BTreeSet<CacheEntry>,
+    /// The keys whose current values cannot be read, with the errors. For such a key, `kvs` keeps
+    /// the last version that the callbacks have received, if there is one.
+    unreadable: BTreeMap<Vec<u8>, Error>,
     /// The store revision that `kvs` reflects.
     revision: Revision,
     /// The revision of the last change. When `replace` finds a change by reading the whole range
@@ -26,8 +31,6 @@ pub(super) struct CacheState {
     last_change: Revision,
     /// The last time at which the cache had applied all events of its watcher.
     pub(super) watched_at: Instant,
-    /// Whether the cache is waiting for a new listing because its watcher ended after `watched_at`.
-    pub(super) is_relisting: bool,
     pub(super) callback_queue: CallbackQueue,
 }
 
@@ -49,20 +52,9 @@ pub(super) fn key_bounds(range: &KeyRange) -> Option<KeyBounds<'_>> {
     }
 }
 
-/// Returns whether reading the range again can restore a cache whose watcher stopped with `end`.
-///
-/// If the members have refused this client, the read succeeds once they accept the client again.
-fn can_relist(end: &WatchEnd) -> bool {
-    match end {
-        WatchEnd::Compacted(_) => true,
-        WatchEnd::Failed(error) => error.is_refused(),
-        _ => false,
-    }
-}
-
 impl CacheState {
     /// Creates the state from the keys in `listing`. Yields to other tasks every `STEP_KEYS` keys.
-    pub(super) async fn new(listing: Listing, now: Instant) -> Self {
+    pub(super) async fn new(listing: Listing, monitor: &Arc<LoopMonitor>, now: Instant) -> Self {
         let Listing { header, kvs: listed, watcher } = listing;
         let mut kvs = BTreeSet::new();
         for kv in listed {
@@ -72,12 +64,12 @@ impl CacheState {
             }
         }
         Self {
-            watcher,
+            reflector: Reflector::new(watcher, monitor),
             kvs,
+            unreadable: BTreeMap::new(),
             revision: header.revision,
             last_change: header.revision,
             watched_at: now,
-            is_relisting: false,
             callback_queue: CallbackQueue::default(),
         }
     }
@@ -90,16 +82,41 @@ impl CacheState {
         self.last_change
     }
 
+    /// Returns whether the cache waits for a new listing, because its watcher has ended.
+    pub(super) fn is_relisting(&self) -> bool {
+        !self.reflector.is_watching()
+    }
+
+    /// Returns whether only a newer revision of the store can change the content.
+    pub(super) fn is_complete(&self) -> bool {
+        !self.is_relisting() && self.unreadable.is_empty()
+    }
+
+    /// Fails if the content may be wrong, because the state of the member had diverged.
+    pub(super) fn check_not_diverged(&self) -> Result<()> {
+        match self.reflector.failure() {
+            Some(error) if error.is_unavailable() => Err(error.duplicate()),
+            _ => Ok(()),
+        }
+    }
+
     pub(super) fn len(&self) -> usize {
-        self.kvs.len()
+        let never_read = self.unreadable.keys().filter(|key| !self.kvs.contains(key.as_slice()));
+        self.kvs.len() + never_read.count()
     }
 
-    pub(super) fn get(&self, key: &[u8]) -> Option<&KeyValue> {
-        self.kvs.get(key).map(|entry| &entry.0)
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<KeyValue>> {
+        if let Some(error) = self.unreadable.get(key) {
+            return Err(error.duplicate());
+        }
+        Ok(self.kvs.get(key).map(|entry| entry.0.clone()))
     }
 
-    pub(super) fn range(&self, bounds: KeyBounds<'_>) -> Vec<KeyValue> {
-        self.kvs.range::<[u8], _>(bounds).map(|entry| entry.0.clone()).collect()
+    pub(super) fn range(&self, bounds: KeyBounds<'_>) -> Result<Vec<KeyValue>> {
+        if let Some((_, error)) = self.unreadable.range::<[u8], _>(bounds).next() {
+            return Err(error.duplicate());
+        }
+        Ok(self.kvs.range::<[u8], _>(bounds).map(|entry| entry.0.clone()).collect())
     }
 
     /// Adds a callback, which first receives the current keys and then the later changes.
@@ -110,41 +127,39 @@ impl CacheState {
 
     /// Makes the watcher report its current revision, even if the range has not changed.
     pub(super) fn request_progress(&mut self) {
-        self.watcher.request_progress();
+        self.reflector.request_progress();
     }
 
     /// Applies all available changes. `waker` is woken when there are more.
     pub(super) fn read_watcher(&mut self, waker: &Waker, now: Instant) -> Result<()> {
         loop {
-            match self.watcher.pull_matched(Some(waker)) {
-                Ok(Some(batch)) => {
+            match self.reflector.try_pull(Some(waker)) {
+                PullResult::Item(RangeUpdate::Changed(batch)) => {
                     for event in batch {
                         self.apply(&event);
                     }
                 }
-                Ok(None) => {
-                    self.watched_at = now;
-                    self.is_relisting = false;
-                    break;
-                }
-                Err(end) if !can_relist(&end) => return Err(end.into()),
-                Err(_) => match self.watcher.poll_relist(Some(waker))? {
-                    Poll::Ready((revision, current)) => self.replace(revision, current),
-                    Poll::Pending => {
-                        self.is_relisting = true;
-                        break;
-                    }
-                },
+                PullResult::Item(RangeUpdate::Listed(contents)) => self.replace(contents),
+                PullResult::Yield => {}
+                PullResult::Pending => break,
+                PullResult::End(end) => return Err(end.into()),
             }
         }
 
-        let last = self.watcher.next_revision().get().checked_sub(1);
+        if !self.is_relisting() {
+            self.watched_at = now;
+        }
+        let last = self.reflector.next_revision().get().checked_sub(1);
         self.revision = Revision::new(last.expect("the watcher starts after the listing"));
         Ok(())
     }
 
     fn apply(&mut self, event: &Event) {
         let revision = event.revision();
+        let previous_error = self.unreadable.remove(event.key());
+        if previous_error.is_some() {
+            self.last_change = revision;
+        }
         match event.kind() {
             // Copy the record. A shared record would keep its whole page in memory, including the
             // records of other keys.
@@ -169,20 +184,17 @@ impl CacheState {
         }
     }
 
-    /// Replaces the content, after a compaction has removed changes that the cache had not read.
-    ///
-    /// Reports the differences as changes. The keys of `current` must be in ascending order.
-    fn replace(&mut self, revision: Revision, current: Vec<KeyValue>) {
+    /// Replaces the content with a new listing, and reports the differences as changes.
+    fn replace(&mut self, RangeContents { revision, kvs: current, unreadable }: RangeContents) {
+        self.unreadable =
+            unreadable.into_iter().map(|key| (key.kv.key().to_vec(), key.error)).collect();
         let mut previous = mem::take(&mut self.kvs).into_iter().peekable();
-        let record_deletion = |state: &mut Self, CacheEntry(prev): CacheEntry| {
-            state.record_change(CacheChange::Delete { prev, revision }, revision);
-        };
         for kv in current {
             while let Some(entry) = previous.next_if(|entry| entry.0.key() < kv.key()) {
-                record_deletion(self, entry);
+                self.on_unlisted(entry, revision);
             }
             match previous.next_if(|entry| entry.0.key() == kv.key()) {
-                Some(unchanged) if unchanged.0.mod_revision() == kv.mod_revision() => {
+                Some(unchanged) if unchanged.0 == kv => {
                     self.kvs.insert(CacheEntry(kv));
                 }
                 prev => {
@@ -193,7 +205,16 @@ impl CacheState {
             }
         }
         for entry in previous {
-            record_deletion(self, entry);
+            self.on_unlisted(entry, revision);
+        }
+    }
+
+    /// Handles an old entry for which the listing at `revision` has no value.
+    fn on_unlisted(&mut self, entry: CacheEntry, revision: Revision) {
+        if self.unreadable.contains_key(entry.0.key()) {
+            self.kvs.insert(entry);
+        } else {
+            self.record_change(CacheChange::Delete { prev: entry.0, revision }, revision);
         }
     }
 }

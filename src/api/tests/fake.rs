@@ -218,8 +218,11 @@ impl FakeNode {
 
     /// Takes the released leases that the node must revoke.
     pub(crate) fn take_leases_to_revoke(&self) -> Vec<LeaseId> {
-        let releases = self.state.lock().releases.take_releases();
-        releases.iter().filter(|release| release.revoke).map(|release| release.id.lease).collect()
+        let revoked_lease = |deletion: PendingDeletion| match deletion.command {
+            Command::Revoke { lease, .. } => Some(lease),
+            _ => None,
+        };
+        self.take_keys_to_delete().into_iter().filter_map(revoked_lease).collect()
     }
 
     /// Takes the keys that the node has to delete.
@@ -328,7 +331,7 @@ impl FakeNodeState {
             self.wake_job_waiters();
             return;
         }
-        if matches!(request, Request::Timer) {
+        if matches!(request, Request::Timer | Request::Pause) {
             self.timers.push((self.now.after(timeout), response));
             return;
         }
@@ -484,7 +487,7 @@ fn describe(request: &Request) -> String {
             Lookup::Hash(_) => "pin".to_owned(),
             other => panic!("`submit` does not accept {other:?}"),
         },
-        Request::Timer => "sleep".to_owned(),
+        Request::Timer | Request::Pause => "sleep".to_owned(),
         Request::EndSessions => "end sessions".to_owned(),
         Request::ListMembers
         | Request::MembersChanged(_)
@@ -503,7 +506,9 @@ impl Backend for FakeNode {
         state.log.push(format!("{}, {timeout:?}, {mode:?}", describe(request)));
         match state.mode.clone() {
             FakeMode::Reject(kind) => return Err(Error::new(kind, "injected error")),
-            FakeMode::Hold | FakeMode::RespondOnLogIo if !matches!(request, Request::Timer) => {
+            FakeMode::Hold | FakeMode::RespondOnLogIo
+                if !matches!(request, Request::Timer | Request::Pause) =>
+            {
                 state.held_requests.push(submission);
             }
             _ => state.respond(submission),

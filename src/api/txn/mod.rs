@@ -17,6 +17,7 @@ use std::time::Duration;
 pub(crate) use self::call::complete_reads;
 pub(super) use self::call::{TxnCall, TxnRequest};
 pub use self::compare::{Compare, Operand};
+pub(crate) use self::ops::check_handle;
 pub use self::ops::{IntoOps, Op};
 pub(super) use self::ops::{OpKind, PutOp};
 pub(crate) use self::response::mismatch_error;

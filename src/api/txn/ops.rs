@@ -208,7 +208,7 @@ impl Op {
 }
 
 /// Checks that a request built from `store` may be used in a transaction on `txn_store`.
-fn check_handle(store: &Store, txn_store: &Store) -> Result<()> {
+pub(crate) fn check_handle(store: &Store, txn_store: &Store) -> Result<()> {
     if !store.shares_backend_with(txn_store) {
         return Err(Error::invalid(
             "an operation belongs to a different node than its transaction",

@@ -20,6 +20,7 @@ mod batch;
 mod end;
 mod list;
 mod pull;
+mod reflector;
 mod set;
 #[cfg(test)]
 mod tests;
@@ -34,9 +35,9 @@ pub(super) use self::list::ListQuery;
 pub use self::list::{ListAndWatch, Listing};
 pub use self::pull::{Next, WatchIter};
 pub(crate) use self::pull::{Pull, PullResult, WatchEndState, impl_stream};
+pub(crate) use self::reflector::{RangeContents, RangeUpdate, Reflector};
 pub use self::set::{WatchSet, WatchUpdate};
 pub use self::watcher::Watcher;
-pub(crate) use self::watcher::end_after_shutdown;
 
 use super::call::MethodCall;
 use super::read_query::Read;

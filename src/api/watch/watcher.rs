@@ -6,15 +6,11 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use super::pull::{Next, Pull, PullResult, WatchEndState, WatchIter, impl_stream};
-use super::{Listing, Watch, WatchBatch, WatchCompacted, WatchEnd};
-use crate::api::call::{StepsLeft, wait_for_timer};
+use super::{Watch, WatchBatch, WatchCompacted, WatchEnd};
 use crate::api::{Scope, Store};
 use crate::base::ids::{Revision, WatchId};
 use crate::mvcc::watch::{CursorOutput, EventCursor, WatchCanceller};
 use crate::mvcc::{Event, KeyValue, Query, RangePage};
-
-/// The pause before a client retries a listing that an overloaded member has rejected.
-const RELIST_PAUSE: Duration = Duration::from_millis(100);
 
 /// Delivers every change in a key range exactly once and in order.
 ///
@@ -59,15 +55,13 @@ pub struct Watcher {
     id: WatchId,
     cursor: Box<dyn EventCursor>,
     pub(in crate::api) end_state: WatchEndState,
-    /// The pending request of [`poll_relist`](Self::poll_relist).
-    relisting: Option<StepsLeft<Listing>>,
 }
 
 impl Watcher {
     pub(super) fn new(watch: &Watch, cursor: Box<dyn EventCursor>) -> Self {
         let store = watch.store.clone();
         let id = watch.id.unwrap_or_default();
-        Self { store, id, cursor, end_state: WatchEndState::default(), relisting: None }
+        Self { store, id, cursor, end_state: WatchEndState::default() }
     }
 
     /// Returns a future for the next batch. The future yields `None` after the watcher has ended.
@@ -145,44 +139,18 @@ impl Watcher {
     /// No change is lost: the page was read after the watcher started, so it includes all changes
     /// that the watcher skips.
     pub(crate) fn continue_after(&mut self, page: RangePage) -> (Revision, Vec<KeyValue>) {
-        self.cursor.skip_to(page.revision.next());
+        self.skip_past(page.revision);
         (page.revision, self.store.scope().strip_kvs(page.kvs))
     }
 
-    /// Reads the range again and continues from there, after a compaction has removed changes.
-    ///
-    /// On a node, the result is ready at once, unless values must be read from the disk.
-    pub(crate) fn poll_relist(
-        &mut self,
-        waker: Option<&Waker>,
-    ) -> Poll<crate::Result<(Revision, Vec<KeyValue>)>> {
-        let watch = Watch::from_cursor(&self.store, &*self.cursor);
-        self.store.backend().check_readable()?;
-        if self.relisting.is_none()
-            && let Some((watcher, page)) = self.store.list_now(&watch)?
-        {
-            *self = watcher;
-            return Poll::Ready(Ok(self.continue_after(page)));
-        }
-
-        let list = || StepsLeft::new(list_with_retries(self.store.clone(), watch));
-        let mut context = Context::from_waker(waker.unwrap_or(Waker::noop()));
-        let result = ready!(self.relisting.get_or_insert_with(list).poll(&mut context));
-        self.relisting = None;
-        let Listing { header, kvs, watcher } = result?;
-        *self = watcher;
-        Poll::Ready(Ok((header.revision, kvs)))
+    /// Skips the changes up to and including `revision`.
+    pub(super) fn skip_past(&mut self, revision: Revision) {
+        self.cursor.skip_to(revision.next());
     }
 
-    /// Returns the next batch if one is available. The newest changes may still be missing.
-    ///
-    /// Unlike `try_next`, it does not call `WatchSource::catch_up`. If there is no batch, `waker`
-    /// is woken when a batch may be available.
-    pub(in crate::api) fn pull_matched(
-        &mut self,
-        waker: Option<&Waker>,
-    ) -> Result<Option<WatchBatch>, WatchEnd> {
-        Pull::pull_matched(self, waker)
+    /// Returns the range and the options of this watcher, for a new watcher.
+    pub(super) fn to_watch(&self) -> Watch {
+        Watch::from_cursor(&self.store, &*self.cursor)
     }
 
     /// Waits for an event that satisfies `is_relevant`.
@@ -200,17 +168,6 @@ impl Watcher {
                 Ok(_) | Err(WatchEnd::Compacted(_)) => return Poll::Ready(Ok(())),
                 Err(end) => return Poll::Ready(Err(end.into())),
             }
-        }
-    }
-}
-
-/// Lists the range of `watch`, and retries after a compaction, a timeout or an overload.
-async fn list_with_retries(store: Store, watch: Watch) -> crate::Result<Listing> {
-    loop {
-        match watch.clone().list().serializable().timeout(Duration::MAX).await {
-            Err(error) if error.is_compacted() || error.is_timeout() => {}
-            Err(error) if error.is_overloaded() => wait_for_timer(&store, RELIST_PAUSE).await?,
-            result => return result,
         }
     }
 }
@@ -261,7 +218,7 @@ pub(super) fn convert_output(
 }
 
 /// Returns the `WatchEnd` that a watcher reports after its backend has shut down.
-pub(crate) fn end_after_shutdown(store: &Store) -> WatchEnd {
+pub(super) fn end_after_shutdown(store: &Store) -> WatchEnd {
     let error = store.shutdown_error();
     if error.is_halted() { WatchEnd::Halted(Arc::new(error)) } else { WatchEnd::Closed }
 }
@@ -269,7 +226,7 @@ pub(crate) fn end_after_shutdown(store: &Store) -> WatchEnd {
 impl fmt::Debug for Watcher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Watcher")
-            .field("watch", &Watch::from_cursor(&self.store, &*self.cursor))
+            .field("watch", &self.to_watch())
             .field("id", &self.id)
             .field("next_revision", &self.next_revision())
             .field("end_state", &self.end_state)

@@ -59,6 +59,8 @@ pub(super) struct ClientState {
     pub(super) lookups: ClientLookups,
     pub(super) watchers: ClientWatchers,
     timers: Timers<Instant>,
+    /// The timers of loops, which do not count toward the limit of `timers`.
+    pauses: Timers<Instant>,
     slow_calls: SlowCallLog,
     closing: Option<ClientClosing>,
     /// The time of the next periodic maintenance.
@@ -142,6 +144,7 @@ impl ClientState {
             lookups: ClientLookups::default(),
             watchers: ClientWatchers::default(),
             timers: Timers::default(),
+            pauses: Timers::default(),
             slow_calls: SlowCallLog::default(),
             closing: None,
             upkeep_at: now,
@@ -168,6 +171,7 @@ impl ClientState {
                     cx.fail(response, Error::new(ErrorKind::Overloaded, text));
                 }
             }
+            Request::Pause => self.pauses.add_unlimited(deadline, response),
             Request::EndSessions => self.begin_close(timeout).responses.push(response),
             Request::Read => self.lookups.add(cx, None, Some(deadline), response),
             Request::Lookup(lookup) => {
@@ -182,7 +186,7 @@ impl ClientState {
     /// Checks that the client can accept a request. Returns the encoded request if it is a lookup.
     fn admit(&mut self, request: &Request) -> Result<Option<Bytes>> {
         let lookup = match request {
-            Request::Timer | Request::EndSessions => return Ok(None),
+            Request::Timer | Request::Pause | Request::EndSessions => return Ok(None),
             _ if self.closing.is_some() => return Err(disconnected_error()),
             Request::Lookup(lookup) => Some(lookup.encode()),
             Request::Read => None,
@@ -251,7 +255,9 @@ impl ClientState {
 
         let cx = &mut self.cx;
 
-        while let Some(timer) = self.timers.take_expired(cx.now) {
+        while let Some(timer) =
+            self.timers.take_expired(cx.now).or_else(|| self.pauses.take_expired(cx.now))
+        {
             cx.wakeups.responses.push((timer, Response::Done));
         }
         if cx.deadlines.start_expiry(cx.now) {
@@ -261,7 +267,6 @@ impl ClientState {
         if self.upkeep_at <= cx.now {
             self.upkeep_at = cx.now.after(cx.limits.election_timeout / 2);
             self.lookups.cancel_dropped(cx);
-            self.writes.resume_cleanup(cx);
             if self.connection.is_leaderless(cx) {
                 self.watchers.end_where(cx, &RemoteEnd::NoLeader, |spec| spec.needs_leader);
             }
@@ -310,6 +315,7 @@ impl ClientState {
         let cx = &self.cx;
         let optional = [
             self.timers.next_due(),
+            self.pauses.next_due(),
             self.writes.leases.managed.next_due(),
             self.closing.as_ref().map(|closing| closing.deadline),
             // A ping that is already due needs no tick: the next `poll_output` sends it.
@@ -496,7 +502,7 @@ impl ClientState {
         self.lookups.fail_all(cx, end);
         self.watchers.shut_down(cx);
         let closers = self.closing.take().into_iter().flat_map(|closing| closing.responses);
-        for response in self.timers.take_all().chain(closers) {
+        for response in self.timers.take_all().chain(self.pauses.take_all()).chain(closers) {
             cx.fail(response, end.duplicate());
         }
         cx.wakeups.wakers.extend(self.connection.close());

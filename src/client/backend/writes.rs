@@ -25,7 +25,7 @@ use crate::client::stream::{LinkStream, MAX_UNSENT_BYTES};
 use crate::error::{Error, ErrorKind};
 use crate::requests::{
     AgentContext, LeaseAgent, LeaseWrite, PendingWrite, PendingWrites, Request, RequestId,
-    Response, ResponseSender, WriteOwner,
+    Response, ResponseSender, WriteOwner, must_repeat_cleanup,
 };
 use crate::state_machine::{
     CLIENT_WINDOW, COMMAND_HEADER_BYTES, Command, CommandResponse, Rejection, encoded_sequence,
@@ -46,10 +46,6 @@ pub(super) struct ClientWrites {
     bytes: usize,
     /// The size of the writes in the backlog.
     backlog_bytes: usize,
-    /// The cleanup writes that a member has refused, with their responses. `leases` retries a
-    /// failed cleanup as soon as it sees the response. To avoid a busy loop, the responses are held
-    /// here until the next periodic `resume_cleanup`.
-    refused: Vec<(LeaseWrite, Response)>,
     /// Whether the last `send` has skipped a write, because the client had no origin, or because
     /// the link or the window was full.
     has_skipped: bool,
@@ -90,7 +86,6 @@ impl ClientWrites {
             backlog: VecDeque::new(),
             bytes: 0,
             backlog_bytes: 0,
-            refused: Vec::new(),
             has_skipped: false,
             have_sessions_ended: false,
         }
@@ -244,13 +239,6 @@ impl ClientWrites {
                 self.origin = OriginState::Evicted;
                 self.pending.retry(sequence, false);
             }
-            // The cluster has rejected a cleanup write, so the cleanup must be retried.
-            Response::Applied(CommandResponse::Rejected(rejection))
-                if is_cleanup(&write.owner)
-                    && !matches!(rejection, Rejection::LeaseNotFound(_)) =>
-            {
-                self.on_refused(cx, sequence, rejection.into());
-            }
             Response::Applied(response) => {
                 // Conclude that the lease has ended only if the revocation was sent once. If it was
                 // resent, the response may be about an earlier lease with the same id.
@@ -275,31 +263,16 @@ impl ClientWrites {
     }
 
     fn on_refused(&mut self, cx: &mut ClientContext, sequence: u64, error: Error) {
-        let is_final = error.is_permission_denied() || error.is_invalid();
         let (owner, response) =
             self.pending.on_refused(sequence, error).expect("the write is pending");
-        match (owner, response) {
-            (WriteOwner::Lease(write @ LeaseWrite::Deletion(_)), response) => {
-                let response = match response {
-                    // Retrying cannot fix this error. Report the cleanup as done, so that `leases`
-                    // stops retrying.
-                    Response::Failed(error) if is_final => {
-                        cx.log(move |cluster| report_lost_cleanup(cluster, &error));
-                        Response::Applied(CommandResponse::Empty)
-                    }
-                    response => response,
-                };
-                self.refused.push((write, response));
-            }
-            (owner, response) => self.complete(cx, owner, response),
+        if let Response::Failed(error) = &response
+            && is_cleanup(&owner)
+            && !must_repeat_cleanup(&response)
+        {
+            let error = error.duplicate();
+            cx.log(move |cluster| report_lost_cleanup(cluster, &error));
         }
-    }
-
-    /// Passes the held-back refusals to `leases`, which then retries those cleanup writes.
-    pub(super) fn resume_cleanup(&mut self, cx: &mut ClientContext) {
-        for (write, response) in std::mem::take(&mut self.refused) {
-            self.leases.complete_write(cx, write, response);
-        }
+        self.complete(cx, owner, response);
     }
 
     pub(super) fn expire(&mut self, cx: &mut ClientContext) {
@@ -365,7 +338,7 @@ impl ClientWrites {
     }
 
     pub(super) fn end_sessions(&mut self, cx: &mut ClientContext) {
-        self.leases.end_sessions(cx, &mut self.pending, END_SESSIONS);
+        self.leases.end_sessions(cx, END_SESSIONS);
     }
 
     /// Returns whether the sessions have ended and no write is left.

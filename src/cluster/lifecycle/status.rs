@@ -80,14 +80,15 @@ impl Core {
         let machine = &self.serving.machine;
         let reader = machine.reader();
         let stats = machine.mvcc().stats();
+        let allowance = machine.mvcc().allowance();
         StoreStatus {
             revision: reader.revision(),
             compacted: reader.compacted(),
             collected: machine.mvcc().collected(),
             keys: stats.keys as u64,
             versions: stats.versions as u64,
-            data_bytes: stats.bytes as u64,
-            live_bytes: stats.live_bytes as u64,
+            data_bytes: stats.bytes as u64 + allowance,
+            live_bytes: stats.live_bytes as u64 + allowance,
             value_bytes: machine.mvcc().value_bytes(),
             leases: machine.leases().iter().len() as u64,
             // The node fills in the other fields.

@@ -20,14 +20,16 @@
 //!   ([`MAX_TICK_ADVANCE`]). Without this maximum, a leader that continues after an hour's
 //!   stop would end all leases at once.
 //!
-//! Time is left out at most once for each change of the leader.
+//! Time is left out at most once for each change of the leader. An orderly change leaves out almost
+//! nothing, because a leader proposes a tick before it hands over, and a member requests a tick
+//! before it closes.
 //!
 //! Invariants:
 //! * A leader proposes ticks only after it has applied all entries from before its term. Otherwise
 //!   it would count the time of an unapplied tick again.
 //! * If a leader that proposes ticks proposes a command that reads the clock, the batch of entries
 //!   starts with a tick.
-//! * Without leases and without deadlines of jobs, no periodic ticks are proposed.
+//! * Without leases and without jobs, no periodic ticks are proposed.
 //! * A periodic tick is proposed only when no other tick is in flight.
 
 use std::time::Duration;

@@ -178,6 +178,7 @@ impl Replica {
         match input {
             ReplicaInput::Deliver(envelope) => self.deliver(serving, envelope)?,
             ReplicaInput::TransferLeadership { request_id, to, deadline } => {
+                WriteHandler::new(serving, self).propose_tick();
                 LeadershipHandler::new(serving, self).start_transfer(request_id, to, deadline);
             }
             ReplicaInput::Unreachable(peer) => self.consensus.report_unreachable(peer),

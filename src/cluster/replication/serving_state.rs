@@ -56,7 +56,7 @@ impl ServingState {
 
     /// Handles the request of a caller.
     pub fn handle_request(&mut self, request: RequestInput) {
-        let Self { cx, writes, leases, .. } = self;
+        let Self { cx, machine, writes, leases, .. } = self;
         match request {
             RequestInput::Write { request_id, payload, deadline } => {
                 accept_write(self, request_id, payload, deadline);
@@ -80,7 +80,11 @@ impl ServingState {
             }
             RequestInput::EndSessions { request_id } => {
                 cx.is_closing = true;
-                leases.end_sessions(cx, writes, request_id);
+                leases.end_sessions(cx, request_id);
+                if machine.tick_demand().is_running {
+                    let deadline = cx.now.after(cx.settings.election);
+                    leases.request_last_tick(cx, writes, deadline);
+                }
             }
         }
     }

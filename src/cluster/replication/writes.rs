@@ -116,6 +116,16 @@ impl<'a> WriteHandler<'a> {
         }
     }
 
+    /// Advances the lease clock now, if this member leads and the clock is running.
+    ///
+    /// A leader does this before it hands over. Its successor may have restarted since the last
+    /// tick, and would then count only the time after that restart.
+    pub fn propose_tick(&mut self) {
+        if self.cx.is_leader() && self.machine.tick_demand().is_running {
+            self.propose(Vec::new(), true);
+        }
+    }
+
     /// Checks the writes that another member forwarded. The next proposal contains the valid ones.
     pub fn accept_forwarded(&mut self, envelope: &Envelope, writes: Vec<Bytes>) {
         if !self.cx.is_leader() {
@@ -215,26 +225,42 @@ impl<'a> WriteHandler<'a> {
         let reads_clock = reads_clock || own.iter().any(Command::encoded_reads_clock);
         batch.extend(own);
 
+        let proposal = self.propose(batch, reads_clock);
+        if proposal == Proposal::Rejected {
+            // Forwarded writes are dropped here. Their senders send them again.
+            self.writes.on_batch_rejected();
+        }
+        proposal == Proposal::Accepted
+    }
+
+    /// Proposes `batch`, after a tick if one is due or if the batch reads the lease clock.
+    fn propose(&mut self, mut batch: Vec<Bytes>, reads_clock: bool) -> Proposal {
         let demand = &self.machine.tick_demand();
         let advance = self.lease_clock.advance_for_batch(self.cx.now, demand, reads_clock);
         if let Some(advance) = advance {
             batch.insert(0, self.cx.encode_once(&Command::Tick { advance }));
         }
         if batch.is_empty() {
-            return false;
+            return Proposal::Empty;
         }
 
         if self.consensus.propose(batch).is_err() {
-            // Forwarded writes are dropped here. Their senders send them again.
-            self.writes.on_batch_rejected();
             self.lease_clock.on_rejected(self.cx.now.after(self.cx.settings.tick));
-            return false;
+            return Proposal::Rejected;
         }
         if let Some(advance) = advance {
             self.lease_clock.on_proposed(self.cx.now, advance);
         }
-        true
+        Proposal::Accepted
     }
+}
+
+/// The result of proposing a batch of entries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Proposal {
+    Empty,
+    Accepted,
+    Rejected,
 }
 
 /// Returns whether `write` must wait until a newly founded cluster accepts requests.

@@ -1,18 +1,18 @@
 //! The leadership of an elected candidate.
 
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::ops::Deref;
-use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::Poll;
 
 use super::{is_outranked, outranking_events};
 use crate::api::call::{Call, Notice};
 use crate::api::response::PutResponse;
+use crate::api::retry::LoopMonitor;
 use crate::api::{IntoBytes, Session};
 use crate::coordination::guard::LockGuard;
+use crate::coordination::role::run_unless;
 use crate::coordination::wait_queue::{ReadMode, Selection, WaitQueue, WaitQueueEntry, leave};
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// The leadership of an elected candidate.
 ///
@@ -115,15 +115,17 @@ impl Leadership {
         let queue = self.queue.clone();
         let priority = self.priority;
         Notice::new(&self.queue.store, async move {
-            let mut lost = entry.lost();
-            let mut outranked = pin!(wait_until_outranked(&entry, &queue, priority));
-            // Complete on an error too. The leader could no longer detect a candidate with a higher
-            // priority, so it must stop.
-            poll_fn(|context| match Pin::new(&mut lost).poll(context) {
-                Poll::Pending => outranked.as_mut().poll(context).map(drop),
-                Poll::Ready(()) => Poll::Ready(()),
-            })
-            .await;
+            let label = format!("leader {}", entry.key.escape_ascii());
+            let mut retry = LoopMonitor::new(&entry.fenced_store(), label).retry();
+            let outranked = async {
+                while let Err(error) = wait_until_outranked(&entry, &queue, priority).await {
+                    retry.pause_after(error).await?;
+                }
+                Ok::<_, Error>(())
+            };
+            // Complete after an error that ends loops too. The leader could no longer detect a
+            // candidate with a higher priority, so it must stop.
+            let _ = run_unless(entry.lost(), outranked).await;
         })
     }
 }

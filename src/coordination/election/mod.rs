@@ -37,6 +37,8 @@ use super::wait_queue::{
     WaitQueueChanged, WaitQueueEntry, is_wait_queue_entry, key_range, wait_with_lease,
 };
 use crate::api::call::{Call, CallContext};
+use crate::api::retry::LoopMonitor;
+use crate::api::watch::Reflector;
 use crate::api::{
     Event, IntoBytes, KeyValue, ReservedKind, Session, SessionRef, Store, Watch, decode_text,
 };
@@ -194,11 +196,14 @@ impl Election {
     /// [`is_invalid`](crate::Error::is_invalid) if the name is empty. Otherwise the errors of
     /// [`ListAndWatch`](crate::watch::ListAndWatch).
     pub fn observe(&self) -> Call<Observer> {
+        let label = format!("observer {}", self.name.escape_ascii());
         let queue = WaitQueue::new(&self.store, &self.name);
         Call::new(&self.store, async move |context| {
             let queue = queue?;
-            let listing = context.run(queue.store.watch(queue.range()).list()).await?;
-            Ok(Observer::new(queue.directory, listing))
+            let monitor = LoopMonitor::of_reader(&queue.store, label);
+            let watch = queue.store.watch(queue.range());
+            let (reflector, contents) = Reflector::open(&context, watch, &monitor).await?;
+            Ok(Observer::new(queue.directory, reflector, &contents))
         })
     }
 

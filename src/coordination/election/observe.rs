@@ -1,16 +1,16 @@
 //! Observing the leader of an election.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::task::{Poll, Waker};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::task::Waker;
 
 use bytes::Bytes;
 
 use super::Leader;
 use crate::api::watch::{
-    Listing, Next, Pull, PullResult, WatchEnd, WatchEndState, WatchIter, Watcher, impl_stream,
+    Next, Pull, PullResult, RangeContents, RangeUpdate, Reflector, WatchEnd, WatchEndState,
+    WatchIter, impl_stream,
 };
 use crate::api::{KeyValue, Store};
-use crate::coordination::mirror::poll_relist;
 use crate::coordination::wait_queue::is_wait_queue_entry;
 
 /// An item that an [`Observer`] returns.
@@ -21,9 +21,10 @@ pub enum Observed {
     Vacant,
     /// This candidate is the leader. Also reported when the leader proclaims a new value.
     Elected(Leader),
-    /// A compaction has removed changes that this observer had not read yet.
+    /// The observer has missed changes, so the leader is unknown until the next item.
     ///
-    /// The next item is the current state.
+    /// The cause is a compaction or an [error](crate::role#errors). The next item is the current
+    /// state. It follows at once, unless the value of the current leader is damaged.
     Skipped,
 }
 
@@ -59,11 +60,12 @@ pub enum Observed {
 #[must_use = "an observer ends when it is dropped"]
 pub struct Observer {
     directory: Bytes,
-    watcher: Watcher,
+    reflector: Reflector,
     /// The candidates by key. The one with the lowest create revision leads.
     candidates: BTreeMap<Vec<u8>, KeyValue>,
-    /// The last state added to `pending`. If this is `None`, the next state is added even if it is
-    /// unchanged.
+    /// The keys whose values cannot be read. In `candidates`, these keys have empty values.
+    unreadable: BTreeSet<Vec<u8>>,
+    /// The last item that was added to `pending`.
     last_observed: Option<Observed>,
     /// The items to return next.
     pending: VecDeque<Observed>,
@@ -72,16 +74,17 @@ pub struct Observer {
 
 impl Observer {
     /// Creates an observer from a listing of the candidates.
-    pub(super) fn new(directory: Bytes, listing: Listing) -> Self {
+    pub(super) fn new(directory: Bytes, reflector: Reflector, contents: &RangeContents) -> Self {
         let mut observer = Self {
             directory,
-            watcher: listing.watcher,
+            reflector,
             candidates: BTreeMap::new(),
+            unreadable: BTreeSet::new(),
             last_observed: None,
             pending: VecDeque::new(),
             end_state: WatchEndState::default(),
         };
-        observer.replace_candidates(&listing.kvs);
+        observer.replace_candidates(contents);
         observer
     }
 
@@ -94,17 +97,20 @@ impl Observer {
     }
 
     /// Replaces all candidates with those in `kvs`.
-    fn replace_candidates(&mut self, kvs: &[KeyValue]) {
+    fn replace_candidates(&mut self, contents: &RangeContents) {
         self.candidates.clear();
-        for kv in kvs {
+        let unreadable = contents.unreadable.iter().map(|key| &key.kv);
+        for kv in contents.kvs.iter().chain(unreadable.clone()) {
             self.update(kv);
         }
+        self.unreadable = unreadable.map(|kv| kv.key().to_vec()).collect();
         self.report_change();
     }
 
     /// Applies a put or a deletion. A deleted key has no lease, so it does not count as a
     /// candidate.
     fn update(&mut self, kv: &KeyValue) {
+        self.unreadable.remove(kv.key());
         if is_wait_queue_entry(&self.directory, kv) {
             self.candidates.insert(kv.key().to_vec(), kv.detached());
         } else {
@@ -115,8 +121,11 @@ impl Observer {
     /// Adds the current state to `pending` if it has changed.
     fn report_change(&mut self) {
         let first = self.candidates.values().min_by_key(|kv| kv.create_revision());
-        let current =
-            first.map_or(Observed::Vacant, |kv| Observed::Elected(Leader::from_key_value(kv)));
+        let current = match first {
+            None => Observed::Vacant,
+            Some(kv) if self.unreadable.contains(kv.key()) => Observed::Skipped,
+            Some(kv) => Observed::Elected(Leader::from_key_value(kv)),
+        };
         if self.last_observed.as_ref() != Some(&current) {
             self.last_observed = Some(current.clone());
             self.pending.push_back(current);
@@ -132,8 +141,8 @@ impl Pull for Observer {
             if let Some(observed) = self.pending.pop_front() {
                 return PullResult::Item(observed);
             }
-            match self.watcher.try_pull(waker) {
-                PullResult::Item(batch) => {
+            match self.reflector.try_pull(waker) {
+                PullResult::Item(RangeUpdate::Changed(batch)) => {
                     for events in batch.revisions() {
                         for event in events {
                             self.update(event.kv());
@@ -141,15 +150,10 @@ impl Pull for Observer {
                         self.report_change();
                     }
                 }
-                PullResult::End(WatchEnd::Compacted(_)) => {
-                    let kvs = match poll_relist(&mut self.watcher, waker) {
-                        Poll::Ready(Ok((_, kvs))) => kvs,
-                        Poll::Ready(Err(end)) => return PullResult::End(end),
-                        Poll::Pending => return PullResult::Pending,
-                    };
+                PullResult::Item(RangeUpdate::Listed(contents)) => {
                     self.pending.push_back(Observed::Skipped);
-                    self.last_observed = None;
-                    self.replace_candidates(&kvs);
+                    self.last_observed = Some(Observed::Skipped);
+                    self.replace_candidates(&contents);
                 }
                 PullResult::Pending => return PullResult::Pending,
                 PullResult::Yield => return PullResult::Yield,
@@ -159,7 +163,7 @@ impl Pull for Observer {
     }
 
     fn store(&self) -> &Store {
-        self.watcher.store()
+        self.reflector.store()
     }
 
     fn end_state(&mut self) -> &mut WatchEndState {

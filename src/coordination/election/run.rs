@@ -2,20 +2,28 @@
 
 use std::future::Future;
 use std::pin::pin;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::{Election, Leadership};
 use crate::api::IntoBytes;
-use crate::coordination::role::{RoleLoop, Tenure, WorkError, keep_role};
-use crate::error::{Error, Result};
+use crate::api::call::BackgroundTask;
+use crate::api::retry::pause;
+use crate::coordination::role::{
+    DEFAULT_GRACE, RoleLoop, StopSignal, Tenure, WorkError, keep_role, run_unless,
+};
+use crate::error::{Error, ErrorKind, Result};
 
 impl Election {
     /// Campaigns with `value`, and runs `work` whenever this candidate leads.
     ///
-    /// If the leadership is lost or [outranked](Leadership::outranked), the future of `work` is
-    /// dropped, and the candidate campaigns again. When `work` returns, the candidate resigns, and
-    /// the loop ends. [`RoleLoop`] describes the options, the closure and the errors.
+    /// If the leadership is lost, the future of `work` is dropped, and the candidate campaigns
+    /// again. If the leader is [outranked](Leadership::outranked), `work` is asked to
+    /// [stop](crate::lock::LockGuard::is_stopping), and can finish within the
+    /// [`grace`](RoleLoop::grace) period. The candidate then resigns, and campaigns again. When
+    /// `work` returns without being asked, the candidate resigns, and the loop ends. [`RoleLoop`]
+    /// describes the options, the closure and the errors.
     ///
     /// `work` must be able to continue what an earlier leader has begun. Write shared data through
     /// [`store`](crate::lock::LockGuard::store).
@@ -67,8 +75,9 @@ impl Election {
         tenure.begin(Some(&leadership));
         let guard = leadership.share(&tenure.stop);
         let queue = leadership.queue.clone();
+        let _task = leadership.stop_when_outranked(&tenure.stop);
         let work = work(Leadership::new(guard, queue, self.priority));
-        leadership.guard.run_unless(leadership.outranked(), work).await?
+        leadership.guard.run_while_held(work).await?
     }
 }
 
@@ -79,8 +88,8 @@ impl Leadership {
     ///
     /// If the leadership is lost, the future of `work` is dropped and `run` returns immediately.
     /// Any remaining key is deleted in the background. If the leader is
-    /// [outranked](Self::outranked), the future of `work` is dropped as well, and the leader
-    /// resigns.
+    /// [outranked](Self::outranked), `work` is asked to [stop](crate::lock::LockGuard::is_stopping),
+    /// and its future is dropped if it has not completed after 5 s.
     ///
     /// A future can only be dropped at an `await`, so the code up to the next `await` still runs,
     /// even if another candidate leads by then. Therefore write shared data through
@@ -106,8 +115,17 @@ impl Leadership {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn run<T>(self, work: impl AsyncFnOnce(&Self) -> T) -> Result<T> {
-        let output = self.guard.run_unless(self.outranked(), work(&self)).await;
+    pub async fn run<T>(mut self, work: impl AsyncFnOnce(&Self) -> T) -> Result<T> {
+        let stop = self.guard.stop_signal();
+        let _task = self.stop_when_outranked(&stop);
+        let overdue = async {
+            stop.raised().await;
+            pause(&self.queue.store, DEFAULT_GRACE).await?;
+            Err(Error::new(ErrorKind::Lost, "a candidate with a higher priority waits"))
+        };
+        let output = match run_unless(overdue, self.guard.run_while_held(work(&self))).await {
+            Ok(result) | Err(result) => result,
+        };
         if !self.is_lost() {
             // If this fails, the node deletes the key in the background.
             let _ = self.resign().await;
@@ -118,8 +136,7 @@ impl Leadership {
     /// Like [`run`](Self::run), but blocks and runs `work` on this thread.
     ///
     /// A thread cannot be stopped from outside. So `work` must check
-    /// [`is_lost`](crate::lock::LockGuard::is_lost) before each step. If candidates have
-    /// priorities, it should also check [`outranked`](Self::outranked) from time to time.
+    /// [`is_stopping`](crate::lock::LockGuard::is_stopping) before each step.
     ///
     /// # Errors
     ///
@@ -131,5 +148,20 @@ impl Leadership {
         store
             .block_on(None, |context| run.as_mut().poll(context))
             .unwrap_or_else(|| Err(store.shutdown_error()))
+    }
+
+    /// Raises `stop` when a candidate with a higher priority enters.
+    ///
+    /// The check runs in the background, because the work may block the task of the caller.
+    fn stop_when_outranked(&self, stop: &StopSignal) -> BackgroundTask {
+        let outranked = self.outranked();
+        let entry = Arc::clone(self.guard.entry());
+        let stop = stop.clone();
+        BackgroundTask::spawn(&self.queue.store, async move {
+            outranked.await;
+            if !entry.is_lost() {
+                stop.raise();
+            }
+        })
     }
 }

@@ -353,6 +353,8 @@ fn the_work_of_a_leader_is_dropped_with_the_leadership() {
     assert!(poll_once(&mut run).is_none());
     let mut better = store.election("e").priority(1).campaign(&session, "better");
     assert!(poll_once(&mut better).is_none());
+    assert!(notify_and_poll(&node, &mut run).is_none(), "the work has a grace period");
+    node.advance_clock(secs(5));
     assert!(notify_and_poll(&node, &mut run).unwrap().unwrap_err().is_lost());
     let better = notify_and_poll(&node, &mut better).unwrap().unwrap();
 

@@ -109,7 +109,7 @@ impl Lock {
     ) -> Result<(), E> {
         let guard = self.acquire(&tenure.session).await?;
         tenure.begin(Some(&guard));
-        guard.run_unless(guard.lost(), work(guard.share(&tenure.stop))).await?
+        guard.run_while_held(work(guard.share(&tenure.stop))).await?
     }
 
     /// Acquires the lock after all earlier callers have released it.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::{JobTemplate, Queue, millis, short_millis};
 use crate::api::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call};
 use crate::api::kv::write_error;
+use crate::api::txn::check_handle;
 use crate::api::{EnqueueResponse, IntoBytes, Op, Store, Transaction};
 use crate::error::{Error, Result};
 use crate::state_machine::queue::{JobChange, JobCommand, NewJob};
@@ -138,6 +139,8 @@ impl Enqueue {
     /// Converts this request to a schedule's job template. The queue must be in the scope of
     /// `store`.
     pub(in crate::coordination) fn to_template(&self, store: &Store) -> Result<JobTemplate> {
+        // Each run of the schedule is a transaction of `store`.
+        check_handle(self.call.store(), store)?;
         let method = self.call.method();
         if method.id.is_some() || method.id_window != DEFAULT_ID_WINDOW {
             return Err(Error::invalid("the job has an id or an id window: remove that option"));

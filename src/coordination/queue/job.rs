@@ -164,7 +164,8 @@ impl<T: ?Sized> Job<T> {
 
     /// Counts a failed attempt. The job is tried again after its backoff, or is dead.
     ///
-    /// The queue keeps the first 1,024 bytes of the last `reason`.
+    /// The queue keeps the first 1,024 bytes of the last `reason`, or the first 128 bytes if the
+    /// store is full.
     ///
     /// # Errors
     ///
@@ -283,7 +284,14 @@ impl HeldClaim {
         let store = if is_release { self.store.unfenced() } else { self.store.clone() };
         Call::new(&store, async move |context: CallContext| {
             let _ending = PendingEnd::new(&claim);
-            let has_changed = change_jobs(&context, claim.queue.clone(), change).await?;
+            let shortened = with_short_reason(&change);
+            let mut result = change_jobs(&context, claim.queue.clone(), change).await;
+            if let Some(change) = shortened
+                && result.as_ref().is_err_and(Error::is_no_space)
+            {
+                result = change_jobs(&context, claim.queue.clone(), change).await;
+            }
+            let has_changed = result?;
             if !has_changed {
                 claim.fence.mark_removed();
                 return Err(claim.fence.lost_error());
@@ -360,6 +368,17 @@ impl Drop for PendingEnd {
     fn drop(&mut self) {
         self.0.ending.fetch_sub(1, Ordering::SeqCst);
     }
+}
+
+/// If `change` is a failure with a long reason, returns the failure that a full store accepts.
+fn with_short_reason(change: &JobChange) -> Option<JobChange> {
+    let JobChange::Fail { claim, reason, is_permanent } = change else { return None };
+    if reason.len() <= SHORT_REASON_BYTES {
+        return None;
+    }
+    let short_len = truncate(str::from_utf8(reason).ok()?, SHORT_REASON_BYTES).len();
+    let reason = reason.slice(..short_len);
+    Some(JobChange::Fail { claim: claim.clone(), reason, is_permanent: *is_permanent })
 }
 
 /// Returns the longest prefix of `text` that fits in `max_bytes`.

@@ -10,17 +10,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, TryStreamExt, future};
+use futures_util::{FutureExt, StreamExt, future};
 
 use super::Queue;
 use super::claim::{ClaimOptions, Consumer, claim_options};
 use super::job::{HeldClaim, Job, panic_reason};
-use crate::api::call::{CallContext, wait_for_timer};
+use crate::api::call::CallContext;
+use crate::api::retry::{LogLimit, Retry};
 use crate::api::{SessionRef, run_fenced};
 use crate::base::sync::Mutex;
-use crate::coordination::role::{
-    LogLimit, RoleBackoff, RoleLoop, StopSignal, Tenure, keep_role, run_unless,
-};
+use crate::coordination::role::{RoleLoop, StopSignal, Tenure, keep_role, run_unless};
 use crate::error::{Error, Result};
 use crate::state_machine::queue::JobChange;
 
@@ -137,19 +136,33 @@ async fn serve<T: ?Sized, E: Display>(
         context: CallContext::new(queue.store.clone()),
         name: queue.name.clone(),
         stop: tenure.stop.clone(),
-        claim_log: LogLimit::default(),
         failure_log: LogLimit::default(),
     };
     let session_ref = SessionRef::new(&queue.store, &tenure.session)?;
-    let slots = FuturesUnordered::new();
+    let mut slots = FuturesUnordered::new();
     for _ in 0..concurrency {
         let stop = Some(worker.stop.clone());
         let consumer = Consumer::new(queue.clone(), session_ref.clone(), claims, stop)?;
-        slots.push(worker.run_slot(consumer, work.clone()));
+        slots.push(worker.run_slot(consumer, tenure.monitor().retry(), work.clone()));
     }
 
     tenure.begin(None);
-    run_fenced(&queue.store, slots.try_collect()).await
+    let run_slots = async {
+        let mut result = Ok(());
+        while let Some(ended) = slots.next().await {
+            match ended {
+                Ok(()) => {}
+                Err(error) if error.is_lost() => return Err(error),
+                // The claims of the other slots are still valid, so let their jobs finish.
+                Err(error) => {
+                    worker.stop.raise();
+                    result = result.and(Err(error));
+                }
+            }
+        }
+        result
+    };
+    run_fenced(&queue.store, run_slots).await
 }
 
 /// What the slots of a worker share.
@@ -157,7 +170,6 @@ struct Worker {
     context: CallContext,
     name: Bytes,
     stop: StopSignal,
-    claim_log: LogLimit,
     failure_log: LogLimit,
 }
 
@@ -173,13 +185,14 @@ impl Worker {
     async fn run_slot<T: ?Sized, E: Display>(
         &self,
         mut consumer: Consumer<T>,
+        mut retry: Retry,
         work: impl AsyncFnOnce(Job<T>) -> Result<(), E> + Clone,
     ) -> Result<()> {
         let mut finished = None;
         loop {
             // Report the previous job and claim the next one concurrently, so that both writes
             // share a commit.
-            let next = run_unless(self.stop.raised(), self.next_job(&mut consumer));
+            let next = run_unless(self.stop.raised(), self.next_job(&mut consumer, &mut retry));
             let ((), next) = future::join(self.report(finished.take()), next).await;
             let Ok(next) = next else { return Ok(()) };
             let (held, job) = next?;
@@ -197,7 +210,7 @@ impl Worker {
         }
     }
 
-    /// Claims a job, and retries after transient errors. Returning an error would end the session,
+    /// Claims a job, and retries after errors. Returning an error would end the session,
     /// and the worker's other slots still use that session.
     ///
     /// `ReleaseOnDrop` comes first in the returned tuple, so that it is dropped first and releases
@@ -205,20 +218,19 @@ impl Worker {
     async fn next_job<T: ?Sized>(
         &self,
         consumer: &mut Consumer<T>,
+        retry: &mut Retry,
     ) -> Result<(ReleaseOnDrop, Job<T>)> {
-        let store = &self.context.store;
-        let mut backoff = RoleBackoff::default();
         loop {
             match consumer.next(&self.context).await {
-                Ok(job) => return Ok((ReleaseOnDrop(Arc::clone(&job.claim)), job)),
-                Err(error) if error.is_lost() || !error.is_transient() => return Err(error),
-                Err(error) if self.claim_log.allows(store.now()) => {
-                    let queue = self.name.escape_ascii();
-                    tracing::warn!(%queue, %error, "a worker cannot claim a job");
+                Ok(job) => {
+                    retry.reset();
+                    return Ok((ReleaseOnDrop(Arc::clone(&job.claim)), job));
                 }
-                Err(_) => {}
+                Err(error) if error.is_lost() => return Err(error),
+                Err(error) => retry.pause_after(error).await?,
             }
-            wait_for_timer(store, backoff.next_pause(Duration::ZERO)).await?;
+            // On an empty queue, the next attempt can wait for any time without being in trouble.
+            retry.clear_obstacle();
         }
     }
 

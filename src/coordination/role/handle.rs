@@ -8,21 +8,23 @@ use std::task::Poll;
 
 use super::{RoleOptions, StopSignal};
 use crate::api::call::Notice;
+use crate::api::retry::{LoopErrors, LoopMonitor};
 use crate::api::{Fence, Session, Store};
 use crate::base::sync::Mutex;
 use crate::base::time::Instant;
-use crate::base::waker_set::{WakerSet, WakerSlot};
+use crate::base::waker_set::WakerSlot;
 
 /// Observes and controls a [`RoleLoop`](super::RoleLoop) from other tasks or threads.
 ///
-/// Returned by [`RoleLoop::handle`](super::RoleLoop::handle). A handle is cheap to clone, and does
-/// not keep the loop or the role.
+/// Returned by [`RoleLoop::handle`](super::RoleLoop::handle), and by
+/// [`ScheduleRunner::handle`](crate::schedule::ScheduleRunner::handle). A handle is cheap to clone,
+/// and does not keep the loop or the role.
 ///
 /// ```no_run
 /// # async fn example(handle: quorate::role::RoleHandle) {
 /// let mut status = handle.status();
 /// while !status.has_ended {
-///     println!("leading: {}", status.is_held);
+///     println!("leading: {}, obstacle: {:?}", status.is_held, status.obstacle);
 ///     handle.changed(status).await;
 ///     status = handle.status();
 /// }
@@ -35,9 +37,9 @@ pub struct RoleHandle {
 
 /// The state of a [`RoleLoop`](super::RoleLoop), returned by [`RoleHandle::status`].
 ///
-/// A status never repeats. A slow observer can miss statuses, but can tell from `gains` how often
-/// the role was gained and lost meanwhile.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// A slow observer can miss statuses, but can tell from `gains` and `errors` what has happened
+/// meanwhile.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RoleStatus {
     /// Whether the role is held, as far as this process knows.
@@ -46,10 +48,19 @@ pub struct RoleStatus {
     pub gains: u64,
     /// Whether the loop has completed or was dropped.
     pub has_ended: bool,
+    /// The number of errors that the loop has [outlasted](crate::role#errors).
+    ///
+    /// The failures of jobs do not count, because their queue records them.
+    pub errors: u64,
+    /// The error because of which the loop, or a part of it, is waiting to try again.
+    ///
+    /// If several parts are failing, such as several shards, this is the newest error. The text has
+    /// up to 1,024 characters.
+    pub obstacle: Option<String>,
 }
 
 impl RoleHandle {
-    pub(super) fn new(control: Arc<RoleControl>) -> Self {
+    pub(in crate::coordination) fn new(control: Arc<RoleControl>) -> Self {
         Self { control }
     }
 
@@ -63,7 +74,7 @@ impl RoleHandle {
     pub fn changed(&self, seen: RoleStatus) -> Notice {
         let control = Arc::clone(&self.control);
         Notice::new(&self.control.store, async move {
-            let mut waker = WakerSlot::new(&control.wakers);
+            let mut waker = WakerSlot::new(&control.monitor.wakers);
             let mut lost = None;
             poll_fn(|context| {
                 waker.set(context.waker());
@@ -105,20 +116,19 @@ impl RoleHandle {
 
 impl fmt::Debug for RoleHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RoleHandle").field("role", &self.control.label).finish_non_exhaustive()
+        f.debug_struct("RoleHandle")
+            .field("role", &self.control.monitor.label)
+            .finish_non_exhaustive()
     }
 }
 
 /// The state that a loop shares with its builder and its handles.
-pub(super) struct RoleControl {
+pub(in crate::coordination) struct RoleControl {
     pub(super) store: Store,
-    /// The kind and the name of the role.
-    pub(super) label: String,
+    pub(in crate::coordination) monitor: Arc<LoopMonitor>,
     /// Raised when the whole loop must stop.
-    pub(super) loop_stop: StopSignal,
+    pub(in crate::coordination) loop_stop: StopSignal,
     state: Mutex<RoleState>,
-    /// The tasks that wait for a change of the status.
-    wakers: Arc<WakerSet>,
 }
 
 #[derive(Default)]
@@ -152,13 +162,12 @@ impl HeldRole {
 }
 
 impl RoleControl {
-    pub(super) fn new(store: &Store, label: String) -> Self {
+    pub(in crate::coordination) fn new(store: &Store, label: String) -> Self {
         Self {
             store: store.clone(),
-            label,
+            monitor: LoopMonitor::new(store, label),
             loop_stop: StopSignal::default(),
             state: Mutex::default(),
-            wakers: Arc::default(),
         }
     }
 
@@ -189,13 +198,8 @@ impl RoleControl {
         state.gains += u64::from(held.is_some());
         let previous = std::mem::replace(&mut state.held, held);
         drop(state);
-        self.wakers.wake();
+        self.monitor.wakers.wake();
         previous
-    }
-
-    pub(super) fn end(&self) {
-        self.state.lock().has_ended = true;
-        self.set_held(None);
     }
 
     pub(super) fn options(&self) -> RoleOptions {
@@ -215,6 +219,17 @@ impl RoleControl {
         // Unlock first, because checking a fence can wake tasks.
         drop(state);
         let held = held.filter(|held| !has_ended && !held.is_lost());
-        (RoleStatus { is_held: held.is_some(), gains, has_ended }, held)
+        let LoopErrors { count: errors, obstacle } = self.monitor.errors();
+        (RoleStatus { is_held: held.is_some(), gains, has_ended, errors, obstacle }, held)
+    }
+}
+
+/// Reports the end of a loop to its handles, when the future of the loop drops this value.
+pub(in crate::coordination) struct EndOnDrop(pub(in crate::coordination) Arc<RoleControl>);
+
+impl Drop for EndOnDrop {
+    fn drop(&mut self) {
+        self.0.state.lock().has_ended = true;
+        self.0.set_held(None);
     }
 }

@@ -32,15 +32,18 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use self::handle::RoleControl;
+pub(super) use self::handle::{EndOnDrop, RoleControl};
 pub use self::handle::{RoleHandle, RoleStatus};
 pub(super) use self::stop::{StopSignal, run_unless};
-use self::tenure::TenureRunner;
-pub(super) use self::tenure::{LogLimit, RoleBackoff, Tenure};
+pub(super) use self::tenure::Tenure;
+use self::tenure::run_tenures;
 pub use self::work_error::WorkError;
 use crate::api::Store;
 use crate::api::call::polled_after_completion;
 use crate::error::Error;
+
+/// How long work can continue after it was asked to stop, unless the caller chooses otherwise.
+pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 
 /// A future that keeps a role: it acquires the role, runs work, and begins again after a loss.
 ///
@@ -88,16 +91,8 @@ use crate::error::Error;
 /// cannot infer it from `?` alone. Name it once: end the closure with `anyhow::Ok(())`, or write
 /// `async |guard| -> anyhow::Result<()> { .. }`.
 ///
-/// A [transient](Error::is_transient) error of this crate counts as a loss, so requests in the work
-/// can simply use `?`. The loop logs these errors at the level `warn`, at most once a minute.
-/// Other errors end the loop:
-///
-/// - [`is_closed`](Error::is_closed) or [`is_halted`](Error::is_halted) when the node ends
-/// - [`is_invalid`](Error::is_invalid) if the name is empty, a value is too large, or an option is
-///   out of range
-/// - [`is_overloaded`](Error::is_overloaded) if the node has too many timers for a pause
-/// - [`is_lost`](Error::is_lost) if the role was created through the store of a guard that is lost
-/// - any other error of the work
+/// Requests in the work can simply use `?`: most errors of this crate count as a loss, after which
+/// the loop begins again. The [module](crate::role#errors) lists the errors that end the loop.
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct RoleLoop<F, O = ()> {
     /// The options and the status. They are shared with the future in `tenures`, because the caller
@@ -121,8 +116,7 @@ struct RoleOptions {
 impl Default for RoleOptions {
     fn default() -> Self {
         let ttl = Duration::from_secs(10);
-        let grace = Duration::from_secs(5);
-        Self { ttl, grace, stall_timeout: None, ends_on_crash: false }
+        Self { ttl, grace: DEFAULT_GRACE, stall_timeout: None, ends_on_crash: false }
     }
 }
 
@@ -148,7 +142,7 @@ where
     E: WorkError<K>,
 {
     let control = Arc::new(RoleControl::new(store, format!("{kind} {}", name.escape_ascii())));
-    let tenures = TenureRunner::new(Arc::clone(&control)).run(serve);
+    let tenures = run_tenures(EndOnDrop(Arc::clone(&control)), serve);
     RoleLoop { control, tenures: Some(Box::pin(tenures)), own_options }
 }
 
@@ -180,7 +174,7 @@ where
     /// The work [learns of the stop](crate::lock::LockGuard::stopping), and can finish within the
     /// [`grace`](Self::grace) period. After that period, the work is dropped. The loop then
     /// releases the role and closes its session. It returns `Ok`, unless the work has failed with
-    /// an error that is not transient. A loop that does not hold the role has no grace period. If
+    /// an error that ends loops. A loop that does not hold the role has no grace period. If
     /// the cluster has no majority, closing the session waits until the request times out.
     ///
     /// The loop polls `stop` in its own task. To stop work that blocks its thread, use
@@ -196,6 +190,10 @@ where
     }
 
     /// Sets how long the work can continue after it was asked to stop. The default is 5 s.
+    ///
+    /// The period applies whenever the loop gives up its role: after a stop or a resignation, if a
+    /// leader is outranked, if a shard moves, and before a worker ends with an error. Work whose
+    /// role is lost is dropped at once.
     pub fn grace(self, grace: Duration) -> Self {
         self.control.change_options(|options| options.grace = grace);
         self
@@ -289,6 +287,8 @@ where
 
 impl<F, O> fmt::Debug for RoleLoop<F, O> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RoleLoop").field("role", &self.control.label).finish_non_exhaustive()
+        f.debug_struct("RoleLoop")
+            .field("role", &self.control.monitor.label)
+            .finish_non_exhaustive()
     }
 }

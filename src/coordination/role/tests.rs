@@ -18,7 +18,7 @@ fn is_released(store: &Store) -> bool {
 }
 
 fn status(handle: &RoleHandle) -> (bool, u64, bool) {
-    let RoleStatus { is_held, gains, has_ended } = handle.status();
+    let RoleStatus { is_held, gains, has_ended, .. } = handle.status();
     (is_held, gains, has_ended)
 }
 

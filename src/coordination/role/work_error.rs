@@ -15,14 +15,14 @@ use crate::error::Error;
 ///
 /// The compiler infers `Kind`, which tells these cases apart.
 ///
-/// The loop recognizes a transient error of this crate among the
-/// [`source`](std::error::Error::source)s of the error. An error that hides it ends the loop. With
-/// `thiserror`, use `#[from]` or `#[source]`, but not `#[error(transparent)]`.
+/// The loop [outlasts](crate::role#errors) most errors of this crate. It finds such an error among
+/// the [`source`](std::error::Error::source)s of the work's error, and behind
+/// `#[error(transparent)]`. An error that keeps only the text is the work's own, and ends the loop.
 ///
 /// ```no_run
 /// #[derive(Debug, thiserror::Error)]
 /// enum BackupError {
-///     #[error("the store failed")]
+///     #[error(transparent)]
 ///     Store(#[from] quorate::Error),
 ///     #[error("cannot write the file")]
 ///     File(#[from] std::io::Error),
@@ -40,8 +40,8 @@ use crate::error::Error;
     note = "the error type must implement `From<quorate::Error>` and `std::error::Error`"
 )]
 pub trait WorkError<Kind>: From<Error> {
-    /// Returns this error or one of its sources, if that is an error of this crate.
-    fn store_error(&self) -> Option<&Error>;
+    /// Returns this error as a trait object.
+    fn as_error(&self) -> &(dyn StdError + 'static);
 }
 
 /// The kind of [`WorkError`] that is a `std::error::Error`.
@@ -49,16 +49,16 @@ pub trait WorkError<Kind>: From<Error> {
 pub enum ConcreteError {}
 
 impl<E: StdError + From<Error> + 'static> WorkError<ConcreteError> for E {
-    fn store_error(&self) -> Option<&Error> {
-        find_store_error(self)
+    fn as_error(&self) -> &(dyn StdError + 'static) {
+        self
     }
 }
 
 macro_rules! impl_for_pointers {
     ($($target:ty),+) => {$(
         impl<E: Deref<Target = $target> + From<Error>> WorkError<Box<$target>> for E {
-            fn store_error(&self) -> Option<&Error> {
-                find_store_error(&**self)
+            fn as_error(&self) -> &(dyn StdError + 'static) {
+                &**self
             }
         }
     )+};
@@ -66,6 +66,8 @@ macro_rules! impl_for_pointers {
 
 impl_for_pointers!(dyn StdError, dyn StdError + Send + Sync);
 
-fn find_store_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a Error> {
-    iter::successors(Some(error), |error| (*error).source()).find_map(|error| error.downcast_ref())
+/// Returns the kind and the text of the error of this crate that has caused `failure`, if any.
+pub(super) fn find_store_error(failure: &(dyn StdError + 'static)) -> Option<Error> {
+    let mut causes = iter::successors(Some(failure), |cause| (*cause).source());
+    causes.find_map(|cause| Some(Error::new(Error::kind_of(cause)?, cause.to_string())))
 }

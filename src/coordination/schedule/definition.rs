@@ -33,6 +33,8 @@ const MAX_MISSED_RUNS: u16 = 1000;
 /// - The pattern is invalid or never matches, or the zone is unknown.
 /// - The job has an id or an id window, its value has more than 64 KiB, or its queue belongs to
 ///   another scope than the schedules.
+/// - The job was built from the handle of another node or client, or has a fence that the handle of
+///   the schedules lacks.
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {

@@ -10,6 +10,7 @@ use super::timetable::Timetable;
 use super::wall_clock::to_system_time;
 use crate::api::KeyValue;
 use crate::base::codec::impl_encode;
+use crate::error::Error;
 
 /// The state of a schedule, returned by [`Schedules::list`](super::Schedules::list) and
 /// [`Schedules::get`](super::Schedules::get).
@@ -59,11 +60,14 @@ pub struct ScheduleInfo {
 
 impl ScheduleInfo {
     pub(super) fn new(kv: &KeyValue, now: u64) -> Self {
-        let name = name_of(kv.key());
         match ScheduleRecord::decode(kv) {
-            Ok(record) => Self::of_record(name, record, now),
-            Err(error) => Self { name, error: Some(error.to_string()), ..Self::default() },
+            Ok(record) => Self::of_record(name_of(kv.key()), record, now),
+            Err(error) => Self::unreadable(kv, &error),
         }
+    }
+
+    pub(super) fn unreadable(kv: &KeyValue, error: &Error) -> Self {
+        Self { name: name_of(kv.key()), error: Some(error.to_string()), ..Self::default() }
     }
 
     #[cfg(any(test, feature = "internals"))]

@@ -48,7 +48,8 @@ use self::record::{ScheduleDefinition, ScheduleRecord};
 pub use self::runner::ScheduleRunner;
 use self::wall_clock::WallClock;
 use crate::api::call::{Call, CallContext};
-use crate::api::{KeyRange, KeyValue, ReservedKey, ReservedKind, Store};
+use crate::api::watch::RangeContents;
+use crate::api::{KeyRange, ReservedKey, ReservedKind, Store};
 use crate::base::ids::Revision;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -120,7 +121,8 @@ impl Schedules {
     /// The first due time of a new schedule is the next one after now. A changed schedule stays
     /// paused if it was, and keeps its counts. It also keeps its overdue runs, unless its interval,
     /// pattern or zone has changed. The previous job prevents an overlap only if the queue stays
-    /// the same. A record that this build cannot read is replaced.
+    /// the same. A record that is damaged, or that this build cannot read, is replaced. The
+    /// schedule is then new: it is not paused, and its counts start at 0.
     ///
     /// At the start of a service, pass the schedules to [`run`](Self::run), which outlasts outages.
     ///
@@ -132,7 +134,7 @@ impl Schedules {
         let clock = self.clock.clone();
         Call::new(&self.store, async move |context| {
             let (name, definition) = checked?;
-            declare(&context, &clock, &name, &definition, UnreadableRecord::Replace).await
+            declare(&context, &clock, &name, &definition, UndecodableRecord::Replace).await
         })
     }
 
@@ -235,17 +237,18 @@ impl Schedules {
     ///
     /// # Errors
     ///
-    /// The errors of [`ChunkedRead`](crate::kv::ChunkedRead).
+    /// The errors of [`ListAndWatch`](crate::watch::ListAndWatch). A damaged record causes no
+    /// error: its schedule is listed last, with the [cause](ScheduleInfo::error).
     pub fn list(&self) -> Call<Vec<ScheduleInfo>> {
         let clock = self.clock.clone();
         Call::new(&self.store, async move |context| {
-            let mut chunks = context.run(context.store.chunks(all_records())).await?;
-            let mut all = Vec::new();
+            let contents =
+                RangeContents::read(&context, context.store.watch(all_records())).await?;
             let now = clock.now();
-            while let Some(chunk) = chunks.next().await {
-                all.extend(chunk?.iter().map(|kv| ScheduleInfo::new(kv, now)));
-            }
-            Ok(all)
+            let readable = contents.kvs.iter().map(|kv| ScheduleInfo::new(kv, now));
+            let damaged =
+                contents.unreadable.iter().map(|key| ScheduleInfo::unreadable(&key.kv, &key.error));
+            Ok(readable.chain(damaged).collect())
         })
     }
 
@@ -277,7 +280,7 @@ impl fmt::Debug for Schedules {
 
 /// What `declare` does if this build cannot decode the stored record.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum UnreadableRecord {
+enum UndecodableRecord {
     Replace,
     /// Leaves the record unchanged. A process that runs an old release may restart during an
     /// upgrade. It must not erase the progress that a newer release has written for the schedule.
@@ -290,22 +293,48 @@ async fn declare(
     clock: &WallClock,
     name: &str,
     definition: &ScheduleDefinition,
-    unreadable: UnreadableRecord,
+    undecodable: UndecodableRecord,
 ) -> Result<bool> {
     loop {
-        let found = context.run(context.store.get(record_key(name)?)).await?.kv;
-        let revision = found.as_ref().map(KeyValue::mod_revision).unwrap_or_default();
-        let record = match found.map(|kv| ScheduleRecord::decode(&kv)) {
-            Some(Ok(record)) if record.definition == *definition => return Ok(false),
-            Some(Ok(record)) => record.redefined(definition.clone(), clock.now()),
-            Some(Err(_)) if unreadable == UnreadableRecord::Keep => return Ok(false),
-            Some(Err(_)) | None => ScheduleRecord::new(definition.clone(), clock.now()),
+        let (stored, revision) = read_stored(context, name).await?;
+        let record = match stored {
+            StoredRecord::Decoded(record) if record.definition == *definition => return Ok(false),
+            StoredRecord::Decoded(record) => record.redefined(definition.clone(), clock.now()),
+            StoredRecord::Undecodable if undecodable == UndecodableRecord::Keep => {
+                return Ok(false);
+            }
+            StoredRecord::Missing | StoredRecord::Damaged | StoredRecord::Undecodable => {
+                ScheduleRecord::new(definition.clone(), clock.now())
+            }
         };
         let written_at = record.write(context, name, revision, None).await?;
         if written_at.is_some() {
             return Ok(true);
         }
     }
+}
+
+/// What the store has under the name of a schedule.
+enum StoredRecord {
+    Missing,
+    Damaged,
+    Undecodable,
+    Decoded(ScheduleRecord),
+}
+
+/// Reads the record of a schedule, and the revision of its last write. That is 0 without a record.
+async fn read_stored(context: &CallContext, name: &str) -> Result<(StoredRecord, Revision)> {
+    let watch = context.store.watch(KeyRange::key(record_key(name)?));
+    let mut contents = RangeContents::read(context, watch).await?;
+    if let Some(kv) = contents.kvs.pop() {
+        let stored =
+            ScheduleRecord::decode(&kv).map_or(StoredRecord::Undecodable, StoredRecord::Decoded);
+        return Ok((stored, kv.mod_revision()));
+    }
+    Ok(match contents.unreadable.pop() {
+        Some(damaged) => (StoredRecord::Damaged, damaged.kv.mod_revision()),
+        None => (StoredRecord::Missing, Revision::default()),
+    })
 }
 
 async fn read_existing(context: &CallContext, name: &str) -> Result<(ScheduleRecord, Revision)> {

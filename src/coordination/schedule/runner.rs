@@ -1,9 +1,10 @@
 //! The loop that waits for the due times of all schedules.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::future::{Future, Pending, pending};
+use std::future::{Future, Pending, pending, poll_fn};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -13,13 +14,15 @@ use futures_util::future::{join_all, try_join};
 use super::record::{ScheduleDefinition, ScheduleRecord, job_id};
 use super::timetable::Timetable;
 use super::wall_clock::WallClock;
-use super::{Schedules, UnreadableRecord, all_records, declare, name_of};
-use crate::api::call::{CallContext, polled_after_completion, wait_for_timer};
-use crate::api::{KeyValue, Store, WatchBatch, run_fenced};
+use super::{Schedules, UndecodableRecord, all_records, declare, name_of};
+use crate::api::call::{CallContext, polled_after_completion};
+use crate::api::retry::{LogLimit, LoopMonitor, Retry, pause};
+use crate::api::watch::{Pull, RangeUpdate, Reflector};
+use crate::api::{KeyValue, Store, run_fenced};
 use crate::base::codec::checksum;
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
-use crate::coordination::role::{LogLimit, RoleBackoff, run_unless};
+use crate::coordination::role::{EndOnDrop, RoleControl, RoleHandle, run_unless};
 use crate::error::{Error, Result};
 
 /// The longest time for which a runner sleeps. The runner therefore notices a jump of the wall
@@ -40,10 +43,10 @@ const MAX_CONCURRENT_RUNS: usize = 32;
 /// any time.
 ///
 /// The runner first [declares](Schedules::declare) the schedules that it was given, each one once.
-/// It does not replace a record that it cannot read, which a newer release may have written.
-/// It repeats every request that fails with a [transient](Error::is_transient) error, even if the
-/// cluster has no majority for hours. A schedule that cannot run, for example because its queue is
-/// full, is logged at the level `warn` and tried again. It holds up no other schedule.
+/// It replaces a damaged record, but not a record that a newer release may have written. It
+/// [outlasts errors](crate::role#errors), even if the cluster has no majority for hours. A schedule
+/// that cannot run, for example because its queue is full or its record is damaged, is logged at
+/// the level `warn` and tried again. It holds up no other schedule.
 ///
 /// # Errors
 ///
@@ -51,9 +54,7 @@ const MAX_CONCURRENT_RUNS: usize = 32;
 /// - [`is_invalid`](Error::is_invalid) if two given schedules have the same name
 /// - [`is_permission_denied`](Error::is_permission_denied) without the
 ///   [access](crate::Access::schedules) to the schedules
-/// - [`is_closed`](Error::is_closed) or [`is_halted`](Error::is_halted) when the node ends
-/// - [`is_overloaded`](Error::is_overloaded) if the node has too many timers for a pause
-/// - [`is_lost`](Error::is_lost) if the store belongs to a guard that is lost
+/// - the other [errors that end loops](crate::role#errors)
 ///
 /// ```no_run
 /// # fn example(store: quorate::Store) {
@@ -64,6 +65,7 @@ const MAX_CONCURRENT_RUNS: usize = 32;
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct ScheduleRunner<S = Pending<()>> {
     store: Store,
+    handle: RoleHandle,
     /// `None` after the runner has completed.
     steps: Option<Pin<Box<dyn Future<Output = Result<()>> + Send>>>,
     stop: Pin<Box<S>>,
@@ -76,23 +78,40 @@ impl ScheduleRunner {
     ) -> Self {
         let Schedules { store, clock } = schedules.clone();
         let context = CallContext::new(store.clone());
+        let control = Arc::new(RoleControl::new(&store, "runner of schedules".to_owned()));
+        let handle = RoleHandle::new(Arc::clone(&control));
+        let running = EndOnDrop(control);
         let steps = async move {
+            let RoleControl { monitor, loop_stop, .. } = &*running.0;
+            let rank = checksum(0, context.store.unique_name().as_bytes()) % 256;
+            let runner = RunnerContext { context: &context, clock: &clock, monitor, rank };
             // Declare and run concurrently. A full store refuses declarations, and that must not
             // hold up the schedules that are already stored.
-            let both = try_join(declare_all(&context, &clock, given?), run_all(&context, &clock));
-            run_fenced(&context.store, both).await?;
-            Ok(())
+            let both = try_join(runner.declare_all(given?), runner.run_all());
+            let run = async {
+                run_fenced(&context.store, both).await?;
+                Ok(())
+            };
+            run_unless(loop_stop.raised(), Box::pin(run)).await.unwrap_or(Ok(()))
         };
-        Self { store, steps: Some(Box::pin(steps)), stop: Box::pin(pending()) }
+        Self { store, handle, steps: Some(Box::pin(steps)), stop: Box::pin(pending()) }
     }
 
     /// Makes the runner return `Ok` as soon as `stop` completes. The output of `stop` is ignored.
     pub fn until<S: Future>(self, stop: S) -> ScheduleRunner<S> {
-        ScheduleRunner { store: self.store, steps: self.steps, stop: Box::pin(stop) }
+        let Self { store, handle, steps, .. } = self;
+        ScheduleRunner { store, handle, steps, stop: Box::pin(stop) }
     }
 }
 
 impl<S: Future> ScheduleRunner<S> {
+    /// Returns a handle with which other tasks see the errors of the runner, or stop it.
+    ///
+    /// A runner needs no role. So its status never shows a role as held, and it cannot resign.
+    pub fn handle(&self) -> RoleHandle {
+        self.handle.clone()
+    }
+
     /// Runs the schedules on this thread, and blocks until the runner ends.
     ///
     /// Do not use this on a thread of an async runtime: await the runner there.
@@ -133,77 +152,74 @@ impl<S> fmt::Debug for ScheduleRunner<S> {
     }
 }
 
-async fn declare_all(
-    context: &CallContext,
-    clock: &WallClock,
-    given: Vec<(String, ScheduleDefinition)>,
-) -> Result<()> {
-    let mut retries = RunnerRetries::default();
-    for (name, definition) in given {
-        while let Err(error) =
-            declare(context, clock, &name, &definition, UnreadableRecord::Keep).await
-        {
-            retries.pause(&context.store, error, Duration::ZERO).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Runs the stored schedules. Completes only with an error.
-async fn run_all(context: &CallContext, clock: &WallClock) -> Result<()> {
-    let store = &context.store;
-    let mut retries = RunnerRetries::default();
-    let seed = checksum(0, store.unique_name().as_bytes());
-    let runner = RunnerContext { context, clock, rank: seed % 256 };
-    loop {
-        let since = store.now();
-        if let Err(error) = runner.watch_and_run().await {
-            retries.pause(store, error, store.now().since(since)).await?;
-        }
-    }
-}
-
 /// The parts of a runner that every schedule needs for its runs.
 struct RunnerContext<'a> {
     context: &'a CallContext,
     clock: &'a WallClock,
+    monitor: &'a Arc<LoopMonitor>,
     /// A number from 0 to 255 that differs between runners. A runner with a lower rank waits for a
     /// shorter time after a due time, so that the runners do not all propose at once.
     rank: u32,
 }
 
 impl RunnerContext<'_> {
-    /// Reads and watches all schedule records, and runs the schedules until the watcher ends.
-    async fn watch_and_run(&self) -> Result<()> {
-        let store = &self.context.store;
-        let mut listing = store.watch(all_records()).list().await?;
-        let mut schedules = WatchedSchedules::default();
-        for kv in listing.kvs.drain(..) {
-            schedules.insert(&kv);
+    /// Declares each of the given schedules once. A declaration that fails goes after the others.
+    async fn declare_all(&self, given: Vec<(String, ScheduleDefinition)>) -> Result<()> {
+        let Self { context, clock, monitor, .. } = self;
+        let mut retry = monitor.retry();
+        let mut waiting = VecDeque::from(given);
+        while let Some((name, definition)) = waiting.pop_front() {
+            let declared =
+                declare(context, clock, &name, &definition, UndecodableRecord::Keep).await;
+            if let Err(error) = declared {
+                waiting.push_back((name, definition));
+                retry.pause_after(error).await?;
+            }
         }
+        Ok(())
+    }
+
+    /// Reads the stored schedules, and starts to follow their changes.
+    async fn open(&self) -> Result<(Reflector, WatchedSchedules)> {
+        let Self { context, monitor, .. } = self;
+        let mut retry = monitor.retry();
         loop {
-            while let Some(batch) = listing.watcher.try_next()? {
-                schedules.apply(&batch);
+            match Reflector::open(context, context.store.watch(all_records()), monitor).await {
+                Ok((reflector, contents)) => {
+                    let mut schedules = WatchedSchedules::default();
+                    schedules.apply(RangeUpdate::Listed(contents), monitor);
+                    return Ok((reflector, schedules));
+                }
+                Err(error) => retry.pause_after(error).await?,
+            }
+        }
+    }
+
+    /// Runs the stored schedules. Completes only with an error that ends loops.
+    async fn run_all(&self) -> Result<()> {
+        let store = &self.context.store;
+        let (mut reflector, mut schedules) = self.open().await?;
+        loop {
+            while let Some(update) = reflector.pull()? {
+                schedules.apply(update, self.monitor);
             }
 
             let mut due = Vec::new();
-            let mut pause = MAX_WAIT;
+            let mut wait = MAX_WAIT;
             let now = store.now();
             let wall_time = self.clock.now();
             for schedule in schedules.0.values_mut() {
                 match schedule.time_left(now, wall_time, self.rank) {
                     Duration::ZERO => due.push(schedule),
-                    left => pause = pause.min(left),
+                    left => wait = wait.min(left),
                 }
             }
 
             if due.is_empty() {
-                match run_unless(listing.watcher.next(), wait_for_timer(store, pause)).await {
+                let next_update = poll_fn(|context| reflector.poll_item(context));
+                match run_unless(next_update, pause(store, wait)).await {
                     Ok(waited) => waited?,
-                    Err(next) => {
-                        let Some(batch) = next else { return Err(Error::closed()) };
-                        schedules.apply(&batch?);
-                    }
+                    Err(update) => schedules.apply(update?, self.monitor),
                 }
                 continue;
             }
@@ -222,19 +238,31 @@ impl RunnerContext<'_> {
 struct WatchedSchedules(BTreeMap<Bytes, WatchedSchedule>);
 
 impl WatchedSchedules {
-    fn apply(&mut self, batch: &WatchBatch) {
-        for event in batch {
-            let is_deletion = event.kv().version() == 0;
-            if is_deletion {
-                self.0.remove(event.key());
-            } else {
-                self.insert(event.kv());
+    fn apply(&mut self, update: RangeUpdate, monitor: &Arc<LoopMonitor>) {
+        match update {
+            RangeUpdate::Changed(batch) => {
+                for event in &batch {
+                    let is_deletion = event.kv().version() == 0;
+                    if is_deletion {
+                        self.0.remove(event.key());
+                    } else {
+                        self.insert(event.kv(), monitor);
+                    }
+                }
+            }
+            // Leave out the damaged records. The reflector reports them, and lists again when one
+            // of them is readable.
+            RangeUpdate::Listed(contents) => {
+                self.0.clear();
+                for kv in &contents.kvs {
+                    self.insert(kv, monitor);
+                }
             }
         }
     }
 
-    fn insert(&mut self, kv: &KeyValue) {
-        let mut schedule = WatchedSchedule::new(kv);
+    fn insert(&mut self, kv: &KeyValue, monitor: &Arc<LoopMonitor>) {
+        let mut schedule = WatchedSchedule::new(kv, monitor.retry());
         if let Some(before) = self.0.remove(kv.key()) {
             schedule.log = before.log;
             schedule.has_written_last = before.replaced_at == Some(kv.mod_revision());
@@ -258,7 +286,8 @@ struct WatchedSchedule {
     replaced_at: Option<Revision>,
     /// The time of the next attempt. Set when the runner notices that the schedule is due.
     not_before: Option<Instant>,
-    backoff: RoleBackoff,
+    retry: Retry,
+    /// Each schedule has its own limit, so that one failing schedule does not hide another.
     log: LogLimit,
 }
 
@@ -282,17 +311,21 @@ impl ParsedSchedule {
 }
 
 impl WatchedSchedule {
-    fn new(kv: &KeyValue) -> Self {
+    fn new(kv: &KeyValue, mut retry: Retry) -> Self {
+        let name = name_of(kv.key());
         let parsed = ParsedSchedule::new(kv);
+        if let Err(error) = &parsed {
+            retry.set_obstacle(&describe_failure(&name, error));
+        }
         Self {
-            name: name_of(kv.key()),
+            name,
             revision: kv.mod_revision(),
             next_due: parsed.as_ref().ok().and_then(ParsedSchedule::next_due),
             parsed,
             has_written_last: false,
             replaced_at: None,
             not_before: None,
-            backoff: RoleBackoff::default(),
+            retry,
             log: LogLimit::default(),
         }
     }
@@ -329,12 +362,18 @@ impl WatchedSchedule {
     }
 
     /// Handles the next due time. If that fails, the runner retries after a pause.
+    ///
+    /// No error here ends the runner, because even a missing right may concern only this schedule.
     async fn run(&mut self, runner: &RunnerContext<'_>) {
         let result = self.try_run(runner).await;
         let store = &runner.context.store;
-        self.not_before = Some(store.now().after(self.backoff.next_pause(Duration::ZERO)));
-        if let Err(error) = result {
-            self.report(store.now(), &error);
+        self.not_before = Some(store.now().after(self.retry.next_pause(Duration::ZERO)));
+        match result {
+            Ok(()) => self.retry.clear_obstacle(),
+            Err(error) => {
+                self.retry.set_obstacle(&describe_failure(&self.name, &error));
+                self.report(store.now(), &error);
+            }
         }
     }
 
@@ -366,24 +405,6 @@ impl WatchedSchedule {
     }
 }
 
-/// The backoff for errors that affect the whole runner, not just one schedule.
-#[derive(Default)]
-struct RunnerRetries {
-    backoff: RoleBackoff,
-    log: LogLimit,
-}
-
-impl RunnerRetries {
-    /// Waits before the next attempt, or returns `error` if a retry cannot help.
-    async fn pause(&mut self, store: &Store, error: Error, ran_for: Duration) -> Result<()> {
-        // Retry after a corruption error too: a member that comes back may have a good copy of the
-        // value.
-        if !error.is_transient() && !error.is_compacted() && !error.is_corrupt() {
-            return Err(error);
-        }
-        if self.log.allows(store.now()) {
-            tracing::warn!(%error, "a runner of schedules continues after an error");
-        }
-        wait_for_timer(store, self.backoff.next_pause(ran_for)).await
-    }
+fn describe_failure(name: &str, error: &Error) -> String {
+    format!("the schedule {name:?} cannot run: {error}")
 }

@@ -27,13 +27,15 @@ use std::task::Waker;
 use bytes::Bytes;
 use twox_hash::XxHash3_64;
 
+use super::group::registered_name;
 use super::guard::LockGuard;
-use super::mirror::DirectoryMirror;
+use super::mirror::{Directory, DirectoryMirror};
 use super::name::ObjectName;
 use super::role::{RoleLoop, keep_role};
 use crate::api::call::Call;
+use crate::api::retry::LoopMonitor;
 use crate::api::watch::{Next, Pull, PullResult, WatchEnd, WatchEndState, WatchIter, impl_stream};
-use crate::api::{Compare, KeyRange, KeyValue, Op, ReservedKind, Store};
+use crate::api::{Compare, KeyRange, KeyValue, Op, ReservedKind, SHARD_COUNT_KEY, Store};
 use crate::base::ids::Revision;
 use crate::error::{Error, Result};
 
@@ -197,11 +199,13 @@ impl Shards {
     ///
     /// The errors of [`Shards`] and of [`ListAndWatch`](crate::watch::ListAndWatch).
     pub fn watch(&self) -> Call<OwnerWatcher> {
+        let label = format!("watcher of the shards {}", self.name.escape_ascii());
+        let monitor = LoopMonitor::of_reader(&self.store, label);
         let keys = self.keys();
         Call::new(&self.store, async move |context| {
             let keys = keys?;
-            let mirror = DirectoryMirror::open(&context, keys.directory.clone()).await?;
-            keys.check_count(mirror.get(&keys.count_key))?;
+            let mirror = DirectoryMirror::open(&context, keys.directory.clone(), &monitor).await?;
+            keys.check_count(mirror.directory.get(&keys.count_key))?;
             Ok(OwnerWatcher { keys, mirror, last: None, end_state: WatchEndState::default() })
         })
     }
@@ -234,7 +238,7 @@ impl Shards {
             name: name.clone(),
             count: *count,
             directory: name.directory()?,
-            count_key: name.key("count")?,
+            count_key: name.key(SHARD_COUNT_KEY)?,
             workers: name.key("workers/")?,
             owners: name.key("owners/")?,
         })
@@ -258,9 +262,9 @@ impl ShardKeys {
     }
 
     /// Returns each shard's owner key, by shard index. `None` means that the shard has no owner.
-    fn read_owners<'a>(&'a self, mirror: &'a DirectoryMirror) -> Vec<Option<&'a KeyValue>> {
+    fn read_owners<'a>(&'a self, directory: &'a Directory) -> Vec<Option<&'a KeyValue>> {
         let mut owners = vec![None; self.count];
-        for kv in mirror.below(&self.owners) {
+        for kv in directory.below(&self.owners) {
             let name = str::from_utf8(&kv.key()[self.owners.len()..]).ok();
             let index = name.and_then(|name| name.parse::<usize>().ok());
             if let Some(owner) = index.and_then(|index| owners.get_mut(index)) {
@@ -268,6 +272,20 @@ impl ShardKeys {
             }
         }
         owners
+    }
+
+    /// Returns the owner that the owner key `kv` names.
+    ///
+    /// If the value is damaged, the name comes from the registration with the same lease. Only a
+    /// worker that is stopping has no registration, and its shard then counts as free.
+    fn identify_owner(&self, directory: &Directory, kv: &KeyValue) -> Option<ShardOwner> {
+        if directory.is_readable(kv) {
+            return Some(ShardOwner::new(kv));
+        }
+        let registration =
+            directory.below(&self.workers).find(|worker| worker.lease() == kv.lease())?;
+        let worker = String::from_utf8_lossy(&registered_name(registration)).into_owned();
+        Some(ShardOwner { worker, token: kv.create_revision() })
     }
 
     /// Fails if the stored number of shards differs from `self.count`.
@@ -288,8 +306,7 @@ impl ShardKeys {
 ///
 /// Each item has the owner of every shard, by index. The first item is available at once, and
 /// another one follows after changes. A slow reader skips to the newest owners. The stream ends
-/// like a [`Watcher`](crate::watch::Watcher), except that a compaction does not end it. It also
-/// fails if workers store another count.
+/// only with an [error that ends loops](crate::role#errors), or if workers store another count.
 ///
 /// ```no_run
 /// # fn example(store: quorate::Store) -> quorate::Result<()> {
@@ -324,9 +341,10 @@ impl Pull for OwnerWatcher {
 
     fn try_pull(&mut self, waker: Option<&Waker>) -> PullResult<Self::Item> {
         let keys = &self.keys;
-        self.mirror.pull_state(waker, &mut self.last, |mirror| {
-            keys.check_count(mirror.get(&keys.count_key))?;
-            Ok(keys.read_owners(mirror).into_iter().map(|kv| kv.map(ShardOwner::new)).collect())
+        self.mirror.pull_state(waker, &mut self.last, |directory| {
+            keys.check_count(directory.get(&keys.count_key))?;
+            let owners = keys.read_owners(directory).into_iter();
+            Ok(owners.map(|kv| keys.identify_owner(directory, kv?)).collect())
         })
     }
 

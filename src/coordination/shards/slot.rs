@@ -8,11 +8,12 @@ use futures_util::future::{AbortHandle, AbortRegistration, Abortable};
 
 use super::Shard;
 use crate::api::Fence;
+use crate::api::retry::Retry;
 use crate::base::application_code::panic_text;
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
 use crate::coordination::guard::LockGuard;
-use crate::coordination::role::{RoleBackoff, StopSignal};
+use crate::coordination::role::StopSignal;
 use crate::coordination::wait_queue::WaitQueueEntry;
 use crate::error::Result;
 
@@ -34,7 +35,7 @@ pub(super) struct ShardSlot {
     /// dropped.
     pub(super) due: Option<Instant>,
     started_at: Instant,
-    backoff: RoleBackoff,
+    retry: Retry,
 }
 
 /// What the worker must do for a slot.
@@ -45,11 +46,10 @@ pub(super) enum SlotAction {
 }
 
 impl ShardSlot {
-    pub(super) fn new(fence: Fence, now: Instant) -> Self {
+    pub(super) fn new(fence: Fence, now: Instant, retry: Retry) -> Self {
         let stop = StopSignal::default();
-        let backoff = RoleBackoff::default();
         let guard = LockGuard::for_work(WaitQueueEntry::from_fence(fence).into(), &stop);
-        Self { guard, stop, running: None, due: Some(now), started_at: now, backoff }
+        Self { guard, stop, running: None, due: Some(now), started_at: now, retry }
     }
 
     /// Asks the work to finish before `deadline`. Does nothing if the work was already asked to
@@ -85,6 +85,7 @@ impl ShardSlot {
                 let (running, abort) = AbortHandle::new_pair();
                 self.running = Some(running);
                 self.started_at = now;
+                self.retry.clear_obstacle();
                 let shard = Shard { guard: self.guard.share(&self.stop), index };
                 return SlotAction::Start(ShardRun { shard, abort });
             }
@@ -94,10 +95,14 @@ impl ShardSlot {
     }
 
     /// Records that the work has completed or was aborted. After a failure, schedules a retry.
-    pub(super) fn finish(&mut self, now: Instant, has_failed: bool) {
+    pub(super) fn finish(&mut self, now: Instant, end: ShardRunEnd) {
         self.running = None;
-        let pause = self.backoff.next_pause(now.since(self.started_at));
-        self.due = has_failed.then(|| now.after(pause));
+        self.due = None;
+        if let Some(failure) = end.failure {
+            self.retry
+                .report(&format_args!("the work of shard {} has failed: {failure}", end.index));
+            self.due = Some(now.after(self.retry.next_pause(now.since(self.started_at))));
+        }
     }
 
     pub(super) fn token(&self) -> Revision {

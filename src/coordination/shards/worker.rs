@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -17,22 +18,21 @@ use futures_util::{FutureExt, StreamExt};
 use super::assignment::assign;
 use super::slot::{ShardRun, ShardRunEnd, ShardSlot, SlotAction};
 use super::{Shard, ShardKeys, Shards};
-use crate::api::call::{Call, wait_for_timer};
+use crate::api::call::{Call, CallContext};
+use crate::api::retry::{LoopMonitor, Retry, pause};
 use crate::api::watch::Pull;
 use crate::api::{
-    Compare, Fence, KeyValue, Op, SessionRef, Store, Txn, map_missing_lease, run_fenced,
+    Compare, Fence, KeyValue, Op, SessionRef, Store, Txn, map_missing_lease, max_holder_puts,
+    run_fenced,
 };
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::time::Instant;
 use crate::coordination::group::{newest_by_name, register};
 use crate::coordination::guard::LockGuard;
 use crate::coordination::mirror::DirectoryMirror;
-use crate::coordination::role::{LogLimit, RoleBackoff, Tenure};
+use crate::coordination::role::Tenure;
 use crate::coordination::wait_queue::EnterOptions;
 use crate::error::Result;
-
-/// The maximum number of shards that one transaction claims or releases.
-const MAX_BATCH: usize = 128;
 
 /// An upper bound for the bytes that one shard adds to a transaction, apart from its keys and
 /// value.
@@ -43,14 +43,16 @@ pub(super) async fn serve<E: fmt::Display>(
     shards: Shards,
     name: String,
     tenure: Tenure,
-    work: impl AsyncFnOnce(Shard) -> Result<(), E> + Clone,
+    mut work: impl AsyncFnOnce(Shard) -> Result<(), E> + Clone,
 ) -> Result<()> {
     let mut worker = ShardWorker::start(&shards, name, &tenure).await?;
     tenure.begin(None);
 
-    let mut stop = Box::pin(async move { tenure.stop.raised().await }.fuse());
+    let mut stop = Box::pin(tenure.stop.raised().fuse());
     let mut runs = FuturesUnordered::new();
-    let steps = poll_fn(move |context| {
+    // The loop borrows `work` mutably, because a shared borrow would need `work` to be `Sync`.
+    let steps = poll_fn(|context| {
+        let work = &mut work;
         if stop.as_mut().poll(context).is_ready() {
             // Unregister first, so that the other workers take each shard as soon as it is
             // released.
@@ -64,9 +66,8 @@ pub(super) async fn serve<E: fmt::Display>(
         if has_reconciled {
             runs.extend(worker.reconcile()?.into_iter().map(|run| run.run(work.clone())));
         }
-        while let Poll::Ready(Some(ShardRunEnd { index, failure })) = runs.poll_next_unpin(context)
-        {
-            worker.finish(index, failure);
+        while let Poll::Ready(Some(end)) = runs.poll_next_unpin(context) {
+            worker.finish(end);
         }
 
         if worker.registration.is_none() && runs.is_empty() {
@@ -79,7 +80,16 @@ pub(super) async fn serve<E: fmt::Display>(
         }
         Poll::Pending
     });
-    run_fenced(&shards.store, steps).await
+    let result = run_fenced(&shards.store, steps).await;
+
+    if result.as_ref().is_err_and(|error| !error.is_lost()) {
+        // The worker cannot continue, but it still owns its shards. So let their work finish. The
+        // signal of the tenure starts the grace period.
+        tenure.stop.raise();
+        worker.stop_all();
+        while runs.next().await.is_some() {}
+    }
+    result
 }
 
 /// The current and the intended ownership of all shards, by index.
@@ -130,9 +140,11 @@ struct ShardWorker {
     awaited_revision: Revision,
     /// After an error, the next write waits until this time.
     retry_at: Option<Instant>,
-    backoff: RoleBackoff,
+    write_retry: Retry,
+    /// Reports that a newer worker has taken the name of this one.
+    name_conflict: Retry,
     timer: Option<WorkerTimer>,
-    log_limit: LogLimit,
+    monitor: Arc<LoopMonitor>,
 }
 
 impl ShardWorker {
@@ -148,13 +160,13 @@ impl ShardWorker {
         let registration =
             register(&store, &tenure.session, &keys.workers, &name, options)?.await?;
 
-        let directory = keys.directory.clone();
-        let open = async move |context| DirectoryMirror::open(&context, directory).await;
-        let mirror = Call::new(&store, open).await?;
+        let monitor = Arc::clone(tenure.monitor());
+        let context = CallContext::new(store.clone());
+        let mirror = DirectoryMirror::open(&context, keys.directory.clone(), &monitor).await?;
 
         let key = || keys.count_key.clone();
-        keys.check_count(mirror.get(&key()))?;
-        if mirror.get(&key()).is_none() {
+        keys.check_count(mirror.directory.get(&key()))?;
+        if mirror.directory.get(&key()).is_none() {
             let txn = store.txn().when(Compare::absent(key()));
             let done =
                 txn.then(Op::put(key(), keys.count.to_string())).or_else(Op::get(key())).await?;
@@ -177,9 +189,10 @@ impl ShardWorker {
             write: None,
             awaited_revision: Revision::default(),
             retry_at: None,
-            backoff: RoleBackoff::default(),
+            write_retry: monitor.retry(),
+            name_conflict: monitor.retry(),
             timer: None,
-            log_limit: LogLimit::default(),
+            monitor,
         })
     }
 
@@ -195,13 +208,13 @@ impl ShardWorker {
                     // missed a change after `derived_at`.
                     self.awaited_revision =
                         if done.succeeded() { done.header.revision } else { derived_at.next() };
-                    self.backoff = RoleBackoff::default();
+                    self.write_retry.reset();
                 }
-                Err(error) if error.is_lost() || !error.is_transient() => return Err(error),
+                Err(error) if error.is_lost() => return Err(error),
                 Err(error) => {
-                    let pause = self.backoff.next_pause(Duration::ZERO);
+                    self.write_retry.check(error)?;
+                    let pause = self.write_retry.next_pause(Duration::ZERO);
                     self.retry_at = Some(self.store.now().after(pause));
-                    self.log(None, &error);
                 }
             }
             self.write = None;
@@ -244,7 +257,7 @@ impl ShardWorker {
                 let session_ref = self.session_ref.clone();
                 let key = self.keys.owner(index);
                 let fence = Fence::watched_by_holder(&self.store, session_ref, key, token)?;
-                self.slots[index] = Some(ShardSlot::new(fence, now));
+                self.slots[index] = Some(ShardSlot::new(fence, now, self.monitor.retry()));
             }
             let Some(slot) = &mut self.slots[index] else {
                 if is_assigned[index] && owner.is_none() {
@@ -273,30 +286,33 @@ impl ShardWorker {
         if self.retry_at.is_some_and(|at| at <= now) {
             self.retry_at = None;
         }
-        let revision = self.mirror.revision;
+        let revision = self.mirror.directory.revision;
         if self.write.is_none() && self.retry_at.is_none() && revision >= self.awaited_revision {
             let txn = self.release_txn(&releases).or_else(|| self.claim_txn(&claims));
             self.write = txn.map(|txn| ShardWrite { txn, derived_at: revision });
+            if self.write.is_none() {
+                self.write_retry.reset();
+            }
         }
         self.set_timer(now);
         self.plan = Some(ShardPlan { owners, is_assigned });
         Ok(runs)
     }
 
-    fn new_plan(&self) -> Result<ShardPlan> {
+    fn new_plan(&mut self) -> Result<ShardPlan> {
         let ownership =
             |kv: &KeyValue| Ownership { lease: kv.lease(), token: kv.create_revision() };
-        let keys = self.keys.read_owners(&self.mirror);
+        let keys = self.keys.read_owners(&self.mirror.directory);
         let owners: Vec<_> = keys.into_iter().map(|kv| kv.map(ownership)).collect();
         Ok(ShardPlan { is_assigned: self.own_assignment(&owners)?, owners })
     }
 
     /// Returns for each shard whether this worker should own it. Fails if the worker's registration
     /// is lost.
-    fn own_assignment(&self, owners: &[Option<Ownership>]) -> Result<Vec<bool>> {
+    fn own_assignment(&mut self, owners: &[Option<Ownership>]) -> Result<Vec<bool>> {
         let Some(registration) = &self.registration else { return Ok(vec![false; owners.len()]) };
         let entry = registration.entry();
-        if !self.mirror.get(&entry.key).is_some_and(|kv| entry.matches(kv)) {
+        if !self.mirror.directory.get(&entry.key).is_some_and(|kv| entry.matches(kv)) {
             return Err(entry.lost_error());
         }
 
@@ -304,14 +320,19 @@ impl ShardWorker {
         // unregister.
         let suffix = format!("-{}", self.keys.count);
         let has_count = |kv: &&KeyValue| kv.key().ends_with(suffix.as_bytes());
-        let registered = newest_by_name(self.mirror.below(&self.keys.workers).filter(has_count));
+        let registered =
+            newest_by_name(self.mirror.directory.below(&self.keys.workers).filter(has_count));
         let workers: BTreeMap<LeaseId, usize> =
             registered.values().map(|kv| kv.lease()).zip(0..).collect();
         let count = registered.len();
         let Some(own) = workers.get(&self.session_ref.lease()) else {
-            self.log(None, &"a newer worker has the same name: give each worker its own name");
+            let name = &self.name;
+            let text =
+                format!("a newer worker has the name {name:?}: give each worker its own name");
+            self.name_conflict.report(&text);
             return Ok(vec![false; owners.len()]);
         };
+        self.name_conflict.reset();
         let owners: Vec<_> =
             owners.iter().map(|owner| workers.get(&owner.as_ref()?.lease).copied()).collect();
         Ok(assign(count, &owners).into_iter().map(|worker| worker == Some(*own)).collect())
@@ -343,13 +364,14 @@ impl ShardWorker {
         Some(txn)
     }
 
-    /// Returns how many shards fit in a transaction. Reserves half of `max_request_bytes` for the
-    /// handle's fences.
+    /// Returns how many shards fit in a transaction. A full store must accept the transaction, and
+    /// half of `max_request_bytes` is left for the handle's fences.
     fn batch_len(&self) -> usize {
         let limits = self.store.limits();
-        let key_bytes = self.store.scope().prefix_len() + self.keys.owners.len();
+        let key_bytes = self.store.scope().prefix_len() + self.keys.owner(self.keys.count).len();
         let shard_bytes = 2 * key_bytes + self.name.len() + SHARD_OVERHEAD_BYTES;
-        (limits.max_request_bytes / 2 / shard_bytes).min(limits.max_txn_ops).clamp(1, MAX_BATCH)
+        let in_request = (limits.max_request_bytes / 2 / shard_bytes).min(limits.max_txn_ops);
+        in_request.min(max_holder_puts(key_bytes + self.name.len())).max(1)
     }
 
     fn set_timer(&mut self, now: Instant) {
@@ -359,30 +381,24 @@ impl ShardWorker {
             self.timer = due.map(|due| {
                 let span = due.since(now);
                 let store = self.store.clone();
-                let wait = async move |_| wait_for_timer(&store, span).await;
+                let wait = async move |_| pause(&store, span).await;
                 WorkerTimer { due, call: Call::new(&self.store, wait) }
             });
         }
     }
 
-    /// Records that the work for shard `index` has ended, and logs `failure` if there is one.
-    fn finish(&mut self, index: usize, failure: Option<String>) {
-        let slot = self.slots[index].as_mut().expect("a slot outlives its work");
-        slot.finish(self.store.now(), failure.is_some());
+    /// Records that the work of a shard has ended.
+    fn finish(&mut self, end: ShardRunEnd) {
+        let slot = self.slots[end.index].as_mut().expect("a slot outlives its work");
+        slot.finish(self.store.now(), end);
         self.is_outdated = true;
-        if let Some(failure) = failure {
-            self.log(Some(index), &failure);
-        }
     }
 
-    fn log(&self, shard: Option<usize>, error: &dyn fmt::Display) {
-        if self.log_limit.allows(self.store.now()) {
-            let shards = self.keys.name.escape_ascii();
-            let worker = &self.name;
-            tracing::warn!(
-                %shards, %worker, shard, %error,
-                "a worker of shards continues after an error"
-            );
+    /// Asks the work of all shards to finish.
+    fn stop_all(&mut self) {
+        let deadline = self.store.now().after(self.grace);
+        for slot in self.slots.iter_mut().flatten() {
+            slot.stop(deadline);
         }
     }
 }

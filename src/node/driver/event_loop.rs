@@ -56,6 +56,8 @@ pub struct Driver {
     /// iteration responds to a limited number.
     lookups: VecDeque<PendingRequest>,
     timers: Timers<Instant>,
+    /// The timers of loops, which do not count toward the limit of `timers`.
+    pauses: Timers<Instant>,
     /// Callers that wait for the member list to reach a version. The version takes the place of a
     /// timer's deadline.
     member_watchers: Timers<u64>,
@@ -98,6 +100,7 @@ impl Driver {
             closers: Vec::new(),
             lookups: VecDeque::new(),
             timers: Timers::default(),
+            pauses: Timers::default(),
             member_watchers: Timers::default(),
             attribute_watchers: Timers::default(),
             job_waiters: JobWaiters::new(limits.election_timeout),
@@ -181,6 +184,7 @@ impl Driver {
         while let Some(timer) = self
             .timers
             .take_expired(now)
+            .or_else(|| self.pauses.take_expired(now))
             .or_else(|| self.member_watchers.take_expired(version.get()))
             .or_else(|| self.attribute_watchers.take_expired(attributes_version))
         {
@@ -219,7 +223,8 @@ impl Driver {
     /// Returns the latest time at which the next iteration may start.
     pub fn wake_at(&self) -> Instant {
         let at = self.lookups.front().map_or(self.core.wake_at(), |next| next.received_at);
-        self.timers.next_due().into_iter().fold(at.min(self.write_queue.wake_at()), Instant::min)
+        let timers = self.timers.next_due().into_iter().chain(self.pauses.next_due());
+        timers.fold(at.min(self.write_queue.wake_at()), Instant::min)
     }
 
     /// Collects some garbage. Examines about `record_count` records, in about 2 µs each.
@@ -246,9 +251,13 @@ impl Driver {
     ) -> Responses {
         let Responses { responses, mut lost_leases } = std::mem::take(&mut self.responses);
         let compactions = self.pending_compactions.drain(..).map(|compaction| compaction.request);
-        let timers = self.timers.take_all().chain(self.member_watchers.take_all());
-        let timers =
-            timers.chain(self.attribute_watchers.take_all()).chain(self.job_waiters.take_all());
+        let timers = self
+            .timers
+            .take_all()
+            .chain(self.pauses.take_all())
+            .chain(self.member_watchers.take_all())
+            .chain(self.attribute_watchers.take_all())
+            .chain(self.job_waiters.take_all());
         let admitted = self.pending_requests.drain(..).flatten().chain(compactions);
         let admitted = admitted
             .chain(self.closers.drain(..))
@@ -357,6 +366,10 @@ impl Driver {
                 let leave = MemberChange::Leave { id: self.core.address().node };
                 let payload = Command::ChangeMembers(Box::new(leave)).encode();
                 Input::Request(RequestInput::Write { request_id, payload, deadline })
+            }
+            Request::Pause => {
+                self.pauses.add_unlimited(deadline, pending.response);
+                return None;
             }
             Request::Timer | Request::MembersChanged(_) | Request::AttributesChanged(_) => {
                 self.add_timer(pending, mailbox);

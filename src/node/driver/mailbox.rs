@@ -95,7 +95,7 @@ impl PendingRequest {
     }
 
     pub fn is_timer(&self) -> bool {
-        matches!(self.request, Request::Timer)
+        matches!(self.request, Request::Timer | Request::Pause)
     }
 
     pub fn deadline(&self) -> Instant {
@@ -173,11 +173,14 @@ impl Mailbox {
         }
 
         let pending = usize::try_from(self.pending.load(Ordering::Relaxed)).unwrap_or(usize::MAX);
-        // The requests listed here may exceed `max_requests`, because they are rare: the node
-        // submits them only once when it closes, or once per watcher.
+        // The requests listed here may exceed the limits, because they are rare: the node submits
+        // them only once when it closes, or once per watcher or loop.
         let is_limited = !matches!(
             request,
-            Request::EndSessions | Request::Leave | Request::Values { is_limited: false, .. }
+            Request::EndSessions
+                | Request::Leave
+                | Request::Pause
+                | Request::Values { is_limited: false, .. }
         );
         let has_reserve = || match &request {
             Request::Write(payload) => {
@@ -197,7 +200,7 @@ impl Mailbox {
 
         let total = self.pending_bytes.load(Ordering::Relaxed) + bytes;
         let limit = if bytes <= SMALL_WRITE_BYTES { self.max_bytes() } else { max_request_bytes };
-        if total > limit && pending > 0 {
+        if is_limited && total > limit && pending > 0 {
             let text = format!(
                 "pending requests too large: {total} bytes (max_pending_bytes is \
                  {max_request_bytes})"
@@ -216,7 +219,10 @@ impl Mailbox {
             *payload = copy;
         }
 
-        self.pending.fetch_add(1, Ordering::Relaxed);
+        // A pause takes no room from the requests of callers.
+        if !matches!(request, Request::Pause) {
+            self.pending.fetch_add(1, Ordering::Relaxed);
+        }
         self.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
         queues.requests.push_back(PendingRequest {
             request,

@@ -134,7 +134,7 @@ pub struct LeaseReleases {
     is_closed: AtomicBool,
     /// Whether `releases` has entries. Can be read without locking `releases`.
     has_releases: AtomicBool,
-    releases: Mutex<Vec<LeaseRelease>>,
+    releases: Mutex<Vec<ManagedLeaseId>>,
     /// Whether `deletions` has entries. Can be read without locking `deletions`.
     has_deletions: AtomicBool,
     /// The reported deletions, keyed by their encoded commands, so that each deletion is stored
@@ -170,14 +170,6 @@ pub struct PendingDeletion {
     pub key_exists: bool,
 }
 
-/// A report that a holder has released a lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaseRelease {
-    pub id: ManagedLeaseId,
-    /// Whether the agent must revoke the lease, because the holder has not requested that itself.
-    pub revoke: bool,
-}
-
 /// Returns the error for sessions of a backend that is closing.
 pub fn closing_error() -> Error {
     Error::new(ErrorKind::Closed, "the node is closing")
@@ -203,13 +195,13 @@ impl LeaseReleases {
         next(last.unwrap_or_else(|last| last))
     }
 
-    fn push(&self, release: LeaseRelease) {
-        self.releases.lock().push(release);
+    fn push(&self, lease: ManagedLeaseId) {
+        self.releases.lock().push(lease);
         self.has_releases.store(true, Ordering::SeqCst);
     }
 
     /// Takes the releases that were reported since the last call.
-    pub fn take_releases(&self) -> Vec<LeaseRelease> {
+    pub fn take_releases(&self) -> Vec<ManagedLeaseId> {
         if !self.has_releases.load(Ordering::SeqCst) {
             return Vec::new();
         }
@@ -312,10 +304,8 @@ impl Drop for UnclaimedLease {
     fn drop(&mut self) {
         if let Some(lease) = self.lease.take() {
             // Pass an arbitrary end time, because the lease has no holder that could read it.
-            if self.is_adopted {
-                lease.release(Instant::default());
-            } else {
-                lease.end(Instant::default());
+            lease.release(Instant::default());
+            if !self.is_adopted {
                 lease.revoke_later();
             }
         }
@@ -422,12 +412,13 @@ impl ManagedLease {
     /// Ends the lease for its holder, and tells the agent to stop renewing it.
     pub fn release(&self, now: Instant) {
         self.end(now);
-        self.releases.push(LeaseRelease { id: self.id, revoke: false });
+        self.releases.push(self.id);
     }
 
-    /// Makes the agent revoke an [ended](ManagedLease::end) lease at its next tick.
+    /// Makes the agent revoke an [ended](ManagedLease::end) lease, and retry until that commits.
     pub fn revoke_later(&self) {
-        self.releases.push(LeaseRelease { id: self.id, revoke: true });
+        let command = self.id.revocation();
+        self.releases.delete_later(PendingDeletion { command, key_exists: true });
     }
 }
 

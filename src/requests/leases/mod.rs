@@ -18,21 +18,20 @@ pub mod managed;
 pub mod pending_deletions;
 pub mod renewals;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use self::pending_deletions::PendingDeletions;
+use self::pending_deletions::{PendingDeletions, must_repeat_cleanup};
 use self::renewals::{DueLease, MAX_MANAGED_LEASES, ManagedLeases};
 use super::{AgentContext, AgentEvent, PendingWrites, RequestId, WriteOwner};
 use crate::base::ids::{Index, LeaseId};
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind};
 use crate::requests::{
-    LeaseOpened, LeaseOpening, LeaseRelease, LeaseReleases, ManagedLease, PendingDeletion,
-    Response, UnclaimedLease, closing_error,
+    LeaseOpened, LeaseOpening, LeaseReleases, ManagedLease, Response, UnclaimedLease, closing_error,
 };
 use crate::state_machine::lease::LeaseTerms;
 use crate::state_machine::{Command, CommandResponse, MAX_RENEWALS, Rejection};
@@ -45,6 +44,8 @@ pub enum LeaseWrite {
     Renewals(Vec<u64>),
     /// Deletes a key that has no holder any more. Contains the encoded command.
     Deletion(Bytes),
+    /// Makes the leader advance the lease clock, before this member closes.
+    LastTick,
     /// Grants a new managed lease, or renews an adopted lease. The payload of `opening` is empty,
     /// because it was moved into the pending write.
     Opening { caller: RequestId, requested_at: Instant, opening: Box<LeaseOpening> },
@@ -82,8 +83,19 @@ pub struct LeaseAgent {
     /// The reports from holders about released leases and failed deletions.
     pub releases: Arc<LeaseReleases>,
     pub deletions: PendingDeletions,
+    /// The deletions that pause after a failure, oldest first. They still count as proposed.
+    failed_deletions: VecDeque<FailedDeletion>,
+    /// Whether a [`LeaseWrite::LastTick`] is pending.
+    awaits_last_tick: bool,
     /// The pending request to end all sessions.
     sessions_end: Option<RequestId>,
+}
+
+/// An encoded deletion that has failed, and the earliest time of its next attempt.
+#[derive(Debug)]
+struct FailedDeletion {
+    deletion: Bytes,
+    retry_at: Instant,
 }
 
 impl LeaseAgent {
@@ -96,6 +108,8 @@ impl LeaseAgent {
             managed: ManagedLeases::new(heartbeat),
             deletions: PendingDeletions::new(&releases),
             releases,
+            failed_deletions: VecDeque::new(),
+            awaits_last_tick: false,
             sessions_end: None,
         }
     }
@@ -152,7 +166,7 @@ impl LeaseAgent {
         mut opening: LeaseOpening,
         deadline: Instant,
     ) {
-        self.process_releases(cx, writes);
+        self.process_releases();
         if self.releases.is_closed() {
             cx.respond(request_id, Response::Failed(closing_error()));
             return;
@@ -177,22 +191,32 @@ impl LeaseAgent {
     /// Ends all sessions and revokes their leases, because the backend closes.
     ///
     /// The revocations are retried until they commit, like the deletions of abandoned keys.
-    pub fn end_sessions(
-        &mut self,
-        cx: &mut impl AgentContext,
-        writes: &mut PendingWrites,
-        request_id: RequestId,
-    ) {
+    pub fn end_sessions(&mut self, cx: &mut impl AgentContext, request_id: RequestId) {
         // The loop below revokes all managed leases. So first process the releases: a lease that
         // its holder released without revoking it must not be revoked, but left to expire.
-        self.process_releases(cx, writes);
+        self.process_releases();
         self.releases.close();
         for lease in self.managed.end_where(cx.now(), |_| true) {
-            let command = lease.id().revocation();
-            lease.releases.delete_later(PendingDeletion { command, key_exists: true });
+            lease.revoke_later();
             cx.report_lost(lease);
         }
         self.sessions_end = Some(request_id);
+    }
+
+    /// Makes the log record the time that has passed since the last tick. If all members closed
+    /// without this, the lease clock would lose that time.
+    ///
+    /// The write renews no lease, but the leader puts a tick before every renewal. The end of the
+    /// sessions waits for the write until `deadline`.
+    pub fn request_last_tick(
+        &mut self,
+        cx: &mut impl AgentContext,
+        writes: &mut PendingWrites,
+        deadline: Instant,
+    ) {
+        let payload = Command::Renew { leases: Vec::new(), scope: Bytes::new() }.encode();
+        let pushed = writes.push(cx, WriteOwner::Lease(LeaseWrite::LastTick), payload, deadline);
+        self.awaits_last_tick = pushed.is_ok();
     }
 
     /// Responds to the request to end all sessions once no key is left to delete.
@@ -200,7 +224,7 @@ impl LeaseAgent {
     /// Without a leader, no deletion can commit, so the response is sent at once.
     pub fn respond_if_sessions_ended(&mut self, cx: &mut impl AgentContext, is_leaderless: bool) {
         let Some(request_id) = self.sessions_end else { return };
-        if is_leaderless || self.deletions.is_empty() {
+        if is_leaderless || (self.deletions.is_empty() && !self.awaits_last_tick) {
             self.sessions_end = None;
             cx.respond(request_id, Response::Done);
         }
@@ -217,7 +241,7 @@ impl LeaseAgent {
 
     /// Handles the managed leases that are due, and submits the waiting renewals and deletions.
     pub fn maintain(&mut self, cx: &mut impl AgentContext, writes: &mut PendingWrites) {
-        self.process_releases(cx, writes);
+        self.process_releases();
         self.deletions.add_reported(writes.next_sequence());
         while let Some(due) = self.managed.take_due(cx.now()) {
             match due {
@@ -238,20 +262,19 @@ impl LeaseAgent {
         }
     }
 
-    /// Stops managing the leases that their holders have released, and revokes them if requested.
-    fn process_releases(&mut self, cx: &mut impl AgentContext, writes: &mut PendingWrites) {
-        for LeaseRelease { id, revoke } in self.releases.take_releases() {
+    /// Stops managing the leases that their holders have released.
+    fn process_releases(&mut self) {
+        for id in self.releases.take_releases() {
             self.managed.remove(id.lease, id.number);
-            if revoke {
-                // If too many writes are pending, the revocation is dropped and the lease expires
-                // instead.
-                writes.push_internal(cx, WriteOwner::Internal, id.revocation().encode());
-            }
         }
     }
 
     /// Deletes keys that holders failed to delete.
     fn write_deletions(&mut self, cx: &mut impl AgentContext, writes: &mut PendingWrites) {
+        while self.failed_deletions.front().is_some_and(|failed| failed.retry_at <= cx.now()) {
+            let failed = self.failed_deletions.pop_front().expect("the queue is not empty");
+            self.deletions.finish(failed.deletion, false);
+        }
         while let Some(deletion) = self.deletions.next_write(writes.oldest_sequence()) {
             let owner = WriteOwner::Lease(LeaseWrite::Deletion(deletion.clone()));
             let is_accepted = writes.push_internal(cx, owner, (&deletion[..]).into());
@@ -313,8 +336,14 @@ impl LeaseAgent {
             LeaseWrite::Renewals(numbers) => self.complete_renewals(cx, numbers, &response),
             LeaseWrite::Deletion(deletion) => {
                 cx.count(AgentEvent::Deletion);
-                self.deletions.finish(deletion, matches!(response, Response::Applied(_)));
+                if must_repeat_cleanup(&response) {
+                    let retry_at = cx.now().after(cx.agent_settings().retry_interval);
+                    self.failed_deletions.push_back(FailedDeletion { deletion, retry_at });
+                } else {
+                    self.deletions.finish(deletion, true);
+                }
             }
+            LeaseWrite::LastTick => self.awaits_last_tick = false,
             LeaseWrite::Opening { caller, requested_at, opening } => {
                 self.managed.free_slot();
                 let response = match response {

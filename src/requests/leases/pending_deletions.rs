@@ -34,7 +34,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::requests::LeaseReleases;
+use crate::requests::{LeaseReleases, Response};
+use crate::state_machine::{CommandResponse, Rejection};
 
 /// The maximum number of deletions that are proposed at a time.
 pub const MAX_PROPOSED: usize = 1024;
@@ -119,5 +120,41 @@ impl PendingDeletions {
             // The sequence is 0, because the writes that the deletion had to wait for have ended.
             self.waiting.insert((0, deletion));
         }
+    }
+}
+
+/// Returns whether a write that cleans up must be sent again after this response.
+///
+/// Members and clients decide alike, both for the first attempt and for the retries.
+pub fn must_repeat_cleanup(response: &Response) -> bool {
+    let rejection = match response {
+        Response::Failed(error) => return !error.is_permission_denied() && !error.is_invalid(),
+        Response::Applied(CommandResponse::Superseded) => return true,
+        Response::Applied(CommandResponse::Rejected(rejection)) => rejection,
+        _ => return false,
+    };
+    match rejection {
+        // The cluster has not run the command, for a reason that concerns its sender.
+        Rejection::NotMember(_)
+        | Rejection::IncarnationMismatch { .. }
+        | Rejection::BootRepeated(_)
+        | Rejection::WindowFull(_)
+        | Rejection::ClientWindowFull
+        | Rejection::OriginUnknown
+        | Rejection::AttributeChanged => true,
+
+        // This is the result of the command. Usually the lease or the claim has ended already.
+        Rejection::LeaseNotFound(_)
+        | Rejection::FenceLost(_)
+        | Rejection::LeaseDenied(_)
+        | Rejection::LeaseExists(_)
+        | Rejection::KeyNotFound
+        | Rejection::Compacted { .. }
+        | Rejection::FutureRevision { .. }
+        | Rejection::Members(_)
+        | Rejection::AttributesFull(_)
+        | Rejection::TooManyCompared
+        | Rejection::OwnerFull(_)
+        | Rejection::QueueFull { .. } => false,
     }
 }

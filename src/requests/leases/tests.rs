@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::*;
 use crate::base::ids::Revision;
 use crate::mvcc::KeyRange;
+use crate::requests::PendingDeletion;
 use crate::requests::leases::managed::MAX_PENDING_DELETION_BYTES;
 use crate::requests::leases::pending_deletions::MAX_PROPOSED;
 use crate::requests::tests::{AgentTestContext, context};
@@ -43,13 +44,13 @@ fn managed_leases_are_limited_and_a_release_frees_a_slot() {
     let holder = manage(&mut leases, at(1));
     assert!(!leases.managed.reserve_slot());
     holder.release(at(1));
-    leases.process_releases(&mut cx, &mut writes);
+    leases.process_releases();
     assert!(leases.managed.reserve_slot(), "the slot is free before the next renewal");
     assert_eq!((leases.managed.next_due(), writes.len()), (None, 0));
     let holder = manage(&mut leases, at(1));
     holder.end(at(1));
     holder.revoke_later();
-    leases.process_releases(&mut cx, &mut writes);
+    leases.maintain(&mut cx, &mut writes);
     assert_eq!(writes.len(), 1, "the lease is revoked");
 }
 

@@ -12,9 +12,9 @@ use crate::base::entry::{Entry, EntryKind};
 use crate::base::ids::{BootId, Incarnation, Index, NodeId, Revision};
 use crate::mvcc::KeyRange;
 use crate::state_machine::tests::genesis;
-use crate::state_machine::txn::{DeleteCommand, PutCommand};
+use crate::state_machine::txn::{DeleteCommand, ExtendedPutCommand, PutCommand};
 use crate::state_machine::{
-    Command, CommandResponse, MAX_CHANGES, Origin, StateMachine, set_origin,
+    Command, CommandResponse, MAX_CHANGES, MachineLimits, Origin, StateMachine, set_origin,
 };
 use crate::testing::effort::proptest_cases;
 
@@ -468,4 +468,42 @@ fn a_snapshot_with_leases_from_the_future_is_rejected() {
     assert!(!restored(MAX_CLOCK_MS + 1, term, index));
     assert!(!restored(5, later, index));
     assert!(!restored(5, term, index.next()));
+}
+
+/// KV-43
+#[test]
+fn a_large_deletion_ends_its_implicit_leases_after_its_last_step() {
+    let limits = MachineLimits::with_max_changes(MAX_EXPIRED);
+    let mut tester = LeaseTester::new();
+    tester.machine.set_limits(limits);
+    for number in 0..MAX_EXPIRED + 7 {
+        let put = PutCommand::new(number.to_string().into(), Bytes::new());
+        let put = ExtendedPutCommand { ttl: 1000, scope: Bytes::new(), if_absent: false, put };
+        tester.apply(&Command::ExtendedPut(Box::new(put)));
+    }
+    let delete = Command::Delete(DeleteCommand { range: KeyRange::all(), prev: false });
+    for (command, leases) in [(delete, MAX_EXPIRED + 7), (Command::Continue, 7)] {
+        tester.apply(&command);
+        assert_eq!(tester.machine.leases().iter().len(), leases);
+        tester.restore();
+        tester.machine.set_limits(limits);
+    }
+    assert_eq!(tester.machine.tick_demand().next_due, Some(0), "a tick is due at once");
+    tester.apply(&Command::Tick { advance: 0 });
+    assert!(tester.machine.leases().is_empty());
+}
+
+/// KV-43
+#[test]
+fn implicit_leases_leave_room_for_the_sessions_of_their_owner() {
+    let mut leases = LeaseTable::default();
+    let scope = vec![0; 1 << 20];
+    let grant = |leases: &mut LeaseTable| {
+        leases.grant(LeaseId::new(0), Index::new(1), 1000, &scope, b"worker", Term::new(1)).unwrap()
+    };
+    while leases.check_implicit_room(b"worker").is_ok() {
+        grant(&mut leases);
+    }
+    grant(&mut leases);
+    leases.check_implicit_room(b"other").unwrap();
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use super::allowance::ErrorAllowance;
 use super::record::{JobKey, JobOrder, JobPart, JobRecord, JobState};
 use crate::base::ids::LeaseId;
 use crate::mvcc::KeyValue;
@@ -21,15 +22,20 @@ pub struct JobIndex {
     deadlines: SortedBy<u64>,
     /// The keys of the claim records, sorted by the lease and the tag of the claim request.
     claims: SortedBy<(LeaseId, u32)>,
+    pub(super) allowance: ErrorAllowance,
     /// The number of jobs that have become ready since [`take_arrivals`](Self::take_arrivals), for
     /// the queues in `ready`. It is local to this member, and affects no command.
     arrivals: BTreeMap<Bytes, usize>,
 }
 
 impl JobIndex {
-    /// Adds a live key, if it is the record of a job.
+    /// Adds a live key, if it belongs to a job.
     pub(in crate::state_machine) fn add_restored(&mut self, kv: &KeyValue) {
-        self.insert(kv.key(), &JobRecord::of(kv), kv.lease());
+        match JobKey::parse(kv.key()) {
+            Some((_, JobPart::State(_))) => self.insert(kv.key(), &JobRecord::of(kv), kv.lease()),
+            Some((_, part)) => self.allowance.add(part, kv.key(), kv.value_len()),
+            None => {}
+        }
     }
 
     pub(super) fn insert(&mut self, key: &[u8], record: &JobRecord, lease: LeaseId) {
@@ -51,7 +57,11 @@ impl JobIndex {
     /// Removes a key that is no longer live. Returns its record, if it had one.
     pub(super) fn remove(&mut self, kv: &KeyValue) -> Option<JobRecord> {
         let key = kv.key();
-        let Some((job, JobPart::State(state))) = JobKey::parse(key) else { return None };
+        let (job, part) = JobKey::parse(key)?;
+        let JobPart::State(state) = part else {
+            self.allowance.remove(part, key, kv.value_len());
+            return None;
+        };
         let record = JobRecord::of(kv);
         if let Some(deadline) = record.deadline(state) {
             self.deadlines.remove(&(deadline, key.into()));
@@ -73,6 +83,16 @@ impl JobIndex {
     /// Returns the queues in which jobs have become ready since the last call, and how many jobs.
     pub fn take_arrivals(&mut self) -> BTreeMap<Bytes, usize> {
         std::mem::take(&mut self.arrivals)
+    }
+
+    /// Returns whether any queue has a job that is not done.
+    pub(in crate::state_machine) fn has_jobs(&self) -> bool {
+        self.allowance.has_jobs()
+    }
+
+    /// Returns the bytes that are set aside for future errors of the jobs.
+    pub(in crate::state_machine) fn unused_allowance(&self) -> usize {
+        self.allowance.unused()
     }
 
     pub fn ready_count(&self, queue: &[u8]) -> usize {
@@ -98,8 +118,9 @@ impl JobIndex {
 
 impl PartialEq for JobIndex {
     fn eq(&self, other: &Self) -> bool {
-        let Self { ready, deadlines, claims, arrivals: _ } = self;
+        let Self { ready, deadlines, claims, allowance, arrivals: _ } = self;
         (ready, deadlines, claims) == (&other.ready, &other.deadlines, &other.claims)
+            && *allowance == other.allowance
     }
 }
 

@@ -26,6 +26,7 @@
 //!   memory.
 //! - A claim contains its retry policy, and the jitter is a hash, so all members decide alike.
 
+mod allowance;
 mod index;
 mod record;
 mod step;
@@ -55,7 +56,8 @@ pub const MAX_REASON_BYTES: usize = 1024;
 /// The failure reason that a member reports when it cannot read a claimed job's value.
 pub const VALUE_LOST: &[u8] = b"the value of the job is damaged, and no member has supplied it";
 
-/// The maximum length of a failure reason that is accepted even when the store is full.
+/// The maximum length of a failure reason that is accepted even when the store is full. Each job
+/// has an allowance for such a reason (`allowance.rs`).
 pub const SHORT_REASON_BYTES: usize = 128;
 
 /// The first character of generated ids. No other id starts with it.
@@ -199,6 +201,15 @@ impl JobCommand {
         match &self.change {
             JobChange::Enqueue(job) => job.id.is_empty(),
             JobChange::Ack(_) | JobChange::Fail { .. } | JobChange::Extend { .. } => true,
+            _ => false,
+        }
+    }
+
+    /// Returns whether the command adds a job, or a reason that exceeds the job's allowance.
+    pub(super) fn adds_data(&self) -> bool {
+        match &self.change {
+            JobChange::Enqueue(_) => true,
+            JobChange::Fail { reason, .. } => reason.len() > SHORT_REASON_BYTES,
             _ => false,
         }
     }

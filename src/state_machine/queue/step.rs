@@ -140,7 +140,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let order = JobOrder { priority: new.priority, revision, position };
         // A generated id need not stay in use, because no caller can enqueue it again.
         let id_window = if generated.is_some() { 0 } else { new.id_window };
-        self.step.put(&job.of(JobPart::Value), &new.value, NO_LEASE);
+        self.put_data(job, JobPart::Value, &new.value);
         self.put_waiting(job, JobRecord { order, id_window, ..JobRecord::default() }, new.delay);
         true
     }
@@ -187,7 +187,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
     fn fail(&mut self, job: JobKey<'_>, record: JobRecord, reason: &[u8], is_permanent: bool) {
         let record = JobRecord { attempts: record.attempts.saturating_add(1), ..record };
         let policy = record.claim.unwrap_or_default().policy;
-        self.step.put(&job.of(JobPart::Error), reason, NO_LEASE);
+        self.put_data(job, JobPart::Error, reason);
         if is_permanent || record.attempts >= policy.max_attempts {
             self.put_state(job, JobState::Dead, record, 0);
         } else {
@@ -244,6 +244,15 @@ impl<'s, 'a> JobStep<'s, 'a> {
             0 => self.put_state(job, JobState::Ready, record, 0),
             _ => self.put_state(job, JobState::Delayed, record, self.now + delay),
         }
+    }
+
+    /// Writes the value or the error of a job.
+    fn put_data(&mut self, job: JobKey<'_>, part: JobPart, value: &[u8]) {
+        let key = job.of(part);
+        if let Some(before) = self.step.put(&key, value, NO_LEASE) {
+            self.index.remove(&before);
+        }
+        self.index.allowance.add(part, &key, value.len());
     }
 
     fn put_state(&mut self, job: JobKey<'_>, state: JobState, record: JobRecord, until: u64) {
@@ -347,8 +356,14 @@ impl ClaimedJob {
     pub fn lost_value_failure(&self, token: Revision, view: &MvccView<'_>) -> Option<JobCommand> {
         let (job, _) = JobKey::parse(self.value.key())?;
         let lease = view.get(&job.of(JobPart::State(JobState::Claimed)))?.lease();
+        self.failure(token, lease, VALUE_LOST.into())
+    }
+
+    /// Returns the command with which a member fails a job that it cannot pass to its consumer.
+    pub fn failure(&self, token: Revision, lease: LeaseId, reason: Bytes) -> Option<JobCommand> {
+        let (job, _) = JobKey::parse(self.value.key())?;
         let claim = ClaimRef { id: Bytes::copy_from_slice(job.id), token, lease };
-        let change = JobChange::Fail { claim, reason: VALUE_LOST.into(), is_permanent: false };
+        let change = JobChange::Fail { claim, reason, is_permanent: false };
         Some(JobCommand { queue: Bytes::copy_from_slice(job.queue), change })
     }
 }

@@ -64,6 +64,7 @@ impl ExtendedPutCommand {
         if ttl > 0 {
             // Validate the put before the grant, so that a rejected put leaves no lease behind.
             let granted = put.validate(&mvcc.view(), &|_, _| Ok(())).and_then(|()| {
+                leases.check_implicit_room(owner)?;
                 leases.grant(LeaseId::new(0), entry.index, ttl, &scope, owner, entry.term)
             });
             match granted {
@@ -74,6 +75,9 @@ impl ExtendedPutCommand {
         match put.apply(mvcc, leases) {
             CommandResponse::Put { revision, prev } => {
                 let granted = (ttl > 0).then_some(put.lease);
+                if let Some(lease) = granted {
+                    leases.mark_implicit(lease);
+                }
                 CommandResponse::ExtendedPut { revision, prev, written: true, granted }
             }
             rejected => rejected,

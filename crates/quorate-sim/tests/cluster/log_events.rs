@@ -175,7 +175,7 @@ fn an_election_reports_a_repeated_error_once() {
     let expected = [
         ("INFO opened the member", 3),
         ("INFO the cluster has a leader", 3),
-        ("WARN a role continues after an error", 1),
+        ("WARN a loop continues after an error", 1),
     ];
     assert_counts(&events, &expected);
 }

@@ -104,3 +104,29 @@ fn an_error_that_cannot_pass_ends_the_candidate() {
     assert!(failed.wait().unwrap_err().is_invalid());
     assert_eq!(count_candidates(&store), 0);
 }
+
+/// REC-72
+#[test]
+fn an_outranked_leader_is_asked_to_stop_and_has_its_grace_period() {
+    let (node, store) = responding_node();
+    let has_saved = Cell::new(false);
+    let lead = store.election("e").lead("one", async |leadership| -> Result<()> {
+        leadership.stopping().await;
+        leadership.store().put("saved", "").await?;
+        has_saved.set(true);
+        pending().await
+    });
+    let mut lead = lead.grace(PAUSE * 30);
+    assert!(poll_once(&mut lead).is_none());
+
+    let session = open_session(&store);
+    let mut better = store.election("e").priority(1).campaign(&session, "better");
+    assert!(poll_once(&mut better).is_none());
+    assert!(notify_and_poll(&node, &mut lead).is_none());
+    assert!(has_saved.get());
+    for (span, is_elected) in [(PAUSE * 29, false), (PAUSE, true)] {
+        node.advance_clock(span);
+        assert!(notify_and_poll(&node, &mut lead).is_none());
+        assert_eq!(notify_and_poll(&node, &mut better).is_some(), is_elected);
+    }
+}

@@ -51,7 +51,7 @@ fn the_node_learns_of_released_and_unclaimed_leases() {
     let (lease, releases) = managed_lease();
     let id = lease.id();
     lease.release(at(300));
-    assert_eq!(releases.take_releases(), [LeaseRelease { id, revoke: false }]);
+    assert_eq!(releases.take_releases(), [id]);
     assert!(releases.take_releases().is_empty());
     let (lease, releases) = self::managed_lease();
     let taken = UnclaimedLease::granted(Arc::new(lease)).claim();
@@ -61,14 +61,12 @@ fn the_node_learns_of_released_and_unclaimed_leases() {
     );
     drop(UnclaimedLease::granted(Arc::clone(&taken)));
     assert!(taken.has_ended(at(300)));
-    assert_eq!(releases.take_releases(), [LeaseRelease { id, revoke: true }]);
+    assert_eq!(releases.take_releases(), [id]);
+    assert_eq!(releases.take_deletions()[0].command, id.revocation());
     let (lease, releases) = self::managed_lease();
     drop(UnclaimedLease::adopted(Arc::new(lease)));
-    assert_eq!(
-        releases.take_releases(),
-        [LeaseRelease { id, revoke: false }],
-        "an adopted lease is not revoked"
-    );
+    assert_eq!(releases.take_releases(), [id],);
+    assert!(releases.take_deletions().is_empty(), "an adopted lease is not revoked");
 }
 
 #[test]

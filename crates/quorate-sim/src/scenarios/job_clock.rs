@@ -1,0 +1,95 @@
+//! The clock of jobs across restarts, outages and idle periods.
+
+use std::time::Duration;
+
+use super::Scenario;
+use crate::{Builder, Cluster, Seed};
+use quorate::queue::{JobInfo, JobState};
+
+const SECOND: Duration = Duration::from_secs(1);
+const HOUR: Duration = Duration::from_secs(3600);
+
+fn enqueue(cluster: &Cluster, delay: Duration) {
+    let store = cluster.store(&cluster.wait_for_leader().unwrap()).unwrap();
+    cluster.block_on(store.queue("q").enqueue("").id("job").delay(delay)).unwrap().unwrap();
+}
+
+fn read_job(cluster: &Cluster) -> JobInfo {
+    let store = cluster.store(&cluster.wait_for_leader().unwrap()).unwrap();
+    cluster.block_on(store.queue("q").info("job")).unwrap().unwrap().unwrap()
+}
+
+fn close(cluster: &Cluster, name: &str) {
+    cluster.block_on(cluster.clone().close(name.to_owned(), SECOND * 10)).unwrap().unwrap();
+}
+
+/// LSE-18
+#[test]
+fn an_orderly_restart_of_all_members_loses_no_time_that_had_passed() {
+    for (members, seed) in [(1, 1), (3, 1), (3, 2), (3, 3)] {
+        let cluster = Builder::new(Seed::new(seed)).members(members).build().unwrap();
+        enqueue(&cluster, HOUR);
+        let names = cluster.names();
+        for _ in 0..4 {
+            cluster.run_for(SECOND * 7).unwrap();
+            let before = read_job(&cluster).age;
+            for name in &names {
+                close(&cluster, name);
+            }
+            for name in &names {
+                cluster.start(name).unwrap();
+            }
+            let after = read_job(&cluster).age;
+            assert!(before <= after && after <= cluster.clock().now(), "{before:?}, {after:?}");
+        }
+    }
+}
+
+/// LSE-18
+#[test]
+fn a_rolling_restart_loses_no_time() {
+    let Scenario { cluster, leader, others } = Scenario::new();
+    enqueue(&cluster, HOUR);
+    let enqueued_at = cluster.clock().now();
+    close(&cluster, &others[0]);
+    cluster.run_for(SECOND * 5).unwrap();
+    cluster.start(&others[0]).unwrap();
+    cluster.run_for(SECOND * 2).unwrap();
+    cluster.block_on(cluster.transfer_leader(&leader, &others[0]).unwrap()).unwrap().unwrap();
+    let age = read_job(&cluster).age;
+    assert!((cluster.clock().now() - enqueued_at).abs_diff(age) < SECOND / 5, "{age:?}");
+}
+
+/// JOB-16
+#[test]
+fn the_age_of_a_job_rises_without_any_session() {
+    let Scenario { cluster, leader, .. } = Scenario::new();
+    let count_entries = |span| {
+        let applied = || {
+            cluster.with_machine(&leader, |node| node.core().unwrap().machine().applied().0.get())
+        };
+        let before = applied().unwrap();
+        cluster.run_for(span).unwrap();
+        applied().unwrap() - before
+    };
+    enqueue(&cluster, Duration::ZERO);
+    assert!(count_entries(SECOND * 100) <= 12);
+    assert!(read_job(&cluster).age.abs_diff(SECOND * 100) < SECOND);
+
+    cluster.block_on(cluster.store(&leader).unwrap().queue("q").clear()).unwrap().unwrap();
+    assert!(count_entries(SECOND * 100) <= 2, "a cluster without jobs has no ticks");
+}
+
+/// JOB-16
+#[test]
+fn an_outage_counts_up_to_twenty_election_timeouts() {
+    let Scenario { cluster, .. } = Scenario::new();
+    enqueue(&cluster, SECOND * 30);
+    for name in cluster.names() {
+        cluster.isolate(&name).unwrap();
+    }
+    cluster.run_for(SECOND * 100).unwrap();
+    cluster.heal();
+    let job = read_job(&cluster);
+    assert!(job.state == JobState::Delayed && job.age.abs_diff(SECOND * 20) < SECOND, "{job:?}");
+}

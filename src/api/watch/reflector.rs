@@ -1,0 +1,370 @@
+//! The loop that keeps a local copy of a range up to date: it lists, watches, and lists again.
+//!
+//! Caches, observers of elections, groups, shards and schedules all follow their keys with a
+//! [`Reflector`]. The name is that of the same loop in the clients of Kubernetes.
+//!
+//! ```text
+//!   list ─► watch ─┬─ a compaction, or a value is readable again ─► list
+//!                  └─ an error ─► pause (`api/retry.rs`) ─────────► list
+//! ```
+//!
+//! A value that cannot be read affects only its own key. The listing then reads the keys first, and
+//! each value separately.
+
+use std::fmt;
+use std::future::pending;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::pull::{Pull, PullResult, WatchEndState};
+use super::watcher::end_after_shutdown;
+use super::{Listing, Watch, WatchBatch, WatchEnd, Watcher};
+use crate::api::Store;
+use crate::api::call::{CallContext, StepsLeft, unexpected_response};
+use crate::api::retry::{LoopMonitor, Retry, pause};
+use crate::base::ids::Revision;
+use crate::base::time::Instant;
+use crate::error::{Error, Result};
+use crate::mvcc::KeyValue;
+
+/// The number of values that a listing reads concurrently if it must read them separately.
+const CONCURRENT_READS: usize = 32;
+
+/// The keys of a range at one revision.
+pub(crate) struct RangeContents {
+    pub(crate) revision: Revision,
+    /// The keys whose values were read, in ascending order.
+    pub(crate) kvs: Vec<KeyValue>,
+    /// The other keys, in ascending order.
+    pub(crate) unreadable: Vec<UnreadableKey>,
+}
+
+/// A key whose value is damaged, or too large for this client.
+pub(crate) struct UnreadableKey {
+    /// The key with an empty value.
+    pub(crate) kv: KeyValue,
+    pub(crate) error: Error,
+}
+
+/// An item of a [`Reflector`].
+pub(crate) enum RangeUpdate {
+    /// The changes since the previous item.
+    Changed(WatchBatch),
+    /// The whole range, which replaces all earlier items. Changes may have been missed.
+    Listed(RangeContents),
+}
+
+/// Follows a range until an error [ends loops](crate::api::retry::ends_loops).
+pub(crate) struct Reflector {
+    /// The watcher of the last listing. Only the phase `Watching` reads from it.
+    watcher: Watcher,
+    phase: Phase,
+    listed_at: Instant,
+    /// Completes when one of the unreadable values of the last listing is readable.
+    repaired: Option<StepsLeft<()>>,
+    /// The error with which the watcher of the last listing has failed.
+    failure: Option<Arc<Error>>,
+    monitor: Arc<LoopMonitor>,
+    retry: Retry,
+    end_state: WatchEndState,
+}
+
+enum Phase {
+    Watching,
+    Pausing(StepsLeft<()>),
+    /// The next pull starts a listing.
+    Outdated,
+    Listing(StepsLeft<WatchedRange>),
+}
+
+/// A listing, and the watcher of all later changes.
+struct WatchedRange {
+    contents: RangeContents,
+    watcher: Watcher,
+}
+
+#[derive(Clone, Copy)]
+enum Consistency {
+    Linearizable,
+    Serializable,
+}
+
+impl Reflector {
+    /// Lists the range of `watch` linearizably. This first listing is not retried.
+    pub(crate) async fn open(
+        context: &CallContext,
+        watch: Watch,
+        monitor: &Arc<LoopMonitor>,
+    ) -> Result<(Self, RangeContents)> {
+        let WatchedRange { contents, watcher } =
+            list(context, watch, Consistency::Linearizable).await?;
+        let mut reflector = Self::new(watcher, monitor);
+        reflector.await_repair(&contents);
+        Ok((reflector, contents))
+    }
+
+    /// Continues with the watcher of a complete listing.
+    pub(crate) fn new(watcher: Watcher, monitor: &Arc<LoopMonitor>) -> Self {
+        Self {
+            listed_at: watcher.store().now(),
+            watcher,
+            phase: Phase::Watching,
+            repaired: None,
+            failure: None,
+            monitor: Arc::clone(monitor),
+            retry: monitor.retry(),
+            end_state: WatchEndState::default(),
+        }
+    }
+
+    /// Makes the watcher report its current revision, even if the range has not changed.
+    pub(crate) fn request_progress(&mut self) {
+        self.watcher.request_progress();
+    }
+
+    /// Returns the first revision whose changes the items so far do not include.
+    pub(crate) fn next_revision(&self) -> Revision {
+        self.watcher.next_revision()
+    }
+
+    /// Returns whether changes are arriving. Otherwise the next item is a listing.
+    pub(crate) fn is_watching(&self) -> bool {
+        matches!(self.phase, Phase::Watching)
+    }
+
+    /// Returns the error with which the watcher has failed, until a new listing has succeeded.
+    pub(crate) fn failure(&self) -> Option<&Error> {
+        self.failure.as_deref()
+    }
+
+    /// Like `try_pull`, but returns an error that ends loops as `Err`.
+    fn advance(&mut self, waker: Option<&Waker>) -> Result<PullResult<RangeUpdate>> {
+        let context = &mut Context::from_waker(waker.unwrap_or(Waker::noop()));
+        if self.repaired.as_mut().is_some_and(|repaired| repaired.poll(context).is_ready()) {
+            self.repaired = None;
+            self.phase = Phase::Outdated;
+        }
+
+        loop {
+            match &mut self.phase {
+                Phase::Watching => match self.watcher.try_pull(waker) {
+                    PullResult::Item(batch) => {
+                        return Ok(PullResult::Item(RangeUpdate::Changed(batch)));
+                    }
+                    PullResult::Pending => return Ok(PullResult::Pending),
+                    PullResult::Yield => return Ok(PullResult::Yield),
+                    PullResult::End(WatchEnd::Compacted(_)) => self.phase = Phase::Outdated,
+                    // The members may have accepted the client again since the watcher failed. If
+                    // they have not, the listing fails at once with the same error.
+                    PullResult::End(WatchEnd::Failed(error)) if error.is_refused() => {
+                        self.phase = Phase::Outdated;
+                    }
+                    PullResult::End(WatchEnd::Failed(error)) => {
+                        self.failure = Some(Arc::clone(&error));
+                        let ran_for = self.store().now().since(self.listed_at);
+                        self.start_pause(error.duplicate(), ran_for)?;
+                    }
+                    PullResult::End(end) => return Ok(PullResult::End(end)),
+                },
+                Phase::Pausing(timer) => match timer.poll(context)? {
+                    Poll::Ready(()) => self.phase = Phase::Outdated,
+                    Poll::Pending => return Ok(PullResult::Pending),
+                },
+                Phase::Outdated => self.start_listing(),
+                Phase::Listing(listing) => match listing.poll(context) {
+                    Poll::Ready(Ok(listed)) => {
+                        return Ok(PullResult::Item(RangeUpdate::Listed(self.resume(listed))));
+                    }
+                    Poll::Ready(Err(error)) => self.start_pause(error, Duration::ZERO)?,
+                    Poll::Pending => return Ok(PullResult::Pending),
+                },
+            }
+        }
+    }
+
+    fn start_pause(&mut self, error: Error, ran_for: Duration) -> Result<()> {
+        self.retry.check(error)?;
+        let span = self.retry.next_pause(ran_for);
+        let store = self.store().clone();
+        self.phase = Phase::Pausing(StepsLeft::new(async move { pause(&store, span).await }));
+        Ok(())
+    }
+
+    fn start_listing(&mut self) {
+        let store = self.store().clone();
+        let watch = self.watcher.to_watch();
+        let has_failed = self.failure.is_some();
+        self.phase = Phase::Listing(StepsLeft::new(async move {
+            // The member may have replaced its state after the failure. Only a linearizable read is
+            // then certain to be no older than the items so far.
+            if has_failed {
+                return list(&CallContext::new(store), watch, Consistency::Linearizable).await;
+            }
+            // On a node, complete in this poll if possible, so that a cache is never out of date.
+            if let Some((mut watcher, page)) = store.list_now(&watch)? {
+                let (revision, kvs) = watcher.continue_after(page);
+                return Ok(WatchedRange::complete(revision, kvs, watcher));
+            }
+            list(&CallContext::without_timeout(store), watch, Consistency::Serializable).await
+        }));
+    }
+
+    fn resume(&mut self, WatchedRange { contents, watcher }: WatchedRange) -> RangeContents {
+        self.watcher = watcher;
+        self.phase = Phase::Watching;
+        self.listed_at = self.store().now();
+        self.failure = None;
+        self.retry.clear_obstacle();
+        self.await_repair(&contents);
+        contents
+    }
+
+    fn await_repair(&mut self, contents: &RangeContents) {
+        self.repaired = contents.unreadable.first().map(|first| {
+            let keys = contents.unreadable.iter().map(|key| key.kv.detached()).collect();
+            let error = first.error.duplicate();
+            let retry = self.monitor.retry();
+            StepsLeft::new(wait_until_readable(self.store().clone(), keys, error, retry))
+        });
+    }
+}
+
+impl Pull for Reflector {
+    type Item = RangeUpdate;
+
+    /// Returns the next update. A caller that pulls again after the end starts a new listing.
+    fn try_pull(&mut self, waker: Option<&Waker>) -> PullResult<RangeUpdate> {
+        self.advance(waker).unwrap_or_else(|error| {
+            self.phase = Phase::Outdated;
+            PullResult::End(match self.store().check_open() {
+                Ok(()) => WatchEnd::Failed(error.into()),
+                Err(_) => end_after_shutdown(self.store()),
+            })
+        })
+    }
+
+    fn store(&self) -> &Store {
+        self.watcher.store()
+    }
+
+    fn end_state(&mut self) -> &mut WatchEndState {
+        &mut self.end_state
+    }
+}
+
+impl fmt::Debug for Reflector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reflector").field("watcher", &self.watcher).finish_non_exhaustive()
+    }
+}
+
+impl RangeContents {
+    /// Lists the range of `watch` once, linearizably.
+    pub(crate) async fn read(context: &CallContext, watch: Watch) -> Result<Self> {
+        Ok(list(context, watch, Consistency::Linearizable).await?.contents)
+    }
+}
+
+impl WatchedRange {
+    fn complete(revision: Revision, kvs: Vec<KeyValue>, watcher: Watcher) -> Self {
+        Self { contents: RangeContents { revision, kvs, unreadable: Vec::new() }, watcher }
+    }
+}
+
+/// Returns whether a read has failed because of one of its values.
+fn is_caused_by_value(error: &Error) -> bool {
+    error.is_corrupt() || error.is_io() || error.is_too_large()
+}
+
+async fn list(
+    context: &CallContext,
+    watch: Watch,
+    consistency: Consistency,
+) -> Result<WatchedRange> {
+    let request = match consistency {
+        Consistency::Linearizable => watch.clone().list(),
+        Consistency::Serializable => watch.clone().list().serializable(),
+    };
+    match context.run(request).await {
+        Ok(Listing { header, kvs, watcher }) => {
+            Ok(WatchedRange::complete(header.revision, kvs, watcher))
+        }
+        Err(error) if is_caused_by_value(&error) => Box::pin(list_separately(context, watch)).await,
+        Err(error) => Err(error),
+    }
+}
+
+/// Lists the keys of a range linearizably, and then reads each value with a request of its own.
+async fn list_separately(context: &CallContext, watch: Watch) -> Result<WatchedRange> {
+    let store = &watch.store;
+    let full_range = &watch.spec.range;
+    let mut watcher = watch.start()?;
+    let read_keys = store.chunks(store.scope().strip_range(full_range)).keys_only();
+    let mut chunks = context.run(read_keys).await?;
+    let revision = chunks.revision();
+    watcher.skip_past(revision);
+
+    let mut contents = RangeContents { revision, kvs: Vec::new(), unreadable: Vec::new() };
+    while let Some(chunk) = chunks.next().await {
+        let mut keys = chunk?;
+        keys.retain(|kv| !watch.spec.filter.skips_key(full_range, kv.record().key()));
+        let reads = stream::iter(keys).map(|kv| read_value(context, kv, revision));
+        let mut values = reads.buffered(CONCURRENT_READS);
+        while let Some(value) = values.try_next().await? {
+            match value {
+                ListedKey::Readable(kv) => contents.kvs.push(kv),
+                ListedKey::Unreadable(key) => contents.unreadable.push(key),
+            }
+        }
+    }
+    Ok(WatchedRange { contents, watcher })
+}
+
+enum ListedKey {
+    Readable(KeyValue),
+    Unreadable(UnreadableKey),
+}
+
+/// Reads the value that the key of `kv` had at `revision`.
+async fn read_value(context: &CallContext, kv: KeyValue, revision: Revision) -> Result<ListedKey> {
+    let read = context.store.get(kv.key().to_vec()).at(revision).at_least(revision);
+    match context.run(read).await {
+        Ok(response) => response.kv.map(ListedKey::Readable).ok_or_else(unexpected_response),
+        Err(error) if is_caused_by_value(&error) => {
+            Ok(ListedKey::Unreadable(UnreadableKey { kv, error }))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Waits until the value of one of `keys` is readable. Until then, `retry` reports the error.
+///
+/// Each failed read makes the member ask the other members for the value again.
+async fn wait_until_readable(
+    store: Store,
+    mut keys: Vec<KeyValue>,
+    mut last_error: Error,
+    mut retry: Retry,
+) -> Result<()> {
+    while !keys.is_empty() {
+        retry.report(&last_error);
+        pause(&store, retry.next_pause(Duration::ZERO)).await?;
+        for listed in std::mem::take(&mut keys) {
+            let read = store.get(listed.key().to_vec()).serializable().await;
+            match read.map(|response| response.kv) {
+                Ok(Some(kv)) if kv.mod_revision() == listed.mod_revision() => return Ok(()),
+                // The key was written again or deleted, which the watcher reports.
+                Ok(_) => {}
+                Err(error) => {
+                    last_error = error;
+                    keys.push(listed);
+                }
+            }
+        }
+    }
+    drop(retry);
+    pending().await
+}

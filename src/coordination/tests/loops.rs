@@ -1,0 +1,285 @@
+//! Every kind of error against every loop.
+
+use std::cell::Cell;
+use std::future::pending;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{AnyCall, any};
+use crate::api::tests::fake::stepping::{notify_and_poll, open_session, responding_node};
+use crate::api::tests::fake::{FakeNode, FakeResponse};
+use crate::base::codec::{ByteReader, Encode};
+use crate::coordination::{Observed, RoleHandle, RoleLoop, WorkError};
+use crate::error::{Error, ErrorKind, Result};
+use crate::{KeyRange, Store};
+
+/// The kinds that end a loop, by name.
+const ENDING: &str = "Closed Halted Refused Invalid TooLarge Config DuplicateKey PermissionDenied";
+
+/// The kinds after which a loop continues. A new kind must be added to one of these two lists.
+const PASSING: &str = "Compacted FutureRevision LeaseNotFound LeaseExists KeyNotFound Conflict Lost \
+    NoSpace Overloaded Timeout Unavailable MemberNotFound MemberExists ClusterExists NoQuorum \
+    Removed DataLost Locked Foreign UnsupportedFormat Corrupt Undecodable Io";
+
+/// Longer than the first few pauses of a loop, and much shorter than the TTL of its session.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Returns every kind that has an encoding, with whether it must end a loop.
+fn all_kinds() -> impl Iterator<Item = (ErrorKind, bool)> {
+    let decode = |tag| ErrorKind::decode_from(&mut ByteReader::new(Bytes::from(vec![tag, 1])), "");
+    (1..0x80).filter_map(move |tag| decode(tag).ok()).map(|kind| {
+        let text = format!("{kind:?}");
+        let name = text.split('(').next().unwrap();
+        let is_in = |list: &str| list.split(' ').any(|listed| listed == name);
+        assert_ne!(is_in(ENDING), is_in(PASSING), "decide whether {name} ends loops");
+        (kind, is_in(ENDING))
+    })
+}
+
+struct RunningLoop {
+    future: AnyCall,
+    handle: RoleHandle,
+}
+
+fn role<F: Future<Output = Result<()>> + 'static, O: 'static>(role: RoleLoop<F, O>) -> RunningLoop {
+    RunningLoop { handle: role.handle(), future: any(role) }
+}
+
+fn worker(store: &Store) -> RunningLoop {
+    role(store.queue("q").work(async |_| Ok::<_, Error>(())))
+}
+
+fn shards(store: &Store) -> RunningLoop {
+    role(store.shards("s", 2).run("one", async |_| pending::<Result<()>>().await))
+}
+
+type StartLoop = fn(&Store) -> RunningLoop;
+
+const LOOPS: [(&str, StartLoop); 6] = [
+    ("lead", |store| role(store.election("e").lead("", async |_| pending::<Result<()>>().await))),
+    ("hold", |store| role(store.lock("l").hold(async |_| pending::<Result<()>>().await))),
+    ("join", |store| role(store.group("g").join("one", ""))),
+    ("work", worker),
+    ("shards", shards),
+    ("schedules", |store| {
+        let runner = store.schedules().run([]);
+        RunningLoop { handle: runner.handle(), future: any(runner) }
+    }),
+];
+
+/// Polls a loop until it can only wait for time to pass. Returns its result, if it has ended.
+fn settle<F: Future + Unpin>(node: &FakeNode, future: &mut F) -> Option<F::Output> {
+    (0..10).find_map(|_| notify_and_poll(node, future))
+}
+
+/// Fails all requests with `kind`, and checks that the loop either ends, or reports and recovers.
+fn check_loop(node: &FakeNode, name: &str, running: &mut RunningLoop, kind: ErrorKind, ends: bool) {
+    let RunningLoop { future, handle } = running;
+    node.set_response(FakeResponse::Fail(kind));
+    let end = settle(node, future).map(|result| result.unwrap_err().kind());
+    assert_eq!(end, ends.then_some(kind), "{name}, {kind:?}");
+    let status = handle.status();
+    assert_eq!(status.has_ended, ends, "{name}, {kind:?}");
+    node.set_response(FakeResponse::Normal);
+    if ends {
+        return;
+    }
+    assert!(status.errors == 1 && status.obstacle.is_some(), "{name}, {kind:?}: {status:?}");
+
+    node.clean_up();
+    node.advance_clock(PAUSE);
+    assert!(settle(node, future).is_none(), "{name}, {kind:?}");
+    let status = handle.status();
+    assert_eq!(status.obstacle, None, "{name}, {kind:?}");
+    assert_eq!(status.is_held, name != "schedules", "{name}, {kind:?}");
+}
+
+/// REC-70
+#[test]
+fn only_the_listed_kinds_end_a_loop_at_its_start() {
+    for (name, start) in LOOPS {
+        for (kind, ends) in all_kinds() {
+            let (node, store) = responding_node();
+            let mut running = start(&store);
+            check_loop(&node, name, &mut running, kind, ends);
+            if !ends {
+                running.handle.stop();
+                let stopped = settle(&node, &mut running.future).or_else(|| {
+                    node.advance_clock(PAUSE * 5);
+                    settle(&node, &mut running.future)
+                });
+                stopped.unwrap().unwrap();
+            }
+        }
+    }
+}
+
+/// REC-70
+#[test]
+fn only_the_listed_kinds_end_a_worker_that_claims() {
+    for (kind, ends) in all_kinds() {
+        let (node, store) = responding_node();
+        let mut running = worker(&store);
+        assert!(settle(&node, &mut running.future).is_none());
+        store.queue("q").enqueue("").wait().unwrap();
+        check_loop(&node, "work", &mut running, kind, ends);
+        assert_eq!(store.queue("q").counts().wait().unwrap().len(), u64::from(ends));
+
+        let (node, store) = responding_node();
+        let mut running = shards(&store);
+        assert!(settle(&node, &mut running.future).is_none());
+        store.delete(KeyRange::prefix(&b"\xffquorate/shards/s/owners/"[..])).wait().unwrap();
+        check_loop(&node, "shards", &mut running, kind, ends);
+        assert_eq!(store.shards("s", 2).owner(0).wait().unwrap().is_none(), ends);
+    }
+}
+
+/// Starts a loop that reads. It completes when it has seen the writes of `write_for_readers`.
+type StartReader = fn(Store) -> AnyCall;
+
+const READERS: [(&str, StartReader); 4] = [
+    ("cache", |store| {
+        any(async move {
+            let cache = store.cache("k").await?;
+            cache.changed(cache.revision()?).await
+        })
+    }),
+    ("observer", |store| {
+        any(async move {
+            let mut observer = store.election("e").observe().await?;
+            while !matches!(observer.next().await.unwrap()?, Observed::Elected(_)) {}
+            Ok(())
+        })
+    }),
+    ("group", |store| {
+        any(async move {
+            let mut watcher = store.group("g").watch().await?;
+            while watcher.next().await.unwrap()?.is_empty() {}
+            Ok(())
+        })
+    }),
+    ("owners", |store| {
+        any(async move {
+            let mut watcher = store.shards("s", 2).watch().await?;
+            while watcher.next().await.unwrap()?[0].is_none() {}
+            Ok(())
+        })
+    }),
+];
+
+fn write_for_readers(node: &FakeNode, store: &Store) -> Vec<RunningLoop> {
+    store.put("k", "").wait().unwrap();
+    let mut loops = Vec::from(LOOPS.map(|(_, start)| start(store)));
+    for running in &mut loops {
+        assert!(settle(node, &mut running.future).is_none());
+    }
+    loops
+}
+
+/// REC-70: The watcher fails because the member has diverged, and the next listing fails too.
+#[test]
+fn only_the_listed_kinds_end_a_loop_that_reads() {
+    for (name, start) in READERS {
+        for (kind, ends) in all_kinds() {
+            let (node, store) = responding_node();
+            let mut reader = start(store.clone());
+            assert!(settle(&node, &mut reader).is_none());
+            node.watch_hub().set_diverged(true);
+            assert!(settle(&node, &mut reader).is_none(), "{name}");
+            node.watch_hub().set_diverged(false);
+
+            node.set_response(FakeResponse::Fail(kind));
+            node.advance_clock(PAUSE);
+            let end = settle(&node, &mut reader).map(|result| result.unwrap_err().kind());
+            assert_eq!(end, ends.then_some(kind), "{name}, {kind:?}");
+            if !ends {
+                node.set_response(FakeResponse::Normal);
+                let _loops = write_for_readers(&node, &store);
+                node.advance_clock(PAUSE);
+                settle(&node, &mut reader).unwrap().unwrap();
+            }
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ServiceError {
+    #[error(transparent)]
+    Transparent(#[from] Error),
+    #[error("the store has failed")]
+    Sourced(#[source] Error),
+    #[error(transparent)]
+    Other(anyhow::Error),
+    #[error("{0}")]
+    Own(String),
+}
+
+/// Returns whether `lead` and `hold` end if their work returns the result of `fail`.
+fn ends_roles<E: WorkError<K>, K>(fail: impl Fn() -> E) -> bool {
+    let (node, store) = responding_node();
+    let lead = settle(&node, &mut store.election("e").lead("", async |_| Err(fail())));
+    let hold = settle(&node, &mut store.lock("l").hold(async |_| Err(fail())));
+    assert_eq!(lead.is_some(), hold.is_some());
+    lead.is_some()
+}
+
+/// REC-70
+#[test]
+fn an_error_of_the_store_counts_alike_in_every_wrapper() {
+    for (kind, ends) in all_kinds() {
+        let error = || Error::new(kind, "an error of the store");
+        let results = [
+            ends_roles(error),
+            ends_roles(|| ServiceError::Transparent(error())),
+            ends_roles(|| ServiceError::Sourced(error())),
+            ends_roles(|| ServiceError::Other(error().into())),
+            ends_roles(|| anyhow::Error::from(ServiceError::Transparent(error())).context("step")),
+            ends_roles(|| Box::<dyn std::error::Error>::from(std::io::Error::other(error()))),
+        ];
+        assert_eq!(results, [ends; 6], "{kind:?}");
+        assert!(ends_roles(|| ServiceError::Own(error().to_string())), "{kind:?}");
+    }
+}
+
+/// REC-70
+#[test]
+fn a_loop_ends_with_the_fence_of_its_handle() {
+    for (name, start) in LOOPS {
+        let (node, store) = responding_node();
+        let session = open_session(&store);
+        let guard = store.lock("outer").acquire(&session).wait().unwrap();
+        let mut running = start(guard.store());
+        assert!(settle(&node, &mut running.future).is_none(), "{name}");
+        drop(guard);
+        assert!(settle(&node, &mut running.future).unwrap().unwrap_err().is_lost(), "{name}");
+    }
+}
+
+/// REC-72
+#[test]
+fn a_worker_that_must_end_lets_its_running_work_finish() {
+    let finished = Cell::new(0);
+    let (node, store) = responding_node();
+    let queue = store.queue("q");
+    queue.enqueue("").wait().unwrap();
+    let worker = queue.work(async |job| {
+        job.stopping().await;
+        finished.set(finished.get() + u32::from(!job.is_lost()));
+        Ok::<_, Error>(())
+    });
+    let mut worker = worker.concurrency(2);
+    let mut shards = store.shards("s", 2).run("one", async |shard| {
+        shard.stopping().await;
+        finished.set(finished.get() + u32::from(!shard.is_lost()));
+        Ok::<_, Error>(())
+    });
+    assert!(settle(&node, &mut worker).is_none() && settle(&node, &mut shards).is_none());
+
+    queue.enqueue("").wait().unwrap();
+    store.delete(&b"\xffquorate/shards/s/owners/0"[..]).wait().unwrap();
+    node.set_response(FakeResponse::Fail(ErrorKind::PermissionDenied));
+    assert!(settle(&node, &mut worker).unwrap().unwrap_err().is_permission_denied());
+    assert!(settle(&node, &mut shards).unwrap().unwrap_err().is_permission_denied());
+    assert_eq!(finished.get(), 2);
+}

@@ -1,0 +1,55 @@
+//! The space that is set aside for the errors of jobs.
+//!
+//! A failure must be recorded even if the store is full, and the state machine records some failures
+//! itself, without a check of the quota. So each job counts toward the quota from the start as if it
+//! had an error with a short reason. Its real error then takes the place of that *allowance*.
+//! Otherwise the errors of a full queue would take the reserve that locks need.
+
+use super::SHORT_REASON_BYTES;
+use super::record::JobPart;
+use crate::mvcc::Record;
+
+/// The allowances of all jobs, in bytes.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct ErrorAllowance {
+    granted: usize,
+    used: usize,
+}
+
+impl ErrorAllowance {
+    /// Counts a key of a job that has become live.
+    pub(super) fn add(&mut self, part: JobPart, key: &[u8], value_len: usize) {
+        let Self { granted, used } = Self::of_key(part, key, value_len);
+        self.granted += granted;
+        self.used += used;
+    }
+
+    /// Reverses [`add`](Self::add).
+    pub(super) fn remove(&mut self, part: JobPart, key: &[u8], value_len: usize) {
+        let Self { granted, used } = Self::of_key(part, key, value_len);
+        self.granted = self.granted.checked_sub(granted).expect("the key was counted");
+        self.used = self.used.checked_sub(used).expect("the key was counted");
+    }
+
+    pub(super) fn has_jobs(&self) -> bool {
+        self.granted > 0
+    }
+
+    /// Returns the bytes that no error has taken yet.
+    pub(super) fn unused(&self) -> usize {
+        // A converted backup can contain errors without their jobs.
+        self.granted.saturating_sub(self.used)
+    }
+
+    fn of_key(part: JobPart, key: &[u8], value_len: usize) -> Self {
+        // The keys of a job's value and of its error have the same length.
+        let error_bytes = |reason_len| Record::size_of(key.len(), reason_len);
+        match part {
+            JobPart::Value => Self { granted: error_bytes(SHORT_REASON_BYTES), used: 0 },
+            JobPart::Error => {
+                Self { granted: 0, used: error_bytes(value_len.min(SHORT_REASON_BYTES)) }
+            }
+            JobPart::State(_) => Self::default(),
+        }
+    }
+}

@@ -24,7 +24,8 @@ impl Operator {
         }
         // Wait until all reports of a full disk have expired.
         self.cluster.clock().sleep(self.plan.election * 3).await;
-        self.deploy().await?;
+        // A deployment that ends early can leave a change incomplete, so repair in any case.
+        self.deploy().await;
         self.repair().await?;
         Some(())
     }

@@ -42,6 +42,7 @@ mod changes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::check::voters::is_voter;
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_active};
 use quorate::internals::{
     ClusterView, Command, ConfState, Core, Entry, EntryKind, LogPosition, LogWrite, Membership,
@@ -172,7 +173,7 @@ impl MembersChecker {
             }
         }
         if let Some(member) =
-            members.iter().find(|member| member.learner == conf.is_voter(member.id))
+            members.iter().find(|member| member.learner == is_voter(conf, member.id))
         {
             return Err(format!(
                 "invariant 3: the member list has {member:?}, but Raft's configuration is {conf:?}"
@@ -247,7 +248,7 @@ fn check_readiness(core: &Core) -> CheckOutcome {
         return Ok(());
     };
     let conf = machine.conf();
-    let counts = conf.voters.contains(&id) && own.replaces.is_none_or(|old| !conf.is_voter(old));
+    let counts = conf.voters.contains(&id) && own.replaces.is_none_or(|old| !is_voter(conf, old));
     // An outgoing voter may be ready too: it is listed as a voter until the joint configuration
     // ends.
     if !counts && !conf.voters_outgoing.contains(&id) && core.status().is_ready {

@@ -79,6 +79,7 @@ pub(crate) mod shards;
 mod state;
 mod term_log;
 mod vote;
+pub mod voters;
 #[cfg(feature = "selftest")]
 pub mod watch;
 

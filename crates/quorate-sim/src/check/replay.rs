@@ -236,7 +236,12 @@ impl Replay {
         let may_apply = self.may_apply(&origin);
         let stamp = restriction.client.as_ref();
         if may_apply {
-            let checked = self.clients.check_proposal(&command, stamp, &applied.response);
+            let checked = self.clients.check_proposal(
+                &command,
+                stamp,
+                &applied.response,
+                self.limits.max_origins,
+            );
             let clock_checked = self.check_job_clock(entry.term, &command, &applied.response);
             checked
                 .and(clock_checked)

@@ -635,8 +635,9 @@ fn check_serves(
     };
 
     for op in [get, put] {
+        let origin = recorder.replay.lock().clients.origin_in_use(name);
         let mut response = call(op.clone())?;
-        if clients::may_be_forgotten(recorder, name, &response) {
+        if clients::may_be_forgotten(recorder, name, origin, &response) {
             response = call(op)?;
         }
         if let CallResponse::Failed { error, .. } = response {

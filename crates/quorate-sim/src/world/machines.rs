@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::context::Context;
 use super::events::{ProcessEvent, SimEvent};
+use crate::check::voters::is_quorum;
 use crate::checker::{has_final_role, is_open};
 use crate::node::{RunningProcess, SEED_NAME, SimNode};
 use quorate::client::ClientServer;
@@ -280,7 +281,7 @@ impl Machines {
     /// selects.
     pub(crate) fn has_quorum_of(&self, filter: impl Fn(&SimNode) -> bool) -> bool {
         let Some(newest) = self.newest() else { return false };
-        newest.machine().conf().is_quorum(|id| self.machine_of(id).is_some_and(&filter))
+        is_quorum(newest.machine().conf(), |id| self.machine_of(id).is_some_and(&filter))
     }
 
     /// Returns whether any process is down and can be restarted.

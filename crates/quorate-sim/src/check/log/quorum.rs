@@ -2,6 +2,7 @@
 
 use super::{CheckOutcome, LogChecker, SyncedDisk};
 use crate::check::vote::TermAndVote;
+use crate::check::voters::is_quorum;
 use quorate::NodeId;
 use quorate::internals::{ConfState, LogPosition, ReplicaView};
 
@@ -55,14 +56,7 @@ impl LogChecker {
     ) -> bool {
         let counts = |id| self.disks_of(id).any(|disk| predicate(id, disk));
         let before = self.members.get(&node).map(|member| &member.conf);
-        // Count the majority here instead of calling `ConfState::is_quorum`, so that the checker
-        // also finds a bug in that method.
-        let is_majority =
-            |ids: &[NodeId]| ids.iter().filter(|id| counts(**id)).count() * 2 > ids.len();
-        std::iter::once(view.conf).chain(before).any(|conf| {
-            let outgoing = &conf.voters_outgoing;
-            is_majority(&conf.voters) && (outgoing.is_empty() || is_majority(outgoing))
-        })
+        std::iter::once(view.conf).chain(before).any(|conf| is_quorum(conf, counts))
     }
 
     fn describe_disks(

@@ -1,6 +1,7 @@
 //! Checks each configuration change when a leader proposes it, and again when it is applied.
 
 use super::{CheckOutcome, MembersChecker};
+use crate::check::voters::is_voter;
 use quorate::NodeId;
 use quorate::internals::{ConfState, Core, Entry, EntryKind, LogPosition, MemberChange, RaftRole};
 
@@ -12,7 +13,7 @@ impl MembersChecker {
         if view.log.role != RaftRole::Leader {
             return Ok(());
         }
-        if !view.conf.is_voter(id) && !core.inspector().active_conf().is_voter(id) {
+        if !is_voter(view.conf, id) && !is_voter(&core.inspector().active_conf(), id) {
             return Err(format!("invariant 8: member {id} leads, but is not a voter"));
         }
         let is_change =
@@ -47,7 +48,7 @@ impl MembersChecker {
 
         let has_request = |id: &&NodeId| self.synced.get(*id) >= Some(&pending.requested_at);
         if let Some(new) =
-            voters.iter().find(|voter| !view.conf.is_voter(**voter) && !has_request(voter))
+            voters.iter().find(|voter| !is_voter(view.conf, **voter) && !has_request(voter))
         {
             return Err(format!("invariant 2: change {index} promotes {new}, which lacks entries"));
         }

@@ -44,6 +44,8 @@ pub struct ReplayedClients {
     processes: BTreeMap<NodeId, ReplayedClient>,
     /// All origins that were ever opened.
     origins: BTreeMap<Index, ReplayedOrigin>,
+    /// The number of times that any origin was opened or used.
+    uses: u64,
     /// The rare code paths that the clients' stamped writes have reached.
     pub paths: Vec<RarePath>,
 }
@@ -60,6 +62,10 @@ pub struct ReplayedClient {
 struct ReplayedOrigin {
     name: Bytes,
     watermark: u64,
+    /// The value of [`ReplayedClients::uses`] when this origin was last opened or used.
+    last_use: u64,
+    /// Whether this model has evicted the origin. No response of the cluster changes this field.
+    is_evicted: bool,
     /// The sequence numbers of this origin's writes that were applied or rejected.
     executed: BTreeSet<u64>,
 }
@@ -97,18 +103,49 @@ impl ReplayedClients {
         self.origins.iter().rfind(|(_, origin)| !is_guest(&origin.name)).map(|(id, _)| *id)
     }
 
+    /// Returns the newest origin with which the client `name` has written, or 0 if there is none.
+    pub fn origin_in_use(&self, name: &str) -> Index {
+        let mut own = self.origins.iter().filter(|(_, origin)| origin.name == name);
+        own.rfind(|(_, origin)| !origin.executed.is_empty()).map(|(id, _)| *id).unwrap_or_default()
+    }
+
+    /// Returns whether the origin `first` of the client `name`, or a later one, was evicted.
+    pub fn has_evicted(&self, name: &str, first: Index) -> bool {
+        self.origins.range(first..).any(|(_, origin)| origin.name == name && origin.is_evicted)
+    }
+
+    /// Adds an origin. If the table is full, first evicts the least recently used origin.
+    ///
+    /// A name that has half of all origins evicts one of its own.
+    fn open_origin(&mut self, id: Index, name: &Bytes, max_origins: usize) {
+        let mut kept: Vec<_> =
+            self.origins.values_mut().filter(|origin| !origin.is_evicted).collect();
+        if kept.len() >= max_origins {
+            if kept.iter().filter(|origin| origin.name == name).count() >= kept.len() / 2 {
+                kept.retain(|origin| origin.name == name);
+            }
+            if let Some(oldest) = kept.into_iter().min_by_key(|origin| origin.last_use) {
+                oldest.is_evicted = true;
+            }
+        }
+        self.uses += 1;
+        let origin =
+            ReplayedOrigin { name: name.clone(), last_use: self.uses, ..ReplayedOrigin::default() };
+        self.origins.insert(id, origin);
+    }
+
     /// Checks a proposal that has passed the proposing member's dedup window.
     pub(super) fn check_proposal(
         &mut self,
         command: &Command,
         stamp: Option<&ClientStamp>,
         response: &CommandResponse,
+        max_origins: usize,
     ) -> CheckOutcome {
         if let (Command::OpenOrigin { name }, CommandResponse::OriginOpened(id)) =
             (command, response)
         {
-            let origin = ReplayedOrigin { name: name.clone(), ..ReplayedOrigin::default() };
-            self.origins.insert(*id, origin);
+            self.open_origin(*id, name, max_origins);
         }
         let Some(stamp) = stamp else { return Ok(()) };
         if is_guest(&stamp.name) && is_forbidden_command(command) {
@@ -132,7 +169,14 @@ impl ReplayedClients {
             return Ok(());
         }
 
-        let origin = self.origins.get_mut(&stamp.origin).filter(|origin| origin.name == stamp.name);
+        let mut origin =
+            self.origins.get_mut(&stamp.origin).filter(|origin| origin.name == stamp.name);
+        if let Some(origin) = &mut origin
+            && !matches!(response, CommandResponse::Postponed)
+        {
+            self.uses += 1;
+            origin.last_use = self.uses;
+        }
         let origin = match (response, origin) {
             (CommandResponse::Rejected(Rejection::OriginUnknown), Some(_)) => {
                 self.paths.push(RarePath::OriginEvicted);

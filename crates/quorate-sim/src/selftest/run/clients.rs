@@ -9,8 +9,8 @@ use crate::history::{CallError, CallResponse};
 use crate::rng::{Seed, SimRng};
 use crate::selftest::workload::hostile::run_hostile;
 use crate::selftest::workload::{CheckedCaller, Endpoints};
-use quorate::WriteOutcome;
 use quorate::internals::MAX_ORIGINS;
+use quorate::{Index, WriteOutcome};
 
 /// Adds a random selection of client faults to `faults`.
 pub(super) fn add_faults(mut faults: Faults, seed: Seed) -> Faults {
@@ -61,15 +61,16 @@ pub(super) fn check_recovery(
     clients.try_for_each(|client| check_serves(recorder, &client.name, &client.store, deadline))
 }
 
-/// Returns whether the cluster may have forgotten the client `name` while that client was retrying
-/// the call that ended with `response`.
+/// Returns whether the eviction of an origin of the client `name` explains `response`.
+///
+/// `origin` is the origin that the client was using when the call began.
 pub(super) fn may_be_forgotten(
     caller: &CheckedCaller,
     name: &str,
+    origin: Index,
     response: &CallResponse,
 ) -> bool {
-    let is_client = caller.replay.lock().clients.id_of(name.as_bytes()).is_some();
-    is_client
+    caller.replay.lock().clients.has_evicted(name, origin)
         && matches!(
             response,
             CallResponse::Failed { outcome: WriteOutcome::Unknown, error: CallError::Unavailable }

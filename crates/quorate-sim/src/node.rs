@@ -106,6 +106,8 @@ pub(super) struct RunningProcess {
     pub(super) is_write_overdue: bool,
     /// Whether the core has been told that the disk is full.
     pub(super) is_disk_full: bool,
+    /// Whether the member has begun to close or to leave, which ends its loops.
+    pub(super) is_closing: bool,
     /// The time at which to check a full disk for free space again.
     pub(super) space_check_at: u64,
     /// Whether a snapshot job is running.

@@ -58,6 +58,9 @@ pub(crate) struct Options {
     /// Most calls are made in processes that are no members, with their own faults
     #[arg(long)]
     pub(crate) clients: bool,
+    /// Members and clients run loops, such as lead and work, beside overload and a full quota
+    #[arg(long, conflicts_with_all = ["holders", "calls", "strict"])]
+    pub(crate) loops: bool,
     /// Most values are on disk in all runs, and not only in half of them
     #[arg(long)]
     pub(crate) values_on_disk: bool,

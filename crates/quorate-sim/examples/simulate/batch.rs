@@ -96,6 +96,9 @@ impl BatchState<'_> {
 /// Creates a run with the requested options.
 pub(crate) fn new_run(job: SeedRun, options: &Options) -> Run {
     let mut run = Run::new(Seed::new(job.seed)).profile(job.profile);
+    if options.loops {
+        run = run.loops();
+    }
     if options.holders {
         run = run.holders();
     }

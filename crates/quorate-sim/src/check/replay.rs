@@ -54,6 +54,8 @@ pub struct Replay {
     pub jobs: ReferenceJobs,
     stored_jobs: StoredJobs,
     pub clients: ReplayedClients,
+    /// The newest entry that is not upkeep of the cluster, even if it had no effect.
+    pub last_request: Option<LoggedRequest>,
     /// The replay's private state machine, which applies the same entries as the model. `None`
     /// until a cluster has opened.
     machine: Option<StateMachine>,
@@ -84,6 +86,13 @@ pub struct Replay {
     unconfirmed: Vec<AppliedWrite>,
     /// The newest version of the store that any response has shown to a client.
     acknowledged: StateVersion,
+}
+
+/// A command, and its position in the log.
+#[derive(Clone, Debug)]
+pub struct LoggedRequest {
+    pub index: Index,
+    pub command: Command,
 }
 
 /// A command, and the client that has sent it to the proposing member.
@@ -232,6 +241,11 @@ impl Replay {
             return Ok(());
         };
         self.announced.on_applied(machine, format, origin.node, &command, &applied.response)?;
+        if !matches!(command, Command::Tick { .. } | Command::CheckState | Command::Compact { .. })
+        {
+            self.last_request =
+                Some(LoggedRequest { index: entry.index, command: command.clone() });
+        }
 
         let may_apply = self.may_apply(&origin);
         let stamp = restriction.client.as_ref();

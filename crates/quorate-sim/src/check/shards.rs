@@ -16,7 +16,7 @@ fn shard_key(rest: &str) -> Bytes {
     [&QueueName::reserved("shards", SHARDS_NAME).directory()[..], rest.as_bytes()].concat().into()
 }
 
-fn owner_key(index: usize) -> Bytes {
+pub fn owner_key(index: usize) -> Bytes {
     shard_key(&format!("owners/{index}"))
 }
 

@@ -88,6 +88,7 @@ impl Cluster {
     /// Closes a member like [`Node::close`](quorate::Node::close), and switches its machine off.
     pub async fn close(self, member: impl AsRef<str>, timeout: Duration) -> Result<()> {
         let successor = self.with_machine(member.as_ref(), |node| node.core()?.successor())?;
+        self.mark_closing(member.as_ref())?;
         quorate::internals::drain(self.backend(member.as_ref())?, successor, timeout).await;
         self.switch_off(member.as_ref())
     }
@@ -96,8 +97,17 @@ impl Cluster {
     ///
     /// The machine is switched off even if the removal fails.
     pub async fn leave(self, member: impl AsRef<str>, timeout: Duration) -> Result<()> {
+        self.mark_closing(member.as_ref())?;
         let left = quorate::internals::leave(self.backend(member.as_ref())?, timeout).await;
         self.switch_off(member.as_ref()).and(left)
+    }
+
+    fn mark_closing(&self, member: &str) -> Result<()> {
+        self.with_machine(member, |node| {
+            if let Some(running) = node.running_mut() {
+                running.is_closing = true;
+            }
+        })
     }
 
     /// Kills a member, and takes its machine out of use until the test [starts](Self::start) it.

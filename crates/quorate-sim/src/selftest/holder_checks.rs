@@ -382,6 +382,15 @@ impl Cluster {
             || world.clients.get(process.position).is_some_and(|client| client.is_running)
     }
 
+    /// Returns whether this process is running, and has not begun to close or to leave.
+    pub(crate) fn is_serving(&self, process: ProcessId) -> bool {
+        let world = self.shared.world.lock();
+        let member = world.machines.get(process.position).and_then(SimNode::running);
+        let is_closing = member.is_some_and(|running| running.is_closing);
+        drop(world);
+        !is_closing && self.is_running(process)
+    }
+
     /// Returns whether the member's process is paused, or was paused during the last `duration`.
     pub(crate) fn was_paused(&self, process: ProcessId, duration: Duration) -> bool {
         let world = self.shared.world.lock();

@@ -3,6 +3,7 @@
 mod clients;
 mod founding;
 mod holders;
+mod loops;
 mod settings;
 mod upgrades;
 mod values;
@@ -16,12 +17,14 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use self::founding::Founding;
+use self::loops::LoopChecks;
 use self::settings::RunSettings;
 use self::upgrades::Rollout;
 use self::values::ValuesOnDisk;
 use super::holder_checks::HolderChecks;
 use super::operator::{Operator, OperatorPlan};
 use super::watch_checks::{WatchChecks, WatchPhase};
+use super::workload::loops::LoopPlan;
 use super::workload::{
     CheckedCaller, Endpoints, HolderWorkload, KvWorkload, ShardWorkload, WatchWorkload,
 };
@@ -85,6 +88,8 @@ pub struct Run {
     holders: bool,
     /// Whether most calls are made in processes that are not members.
     clients: bool,
+    /// Whether the loops of the library replace the other workloads.
+    loops: bool,
     /// Whether to keep most values on disk. If false, the seed decides.
     values_on_disk: bool,
     upgrades: bool,
@@ -146,6 +151,7 @@ impl Run {
             calls: DEFAULT_CALLS,
             holders: false,
             clients: false,
+            loops: false,
             values_on_disk: false,
             upgrades: false,
             ticks: None,
@@ -193,6 +199,15 @@ impl Run {
     /// have a narrow access, forge requests, or never read.
     pub fn clients(mut self) -> Self {
         self.clients = true;
+        self
+    }
+
+    /// Runs the loops of the library, such as `lead` and `work`, on members and on clients.
+    ///
+    /// The seed adds overload, a full quota, compactions, changes of access and outages to the
+    /// faults. The loops replace the calls, and the workload of [`holders`](Self::holders).
+    pub fn loops(mut self) -> Self {
+        self.loops = true;
         self
     }
 
@@ -256,11 +271,12 @@ impl Run {
         let ticks = option("--ticks", self.ticks);
         let holders = if self.holders { " --holders" } else { "" };
         let clients = if self.clients { " --clients" } else { "" };
+        let loops = if self.loops { " --loops" } else { "" };
         let values = if self.values_on_disk { " --values-on-disk" } else { "" };
         let upgrades = if self.upgrades { " --upgrades" } else { "" };
         format!(
             "cargo run --release -p quorate-sim --example simulate -- --replay {seed} \
-             --profile {profile}{holders}{clients}{values}{upgrades}{calls}{ticks} --trace"
+             --profile {profile}{holders}{clients}{loops}{values}{upgrades}{calls}{ticks} --trace"
         )
     }
 
@@ -297,9 +313,17 @@ impl Run {
         let max_pinned = watchers.max_pinned;
         let (faults, unreliable_clocks) = self.draw_faults(values.is_some());
         let founding = Founding::draw(self.seed, &settings, self.changes_members());
+        let loops = self.loops.then(|| LoopPlan::draw(self.seed, duration));
+        // Loops never rest, so clients without room for their origins would evict each other for
+        // ever.
+        let min_origins = loops.map_or(0, |plan| plan.clients);
         let cluster = founding
             .builder(self.seed, move |config| {
                 let config = member_settings.apply(config).max_pinned_revisions(max_pinned);
+                let config = match loops {
+                    Some(plan) => plan.apply(config),
+                    None => config,
+                };
                 match values {
                     Some(values) => values.apply(config),
                     None => config,
@@ -308,7 +332,7 @@ impl Run {
             .faults(faults)
             .replay(self.command())
             .draw_max_changes()
-            .max_origins(clients::draw_max_origins(self.seed))
+            .max_origins(clients::draw_max_origins(self.seed).max(min_origins))
             .build()
             .map_err(|error| Failure::before(self.seed, &error))?;
 
@@ -322,6 +346,15 @@ impl Run {
         let replay = Arc::clone(&watch_checks.replay);
         let recorder = CheckedCaller { cluster: cluster.clone(), history, replay };
         let endpoints = Endpoints::new(&cluster, &watch_checks.replay);
+        if let Some(plan) = loops {
+            let checks = LoopChecks::start(&endpoints, plan);
+            if let Some(values) = values {
+                values.start(&cluster, duration);
+            }
+            founding.start(&cluster, duration)?;
+            self.run_faults(&cluster, &settings, duration)?;
+            return self.finish_loops(&checks, &settings, &recorder, values);
+        }
         if self.clients {
             clients::start(&endpoints, duration);
         }
@@ -385,6 +418,31 @@ impl Run {
         })
     }
 
+    /// Runs the second phase of a run with loops.
+    fn finish_loops(
+        &self,
+        checks: &LoopChecks,
+        settings: &RunSettings,
+        recorder: &CheckedCaller,
+        values: Option<ValuesOnDisk>,
+    ) -> Result<Report, Failure> {
+        let cluster = &recorder.cluster;
+        checks.check_liveness()?;
+        checks.check_quiescence()?;
+        // This check comes late, because its calls must meet neither overload nor a full quota.
+        let recovery_ticks = check_recovery(checks.endpoints(), settings, recorder, 0)?;
+        checks.check_disconnects()?;
+        if self.upgrades {
+            upgrades::check_rise(cluster, settings)?;
+        }
+        cluster.settle()?;
+        if let Some(values) = values {
+            values.check_end(cluster)?;
+        }
+        clients::record_paths(checks.endpoints());
+        Ok(self.report(cluster, settings, &recorder.history.lock(), recovery_ticks))
+    }
+
     fn draw_duration(&self, rng: &mut SimRng, settings: &RunSettings) -> Duration {
         match self.ticks {
             Some(ticks) => {
@@ -397,7 +455,7 @@ impl Run {
     /// Returns the faults, and whether the clock errors may exceed what leases tolerate.
     fn draw_faults(&self, has_values_on_disk: bool) -> (Faults, bool) {
         let mut faults = self.faults.clone().unwrap_or_else(|| self.profile.faults(self.seed));
-        if self.clients && self.faults.is_none() && self.profile != Profile::Calm {
+        if (self.clients || self.loops) && self.faults.is_none() && self.profile != Profile::Calm {
             faults = clients::add_faults(faults, self.seed);
         }
         if has_values_on_disk && self.faults.is_none() {

@@ -5,6 +5,7 @@ mod endpoints;
 mod holder;
 pub(crate) mod hostile;
 pub(crate) mod jobs;
+pub(crate) mod loops;
 mod perform;
 mod schedules;
 mod shards;

@@ -61,7 +61,7 @@ impl Clients {
         self.0.get(position.checked_sub(MAX_MACHINES)?)
     }
 
-    pub(super) fn get_mut(&mut self, position: usize) -> Option<&mut SimClient> {
+    pub(crate) fn get_mut(&mut self, position: usize) -> Option<&mut SimClient> {
         self.0.get_mut(position.checked_sub(MAX_MACHINES)?)
     }
 

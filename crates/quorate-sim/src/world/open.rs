@@ -109,6 +109,7 @@ impl OpenHandler<'_> {
             writing_since: 0,
             is_write_overdue: false,
             is_disk_full: false,
+            is_closing: false,
             space_check_at: 0,
             is_job_running: false,
             may_found: false,

@@ -28,6 +28,9 @@ const HOLDER_SEEDS: u64 = 40;
 /// The number of seeds for each profile and workload with clients that are no members.
 const CLIENT_SEEDS: u64 = 5;
 
+/// The number of seeds for each profile in which members and clients run loops.
+const LOOP_SEEDS: u64 = 20;
+
 /// The number of seeds for each profile in which the members are upgraded.
 const UPGRADE_SEEDS: u64 = 5;
 
@@ -86,6 +89,20 @@ fn clients_with_every_profile() {
             let run = Run::new(Seed::new(seed)).profile(profile).clients();
             run.clone().calls(CALLS).run().unwrap();
             run.holders().run().unwrap();
+        }
+    }
+}
+
+/// No fault or trouble violates the properties at the top of `src/selftest/run/loops.rs`.
+#[test]
+fn loops_with_every_profile() {
+    for (nth, profile) in (0..).zip(Profile::ALL) {
+        // Each profile has its own seeds, because the seed alone selects the troubles.
+        let first = nth * LOOP_SEEDS;
+        for seed in first..first + repetitions(LOOP_SEEDS) {
+            let run = Run::new(Seed::new(seed)).profile(profile).loops();
+            assert!(run.command().contains(" --loops "));
+            run.run().unwrap();
         }
     }
 }

@@ -473,6 +473,11 @@ impl ReferenceJobs {
         self.last_tick_term >= term
     }
 
+    /// Returns whether a claim with this token holds a job.
+    pub fn is_claimed(&self, token: Revision) -> bool {
+        !self.find_claims(|_, claim| claim.token == token).is_empty()
+    }
+
     pub fn has_changed(&self) -> bool {
         !self.changed.is_empty()
     }

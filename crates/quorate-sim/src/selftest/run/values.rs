@@ -156,6 +156,14 @@ pub(super) fn add_faults(faults: Faults, profile: Profile, seed: Seed) -> Faults
     faults.with(Fault::HistoryDamage, every, Duration::ZERO..Duration::ZERO)
 }
 
+/// Returns whether a member has a damaged value that no member can supply.
+pub(super) fn is_any_value_lost(cluster: &Cluster) -> bool {
+    let world = cluster.shared.world.lock();
+    let stores: Vec<_> =
+        world.machines.running_members().map(|(_, core)| core.machine().mvcc()).collect();
+    stores.iter().any(|mvcc| has_lost_value(mvcc, &stores))
+}
+
 /// Returns whether `mvcc` has a damaged value that none of `stores` can supply.
 ///
 /// This can happen in two ways. The operator may remove all members with an intact copy before the

@@ -2,7 +2,7 @@
 //!
 //! A missing wake-up would otherwise stay hidden if the task wakes for another reason.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -77,4 +77,24 @@ impl<F: Future> Future for Timeout<F> {
             Poll::Pending => Pin::new(&mut this.sleep).poll(context).map(|()| None),
         }
     }
+}
+
+/// Runs `future`, and polls it only after it has called its waker.
+///
+/// A [`Sleep`] schedules an event at each poll, so this also keeps a sleep in a busy task cheap.
+pub(super) async fn when_woken<F: Future>(future: F) -> F::Output {
+    let tracker = WakeTracker::new();
+    let mut future = Box::pin(future);
+    poll_fn(|context| tracker.poll_if_woken(context, |context| future.as_mut().poll(context))).await
+}
+
+/// Runs `future`. If `event` completes first, drops `future` and returns `None`.
+pub(super) async fn unless<F: Future>(event: impl Future, future: F) -> Option<F::Output> {
+    let mut event = Box::pin(when_woken(event));
+    let mut future = Box::pin(when_woken(future));
+    poll_fn(|context| match event.as_mut().poll(context) {
+        Poll::Ready(_) => Poll::Ready(None),
+        Poll::Pending => future.as_mut().poll(context).map(Some),
+    })
+    .await
 }

@@ -541,25 +541,26 @@ impl Error {
 const KIND_PROBE: char = '\u{fdd0}';
 
 impl Error {
-    /// Returns the kind of `error` if it is an [`Error`], or a transparent wrapper of one.
+    /// Returns the kind of `error` if it is an [`Error`], or of the `Error` that it wraps.
     ///
     /// A transparent wrapper, such as a variant with `#[error(transparent)]`, cannot be downcast,
     /// and does not list the wrapped error as its source. It only passes its formatter on. So this
     /// function formats the wrapper with [`KIND_PROBE`], to which an `Error` answers with its kind.
     /// The alternative is to give every `Error` a source, which all error reports would print.
-    pub(crate) fn kind_of(error: &dyn fmt::Display) -> Option<ErrorKind> {
-        let answer = format!("{error:\u{fdd0}<}");
-        let encoded = answer.strip_prefix(KIND_PROBE)?.chars().map(|char| u8::try_from(char).ok());
-        let mut reader = ByteReader::new(encoded.collect::<Option<_>>()?);
-        ErrorKind::decode_from(&mut reader, "kind").ok()
+    pub(crate) fn kind_of(error: &(dyn std::error::Error + 'static)) -> Option<ErrorKind> {
+        // `anyhow::Error` passes its formatter on only for the alternate form of `Debug`.
+        let text = format!("{error:\u{fdd0}<}{error:\u{fdd0}<#?}");
+        let numbers = text.split(KIND_PROBE).nth(1)?.split_whitespace();
+        let encoded = numbers.map(|number| number.parse::<u8>().ok()).collect::<Option<_>>()?;
+        ErrorKind::decode_from(&mut ByteReader::new(encoded), "kind").ok()
     }
 
-    /// Writes [`KIND_PROBE`], and then one character for each byte of the encoded kind.
+    /// Writes the bytes of the encoded kind as numbers, between two [`KIND_PROBE`] characters.
     fn answer_probe(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut encoded = BytesMut::new();
         self.0.kind.encode_to(&mut encoded);
-        let text: String = encoded.into_iter().map(char::from).collect();
-        write!(f, "{KIND_PROBE}{text}")
+        let numbers = Vec::from_iter(encoded.iter().map(u8::to_string));
+        write!(f, "{KIND_PROBE}{}{KIND_PROBE}", numbers.join(" "))
     }
 }
 
@@ -574,6 +575,9 @@ impl fmt::Display for Error {
 
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if f.fill() == KIND_PROBE {
+            return self.answer_probe(f);
+        }
         f.debug_struct("Error")
             .field("kind", &self.0.kind)
             .field("message", &self.0.message)

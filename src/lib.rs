@@ -496,8 +496,8 @@ pub mod queue {
 ///
 /// After any other error of this crate, the loop pauses and tries again. The pause doubles from
 /// 100 ms to 5 s. The loop logs the error at the level `warn`, at most once a minute, and a
-/// [`RoleHandle`](role::RoleHandle) shows it as the [obstacle](role::RoleStatus::obstacle). Pausing,
-/// stopping and releasing also work on a node or a client that is overloaded.
+/// [`RoleHandle`](role::RoleHandle) shows it as the [obstacle](role::RoleStatus::obstacle).
+/// Pausing, stopping and releasing also work on a node or a client that is overloaded.
 ///
 /// A damaged record affects only itself: the other schedules, shards, members of a group and keys
 /// of a cache continue.

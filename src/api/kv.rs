@@ -111,9 +111,9 @@ impl Put {
     /// The TTL has the limits of a grant. [`PutResponse::lease`] is the id of the lease. A put that
     /// writes nothing grants no lease.
     ///
-    /// The lease ends with its key: when the key is deleted, or a later put detaches it. Once a call
-    /// has [renewed](Store::keep_alive) the lease, or a write has named it, the lease remains until
-    /// it expires, like any other lease.
+    /// The lease ends with its key: when the key is deleted, or a later put detaches it. Once a
+    /// call has [renewed](Store::keep_alive) the lease, or a write has named it, the lease remains
+    /// until it expires, like any other lease.
     ///
     /// The put fails with [`is_invalid`](Error::is_invalid) if [`lease`](Self::lease),
     /// [`ignore_lease`](Self::ignore_lease) or [`ignore_value`](Self::ignore_value) is set too, or

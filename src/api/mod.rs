@@ -62,7 +62,7 @@ pub use access::Access;
 pub(crate) use crate::mvcc::{Event, IntoBytes, KeyRange, KeyValue, Order, SortBy, decode_text};
 pub use attributes::Attributes;
 pub(crate) use attributes::attributes_changed;
-use cache::CacheQuery;
+use cache::CacheCall;
 pub use cache::{Cache, CacheBuilder, CacheChange};
 pub(crate) use call::block_on;
 pub use call::{Call, Notice};

@@ -26,7 +26,7 @@ impl Store {
         deadline: Option<Instant>,
     ) -> Result<PendingResponse> {
         let timeout = deadline.map_or(self.limits().request_timeout, |at| at.since(self.now()));
-        submit(&**self.backend(), Request::Values { missing, is_limited: true }, timeout)
+        submit_deferred(&**self.backend(), Request::Values { missing, is_limited: true }, timeout)
     }
 
     /// Fails if the handle serves a client and the response is too large for that client. `bytes`
@@ -108,7 +108,7 @@ impl Store {
                 // The limits on pending requests do not apply: a watcher has only one request at a
                 // time, and must not end because the node is busy.
                 let request = Request::Values { missing, is_limited: false };
-                submit(&*backend, request, backend.limits().request_timeout)
+                submit_deferred(&*backend, request, backend.limits().request_timeout)
             });
             Box::pin(async move { Vec::<KeyValue>::from_response(pending?.await?) })
         })
@@ -116,7 +116,11 @@ impl Store {
 }
 
 /// Submits a request without running the event loop, because the calling thread may hold locks.
-fn submit(backend: &dyn Backend, request: Request, timeout: Duration) -> Result<PendingResponse> {
+pub(super) fn submit_deferred(
+    backend: &dyn Backend,
+    request: Request,
+    timeout: Duration,
+) -> Result<PendingResponse> {
     let (submission, receiver) = Submission::new(request, timeout);
     backend.submit(submission, SubmitMode::Deferred)?;
     Ok(PendingResponse::new(receiver.into_future()))

@@ -3,8 +3,8 @@
 //! A *loop* is anything that runs until it is stopped: a role, a worker, the runner of schedules, a
 //! cache. It ends only for the causes that [`ends_loops`] lists, or if its own handle has lost its
 //! fence. After any other error it logs a warning, shows the cause in its status, pauses, and tries
-//! again. A needless retry costs a request every few seconds, whereas a needless end stops a service
-//! until a person restarts it.
+//! again. A needless retry costs a request every few seconds, whereas a needless end stops a
+//! service until a person restarts it.
 //!
 //! A loop has one [`LoopMonitor`], and one [`Retry`] for each part that can fail independently.
 
@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Store;
+use super::read_completion::submit_deferred;
 use crate::base::sync::Mutex;
 use crate::base::time::Instant;
 use crate::base::waker_set::WakerSet;
@@ -76,7 +77,8 @@ pub(crate) fn ends_loops(kind: ErrorKind) -> bool {
 
 /// Waits for `span`. No limit of the backend applies, so this fails only if the backend ends.
 pub(crate) async fn pause(store: &Store, span: Duration) -> Result<()> {
-    store.start(Request::Pause, span)?.await?;
+    // A cache pauses while it holds its lock.
+    submit_deferred(&**store.backend(), Request::Pause, span)?.await?;
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::api::call::MethodCall;
 use crate::api::read_query::Read;
 use crate::api::{
-    Access, Attributes, CacheBuilder, CacheQuery, Call, ChunkedRead, ChunksQuery, Compact,
+    Access, Attributes, CacheBuilder, CacheCall, Call, ChunkedRead, ChunksQuery, Compact,
     CompactMethod, Delete, DeleteMethod, Get, GetQuery, Grant, GrantMethod, HashMethod, HashRead,
     Header, KeepAliveResponse, LeasesResponse, OpenMethod, OpenSession, Put, PutMethod, RangeRead,
     RevokeResponse, Scope, TimeToLive, TimeToLiveMethod, Transact, Transaction, Txn, Watch,
@@ -271,7 +271,7 @@ impl Store {
 
     /// Creates a cache that follows `watch`, which must be a watch of `range`.
     pub(super) fn cache_of(&self, watch: Watch, range: KeyRange) -> CacheBuilder {
-        CacheBuilder { call: MethodCall::new(self, Read::new(CacheQuery::new(watch, range))) }
+        CacheBuilder { call: CacheCall::new(self, watch, range) }
     }
 
     /// Hashes the data of this member, to compare it with other members: see [`HashRead`].

@@ -440,9 +440,9 @@ define_config! {
     ///
     /// Such writes fail with [`is_no_space`](crate::Error::is_no_space). Reads, deletions and
     /// compactions still work, and a deletion frees space at once. A write that replaces or
-    /// deletes as much as it adds may exceed the quota by a sixteenth. Locks, candidates, members of
-    /// groups and owners of shards may exceed it by an eighth, so that a process can keep its role
-    /// while it frees space. Sessions, and the claims and failures of jobs, always work.
+    /// deletes as much as it adds may exceed the quota by a sixteenth. Locks, candidates, members
+    /// of groups and owners of shards may exceed it by an eighth, so that a process can keep its
+    /// role while it frees space. Sessions, and the claims and failures of jobs, always work.
     ///
     /// The live data are the current versions of all live keys:
     /// [`StoreStatus::live_bytes`](crate::StoreStatus::live_bytes). The history does not count,

@@ -204,7 +204,8 @@ impl LockGuard {
     ///
     /// Only the work of a [`RoleLoop`](crate::role::RoleLoop) or of
     /// [`Leadership::run`](crate::election::Leadership::run) is asked to stop. The work still holds
-    /// its role during the [`grace`](crate::role::RoleLoop::grace) period, so it can save its state.
+    /// its role during the [`grace`](crate::role::RoleLoop::grace) period, so it can save its
+    /// state.
     pub fn is_stopping(&self) -> bool {
         self.stop.as_ref().is_some_and(StopSignal::is_raised) || self.is_lost()
     }

@@ -12,9 +12,9 @@ use super::leaf::key_head;
 
 /// The number of fence keys whose ends and heads are stored in the node itself.
 ///
-/// A node has up to 32 children, and a few more just before it is split. After a large deletion,
+/// An inner node has a few children too many just before it is split. After a large deletion,
 /// each separate allocation of a node would keep a memory page of 4 KiB in use.
-const INLINE_FENCES: usize = 36;
+const INLINE_FENCES: usize = super::tree::INNER_CHILDREN + 4;
 
 /// A non-empty list of fence keys in ascending order.
 ///

@@ -34,7 +34,7 @@ use crate::base::ids::Revision;
 /// The maximum number of children of an inner node.
 ///
 /// Leaves are stored inside the node, so with more children a split would move too much memory.
-const INNER_CHILDREN: usize = 32;
+pub(super) const INNER_CHILDREN: usize = 32;
 
 /// An inner node with at most this many children is merged with a neighbor, if both fit into one.
 const SPARSE_CHILDREN: usize = INNER_CHILDREN / 4;

@@ -18,8 +18,8 @@
 //! | any other | the quota |
 //!
 //! The first row includes the failure of a job with a short reason. That failure adds no live data,
-//! because the live data includes an allowance for it (`state_machine/queue/allowance.rs`). The rest
-//! of a longer reason is data like any other.
+//! because the live data includes an allowance for it (`state_machine/queue/allowance.rs`). The
+//! rest of a longer reason is data like any other.
 //!
 //! The third row rests on an estimate: concurrent writes can all count the same deleted key as
 //! freed. The third row's limit is lower than the second row's, which keeps these writes from using

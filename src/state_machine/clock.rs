@@ -51,7 +51,8 @@ impl LeaseClock {
 #[derive(Clone, Copy, Debug)]
 pub struct TickDemand {
     pub clock: LeaseClock,
-    /// Whether there is a lease or a job. A job needs the clock even without a deadline, for its age.
+    /// Whether there is a lease or a job. A job needs the clock even without a deadline, for its
+    /// age.
     pub is_running: bool,
     /// The time of the lease clock at which the next lease expires or the next job is due.
     pub next_due: Option<u64>,

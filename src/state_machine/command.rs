@@ -423,8 +423,8 @@ impl Command {
         matches!(payload.get(COMMAND_HEADER_BYTES), Some(&(DELETE_TAG | REVOKE_TAG)))
     }
 
-    /// Returns whether a payload may enqueue a job by itself. The check is faster than decoding, and
-    /// can return a false positive.
+    /// Returns whether a payload may enqueue a job by itself. The check is faster than decoding,
+    /// and can return a false positive.
     pub fn encoded_may_enqueue(payload: &[u8]) -> bool {
         match payload.get(COMMAND_HEADER_BYTES..) {
             Some([JOB_TAG, queue_len @ ..0x80, rest @ ..]) => {

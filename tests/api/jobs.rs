@@ -375,7 +375,7 @@ async fn workers_drain_a_queue_at_the_quota(via: Via) -> Result<()> {
     Ok(())
 }
 
-/// LSE-25: the errors of small jobs take the live data far beyond the quota.
+/// LSE-25, JOB-14: The errors are much larger than their jobs.
 async fn a_worker_starts_after_all_jobs_of_a_full_store_have_failed(via: Via) -> Result<()> {
     let (_cluster, stores) = via.open_with(1, |_, config| config.quota_bytes(1 << 20));
     stores[0].put("data", vec![7; 980_000]).await?;
@@ -385,7 +385,7 @@ async fn a_worker_starts_after_all_jobs_of_a_full_store_have_failed(via: Via) ->
     let worker = jobs.work(async |_| Err("x".repeat(1000))).max_attempts(1);
     worker.concurrency(64).until(drained(&jobs)).await?;
     let session = stores[0].session(TTL).await?;
-    assert!(stores[0].lock("l").try_acquire(&session).await.unwrap_err().is_no_space());
+    assert!(stores[0].lock("l").try_acquire(&session).await?.is_some());
     jobs.retry(&jobs.list(JobState::Dead).await?[0].id).await?;
     Ok(jobs.work(async |_| anyhow::Ok(())).until(drained(&jobs)).await?)
 }

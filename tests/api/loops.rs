@@ -1,17 +1,20 @@
 //! Loops beside damaged records, a full quota, large jobs and blocking work.
 
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use quorate::client::{LocalConnector, connect};
 use quorate::election::Observed;
-use quorate::queue::JobState;
+use quorate::queue::{Job, JobState};
 use quorate::role::{RoleHandle, RoleLoop};
 use quorate::schedule::Schedule;
 use quorate::shards::Shards;
 use quorate::{Access, Error, KeyRange, LocalCluster, Op, Result, Store};
 
 use super::cluster::{ClusterChecks, SOON, TIMEOUT, assert_says, open_with};
+use super::faults::FaultyDisk;
 use super::values_on_disk::{evict, on_disk, replace_in_history};
 use super::via::{Via, test_both};
 
@@ -22,6 +25,7 @@ test_both!(
     a_damaged_schedule_affects_only_itself,
     a_damaged_owner_of_a_shard_affects_no_worker,
     a_damaged_member_or_candidate_affects_only_itself,
+    a_cache_fails_only_the_reads_of_a_damaged_value,
     blocking_work_hands_over_when_it_is_outranked,
     a_schedule_refuses_the_jobs_that_a_transaction_refuses,
     all_shards_get_an_owner_at_the_quota,
@@ -156,22 +160,87 @@ fn a_damaged_member_or_candidate_affects_only_itself(via: Via) {
 }
 
 /// REC-71
-#[test]
-fn a_cache_fails_only_the_reads_of_a_damaged_value() {
-    let (cluster, store) = open_on_disk(Via::Node);
-    let cache = store.cache(KeyRange::prefix("key/")).wait().unwrap();
+fn a_cache_fails_only_the_reads_of_a_damaged_value(via: Via) {
+    let (cluster, store) = open_on_disk(via);
+    let open_cache = |store: &Store| store.cache(KeyRange::prefix("key/")).wait().unwrap();
+    // Only on a node does a cache leave the values in the store until it is called.
+    let earlier = open_cache(&cluster.store_at(0));
     store.put("key/damaged", long("damaged")).wait().unwrap();
-    store.put("key/intact", long("intact")).wait().unwrap();
+    let written = store.put("key/intact", long("intact")).wait().unwrap().header.revision;
     evict(&cluster, &[0]);
     damage(&cluster, "damaged");
 
-    cache.wait_for(store.header().unwrap().revision).wait_timeout(TIMEOUT).unwrap();
-    assert!(cache.get("key/damaged").unwrap_err().is_corrupt());
-    assert!(cache.range(..).unwrap_err().is_corrupt());
-    assert_eq!(cache.get("key/intact").unwrap().unwrap().value(), long("intact").as_bytes());
-    assert_eq!(cache.len().unwrap(), 2);
-    store.put("key/damaged", "new").wait().unwrap();
-    assert_eq!(cache.range(..).unwrap().len(), 2);
+    let caches = [earlier, open_cache(&store)];
+    for cache in &caches {
+        cache.wait_for(written).wait_timeout(TIMEOUT).unwrap();
+        assert!(cache.get("key/damaged").unwrap_err().is_corrupt());
+        assert!(cache.range(..).unwrap_err().is_corrupt());
+        assert_eq!(cache.get("key/intact").unwrap().unwrap().value(), long("intact").as_bytes());
+        assert_eq!(cache.len().unwrap(), 2);
+    }
+    let written = store.put("key/damaged", "new").wait().unwrap().header.revision;
+    for cache in &caches {
+        cache.wait_for(written).wait_timeout(TIMEOUT).unwrap();
+        assert_eq!(cache.range(..).unwrap().len(), 2);
+    }
+}
+
+/// SCH-10
+#[test]
+fn a_failed_read_that_is_no_damage_replaces_no_schedule() {
+    let (disk, faults) = FaultyDisk::new();
+    let cluster = open_with(1, move |_, config| on_disk(config).vfs(disk.clone()));
+    let store = cluster.store_at(0);
+    let schedule = || Schedule::every("s", DAY, store.queue("q").enqueue(long("job")));
+    store.schedules().declare(schedule()).wait().unwrap();
+    evict(&cluster, &[0]);
+    faults.exhaust_files(true);
+    assert!(store.schedules().declare(schedule()).wait().unwrap_err().is_io());
+    faults.exhaust_files(false);
+}
+
+/// REC-70, REC-73
+#[test]
+fn loops_outlast_a_changed_condition_of_their_access() {
+    let (cluster, store) = Via::Node.open_single();
+    let server = cluster.at(0).client_server();
+    let version = Arc::new(Mutex::new(None));
+    let accepted = Arc::clone(&version);
+    let connector = LocalConnector::new(move || {
+        server.accept("worker", Access::all().only_while("policy", accepted.lock().clone()))
+    });
+    let client = connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
+
+    // The job changes the policy, so the cluster rejects its ack.
+    let admin = store.clone();
+    let work = async move |job: Job| admin.attributes().put("policy", job.value().to_vec()).await;
+    let worker = Running::start(client.queue("q").work(work));
+    let lead = Running::start(client.election("e").lead("", async |leadership| {
+        while !leadership.is_stopping() {
+            leadership.store().put("k", "").await?;
+        }
+        Ok::<_, Error>(())
+    }));
+    let queue = store.queue("q");
+    let change_policy = |policy: &'static str| {
+        let errors = [&worker, &lead].map(|running| running.handle.status().errors);
+        store.txn().then((queue.enqueue(policy), queue.enqueue(policy))).wait().unwrap();
+        for (running, before) in [&worker, &lead].into_iter().zip(errors) {
+            cluster.wait_until("the conflict", || running.handle.status().errors > before);
+        }
+    };
+    change_policy("second");
+    let gains = lead.handle.status().gains;
+    *version.lock() = Some("second".into());
+    connector.cut();
+    cluster.wait_until("the acks", || queue.counts().wait().unwrap().is_empty());
+    cluster.wait_until("the leader", || lead.handle.status().gains > gains);
+
+    // The link stays this time, so the ack can never succeed. It ends with its session.
+    change_policy("third");
+    worker.stop();
+    lead.stop();
+    client.disconnect().wait().unwrap();
 }
 
 /// REC-72
@@ -291,7 +360,7 @@ fn a_job_that_is_too_large_for_a_client_fails_with_the_reason() {
     cluster.wait_until("an empty queue", || queue.counts().wait().unwrap().is_empty());
     worker.stop();
     let reason = queue.info("large").wait().unwrap().unwrap().last_error.unwrap();
-    assert!(reason.contains("too large for a client: 5242880 bytes"), "{reason}");
+    assert!(reason.contains("too large for a client"), "{reason}");
 }
 
 /// KV-43

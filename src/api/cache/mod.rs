@@ -21,6 +21,7 @@
 //! - No lock is held while a waker or a callback runs.
 
 mod callbacks;
+mod open;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -31,20 +32,17 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use self::callbacks::CacheCallback;
+pub(super) use self::open::CacheCall;
 use self::state::{CacheState, key_bounds};
-use super::call::{Call, MethodCall, impl_call};
-use super::read_query::{Read, ReadQuery, impl_freshness_options};
-use super::retry::LoopMonitor;
-use super::watch::{ListQuery, Listing, Watch};
+use super::call::{Call, impl_call};
+use super::read_query::impl_freshness_options;
 use crate::api::Store;
-use crate::api::call::Steps;
 use crate::base::ids::Revision;
 use crate::base::sync::Mutex;
-use crate::base::time::Instant;
 use crate::base::waker_set::WakerSet;
 use crate::error::{Error, Result};
-use crate::mvcc::{KeyRange, KeyValue, MvccReader};
-use crate::requests::{ConnectionState, Freshness, Lookup, Response};
+use crate::mvcc::{KeyRange, KeyValue};
+use crate::requests::ConnectionState;
 
 pub use self::callbacks::CacheChange;
 
@@ -56,69 +54,15 @@ pub use self::callbacks::CacheChange;
 ///
 /// # Errors
 ///
-/// The errors of [`ListAndWatch`](crate::watch::ListAndWatch).
+/// The errors of [`ListAndWatch`](crate::watch::ListAndWatch), except those of damaged values.
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct CacheBuilder {
-    pub(in crate::api) call: MethodCall<Read<CacheQuery>>,
+    pub(in crate::api) call: CacheCall,
 }
 
 impl_call!(CacheBuilder -> Cache);
 impl_freshness_options!(CacheBuilder);
-
-#[derive(Debug)]
-pub(crate) struct CacheQuery {
-    /// The range that the caller specified, without the prefix of a scoped handle.
-    range: KeyRange,
-    list: ListQuery,
-}
-
-impl CacheQuery {
-    /// Creates the query for a cache that follows `watch`, a watch of `range`.
-    pub(crate) fn new(watch: Watch, range: KeyRange) -> Self {
-        Self { range, list: ListQuery::new(watch) }
-    }
-
-    /// Returns the steps that complete `listing`, and then create the cache from its keys.
-    fn fill(&self, store: &Store, listing: Steps<Listing>) -> Steps<Cache> {
-        let store = store.clone();
-        let range = self.range.clone();
-        Steps::of(async move {
-            let listing = listing.complete().await?;
-            let monitor = LoopMonitor::of_reader(&store, format!("cache {range:?}"));
-            let state = Mutex::new(CacheState::new(listing, &monitor, store.now()).await);
-            let shared = CacheShared { store, range, state, wakers: Arc::default() };
-            Ok(Cache { shared: Arc::new(shared) })
-        })
-    }
-}
-
-impl ReadQuery for CacheQuery {
-    type Response = Cache;
-
-    fn prepare(&mut self, store: &Store) -> Result<()> {
-        self.list.prepare(store)
-    }
-
-    fn run(
-        &mut self,
-        store: &Store,
-        reader: &MvccReader,
-        deadline: Option<Instant>,
-    ) -> Result<Steps<Cache>> {
-        let listing = self.list.run(store, reader, deadline)?;
-        Ok(self.fill(store, listing))
-    }
-
-    fn to_lookup(&self, freshness: Freshness) -> Lookup {
-        self.list.to_lookup(freshness)
-    }
-
-    fn convert(&mut self, store: &Store, response: Response) -> Result<Steps<Cache>> {
-        let listing = self.list.convert(store, response)?;
-        Ok(self.fill(store, listing))
-    }
-}
 
 /// A local copy of a key range that is up to date on every call.
 ///
@@ -158,7 +102,8 @@ impl ReadQuery for CacheQuery {
 /// has read its range again. Reads fail in two such cases, but [`run`](Self::run) continues:
 ///
 /// - If the value of a key is damaged, the reads that include this key fail with
-///   [`is_corrupt`](crate::Error::is_corrupt), and the callbacks do not receive that value.
+///   [`is_corrupt`](crate::Error::is_corrupt), and the callbacks receive that value only after its
+///   repair. A repair is no revision, so it may not complete [`changed`](Self::changed).
 /// - If the state of the member has [diverged](crate::CheckStatus::divergence_alarm), all reads
 ///   fail with [`is_unavailable`](crate::Error::is_unavailable) until the member has healed.
 ///

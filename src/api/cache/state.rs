@@ -5,13 +5,11 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::ops::Bound;
-use std::sync::Arc;
 use std::task::Waker;
 
 use super::callbacks::{CacheCallback, CacheChange, CacheNotification, CallbackQueue};
 use crate::api::call::yield_now;
-use crate::api::retry::LoopMonitor;
-use crate::api::watch::{Listing, Pull, PullResult, RangeContents, RangeUpdate, Reflector};
+use crate::api::watch::{Pull, PullResult, RangeContents, RangeUpdate, Reflector, UnreadableKey};
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
 use crate::error::{Error, Result};
@@ -53,9 +51,9 @@ pub(super) fn key_bounds(range: &KeyRange) -> Option<KeyBounds<'_>> {
 }
 
 impl CacheState {
-    /// Creates the state from the keys in `listing`. Yields to other tasks every `STEP_KEYS` keys.
-    pub(super) async fn new(listing: Listing, monitor: &Arc<LoopMonitor>, now: Instant) -> Self {
-        let Listing { header, kvs: listed, watcher } = listing;
+    /// Creates the state from the first listing. Yields to other tasks every `STEP_KEYS` keys.
+    pub(super) async fn new(reflector: Reflector, contents: RangeContents, now: Instant) -> Self {
+        let RangeContents { revision, kvs: listed, unreadable } = contents;
         let mut kvs = BTreeSet::new();
         for kv in listed {
             kvs.insert(CacheEntry(kv));
@@ -64,11 +62,11 @@ impl CacheState {
             }
         }
         Self {
-            reflector: Reflector::new(watcher, monitor),
+            reflector,
             kvs,
-            unreadable: BTreeMap::new(),
-            revision: header.revision,
-            last_change: header.revision,
+            unreadable: errors_by_key(unreadable),
+            revision,
+            last_change: revision,
             watched_at: now,
             callback_queue: CallbackQueue::default(),
         }
@@ -186,8 +184,12 @@ impl CacheState {
 
     /// Replaces the content with a new listing, and reports the differences as changes.
     fn replace(&mut self, RangeContents { revision, kvs: current, unreadable }: RangeContents) {
-        self.unreadable =
-            unreadable.into_iter().map(|key| (key.kv.key().to_vec(), key.error)).collect();
+        let unreadable = errors_by_key(unreadable);
+        if !unreadable.keys().eq(self.unreadable.keys()) {
+            self.last_change = revision;
+        }
+        self.unreadable = unreadable;
+
         let mut previous = mem::take(&mut self.kvs).into_iter().peekable();
         for kv in current {
             while let Some(entry) = previous.next_if(|entry| entry.0.key() < kv.key()) {
@@ -217,6 +219,10 @@ impl CacheState {
             self.record_change(CacheChange::Delete { prev: entry.0, revision }, revision);
         }
     }
+}
+
+fn errors_by_key(unreadable: Vec<UnreadableKey>) -> BTreeMap<Vec<u8>, Error> {
+    unreadable.into_iter().map(|key| (key.kv.key().to_vec(), key.error)).collect()
 }
 
 impl Borrow<[u8]> for CacheEntry {

@@ -69,6 +69,8 @@ pub(crate) struct FakeNode {
     /// The time of the system's clock when the node's clock was at 0.
     pub(crate) clock_start: std::time::Instant,
     limits: Mutex<Limits>,
+    /// The error with which reads of the local state fail.
+    pub(crate) read_failure: Mutex<Option<ErrorKind>>,
     state: Mutex<FakeNodeState>,
 }
 
@@ -141,6 +143,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
         watch_hub,
         lease_releases: Arc::clone(&state.releases),
         clock_start: std::time::Instant::now(),
+        read_failure: Mutex::default(),
         limits: Mutex::new(Limits {
             formats: FormatRange::SUPPORTED,
             max_request_bytes: MAX_REQUEST_BYTES,
@@ -589,7 +592,10 @@ impl Scheduler for FakeNode {
 
 impl LocalData for FakeNode {
     fn reader(&self) -> Result<&MvccReader> {
-        Ok(&self.reader)
+        match *self.read_failure.lock() {
+            Some(kind) => Err(Error::new(kind, "injected error")),
+            None => Ok(&self.reader),
+        }
     }
 
     fn leads_alone(&self) -> bool {

@@ -168,8 +168,9 @@ fn a_full_store_accepts_a_write_that_frees_space() {
     assert_no_space(&[store.put("a2", "").wait().err()]);
     node.set_quota(1);
     let job = store.queue("q").claim(&session).wait().unwrap();
-    assert_no_space(&[job.fail("x".repeat(129)).wait().err()]);
-    job.fail("a short reason").wait().unwrap();
+    job.fail("x".repeat(129)).wait().unwrap();
+    let failed = store.queue("q").info(job.id()).wait().unwrap().unwrap();
+    assert_eq!(failed.last_error, Some("x".repeat(128)));
     store.queue("q").claim(&session).wait().unwrap().ack().wait().unwrap();
 }
 

@@ -218,7 +218,7 @@ pub(crate) fn check_handle(store: &Store, txn_store: &Store) -> Result<()> {
         && !txn_store.scope().fences().any(|txn_fence| txn_fence == fence)
     {
         return Err(Error::invalid(
-            "an operation has a fence that its transaction lacks: create the transaction through \
+            "an operation has a fence that its transaction lacks: create both through \
              the store of the same guard",
         ));
     }

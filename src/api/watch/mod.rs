@@ -35,7 +35,7 @@ pub(super) use self::list::ListQuery;
 pub use self::list::{ListAndWatch, Listing};
 pub use self::pull::{Next, WatchIter};
 pub(crate) use self::pull::{Pull, PullResult, WatchEndState, impl_stream};
-pub(crate) use self::reflector::{RangeContents, RangeUpdate, Reflector};
+pub(crate) use self::reflector::{RangeContents, RangeUpdate, Reflector, UnreadableKey};
 pub use self::set::{WatchSet, WatchUpdate};
 pub use self::watcher::Watcher;
 

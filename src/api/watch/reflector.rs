@@ -86,12 +86,6 @@ struct WatchedRange {
     watcher: Watcher,
 }
 
-#[derive(Clone, Copy)]
-enum Consistency {
-    Linearizable,
-    Serializable,
-}
-
 impl Reflector {
     /// Lists the range of `watch` linearizably. This first listing is not retried.
     pub(crate) async fn open(
@@ -99,16 +93,19 @@ impl Reflector {
         watch: Watch,
         monitor: &Arc<LoopMonitor>,
     ) -> Result<(Self, RangeContents)> {
-        let WatchedRange { contents, watcher } =
-            list(context, watch, Consistency::Linearizable).await?;
-        let mut reflector = Self::new(watcher, monitor);
-        reflector.await_repair(&contents);
-        Ok((reflector, contents))
+        let listed = context.run(watch.clone().list()).await;
+        Self::continue_listing(context, watch, listed, monitor).await
     }
 
-    /// Continues with the watcher of a complete listing.
-    pub(crate) fn new(watcher: Watcher, monitor: &Arc<LoopMonitor>) -> Self {
-        Self {
+    /// Like [`open`](Self::open), for a caller that has already tried to list the range.
+    pub(crate) async fn continue_listing(
+        context: &CallContext,
+        watch: Watch,
+        listed: Result<Listing>,
+        monitor: &Arc<LoopMonitor>,
+    ) -> Result<(Self, RangeContents)> {
+        let WatchedRange { contents, watcher } = complete_listing(context, watch, listed).await?;
+        let mut reflector = Self {
             listed_at: watcher.store().now(),
             watcher,
             phase: Phase::Watching,
@@ -117,7 +114,9 @@ impl Reflector {
             monitor: Arc::clone(monitor),
             retry: monitor.retry(),
             end_state: WatchEndState::default(),
-        }
+        };
+        reflector.await_repair(&contents);
+        Ok((reflector, contents))
     }
 
     /// Makes the watcher report its current revision, even if the range has not changed.
@@ -193,22 +192,20 @@ impl Reflector {
         Ok(())
     }
 
+    /// Lists the range again. A serializable read is never older than the items so far, needs no
+    /// leader, and does not run the event loop on the thread of a cache, which holds its lock.
     fn start_listing(&mut self) {
         let store = self.store().clone();
         let watch = self.watcher.to_watch();
-        let has_failed = self.failure.is_some();
         self.phase = Phase::Listing(StepsLeft::new(async move {
-            // The member may have replaced its state after the failure. Only a linearizable read is
-            // then certain to be no older than the items so far.
-            if has_failed {
-                return list(&CallContext::new(store), watch, Consistency::Linearizable).await;
-            }
             // On a node, complete in this poll if possible, so that a cache is never out of date.
             if let Some((mut watcher, page)) = store.list_now(&watch)? {
                 let (revision, kvs) = watcher.continue_after(page);
                 return Ok(WatchedRange::complete(revision, kvs, watcher));
             }
-            list(&CallContext::without_timeout(store), watch, Consistency::Serializable).await
+            let context = CallContext::without_timeout(store);
+            let listed = context.run(watch.clone().list().serializable()).await;
+            complete_listing(&context, watch, listed).await
         }));
     }
 
@@ -264,7 +261,8 @@ impl fmt::Debug for Reflector {
 impl RangeContents {
     /// Lists the range of `watch` once, linearizably.
     pub(crate) async fn read(context: &CallContext, watch: Watch) -> Result<Self> {
-        Ok(list(context, watch, Consistency::Linearizable).await?.contents)
+        let listed = context.run(watch.clone().list()).await;
+        Ok(complete_listing(context, watch, listed).await?.contents)
     }
 }
 
@@ -276,19 +274,16 @@ impl WatchedRange {
 
 /// Returns whether a read has failed because of one of its values.
 fn is_caused_by_value(error: &Error) -> bool {
-    error.is_corrupt() || error.is_io() || error.is_too_large()
+    error.is_corrupt() || (error.is_io() && !error.is_exhausted()) || error.is_too_large()
 }
 
-async fn list(
+/// Returns the result of a listing. If one of the values has made it fail, lists the others.
+async fn complete_listing(
     context: &CallContext,
     watch: Watch,
-    consistency: Consistency,
+    listed: Result<Listing>,
 ) -> Result<WatchedRange> {
-    let request = match consistency {
-        Consistency::Linearizable => watch.clone().list(),
-        Consistency::Serializable => watch.clone().list().serializable(),
-    };
-    match context.run(request).await {
+    match listed {
         Ok(Listing { header, kvs, watcher }) => {
             Ok(WatchedRange::complete(header.revision, kvs, watcher))
         }
@@ -297,12 +292,15 @@ async fn list(
     }
 }
 
-/// Lists the keys of a range linearizably, and then reads each value with a request of its own.
+/// Lists the keys of a range, and then reads each value with a request of its own.
+///
+/// These reads are serializable, because the listing that has failed has already waited until the
+/// state was recent enough.
 async fn list_separately(context: &CallContext, watch: Watch) -> Result<WatchedRange> {
     let store = &watch.store;
     let full_range = &watch.spec.range;
     let mut watcher = watch.start()?;
-    let read_keys = store.chunks(store.scope().strip_range(full_range)).keys_only();
+    let read_keys = store.chunks(store.scope().strip_range(full_range)).keys_only().serializable();
     let mut chunks = context.run(read_keys).await?;
     let revision = chunks.revision();
     watcher.skip_past(revision);

@@ -9,14 +9,13 @@ use std::time::Duration;
 use super::lookups::{check_pages, limit_pages};
 use super::{ServedClient, log_administration};
 use crate::api::Store;
-use crate::api::call::{MethodCall, PlainMethod, unexpected_response};
+use crate::api::call::{MethodCall, PlainMethod};
 use crate::api::kv::encode_relayed;
 use crate::api::txn::complete_reads;
-use crate::base::ids::{LeaseId, Revision};
+use crate::base::ids::LeaseId;
 use crate::client::frame::RelayedWrite;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{Request, response_lost};
-use crate::state_machine::queue::ClaimedJob;
 use crate::state_machine::{ClientStamp, Command, CommandResponse, Rejection, decode_request};
 
 impl ServedClient {
@@ -96,42 +95,8 @@ impl ServedClient {
         if process.is_some() && matches!(response, CommandResponse::Granted { .. }) {
             self.presence.lock().on_granted();
         }
-        match (self.store.check_response_size(|| response.data_bytes()), command, response) {
-            (Ok(()), _, response) => Ok(response),
-            (
-                Err(_),
-                Command::Claim(claim),
-                CommandResponse::Claimed { revision, job: Some(job) },
-            ) => {
-                Box::pin(self.fail_large_job(&job, revision, claim.lease))
-                    .await
-                    .map_err(response_lost)?;
-                Ok(CommandResponse::Claimed { revision, job: None })
-            }
-            (Err(error), ..) => Err(response_lost(error)),
-        }
-    }
-
-    /// Counts a failed attempt for a job that the client has claimed, but cannot receive.
-    ///
-    /// Otherwise the client would release the job, which would then block its queue for ever.
-    async fn fail_large_job(
-        &self,
-        job: &ClaimedJob,
-        token: Revision,
-        lease: LeaseId,
-    ) -> Result<()> {
-        let limits = self.store.limits();
-        let reason = format!(
-            "the job is too large for a client: {} bytes (max_request_bytes of its member is {}): \
-             raise that setting",
-            job.value.value_len(),
-            limits.max_request_bytes
-        );
-        let failure = job.failure(token, lease, reason.into()).ok_or_else(unexpected_response)?;
-        let request = Request::Write(Command::Job(failure).encode());
-        submit(&self.store, request, limits.request_timeout).await?;
-        Ok(())
+        self.store.check_response_size(|| response.data_bytes()).map_err(response_lost)?;
+        Ok(response)
     }
 
     /// Returns whether a client with this name has granted `lease`.

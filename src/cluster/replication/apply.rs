@@ -23,6 +23,7 @@ use super::context::Context;
 use super::lease_clock::LeaseTicker;
 use super::log_cache::KEPT_QUEUE_ITEMS;
 use super::snapshots::Snapshots;
+use super::writes::fail_claimed_job;
 use crate::base::entry::{ConfState, Entry, EntryKind};
 use crate::base::ids::{LeaseId, Revision, Term};
 use crate::base::time::Instant;
@@ -32,6 +33,7 @@ use crate::mvcc::{KeyValues, Mvcc, PREFETCH_KEYS};
 use crate::requests::ManagedLease;
 use crate::requests::{LeaseAgent, PendingWrites, WriteOwner};
 use crate::requests::{check_response_size, response_lost};
+use crate::state_machine::queue::VALUE_TOO_LARGE;
 use crate::state_machine::{
     AppliedEntry, ClientWrite, Command, CommandResponse, KEYS_PER_CHANGE, StateMachine,
 };
@@ -224,8 +226,9 @@ impl<'a> ApplyHandler<'a> {
         // first read all of the response's values from the disk, and only then refuse to send them.
         let max_bytes = self.cx.settings.max_request_bytes;
         if applied.client.is_some()
-            && let Err(cause) = check_response_size(response.whole_bytes(), max_bytes)
+            && let Err(cause) = check_response_size(least_response_bytes(&mut response), max_bytes)
         {
+            fail_claimed_job(self.cx, self.writes, self.machine, &response, VALUE_TOO_LARGE);
             response = Response::Failed(response_lost(cause));
         }
         Some(CompletedWrite { owner, response, deadline })
@@ -319,5 +322,15 @@ impl<'a> ApplyHandler<'a> {
         self.writes.on_snapshot_installed(|sequence| {
             machine.recorded_response(identity.node, identity.boot, sequence)
         })
+    }
+}
+
+/// Returns the size that a response has at least when a client receives it.
+fn least_response_bytes(response: &mut Response) -> usize {
+    match response {
+        // The size of a claim must be exact. If only a later check refused the response, the job
+        // would not fail.
+        Response::Applied(claimed @ CommandResponse::Claimed { .. }) => claimed.data_bytes(),
+        _ => response.whole_bytes(),
     }
 }

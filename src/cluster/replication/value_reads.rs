@@ -19,16 +19,16 @@ use super::client_responses::ClientResponses;
 use super::context::Context;
 #[cfg(any(test, feature = "internals"))]
 use super::inspect::BoundedSize;
-use super::writes::queue_write;
+use super::writes::{fail_claimed_job, queue_write};
 use crate::base::entry::{Entry, EntryPages};
 use crate::base::time::Instant;
 use crate::cluster::io::{Output, RequestId, Response, ValueRead};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyValues, MissingValues};
-use crate::requests::{AgentContext, PendingWrites, WriteOwner};
+use crate::requests::{AgentContext, PendingWrites};
+use crate::state_machine::queue::VALUE_LOST;
 use crate::state_machine::{
-    COMMAND_HEADER_BYTES, ClientWrite, Command, CommandResponse, StateMachine, StubSearch,
-    decode_request,
+    COMMAND_HEADER_BYTES, ClientWrite, CommandResponse, StateMachine, StubSearch, decode_request,
 };
 
 /// The maximum number of disk reads that run at the same time. One of these slots is reserved for
@@ -319,22 +319,6 @@ impl<'a> ValueHandler<'a> {
         }
     }
 
-    /// Marks the claimed job in `response` as failed if the job's value is lost.
-    ///
-    /// Otherwise the consumer would just release the job. The job would then stay at the head of
-    /// its queue and block the queue.
-    fn fail_claimed_job(&mut self, response: &Response) {
-        if let Response::Applied(CommandResponse::Claimed { revision, job: Some(job) }) = response
-            && let Some(failure) = job.lost_value_failure(*revision, &self.machine.mvcc().view())
-        {
-            self.writes.push_internal(
-                self.cx,
-                WriteOwner::Internal,
-                Command::Job(failure).encode(),
-            );
-        }
-    }
-
     /// Handles a finished read. `repair` is `Some` if the read failed and the node has a replica.
     pub fn on_read(
         &mut self,
@@ -375,7 +359,7 @@ impl<'a> ValueHandler<'a> {
             }
             (waiter, Err(error), response) => {
                 if matches!(waiter, ValueWaiter::AppliedWrite(_)) {
-                    self.fail_claimed_job(&response);
+                    fail_claimed_job(self.cx, self.writes, self.machine, &response, VALUE_LOST);
                 }
                 waiter.fail(self.cx, error);
             }

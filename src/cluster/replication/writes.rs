@@ -24,7 +24,9 @@ use crate::cluster::envelope::{Envelope, EnvelopeBody, HEADER_BYTES};
 use crate::cluster::io::{RequestId, Response};
 use crate::config::MAX_REQUEST_BYTES;
 use crate::requests::{AgentContext, PendingWrite, PendingWrites, WriteOwner};
-use crate::state_machine::{Command, StateMachine, decode_command, encoded_format};
+use crate::state_machine::{
+    Command, CommandResponse, StateMachine, decode_command, encoded_format,
+};
 
 /// The size of the largest entry that any member may propose, in bytes.
 ///
@@ -62,6 +64,24 @@ pub fn queue_write(
 ) {
     if let Err(error) = writes.push(cx, WriteOwner::Caller(request_id), payload, deadline) {
         cx.respond(request_id, Response::Failed(error));
+    }
+}
+
+/// If `response` contains a claimed job, counts a failed attempt of that job.
+///
+/// A member does this if it cannot deliver the response. Otherwise the consumer would just release
+/// the job, which would then stay at the head of its queue and block the queue.
+pub fn fail_claimed_job(
+    cx: &mut Context,
+    writes: &mut PendingWrites,
+    machine: &StateMachine,
+    response: &Response,
+    reason: &'static [u8],
+) {
+    if let Response::Applied(CommandResponse::Claimed { revision, job: Some(job) }) = response
+        && let Some(failure) = job.failure(*revision, reason.into(), &machine.mvcc().view())
+    {
+        writes.push_internal(cx, WriteOwner::Internal, Command::Job(failure).encode());
     }
 }
 

@@ -96,7 +96,7 @@ impl Observer {
         Next::new(self)
     }
 
-    /// Replaces all candidates with those in `kvs`.
+    /// Replaces all candidates with those of a listing.
     fn replace_candidates(&mut self, contents: &RangeContents) {
         self.candidates.clear();
         let unreadable = contents.unreadable.iter().map(|key| &key.kv);

@@ -1,6 +1,6 @@
 //! Running work while a candidate leads.
 
-use std::future::Future;
+use std::future::{Future, pending};
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -88,8 +88,9 @@ impl Leadership {
     ///
     /// If the leadership is lost, the future of `work` is dropped and `run` returns immediately.
     /// Any remaining key is deleted in the background. If the leader is
-    /// [outranked](Self::outranked), `work` is asked to [stop](crate::lock::LockGuard::is_stopping),
-    /// and its future is dropped if it has not completed after 5 s.
+    /// [outranked](Self::outranked), `work` is asked to
+    /// [stop](crate::lock::LockGuard::is_stopping), and its future is dropped if it has not
+    /// completed after 5 s.
     ///
     /// A future can only be dropped at an `await`, so the code up to the next `await` still runs,
     /// even if another candidate leads by then. Therefore write shared data through
@@ -119,6 +120,10 @@ impl Leadership {
         let stop = self.guard.stop_signal();
         let _task = self.stop_when_outranked(&stop);
         let overdue = async {
+            // In the work of `lead`, the loop has its own grace period.
+            if self.guard.is_of_work() {
+                pending::<()>().await;
+            }
             stop.raised().await;
             pause(&self.queue.store, DEFAULT_GRACE).await?;
             Err(Error::new(ErrorKind::Lost, "a candidate with a higher priority waits"))

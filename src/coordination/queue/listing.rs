@@ -52,8 +52,8 @@ impl JobCounts {
 
 /// The state of a job, returned by [`Queue::list`] and [`Queue::info`].
 ///
-/// The cluster's clock measures the durations. That clock stands still while the cluster has no
-/// majority. It also stands still while there is no lease and no job with a deadline.
+/// The cluster's clock measures the durations. It can miss a part of an outage: see the
+/// [guide](crate::guides::jobs#time).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobInfo {

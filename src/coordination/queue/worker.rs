@@ -148,19 +148,12 @@ async fn serve<T: ?Sized, E: Display>(
 
     tenure.begin(None);
     let run_slots = async {
-        let mut result = Ok(());
         while let Some(ended) = slots.next().await {
-            match ended {
-                Ok(()) => {}
-                Err(error) if error.is_lost() => return Err(error),
-                // The claims of the other slots are still valid, so let their jobs finish.
-                Err(error) => {
-                    worker.stop.raise();
-                    result = result.and(Err(error));
-                }
+            if let Err(error) = ended {
+                tenure.fail(error)?;
             }
         }
-        result
+        Ok(())
     };
     run_fenced(&queue.store, run_slots).await
 }

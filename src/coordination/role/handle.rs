@@ -13,6 +13,7 @@ use crate::api::{Fence, Session, Store};
 use crate::base::sync::Mutex;
 use crate::base::time::Instant;
 use crate::base::waker_set::WakerSlot;
+use crate::error::Error;
 
 /// Observes and controls a [`RoleLoop`](super::RoleLoop) from other tasks or threads.
 ///
@@ -136,6 +137,8 @@ struct RoleState {
     options: RoleOptions,
     /// Raised when the current tenure (one attempt to gain the role and run its work) must stop.
     tenure_stop: StopSignal,
+    /// The error because of which the current tenure is stopping.
+    tenure_error: Option<Error>,
     held: Option<HeldRole>,
     gains: u64,
     has_ended: bool,
@@ -200,6 +203,15 @@ impl RoleControl {
         drop(state);
         self.monitor.wakers.wake();
         previous
+    }
+
+    /// Records why the current tenure is stopping, unless an earlier error has done so.
+    pub(super) fn set_tenure_error(&self, error: Error) {
+        self.state.lock().tenure_error.get_or_insert(error);
+    }
+
+    pub(super) fn take_tenure_error(&self) -> Option<Error> {
+        self.state.lock().tenure_error.take()
     }
 
     pub(super) fn options(&self) -> RoleOptions {

@@ -36,6 +36,19 @@ impl Tenure {
         self.control.set_held(Some(HeldRole { session, fence, since }));
     }
 
+    /// Ends the tenure because of an error that a part of it cannot outlast.
+    ///
+    /// If the role is lost, this returns `error`, and the caller must drop its work. Otherwise the
+    /// work is asked to stop, and the tenure ends with `error` after the work or the grace period.
+    pub(in crate::coordination) fn fail(&self, error: Error) -> Result<()> {
+        if error.is_lost() {
+            return Err(error);
+        }
+        self.control.set_tenure_error(error);
+        self.stop.raise();
+        Ok(())
+    }
+
     pub(in crate::coordination) fn monitor(&self) -> &Arc<LoopMonitor> {
         &self.control.monitor
     }
@@ -138,7 +151,8 @@ where
             },
             TenureEnd::SessionFailed(error) => Some(error),
         };
-        match error {
+        match control.take_tenure_error().or(error) {
+            Some(error) if control.loop_stop.is_raised() && !ends_loops(error.kind()) => break,
             Some(error) => retry.check(error)?,
             None => retry.reset(),
         }

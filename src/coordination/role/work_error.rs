@@ -16,7 +16,7 @@ use crate::error::Error;
 /// The compiler infers `Kind`, which tells these cases apart.
 ///
 /// The loop [outlasts](crate::role#errors) most errors of this crate. It finds such an error among
-/// the [`source`](std::error::Error::source)s of the work's error, and behind
+/// the [`source`](std::error::Error::source)s of the work's error, in its fields, and behind
 /// `#[error(transparent)]`. An error that keeps only the text is the work's own, and ends the loop.
 ///
 /// ```no_run
@@ -66,8 +66,9 @@ macro_rules! impl_for_pointers {
 
 impl_for_pointers!(dyn StdError, dyn StdError + Send + Sync);
 
-/// Returns the kind and the text of the error of this crate that has caused `failure`, if any.
+/// Returns an error with the text of `failure`, if an error of this crate has caused `failure`.
 pub(super) fn find_store_error(failure: &(dyn StdError + 'static)) -> Option<Error> {
-    let mut causes = iter::successors(Some(failure), |cause| (*cause).source());
-    causes.find_map(|cause| Some(Error::new(Error::kind_of(cause)?, cause.to_string())))
+    let causes = iter::successors(Some(failure), |cause| (*cause).source());
+    let kind = causes.clone().find_map(Error::kind_of)?;
+    Some(Error::new(kind, Vec::from_iter(causes.map(ToString::to_string)).join(": ")))
 }

@@ -319,7 +319,7 @@ enum StoredRecord {
     Missing,
     Damaged,
     Undecodable,
-    Decoded(ScheduleRecord),
+    Decoded(Box<ScheduleRecord>),
 }
 
 /// Reads the record of a schedule, and the revision of its last write. That is 0 without a record.
@@ -327,14 +327,17 @@ async fn read_stored(context: &CallContext, name: &str) -> Result<(StoredRecord,
     let watch = context.store.watch(KeyRange::key(record_key(name)?));
     let mut contents = RangeContents::read(context, watch).await?;
     if let Some(kv) = contents.kvs.pop() {
-        let stored =
-            ScheduleRecord::decode(&kv).map_or(StoredRecord::Undecodable, StoredRecord::Decoded);
+        let stored = ScheduleRecord::decode(&kv)
+            .map(Box::new)
+            .map_or(StoredRecord::Undecodable, StoredRecord::Decoded);
         return Ok((stored, kv.mod_revision()));
     }
-    Ok(match contents.unreadable.pop() {
-        Some(damaged) => (StoredRecord::Damaged, damaged.kv.mod_revision()),
-        None => (StoredRecord::Missing, Revision::default()),
-    })
+    match contents.unreadable.pop() {
+        Some(key) if key.error.is_corrupt() => Ok((StoredRecord::Damaged, key.kv.mod_revision())),
+        // The record may be intact, so it must not be replaced.
+        Some(key) => Err(key.error),
+        None => Ok((StoredRecord::Missing, Revision::default())),
+    }
 }
 
 async fn read_existing(context: &CallContext, name: &str) -> Result<(ScheduleRecord, Revision)> {

@@ -43,16 +43,15 @@ pub(super) async fn serve<E: fmt::Display>(
     shards: Shards,
     name: String,
     tenure: Tenure,
-    mut work: impl AsyncFnOnce(Shard) -> Result<(), E> + Clone,
+    work: impl AsyncFnOnce(Shard) -> Result<(), E> + Clone,
 ) -> Result<()> {
     let mut worker = ShardWorker::start(&shards, name, &tenure).await?;
     tenure.begin(None);
 
+    let tenure = &tenure;
     let mut stop = Box::pin(tenure.stop.raised().fuse());
     let mut runs = FuturesUnordered::new();
-    // The loop borrows `work` mutably, because a shared borrow would need `work` to be `Sync`.
-    let steps = poll_fn(|context| {
-        let work = &mut work;
+    let steps = poll_fn(move |context| {
         if stop.as_mut().poll(context).is_ready() {
             // Unregister first, so that the other workers take each shard as soon as it is
             // released.
@@ -61,7 +60,9 @@ pub(super) async fn serve<E: fmt::Display>(
             worker.is_outdated = true;
         }
 
-        worker.poll_events(context)?;
+        if let Err(error) = worker.poll_events(context) {
+            tenure.fail(error)?;
+        }
         let has_reconciled = std::mem::take(&mut worker.is_outdated);
         if has_reconciled {
             runs.extend(worker.reconcile()?.into_iter().map(|run| run.run(work.clone())));
@@ -80,16 +81,7 @@ pub(super) async fn serve<E: fmt::Display>(
         }
         Poll::Pending
     });
-    let result = run_fenced(&shards.store, steps).await;
-
-    if result.as_ref().is_err_and(|error| !error.is_lost()) {
-        // The worker cannot continue, but it still owns its shards. So let their work finish. The
-        // signal of the tenure starts the grace period.
-        tenure.stop.raise();
-        worker.stop_all();
-        while runs.next().await.is_some() {}
-    }
-    result
+    run_fenced(&shards.store, steps).await
 }
 
 /// The current and the intended ownership of all shards, by index.
@@ -201,6 +193,9 @@ impl ShardWorker {
         if let Some(ShardWrite { txn, derived_at }) = &mut self.write
             && let Poll::Ready(result) = Pin::new(txn).poll(context)
         {
+            let derived_at = *derived_at;
+            self.write = None;
+            self.is_outdated = true;
             match result.map_err(map_missing_lease) {
                 Ok(done) => {
                     // Delay the next write until the mirror has caught up. After a success, the
@@ -212,13 +207,11 @@ impl ShardWorker {
                 }
                 Err(error) if error.is_lost() => return Err(error),
                 Err(error) => {
-                    self.write_retry.check(error)?;
                     let pause = self.write_retry.next_pause(Duration::ZERO);
                     self.retry_at = Some(self.store.now().after(pause));
+                    self.write_retry.check(error)?;
                 }
             }
-            self.write = None;
-            self.is_outdated = true;
         }
 
         while let Poll::Ready(changed) = self.mirror.poll_item(context) {
@@ -392,13 +385,5 @@ impl ShardWorker {
         let slot = self.slots[end.index].as_mut().expect("a slot outlives its work");
         slot.finish(self.store.now(), end);
         self.is_outdated = true;
-    }
-
-    /// Asks the work of all shards to finish.
-    fn stop_all(&mut self) {
-        let deadline = self.store.now().after(self.grace);
-        for slot in self.slots.iter_mut().flatten() {
-            slot.stop(deadline);
-        }
     }
 }

@@ -18,8 +18,8 @@ use crate::{KeyRange, Store};
 const ENDING: &str = "Closed Halted Refused Invalid TooLarge Config DuplicateKey PermissionDenied";
 
 /// The kinds after which a loop continues. A new kind must be added to one of these two lists.
-const PASSING: &str = "Compacted FutureRevision LeaseNotFound LeaseExists KeyNotFound Conflict Lost \
-    NoSpace Overloaded Timeout Unavailable MemberNotFound MemberExists ClusterExists NoQuorum \
+const PASSING: &str = "Compacted FutureRevision LeaseNotFound LeaseExists KeyNotFound Conflict \
+    Lost NoSpace Overloaded Timeout Unavailable MemberNotFound MemberExists ClusterExists NoQuorum \
     Removed DataLost Locked Foreign UnsupportedFormat Corrupt Undecodable Io";
 
 /// Longer than the first few pauses of a loop, and much shorter than the TTL of its session.
@@ -77,11 +77,14 @@ fn settle<F: Future + Unpin>(node: &FakeNode, future: &mut F) -> Option<F::Outpu
 fn check_loop(node: &FakeNode, name: &str, running: &mut RunningLoop, kind: ErrorKind, ends: bool) {
     let RunningLoop { future, handle } = running;
     node.set_response(FakeResponse::Fail(kind));
+    // A runner without schedules only reads.
+    *node.read_failure.lock() = (name == "schedules").then_some(kind);
     let end = settle(node, future).map(|result| result.unwrap_err().kind());
     assert_eq!(end, ends.then_some(kind), "{name}, {kind:?}");
     let status = handle.status();
     assert_eq!(status.has_ended, ends, "{name}, {kind:?}");
     node.set_response(FakeResponse::Normal);
+    *node.read_failure.lock() = None;
     if ends {
         return;
     }
@@ -189,12 +192,12 @@ fn only_the_listed_kinds_end_a_loop_that_reads() {
             assert!(settle(&node, &mut reader).is_none(), "{name}");
             node.watch_hub().set_diverged(false);
 
-            node.set_response(FakeResponse::Fail(kind));
+            *node.read_failure.lock() = Some(kind);
             node.advance_clock(PAUSE);
             let end = settle(&node, &mut reader).map(|result| result.unwrap_err().kind());
             assert_eq!(end, ends.then_some(kind), "{name}, {kind:?}");
             if !ends {
-                node.set_response(FakeResponse::Normal);
+                *node.read_failure.lock() = None;
                 let _loops = write_for_readers(&node, &store);
                 node.advance_clock(PAUSE);
                 settle(&node, &mut reader).unwrap().unwrap();
@@ -258,28 +261,31 @@ fn a_loop_ends_with_the_fence_of_its_handle() {
 
 /// REC-72
 #[test]
-fn a_worker_that_must_end_lets_its_running_work_finish() {
-    let finished = Cell::new(0);
+fn a_worker_that_must_end_gives_its_running_work_the_grace_period() {
+    let signals = Cell::new(0);
     let (node, store) = responding_node();
     let queue = store.queue("q");
     queue.enqueue("").wait().unwrap();
     let worker = queue.work(async |job| {
         job.stopping().await;
-        finished.set(finished.get() + u32::from(!job.is_lost()));
-        Ok::<_, Error>(())
+        signals.set(signals.get() + u32::from(!job.is_lost()));
+        pending::<Result<()>>().await
     });
     let mut worker = worker.concurrency(2);
     let mut shards = store.shards("s", 2).run("one", async |shard| {
         shard.stopping().await;
-        finished.set(finished.get() + u32::from(!shard.is_lost()));
-        Ok::<_, Error>(())
+        signals.set(signals.get() + u32::from(!shard.is_lost()));
+        pending::<Result<()>>().await
     });
     assert!(settle(&node, &mut worker).is_none() && settle(&node, &mut shards).is_none());
 
     queue.enqueue("").wait().unwrap();
     store.delete(&b"\xffquorate/shards/s/owners/0"[..]).wait().unwrap();
     node.set_response(FakeResponse::Fail(ErrorKind::PermissionDenied));
+    assert!(settle(&node, &mut worker).is_none() && settle(&node, &mut shards).is_none());
+    assert_eq!(signals.get(), 2);
+    node.set_response(FakeResponse::Normal);
+    node.advance_clock(PAUSE * 5);
     assert!(settle(&node, &mut worker).unwrap().unwrap_err().is_permission_denied());
     assert!(settle(&node, &mut shards).unwrap().unwrap_err().is_permission_denied());
-    assert_eq!(finished.get(), 2);
 }

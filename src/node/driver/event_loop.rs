@@ -291,7 +291,7 @@ impl Driver {
     #[cfg(any(test, feature = "internals"))]
     pub fn sizes(&self, mailbox: &Mailbox, out: &mut Vec<BoundedSize>) {
         mailbox.sizes(out);
-        let limit = mailbox.max_requests();
+        let limit = mailbox.request_bound();
         out.extend([
             BoundedSize::new("registered requests", self.pending_requests.len(), limit),
             BoundedSize::new("queued writes", self.write_queue.len(), limit),

@@ -136,6 +136,9 @@ pub struct Mailbox {
     pending: AtomicU64,
     /// The size of all requests without a response, in bytes.
     pending_bytes: AtomicUsize,
+    /// The highest value to which a request without a limit has raised `pending`.
+    #[cfg(any(test, feature = "internals"))]
+    unlimited_peak: AtomicUsize,
     /// How many more times [`Mailbox::is_busy`] will return true although no request is pending.
     busy_calls: AtomicU32,
     /// Whether new requests that need other members are rejected.
@@ -153,6 +156,8 @@ impl Mailbox {
             dropped_envelopes: AtomicU64::new(0),
             pending: AtomicU64::new(0),
             pending_bytes: AtomicUsize::new(0),
+            #[cfg(any(test, feature = "internals"))]
+            unlimited_peak: AtomicUsize::new(0),
             busy_calls: AtomicU32::new(0),
             is_draining: AtomicBool::new(false),
             closed: AtomicBool::new(false),
@@ -222,6 +227,10 @@ impl Mailbox {
         // A pause takes no room from the requests of callers.
         if !matches!(request, Request::Pause) {
             self.pending.fetch_add(1, Ordering::Relaxed);
+            #[cfg(any(test, feature = "internals"))]
+            if !is_limited {
+                self.unlimited_peak.fetch_max(pending + 1, Ordering::Relaxed);
+            }
         }
         self.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
         queues.requests.push_back(PendingRequest {
@@ -345,7 +354,7 @@ impl Mailbox {
 
     /// Returns the maximum number of pending requests, including the reserve for renewals and
     /// releases.
-    pub(super) fn max_requests(&self) -> usize {
+    fn max_requests(&self) -> usize {
         self.limits.max_requests + self.limits.max_requests / RESERVE_DIVISOR
     }
 
@@ -355,10 +364,16 @@ impl Mailbox {
         self.limits.max_request_bytes + self.limits.max_request_bytes / RESERVE_DIVISOR
     }
 
+    /// Returns how many requests can have been pending at a time, including those without a limit.
+    #[cfg(any(test, feature = "internals"))]
+    pub(super) fn request_bound(&self) -> usize {
+        self.max_requests().max(self.unlimited_peak.load(Ordering::Relaxed))
+    }
+
     /// Appends the size and the limit of each queue.
     #[cfg(any(test, feature = "internals"))]
     pub fn sizes(&self, out: &mut Vec<BoundedSize>) {
-        let max_requests = self.max_requests();
+        let max_requests = self.request_bound();
         let max_request_bytes = self.max_bytes();
         let max_envelope_bytes = self.limits.max_envelope_bytes;
         let pending = self.pending.load(Ordering::Relaxed);

@@ -340,6 +340,8 @@ fn an_encoded_command_shows_whether_it_reads_the_clock() {
             );
         assert_eq!(command.reads_clock(), begins, "{command:?}");
         assert_eq!(Command::encoded_reads_clock(&payload(&command)), begins, "{command:?}");
+        let enqueues = matches!(&command, Command::Job(job) if job.new_job().is_some());
+        assert_eq!(Command::encoded_may_enqueue(&payload(&command)), enqueues, "{command:?}");
         let renews = matches!(command, Command::Renew { .. });
         assert_eq!(Command::encoded_is_renewal(&payload(&command)), renews, "{command:?}");
     }

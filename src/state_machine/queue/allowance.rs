@@ -1,9 +1,9 @@
 //! The space that is set aside for the errors of jobs.
 //!
-//! A failure must be recorded even if the store is full, and the state machine records some failures
-//! itself, without a check of the quota. So each job counts toward the quota from the start as if it
-//! had an error with a short reason. Its real error then takes the place of that *allowance*.
-//! Otherwise the errors of a full queue would take the reserve that locks need.
+//! A failure must be recorded even if the store is full, and the state machine records some
+//! failures itself, without a check of the quota. So each job counts toward the quota from the
+//! start as if it had an error with a short reason. Its real error then takes the place of that
+//! *allowance*. Otherwise the errors of a full queue would take the reserve that locks need.
 
 use super::SHORT_REASON_BYTES;
 use super::record::JobPart;

@@ -56,6 +56,10 @@ pub const MAX_REASON_BYTES: usize = 1024;
 /// The failure reason that a member reports when it cannot read a claimed job's value.
 pub const VALUE_LOST: &[u8] = b"the value of the job is damaged, and no member has supplied it";
 
+/// The failure reason that a member reports when a claimed job does not fit into its response.
+pub const VALUE_TOO_LARGE: &[u8] =
+    b"the job is too large for a client: raise max_request_bytes on the member that serves it";
+
 /// The maximum length of a failure reason that is accepted even when the store is full. Each job
 /// has an allowance for such a reason (`allowance.rs`).
 pub const SHORT_REASON_BYTES: usize = 128;

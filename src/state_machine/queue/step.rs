@@ -8,7 +8,7 @@ use super::index::JobIndex;
 use super::record::{ClaimTerms, JobKey, JobOrder, JobPart, JobRecord, JobState};
 use super::{
     CLEARED_KEYS, ClaimCommand, ClaimRef, ClaimedJob, JobChange, JobCommand, JobOutcome, NewJob,
-    VALUE_LOST, generated_id,
+    generated_id,
 };
 use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyRange, KeyValue, MvccView, Query};
@@ -352,16 +352,15 @@ impl NewJob {
 }
 
 impl ClaimedJob {
-    /// Returns the command that fails this job because its value cannot be read.
-    pub fn lost_value_failure(&self, token: Revision, view: &MvccView<'_>) -> Option<JobCommand> {
+    /// Returns the command with which a member fails a job that it cannot pass to its consumer.
+    pub fn failure(
+        &self,
+        token: Revision,
+        reason: Bytes,
+        view: &MvccView<'_>,
+    ) -> Option<JobCommand> {
         let (job, _) = JobKey::parse(self.value.key())?;
         let lease = view.get(&job.of(JobPart::State(JobState::Claimed)))?.lease();
-        self.failure(token, lease, VALUE_LOST.into())
-    }
-
-    /// Returns the command with which a member fails a job that it cannot pass to its consumer.
-    pub fn failure(&self, token: Revision, lease: LeaseId, reason: Bytes) -> Option<JobCommand> {
-        let (job, _) = JobKey::parse(self.value.key())?;
         let claim = ClaimRef { id: Bytes::copy_from_slice(job.id), token, lease };
         let change = JobChange::Fail { claim, reason, is_permanent: false };
         Some(JobCommand { queue: Bytes::copy_from_slice(job.queue), change })

@@ -248,7 +248,7 @@ fn a_tick_does_bounded_work_and_leases_come_first() {
         assert_eq!(tester.apply(&Command::Tick { advance }), CommandResponse::Ticked { expired });
         assert_eq!(tester.0.jobs().ready_count(&directory("", "q")), ready);
     }
-    assert!(!tester.0.tick_demand().is_running, "ready jobs need no ticks");
+    assert_eq!(tester.0.tick_demand().next_due, None, "ready jobs need only periodic ticks");
 }
 
 /// JOB-11

@@ -118,11 +118,11 @@ fn one_more_worker_moves_only_its_own_share_of_1024_shards() {
 /// requests of a client.
 #[test]
 fn a_client_owns_more_shards_than_it_can_have_requests() {
-    let shards = ShardScenario::new(1024, |config| config.max_txn_ops(64).max_pending_requests(64));
+    let shards = ShardScenario::new(1024, |config| config.max_txn_ops(32).max_pending_requests(64));
     let revision = shards.revision();
     let handle = shards.start(&shards.client("a"), "a", TTL * 100);
     assert_eq!(shards.after(SECOND * 2), "a".repeat(1024));
-    assert_eq!(shards.revision() - revision, 2 + 1024 / 64);
+    assert_eq!(shards.revision() - revision, 2 + 1024 / 32);
     shards.start(&shards.member(), "b", TTL * 100);
     assert_eq!(shards.after(SECOND * 4), ["a", "b"].map(|worker| worker.repeat(512)).concat());
     handle.stop();

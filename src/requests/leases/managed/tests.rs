@@ -65,7 +65,7 @@ fn the_node_learns_of_released_and_unclaimed_leases() {
     assert_eq!(releases.take_deletions()[0].command, id.revocation());
     let (lease, releases) = self::managed_lease();
     drop(UnclaimedLease::adopted(Arc::new(lease)));
-    assert_eq!(releases.take_releases(), [id],);
+    assert_eq!(releases.take_releases(), [id]);
     assert!(releases.take_deletions().is_empty(), "an adopted lease is not revoked");
 }
 

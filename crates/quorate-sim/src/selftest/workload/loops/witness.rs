@@ -85,8 +85,7 @@ impl Drop for StopWitness<'_> {
             }
             WorkStage::Stopping(_) | WorkStage::Returned => return,
         };
-        // A panic drops the work too, and is the better report.
-        if !std::thread::panicking() && cluster.is_serving(*process) && self.is_valid() {
+        if cluster.is_serving(*process) && self.is_valid() {
             cluster.fail(format!("work dropped: {instance} drops valid work {problem}"));
         }
     }

@@ -1,11 +1,12 @@
 //! Connects to another member, and sends it the envelopes of one lane.
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::{Lane, Peer};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::address::AddressPart;
@@ -37,6 +38,8 @@ struct Backoff {
     is_refused: bool,
     /// Whether the current attempt began without a pause.
     is_immediate: bool,
+    /// How long the last connection to a node with a different id was allowed to stay open.
+    misdirected_time: Duration,
 }
 
 impl Backoff {
@@ -46,6 +49,15 @@ impl Backoff {
         let (factor, max) = if is_rejected { (4, MAX_REJECTED_PAUSE) } else { (2, MAX_PAUSE) };
         self.last = (self.last * factor).clamp(MIN_PAUSE, max);
         self.last
+    }
+
+    /// Returns how long to keep a connection that has reached a node with a different id.
+    ///
+    /// The time doubles, because each new attempt costs both sides a handshake. A dead member stays
+    /// in the list for a long time, and every other member keeps trying its reused address.
+    fn next_misdirected_time(&mut self) -> Duration {
+        self.misdirected_time = (self.misdirected_time * 2).clamp(MAX_PAUSE, MAX_REJECTED_PAUSE);
+        self.misdirected_time
     }
 
     /// Returns the pause after the loss of a connection that has lasted for `age`.
@@ -137,6 +149,7 @@ impl Outgoing {
         for (part, host) in known.parts() {
             for target in known.targets(part, host).await {
                 let mut other_receiver = None;
+                let has_connected = known.has_connected.subscribe();
                 match self.greet(part, &target, &mut other_receiver).await {
                     Ok(connection) => return Some(connection),
                     Err(error) => {
@@ -146,13 +159,8 @@ impl Outgoing {
                         self.log_failure(&error);
                     }
                 }
-                // A node with a different id has accepted the connection. It may have replaced the
-                // member, and then needs this node's hellos. So send it the lane's envelopes, but
-                // only for up to `MAX_PAUSE`.
-                if let Some(connection) = other_receiver
-                    && timeout(MAX_PAUSE, self.send(connection)).await.is_err()
-                {
-                    *backoff = Backoff::default();
+                if let Some(connection) = other_receiver {
+                    self.send_misdirected(connection, backoff, has_connected).await;
                 }
             }
         }
@@ -161,6 +169,28 @@ impl Outgoing {
         // name could be resolved.
         known.outage.lock().lanes.insert(self.lane);
         None
+    }
+
+    /// Sends the envelopes for a while to a node that has another id than the member.
+    ///
+    /// That node may have replaced the member, and then needs this node's hellos. The connection
+    /// ends early if the member connects to this node, because its address may be right again.
+    async fn send_misdirected(
+        &mut self,
+        connection: DialedConnection,
+        backoff: &mut Backoff,
+        mut has_connected: watch::Receiver<Option<IpAddr>>,
+    ) {
+        let misdirected_time = backoff.next_misdirected_time();
+        tokio::select! {
+            _ = has_connected.changed() => *backoff = Backoff::default(),
+            sent = timeout(misdirected_time, self.send(connection)) => {
+                let has_lasted = sent.is_err();
+                if has_lasted {
+                    *backoff = Backoff { misdirected_time, ..Backoff::default() };
+                }
+            }
+        }
     }
 
     /// Connects to `target`, which was resolved from `part`, and sends the hello that names this
@@ -364,6 +394,34 @@ mod tests {
             ended = outgoing.send(connection) => panic!("{ended:?}"),
             error = pings.send(&mut other_output) => panic!("{error}"),
             () = read_pongs => {}
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_to_a_reused_address_become_rare_until_the_member_connects() {
+        let (_sender, queue) = queue(1_000, &Arc::default());
+        let endpoint = Arc::new(endpoint(NodeId::new(1)));
+        let own = endpoint.own_ids();
+        let known = Arc::new(KnownPeer::new(peer(2, ""), &endpoint.lookup));
+        let mut outgoing = Outgoing { endpoint, own, known, lane: Lane::Urgent, queue };
+        let mut backoff = Backoff::default();
+        for expected_ms in [500, 1_000, 2_000, 4_000, 8_000, 8_000, 0, 500] {
+            let [(input, writer), (_other_input, mut other_output)] =
+                <[_; 2]>::from(tokio::io::duplex(1_000))
+                    .map(|side| split(Box::new(side) as Box<dyn Connection>));
+            let reader = FrameReader::new(input, 100);
+            let connection = DialedConnection { reader, writer, certificate: None };
+            let has_connected = outgoing.known.has_connected.subscribe();
+            if expected_ms == 0 {
+                outgoing.known.has_connected.send_replace(None);
+            }
+            let began = Instant::now();
+            let pings = PendingPings::default();
+            tokio::select! {
+                () = outgoing.send_misdirected(connection, &mut backoff, has_connected) => {}
+                error = pings.send(&mut other_output) => panic!("{error}"),
+            }
+            assert_eq!(began.elapsed().as_millis(), expected_ms);
         }
     }
 

@@ -411,6 +411,13 @@ impl SessionRef {
         self.managed_lease.renew_until(self.store.now().after(span));
     }
 
+    /// Revokes the lease in the background if the session is lost. The lease may still exist then.
+    pub(crate) fn revoke_if_lost(&self) {
+        if self.is_lost() {
+            self.managed_lease.revoke_later();
+        }
+    }
+
     /// Ends the session. Returns whether it was valid until now.
     fn end(&self) -> bool {
         let Self { store, managed_lease } = self;

@@ -227,7 +227,8 @@ impl ClientState {
         }
         let text = format!(
             "the watchers, guards and waiting calls of the client take {bytes} bytes (limit \
-             {MAX_WAIT_BYTES}, 1 KiB and the keys for each): watch fewer and larger ranges"
+             {MAX_WAIT_BYTES}, 1 KiB and the keys for each): watch fewer and larger ranges, or \
+             lower the concurrency of workers"
         );
         Err(Error::new(ErrorKind::Overloaded, text))
     }

@@ -44,6 +44,8 @@ pub struct RoleHandle {
 #[non_exhaustive]
 pub struct RoleStatus {
     /// Whether the role is held, as far as this process knows.
+    ///
+    /// For a worker, this means that it is ready for jobs or shards, even if it has none.
     pub is_held: bool,
     /// How often the role has been gained.
     pub gains: u64,

@@ -1,13 +1,14 @@
 //! The tenures of a role (the passes of its loop), and the pauses between them.
 
 use std::future::{Future, pending};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::handle::{EndOnDrop, HeldRole, RoleControl};
 use super::work_error::find_store_error;
 use super::{RoleOptions, StopSignal, WorkError, run_unless};
-use crate::api::retry::{LoopMonitor, ends_loops, pause};
+use crate::api::retry::{LoopMonitor, Retry, ends_loops, pause};
 use crate::api::{Session, SessionRef, Store};
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, Result};
@@ -110,11 +111,11 @@ where
         let Ok(opened) = run_unless(stop.raised(), open).await else { break };
 
         let mut held_for = Duration::ZERO;
-        let end = match opened {
-            Err(error) => TenureEnd::SessionFailed(error),
+        let end = match &opened {
+            Err(error) => TenureEnd::SessionFailed(error.duplicate()),
             Ok(session) => {
                 retry.clear_obstacle();
-                let session_ref = SessionRef::new(&store, &session)?;
+                let session_ref = SessionRef::new(&store, session)?;
                 let tenure = Tenure {
                     session: Session::shared(&session_ref),
                     stop: stop.clone(),
@@ -135,31 +136,53 @@ where
                 if let Some(held) = control.set_held(None) {
                     held_for = store.now().since(held.since);
                 }
-                // Closing the session releases the role. If closing fails, the node revokes the
-                // lease later.
-                let _ = session.close().await;
                 end
             }
         };
 
-        let error = match end {
-            TenureEnd::Finished => break,
-            TenureEnd::Stopped => None,
-            TenureEnd::WorkFailed(failure) => match find_store_error(failure.as_error()) {
-                Some(error) if !ends_loops(error.kind()) => Some(error),
-                _ => return Err(failure),
-            },
-            TenureEnd::SessionFailed(error) => Some(error),
-        };
-        match control.take_tenure_error().or(error) {
-            Some(error) if control.loop_stop.is_raised() && !ends_loops(error.kind()) => break,
-            Some(error) => retry.check(error)?,
-            None => retry.reset(),
+        // Decide first, so that the status shows an error while the session is still closing.
+        let next = decide_after(end, control, &mut retry);
+        if let Ok(session) = opened {
+            // Closing the session releases the role. If closing fails, the backend revokes the
+            // lease later.
+            let _ = session.close().await;
         }
+        if let ControlFlow::Break(result) = next {
+            return result;
+        }
+
         let pause = pause(&store, retry.next_pause(held_for));
         run_unless(control.loop_stop.raised(), pause).await.unwrap_or(Ok(()))?;
     }
     Ok(())
+}
+
+/// Returns the result of the loop if it must end after this tenure. Otherwise reports any error.
+fn decide_after<E: WorkError<K>, K>(
+    end: TenureEnd<E>,
+    control: &RoleControl,
+    retry: &mut Retry,
+) -> ControlFlow<Result<(), E>> {
+    let error = match end {
+        TenureEnd::Finished => return ControlFlow::Break(Ok(())),
+        TenureEnd::Stopped => None,
+        TenureEnd::WorkFailed(failure) => match find_store_error(failure.as_error()) {
+            Some(error) if !ends_loops(error.kind()) => Some(error),
+            _ => return ControlFlow::Break(Err(failure)),
+        },
+        TenureEnd::SessionFailed(error) => Some(error),
+    };
+    let Some(error) = control.take_tenure_error().or(error) else {
+        retry.reset();
+        return ControlFlow::Continue(());
+    };
+    if control.loop_stop.is_raised() && !ends_loops(error.kind()) {
+        return ControlFlow::Break(Ok(()));
+    }
+    match retry.check(error) {
+        Ok(()) => ControlFlow::Continue(()),
+        Err(error) => ControlFlow::Break(Err(error.into())),
+    }
 }
 
 fn check_options(options: &RoleOptions) -> Result<()> {

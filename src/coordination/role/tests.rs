@@ -5,8 +5,8 @@ use std::future::pending;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::*;
-use crate::api::tests::fake::FakeNode;
 use crate::api::tests::fake::stepping::{all_keys, notify_and_poll, poll_once, responding_node};
+use crate::api::tests::fake::{FakeMode, FakeNode};
 use crate::coordination::LockGuard;
 use crate::error::{ErrorKind, Result};
 
@@ -207,4 +207,16 @@ fn a_stall_timeout_has_a_minimum() {
     let error: Error = hold(MS * 99).unwrap_err();
     assert!(error.is_invalid() && error.to_string().contains("99ms (minimum 100ms)"), "{error}");
     hold(Duration::MAX).unwrap();
+}
+
+/// REC-70
+#[test]
+fn the_status_shows_an_error_while_the_session_is_closing() {
+    let (node, store) = responding_node();
+    let mut role = store.lock("l").hold(async |_| {
+        node.set_mode(FakeMode::Hold);
+        Err(Error::new(ErrorKind::Timeout, "no majority"))
+    });
+    assert!(poll_once(&mut role).is_none());
+    assert_eq!(role.handle().status().obstacle.as_deref(), Some("no majority"));
 }

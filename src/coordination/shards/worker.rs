@@ -387,3 +387,11 @@ impl ShardWorker {
         self.is_outdated = true;
     }
 }
+
+impl Drop for ShardWorker {
+    fn drop(&mut self) {
+        // After an outage, the cluster can keep the lease of a lost session for another TTL. No
+        // worker could claim its shards meanwhile, although their work has ended.
+        self.session_ref.revoke_if_lost();
+    }
+}

@@ -229,3 +229,25 @@ fn work_that_fails_or_panics_runs_again_and_stops_no_other_shard() {
     assert_eq!(*starts.lock(), [5, 5, 1, 1]);
     assert!(ended.lock().is_none());
 }
+
+/// REC-66
+#[test]
+fn a_worker_does_not_wait_for_its_own_lost_session_after_an_outage() {
+    let shards = ShardScenario::new(4, |config| config);
+    let cluster = &shards.scenario.cluster;
+    let all = shards.client("a").shards("s", 4);
+    shards.scenario.start(all.run("a", async |_| Ok::<_, String>(())).ttl(SECOND * 60));
+    let read_token = || shards.scenario.wait(all.owner(0)).unwrap().unwrap().token;
+    shards.scenario.run(SECOND);
+    let before = read_token();
+
+    for name in cluster.names() {
+        cluster.crash(&name).unwrap();
+    }
+    shards.scenario.run(SECOND * 61);
+    for name in cluster.names() {
+        cluster.start(&name).unwrap();
+    }
+    shards.scenario.run(SECOND * 15);
+    assert!(read_token() > before);
+}

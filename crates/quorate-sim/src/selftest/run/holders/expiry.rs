@@ -40,6 +40,8 @@ struct LeaseTiming {
 enum LeaderChange {
     /// The leadership moves to a member that was up all the time.
     Transfer,
+    /// The leader stalls, and the others elect a new one. No tick precedes this change.
+    Election,
     /// All members stop and start again.
     Restart,
     /// The leadership moves to a member that was down and caught up from a snapshot or the log.
@@ -68,6 +70,7 @@ pub(super) fn check_expiry(
     let change = match rng.below(4) {
         0 => LeaderChange::Restart,
         1 => LeaderChange::ReturningMember,
+        2 => LeaderChange::Election,
         _ => LeaderChange::Transfer,
     };
     let absent =
@@ -105,12 +108,17 @@ pub(super) fn check_expiry(
     if absent.as_ref().is_some_and(|absent| cluster.installed_snapshots(absent) > 0) {
         cluster.record_rare_path(RarePath::LeasesInSnapshot);
     }
-    if change != LeaderChange::Restart {
-        transfer_leadership(cluster, absent);
+    match change {
+        LeaderChange::Transfer | LeaderChange::ReturningMember => {
+            transfer_leadership(cluster, absent);
+        }
+        LeaderChange::Election => force_election(cluster, settings)?,
+        LeaderChange::Restart => {}
     }
+    let changed_at = cluster.clock().now();
 
     for (lease, left) in left {
-        let until = begun + left + allowed_delay;
+        let until = changed_at.max(begun + left) + allowed_delay;
         cluster.run_for(until.saturating_sub(cluster.clock().now()))?;
         if let Some(name) = cluster.member_with_lease(lease) {
             cluster.fail(format!(
@@ -119,6 +127,15 @@ pub(super) fn check_expiry(
             ));
         }
     }
+    Ok(())
+}
+
+/// Pauses the leader until the others can have replaced it, and waits until the cluster settles.
+fn force_election(cluster: &Cluster, settings: &RunSettings) -> Result<(), Failure> {
+    let Some(leader) = cluster.leader() else { return Ok(()) };
+    cluster.pause(&leader, settings.election * 3).expect("the leader is a member");
+    cluster.run_for(settings.election * 4)?;
+    cluster.run_until(settings.election * RECOVERY_ELECTIONS, Cluster::is_settled)?;
     Ok(())
 }
 
@@ -146,7 +163,7 @@ fn can_force_snapshot_transfer(cluster: &Cluster, settings: &RunSettings) -> boo
     all_up && names.len() > 2 && entries < MAX_ENTRIES
 }
 
-/// Writes so many entries that a stopped member needs a snapshot to catch up.
+/// Writes entries until a stopped member needs a snapshot to catch up.
 fn write_until_snapshot(cluster: &Cluster, settings: &RunSettings) -> Result<(), Failure> {
     let Some(store) = cluster.leader().and_then(|leader| cluster.store(&leader).ok()) else {
         return Ok(());

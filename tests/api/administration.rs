@@ -254,20 +254,26 @@ fn nest(reader: &Admin, depth: usize, innermost: &dyn Fn()) {
 }
 
 #[test]
-fn clients_without_the_right_leave_calls_for_administrators() -> Result<()> {
+fn clients_without_the_right_leave_calls_for_each_other_and_for_administrators() -> Result<()> {
     let (_dir, node) = founded_node();
     // More than the windows of a link hold, so that each call waits for its reader.
     for _ in 0..24 {
         node.store().put("k", vec![0; 900_000]).wait()?;
     }
     let server = node.client_server();
-    let [reader, operator] = [Access::all(), Access::all().administration()].map(|access| {
+    let admin = |name: &'static str, access: Access| {
         let server = server.clone();
-        Admin::new(LocalConnector::new(move || server.accept("client", access.clone())))
-    });
-    nest(&reader, 4, &|| {
-        assert!(reader.summary().unwrap_err().is_overloaded());
-        operator.summary().unwrap();
+        Admin::new(LocalConnector::new(move || server.accept(name, access.clone())))
+    };
+    let [first, second, third] =
+        ["first", "second", "third"].map(|name| admin(name, Access::all()));
+    let operator = admin("first", Access::all().administration());
+    nest(&first, 2, &|| {
+        assert!(first.summary().unwrap_err().is_overloaded());
+        nest(&second, 2, &|| {
+            assert!(third.summary().unwrap_err().is_overloaded());
+            operator.summary().unwrap();
+        });
     });
     Ok(())
 }

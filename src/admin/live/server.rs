@@ -16,7 +16,7 @@ use crate::admin::stopped::StateQuery;
 use crate::api::{Members, Store, found, transfer_leader};
 use crate::base::ids::{Revision, Term};
 use crate::base::members::MemberState;
-use crate::base::sync::atomic::{AtomicUsize, Ordering};
+use crate::base::sync::Mutex;
 use crate::client::{
     AdminAcceptor, LinkEnd, LinkStream, MemberFrame, MemberMessage, log_administration,
 };
@@ -30,48 +30,67 @@ use crate::transport::Lane;
 /// refuses clients that lack the right to administer.
 const MAX_CALLS: usize = 8;
 
+/// The maximum number of concurrent calls of one client name without the right to administer. So
+/// one such client cannot keep the others out.
+const MAX_CALLS_OF_NAME: usize = 2;
+
 /// How long a call waits for its client. Meanwhile the call occupies a thread, and keeps old
 /// versions from being collected.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct AdminServer {
     monitor: Monitor,
-    calls: Arc<AtomicUsize>,
+    /// The client name of each running call.
+    calls: Arc<Mutex<Vec<Bytes>>>,
 }
 
 impl AdminServer {
     pub(super) fn new(monitor: Monitor) -> Self {
         Self { monitor, calls: Arc::default() }
     }
+
+    /// Counts a new call of the client `name`, or fails if it has to wait for other calls.
+    fn take_slot(&self, name: &Bytes, may_administer: bool) -> Result<CallSlot> {
+        let mut calls = self.calls.lock();
+        let limit = if may_administer { MAX_CALLS } else { MAX_CALLS / 2 };
+        if calls.len() >= limit {
+            let text = format!("the node runs too many calls of operators (limit {limit}): retry");
+            return Err(Error::new(ErrorKind::Overloaded, text));
+        }
+        let own_calls = calls.iter().filter(|other| *other == name).count();
+        if !may_administer && own_calls >= MAX_CALLS_OF_NAME {
+            let text = format!(
+                "the node runs too many calls of this client (limit {MAX_CALLS_OF_NAME}): retry"
+            );
+            return Err(Error::new(ErrorKind::Overloaded, text));
+        }
+        calls.push(name.clone());
+        Ok(CallSlot { calls: Arc::clone(&self.calls), name: name.clone() })
+    }
 }
 
 impl AdminAcceptor for AdminServer {
     fn accept(&self, name: &Bytes, store: &Store, mut stream: LinkStream) -> Box<dyn LinkEnd> {
-        let limit = if store.scope().may_administer() { MAX_CALLS } else { MAX_CALLS / 2 };
-        let has_room = self.calls.fetch_add(1, Ordering::Relaxed) < limit;
-        let message = if has_room {
-            MemberMessage::Reply { id: 0, response: Response::Done }
-        } else {
-            let text = format!("the node runs too many calls of operators (limit {limit}): retry");
-            MemberMessage::Refused(Error::new(ErrorKind::Overloaded, text))
+        let slot = self.take_slot(name, store.scope().may_administer());
+        let message = match &slot {
+            Ok(_) => MemberMessage::Reply { id: 0, response: Response::Done },
+            Err(error) => MemberMessage::Refused(error.duplicate()),
         };
         let frame = MemberFrame { term: Term::default(), revision: Revision::default(), message };
         stream.send(Lane::Bulk, &frame);
 
         let max_frame_bytes = store.limits().max_request_bytes + 2 * DATA_BYTES;
         let (pipe, mut link) = pipe(stream, PipeSide::Node(CLIENT_TIMEOUT), max_frame_bytes);
-        let call = AdminCall {
-            monitor: self.monitor.clone(),
-            client: name.clone(),
-            restricted: store.clone(),
-            calls: Arc::clone(&self.calls),
-            pipe,
-        };
-        if has_room {
+        // Without a slot, dropping the pipe ends the link once the refusal is sent.
+        if let Ok(slot) = slot {
+            let call = AdminCall {
+                monitor: self.monitor.clone(),
+                client: name.clone(),
+                restricted: store.clone(),
+                _slot: slot,
+                pipe,
+            };
             link.work = Some(BlockingCall::new(move || call.serve()));
-        } else {
-            // Dropping the call ends the link once the refusal is sent, and decrements `calls`.
-            drop(call);
         }
         Box::new(link)
     }
@@ -83,7 +102,7 @@ struct AdminCall {
     client: Bytes,
     /// A store handle that is restricted to the client's access rights.
     restricted: Store,
-    calls: Arc<AtomicUsize>,
+    _slot: CallSlot,
     pipe: Pipe,
 }
 
@@ -164,9 +183,18 @@ impl AdminCall {
     }
 }
 
-impl Drop for AdminCall {
+/// The place of one running call in `AdminServer::calls`.
+struct CallSlot {
+    calls: Arc<Mutex<Vec<Bytes>>>,
+    name: Bytes,
+}
+
+impl Drop for CallSlot {
     fn drop(&mut self) {
-        self.calls.fetch_sub(1, Ordering::Relaxed);
+        let mut calls = self.calls.lock();
+        if let Some(position) = calls.iter().position(|name| *name == self.name) {
+            calls.swap_remove(position);
+        }
     }
 }
 

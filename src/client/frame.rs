@@ -84,6 +84,9 @@ pub enum ClientFrame {
     Administer {
         formats: FormatRange,
     },
+    /// The last frame of a client with tied leases that leaves this member. It shows that the end
+    /// of the link is no crash. The frame is urgent, so it can overtake even the `Hello`.
+    Goodbye,
 }
 
 impl_encode!(enum ClientFrame {
@@ -96,6 +99,7 @@ impl_encode!(enum ClientFrame {
     7: Pull { id },
     8: Cancel { id },
     9: Administer { formats },
+    10: Goodbye,
 });
 
 /// Identifies a link when a member reports its client as connected or gone (`server/presence.rs`).

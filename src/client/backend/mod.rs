@@ -24,7 +24,7 @@ use self::balancer::ProbeLink;
 use self::outage::ClientOutage;
 use self::state::{ClientState, ClientWakeups, NewLink};
 use super::Link;
-use super::frame::{MAX_MEMBER_FRAME_BYTES, MemberFrame};
+use super::frame::{ClientFrame, MAX_MEMBER_FRAME_BYTES, MemberFrame};
 use super::link::{LinkEnd, LinkFailure};
 use super::stream::LinkStream;
 use crate::api::{Call, Store};
@@ -75,6 +75,15 @@ struct ClientLink {
     client: Arc<Client>,
     number: u64,
     stream: LinkStream,
+    progress: LinkProgress,
+}
+
+/// What a link has passed to its transport.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LinkProgress {
+    Nothing,
+    Hello,
+    Goodbye,
 }
 
 impl Client {
@@ -110,7 +119,9 @@ impl Client {
             if is_probe {
                 Link::new(ProbeLink::new(client, number)).at(position)
             } else {
-                Link::new(ClientLink { client, number, stream: LinkStream::default() }).at(position)
+                let stream = LinkStream::default();
+                let progress = LinkProgress::Nothing;
+                Link::new(ClientLink { client, number, stream, progress }).at(position)
             }
         });
         ClientTick { link, wake_at: Some(wake_at) }
@@ -262,6 +273,25 @@ impl Drop for ClientHandle {
 }
 
 impl ClientLink {
+    /// Returns whether the member would take an unannounced end of this link for a crash.
+    fn needs_goodbye(&self) -> bool {
+        self.progress != LinkProgress::Nothing
+            && self.client.check_open().is_ok()
+            && self.client.state.lock().cx.has_tied_leases
+    }
+
+    /// Returns the output of a link that the client has given up.
+    fn poll_end(&mut self) -> Poll<Option<Bytes>> {
+        if self.progress == LinkProgress::Goodbye || !self.needs_goodbye() {
+            return Poll::Ready(None);
+        }
+        self.progress = LinkProgress::Goodbye;
+        // A new stream leaves out the requests that are still unsent.
+        let mut last = LinkStream::default();
+        last.send(Lane::Urgent, &ClientFrame::Goodbye);
+        Poll::Ready(last.take_output(self.client.host.now(), self.client.election_timeout()))
+    }
+
     /// Decodes the received frames and appends them to `frames`. Stops at the first malformed
     /// frame.
     fn decode_frames(&mut self, frames: &mut Vec<(Lane, MemberFrame)>) -> Result<(), Malformed> {
@@ -297,14 +327,21 @@ impl LinkEnd for ClientLink {
         let output = self
             .client
             .update(|state| state.poll_output(self.number, &mut self.stream, &mut waker));
-        output.unwrap_or(Poll::Ready(None))
+        match output {
+            None | Some(Poll::Ready(None)) => self.poll_end(),
+            Some(output) => {
+                self.progress = LinkProgress::Hello;
+                output
+            }
+        }
     }
 
     fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let mut waker = Some(context.waker().clone());
         let is_open =
             self.client.update(|state| state.connection.wait_closed(self.number, &mut waker));
-        if is_open == Some(true) { Poll::Pending } else { Poll::Ready(()) }
+        // A blocked transport must still write the goodbye. Its idle timeout limits the wait.
+        if is_open == Some(true) || self.needs_goodbye() { Poll::Pending } else { Poll::Ready(()) }
     }
 
     fn election_timeout(&self) -> Duration {

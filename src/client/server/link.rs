@@ -190,6 +190,11 @@ impl MemberLink {
                 (LinkStage::Welcomed(_), ClientFrame::Write(write)) if lane == Lane::Urgent => {
                     self.relay(lane, write, bytes)?;
                 }
+                (_, ClientFrame::Goodbye) => {
+                    // Discard the unsent output, which the client would never acknowledge.
+                    self.stream = LinkStream::default();
+                    self.stage = LinkStage::Ended;
+                }
                 _ if lane == Lane::Urgent => return Err(Malformed { what: "urgent frame" }),
                 (LinkStage::New, ClientFrame::Hello { formats, cluster, seen, link }) => {
                     self.client.presence.lock().on_hello(link);
@@ -236,7 +241,7 @@ impl MemberLink {
     fn process(&mut self, frame: ClientFrame, bytes: usize) -> Result<(), Malformed> {
         let client = Arc::clone(&self.client);
         match frame {
-            ClientFrame::Hello { .. } | ClientFrame::Administer { .. } => {
+            ClientFrame::Hello { .. } | ClientFrame::Administer { .. } | ClientFrame::Goodbye => {
                 return Err(Malformed { what: "second hello" });
             }
             ClientFrame::Write(write) => self.relay(Lane::Bulk, write, bytes)?,
@@ -581,13 +586,21 @@ impl LinkEnd for MemberLink {
     }
 
     fn report_closed(&mut self) {
+        let has_unread_input = self.stream.unread_bytes() > 0;
+        // The goodbye may have arrived together with the end of the link.
+        while let Some(frame) = self.stream.next_frame(Lane::Urgent) {
+            if matches!(ClientFrame::decode(frame), Ok(ClientFrame::Goodbye)) {
+                return;
+            }
+        }
+
         let timeout = self.limits.election_timeout;
         let is_overdue = self.client.store.now().since(self.ponged_at) >= timeout;
         let may_have_left = if is_overdue {
             // No pong was sent for an election timeout. If a ping or other input is waiting, this
             // member was too slow, and the client may have moved to another member. Otherwise the
             // client itself has stalled, which often happens just before its process is killed.
-            self.ping.is_some() || self.stream.unread_bytes() > 0
+            self.ping.is_some() || has_unread_input
         } else {
             self.was_silent || !self.is_current_within(timeout)
         };

@@ -2,9 +2,9 @@
 //!
 //! A tied lease ends when the client's process has crashed (`state_machine/processes.rs`).
 //!
-//! A closed link indicates a crash only if the client had no other reason to close it. A client
-//! also leaves a member that is silent or has no quorum, so such a member does not report the
-//! client as gone.
+//! A closed link indicates a crash only if the client had no other reason to close it. So a
+//! client that moves says goodbye first. That frame can be lost if the member does not read, so a
+//! member that was silent or has no quorum reports no closed link either.
 
 use bytes::Bytes;
 use futures_util::FutureExt;

@@ -50,18 +50,18 @@ impl Scenario {
 #[test]
 fn one_election_replaces_a_crashed_leader_in_a_tenth_of_the_timeout() {
     for size in [3, 5] {
-        for behind in 0..size {
+        for lagging_follower in 0..size {
             for seed in 0..repetitions(4) {
-                replace_crashed_leader(size, behind, seed);
+                replace_crashed_leader(size, lagging_follower, seed);
             }
         }
     }
 }
 
-/// Crashes the leader while the follower at position `behind` lacks the last entry.
+/// Crashes the leader while the follower at position `lagging_follower` lacks the last entry.
 ///
 /// If there is no follower at that position, all followers have the entry.
-fn replace_crashed_leader(size: usize, behind: usize, seed: u64) {
+fn replace_crashed_leader(size: usize, lagging_follower: usize, seed: u64) {
     let cluster = with_default_timers(seed).members(size).build().unwrap();
     let leader = cluster.wait_for_leader().unwrap();
     cluster.run_for(ELECTION).unwrap();
@@ -69,7 +69,7 @@ fn replace_crashed_leader(size: usize, behind: usize, seed: u64) {
     let mut others = cluster.names();
     others.retain(|name| *name != leader);
 
-    if let Some(name) = others.get(behind) {
+    if let Some(name) = others.get(lagging_follower) {
         cluster.cut(&leader, name).unwrap();
     }
     time_of_put(&cluster, &cluster.store(&leader).unwrap());
@@ -250,6 +250,26 @@ fn a_reset_ends_no_session_while_another_member_is_silent() {
     }
 }
 
+/// LSE-31. The client blames its member for its own pause, and the next member may not respond.
+#[test]
+fn a_client_that_moves_gives_no_evidence_of_a_crash() {
+    for silent in 0..2 {
+        for tenths in [12, 14, 16, 18] {
+            let scenario = Scenario::with_default_timers();
+            let session = scenario.tied_session(&scenario.client("worker", &scenario.leader));
+            scenario.cluster.pause(&scenario.others[silent], ELECTION * 30).unwrap();
+            scenario.cluster.pause_client("worker", ELECTION * tenths / 10).unwrap();
+            scenario.run(ELECTION * 20);
+            assert!(scenario.exists(&session, &scenario.leader), "{silent}, {tenths}");
+
+            scenario.cluster.reset_connection("worker").unwrap();
+            scenario.cluster.pause_client("worker", ELECTION * 2).unwrap();
+            scenario.run(ELECTION);
+            assert!(!scenario.exists(&session, &scenario.leader), "a crash is still noticed");
+        }
+    }
+}
+
 /// LSE-31. Local callers fill the member up to its limit of pending requests.
 #[test]
 fn an_overloaded_member_records_the_return_of_a_client() {
@@ -269,6 +289,26 @@ fn an_overloaded_member_records_the_return_of_a_client() {
     }
     scenario.run(ELECTION);
     assert!(scenario.exists(&session, &scenario.leader));
+}
+
+/// LSE-31. To a member that has left a ping unanswered, this crash looks like a move whose goodbye
+/// was lost. The member notices the end of the link only with some of the seeds.
+#[test]
+fn a_member_that_was_silent_reports_no_crash_even_without_a_goodbye() {
+    for seed in 0..10 {
+        let cluster = with_default_timers(seed).members(1).build().unwrap();
+        let store = cluster.connect("worker", Access::all()).wait().unwrap();
+        let session = store.session(LONG_TTL).end_on_crash().wait().unwrap();
+        cluster.run_for(ELECTION).unwrap();
+        // After this response, the client waits for an election timeout before it says goodbye.
+        store.put("k", "").wait().unwrap();
+        cluster.pause("a", ELECTION * 5).unwrap();
+        cluster.run_for(ELECTION * 7 / 10).unwrap();
+        cluster.crash_client("worker").unwrap();
+        cluster.run_for(ELECTION * 7).unwrap();
+        let lease = cluster.store("a").unwrap().time_to_live(session.lease()).wait().unwrap();
+        assert!(lease.remaining.is_some(), "seed {seed}");
+    }
 }
 
 /// LSE-31. The client leaves its paused member, and is paused itself when that member continues.

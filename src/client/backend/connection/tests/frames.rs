@@ -99,6 +99,7 @@ fn the_frames_of_a_client_match_their_fixture() {
         },
         ClientFrame::Ping { number: 1 },
         ClientFrame::OpenOrigin,
+        ClientFrame::Goodbye,
         ClientFrame::Write(write),
         watch(true, false),
         watch(false, true),

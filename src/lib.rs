@@ -500,7 +500,7 @@ pub mod queue {
 /// Pausing, stopping and releasing also work on a node or a client that is overloaded.
 ///
 /// A damaged record affects only itself: the other schedules, shards, members of a group and keys
-/// of a cache continue. For the same reason, no error of a single job, shard or schedule ends a
+/// of a cache continue. Likewise, an error while a single job, shard or schedule runs ends no
 /// loop, even if its kind is in the table.
 pub mod role {
     pub use crate::coordination::{RoleHandle, RoleLoop, RoleStatus, WorkError};

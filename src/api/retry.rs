@@ -77,7 +77,7 @@ pub(crate) fn ends_loops(kind: ErrorKind) -> bool {
 
 /// Waits for `span`. No limit of the backend applies, so this fails only if the backend ends.
 pub(crate) async fn pause(store: &Store, span: Duration) -> Result<()> {
-    // A cache pauses while it holds its lock.
+    // Do not run the event loop on this thread, because a cache holds its lock during this call.
     submit_deferred(&**store.backend(), Request::Pause, span)?.await?;
     Ok(())
 }

@@ -85,7 +85,7 @@ pub enum ClientFrame {
         formats: FormatRange,
     },
     /// The last frame of a client with tied leases that leaves this member. It shows that the end
-    /// of the link is no crash. The frame is urgent, so it can overtake even the `Hello`.
+    /// of the link is not a crash. The frame is urgent, so it can overtake even the `Hello`.
     Goodbye,
 }
 

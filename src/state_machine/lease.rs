@@ -38,8 +38,8 @@
 //! restore can derive them.
 //!
 //! A lease that a put with a TTL has granted is *implicit*, until a command renews it or names it.
-//! An implicit lease ends when it loses its key. Otherwise each overwrite would leave a lease
-//! behind.
+//! An implicit lease ends when it loses its key. Otherwise each overwrite would leave an unused
+//! lease.
 //!
 //! # Scopes
 //!

@@ -49,7 +49,7 @@ impl AdminServer {
         Self { monitor, calls: Arc::default() }
     }
 
-    /// Counts a new call of the client `name`, or fails if it has to wait for other calls.
+    /// Counts a new call of the client `name`, or fails if too many calls are running.
     fn take_slot(&self, name: &Bytes, may_administer: bool) -> Result<CallSlot> {
         let mut calls = self.calls.lock();
         let limit = if may_administer { MAX_CALLS } else { MAX_CALLS / 2 };

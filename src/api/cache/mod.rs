@@ -103,7 +103,7 @@ impl_freshness_options!(CacheBuilder);
 ///
 /// - If the value of a key is damaged, the reads that include this key fail with
 ///   [`is_corrupt`](crate::Error::is_corrupt), and the callbacks receive that value only after its
-///   repair. A repair is no revision, so it may not complete [`changed`](Self::changed).
+///   repair. A repair creates no revision, so [`changed`](Self::changed) can miss it.
 /// - If the state of the member has [diverged](crate::CheckStatus::divergence_alarm), all reads
 ///   fail with [`is_unavailable`](crate::Error::is_unavailable) until the member has healed.
 ///

@@ -325,7 +325,7 @@ impl<'a> ApplyHandler<'a> {
     }
 }
 
-/// Returns the size that a response has at least when a client receives it.
+/// Returns a lower bound on the size of a response to a client, in bytes.
 fn least_response_bytes(response: &mut Response) -> usize {
     match response {
         // The size of a claim must be exact. If only a later check refused the response, the job

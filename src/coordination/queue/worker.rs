@@ -222,7 +222,7 @@ impl Worker {
                 Err(error) if error.is_lost() => return Err(error),
                 Err(error) => retry.pause_after(error).await?,
             }
-            // On an empty queue, the next attempt can wait for any time without being in trouble.
+            // Clear the error now, because on an empty queue the next attempt may never complete.
             retry.clear_obstacle();
         }
     }

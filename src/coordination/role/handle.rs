@@ -55,7 +55,7 @@ pub struct RoleStatus {
     ///
     /// The failures of jobs do not count, because their queue records them.
     pub errors: u64,
-    /// The error because of which the loop, or a part of it, is waiting to try again.
+    /// The error after which the loop, or a part of it, is waiting to try again.
     ///
     /// If several parts are failing, such as several shards, this is the newest error. The text has
     /// up to 1,024 characters.
@@ -139,7 +139,7 @@ struct RoleState {
     options: RoleOptions,
     /// Raised when the current tenure (one attempt to gain the role and run its work) must stop.
     tenure_stop: StopSignal,
-    /// The error because of which the current tenure is stopping.
+    /// The error that is stopping the current tenure.
     tenure_error: Option<Error>,
     held: Option<HeldRole>,
     gains: u64,

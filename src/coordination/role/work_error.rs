@@ -16,9 +16,10 @@ use crate::error::Error;
 /// The compiler infers `Kind`, which tells these cases apart.
 ///
 /// The loop [outlasts](crate::role#errors) most errors of this crate. It finds such an error among
-/// the [`source`](std::error::Error::source)s of the work's error, in its fields, and behind
-/// `#[error(transparent)]`. An error that keeps only the text is the work's own, and ends the loop.
-/// So to give up after an error of the store, return its text, as in `anyhow::bail!("{error}")`.
+/// the [`source`](std::error::Error::source)s of the work's error, in its fields, and in a variant
+/// with `#[error(transparent)]`. An error that keeps only the text is the work's own, and ends the
+/// loop. So to give up after an error of the store, return its text, as in
+/// `anyhow::bail!("{error}")`.
 ///
 /// ```no_run
 /// #[derive(Debug, thiserror::Error)]

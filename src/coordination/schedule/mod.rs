@@ -322,7 +322,7 @@ enum StoredRecord {
     Decoded(Box<ScheduleRecord>),
 }
 
-/// Reads the record of a schedule, and the revision of its last write. That is 0 without a record.
+/// Reads the record of a schedule, and the revision of its last write (0 if it is missing).
 async fn read_stored(context: &CallContext, name: &str) -> Result<(StoredRecord, Revision)> {
     let watch = context.store.watch(KeyRange::key(record_key(name)?));
     let mut contents = RangeContents::read(context, watch).await?;

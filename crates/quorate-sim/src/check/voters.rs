@@ -1,4 +1,4 @@
-//! Decides who votes, and which members form a quorum.
+//! Decides which members vote, and which members form a quorum.
 //!
 //! The library has methods for both. The simulator does not call them, so that it also finds a bug
 //! in those methods.

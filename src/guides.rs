@@ -62,7 +62,7 @@ guides! {
     operations "guides/" "operations" "diverged-members" "full-disk" "lost-values";
     program "reference/" "program" "commands-for-a-cluster";
     running_a_cluster "guides/" "running-a-cluster" "certificates" "the-first-start";
-    schedules "guides/" "schedules" "wrong-clocks";
+    schedules "guides/" "schedules" "missed-and-overlapping-runs" "wrong-clocks";
     semantics "reference/" "semantics" "watch";
     tutorial "" "tutorial" "create-certificates" "write-the-replica" "write-the-worker";
     upgrades "guides/" "upgrades" "roll-back";

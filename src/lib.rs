@@ -369,9 +369,9 @@ pub mod group {
 /// ```
 pub mod inspect {
     pub use crate::admin::stopped::{
-        ContenderKind, Damage, DirectoryStatus, InspectOptions, InspectProgress, Inspector,
-        KeyDifference, LockEntry, LogEntry, PrefixUsage, Rescue, StateQuery, StateRow, StateStatus,
-        StoredKey, StoredMember, StoredState, StoredStatus,
+        ContenderKind, Damage, DirectoryStatus, HoldTime, InspectOptions, InspectProgress,
+        Inspector, KeyDifference, LockEntry, LogEntry, PrefixUsage, Rescue, StateQuery, StateRow,
+        StateStatus, StoredKey, StoredMember, StoredState, StoredStatus,
     };
 }
 

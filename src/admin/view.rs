@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::stopped::{LockEntry, PrefixUsage, StoredKey};
+use super::stopped::{HoldTime, LockEntry, PrefixUsage, StoredKey};
 use crate::base::codec::impl_encode;
-use crate::base::ids::{LeaseId, NodeId, Revision};
-use crate::base::vec_map::VecMap;
+use crate::base::ids::Revision;
 use crate::coordination::{is_entry_of_any_wait_queue, list_contenders};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{
@@ -66,8 +66,8 @@ impl_encode!(enum StateRow {
     1: Key(key), 2: Version(version), 3: Lost(error), 4: Lock(entry), 5: Usage(usage)
 });
 
-/// A callback that maps each given lease to the name of the client that granted it.
-pub(super) type ClientsOfLeases<'a> = &'a dyn Fn(&[LeaseId]) -> BTreeMap<LeaseId, String>;
+/// A callback that calls [`describe_owners`] with the state machine.
+pub(super) type DescribeOwners<'a> = &'a dyn Fn(&mut [LockEntry]);
 
 /// The estimated memory overhead of one result row, in addition to its key and its value.
 pub(super) const ROW_BYTES: usize = 200;
@@ -77,7 +77,6 @@ pub(super) struct StateView {
     reader: MvccReader,
     pub(super) pin: RevisionPin,
     history: PinnedHistory,
-    member_names: VecMap<NodeId, String>,
     /// The key ranges in which a query may look for locks. By default, all keys.
     pub(super) readable: RangeSet,
     /// The maximum total size of the result rows that a query holds in memory. Unlimited by
@@ -92,26 +91,16 @@ impl StateView {
     pub(super) fn new(machine: &StateMachine) -> Result<Self> {
         let reader = machine.reader();
         let history = machine.mvcc().pin_history();
-        let member_names =
-            machine.members().iter().map(|member| (member.id, member.name.clone())).collect();
         let pin = reader.pin(None)?;
         let readable = RangeSet::of(&KeyRange::all());
-        Ok(Self {
-            reader,
-            pin,
-            history,
-            member_names,
-            readable,
-            max_bytes: usize::MAX,
-            backup: None,
-        })
+        Ok(Self { reader, pin, history, readable, max_bytes: usize::MAX, backup: None })
     }
 
     /// Calls `visit` with each result of a query, until `visit` returns `Break`.
     pub(super) fn query(
         &self,
         query: &StateQuery,
-        clients_of: ClientsOfLeases<'_>,
+        describe: DescribeOwners<'_>,
         visit: &mut dyn FnMut(StateRow) -> ControlFlow<()>,
     ) -> Result<()> {
         let rows: Box<dyn Iterator<Item = Result<StateRow>>> = match query {
@@ -126,7 +115,7 @@ impl StateView {
                 version => version.map(StateRow::Version),
             })),
             StateQuery::Locks => {
-                Box::new(self.locks(clients_of)?.into_iter().map(StateRow::Lock).map(Ok))
+                Box::new(self.locks(describe)?.into_iter().map(StateRow::Lock).map(Ok))
             }
             StateQuery::Usage(range, depth) => {
                 Box::new(self.usage(range, *depth)?.into_iter().map(StateRow::Usage).map(Ok))
@@ -187,7 +176,7 @@ impl StateView {
         self.with_values(records).map(|record| Ok(BackupVersion::of_record(&record?)))
     }
 
-    pub(super) fn locks(&self, clients_of: ClientsOfLeases<'_>) -> Result<Vec<LockEntry>> {
+    pub(super) fn locks(&self, describe: DescribeOwners<'_>) -> Result<Vec<LockEntry>> {
         let mut entries = Vec::new();
         let mut bytes = 0;
         for range in self.readable.ranges() {
@@ -200,7 +189,7 @@ impl StateView {
                 entries.push(kv);
             }
         }
-        Ok(self.list_locks(self.load_values(entries)?, clients_of))
+        Ok(list_locks(self.load_values(entries)?, describe))
     }
 
     /// Adds a row of `size` bytes to `sum`. Fails if the sum then exceeds `max_bytes`.
@@ -214,25 +203,6 @@ impl StateView {
             return Err(Error::new(ErrorKind::TooLarge, text));
         }
         Ok(())
-    }
-
-    /// Converts the keys of [contenders](is_contender) to entries with the names of their owners.
-    ///
-    /// The caller must already have loaded or stripped the values of `entries`.
-    pub(super) fn list_locks(
-        &self,
-        entries: Vec<KeyValue>,
-        clients_of: ClientsOfLeases<'_>,
-    ) -> Vec<LockEntry> {
-        let clients = clients_of(&Vec::from_iter(entries.iter().map(KeyValue::lease)));
-        let mut listed = Vec::new();
-        list_contenders(entries, &mut |name, kind, is_holder, mut contender| {
-            contender.member_name =
-                contender.member.and_then(|id| self.member_names.get(&id).cloned());
-            contender.client = clients.get(&contender.lease).cloned();
-            listed.push(LockEntry { name: name.clone(), kind, is_holder, contender });
-        });
-        listed
     }
 
     pub(super) fn usage(&self, range: &KeyRange, depth: usize) -> Result<Vec<PrefixUsage>> {
@@ -325,6 +295,43 @@ impl StateView {
                 Error::new(cause.kind(), text).because(cause)
             })
         })
+    }
+}
+
+/// Converts the keys of [contenders](is_contender) to entries that describe their owners.
+///
+/// The caller must already have loaded or stripped the values of `entries`.
+pub(super) fn list_locks(entries: Vec<KeyValue>, describe: DescribeOwners<'_>) -> Vec<LockEntry> {
+    let mut listed = Vec::new();
+    list_contenders(entries, &mut |name, kind, is_holder, contender| {
+        let name = name.clone();
+        listed.push(LockEntry { name, kind, is_holder, contender, address: None, held: None });
+    });
+    describe(&mut listed);
+    listed
+}
+
+/// Adds the names, addresses and hold times. `clock_ms` is the lease clock of a running node.
+pub(super) fn describe_owners(
+    machine: &StateMachine,
+    clock_ms: Option<u64>,
+    entries: &mut [LockEntry],
+) {
+    let text =
+        |bytes: &[u8]| (!bytes.is_empty()).then(|| String::from_utf8_lossy(bytes).into_owned());
+    for LockEntry { is_holder, contender, address, held, .. } in entries {
+        let member = contender.member.and_then(|id| machine.members().get(id));
+        let lease = machine.leases().get(contender.lease);
+        contender.member_name = member.map(|member| member.name.clone());
+        contender.client = lease.and_then(|lease| text(&lease.owner));
+        let client_address = lease.and_then(|lease| text(&lease.address));
+        *address = client_address.or_else(|| text(member?.address.as_bytes()));
+
+        let start = machine.leases().hold_times().start_of(&contender.key).filter(|_| *is_holder);
+        *held = start.zip(clock_ms).map(|(start, now_ms)| HoldTime {
+            duration: Duration::from_millis(now_ms.saturating_sub(start.clock_ms)),
+            is_lower_bound: start.is_restored,
+        });
     }
 }
 

@@ -108,4 +108,6 @@ pub(crate) use crate::requests::quota::max_holder_puts;
 pub(crate) use crate::state_machine::reserved::{
     ReservedKey, ReservedKind, escape_name, unescape_name,
 };
-pub(crate) use crate::state_machine::{SHARD_COUNT_KEY, is_entry_name};
+pub(crate) use crate::state_machine::{
+    SHARD_COUNT_KEY, Sharing, entry_suffix, is_entry_name, is_reader,
+};

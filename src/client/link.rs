@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::base::application_code::panic_text;
 
 /// A transport closes a link that has made no progress for this many election timeouts.
-const IDLE_TIMEOUTS: u32 = 10;
+pub(super) const IDLE_TIMEOUTS: u32 = 10;
 
 /// Connects the links of a client to members. The crate `quorate-tcp` has one for TCP with TLS.
 ///
@@ -82,6 +82,10 @@ pub(crate) trait LinkEnd: Send {
     fn election_timeout(&self) -> Duration;
     fn fail(&mut self, failure: LinkFailure);
     fn report_closed(&mut self) {}
+
+    fn take_goodbye(&mut self) -> Option<Bytes> {
+        None
+    }
 
     /// Returns the `LinkEnd` that takes over the link from `self`, if any. Called after
     /// `poll_output`.
@@ -177,6 +181,15 @@ impl Link {
     /// connection.
     pub fn report_closed(&mut self) {
         self.call(|end| end.report_closed());
+    }
+
+    /// Returns the last bytes to write if the transport itself gives up a working connection.
+    ///
+    /// The bytes tell the member that the client has not [crashed](Self::report_closed), and
+    /// contain no data. Write them after all previous output, and end the link. Returns `None` if
+    /// the link needs no goodbye.
+    pub fn take_goodbye(&mut self) -> Option<Bytes> {
+        self.call(|end| end.take_goodbye()).flatten()
     }
 
     /// Ends the link. On a client, calls that time out include `reason` in their error.

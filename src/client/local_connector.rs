@@ -5,7 +5,8 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
 use crate::base::sync::atomic::{AtomicBool, Ordering};
-use crate::base::sync::{Mutex, Parker, Unparker, thread};
+use crate::base::sync::channel::{self, Receiver, Sender};
+use crate::base::sync::{Mutex, thread};
 use crate::client::{Connector, Link};
 
 /// Connects a client to members in the same process. Clones refer to the same connector.
@@ -35,7 +36,7 @@ pub struct LocalConnector {
 struct LocalLinkControl {
     is_cut: AtomicBool,
     is_muted: AtomicBool,
-    unparker: Unparker,
+    signal: Sender<()>,
 }
 
 impl LocalConnector {
@@ -48,7 +49,7 @@ impl LocalConnector {
     pub fn cut(&self) {
         for link in self.links.lock().iter().filter_map(Weak::upgrade) {
             link.is_cut.store(true, Ordering::SeqCst);
-            link.unparker.unpark();
+            link.wake();
         }
     }
 
@@ -66,11 +67,11 @@ impl Connector for LocalConnector {
     #[expect(clippy::disallowed_methods, reason = "the thread ends with its link")]
     fn open(&self, client: Link) {
         let member = (self.accept)();
-        let parker = Parker::new();
+        let (signal, woken) = channel::bounded(1);
         let control = Arc::new(LocalLinkControl {
             is_cut: AtomicBool::new(false),
             is_muted: AtomicBool::new(false),
-            unparker: parker.unparker().clone(),
+            signal,
         });
 
         let mut links = self.links.lock();
@@ -80,13 +81,13 @@ impl Connector for LocalConnector {
 
         let thread = thread::Builder::new().name("local-link".to_owned());
         // If the thread cannot be started, both ends are dropped, and the client tries again.
-        let _ = thread.spawn(move || control.carry(client, member, &parker));
+        let _ = thread.spawn(move || control.carry(client, member, &woken));
     }
 }
 
 impl LocalLinkControl {
-    /// Copies bytes between `client` and `member` until either ends the link, or the link is cut.
-    fn carry(self: Arc<Self>, mut client: Link, mut member: Link, parker: &Parker) {
+    /// Copies bytes between `client` and `member` until the link ends, is cut or is idle.
+    fn carry(self: Arc<Self>, mut client: Link, mut member: Link, woken: &Receiver<()>) {
         let waker = Waker::from(Arc::clone(&self));
         let context = &mut Context::from_waker(&waker);
         while !self.is_cut.load(Ordering::SeqCst) {
@@ -112,7 +113,7 @@ impl LocalLinkControl {
                 Poll::Ready(Some(bytes)) => client.receive(&bytes),
                 Poll::Ready(None) => return,
                 Poll::Pending if request.is_pending() && was_reading == member.wants_input() => {
-                    parker.park_timeout(member.idle_timeout());
+                    let Ok(()) = woken.recv_timeout(member.idle_timeout()) else { return };
                 }
                 Poll::Pending => {}
             }
@@ -123,12 +124,68 @@ impl LocalLinkControl {
 
 impl Wake for LocalLinkControl {
     fn wake(self: Arc<Self>) {
-        self.unparker.unpark();
+        // A failure means that a signal is already pending, or that the link has ended.
+        let _ = self.signal.try_send(());
     }
 }
 
 impl fmt::Debug for LocalConnector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LocalConnector").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::client::{LinkEnd, LinkFailure};
+
+    /// An end that neither reads nor writes nor closes, and reports what happens to it.
+    struct BlockedEnd(Sender<&'static str>);
+
+    impl LinkEnd for BlockedEnd {
+        fn receive(&mut self, _: &[u8]) {}
+
+        fn wants_input(&self) -> bool {
+            false
+        }
+
+        fn poll_output(&mut self, _: &mut Context<'_>) -> Poll<Option<Bytes>> {
+            Poll::Pending
+        }
+
+        fn poll_closed(&mut self, _: &mut Context<'_>) -> Poll<()> {
+            Poll::Pending
+        }
+
+        fn election_timeout(&self) -> Duration {
+            Duration::from_millis(1)
+        }
+
+        fn fail(&mut self, _: LinkFailure) {}
+
+        fn report_closed(&mut self) {
+            self.0.try_send("reported").unwrap();
+        }
+    }
+
+    impl Drop for BlockedEnd {
+        fn drop(&mut self) {
+            self.0.try_send("dropped").unwrap();
+        }
+    }
+
+    #[test]
+    fn an_idle_link_ends_without_evidence_of_a_crash() {
+        let (sender, events) = channel::bounded(3);
+        let client = Link::new(BlockedEnd(sender.clone()));
+        LocalConnector::new(move || Link::new(BlockedEnd(sender.clone()))).open(client);
+        for _ in 0..2 {
+            assert_eq!(events.recv_timeout(Duration::from_secs(30)).ok(), Some("dropped"));
+        }
     }
 }

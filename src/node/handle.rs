@@ -146,7 +146,8 @@ impl Node {
     /// Like [`found`](Self::found), but the cluster starts with the data of a backup.
     ///
     /// Only this replica needs the file. [`backup`](Self::backup) describes the data of the new
-    /// cluster, and has an example.
+    /// cluster, and has an example. Jobs and due times of schedules since the backup can run again,
+    /// and delays continue with the time that was left at the backup.
     ///
     /// # Errors
     ///

@@ -1,6 +1,5 @@
 //! A reference through which the module `admin` uses a node without owning it.
 
-use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,7 +10,6 @@ use super::handle::Node;
 use super::shared::NodeShared;
 use super::snapshot_pace::SnapshotPace;
 use crate::api::Store;
-use crate::base::ids::LeaseId;
 use crate::base::status::Status;
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
@@ -19,7 +17,7 @@ use crate::base::time::Instant;
 use crate::base::vfs::{OpenMode, Vfs, VfsFile};
 use crate::cluster::lifecycle::Core;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Backend, LocalData, StageTimes};
+use crate::requests::{Backend, StageTimes};
 use crate::storage::UPLOAD_FILE;
 
 /// An uploaded backup needs this many times its size in free disk space. The space is for the
@@ -55,10 +53,6 @@ impl NodeRef {
             }
             Ok(read(core))
         })
-    }
-
-    pub(crate) fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String> {
-        self.0.clients_of(leases)
     }
 
     /// Returns the time of the lease clock in milliseconds, as this node estimates it.

@@ -39,6 +39,9 @@ impl ProposalEntry<'_> {
             Ok(lease) => lease,
             Err(rejection) => return CommandResponse::Rejected(rejection),
         };
+        if let Some(client) = &restriction.client {
+            leases.set_address(lease, &client.address);
+        }
         if let Some(id) = process {
             let process = match &restriction.client {
                 Some(client) => LeaseProcess::Client { name: client.name.clone(), id },

@@ -69,6 +69,7 @@ use bytes::Bytes;
 
 use super::clock::{LeaseClock, MAX_CLOCK_MS};
 use super::command_response::Rejection;
+use super::hold_times::HoldTimes;
 use super::processes::ProcessTable;
 use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::base::ids::{Index, LeaseId, Term};
@@ -106,6 +107,7 @@ pub struct LeaseTable {
     /// The implicit leases that have no key. `remove_abandoned` removes them after each entry.
     abandoned: BTreeSet<LeaseId>,
     pub(super) processes: ProcessTable,
+    pub(super) hold_times: HoldTimes,
     /// True while a command is unfinished (`unfinished.rs`). Ticks then delete no leases.
     is_expiry_paused: bool,
 }
@@ -173,6 +175,8 @@ pub struct Lease {
     pub scope: Bytes,
     /// The name of the client that granted the lease, or empty if a member did.
     pub owner: Bytes,
+    /// The address from which that client requested the lease, or empty if it is unknown.
+    pub address: Bytes,
     /// Whether the lease ends when it loses its key: see the module documentation.
     is_implicit: bool,
     /// The keys whose live version names this lease.
@@ -200,6 +204,10 @@ impl LeaseTable {
 
     pub fn processes(&self) -> &ProcessTable {
         &self.processes
+    }
+
+    pub fn hold_times(&self) -> &HoldTimes {
+        &self.hold_times
     }
 
     pub fn is_empty(&self) -> bool {
@@ -291,6 +299,7 @@ impl LeaseTable {
     /// These leases have at most `max_keys` keys in total, unless the first lease alone has more.
     pub(super) fn tick(&mut self, term: Term, advance: u64, max_keys: usize) -> Vec<LeaseId> {
         self.clock.advance(term, advance);
+        self.hold_times.set_clock(self.clock.now);
         while let Some((FRESH, id)) = self.by_expiry.last().copied() {
             self.start_ttl(id, term);
         }
@@ -338,6 +347,12 @@ impl LeaseTable {
         self.by_id.insert(id, lease);
         self.start_ttl(id, term);
         Ok(id)
+    }
+
+    /// Records the address of the client that has just granted a lease.
+    pub(super) fn set_address(&mut self, id: LeaseId, address: &[u8]) {
+        let lease = self.by_id.get_mut(&id).expect("the caller has granted the lease");
+        lease.address = Bytes::copy_from_slice(address);
     }
 
     /// Fails if another implicit lease of `owner` would take the space for its sessions.
@@ -411,7 +426,9 @@ impl LeaseTable {
     /// Detaches the first key of a lease and returns it. The caller must delete the key from the
     /// store.
     pub(super) fn pop_key(&mut self, id: LeaseId) -> Option<Box<[u8]>> {
-        self.by_id.get_mut(&id)?.keys.pop_first()
+        let key = self.by_id.get_mut(&id)?.keys.pop_first()?;
+        self.hold_times.remove(&key);
+        Some(key)
     }
 
     /// Removes a lease, unless it still has keys. Returns whether the lease is gone.
@@ -478,6 +495,7 @@ impl LeaseTable {
         }
         self.detach(before);
         if lease != LeaseId::new(0) {
+            self.hold_times.add(key, lease);
             let lease = self.by_id.get_mut(&lease).expect("the put was validated");
             lease.keys.insert(key.into());
         }
@@ -491,6 +509,7 @@ impl LeaseTable {
         };
         let lease = self.by_id.get_mut(&before.lease()).expect("the lease of a live key exists");
         lease.keys.remove(before.key());
+        self.hold_times.remove(before.key());
         if lease.is_implicit && lease.keys.is_empty() {
             self.abandoned.insert(before.lease());
         }
@@ -515,6 +534,7 @@ impl Encode for LeaseTable {
             // A slice would keep the whole input in memory.
             lease.scope = Bytes::copy_from_slice(&lease.scope);
             lease.owner = Bytes::copy_from_slice(&lease.owner);
+            lease.address = Bytes::copy_from_slice(&lease.address);
         }
         let is_valid = |(id, lease): (&LeaseId, &Lease)| {
             let last = clock.now.saturating_add(lease.ttl);
@@ -531,7 +551,9 @@ impl Encode for LeaseTable {
     }
 }
 
-impl_encode!(struct Lease { ttl, granted_at, until, scope, owner, is_implicit; skip keys });
+impl_encode!(struct Lease {
+    ttl, granted_at, until, scope, owner, address, is_implicit; skip keys
+});
 
 /// Converts a number to a lease id. The mapping is one-to-one for numbers below
 /// [`GENERATED_ID_BIT`].
@@ -558,6 +580,7 @@ impl Lease {
             until,
             scope,
             owner: Bytes::new(),
+            address: Bytes::new(),
             is_implicit: false,
             keys: BTreeSet::new(),
         }

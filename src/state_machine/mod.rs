@@ -74,6 +74,7 @@ mod cost;
 mod dedup;
 mod execute;
 mod fingerprint;
+mod hold_times;
 mod holder_keys;
 pub mod lease;
 mod lease_keys;
@@ -110,6 +111,7 @@ pub use command::{
 pub use command_response::{CommandResponse, Rejection};
 pub use cost::{STEP_COST, write_cost};
 pub use dedup::MAX_WINDOW;
+pub use hold_times::{Sharing, entry_suffix, is_reader};
 pub use holder_keys::{SHARD_COUNT_KEY, is_entry_name};
 pub use lease_keys::LeaseKeys;
 pub use members::{
@@ -397,6 +399,12 @@ impl StateMachine {
         }
         self.set_applied(entry.index, entry.term);
         Ok(applied)
+    }
+
+    /// Sets the time since the last tick, for the next entries. It affects only `hold_times.rs`.
+    pub fn set_time_since_tick(&mut self, elapsed_ms: u64) {
+        let leases = &mut self.state.leases;
+        leases.hold_times.set_clock(leases.clock().now.saturating_add(elapsed_ms));
     }
 
     /// Returns the number of keys that the last call of `apply` has examined on this member.

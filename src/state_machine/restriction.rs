@@ -80,9 +80,11 @@ pub struct ClientStamp {
     pub sequence: u64,
     /// The lowest sequence that the client still waits for.
     pub watermark: u64,
+    /// The address of the client if the command is a grant, and otherwise empty.
+    pub address: Bytes,
 }
 
-impl_encode!(struct ClientStamp { name, owns_all_leases, origin, sequence, watermark });
+impl_encode!(struct ClientStamp { name, owns_all_leases, origin, sequence, watermark, address });
 
 impl Restriction {
     pub fn is_empty(&self) -> bool {

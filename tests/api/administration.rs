@@ -2,7 +2,7 @@
 
 use std::io::{self, Read};
 use std::ops::ControlFlow;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate::admin::Admin;
 use quorate::client::{LocalConnector, connect};
@@ -275,5 +275,44 @@ fn clients_without_the_right_leave_calls_for_each_other_and_for_administrators()
             operator.summary().unwrap();
         });
     });
+    Ok(())
+}
+
+#[test]
+fn a_holder_has_its_address_and_the_time_since_its_turn_came() -> Result<()> {
+    let (_dir, node) = founded_node();
+    let [first, second] = ["host:1", "host:2"].map(|address| {
+        let server = node.client_server();
+        let accept = move || server.accept_from("worker", address, Access::all());
+        let store = connect(LocalConnector::new(accept)).wait().unwrap();
+        (store.lock("l"), store.session(TIMEOUT * 9).wait().unwrap())
+    });
+    let (lock, session) = &first;
+    let _guard = lock.acquire(session).wait()?;
+    let waiter = std::thread::spawn(move || {
+        let (lock, session) = second;
+        (lock.acquire(&session).wait().unwrap(), session)
+    });
+    let summary = || node.monitor().overview().wait().unwrap().locks.remove(0);
+    let held = || summary().holders[0].held.unwrap().duration;
+    let deadline = Instant::now() + TIMEOUT;
+    while summary().waiters.is_empty() {
+        assert!(Instant::now() < deadline, "no waiter");
+    }
+    let wait = Duration::from_millis(600);
+    let end = held() + wait;
+    while held() < end {
+        assert!(Instant::now() < deadline, "the time stands still");
+        node.store().put("k", "").wait()?;
+    }
+    assert_eq!(summary().holders[0].address.as_deref(), Some("host:1"));
+    assert_eq!(summary().waiters[0].held, None);
+
+    let revoked_at = Instant::now();
+    node.store().revoke(session.lease()).wait()?;
+    let _next = waiter.join().unwrap();
+    assert_eq!(summary().holders[0].address.as_deref(), Some("host:2"));
+    assert!(held() < revoked_at.elapsed() + wait / 2, "the wait does not count");
+    assert!(!summary().holders[0].held.unwrap().is_lower_bound);
     Ok(())
 }

@@ -1,11 +1,14 @@
 //! Clients that no member serves: for a while, or because the members refuse them.
 
-use std::sync::Arc;
-use std::time::Instant;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, mpsc};
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
 
 use futures_executor::block_on;
 use parking_lot::Mutex;
-use quorate::client::{ClientServer, ConnectionState, Link, LocalConnector, connect};
+use quorate::client::{ClientServer, ConnectionState, Connector, Link, LocalConnector, connect};
 use quorate::internals::disk::MemoryDisk;
 use quorate::{Access, Error, LocalCluster, Store};
 
@@ -114,4 +117,51 @@ fn a_cache_is_stale_while_the_disk_of_its_member_takes_no_entries() {
     });
     full.set_capacity(None);
     cluster.wait_until("the return", || cache.stale_since().is_none());
+}
+
+/// Hands each new link to the test.
+struct ManualConnector(mpsc::Sender<Link>);
+
+impl Connector for ManualConnector {
+    fn open(&self, link: Link) {
+        // This fails only after the end of the test.
+        let _ = self.0.send(link);
+    }
+}
+
+/// Carries the bytes of a link until `call` completes.
+fn carry_until<T>(
+    client: &mut Link,
+    member: &mut Link,
+    mut call: impl Future<Output = T> + Unpin,
+) -> T {
+    block_on(poll_fn(|context| {
+        while let Poll::Ready(bytes) = client.poll_output(context) {
+            member.receive(&bytes.unwrap());
+        }
+        while let Poll::Ready(bytes) = member.poll_output(context) {
+            client.receive(&bytes.unwrap());
+        }
+        Pin::new(&mut call).poll(context)
+    }))
+}
+
+/// LSE-31. If the client closed its socket, a reset could overtake a delayed goodbye.
+#[test]
+fn a_client_that_moves_lets_its_member_end_the_link() {
+    let cluster = open_with(1, |_, config| config.election_timeout(Duration::from_secs(2)));
+    let (sender, links) = mpsc::channel();
+    let connecting = begin(connect(ManualConnector(sender)));
+    let mut client = links.recv_timeout(TIMEOUT).unwrap();
+    let mut member = accept_at(&cluster)();
+    let store = carry_until(&mut client, &mut member, connecting).unwrap();
+    let opening = store.session(TIMEOUT).end_on_crash();
+    let _session = carry_until(&mut client, &mut member, opening).unwrap();
+
+    let _next = links.recv_timeout(TIMEOUT).unwrap();
+    let context = &mut Context::from_waker(Waker::noop());
+    let Poll::Ready(Some(goodbye)) = client.poll_output(context) else { panic!("no goodbye") };
+    assert!(client.poll_output(context).is_pending() && client.poll_closed(context).is_pending());
+    member.receive(&goodbye);
+    assert_eq!(member.poll_output(context), Poll::Ready(None));
 }

@@ -165,7 +165,14 @@ fn a_client_cannot_use_the_origin_or_the_leases_of_another_name() {
     let name = "admin".into();
     let sequence = 1;
     let watermark = 1;
-    let stamp = ClientStamp { name, owns_all_leases: true, origin: foreign, sequence, watermark };
+    let stamp = ClientStamp {
+        name,
+        owns_all_leases: true,
+        origin: foreign,
+        sequence,
+        watermark,
+        address: "host:1".into(),
+    };
     let stamped = Restriction { client: Some(stamp), ..Restriction::default() };
     let revoke = Command::Revoke { lease, granted_at: Index::default(), scope: Bytes::new() };
     let refused = response(forger.write(own, &revoke, &stamped));

@@ -91,6 +91,12 @@ pub(crate) fn found(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output)
         anyhow::Error::new(error).context(text)
     })?;
     out.note(format_args!("{name} has founded a cluster: it opens when most voters have joined"));
+    if path.is_some() {
+        out.note(format_args!(
+            "jobs and due times of schedules since the backup can run again, and delays and TTLs \
+             continue with the time that was left at the backup"
+        ));
+    }
     Ok(())
 }
 

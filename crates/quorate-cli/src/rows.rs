@@ -249,6 +249,9 @@ pub(crate) fn lock(entry: &LockEntry) -> Row {
         ("member", optional(entry.contender.member.as_ref(), text)),
         ("member_name", optional(entry.contender.member_name.as_ref(), text)),
         ("client", optional(entry.contender.client.as_ref(), text)),
+        ("address", optional(entry.address.as_ref(), text)),
+        ("held_seconds", entry.held.map_or(Missing, |held| Number(held.duration.as_secs()))),
+        ("held_longer", entry.held.map_or(Missing, |held| Flag(held.is_lower_bound))),
         ("value", bytes(&entry.contender.value)),
     ]
 }

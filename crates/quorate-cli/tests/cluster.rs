@@ -5,6 +5,10 @@
     reason = "a test may use files, processes and clocks"
 )]
 
+#[cfg(unix)]
+#[path = "cluster/faults.rs"]
+mod faults;
+
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
@@ -22,17 +26,18 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 /// The process of a member, which runs until its input ends.
 #[test]
-#[ignore = "the other test starts it"]
+#[ignore = "the other tests start it"]
 fn member() {
     let Ok(arguments) = env::var("MEMBER") else { return };
-    let [name, own, clients, seeds, tls, clients_ca] = Vec::from_iter(arguments.split('\n'))[..]
+    let [name, address, own, clients, seeds, tls, clients_ca] =
+        Vec::from_iter(arguments.split('\n'))[..]
     else {
         panic!("invalid arguments: {arguments}");
     };
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
     let [certificate, key] = ["pem", "key"].map(|end| format!("{tls}/{name}.{end}"));
     let tls = Tls::from_pem_files(format!("{tls}/ca.pem"), certificate, key).unwrap();
-    let config = Config::new(name, "data").address(own).seeds(seeds.split(',')).voters(3);
+    let config = Config::new(name, "data").address(address).seeds(seeds.split(',')).voters(3);
     let config = config.promotion_delay(Duration::from_millis(100));
     let node = Node::open(config, TcpTransport::bind(own, tls.clone()).unwrap()).wait().unwrap();
     let access = |name: &str| match name {
@@ -47,6 +52,10 @@ fn member() {
     std::io::stdin().lines().for_each(drop);
 }
 
+fn ports() -> [String; 3] {
+    NAMES.map(|_| format!("127.0.0.1:{}", reserve_port()))
+}
+
 struct Deployment {
     processes: ProcessCluster,
     members: TestAuthority,
@@ -57,23 +66,28 @@ struct Deployment {
 
 impl Deployment {
     fn start() -> Self {
-        let ports = || NAMES.map(|_| format!("127.0.0.1:{}", reserve_port()));
+        let member_ports = ports();
+        Self::start_behind(&member_ports.clone(), member_ports)
+    }
+
+    /// Starts members that listen at `member_ports`, and reach each other at `addresses`.
+    fn start_behind(addresses: &[String; 3], member_ports: [String; 3]) -> Self {
         let members = TestAuthority::new();
         let clients = TestAuthority::new();
         let mut processes = ProcessCluster::new();
-        let member_ports = ports();
         let endpoints = ports();
         ["operator", "worker", "guest", "stranger"]
             .iter()
             .for_each(|name| clients.issue(name, 2090));
         let ca = clients.dir().join("ca.pem").display().to_string();
-        let seeds = member_ports.join(",");
+        let seeds = addresses.join(",");
         let tls = members.dir().display().to_string();
         for (at, name) in NAMES.into_iter().enumerate() {
             members.issue(name, 2090);
             let mut command = Command::new(env::current_exe().unwrap());
             command.args(["member", "--exact", "--ignored", "--nocapture"]);
-            let arguments = [name, &member_ports[at], &endpoints[at], &seeds, &tls, &ca];
+            let arguments =
+                [name, &addresses[at], &member_ports[at], &endpoints[at], &seeds, &tls, &ca];
             command.env("MEMBER", arguments.join("\n"));
             processes.start(name, command).wait_for("listening for clients");
         }
@@ -154,13 +168,17 @@ fn an_operator_founds_inspects_steers_and_restores_a_cluster() {
     let _guard = worker.lock("in both").acquire(&session).wait().unwrap();
     cluster.check("backup saved --node a", 0, "revision");
     assert!(cluster.processes.log("a").contains(r#"client="operator" action="make a backup""#));
-    for (command, key) in
-        [("keys", ""), ("get", " color"), ("history", " color"), ("usage", ""), ("locks", "")]
-    {
+    for (command, key) in [("keys", ""), ("get", " color"), ("history", " color"), ("usage", "")] {
         let line = &format!("{command}{key}");
         let in_backup = format!("{command} saved{key}");
         assert_eq!(cluster.check(line, 0, ""), cluster.check(&in_backup, 0, ""));
     }
+    let mut lock: Value = serde_json::from_str(&cluster.check("locks --json", 0, "")).unwrap();
+    // Only a running node knows these two fields.
+    assert!(lock["held_seconds"].take().is_u64());
+    assert_eq!(lock["held_longer"].take(), false);
+    let stored = cluster.check("locks saved --json", 0, r#""address":"127.0.0.1:"#);
+    assert_eq!(lock, serde_json::from_str::<Value>(&stored).unwrap());
 
     NAMES[1..].iter().for_each(|name| cluster.processes.kill(name));
     cluster.wait_for("get color", "no quorum has confirmed a", 1);
@@ -262,9 +280,11 @@ fn all_members_are_lost_and_restored(cluster: &mut Deployment) {
     cluster.check("found --node b --from cut", 1, "did not found a cluster");
     cluster.check_as("worker", "found --node b --from saved", 3, "administration");
     assert!(!data.join("upload").exists() && !data.join("identity").exists());
-    cluster.check("found --node b --from saved", 0, "b has founded");
+    let notes = cluster.check("found --node b --from saved", 0, "b has founded");
+    assert!(notes.contains("since the backup can run again"), "{notes}");
     cluster.wait_for("members --json", r#""role":"voter""#, 3);
     cluster.check("get color", 0, "green");
+    cluster.check("locks --json", 0, r#""held_longer":true"#);
     cluster.check("members remove c --yes", 0, "");
     cluster.check("completions bash", 0, "set-voters");
 }

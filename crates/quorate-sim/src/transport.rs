@@ -85,10 +85,12 @@ fn open_link(shared: &Arc<Simulation>, position: usize, link: Link) {
         link.fail("the member is down");
         return;
     };
+    let owners = shared.world.lock().connections.owners(connection);
     for (end, link) in [(CLIENT_END, link), (MEMBER_END, server.accept(&name, access))] {
         let mut carrier = LinkCarrier {
             shared: Arc::downgrade(shared),
             socket: SocketId { connection, end },
+            owner: owners[end],
             link,
             unwritten: Bytes::new(),
             traced: LinkStream::default(),
@@ -116,6 +118,8 @@ fn dial(world: &mut World, client: usize, link: &Link) -> Option<(u64, ClientSer
 struct LinkCarrier {
     shared: Weak<Simulation>,
     socket: SocketId,
+    /// The position of the process that has the socket.
+    owner: usize,
     link: Link,
     /// The output of the link that the socket has not accepted yet.
     unwritten: Bytes,
@@ -130,23 +134,23 @@ impl LinkCarrier {
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let Some(shared) = self.shared.upgrade() else { return Poll::Ready(()) };
         let mut world = shared.world.lock();
-        let mut paused_until = None;
-        if let Some(socket) = world.connections.socket(self.socket) {
+        let paused_until = world.paused_until(self.owner);
+        let socket = world.connections.socket(self.socket);
+        let is_connected = socket.is_some();
+        if let Some(socket) = socket {
             socket.waker.get_or_insert_with(|| context.waker().clone());
-            let owner = socket.owner;
-            paused_until = Some(world.paused_until(owner));
         }
         let now = world.cx.now;
         drop(world);
 
-        let wake_at = match paused_until {
-            Some(until) if now < until => Some(until),
-            Some(_) => self.carry(&shared, now, context),
-            None => {
-                // The connection was reset, or the process is dead and reports nothing.
-                self.link.report_closed();
-                None
-            }
+        let wake_at = if now < paused_until {
+            Some(paused_until)
+        } else if is_connected {
+            self.carry(&shared, now, context)
+        } else {
+            // The connection was reset, or the process is dead and reports nothing.
+            self.link.report_closed();
+            None
         };
 
         // Detect a panic inside the link. The link catches the panic, and only then has an idle

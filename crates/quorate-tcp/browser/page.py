@@ -5,6 +5,7 @@ EXAMPLE is the built example `overview`. Needs `chromium` on the PATH, and insta
 The picture in the README is `healthy-wide-light.png`.
 """
 
+import re
 import shutil
 import subprocess
 import sys
@@ -52,6 +53,7 @@ def check_failures(page):
     with cluster(page) as process:
         expect(page.locator("h1")).to_have_text("m0 is ready")
         expect(section(page, "Leaders and locks")).to_contain_text("client billing")
+        expect(section(page, "Leaders and locks")).to_contain_text(re.compile(r"billing for \d+ s"))
         expect(section(page, "Shards")).to_contain_text("billing: ")
         expect(section(page, "Shards")).to_contain_text("reports: ")
         expect(section(page, "Schedules")).to_contain_text("billing")

@@ -35,8 +35,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 ///   request. Nothing has changed.
 /// - [`is_unavailable`](Error::is_unavailable) or [`is_timeout`](Error::is_timeout) if the link
 ///   fails. [`is_unknown`](Error::is_unknown) tells whether a change may still take effect.
-/// - [`is_overloaded`](Error::is_overloaded) if the node runs 4 such calls already, or 8 for a
-///   client with the right to administer.
+/// - [`is_overloaded`](Error::is_overloaded) if the node runs 4 such calls already, or 2 for this
+///   client's name. For a client with the right to administer, the only limit is 8 calls.
 ///
 /// ```no_run
 /// # fn example(admin: quorate::admin::Admin) -> quorate::Result<()> {

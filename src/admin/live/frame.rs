@@ -4,7 +4,7 @@
 //!   administrator                       node
 //!   ClientFrame::Administer  ────────►
 //!                            ◄────────  MemberFrame: accepted, or refused
-//!   AdminRequest             ────────►  checks the access
+//!   AdminRequest             ────────►  checks the number of calls, and the access
 //!                            ◄────────  Ready          only for an upload
 //!   Data, Data, ..           ────────►
 //!                            ◄────────  results, and then Done or Failed

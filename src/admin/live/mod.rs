@@ -21,13 +21,15 @@ pub use self::overview::{ContenderSummary, LockSummary, Overview, QueueSummary, 
 use self::overview::{ScanLimits, scan};
 use self::server::AdminServer;
 pub use self::summary::{Alarm, MemberSummary, NodeSummary};
-use crate::admin::view::StateView;
+use crate::admin::stopped::LockEntry;
+use crate::admin::view::{StateView, describe_owners};
 use crate::api::{Call, Store, wait_ready};
 use crate::base::status::Status;
 use crate::client::ClientServer;
 pub use crate::coordination::ScheduleSummary;
 use crate::error::Result;
 use crate::node::{BlockingCall, Node, NodeRef};
+use crate::requests::MAX_NAMED_LEASES;
 
 /// The maximum size of the results that one [`Admin`] request may hold in the node's memory.
 const MAX_RESULT_BYTES: usize = 32 << 20;
@@ -73,6 +75,16 @@ impl Monitor {
     pub fn overview(&self) -> BlockingCall<Overview> {
         let monitor = self.clone();
         BlockingCall::new(move || scan(&monitor, ScanLimits::BRIEF, &monitor.node.store()))
+    }
+
+    fn describe_owners(&self, entries: &mut [LockEntry]) {
+        // Reading the state blocks writes, so describe only a few entries at a time.
+        for chunk in entries.chunks_mut(MAX_NAMED_LEASES) {
+            // If the node has ended meanwhile, the entries stay without these details.
+            let _ = self.node.with_state(|core| {
+                describe_owners(core.machine(), Some(core.estimate_clock()), chunk);
+            });
+        }
     }
 
     /// Pins the current state. Queries on the view show only the locks that `store` may read.

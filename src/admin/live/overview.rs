@@ -11,8 +11,8 @@ use bytes::Bytes;
 
 use super::summary::{Alarm, NodeSummary};
 use super::{MAX_RESULT_BYTES, Monitor};
-use crate::admin::stopped::LockEntry;
-use crate::admin::view::{ROW_BYTES, StateView, is_contender};
+use crate::admin::stopped::{HoldTime, LockEntry};
+use crate::admin::view::{ROW_BYTES, StateView, is_contender, list_locks};
 use crate::api::Store;
 use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, Revision};
@@ -78,6 +78,10 @@ pub struct ContenderSummary {
     pub lease: LeaseId,
     /// Its fencing token.
     pub token: Revision,
+    /// The address of its member, or from which its client has opened the session.
+    pub address: Option<String>,
+    /// How long it has been a holder. `None` for a waiter.
+    pub held: Option<HoldTime>,
 }
 
 /// A queue in an [`Overview`].
@@ -117,7 +121,7 @@ pub struct ShardsSummary {
 
 impl_encode!(struct Overview { node, locks, queues, schedules, shards, omitted });
 impl_encode!(struct LockSummary { name, kind, holders, waiters });
-impl_encode!(struct ContenderSummary { member, client, lease, token });
+impl_encode!(struct ContenderSummary { member, client, lease, token, address, held });
 impl_encode!(struct QueueSummary { scope, name, delayed, ready, claimed, dead, oldest });
 impl_encode!(struct ShardsSummary { name, count, workers });
 
@@ -169,8 +173,7 @@ pub(super) fn scan(monitor: &Monitor, limits: ScanLimits, store: &Store) -> Resu
             Vec::new()
         }
     };
-    let locks =
-        group_locks(&view.list_locks(contenders, &|leases| monitor.node.clients_of(leases)));
+    let locks = group_locks(&list_locks(contenders, &|entries| monitor.describe_owners(entries)));
     let (schedules, shards) = schedules_and_shards(&others);
 
     summary.alarms.extend(queues.iter().filter(|queue| queue.dead > 0).take(5).map(|queue| {
@@ -319,11 +322,13 @@ fn is_schedule_or_shard(kv: &KeyValue) -> bool {
 }
 
 fn group_locks(entries: &[LockEntry]) -> Vec<LockSummary> {
-    let describe = |LockEntry { contender, .. }: &LockEntry| ContenderSummary {
+    let describe = |LockEntry { contender, address, held, .. }: &LockEntry| ContenderSummary {
         member: contender.member_name.clone(),
         client: contender.client.clone(),
         lease: contender.lease,
         token: contender.token,
+        address: address.clone(),
+        held: *held,
     };
     let kind = |entry: &LockEntry| ReservedKey::parse(&entry.contender.key).map(|key| key.kind);
     let locks = entries.chunk_by(|a, b| a.name == b.name && kind(a) == kind(b));

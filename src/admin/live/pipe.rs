@@ -67,9 +67,14 @@ pub(super) struct PipeLink {
     clock: MonotonicClock,
     side: PipeSide,
     max_frame_bytes: usize,
-    /// On a node, the thread that runs the request. It starts when the link is first polled.
-    pub(super) work: Option<BlockingCall<()>>,
+    /// On a node, the function that the link calls once the whole request has arrived.
+    pub(super) start: Option<StartWork>,
+    /// On a node, the thread that runs the request.
+    work: Option<BlockingCall<()>>,
 }
+
+/// Returns the work for a request, or `None` if it has refused the request.
+type StartWork = Box<dyn FnOnce() -> Option<BlockingCall<()>> + Send>;
 
 pub(super) fn pipe(stream: LinkStream, side: PipeSide, max_frame_bytes: usize) -> (Pipe, PipeLink) {
     let state = PipeState {
@@ -84,7 +89,10 @@ pub(super) fn pipe(stream: LinkStream, side: PipeSide, max_frame_bytes: usize) -
     let clock = MonotonicClock::start();
     let (signal, changed) = channel::bounded(1);
     let thread = Pipe { state: Arc::clone(&state), changed, clock, side };
-    (thread, PipeLink { state, changed: signal, clock, side, max_frame_bytes, work: None })
+    (
+        thread,
+        PipeLink { state, changed: signal, clock, side, max_frame_bytes, start: None, work: None },
+    )
 }
 
 impl Pipe {
@@ -197,6 +205,10 @@ impl LinkEnd for PipeLink {
     }
 
     fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        let has_request = self.state.lock().stream.has_frame(Lane::Bulk);
+        if let Some(start) = self.start.take_if(|_| has_request) {
+            self.work = start();
+        }
         // Polling `work` starts the request's thread. If the thread cannot start, its `Pipe` is
         // dropped, which ends the link.
         if let Some(work) = &mut self.work

@@ -38,6 +38,7 @@ const MAX_CALLS_OF_NAME: usize = 2;
 /// versions from being collected.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
+#[derive(Clone)]
 pub(super) struct AdminServer {
     monitor: Monitor,
     /// The client name of each running call.
@@ -47,6 +48,23 @@ pub(super) struct AdminServer {
 impl AdminServer {
     pub(super) fn new(monitor: Monitor) -> Self {
         Self { monitor, calls: Arc::default() }
+    }
+
+    /// Returns the work for the request that has arrived in `pipe`, or refuses the request.
+    fn start_call(self, client: Bytes, restricted: Store, pipe: Pipe) -> Option<BlockingCall<()>> {
+        match self.take_slot(&client, restricted.scope().may_administer()) {
+            Ok(slot) => {
+                let call =
+                    AdminCall { monitor: self.monitor, client, restricted, _slot: slot, pipe };
+                Some(BlockingCall::new(move || call.serve()))
+            }
+            Err(error) => {
+                // This cannot block, because the stream has room for its second small frame. It
+                // fails only if the link has ended.
+                let _ = pipe.send(&AdminReply::Failed(error));
+                None
+            }
+        }
     }
 
     /// Counts a new call of the client `name`, or fails if too many calls are running.
@@ -71,27 +89,18 @@ impl AdminServer {
 
 impl AdminAcceptor for AdminServer {
     fn accept(&self, name: &Bytes, store: &Store, mut stream: LinkStream) -> Box<dyn LinkEnd> {
-        let slot = self.take_slot(name, store.scope().may_administer());
-        let message = match &slot {
-            Ok(_) => MemberMessage::Reply { id: 0, response: Response::Done },
-            Err(error) => MemberMessage::Refused(error.duplicate()),
-        };
+        let message = MemberMessage::Reply { id: 0, response: Response::Done };
         let frame = MemberFrame { term: Term::default(), revision: Revision::default(), message };
         stream.send(Lane::Bulk, &frame);
 
         let max_frame_bytes = store.limits().max_request_bytes + 2 * DATA_BYTES;
         let (pipe, mut link) = pipe(stream, PipeSide::Node(CLIENT_TIMEOUT), max_frame_bytes);
-        // Without a slot, dropping the pipe ends the link once the refusal is sent.
-        if let Ok(slot) = slot {
-            let call = AdminCall {
-                monitor: self.monitor.clone(),
-                client: name.clone(),
-                restricted: store.clone(),
-                _slot: slot,
-                pipe,
-            };
-            link.work = Some(BlockingCall::new(move || call.serve()));
-        }
+        // A link takes neither a slot nor a thread before its request, so silent links keep no
+        // other client out.
+        let server = self.clone();
+        let client = name.clone();
+        let restricted = store.clone();
+        link.start = Some(Box::new(move || server.start_call(client, restricted, pipe)));
         Box::new(link)
     }
 }
@@ -154,7 +163,7 @@ impl AdminCall {
         self.monitor.node.backend().check_readable()?;
         let mut sent = Ok(());
         let view = self.monitor.view(&self.restricted)?;
-        view.query(query, &|leases| self.monitor.node.clients_of(leases), &mut |row| {
+        view.query(query, &|entries| self.monitor.describe_owners(entries), &mut |row| {
             sent = self.pipe.send(&AdminReply::Row(row));
             if sent.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;

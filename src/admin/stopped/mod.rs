@@ -16,7 +16,7 @@ pub use self::log::LogEntry;
 use self::options::ProgressMeter;
 pub use self::options::{InspectOptions, InspectProgress};
 pub use self::rescue::Rescue;
-pub use self::state::{KeyDifference, LockEntry, PrefixUsage, StoredKey, StoredState};
+pub use self::state::{HoldTime, KeyDifference, LockEntry, PrefixUsage, StoredKey, StoredState};
 pub use self::status::{DirectoryStatus, StateStatus, StoredMember, StoredStatus};
 pub use super::view::{StateQuery, StateRow};
 pub use crate::coordination::ContenderKind;

@@ -4,12 +4,13 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::options::ProgressMeter;
 use super::{ContenderKind, InspectedFiles, StateQuery, StateRow, StoredStatus};
-use crate::admin::view::StateView;
+use crate::admin::view::{StateView, describe_owners};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::Contender;
@@ -81,6 +82,25 @@ pub struct LockEntry {
     pub is_holder: bool,
     /// Describes the caller: its member or client, its lease and its fencing token.
     pub contender: Contender,
+    /// The address of the caller's member, or from which its client has opened the session.
+    pub address: Option<String>,
+    /// How long the caller has been a holder. `None` for a waiter, and in a stored state.
+    pub held: Option<HoldTime>,
+}
+
+/// How long a [`LockEntry`] has been a holder, without the time for which it has waited.
+///
+/// Each node measures this by itself, on the clock of the leases. If the node was down or behind
+/// when the hold began, the time can be up to ten election timeouts too long.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct HoldTime {
+    /// The time since the hold began.
+    pub duration: Duration,
+    /// Whether the hold is older than the snapshot that the node has loaded. `duration` then counts
+    /// from that snapshot.
+    pub is_lower_bound: bool,
 }
 
 /// The size of the keys with one prefix, as the quota counts it.
@@ -100,7 +120,8 @@ pub struct PrefixUsage {
 }
 
 impl_encode!(struct StoredKey { key, create_revision, mod_revision, version, lease, value_bytes });
-impl_encode!(struct LockEntry { name, kind, is_holder, contender });
+impl_encode!(struct LockEntry { name, kind, is_holder, contender, address, held });
+impl_encode!(struct HoldTime { duration, is_lower_bound });
 impl_encode!(struct PrefixUsage { prefix, keys, versions, live_bytes, history_bytes });
 
 impl StoredState {
@@ -146,7 +167,7 @@ impl StoredState {
     ///
     /// [`is_corrupt`](crate::Error::is_corrupt) if the value of a candidate is lost.
     pub fn locks(&self) -> Result<Vec<LockEntry>> {
-        self.view.locks(&|leases| self.machine.leases().clients_of(leases))
+        self.view.locks(&|entries| describe_owners(&self.machine, None, entries))
     }
 
     /// Returns the sizes of the keys in a range, grouped by prefix and in order.
@@ -170,7 +191,7 @@ impl StoredState {
         query: &StateQuery,
         mut visit: impl FnMut(StateRow) -> ControlFlow<()>,
     ) -> Result<()> {
-        self.view.query(query, &|leases| self.machine.leases().clients_of(leases), &mut visit)
+        self.view.query(query, &|entries| describe_owners(&self.machine, None, entries), &mut visit)
     }
 
     /// Returns the live keys in a range that differ in `other`, in order, at a revision of both.

@@ -282,14 +282,12 @@ impl ClientLink {
 
     /// Returns the output of a link that the client has given up.
     fn poll_end(&mut self) -> Poll<Option<Bytes>> {
-        if self.progress == LinkProgress::Goodbye || !self.needs_goodbye() {
+        if !self.needs_goodbye() {
             return Poll::Ready(None);
         }
-        self.progress = LinkProgress::Goodbye;
-        // A new stream leaves out the requests that are still unsent.
-        let mut last = LinkStream::default();
-        last.send(Lane::Urgent, &ClientFrame::Goodbye);
-        Poll::Ready(last.take_output(self.client.host.now(), self.client.election_timeout()))
+        // After the goodbye, the member or the idle timeout ends the link. A closed socket would
+        // answer the member's next bytes with a reset, which can overtake a delayed goodbye.
+        self.take_goodbye().map_or(Poll::Pending, |goodbye| Poll::Ready(Some(goodbye)))
     }
 
     /// Decodes the received frames and appends them to `frames`. Stops at the first malformed
@@ -346,6 +344,17 @@ impl LinkEnd for ClientLink {
 
     fn election_timeout(&self) -> Duration {
         self.client.election_timeout()
+    }
+
+    fn take_goodbye(&mut self) -> Option<Bytes> {
+        if self.progress == LinkProgress::Goodbye || !self.needs_goodbye() {
+            return None;
+        }
+        self.progress = LinkProgress::Goodbye;
+        // A new stream leaves out the requests that are still unsent.
+        let mut last = LinkStream::default();
+        last.send(Lane::Urgent, &ClientFrame::Goodbye);
+        last.take_output(self.client.host.now(), self.client.election_timeout())
     }
 
     fn fail(&mut self, failure: LinkFailure) {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::ServedClient;
+use super::presence::LinkStalls;
 use super::tasks::LinkTasks;
 use super::watchers::LinkWatchers;
 use crate::base::codec::{ByteReader, Malformed, decode_all};
@@ -20,7 +21,7 @@ use crate::client::frame::{
     ClientFrame, FRAME_OVERHEAD_BYTES, MAX_FLIGHT_BYTES, MAX_READS, MAX_WAIT_BYTES, MemberFrame,
     MemberMessage, RelayedWrite, WAIT_OVERHEAD_BYTES,
 };
-use crate::client::link::{LinkEnd, LinkFailure};
+use crate::client::link::{IDLE_TIMEOUTS, LinkEnd, LinkFailure};
 use crate::client::stream::{LinkStream, MAX_WINDOW_BYTES};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::WatchSpec;
@@ -76,6 +77,7 @@ pub(super) struct MemberLink {
     /// Whether an election timeout or more passed between the last two pongs. If the client then
     /// closes the link, the cause may be this member's silence rather than a crash.
     was_silent: bool,
+    stalls: LinkStalls,
     /// If the client is an administrator, the `LinkEnd` that takes over this link.
     successor: Option<Box<dyn LinkEnd>>,
 }
@@ -118,6 +120,7 @@ impl MemberLink {
             watchers: LinkWatchers::default(),
             ping: None,
             was_silent: false,
+            stalls: LinkStalls::default(),
             successor: None,
         }
     }
@@ -435,6 +438,18 @@ impl MemberLink {
         self.send(MemberMessage::Pong { number, is_current, has_leader, watched, clients });
     }
 
+    fn poll_stalls(&mut self, context: &mut Context<'_>) {
+        if !self.client.presence.lock().is_tied() {
+            return;
+        }
+        let store = &self.client.server.store;
+        let timeout = self.limits.election_timeout;
+        // The timer must not keep an idle link awake forever.
+        if store.now().since(self.ponged_at) < timeout.saturating_mul(IDLE_TIMEOUTS) {
+            self.stalls.poll(store, context, timeout);
+        }
+    }
+
     fn is_current_within(&self, age: Duration) -> bool {
         let local = self.client.server.backend.local().expect("a node serves clients");
         local.leads_alone() || local.is_current_within(age)
@@ -518,6 +533,7 @@ impl LinkEnd for MemberLink {
     }
 
     fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        self.poll_stalls(context);
         let has_room = self.stream.has_room();
         let lanes = [Lane::Urgent, Lane::Bulk];
         if let Err(cause) = lanes.into_iter().try_for_each(|lane| self.process_frames(lane)) {
@@ -563,6 +579,7 @@ impl LinkEnd for MemberLink {
     /// Consumers of a job queue are woken one at a time. If this client's lookup were not polled,
     /// the client would keep its turn and block the other consumers.
     fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        self.poll_stalls(context);
         // Remove this link's requests from the server-wide totals. The node completes them even
         // though the link no longer polls them.
         self.count_pending(PendingLoad::default());
@@ -595,12 +612,14 @@ impl LinkEnd for MemberLink {
         }
 
         let timeout = self.limits.election_timeout;
-        let is_overdue = self.client.store.now().since(self.ponged_at) >= timeout;
+        let now = self.client.store.now();
+        let is_overdue = now.since(self.ponged_at) >= timeout;
         let may_have_left = if is_overdue {
-            // No pong was sent for an election timeout. If a ping or other input is waiting, this
-            // member was too slow, and the client may have moved to another member. Otherwise the
-            // client itself has stalled, which often happens just before its process is killed.
-            self.ping.is_some() || has_unread_input
+            // No pong was sent for an election timeout. If this member has stalled, or has left a
+            // ping or other input waiting, the client may have moved to another member. Otherwise
+            // the client itself has stalled, which often happens just before its process is killed.
+            let has_stalled = self.stalls.has_stalled(now, self.ponged_at, timeout);
+            has_stalled || self.ping.is_some() || has_unread_input
         } else {
             self.was_silent || !self.is_current_within(timeout)
         };

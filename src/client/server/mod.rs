@@ -25,6 +25,9 @@ use crate::base::sync::atomic::{AtomicU64, AtomicUsize};
 use crate::error::Error;
 use crate::requests::Backend;
 
+/// The maximum length of the address that a lease keeps. Each IP address with a port fits.
+const MAX_CLIENT_ADDRESS_BYTES: usize = 64;
+
 /// Serves the [clients](crate::client) of a node. Created by
 /// [`Node::client_server`](crate::Node::client_server).
 ///
@@ -105,6 +108,14 @@ impl ClientServer {
     /// To change the access of a client, end its links. The client then connects again, and loses
     /// nothing.
     pub fn accept(&self, name: &str, access: Access) -> Link {
+        self.accept_from(name, "", access)
+    }
+
+    /// Like [`accept`](Self::accept), for a transport that knows the address of the client.
+    ///
+    /// Each session that the client opens on this link keeps the first 64 bytes of the address.
+    /// Operators [see](crate::inspect::LockEntry::address) it beside the locks of the session.
+    pub fn accept_from(&self, name: &str, address: &str, access: Access) -> Link {
         if !(1..=MAX_NAME_BYTES).contains(&name.len()) {
             let len = name.len();
             return Self::refuse(&format!(
@@ -115,6 +126,7 @@ impl ClientServer {
         let owns_all_leases = access.owns_all_leases();
         let restricted = self.shared.store.restricted(access.of_client(name.clone()));
         Link::new(MemberLink::new(ServedClient {
+            address: address.bytes().take(MAX_CLIENT_ADDRESS_BYTES).collect(),
             owns_all_leases,
             store: restricted.with_share(name.clone()),
             presence: Mutex::new(LinkPresence::new(&self.shared.store, name.clone())),
@@ -145,6 +157,8 @@ impl fmt::Debug for ClientServer {
 /// The client on one link: its identity, and the state that all its requests share.
 struct ServedClient {
     name: Bytes,
+    /// Empty if the transport knows no address.
+    address: Bytes,
     owns_all_leases: bool,
     /// A handle that is restricted to the client's access rights.
     store: Store,

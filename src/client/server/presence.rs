@@ -6,11 +6,15 @@
 //! client that moves says goodbye first. That frame can be lost if the member does not read, so a
 //! member that was silent or has no quorum reports no closed link either.
 
+use std::task::{Context, Poll};
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::FutureExt;
 
 use crate::api::Store;
 use crate::api::call::PendingResponse;
+use crate::base::time::Instant;
 use crate::client::frame::LinkIdentity;
 use crate::requests::Request;
 use crate::state_machine::{Command, LeaseProcess};
@@ -79,6 +83,11 @@ impl LinkPresence {
         let _ = self.submit(&Command::ProcessGone { process, link: self.identity.number, grace });
     }
 
+    /// Returns whether the client has requested a tied lease.
+    pub(super) fn is_tied(&self) -> bool {
+        self.identity.process.is_some()
+    }
+
     fn process(&self) -> Option<LeaseProcess> {
         self.identity.process.map(|id| LeaseProcess::Client { name: self.name.clone(), id })
     }
@@ -86,5 +95,48 @@ impl LinkPresence {
     fn submit(&self, command: &Command) -> Option<PendingResponse> {
         let timeout = self.store.limits().request_timeout;
         self.store.start(Request::Write(command.encode()), timeout).ok()
+    }
+}
+
+/// Tells a stall of this member from the silence of its client.
+///
+/// Unanswered pings are not enough for that, because a reset discards them. So a timer makes the
+/// link run twice per election timeout, and a longer gap is a stall.
+#[derive(Default)]
+pub(super) struct LinkStalls {
+    polled_at: Option<Instant>,
+    /// When the last stall has ended.
+    resumed_at: Option<Instant>,
+    timer: Option<PendingResponse>,
+}
+
+impl LinkStalls {
+    /// Records that the link runs, and makes it run again within half of `timeout`.
+    pub(super) fn poll(&mut self, store: &Store, context: &mut Context<'_>, timeout: Duration) {
+        let now = store.now();
+        if self.is_overdue(now, timeout) {
+            self.resumed_at = Some(now);
+        }
+        self.polled_at = Some(now);
+
+        if self.timer.is_none() {
+            // Without a timer, silence counts as a stall, and the leases expire normally.
+            self.timer = store.start(Request::Pause, timeout / 2).ok();
+        }
+        let Some(timer) = &mut self.timer else { return };
+        let Poll::Ready(result) = timer.poll_unpin(context) else { return };
+        self.timer = None;
+        if result.is_ok() {
+            context.waker().wake_by_ref();
+        }
+    }
+
+    /// Returns whether the link has not run for `timeout` at some time after `start`.
+    pub(super) fn has_stalled(&self, now: Instant, start: Instant, timeout: Duration) -> bool {
+        self.is_overdue(now, timeout) || self.resumed_at.is_some_and(|resumed| resumed > start)
+    }
+
+    fn is_overdue(&self, now: Instant, timeout: Duration) -> bool {
+        self.polled_at.is_some_and(|polled| now.since(polled) >= timeout)
     }
 }

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::lookups::{check_pages, limit_pages};
 use super::{ServedClient, log_administration};
 use crate::api::Store;
@@ -45,8 +47,10 @@ impl ServedClient {
         {
             log_administration(&self.store, &name, format!("revoke the lease {lease}"));
         }
+        let is_grant = matches!(command, Command::Grant { .. });
+        let address = if is_grant { self.address.clone() } else { Bytes::new() };
         restriction.client =
-            Some(ClientStamp { name, owns_all_leases, origin, sequence, watermark });
+            Some(ClientStamp { name, owns_all_leases, origin, sequence, watermark, address });
 
         let mut max_keys = usize::MAX;
         match &mut command {

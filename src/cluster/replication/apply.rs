@@ -192,6 +192,7 @@ impl<'a> ApplyHandler<'a> {
         let previous = self.machine.mvcc().revision();
         let version = self.machine.members().version();
         let value_bytes = self.machine.mvcc().written_value_bytes();
+        self.machine.set_time_since_tick(self.lease_clock.millis_since_applied(self.cx.now));
         let mut applied = self.machine.apply(entry)?;
         let copied = usize::try_from(self.machine.mvcc().written_value_bytes() - value_bytes);
         self.apply_queue.examined +=

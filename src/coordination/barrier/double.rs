@@ -176,7 +176,7 @@ impl DoubleBarrierKeys {
 
         let suffix = self.suffix();
         if let Some(other) = before.iter().find(|kv| !kv.key().ends_with(suffix.as_bytes())) {
-            let count = entry_suffix(other).unwrap_or("an unknown number");
+            let count = entry_suffix(other.key()).unwrap_or("an unknown number");
             let text = format!(
                 "earlier participants specified the count {count}, not {}: use the same count or \
                  another name",

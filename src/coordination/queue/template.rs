@@ -1,5 +1,6 @@
 //! What a schedule needs from a queue: a job that can be stored, and enqueued many times.
 
+use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -7,7 +8,7 @@ use bytes::Bytes;
 use super::{Enqueue, Queue};
 use crate::api::call::CallContext;
 use crate::api::{Op, Store};
-use crate::base::codec::impl_encode;
+use crate::base::codec::{checksum, impl_encode};
 use crate::error::Result;
 use crate::state_machine::queue::{JobKey, JobPart, JobState};
 
@@ -40,6 +41,20 @@ impl JobTemplate {
             Some(max_len) => request.max_len(max_len),
             None => request,
         }
+    }
+}
+
+/// Shows only the size and the checksum of the value, which may be large or secret.
+impl fmt::Display for JobTemplate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { queue, value, priority, delay, max_len } = self;
+        write!(f, "queue \"{}\", ", queue.escape_ascii())?;
+        write!(f, "value of {} bytes with CRC {:08x}, ", value.len(), checksum(0, value))?;
+        write!(f, "priority {priority}, delay {delay} ms")?;
+        if let Some(max_len) = max_len {
+            write!(f, ", max_len {max_len}")?;
+        }
+        Ok(())
     }
 }
 

@@ -134,7 +134,9 @@ impl Schedules {
         let clock = self.clock.clone();
         Call::new(&self.store, async move |context| {
             let (name, definition) = checked?;
-            declare(&context, &clock, &name, &definition, UndecodableRecord::Replace).await
+            let replaced =
+                declare(&context, &clock, &name, &definition, UndecodableRecord::Replace).await?;
+            Ok(replaced.is_some())
         })
     }
 
@@ -287,21 +289,23 @@ enum UndecodableRecord {
     Keep,
 }
 
-/// Stores a schedule's definition. Returns whether the stored record has changed.
+/// Stores a schedule's definition. Returns what it has replaced, or `None` if nothing has changed.
 async fn declare(
     context: &CallContext,
     clock: &WallClock,
     name: &str,
     definition: &ScheduleDefinition,
     undecodable: UndecodableRecord,
-) -> Result<bool> {
+) -> Result<Option<StoredRecord>> {
     loop {
         let (stored, revision) = read_stored(context, name).await?;
-        let record = match stored {
-            StoredRecord::Decoded(record) if record.definition == *definition => return Ok(false),
-            StoredRecord::Decoded(record) => record.redefined(definition.clone(), clock.now()),
+        let record = match &stored {
+            StoredRecord::Decoded(record) if record.definition == *definition => return Ok(None),
+            StoredRecord::Decoded(record) => {
+                record.clone().redefined(definition.clone(), clock.now())
+            }
             StoredRecord::Undecodable if undecodable == UndecodableRecord::Keep => {
-                return Ok(false);
+                return Ok(None);
             }
             StoredRecord::Missing | StoredRecord::Damaged | StoredRecord::Undecodable => {
                 ScheduleRecord::new(definition.clone(), clock.now())
@@ -309,7 +313,7 @@ async fn declare(
         };
         let written_at = record.write(context, name, revision, None).await?;
         if written_at.is_some() {
-            return Ok(true);
+            return Ok(Some(stored));
         }
     }
 }
@@ -320,6 +324,16 @@ enum StoredRecord {
     Damaged,
     Undecodable,
     Decoded(Box<ScheduleRecord>),
+}
+
+impl fmt::Display for StoredRecord {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Missing => f.write_str("none (new or deleted)"),
+            Self::Damaged | Self::Undecodable => f.write_str("unreadable"),
+            Self::Decoded(record) => write!(f, "{}", record.definition),
+        }
+    }
 }
 
 /// Reads the record of a schedule, and the revision of its last write (0 if it is missing).

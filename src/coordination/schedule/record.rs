@@ -1,5 +1,6 @@
 //! The stored record of a schedule, and the ids of its jobs.
 
+use std::fmt;
 use std::time::SystemTime;
 
 use bytes::{Bytes, BytesMut};
@@ -50,6 +51,14 @@ pub(super) struct ScheduleRecord {
 
 impl_encode!(struct ScheduleDefinition { timing, job, missed_runs, allows_overlap });
 impl_encode!(struct ScheduleRecord { definition, is_paused, cursor, last_job, runs, skipped });
+
+impl fmt::Display for ScheduleDefinition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { timing, job, missed_runs, allows_overlap } = self;
+        let overlap = if *allows_overlap { "with" } else { "without" };
+        write!(f, "{timing}, {job}, missed runs {missed_runs:?}, {overlap} overlap")
+    }
+}
 
 impl ScheduleRecord {
     pub(super) fn new(definition: ScheduleDefinition, now: u64) -> Self {

@@ -43,6 +43,7 @@ const MAX_CONCURRENT_RUNS: usize = 32;
 /// any time.
 ///
 /// The runner first [declares](Schedules::declare) the schedules that it was given, each one once.
+/// If that creates or changes a schedule, it logs a warning with the old and the new definition.
 /// It replaces a damaged record, but not a record that a newer release may have written. It
 /// [outlasts errors](crate::role#errors), even if the cluster has no majority for hours. A schedule
 /// that cannot run, for example because its queue is full or its record is damaged, is logged at
@@ -171,9 +172,18 @@ impl RunnerContext<'_> {
         while let Some((name, definition)) = waiting.pop_front() {
             let declared =
                 declare(context, clock, &name, &definition, UndecodableRecord::Keep).await;
-            if let Err(error) = declared {
-                waiting.push_back((name, definition));
-                retry.pause_after(error).await?;
+            match declared {
+                Ok(None) => {}
+                // A creation is a warning too, because after a compaction nothing tells a deleted
+                // schedule from a new one.
+                Ok(Some(old)) => {
+                    let new = &definition;
+                    tracing::warn!(schedule = %name, %old, %new, "a runner has changed a schedule");
+                }
+                Err(error) => {
+                    waiting.push_back((name, definition));
+                    retry.pause_after(error).await?;
+                }
             }
         }
         Ok(())

@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::view::WaitQueueReader;
-use super::{ReadMode, Selection};
+use super::{ReadMode, Selection, Sharing};
 use crate::api::call::{Call, CallContext};
 use crate::api::{KeyValue, Store, client_names, member_names};
 use crate::base::codec::impl_encode;
@@ -65,30 +65,6 @@ pub struct Contender {
 
 impl_encode!(struct Contender { member, member_name, client, lease, token, key, value });
 
-/// Which entries of a wait queue are its holders.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::coordination) enum Sharing {
-    /// The first entries, up to this number.
-    Permits(usize),
-    /// The first entry if it is a writer, and otherwise all readers before the first writer.
-    ReadWrite,
-}
-
-impl Sharing {
-    /// Returns the maximum number of holders among sorted entries.
-    pub(super) fn holders(self, entries: &[KeyValue]) -> usize {
-        match self {
-            Self::Permits(permits) => permits,
-            Self::ReadWrite => entries.iter().take_while(|kv| is_reader(kv)).count().max(1),
-        }
-    }
-}
-
-/// Returns whether `kv`, an entry of a read-write lock, belongs to a reader.
-pub(super) fn is_reader(kv: &KeyValue) -> bool {
-    kv.key().rsplit(|byte| *byte == b'/').nth(1) == Some(b"read")
-}
-
 /// A query for the holders and the waiters of the lock `name`.
 #[derive(Clone)]
 pub(in crate::coordination) struct ContenderQuery {
@@ -140,7 +116,7 @@ impl ContenderQuery {
             contender.client = clients.get(&contender.lease).cloned();
             contender.member_name = contender.member.and_then(|id| names.get(&id).cloned());
         }
-        let waiters = holders_first.split_off(holders.min(entries.len()));
+        let waiters = holders_first.split_off(holders);
         Ok(Contenders { holders: holders_first, waiters })
     }
 

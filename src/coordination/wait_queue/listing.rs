@@ -5,9 +5,8 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::contenders::is_reader;
 use super::{Contender, Sharing, entry_suffix};
-use crate::api::{KeyValue, ReservedKey, ReservedKind};
+use crate::api::{KeyValue, ReservedKey, ReservedKind, is_reader};
 use crate::base::codec::impl_encode;
 
 /// What a [`Contender`] holds or waits for, as far as its key shows that.
@@ -70,12 +69,7 @@ pub(crate) fn list_contenders(
     for ((name, _), mut entries) in queues {
         entries.sort_by_key(KeyValue::create_revision);
         let kinds: Vec<_> = entries.iter().filter_map(classify).map(|(_, kind)| kind).collect();
-        let sharing = match kinds[0] {
-            ContenderKind::Reader | ContenderKind::Writer => Sharing::ReadWrite,
-            ContenderKind::Semaphore(permits) => Sharing::Permits(permits),
-            ContenderKind::Barrier => Sharing::Permits(entries.len()),
-            ContenderKind::Lock | ContenderKind::Election => Sharing::Permits(1),
-        };
+        let sharing = Sharing::of(entries[0].key()).expect("the entry is a contender");
         let holders = sharing.holders(&entries);
         for (nth, (kv, kind)) in entries.iter().zip(kinds).enumerate() {
             visit(&name, kind, nth < holders, Contender::new(kv));
@@ -88,15 +82,15 @@ pub(crate) fn list_contenders(
 fn classify(kv: &KeyValue) -> Option<(Bytes, ContenderKind)> {
     let Some(key) = ReservedKey::parse(kv.key()) else {
         let name = &kv.key()[..kv.key().iter().rposition(|byte| *byte == b'/')?];
-        let is_lock = entry_suffix(kv).is_none() && kv.record().value_len() == 0;
+        let is_lock = entry_suffix(kv.key()).is_none() && kv.record().value_len() == 0;
         let kind = if is_lock { ContenderKind::Lock } else { ContenderKind::Election };
         return Some((Bytes::copy_from_slice(name), kind));
     };
     let kind = match key.kind {
         ReservedKind::Lock => ContenderKind::Lock,
-        ReservedKind::RwLock if is_reader(kv) => ContenderKind::Reader,
+        ReservedKind::RwLock if is_reader(kv.key()) => ContenderKind::Reader,
         ReservedKind::RwLock => ContenderKind::Writer,
-        ReservedKind::Semaphore => ContenderKind::Semaphore(entry_suffix(kv)?.parse().ok()?),
+        ReservedKind::Semaphore => ContenderKind::Semaphore(entry_suffix(kv.key())?.parse().ok()?),
         ReservedKind::Election => ContenderKind::Election,
         ReservedKind::DoubleBarrier => ContenderKind::Barrier,
         ReservedKind::Barrier

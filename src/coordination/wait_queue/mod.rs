@@ -56,8 +56,8 @@ mod tests;
 use bytes::Bytes;
 
 pub(super) use self::changes::WaitQueueChanged;
+pub(super) use self::contenders::ContenderQuery;
 pub use self::contenders::{Contender, Contenders};
-pub(super) use self::contenders::{ContenderQuery, Sharing};
 pub(super) use self::enter::EnterOptions;
 pub(super) use self::entry::{WaitQueueEntry, leave};
 pub use self::leased::LeasedKey;
@@ -68,6 +68,7 @@ pub(super) use self::rule::{Blockers, LockRule};
 use self::view::WaitQueueReader;
 pub(super) use self::view::{ReadMode, Selection, key_range};
 use crate::api::{KeyRange, KeyValue, Store, is_entry_name};
+pub(super) use crate::api::{Sharing, entry_suffix};
 use crate::base::ids::Revision;
 use crate::coordination::name::ObjectName;
 use crate::error::Result;
@@ -103,12 +104,6 @@ impl WaitQueue {
 /// Returns whether a key is an entry of the wait queue in `directory`, and not other data.
 pub(super) fn is_wait_queue_entry(directory: &[u8], kv: &KeyValue) -> bool {
     kv.key().strip_prefix(directory).is_some_and(|name| is_entry_name(name, kv.lease()))
-}
-
-/// Returns the optional suffix of an entry's key, such as a priority or a number of permits.
-pub(super) fn entry_suffix(kv: &KeyValue) -> Option<&str> {
-    let name = kv.key().rsplit(|byte| *byte == b'/').next()?;
-    std::str::from_utf8(name).ok()?.split('-').nth(3)
 }
 
 /// Returns whether a key is an entry of any wait queue. Always false for a deleted key.

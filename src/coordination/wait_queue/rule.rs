@@ -159,7 +159,7 @@ impl LockRule {
 
         let has_other_count = |kv: &&KeyValue| !kv.key().ends_with(self.options.suffix.as_bytes());
         if let Some(other) = older.clone().find(has_other_count) {
-            let count = entry_suffix(other).unwrap_or("an unknown number of");
+            let count = entry_suffix(other.key()).unwrap_or("an unknown number of");
             let text = format!(
                 "earlier callers specified {count} permits, not {permits}: use the same number or \
                  another name"

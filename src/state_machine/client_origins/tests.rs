@@ -5,7 +5,14 @@ use crate::base::ids::Revision;
 
 fn stamp(name: &'static str, origin: usize, sequence: u64) -> ClientStamp {
     let origin = Index::new(origin as u64);
-    ClientStamp { name: name.into(), owns_all_leases: false, origin, sequence, watermark: 1 }
+    ClientStamp {
+        name: name.into(),
+        owns_all_leases: false,
+        origin,
+        sequence,
+        watermark: 1,
+        address: "host:1".into(),
+    }
 }
 
 /// Returns a full table. The first `count` origins belong to "a", and the others to "b".

@@ -238,7 +238,14 @@ fn restriction_samples() -> [Restriction; 5] {
     let stamp = |name: &'static str, watermark| {
         let name = name.into();
         let origin = Index::new(5);
-        Some(ClientStamp { name, owns_all_leases: true, origin, sequence: 8, watermark })
+        Some(ClientStamp {
+            name,
+            owns_all_leases: true,
+            origin,
+            sequence: 8,
+            watermark,
+            address: "host:1".into(),
+        })
     };
     [
         Restriction { lease_keys: Some(RangeSet::default()), ..none() },

@@ -25,7 +25,14 @@ fn propose(
 ) -> AppliedEntry {
     let client = sequence.map(|sequence| {
         let name = "app".into();
-        ClientStamp { name, owns_all_leases: false, origin: ORIGIN, sequence, watermark: 1 }
+        ClientStamp {
+            name,
+            owns_all_leases: false,
+            origin: ORIGIN,
+            sequence,
+            watermark: 1,
+            address: "host:1".into(),
+        }
     });
     let (index, term) = machine.applied();
     let mut data: BytesMut = command.encode();

@@ -38,8 +38,14 @@ pub(super) fn parse(args: &mut ArgumentConsumer<'_>) -> Result<Restriction, Box<
         let sequence = number()?;
         let watermark = number()?;
         let owns_all_leases = args.take_key("leases") == Some("all");
-        restriction.client =
-            Some(ClientStamp { name, owns_all_leases, origin, sequence, watermark });
+        restriction.client = Some(ClientStamp {
+            name,
+            owns_all_leases,
+            origin,
+            sequence,
+            watermark,
+            address: "host:1".into(),
+        });
     }
     Ok(restriction)
 }

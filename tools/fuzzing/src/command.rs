@@ -250,8 +250,14 @@ pub(super) fn restriction(input: &mut CaseReader<'_>, step: u8, command: &Comman
         let origin = Index::new(input.number());
         let sequence = input.number();
         let watermark = input.number();
-        restriction.client =
-            Some(ClientStamp { name, owns_all_leases, origin, sequence, watermark });
+        restriction.client = Some(ClientStamp {
+            name,
+            owns_all_leases,
+            origin,
+            sequence,
+            watermark,
+            address: "host:1".into(),
+        });
     }
     if step & WITH_ATTRIBUTE != 0 {
         let key = format!("n{}", input.byte() % 6);

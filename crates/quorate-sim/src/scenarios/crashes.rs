@@ -326,6 +326,24 @@ fn a_member_that_was_silent_reports_no_crash() {
     assert!(store.time_to_live(session.lease()).wait().unwrap().remaining.is_some());
 }
 
+/// LSE-31. The reset discards the pings, so only the member's own clock shows its pause.
+#[test]
+fn a_reset_that_reaches_a_paused_member_is_no_crash() {
+    for tenths in [1, 4, 7, 12] {
+        let cluster = with_default_timers(7).members(1).build().unwrap();
+        let store = cluster.connect("worker", Access::all()).wait().unwrap();
+        let session = store.session(LONG_TTL).end_on_crash().wait().unwrap();
+        cluster.run_for(ELECTION).unwrap();
+        cluster.pause("a", ELECTION * 3).unwrap();
+        cluster.run_for(ELECTION * tenths / 10).unwrap();
+        cluster.pause_client("worker", ELECTION * 5).unwrap();
+        cluster.reset_connection("worker").unwrap();
+        cluster.run_for(ELECTION * 6).unwrap();
+        let lease = store.time_to_live(session.lease()).wait().unwrap();
+        assert!(lease.remaining.is_some(), "{tenths}");
+    }
+}
+
 /// LSE-32
 #[test]
 fn a_session_that_ends_on_a_crash_promises_no_time_and_cannot_be_adopted() {

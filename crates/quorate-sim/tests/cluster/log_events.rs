@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use quorate::election::Leadership;
 use quorate::internals::{NEXT_RELEASE, with_formats};
+use quorate::schedule::Schedule;
 use quorate_sim::{Builder, Cluster, Seed};
 
 /// The output of a subscriber.
@@ -198,4 +199,29 @@ fn a_quota_is_reported_before_it_is_reached() {
         ("INFO the store has space again", 3),
     ];
     assert_counts(&events, &expected);
+}
+
+#[test]
+fn a_runner_warns_when_it_changes_a_schedule_or_brings_it_back() {
+    let mut events = events_of(Builder::new(Seed::new(1)), |cluster| {
+        let store = cluster.store(&cluster.wait_for_leader().unwrap()).unwrap();
+        let schedules = store.schedules().with_clock(|| std::time::UNIX_EPOCH);
+        let every = |seconds| {
+            Schedule::every("s", Duration::from_secs(seconds), store.queue("q").enqueue("secret"))
+        };
+        let run = |seconds| {
+            let stop = cluster.clock().sleep(Duration::from_secs(2));
+            cluster.block_on(schedules.run([every(seconds)]).until(stop)).unwrap().unwrap();
+        };
+        schedules.declare(every(60)).wait().unwrap();
+        run(60);
+        run(90);
+        schedules.delete("s").wait().unwrap();
+        run(90);
+    });
+    events.retain(|event| event.contains("WARN a runner has changed a schedule"));
+    assert_counts(&events, &[("schedule=s old=every 60s", 1), ("schedule=s old=none", 1)]);
+    for event in events {
+        assert!(event.contains("new=every 90s") && !event.contains("secret"), "{event}");
+    }
 }

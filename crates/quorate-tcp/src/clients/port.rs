@@ -166,11 +166,12 @@ impl ClientPort {
 
         // Dropping `replaced` removes this connection from the count of pending handshakes.
         drop(replaced);
+        let link = self.server.accept_from(&name, &remote.to_string(), access);
         tokio::select! {
             biased;
             () = admitted.closed() => {}
             error = wait_for_distrust(certificate) => self.reject(remote, &error.to_string()),
-            () = serve_link(self.server.accept(&name, access), connection) => {}
+            () = serve_link(link, connection) => {}
         }
     }
 

@@ -24,13 +24,15 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOSED_BY_PEER: [io::ErrorKind; 3] =
     [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset, io::ErrorKind::BrokenPipe];
 
-/// Why [`pump`] has ended without an error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Why [`run_pump`] has ended although the connection works.
+#[derive(Debug)]
 enum PumpEnd {
     /// The link has ended, and all of its output is written. The caller must call [`close`].
     Finished,
     /// The library has given up the link while a write was blocked.
     Abandoned,
+    /// This side gives up the connection, for example because an authority was removed.
+    Interrupted(io::Error),
 }
 
 /// Runs a link until it ends, and closes its connection.
@@ -43,16 +45,31 @@ pub(super) async fn run_link(
     interruption: impl Future<Output = io::Error>,
     describe: impl FnOnce(io::Error) -> String,
 ) {
+    let unsent = Bytes::new();
+    let mut pump =
+        LinkPump { link: &mut link, connection, unsent, is_flushed: true, has_written: false };
     let end = tokio::select! {
-        end = pump(&mut link, connection) => end,
-        error = interruption => Err(error),
+        end = run_pump(&mut pump) => end,
+        error = interruption => Ok(PumpEnd::Interrupted(error)),
     };
+    let is_written = pump.unsent.is_empty();
     match end {
         Ok(PumpEnd::Finished) => {
             drop(link);
             close(connection).await;
         }
         Ok(PumpEnd::Abandoned) => {}
+        Ok(PumpEnd::Interrupted(error)) => {
+            // The other side is no longer trusted, so it does not get the rest of a blocked write,
+            // without which it could not read a goodbye.
+            let goodbye = if is_written { link.take_goodbye() } else { None };
+            fail_link(link, error, describe);
+            if let Some(goodbye) = goodbye {
+                // This fails only if the other side has gone or does not read.
+                let _ = timeout(CLOSE_TIMEOUT, connection.write_all(&goodbye)).await;
+                close(connection).await;
+            }
+        }
         Err(error) => {
             if CLOSED_BY_PEER.contains(&error.kind()) {
                 link.report_closed();
@@ -73,9 +90,7 @@ pub(super) fn fail_link(link: Link, error: io::Error, describe: impl FnOnce(io::
 }
 
 /// Moves bytes until the link ends. Fails if the connection fails, ends or is idle for too long.
-async fn pump(link: &mut Link, connection: &mut dyn Connection) -> io::Result<PumpEnd> {
-    let unsent = Bytes::new();
-    let mut pump = LinkPump { link, connection, unsent, is_flushed: true, has_written: false };
+async fn run_pump(pump: &mut LinkPump<'_>) -> io::Result<PumpEnd> {
     loop {
         let limit = pump.link.idle_timeout();
         let Ok(step) = timeout(limit, poll_fn(|context| pump.poll_step(context))).await else {

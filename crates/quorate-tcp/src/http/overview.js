@@ -48,7 +48,11 @@ function table(title, items, columns) {
 
 function contenders(all) {
   const name = (it) => it.member ?? (it.client === null ? "unnamed" : `client ${it.client}`);
-  const lines = all.slice(0, MAX_NAMES).map((it) => `${name(it)} (lease ${it.lease})`);
+  const place = ({ address }) => (address ? ` at ${address}` : "");
+  const time = ({ held }) =>
+    held ? ` for ${held.is_lower_bound ? "at least " : ""}${span(held.duration.secs)}` : "";
+  const line = (it) => `${name(it)}${place(it)}${time(it)} (lease ${it.lease})`;
+  const lines = all.slice(0, MAX_NAMES).map(line);
   if (all.length > MAX_NAMES) lines.push(`and ${number(all.length - MAX_NAMES)} more`);
   return lines.join("\n");
 }

@@ -162,6 +162,29 @@ fn a_revoked_certificate_loses_its_open_connection() {
     assert!(error.is_refused(), "{error}");
 }
 
+/// LSE-31
+#[test]
+fn a_client_that_stops_trusting_its_member_gives_no_evidence_of_a_crash() {
+    let member = ServingMember::start();
+    let listener = member.serve_all();
+    let trusted = member.clients.dir().join("members.pem");
+    std::fs::copy(member.members.dir().join("ca.pem"), &trusted).unwrap();
+    member.clients.issue("worker", 2090);
+    let [certificate, key] =
+        ["worker.pem", "worker.key"].map(|name| member.clients.dir().join(name));
+    let tls = Tls::from_pem_files(&trusted, certificate, key);
+    let worker = connect(seed(&listener), tls.unwrap()).timeout(TIMEOUT).wait().unwrap();
+    let session = worker.session(TIMEOUT * 9).end_on_crash().wait().unwrap();
+    std::fs::copy(TestAuthority::new().dir().join("ca.pem"), trusted).unwrap();
+    wait_until(|| listener.connections() == 0);
+
+    // This key outlasts the grace period that follows a crash.
+    let store = member.node.store();
+    store.put("timer", "").ttl(Duration::from_secs(1)).wait().unwrap();
+    wait_until(|| store.get("timer").wait().unwrap().kv.is_none());
+    assert!(store.time_to_live(session.lease()).wait().unwrap().remaining.is_some());
+}
+
 #[test]
 fn a_client_loses_its_open_connection_with_its_authority() {
     let member = ServingMember::start();

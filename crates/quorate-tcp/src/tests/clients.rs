@@ -22,7 +22,7 @@ use crate::{connect, connect_without_tls, serve_clients, serve_clients_without_t
 
 /// A cluster of one member, and an authority for its clients.
 pub(super) struct ServingMember {
-    node: Node,
+    pub(super) node: Node,
     pub(super) member_address: String,
     pub(super) tls: Tls,
     pub(super) members: TestAuthority,

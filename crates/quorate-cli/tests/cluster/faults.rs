@@ -1,0 +1,160 @@
+//! Paused processes, silent links and a proxy that restarts.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{env, fs, thread};
+
+use quorate::internals::{ClientFrame, whole_frame};
+use quorate::{FormatRange, Lane};
+use quorate_tcp::Tls;
+use quorate_tcp::internals::{ProcessSignal, TestProcess};
+use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+
+use super::{Deployment, MINUTE, ports};
+
+impl Deployment {
+    fn founded(self) -> Self {
+        self.check("found --node a", 0, "a has founded");
+        self.wait_for("members --json", r#""role":"voter""#, 3);
+        self
+    }
+
+    /// Opens the link of an administrator to the member "a", and sends no request.
+    fn open_silent_link(&self, client: &str) -> impl Read + use<> {
+        let mut roots = RootCertStore::empty();
+        let authority = CertificateDer::from_pem_file(self.members.dir().join("ca.pem"));
+        roots.add(authority.unwrap()).unwrap();
+        let path = self.clients.dir().join(client);
+        let certificate = CertificateDer::from_pem_file(path.with_extension("pem")).unwrap();
+        let key = PrivateKeyDer::from_pem_file(path.with_extension("key")).unwrap();
+        let config = ClientConfig::builder_with_provider(Arc::new(default_provider()));
+        let config =
+            config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+        let config = config.with_client_auth_cert(vec![certificate], key).unwrap();
+        let tls = ClientConnection::new(Arc::new(config), "a".try_into().unwrap()).unwrap();
+
+        let mut link = StreamOwned::new(tls, TcpStream::connect(&self.endpoints[0]).unwrap());
+        let first = ClientFrame::Administer { formats: FormatRange::SUPPORTED };
+        link.write_all(&whole_frame(Lane::Bulk, &first.encode())).unwrap();
+        link.read_exact(&mut [0]).unwrap();
+        link
+    }
+}
+
+/// The process of a client, which checks its session when its input ends.
+#[test]
+#[ignore = "another test starts it"]
+fn tied_client() {
+    let Ok(endpoints) = env::var("TIED_CLIENT") else { return };
+    let tls = Tls::from_pem_files(env::var("CA").unwrap(), "worker.pem", "worker.key").unwrap();
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let store = quorate_tcp::connect(endpoints.split(','), tls).timeout(MINUTE).wait().unwrap();
+    let session = store.session(MINUTE * 9).end_on_crash().wait().unwrap();
+    tracing::info!("the session is open");
+    std::io::stdin().lines().for_each(drop);
+    store.keep_alive(session.lease()).timeout(MINUTE).wait().unwrap();
+}
+
+/// LSE-31. Each client blames its member for its own pause, and tries the silent member next.
+#[test]
+fn paused_clients_keep_their_tied_sessions_while_a_follower_is_silent() {
+    let mut cluster = Deployment::start().founded();
+    cluster.processes.process("c").signal(ProcessSignal::Suspend);
+    let mut command = Command::new(env::current_exe().unwrap());
+    command.args(["faults::tied_client", "--exact", "--ignored", "--nocapture"]);
+    command.env("TIED_CLIENT", format!("{},{}", cluster.endpoints[0], cluster.endpoints[2]));
+    command.env("CA", cluster.members.dir().join("ca.pem"));
+    command.current_dir(cluster.clients.dir()).stdout(Stdio::null());
+    thread::scope(|scope| {
+        for pause_ms in (1200..=1800).step_by(40) {
+            let mut client = TestProcess::start("worker", &mut command);
+            scope.spawn(move || {
+                client.wait_for("the session is open");
+                client.signal(ProcessSignal::Suspend);
+                resume_after(&client, Duration::from_millis(pause_ms));
+                client.close_input();
+                client.succeeds();
+            });
+        }
+    });
+}
+
+/// Ends a pause. The sleep waits for no event: its length is the fault that the test injects.
+fn resume_after(process: &TestProcess, pause: Duration) {
+    thread::sleep(pause);
+    process.signal(ProcessSignal::Resume);
+}
+
+/// A ping is due after one second, and a client gives up its handshake after two.
+#[test]
+fn commands_outlast_a_member_that_stalls_in_the_handshake() {
+    let mut cluster = Deployment::start().founded();
+    let member = cluster.processes.take("c");
+    for pause_ms in [1500, 2500] {
+        member.signal(ProcessSignal::Suspend);
+        let commands = ["members", "put color red"].map(|line| {
+            let mut command = cluster.command("worker", line);
+            command.env("QUORATE_ENDPOINTS", &cluster.endpoints[2]).stdout(Stdio::null());
+            TestProcess::start(line, &mut command)
+        });
+        resume_after(&member, Duration::from_millis(pause_ms));
+        for command in commands {
+            command.succeeds();
+        }
+    }
+}
+
+#[test]
+fn silent_links_keep_no_client_from_the_status() {
+    let cluster = Deployment::start();
+    let names = ["guest", "worker", "operator"];
+    let _links = names.map(|name| [(); 4].map(|()| cluster.open_silent_link(name)));
+    let line = format!("status --endpoints {}", cluster.endpoints[0]);
+    for name in names {
+        cluster.check_as(name, &line, 1, "searching");
+    }
+}
+
+/// All connections pass the proxy, so its end looks like a crash of every member and client.
+#[test]
+#[ignore = "it needs haproxy"]
+fn default_sessions_survive_a_restart_of_haproxy() {
+    let addresses = ports();
+    let endpoints = ports();
+    let cluster = Deployment::start_behind(&addresses, ports());
+    let fronts = addresses.iter().chain(&endpoints);
+    let backs = cluster.member_ports.iter().chain(&cluster.endpoints);
+    let mut sections = vec!["defaults\n mode tcp\n timeout connect 5s\n".to_owned()];
+    for (front, back) in fronts.zip(backs) {
+        sections.push(format!("listen {front}\n bind {front}\n server member {back}\n"));
+    }
+    let config = cluster.processes.root().join("haproxy.cfg");
+    fs::write(&config, sections.concat()).unwrap();
+    let mut command = Command::new("haproxy");
+    command.args(["-db", "-n", "200", "-f"]).arg(config);
+    let proxy = TestProcess::start("haproxy", &mut command);
+    let cluster = cluster.founded();
+
+    let tls = cluster.clients.read("worker", &cluster.members);
+    let worker = quorate_tcp::connect(&endpoints, tls).wait().unwrap();
+    let ttl = Duration::from_secs(20);
+    let session = worker.session(ttl).wait().unwrap();
+    let guard = worker.lock("report").acquire(&session).wait().unwrap();
+    proxy.kill();
+    cluster.wait_for("locks --node a", "no quorum has confirmed a", 1);
+    let _proxy = TestProcess::start("haproxy", &mut command);
+
+    // Only a renewal through the new proxy lets the session last for another TTL.
+    let restarted_at = Instant::now();
+    while restarted_at.elapsed() < ttl {
+        cluster.check("locks", 0, "report");
+    }
+    assert!(!guard.is_lost());
+    worker.keep_alive(session.lease()).wait().unwrap();
+}

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::shared::NodeShared;
 use crate::api::call::FromResponse;
 use crate::api::changed_member;
+use crate::base::ids::NodeId;
 use crate::base::members::MemberState;
 use crate::base::sync::atomic::Ordering;
 use crate::base::time::Instant;
@@ -17,7 +18,23 @@ impl NodeShared {
     pub(super) fn close(&self, timeout: Duration) -> Result<()> {
         let until = self.clock.now().after(timeout);
         self.drain(timeout);
-        self.finish_close(until)
+        let handed_over = self.check_handed_over(timeout);
+        self.finish_close(until).and(handed_over)
+    }
+
+    /// Fails if this member closes with a vote that it could have handed over.
+    fn check_handed_over(&self, timeout: Duration) -> Result<()> {
+        if self.is_closing.load(Ordering::Acquire) || !self.with_core(Core::owes_vote) {
+            return Ok(());
+        }
+        let cluster = self.ids.cluster();
+        let member = &*self.name;
+        tracing::warn!(%cluster, member, "closing before the votes have moved");
+        let text = format!(
+            "the member has closed, but no standby has taken its vote (the timeout is \
+             {timeout:?}): keep its data directory, and start it again if the cluster has no quorum"
+        );
+        Err(Error::new(ErrorKind::Unavailable, text))
     }
 
     /// Implements [`Node::leave`](super::Node::leave).
@@ -55,16 +72,8 @@ impl NodeShared {
     /// Completes the pending requests, and gives up this member's leadership, sessions and vote.
     fn drain(&self, timeout: Duration) {
         self.mailbox.start_drain();
-        // Transfer the leadership before ending the sessions: a leader whose disk hangs cannot
-        // revoke their leases, but the next leader can.
-        if let Some(to) = self.with_core(Core::successor) {
-            self.request(Request::Transfer(to), timeout / 4);
-        }
-        self.request(Request::EndSessions, timeout / 2);
-        if self.with_core(Core::delays_close) {
-            let cluster = self.ids.cluster();
-            let member = &*self.name;
-            tracing::warn!(%cluster, member, "closing before the votes have moved");
+        for (request, deadline) in drain_steps(self, self.with_core(Core::successor), timeout) {
+            self.request(request, deadline.since(self.clock.now()));
         }
     }
 
@@ -120,4 +129,21 @@ impl NodeShared {
         let _ = self.snapshot_jobs.try_send(None);
         self.node_thread.unpark();
     }
+}
+
+/// Returns the requests of a node that closes within `timeout`, in order, with their deadlines.
+pub(crate) fn drain_steps(
+    backend: &dyn Backend,
+    successor: Option<NodeId>,
+    timeout: Duration,
+) -> Vec<(Request, Instant)> {
+    let now = backend.now();
+    // To close its files, the node completes one sync and makes another. A disk that is not overdue
+    // needs less than an election timeout for both, and the rest is for the threads to end.
+    let for_files = (backend.limits().election_timeout * 3 / 2).min(timeout / 2);
+    // Transfer the leadership before ending the sessions: a leader whose disk hangs cannot revoke
+    // their leases, but the next leader can.
+    let transfer = successor.map(|to| (Request::Transfer(to), now.after(timeout / 4)));
+    let end_sessions = (Request::EndSessions, now.after(timeout.saturating_sub(for_files)));
+    transfer.into_iter().chain([end_sessions]).collect()
 }

@@ -383,13 +383,13 @@ impl Node {
     ///    effect. This includes the next request of a call with several, such as a transaction
     ///    function.
     /// 2. A leader transfers its leadership to another voter, within a quarter of the timeout.
-    /// 3. The pending requests complete, within half of the timeout. The node does not wait for
-    ///    them once it has had no leader for three election timeouts. Meanwhile it ends its
-    ///    [sessions](crate::Session) and revokes their leases, so that other sessions can acquire
-    ///    their locks and leaderships at once. A session that was given up with
-    ///    [`orphan`](crate::Session::orphan) keeps its lease. In the same time, a voter hands its
-    ///    vote over, if a [standby](crate::guides::life_of_a_member#voters-and-standbys) can take
-    ///    it.
+    /// 3. The pending requests complete, unless the node has had no leader for three election
+    ///    timeouts. Meanwhile the node ends its [sessions](crate::Session) and revokes their
+    ///    leases, so that other sessions can acquire their locks and leaderships at once. A session
+    ///    that was given up with [`orphan`](crate::Session::orphan) keeps its lease. In the same
+    ///    time, a voter hands its vote over, if a
+    ///    [standby](crate::guides::life_of_a_member#voters-and-standbys) can take it. This step
+    ///    leaves 1.5 election timeouts for the next one, or half of the timeout if that is less.
     /// 4. All remaining calls fail, the log records what this member has applied, all threads are
     ///    joined, all files are closed, and the transport is dropped.
     ///
@@ -404,6 +404,9 @@ impl Node {
     ///   the deadline. The directory stays locked until that thread ends.
     /// - [`is_halted`](Error::is_halted) if the node had halted before, for another reason than the
     ///   removal of the member. It is closed nevertheless.
+    /// - [`is_unavailable`](Error::is_unavailable) if the member has kept its vote although a
+    ///   standby was there to take it. The node is closed nevertheless, and the quorum may need it
+    ///   again, so keep its data directory.
     pub fn close(&self, timeout: Duration) -> BlockingCall<()> {
         let shared = Arc::clone(&self.shared);
         BlockingCall::new(move || shared.close(timeout))

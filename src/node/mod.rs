@@ -17,7 +17,7 @@ mod backend;
 mod backup;
 mod backup_reader;
 mod blocking_call;
-mod closing;
+pub(crate) mod closing;
 pub(crate) mod driver;
 mod halted;
 mod handle;

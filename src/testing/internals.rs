@@ -222,9 +222,9 @@ pub fn end_sessions(backend: &Arc<dyn Backend>) -> Result<()> {
 /// Performs the part of [`Node::close`](crate::Node::close) that affects the other members:
 /// transfers the leadership to `successor`, if given, and ends the node's sessions.
 pub async fn drain(backend: Arc<dyn Backend>, successor: Option<NodeId>, timeout: Duration) {
-    let store = Store::new(backend);
-    let transfer = successor.map(|to| (Request::Transfer(to), timeout / 4));
-    for (request, timeout) in transfer.into_iter().chain([(Request::EndSessions, timeout / 2)]) {
+    let store = Store::new(Arc::clone(&backend));
+    for (request, deadline) in crate::node::closing::drain_steps(&*backend, successor, timeout) {
+        let timeout = deadline.since(backend.now());
         let call = Call::new(&store, async move |context| {
             context.store.start(request, timeout)?.await.map(drop)
         });

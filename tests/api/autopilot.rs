@@ -1,5 +1,6 @@
 //! Replicas that come, go and move without a call.
 
+use quorate::members::{MemberList, MemberRole};
 use quorate::{Config, LocalCluster};
 
 use super::cluster::{
@@ -115,8 +116,14 @@ fn the_cluster_keeps_its_number_of_voters_until_a_call_changes_it() {
     succeed(|| members.set_voters(2));
     assert_eq!(cluster.at(other).members().list().wait().unwrap().target_voters, 2);
     wait_for_warning(&cluster, leader, "voters=2;setting=3");
-    cluster.crash(member).wait().unwrap();
-    assert_eq!(cluster.settle(2).named(&name(member)), None);
+    // The two voters that remain must both run.
+    let is_standby = |list: &MemberList, member| {
+        list.named(&name(member)).is_some_and(|member| member.role == MemberRole::Standby)
+    };
+    cluster.wait_until("a voter is demoted", || (0..3).any(|at| is_standby(&cluster.list(), at)));
+    let standby = (0..3).find(|at| is_standby(&cluster.list(), *at)).unwrap();
+    cluster.crash(standby).wait().unwrap();
+    assert_eq!(cluster.settle(2).named(&name(standby)), None);
 }
 
 /// MEM-43
@@ -140,4 +147,21 @@ fn without_the_autopilot_only_calls_add_and_remove_members() {
     cluster.crash(3).wait().unwrap();
     cluster.start(3).wait().unwrap();
     assert_eq!(cluster.settle(4).get(id), None);
+}
+
+/// MEM-45
+#[test]
+fn close_fails_if_no_standby_has_taken_the_vote_in_time() {
+    let cluster = found(1);
+    let standby = cluster.add().wait().unwrap();
+    wait_for_list(&cluster.at(0), |list| {
+        list.named(&name(standby)).is_some_and(|member| member.has_final_role)
+    });
+    cluster.crash(standby).wait().unwrap();
+    let node = cluster.at(0);
+    let error = node.close(ELECTION_TIMEOUT * 4).wait().unwrap_err();
+    assert!(error.is_unavailable(), "{error}");
+    assert_says(&error, "no standby has taken its vote");
+    assert!(node.store().get("k").wait().unwrap_err().is_closed());
+    node.close(ELECTION_TIMEOUT).wait().unwrap();
 }

@@ -169,6 +169,8 @@ coverage! {
         NameDuplicated = "two replicas have the same name";
         RollingUpdate = "a rolling update empties a disk when all members are ready";
         VotesHandedOver = "several voters close together, and standbys take their votes";
+        SlowDeployment = "replicas close while all disks are slow";
+        ZonesLost = "zones fail one after the other";
         AllClosed = "all replicas close, and start again";
         StandbysLost = "replicas that never vote crash together";
         ValuesRead = "values are read from the disk";

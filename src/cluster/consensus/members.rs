@@ -3,11 +3,13 @@
 use raft::StateRole;
 
 use super::{Consensus, ProposeError, conf};
-use crate::base::entry::ConfStep;
+use crate::base::entry::{ConfState, ConfStep};
 use crate::base::ids::{Index, NodeId, Term};
 
 impl Consensus {
-    /// Proposes a configuration change. The leader must remain a voter.
+    /// Proposes a configuration change. The leader must vote in the resulting configuration.
+    ///
+    /// A joint change may demote the leader, which then hands over when the change ends.
     pub fn propose_conf_change(&mut self, steps: &[ConfStep]) -> Result<(), ProposeError> {
         self.check_proposal()?;
         let raft = &self.raw_node.raft;
@@ -18,10 +20,23 @@ impl Consensus {
         }
         let change = conf::change_to_raft(steps);
         let next = conf::dry_run(raft.prs(), &change);
-        if !next.is_ok_and(|next| next.voters.contains(&NodeId::new(self.id))) {
+        let id = NodeId::new(self.id);
+        if !next.is_ok_and(|next| next.voters.contains(&id) || next.learners_next.contains(&id)) {
             return Err(ProposeError::InvalidChange);
         }
         self.raw_node.propose_conf_change(Vec::new(), change).map_err(|_| ProposeError::Full)
+    }
+
+    /// Asks the voter of `next` with the longest log to campaign now.
+    ///
+    /// A leader calls this before it loses its vote. An ordinary transfer is not possible then,
+    /// because it would wait for an acknowledgement that may arrive after the leadership has ended.
+    pub(super) fn appoint_successor(&mut self, next: &ConfState) {
+        let raft = &mut self.raw_node.raft;
+        let matched = |id: &&NodeId| raft.prs().get(id.get()).map(|peer| peer.matched);
+        if let Some(successor) = next.voters.iter().max_by_key(matched) {
+            raft.send_timeout_now(successor.get());
+        }
     }
 
     /// Ends the leadership or the campaign of this member, and forgets the leader.

@@ -192,7 +192,7 @@ pub enum ProposeError {
     Stalled,
     #[error("another configuration change is pending")]
     ChangePending,
-    #[error("the configuration change is invalid, or removes or demotes the leader")]
+    #[error("the configuration change is invalid, or needs another leader")]
     InvalidChange,
 }
 
@@ -309,6 +309,11 @@ impl Consensus {
         if message.from != from.get() {
             return Err(StepError::Invalid("the sender id is not that of the connected peer"));
         }
+        // The `raft` crate ignores a request to campaign while a committed configuration change is
+        // not applied. A leader that has lost its vote sends the commit and the request together.
+        if message.msg_type == MessageType::MsgTimeoutNow {
+            self.process_readies().map_err(|error| StepError::Fatal(error.to_string()))?;
+        }
 
         let checks = MessageChecker {
             raft: &self.raw_node.raft,
@@ -340,7 +345,11 @@ impl Consensus {
         if raft.state != StateRole::Leader {
             return Err(ProposeError::NotLeader);
         }
-        if raft.lead_transferee.is_some() {
+        // A leader that is about to lose its vote appends nothing after the entry that ends the
+        // joint configuration. So the voters that commit that entry have the whole log, and can
+        // succeed the leader at once.
+        let is_outgoing = raft.prs().conf().learners_next().contains(&self.id);
+        if raft.lead_transferee.is_some() || is_outgoing {
             return Err(ProposeError::Transferring);
         }
         if self.is_disk_overdue {

@@ -34,11 +34,7 @@ impl Consensus {
     ///
     /// After an error this member must stop: its state is inconsistent.
     pub fn drain(&mut self, out: &mut VecDeque<ConsensusEffect>) -> Result<(), Error> {
-        // R1: no input comes between `ready` and `advance_append_async`. Delivering entries can
-        // produce another `Ready` (configuration changes), so repeat until there is none.
-        while self.raw_node.has_ready() {
-            self.process_ready()?;
-        }
+        self.process_readies()?;
 
         let log = &self.raw_node.raft.raft_log;
         let first = log.store.first();
@@ -55,6 +51,15 @@ impl Consensus {
     /// Reports that the log has synced all writes up to `ticket`.
     pub fn persisted(&mut self, ticket: Ticket) {
         self.handle_sync(ticket.0);
+    }
+
+    pub(super) fn process_readies(&mut self) -> Result<(), Error> {
+        // R1: no input comes between `ready` and `advance_append_async`. Delivering entries can
+        // produce another `Ready` (configuration changes), so repeat until there is none.
+        while self.raw_node.has_ready() {
+            self.process_ready()?;
+        }
+        Ok(())
     }
 
     fn process_ready(&mut self) -> Result<(), Error> {
@@ -256,12 +261,12 @@ impl Consensus {
             Some((change, next))
         });
         if let Some((change, next)) = valid_change {
-            let raft = &mut self.raw_node.raft;
-            if raft.state == StateRole::Leader && !next.is_voter(id) {
+            if self.raw_node.raft.state == StateRole::Leader && !next.is_voter(id) {
+                self.appoint_successor(&next);
                 // R7: step down before the change takes effect. A leader that is not a voter would
                 // panic at the next acknowledgement, or send heartbeats forever and drop all
                 // proposals.
-                raft.become_follower(raft.term, raft::INVALID_ID);
+                self.step_down();
             }
             if let Ok(conf) = self.raw_node.apply_conf_change(&change) {
                 return conf::from_raft(&conf);

@@ -36,6 +36,8 @@ pub enum SearchCause {
     /// The data directory is damaged. Contains the text of the storage error.
     Damaged(String),
     Outdated,
+    /// A copy of the data directory has taken over the member while this node was running.
+    Superseded,
     Diverged,
     Removed,
     /// The node's cluster never opened, and the node leaves it, usually for another cluster.
@@ -47,7 +49,7 @@ impl fmt::Display for SearchCause {
         match self {
             Self::Empty => f.write_str("its data directory is empty"),
             Self::Damaged(error) => write!(f, "its data directory is damaged ({error})"),
-            Self::Outdated => f.write_str("its data directory is an old copy"),
+            Self::Outdated | Self::Superseded => f.write_str("its data directory is an old copy"),
             Self::Diverged => f.write_str("its state differs from that of a majority"),
             Self::Removed => f.write_str("its member was removed while it was away"),
             Self::Unopened => f.write_str("its own cluster has never opened"),
@@ -62,7 +64,7 @@ impl SearchCause {
     fn fault(&self) -> Option<ErrorKind> {
         match self {
             Self::Damaged(_) | Self::Diverged => Some(ErrorKind::Corrupt),
-            Self::Outdated => Some(ErrorKind::DataLost),
+            Self::Outdated | Self::Superseded => Some(ErrorKind::DataLost),
             Self::Empty | Self::Removed | Self::Unopened => None,
         }
     }
@@ -117,6 +119,9 @@ impl Healing {
             ReplicaEnd::Unsupported(error) => return Err(error),
             ReplicaEnd::Damaged(reason) => return Ok(SearchCause::Damaged(reason)),
             ReplicaEnd::Diverged => (SearchCause::Diverged, Output::MarkDiverged(id)),
+            ReplicaEnd::Outdated if serving.cx.is_announced => {
+                (SearchCause::Superseded, Output::MarkOutdated(id))
+            }
             ReplicaEnd::Outdated => (SearchCause::Outdated, Output::MarkOutdated(id)),
             // The local state lists this member as the only voter, but a cluster never removes its
             // only voter. So this directory must be an old copy, and the member may have accepted

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | an unused invitation for the address | binds the node that answers there | the same |
 //! | a member with the name that responds | refuses | the same |
+//! | a silent replacement of the node | replaces it after `remove_after` | refuses |
 //! | a silent member with the name | replaces it | the same, if it has the address too |
 //! | none of these | adds a learner, if necessary in place of a silent one | refuses |
 //!
@@ -193,6 +194,12 @@ fn change_for(
              off: add this node as a member first"
         ));
     }
+    // A replacement that has the node's own address cannot run any more.
+    if let Some(replacement) =
+        replaced.filter(|member| join.is_displaced && member.address != address)
+    {
+        check_gone(view.cx, replacement)?;
+    }
     Ok(MemberChange::Invite(InviteCommand {
         name,
         address,
@@ -200,6 +207,19 @@ fn change_for(
         stays_learner: false,
         joining: Some((join.id, join.incarnation)),
     }))
+}
+
+/// Fails if `replacement` may only be restarting.
+fn check_gone(cx: &Context, replacement: &Member) -> Result<(), String> {
+    let limit = cx.settings.remove_after;
+    if cx.peers.by_id.get(&replacement.id).is_some_and(|peer| peer.absence >= limit) {
+        return Ok(());
+    }
+    Err(format!(
+        "the member at {:?} has taken the place of this replica, and keeps it until it has been \
+         silent for {limit:?} (remove_after): stop this replica, or remove that member",
+        replacement.address
+    ))
 }
 
 #[cfg(test)]

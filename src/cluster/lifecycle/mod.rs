@@ -49,7 +49,7 @@ use crate::base::members::{ClusterView, MemberList};
 use crate::base::time::Instant;
 use crate::cluster::envelope::EnvelopeAddress;
 use crate::cluster::io::{Input, Output};
-use crate::cluster::members::{HelloHandler, MemberInput, ReportedMembers, SecretSeed};
+use crate::cluster::members::{CloseDelay, HelloHandler, MemberInput, ReportedMembers, SecretSeed};
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::{BoundedSize, CoreInspector, ReplicaView};
 use crate::cluster::replication::{
@@ -322,8 +322,24 @@ impl Core {
     /// A member whose disk is too full for new entries does not wait, because it would never learn
     /// that the handover is done.
     pub fn delays_close(&self) -> bool {
-        !self.serving.disk.is_rejecting()
-            && self.stage.replica().is_some_and(|replica| replica.delays_close(&self.serving))
+        match self.close_delay() {
+            _ if self.serving.disk.is_rejecting() => false,
+            // The next election may need this member.
+            Some(CloseDelay::VotesMove) => true,
+            Some(_) => !self.is_leaderless(),
+            None => false,
+        }
+    }
+
+    /// Returns whether this member still has a vote that it could hand over.
+    pub fn owes_vote(&self) -> bool {
+        let is_movable =
+            matches!(self.close_delay(), Some(CloseDelay::VoteCanMove | CloseDelay::VotesMove));
+        is_movable && self.machine().conf().is_voter(self.serving.cx.identity.node)
+    }
+
+    fn close_delay(&self) -> Option<CloseDelay> {
+        self.stage.replica()?.close_delay(&self.serving)
     }
 
     /// Returns the address at which the other nodes reach this one.

@@ -308,7 +308,14 @@ impl<'a> SearchHandler<'a> {
         }
         let join = chosen.map(|(cluster, _)| {
             let MemberIdentity { node: id, incarnation, .. } = self.search.next_identity();
-            JoinRequest { cluster, id, incarnation, formats: self.cx.settings.formats }
+            let is_displaced = self.view().is_displaced();
+            JoinRequest {
+                cluster,
+                id,
+                incarnation,
+                formats: self.cx.settings.formats,
+                is_displaced,
+            }
         });
         for (target, expected_name) in targets {
             self.probe(Probe { target, expected_name, join, ..Probe::default() });

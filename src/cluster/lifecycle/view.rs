@@ -55,6 +55,12 @@ impl LifecycleView<'_> {
         }
     }
 
+    /// See [`JoinRequest::is_displaced`](crate::cluster::members::JoinRequest::is_displaced).
+    pub(super) fn is_displaced(&self) -> bool {
+        let Stage::Searching(directory) = self.stage else { return false };
+        matches!(directory.cause, SearchCause::Removed | SearchCause::Superseded)
+    }
+
     /// Returns whether the state in memory belongs to the current member, not to its predecessor.
     pub(super) fn has_own_state(&self) -> bool {
         self.stage.is_member() && self.members.get(self.cx.identity.node).is_some()

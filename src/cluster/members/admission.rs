@@ -11,8 +11,8 @@
 //!
 //! The node is admitted when the leader confirms it. It is also admitted when the node itself and
 //! the members that have confirmed it make up at least half of the voters. An election needs that
-//! many voters anyway, so the check costs no availability. A reply that arrives after the admission
-//! can still end the replica.
+//! many voters anyway, except while several of five or more votes move at once. A reply that
+//! arrives after the admission can still end the replica.
 
 use super::hello::Verdict;
 use crate::base::ids::NodeId;

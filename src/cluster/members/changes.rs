@@ -175,12 +175,7 @@ impl<'a> ChangeHandler<'a> {
             return;
         }
 
-        // The deadline no longer applies once a promoted member has become a voter. For example, a
-        // sole voter that is being replaced must not abandon the change after its successor has
-        // become the second voter.
-        let has_begun =
-            pending.change.promoted().iter().any(|id| self.machine.conf().is_voter(*id));
-        let is_late = self.cx.now >= attempt.deadline && !has_begun;
+        let is_late = self.cx.now >= attempt.deadline;
         let refusal = match self.next_action(&pending) {
             ChangeAction::Finish => None,
             ChangeAction::Refuse(reason) => Some(reason),
@@ -272,7 +267,12 @@ impl<'a> ChangeHandler<'a> {
                 let members = self.machine.members();
                 let best = successors
                     .max_by_key(|id| (members.is_willing(*id), self.consensus.acknowledged(*id)));
-                best.map_or(ChangeAction::Wait(MemberRejection::TimedOut), ChangeAction::HandOver)
+                match best {
+                    Some(successor) => ChangeAction::HandOver(successor),
+                    // Only a new voter can succeed this leader, when the joint configuration ends.
+                    None if pending.change.is_exchange() => ChangeAction::Configure,
+                    None => ChangeAction::Wait(MemberRejection::TimedOut),
+                }
             }
             MemberChange::Move { address, .. } => ChangeAction::TryAddress(address.clone()),
             _ => ChangeAction::Configure,

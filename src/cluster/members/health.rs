@@ -27,8 +27,11 @@ const REPORTS_PER_TIMEOUT: u32 = 4;
 /// A learner that lacks at most this many entries has caught up.
 const MAX_PROMOTION_LAG: u64 = 1_024;
 
-/// The time after a member's last failure at which its failure count is forgotten.
+/// For how long a failure of a member counts.
 const FAILURE_MEMORY: Duration = Duration::from_secs(3_600);
+
+/// The maximum number of failures that are remembered for one member.
+const MAX_FAILURES: usize = 16;
 
 /// The health of the members, as far as this member knows it.
 #[derive(Debug, Default)]
@@ -54,11 +57,19 @@ pub struct MemberHealth {
     compared_voters: usize,
 }
 
-/// How often a member has lost its vote because it was silent.
+/// When a member has recently lost its vote because it was silent, the newest time first.
 #[derive(Debug, Default)]
-struct Failures {
-    count: u32,
-    last_at: Instant,
+struct Failures(Vec<Instant>);
+
+impl Failures {
+    fn record(&mut self, now: Instant) {
+        self.0.insert(0, now);
+        self.0.truncate(MAX_FAILURES);
+    }
+
+    fn count(&self, now: Instant) -> u32 {
+        self.0.iter().map(|at| u32::from(now.since(*at) < FAILURE_MEMORY)).sum()
+    }
 }
 
 /// The progress of a learner, in rounds (Ongaro's dissertation, section 4.2.1).
@@ -148,7 +159,7 @@ impl MemberHealth {
                 is_unmeasured: round.is_none_or(|round| age(round.measured_since) < election)
                     && peer.absence < election,
                 is_disk_full: peer_room(cx, id) < DiskRoom::Data,
-                failures: self.failures.get(&id).map_or(0, |failures| failures.count),
+                failures: self.failures.get(&id).map_or(0, |failures| failures.count(cx.now)),
                 invited_for: self.invitations.get(&(id, invited_at)).copied().map(age),
             };
             Some((id, observation))
@@ -315,18 +326,13 @@ impl<'a> HealthHandler<'a> {
     fn count_failures(&mut self) {
         let Self { cx, health, machine, .. } = self;
         let members = machine.members();
-        let is_recent = |at| cx.now.since(at) < FAILURE_MEMORY;
-        health
-            .failures
-            .retain(|id, failures| members.get(*id).is_some() && is_recent(failures.last_at));
+        health.failures.retain(|id, _| members.get(*id).is_some());
         for member in health.voters.iter().filter_map(|id| members.get(*id)) {
             let peer = cx.peers.by_id.get(&member.id);
             let is_silent =
                 peer.is_some_and(|peer| peer.is_lost || peer.absence >= cx.settings.election);
             if member.is_standby && member.candidacy.is_willing() && is_silent {
-                let failures = health.failures.get_or_default(member.id);
-                failures.count = failures.count.saturating_add(1);
-                failures.last_at = cx.now;
+                health.failures.get_or_default(member.id).record(cx.now);
             }
         }
         health.voters =

@@ -37,7 +37,7 @@ pub use self::probe::{
     Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, Probe, SearchInput, SearchMessage,
     outdated_proof, removal_proof,
 };
-pub use self::report::{ProgressReport, ReportedMembers};
+pub use self::report::{CloseDelay, ProgressReport, ReportedMembers};
 use super::io::Input;
 use crate::error::Result;
 

@@ -108,6 +108,9 @@ pub struct JoinRequest {
     pub incarnation: Incarnation,
     /// The formats that the sender's program supports.
     pub formats: FormatRange,
+    /// Whether the sender has lost its place in the cluster, and not its data. If a member has the
+    /// sender's name, that member is then the sender's replacement, and not its predecessor.
+    pub is_displaced: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -133,7 +136,7 @@ impl_encode!(struct NodeReport {
     token, is_empty, is_healing, cluster, is_open, leader, member, never_votes
 });
 impl_encode!(struct Probe { nonce, target, expected_name, sender, join });
-impl_encode!(struct JoinRequest { cluster, id, incarnation, formats });
+impl_encode!(struct JoinRequest { cluster, id, incarnation, formats, is_displaced });
 impl_encode!(struct Answer { nonce, target, sender, view, refusal, proofs });
 
 impl SearchMessage {

@@ -46,6 +46,20 @@ impl ProgressReport {
     }
 }
 
+/// Why the member of a closing node keeps running.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CloseDelay {
+    /// The member votes, and the leader can give the vote to a standby or do without it.
+    VoteCanMove,
+    /// A move of votes has begun. Until it has ended, the quorum can need the old and the new
+    /// voters.
+    VotesMove,
+    /// The member is a learner, and the leader could still choose it as a voter.
+    Unannounced,
+    /// The member leads, and the others may not know its last commit.
+    UnreportedCommit,
+}
+
 /// The member list from the local state machine, combined with the latest progress report.
 pub struct ReportedMembers<'a> {
     cx: &'a Context,
@@ -123,26 +137,26 @@ impl<'a> ReportedMembers<'a> {
         self.members.has_final_role(member) && (is_spare || !member.is_standby)
     }
 
-    /// Returns whether this member must go on running, although its node is closing.
-    ///
-    /// A voter waits as long as the leader can move the voter's vote to a standby. It also waits
-    /// for a pending move of votes to complete. A learner waits until the leader can no longer
-    /// choose it as a voter.
-    pub fn delays_close(&self) -> bool {
+    /// Returns why this member must go on running, although its node is closing.
+    pub fn close_delay(&self) -> Option<CloseDelay> {
         let Self { cx, members, .. } = self;
-        let own = members.get(cx.identity.node).filter(|_| cx.settings.autopilot && cx.is_open);
-        let Some(own) = own else { return false };
+        let own = members.get(cx.identity.node).filter(|_| cx.settings.autopilot && cx.is_open)?;
         let change = members.pending().map(|pending| &pending.change);
-        let moving = change.filter(|change| matches!(change, MemberChange::MoveVotes { .. }));
-        if !own.learner {
-            let is_surplus = members.voter_count() > members.target_voters();
-            let has_standby = members.iter().any(|other| self.can_take_vote(other));
-            return moving.is_some() || is_surplus || has_standby;
-        }
         let is_moved = |change: &MemberChange| {
             change.promoted().contains(&own.id) || change.demoted().contains(&own.id)
         };
-        moving.is_some_and(is_moved) || (own.is_candidate() && cx.has_contact())
+        let is_needed = |change: &MemberChange| {
+            matches!(change, MemberChange::MoveVotes { .. }) && (!own.learner || is_moved(change))
+        };
+        if change.is_some_and(is_needed) {
+            return Some(CloseDelay::VotesMove);
+        }
+        if own.learner {
+            return (own.is_candidate() && cx.has_contact()).then_some(CloseDelay::Unannounced);
+        }
+        let is_surplus = members.voter_count() > members.target_voters();
+        let has_standby = members.iter().any(|other| self.can_take_vote(other));
+        (is_surplus || has_standby).then_some(CloseDelay::VoteCanMove)
     }
 
     fn can_take_vote(&self, member: &Member) -> bool {

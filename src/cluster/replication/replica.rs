@@ -23,8 +23,8 @@ use crate::cluster::consensus::{Consensus, ConsensusEffect, ConsensusInit, RoleI
 use crate::cluster::envelope::{Envelope, EnvelopeBody};
 use crate::cluster::io::{DiskInput, Output, ReplicaInput, Response, SnapshotFile, ValueRead};
 use crate::cluster::members::{
-    Admission, ChangeCoordinator, ChangeHandler, HealthHandler, HelloHandler, MemberHealth,
-    ReplicaEnd, ReportedMembers, SecretSeed,
+    Admission, ChangeCoordinator, ChangeHandler, CloseDelay, HealthHandler, HelloHandler,
+    MemberHealth, ReplicaEnd, ReportedMembers, SecretSeed,
 };
 use crate::config::TICKS_PER_HEARTBEAT;
 use crate::error::Result;
@@ -157,8 +157,11 @@ impl Replica {
         Ok(())
     }
 
-    /// See [`ReportedMembers::delays_close`].
-    pub fn delays_close(&self, serving: &ServingState) -> bool {
+    /// Returns why this member must go on running, although its node is closing.
+    pub fn close_delay(&self, serving: &ServingState) -> Option<CloseDelay> {
+        if !self.admission.is_admitted() {
+            return None;
+        }
         let cx = &serving.cx;
         let members = serving.machine.members();
         // The transport drops unsent messages when it closes. A closing leader therefore delays the
@@ -167,8 +170,8 @@ impl Replica {
         let owes_commit = cx.is_leader()
             && members.get(cx.identity.node).is_some_and(|own| own.candidacy.is_closing)
             && !self.health.has_reported(cx, members);
-        self.admission.is_admitted()
-            && (owes_commit || ReportedMembers::new(serving, Some(self)).delays_close())
+        let delay = ReportedMembers::new(serving, Some(self)).close_delay();
+        delay.or(owes_commit.then_some(CloseDelay::UnreportedCommit))
     }
 
     // ---- inputs
@@ -364,7 +367,8 @@ impl Replica {
         let own = serving.machine.members().get(serving.cx.identity.node);
         let is_close_unannounced =
             serving.cx.is_closing && own.is_some_and(|own| !own.candidacy.is_closing);
-        if !serving.cx.is_announced || (is_close_unannounced && self.delays_close(serving)) {
+        if !serving.cx.is_announced || (is_close_unannounced && self.close_delay(serving).is_some())
+        {
             self.admission.announce(&mut serving.cx, &mut serving.writes);
         }
         self.admission.admit_if_confirmed(&serving.cx, &mut self.consensus);

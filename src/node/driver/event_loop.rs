@@ -489,13 +489,13 @@ impl Driver {
     /// Responds to a closing node's `EndSessions` requests, which lets the close continue.
     ///
     /// The responses are sent once no request is pending and this member has no vote left to hand
-    /// over. If the node has no leader, they are sent at once.
+    /// over. A node without a leader does not wait for its requests.
     fn finish_drain(&mut self) {
         let is_idle = self.free_slots.len() == self.pending_requests.len()
             && self.write_queue.len() == 0
             && self.pending_compactions.is_empty()
             && self.lookups.is_empty();
-        let may_close = || (is_idle && !self.core.delays_close()) || self.core.is_leaderless();
+        let may_close = || (is_idle || self.core.is_leaderless()) && !self.core.delays_close();
         while let Some(closer) = self.closers.pop_if(|_| may_close()) {
             self.responses.push(closer, Response::Done);
         }

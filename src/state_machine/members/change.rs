@@ -152,6 +152,11 @@ impl MemberChange {
         }
     }
 
+    /// Returns whether standbys take the votes of voters.
+    pub fn is_exchange(&self) -> bool {
+        !self.promoted().is_empty() && !self.demoted().is_empty()
+    }
+
     /// Returns the voters that become standbys.
     pub fn demoted(&self) -> &[NodeId] {
         if let Self::MoveVotes { demoted, .. } = self { demoted } else { &[] }
@@ -342,7 +347,7 @@ impl Membership {
         let is_valid = version == self.version
             && promoted.iter().all(|id| self.get(*id).is_some_and(Member::is_candidate))
             && demoted.iter().all(|id| self.get(*id).is_some_and(|member| !member.learner))
-            && (demoted.len() < self.voter_count() || (demoted.len(), promoted.len()) == (1, 1));
+            && (demoted.len() < self.voter_count() || demoted.len() == promoted.len());
         match promoted.first().or(demoted.first()) {
             Some(&id) if is_valid => ChangePlan::Steps(id, self.vote_steps(promoted, demoted)),
             _ => ChangePlan::Done(NodeId::default()),
@@ -352,13 +357,13 @@ impl Membership {
     /// Returns the configuration steps that promote `promoted` and demote `demoted`. If a promoted
     /// member replaces another member, the steps also remove the replaced member.
     ///
-    /// A sole voter is neither demoted nor removed here: it is the leader, and keeps its vote until
-    /// it can transfer its leadership.
+    /// A sole voter is not removed here: it is the leader, and keeps its vote until it can
+    /// transfer its leadership.
     fn vote_steps(&self, promoted: &[NodeId], demoted: &[NodeId]) -> Vec<ConfStep> {
         let may_go = |id: &NodeId| self.iter().any(|other| !other.learner && other.id != *id);
         let replaced = promoted.iter().filter_map(|id| self.get(*id)?.replaces);
         let removals = replaced.filter(may_go).map(ConfStep::Remove);
-        let demotions = demoted.iter().copied().filter(may_go).map(ConfStep::Learner);
+        let demotions = demoted.iter().copied().map(ConfStep::Learner);
         promoted.iter().copied().map(ConfStep::Voter).chain(demotions).chain(removals).collect()
     }
 

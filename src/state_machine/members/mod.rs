@@ -28,7 +28,7 @@ pub use self::rejection::MemberRejection;
 use super::command_response::Rejection;
 use super::{Genesis, Origin};
 use crate::base::codec::impl_encode;
-use crate::base::entry::{ConfState, ConfStep};
+use crate::base::entry::ConfState;
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{BootId, Incarnation, Index, NodeId};
 use crate::base::members::{ClusterView, ViewMember, fits};
@@ -245,11 +245,8 @@ impl Membership {
     /// stays in the list until the change that removes it is finished.
     pub(super) fn apply_conf(&mut self, conf: &ConfState, index: Index) {
         if let Some(pending) = &mut self.pending {
-            // A sole voter cannot be demoted in the first configuration change. If a member should
-            // be demoted but is still a voter, plan a second change that demotes it.
-            let kept = pending.change.demoted().iter().filter(|id| conf.voters.contains(id));
-            pending.steps = kept.copied().map(ConfStep::Learner).collect();
-            pending.is_configured = pending.steps.is_empty();
+            pending.steps.clear();
+            pending.is_configured = true;
             if let Some(member) = pending.invited.take() {
                 self.by_id.insert(member.id, member);
             }

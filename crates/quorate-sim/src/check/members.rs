@@ -12,7 +12,8 @@
 //!    installed.
 //! 7. A member halts as removed only after its removal is complete.
 //! 8. The leader transfers its leadership before it is removed or demoted. If that member is
-//!    elected again after the proposal, it steps down when it applies the change.
+//!    elected again after the proposal, or if only a new voter can succeed it, it steps down when
+//!    it applies the end of the change.
 //! 9. A member's address changes only after the member has run there with its data directory.
 //! 10. A node founds a cluster only if `found` is called, or if `found_if_all_empty` is set and all
 //!     seeds have answered that they are empty. The cluster opens with a majority of its target

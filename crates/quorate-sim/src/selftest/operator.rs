@@ -1,7 +1,7 @@
 //! The operator of a run: a task that changes the machines at random, and destroys their data.
 //!
 //! If the autopilot is on, the operator causes only physical events, such as moving or wiping a
-//! machine (`autopilot.rs`), or a deployment (`deployments.rs`).
+//! machine (`autopilot.rs`), a deployment (`deployments.rs`), or the loss of zones (`zones.rs`).
 //! Otherwise, it also calls the membership API. The operator runs while
 //! faults occur, so any call can be refused or have an unknown outcome. The operator therefore
 //! relies only on the member list: `repair.rs` finishes each change that the list shows as
@@ -11,6 +11,7 @@ mod autopilot;
 mod deployments;
 mod disks;
 mod repair;
+mod zones;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,6 +99,9 @@ impl Operator {
         self.repair().await;
         if self.plan.has_autopilot {
             self.deploy_without_faults().await;
+            if self.rng.chance(300_000) {
+                self.lose_zones_in_turn().await;
+            }
             self.keep_all_voters().await;
         }
         *self.activity.lock() = None;

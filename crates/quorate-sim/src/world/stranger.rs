@@ -201,7 +201,13 @@ impl Stranger {
             Some(member) => (member.node, member.incarnation),
             None => (NodeId::new(1), Incarnation::new(1)),
         };
-        let join = JoinRequest { formats: NEXT_RELEASE, cluster: sender.cluster, id, incarnation };
+        let join = JoinRequest {
+            formats: NEXT_RELEASE,
+            cluster: sender.cluster,
+            id,
+            incarnation,
+            is_displaced: false,
+        };
         let join = self.rng.chance(700_000).then_some(join);
         self.searches[0] += 1;
         // An empty name matches every receiver.

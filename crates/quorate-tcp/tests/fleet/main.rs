@@ -80,10 +80,14 @@ mod prompt;
 #[expect(dead_code, reason = "the tests call `run` instead of `main`")]
 #[path = "../../examples/replica.rs"]
 mod replica;
+#[cfg(target_os = "linux")]
+mod slow_disk;
 #[expect(dead_code, reason = "the tests call `run` instead of `main`")]
 #[path = "../../examples/tcp_cluster.rs"]
 mod tcp_cluster;
 mod upgrade;
+#[cfg(target_os = "linux")]
+mod votes;
 mod workload;
 
 use std::hash::{BuildHasher, RandomState};
@@ -96,8 +100,10 @@ use fastrand::Rng;
 use events::{EVENTS, FleetRound, LATE, TABLE_HEAD};
 use workload::{FleetWorkload, WorkloadOptions};
 
+/// The event `copy` waits for this time, so it is always shorter than the default.
+const REMOVE_AFTER: &str = "remove_after=30000";
 const FAST_SETTINGS: &[&str] =
-    &["heartbeat_interval=50", "election_timeout=400", "promotion_delay=200"];
+    &["heartbeat_interval=50", "election_timeout=400", "promotion_delay=200", REMOVE_AFTER];
 /// The time between two writes to one replica, which keeps the store small.
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -133,7 +139,7 @@ impl FleetOptions {
             rounds,
             seed: number("QUORATE_FLEET_SEED").unwrap_or(random_seed),
             events,
-            settings: if is_fast { FAST_SETTINGS } else { &[] },
+            settings: if is_fast { FAST_SETTINGS } else { &[REMOVE_AFTER] },
             log_dir: env::var_os("QUORATE_FLEET_LOGS").map(PathBuf::from),
         }
     }

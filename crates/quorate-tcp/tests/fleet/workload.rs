@@ -40,6 +40,8 @@ pub(crate) struct WorkloadOptions {
     pub(crate) write_interval: Duration,
     /// The directory that receives the logs of the replicas in the end.
     pub(crate) log_dir: Option<PathBuf>,
+    /// A shared library that the replicas load before all others.
+    pub(crate) preload: Option<PathBuf>,
 }
 
 impl WorkloadOptions {
@@ -52,6 +54,7 @@ impl WorkloadOptions {
             max_value_bytes: 100,
             write_interval: Duration::ZERO,
             log_dir: None,
+            preload: None,
         }
     }
 }
@@ -507,6 +510,9 @@ impl FleetWorkload {
         arguments.extend_from_slice(settings);
         let mut command = binary::command(self.options.example, &arguments);
         command.env("TLS_DIR", self.authority.dir()).env("PORTS", ["127.0.0.1:0"; 3].join(","));
+        if let Some(library) = &self.options.preload {
+            command.env("LD_PRELOAD", library);
+        }
         command
     }
 

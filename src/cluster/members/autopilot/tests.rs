@@ -188,6 +188,9 @@ fn a_standby_takes_the_vote_of_a_silent_or_closing_voter() {
         ("V closing, V closing, V closing, S closing, S", "+5 -2"),
         ("V closing, V closing, V, S", "+4 -1"),
         ("V closing, S", "+2 -1"),
+        ("V closing, V closing, V closing, S, S, S", "+4 +5 +6 -1 -2 -3"),
+        ("V closing, V closing, V closing, S, S lagging, S", "+4 +6 -2 -3"),
+        ("V x, V closing, V silent=2, S=9 y, S=9 y, S z", "+4 +6 -2 -3"),
     ]);
 }
 
@@ -204,8 +207,11 @@ fn each_failure_of_a_member_lengthens_its_probation() {
         ("V, V, V silent=9, S failures=99", ""),
         ("V, V, V silent=10, S failures=99", "+4 -3"),
         ("V, V closing, V silent=2, S failures=99", "+4 -2"),
-        ("V x, V x, V y, S=39 z failures=1", ""),
-        ("V x, V x, V y, S=40 z failures=1", "+4 -2"),
+        ("V x, V x, V y, S=9 z failures=1", ""),
+        ("V x, V x, V y, S=10 z failures=3", "+4 -2"),
+        ("V x, V x, V y, S=39 z failures=4", ""),
+        ("V x, V x, V y, S=40 z failures=4", "+4 -2"),
+        ("V x, V x, V y, S=159 z failures=5", ""),
     ]);
 }
 

@@ -6,12 +6,12 @@
 //! |---|---|
 //! | too many voters | the surplus become standbys |
 //! | too few voters | learners fill up the number, or else the highest odd number |
-//! | a voter that is silent, closing, or set never to vote | a learner takes its vote |
+//! | voters that are silent, closing, or set never to vote | learners take all their votes |
 //! | a zone with two voters more than that of a stable learner | the learner takes one vote |
 //!
-//! A member that lost its vote by being silent must keep up with the log for some time before it
-//! gets a vote again. Each failure multiplies that time by four, so a flapping replica causes ever
-//! fewer moves.
+//! A member that has repeatedly lost its vote by being silent must keep up with the log for some
+//! time before it gets a vote again. Each further failure multiplies that time by four, so a
+//! flapping replica causes ever fewer moves.
 //!
 //! Replicas beyond the target number of voters are standbys, because deployments add replicas
 //! before they remove others. If each replica voted, a blue-green deployment would need four of six
@@ -31,6 +31,10 @@ use crate::state_machine::Member;
 
 /// For how many election timeouts a voter may be silent before it loses its vote.
 const SILENT_TIMEOUTS: u32 = 2;
+
+/// How many recent failures of a member do not delay a move that spreads the votes. While that move
+/// waits, the loss of the crowded zone can stop the cluster.
+const FORGIVEN_FAILURES: u32 = 3;
 
 /// The learners that become voters, and the voters that become standbys, in ascending order.
 #[derive(Debug)]
@@ -118,27 +122,36 @@ impl<'a> VotePlanner<'a> {
         promoted
     }
 
-    /// Replaces one voter with a learner. The voter must be closing, have `never_votes` set, or
-    /// have been silent for too long.
+    /// Replaces voters that are closing, have `never_votes` set, or have been silent for too long.
+    ///
+    /// All votes move in one change. Each change takes four commits, and on slow disks the closing
+    /// voters cannot wait for several changes.
     fn relieve(&self) -> Option<VoteMove> {
         let min_absence = self.policy.settings.election * SILENT_TIMEOUTS;
         let absence = |voter: &Member| self.policy.observed(voter).absence;
         let is_due =
             |voter: &&Member| !voter.candidacy.is_willing() || absence(voter) >= Some(min_absence);
-        // The leader may have to give up its own vote too. In that case, replace the leader first
-        // if some voter stays and can succeed it. Otherwise replace the leader last.
+        // The leader may have to give up its own vote too. If the learners are too few, replace
+        // the leader first if some voter stays and can succeed it, and otherwise last.
         let has_successor = self.voters.iter().any(|voter| self.stays(voter));
         let urgency =
             |voter: &&Member| (absence(voter), (voter.id == self.policy.leader) == has_successor);
         let mut due: Vec<_> = self.voters.iter().copied().filter(is_due).collect();
         due.sort_by_key(|voter| Reverse(urgency(voter)));
-        due.into_iter().find_map(|voter| {
+
+        let mut promoted = Vec::new();
+        let mut demoted = Vec::new();
+        for voter in due {
             // If the voter is unlikely to return, accept even a learner that has failed recently.
             let is_gone = voter.candidacy.is_closing
                 || absence(voter) >= Some(self.policy.settings.election * STALL_TIMEOUTS);
             let is_eligible = |learner: &Member| is_gone || self.is_reliable(learner);
-            Some(VoteMove::new([self.best_candidate(&[], is_eligible)?], [voter]))
-        })
+            if let Some(learner) = self.best_candidate(&promoted, is_eligible) {
+                promoted.push(learner);
+                demoted.push(voter);
+            }
+        }
+        (!promoted.is_empty()).then(|| VoteMove::new(promoted, demoted))
     }
 
     /// Moves a vote from a crowded zone to a stable learner in a zone with fewer voters.
@@ -199,7 +212,8 @@ impl<'a> VotePlanner<'a> {
 
     /// Returns whether `learner` has kept up long enough to take the vote of a healthy voter.
     fn is_stable(&self, learner: &Member) -> bool {
-        self.has_passed_probation(learner, self.policy.observed(learner).failures)
+        let failures = self.policy.observed(learner).failures;
+        self.has_passed_probation(learner, failures.saturating_sub(FORGIVEN_FAILURES))
     }
 
     fn has_passed_probation(&self, learner: &Member, failures: u32) -> bool {

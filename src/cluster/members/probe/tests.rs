@@ -29,7 +29,13 @@ fn largest_probe() -> Probe {
         leader: Some("l".repeat(MAX_ADDRESS_BYTES)),
         member: Some(MemberIdentity { node: id, incarnation, boot: BootId::new(u64::MAX) }),
     };
-    let join = Some(JoinRequest { formats: FormatRange::SUPPORTED, cluster, id, incarnation });
+    let join = Some(JoinRequest {
+        formats: FormatRange::SUPPORTED,
+        cluster,
+        id,
+        incarnation,
+        is_displaced: true,
+    });
     let target = "s".repeat(MAX_ADDRESS_BYTES);
     let expected_name = Some("n".repeat(MAX_NAME_BYTES));
     Probe { nonce: u64::MAX, target, expected_name, sender, join }
@@ -206,7 +212,7 @@ fn probes_and_answers_match_their_fixture() {
         target: "seed:1".into(),
         expected_name: Some("name".into()),
         sender: report(true, false),
-        join: Some(JoinRequest { cluster, id, incarnation, formats }),
+        join: Some(JoinRequest { cluster, id, incarnation, formats, is_displaced: true }),
     };
     let member = ViewMember { id, name: "a".into(), ..ViewMember::default() };
     let answer = Answer {

@@ -50,6 +50,7 @@ impl ForgedSearch {
                 cluster: sender.cluster,
                 id,
                 incarnation,
+                is_displaced: shape & 8 != 0,
             });
             let expected_name = (shape & 4 != 0).then(|| TEXTS[usize::from(shape >> 6)].to_owned());
             SearchMessage::Probe(Probe {

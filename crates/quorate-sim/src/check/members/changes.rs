@@ -42,7 +42,10 @@ impl MembersChecker {
             return Err(format!("invariant 1: change {index} has no request"));
         };
         let voters = pending.voters(view.conf);
-        if !voters.contains(&id) {
+        // In an exchange, the leader hands over to a new voter when the joint configuration ends.
+        let is_exchanged =
+            pending.change.demoted().contains(&id) && !pending.change.promoted().is_empty();
+        if !voters.contains(&id) && !is_exchanged {
             return Err(format!("invariant 8: member {id} proposes to leave while it leads"));
         }
 
@@ -110,15 +113,15 @@ impl MembersChecker {
 
     /// Returns whether invariant 18 allows `change` to set the number of voters to `new`.
     fn is_allowed_count(&self, change: &MemberChange, new: usize) -> bool {
-        let MemberChange::MoveVotes { promoted, demoted, .. } = change else { return true };
+        let MemberChange::MoveVotes { promoted, .. } = change else { return true };
         let old = self.conf.voters.len();
         let target = self.members.target_voters();
         let replaces =
             |id: &NodeId| self.members.get(*id).is_some_and(|member| member.replaces.is_some());
-        let is_exchange = promoted.len() == demoted.len() || promoted.iter().any(replaces);
         // When a sole voter is replaced, the cluster briefly has two voters: the old and the new
         // one.
-        let is_sole_exchange = is_exchange && old.min(new) == 1 && old.max(new) == 2;
+        let is_sole_exchange =
+            promoted.iter().any(replaces) && old.min(new) == 1 && old.max(new) == 2;
         let grows = (old..target).contains(&new) && new % 2 == 1;
         let is_by_autopilot = self.has_autopilot && self.members.is_open();
         !is_by_autopilot || [old, target].contains(&new) || grows || is_sole_exchange

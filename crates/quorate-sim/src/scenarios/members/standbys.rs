@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{ELECTION, HEARTBEAT, MemberScenario};
+use super::{ELECTION, HEARTBEAT, MemberScenario, is_joint};
 use quorate::Config;
 use quorate::internals::{Core, with_name};
 use quorate::members::{MemberRole, MemberState};
@@ -22,9 +22,13 @@ impl MemberScenario {
 
     /// Closes replicas at the same time, and returns how long the slowest one has taken.
     fn close_together(&self, names: &str) -> Duration {
+        self.close_within(ELECTION * 20, names)
+    }
+
+    fn close_within(&self, timeout: Duration, names: &str) -> Duration {
         let began = self.clock().now();
         for name in names.split(' ') {
-            let close = self.0.clone().close(name.to_owned(), ELECTION * 20);
+            let close = self.0.clone().close(name.to_owned(), timeout);
             self.spawn(async move { close.await.unwrap() });
         }
         self.wait_until(|| names.split(' ').all(|name| !self.is_up(name).unwrap()));
@@ -33,6 +37,13 @@ impl MemberScenario {
 
     fn role(&self, name: &str) -> MemberRole {
         self.list("a").named(name).unwrap().role
+    }
+
+    /// Makes each sync of every machine take `delay` longer.
+    fn delay_syncs(&self, delay: Duration) {
+        for name in self.names() {
+            self.with_machine(&name, |node| node.disk_delay = delay).unwrap();
+        }
     }
 
     /// Starts a copy of the disk of `c` at another address.
@@ -55,6 +66,60 @@ fn either_half_of_a_blue_green_deployment_can_close_together() {
         scenario.advance(HEARTBEAT * 3);
         assert_eq!(scenario.voters(caller), staying);
         assert!(*longest.lock() < HEARTBEAT * 3, "{longest:?}");
+    }
+}
+
+/// MEM-45.
+#[test]
+fn all_voters_close_together_on_slow_disks() {
+    for millis in [100, 200, 300] {
+        for has_load in [false, true] {
+            let scenario = MemberScenario::with_standbys("d e f");
+            scenario.delay_syncs(Duration::from_millis(millis));
+            if has_load {
+                scenario.write_load("d");
+            }
+            let took = scenario.close_within(ELECTION * 10, "a b c");
+            scenario.advance(ELECTION);
+            assert_eq!(scenario.voters("d"), "d e f", "{millis} ms");
+            assert!(took < Duration::from_millis(millis) * 20, "{took:?} with {millis} ms");
+        }
+    }
+}
+
+/// MEM-45.
+#[test]
+fn closing_voters_stay_while_their_joint_configuration_has_no_leader() {
+    let scenario = MemberScenario::with_standbys("d e f");
+    for name in ["a", "b", "c"] {
+        let close = scenario.0.clone().close(name, ELECTION * 20);
+        scenario.spawn(async move { close.await.unwrap() });
+    }
+    scenario.wait_until(|| scenario.satisfies("d", is_joint));
+    for name in ["a", "b", "c"] {
+        scenario.isolate(name).unwrap();
+    }
+    scenario.advance(ELECTION * 12);
+    scenario.heal();
+    scenario.wait_until(|| scenario.names() == ["d", "e", "f"]);
+    scenario.settle_with_voters("d e f");
+}
+
+/// MEM-45.
+#[test]
+fn the_exchange_of_all_voters_survives_any_crash_at_any_step() {
+    for crashed in ["a", "b", "c", "d", "e"] {
+        for syncs in 3..12 {
+            let scenario = MemberScenario::with_standbys("d e f");
+            scenario.delay_syncs(HEARTBEAT);
+            let cluster = scenario.0.clone();
+            scenario.spawn(async move {
+                cluster.clock().sleep(HEARTBEAT * syncs).await;
+                cluster.switch_off(crashed).unwrap();
+            });
+            scenario.close_together("a b c");
+            scenario.put("f", 1);
+        }
     }
 }
 
@@ -140,7 +205,7 @@ fn the_only_voter_completes_a_slow_hand_over() {
     scenario.start_replicas("b");
     let close = scenario.0.clone().close("a", ELECTION * 20);
     scenario.spawn(async move { close.await.unwrap() });
-    scenario.wait_until(|| scenario.satisfies("a", |core| core.machine().conf().voters.len() == 2));
+    scenario.wait_until(|| scenario.satisfies("a", is_joint));
     scenario.cut_and_drop("a", "b");
     scenario.advance(ELECTION * 5 / 2);
     scenario.heal();
@@ -259,7 +324,8 @@ fn a_flapping_replica_causes_few_changes() {
         scenario.advance(ELECTION * 8);
         promotions += u32::from(scenario.role("d") == MemberRole::Voter);
     }
-    assert_eq!(promotions, 1);
+    // Three returns are free, and the fourth probation is still shorter than a round.
+    assert_eq!(promotions, 4);
     scenario.await_voter("d");
 }
 
@@ -276,6 +342,64 @@ fn a_cluster_in_three_zones_survives_the_loss_of_its_first_one() {
     }
     scenario.advance(ELECTION * 6);
     scenario.settle_with_voters("d e f");
+}
+
+/// MEM-47.
+#[test]
+fn a_fourth_replica_does_not_weaken_a_cluster_whose_zones_fail_in_turn() {
+    let scenario = MemberScenario::with(3, |config| {
+        let zone = match quorate::internals::Settings::new(&config).name.as_str() {
+            "a" => "x",
+            "c" => "z",
+            _ => "y",
+        };
+        config.zone(zone).promotion_delay(ELECTION * 10)
+    });
+    scenario.start_replicas("d");
+    for _ in 0..3 {
+        for zone in ["a", "b d"] {
+            for name in zone.split(' ') {
+                scenario.isolate(name).unwrap();
+            }
+            scenario.advance(ELECTION * 5);
+            scenario.put("c", 1);
+            scenario.heal();
+            scenario.advance(ELECTION * 15);
+        }
+    }
+}
+
+/// MEM-38.
+#[test]
+fn a_replaced_replica_waits_until_its_replacement_has_been_silent_for_long() {
+    for returns_early in [true, false] {
+        let scenario = MemberScenario::with(3, |config| config.remove_after(ELECTION * 30));
+        scenario.start_with("new", |config| with_name(config, "c".to_owned()).address("new"));
+        scenario.isolate("c").unwrap();
+        let began = scenario.clock().now();
+        scenario.await_voter("new");
+        assert!(scenario.clock().now() < began + ELECTION * 4);
+        let id = scenario.id_of("new");
+        if returns_early {
+            scenario.heal();
+            scenario.await_state("c", MemberState::Healing);
+        }
+
+        scenario.crash("new").unwrap();
+        scenario.heal();
+        scenario.advance(ELECTION * 10);
+        // Neither side forgets the rule in a restart.
+        scenario.restart("c");
+        scenario.lead("b");
+        scenario.advance(ELECTION * 10);
+        scenario.assert_obstacle("c", "has taken the place of this replica");
+        scenario.start("new").unwrap();
+        scenario.await_ready("new");
+        assert_eq!(scenario.list("a").named("c").unwrap().id, id);
+
+        scenario.switch_off("new").unwrap();
+        scenario.await_voter("c");
+    }
 }
 
 /// MEM-48.
@@ -353,7 +477,7 @@ fn a_standby_stays_ready_while_the_leadership_moves() {
 /// BST-22, MEM-49.
 #[test]
 fn a_host_that_a_copy_has_superseded_waits_and_then_takes_its_place_again() {
-    let scenario = MemberScenario::new(3);
+    let scenario = MemberScenario::with(3, |config| config.remove_after(ELECTION * 30));
     scenario.advance(ELECTION);
     scenario.isolate("c").unwrap();
     scenario.start_copy_of_c();
@@ -376,5 +500,7 @@ fn a_host_that_a_copy_has_superseded_waits_and_then_takes_its_place_again() {
     assert!(scenario.inspect("c", probes) - before <= 30);
 
     scenario.switch_off("copy").unwrap();
+    scenario.advance(ELECTION * 20);
+    scenario.assert_obstacle("c", "has taken the place of this replica");
     scenario.await_voter("c");
 }

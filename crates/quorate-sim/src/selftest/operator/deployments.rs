@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use super::Operator;
 use super::disks::is_idle;
+use super::zones::ZONES;
 use crate::coverage::RarePath;
 use crate::node::SimNode;
 use crate::world::World;
 use quorate::members::MemberRole;
 
-const ZONES: [&str; 3] = ["x", "y", "z"];
-
 /// The timeout of `close`, in election timeouts.
-const CLOSE_ELECTIONS: u32 = 20;
+const CLOSE_ELECTIONS: u32 = 10;
 
 impl Operator {
     /// Runs a final deployment after the faults have ended. Each closing voter must then hand its
@@ -65,7 +64,7 @@ impl Operator {
     }
 
     /// Starts up to three replicas with new names, and waits until all replicas are ready.
-    async fn start_group(&mut self, may_vote: bool) -> Option<Vec<String>> {
+    pub(super) async fn start_group(&mut self, may_vote: bool) -> Option<Vec<String>> {
         let list = self.list().await?;
         let mut names = Vec::new();
         for _ in 0..=self.rng.below(3) {
@@ -76,14 +75,19 @@ impl Operator {
             names.push(name);
         }
         self.set_activity(&format!("starts {names:?}, and waits until all are ready"));
+        self.wait_until_ready().await?;
+        Some(names)
+    }
+
+    pub(super) async fn wait_until_ready(&mut self) -> Option<()> {
         let is_ready = |node: &SimNode| node.core().is_some_and(|core| core.status().is_ready);
         while !self.world().machines.iter().filter(|node| !node.is_retired()).all(is_ready) {
             self.wipe_halted().await?;
         }
-        Some(names)
+        Some(())
     }
 
-    async fn restart_group(&mut self, names: &[String]) {
+    pub(super) async fn restart_group(&mut self, names: &[String]) {
         self.close_group(names).await;
         self.start_again(names);
     }
@@ -101,7 +105,15 @@ impl Operator {
         };
         let voters = count(MemberRole::Voter, true);
         let must_hand_over = is_strict && count(MemberRole::Standby, false) >= voters;
+        let has_slow_disks = self.rng.chance(500_000);
+        if has_slow_disks {
+            self.cluster.record_rare_path(RarePath::SlowDeployment);
+            self.delay_syncs(self.plan.election / 4);
+        }
         self.close_group(names).await;
+        if has_slow_disks {
+            self.delay_syncs(Duration::ZERO);
+        }
 
         // Wait up to one election timeout, because the other members may learn of the last change
         // late. This is too short for the autopilot to demote a silent voter, so it cannot hide a
@@ -122,6 +134,13 @@ impl Operator {
         }
         self.cluster.record_rare_path(RarePath::VotesHandedOver);
         Some(())
+    }
+
+    /// Makes the syncs of each machine take up to `longest` more, and at least half of that.
+    fn delay_syncs(&mut self, longest: Duration) {
+        for node in self.cluster.shared.world.lock().machines.iter_mut() {
+            node.disk_delay = self.rng.duration(longest / 2, longest);
+        }
     }
 
     /// Closes replicas at the same time, or at random intervals, and waits until all have ended.

@@ -43,8 +43,8 @@ macro_rules! guides {
 // Each entry lists the module, the folder in `docs/` and the name of the page. It ends with the
 // page's anchors that other guides link to.
 guides! {
-    administration "guides/" "administration" "find-a-fault" "slow-calls" "the-page-and-the-probes"
-        "the-right-to-administer";
+    administration "guides/" "administration" "alarms" "find-a-fault" "slow-calls"
+        "the-page-and-the-probes" "the-right-to-administer";
     backups "guides/" "backups" "lost-quorum" "restore";
     clients "guides/" "clients";
     data_model "guides/" "data-model";

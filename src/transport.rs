@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
+use crate::base::alarm::{AlarmSource, AlarmSources};
 use crate::base::ids::{ClusterId, NodeId};
 use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::error::{Error, Result};
@@ -256,6 +257,7 @@ pub struct Inbox {
     pub(crate) ids: Arc<SharedIds>,
     pub(crate) name: Arc<str>,
     pub(crate) max_message_bytes: usize,
+    pub(crate) alarm_sources: Arc<AlarmSources>,
     pub(crate) receiver: Weak<dyn EnvelopeReceiver>,
 }
 
@@ -314,6 +316,11 @@ impl Inbox {
     /// reject larger ones.
     pub fn max_message_bytes(&self) -> usize {
         self.max_message_bytes
+    }
+
+    /// Returns a new source of alarms, for example about the certificates of the transport.
+    pub fn alarm_source(&self) -> AlarmSource {
+        self.alarm_sources.add()
     }
 
     /// Delivers an envelope that arrived from the member `from`.

@@ -20,6 +20,7 @@ pub(crate) mod stopped;
 mod view;
 
 pub use self::live::{
-    Admin, Alarm, ContenderSummary, LockSummary, MemberSummary, Monitor, NodeSummary, Overview,
+    Admin, ContenderSummary, LockSummary, MemberSummary, Monitor, NodeSummary, Overview,
     QueueSummary, ScheduleSummary, ShardsSummary,
 };
+pub use crate::base::alarm::{Alarm, AlarmKind, AlarmSource};

@@ -1,8 +1,9 @@
 //! The building blocks of all other modules: plain types, encodings and small collections.
 //!
-//! Four modules wrap what the operating system provides: `clock`, `random`, `sync` and `vfs`. The
-//! core uses no clock, no random numbers and no files.
+//! Five modules wrap what the operating system provides: `clock`, `random`, `sync`, `vfs` and
+//! `wall_clock`. The core uses no clock, no random numbers and no files.
 
+pub mod alarm;
 pub mod application_code;
 pub mod clock;
 pub mod codec;
@@ -13,6 +14,7 @@ pub mod ids;
 pub mod members;
 mod park;
 pub mod random;
+pub mod schedule_cursor;
 pub mod send_window;
 pub mod status;
 pub mod sync;
@@ -20,3 +22,4 @@ pub mod time;
 pub mod vec_map;
 pub mod vfs;
 pub mod waker_set;
+pub mod wall_clock;

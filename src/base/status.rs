@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use super::alarm::Alarm;
 use super::format::Format;
 use super::ids::{ClusterId, Index, NodeId, Revision, Term};
 use super::members::MemberState;
@@ -68,6 +69,11 @@ pub struct Status {
     pub is_ready: bool,
     /// The reason why the node has halted, if it has.
     pub halted: Option<String>,
+    /// What needs the attention of an operator, the most urgent first.
+    ///
+    /// The metrics, the overview and the program `quorate` show this list. It names at most five
+    /// queues and five schedules. A node can be ready although it has alarms.
+    pub alarms: Vec<Alarm>,
     /// The leader and the log, as the member knows them.
     pub raft: RaftStatus,
     /// The revisions, keys and leases on the member.

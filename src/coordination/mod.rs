@@ -42,6 +42,8 @@ pub use lock::Lock;
 pub use queue::{Ack, Claim, Enqueue, Job, JobCounts, JobInfo, ListJobs, Queue, WorkerOptions};
 pub use role::{RoleHandle, RoleLoop, RoleStatus, WorkError};
 pub use rwlock::RwLock;
+#[cfg(any(test, feature = "internals"))]
+pub(crate) use schedule::without_jumps;
 pub use schedule::{
     MissedRuns, Schedule, ScheduleInfo, ScheduleRunner, ScheduleSummary, Schedules,
 };

@@ -9,6 +9,7 @@ use super::history::MvccHistory;
 use super::index::KeyIndex;
 use super::leaf::RestoredKey;
 use super::record::{Position, Record};
+use super::schedule_cursors::ScheduleCursors;
 use super::sizes::RecordSizes;
 use super::sort::KeySorter;
 use super::tree::KeyTree;
@@ -73,10 +74,11 @@ impl Mvcc {
             superseded: Vec::new(),
             live_keys: 0,
             live_hash: 0,
+            schedule_cursors: ScheduleCursors::default(),
             error: None,
         };
         let tree = KeyTree::from_sorted(&mut keys);
-        let KeyReader { mut superseded, live_keys, live_hash, error, .. } = keys;
+        let KeyReader { mut superseded, live_keys, live_hash, schedule_cursors, error, .. } = keys;
         if let Some(error) = error {
             return Err(error);
         }
@@ -85,6 +87,7 @@ impl Mvcc {
         let index = KeyIndex::restored(tree, history, sizes);
         let mut mvcc =
             Self { index: index.into(), revision, live_keys, live_hash, gc, ..Self::new() };
+        mvcc.schedule_cursors = schedule_cursors;
         superseded.sort_unstable();
         for (at, bytes) in superseded {
             mvcc.superseded.add(at, bytes);
@@ -146,6 +149,7 @@ struct KeyReader<'a, I: Iterator<Item = Record>> {
     superseded: Vec<(Revision, usize)>,
     live_keys: usize,
     live_hash: u64,
+    schedule_cursors: ScheduleCursors,
     error: Option<Error>,
 }
 
@@ -162,6 +166,7 @@ impl<I: Iterator<Item = Record>> Iterator for KeyReader<'_, I> {
         }
         if !key.newest().is_tombstone() {
             self.live_keys += 1;
+            self.schedule_cursors.update(key.newest());
             self.live_hash = self.live_hash.wrapping_add(key.newest().digest());
         }
         Some(key)

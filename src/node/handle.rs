@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::{Call, Members, Store, attributes_changed, found, transfer_leader, wait_ready};
+use crate::base::alarm::AlarmSource;
 use crate::base::application_code::panic_text;
 use crate::base::ids::NodeId;
 use crate::base::status::Status;
@@ -243,6 +244,11 @@ impl Node {
     /// Returns the current status of this member. It needs no quorum.
     pub fn status(&self) -> Status {
         self.shared.status()
+    }
+
+    /// Returns a new source of alarms, for example about the certificates of a port for clients.
+    pub fn alarm_source(&self) -> AlarmSource {
+        self.shared.alarm_sources.add()
     }
 
     /// Waits until the node stops, and returns the reason.

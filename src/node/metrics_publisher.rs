@@ -13,6 +13,7 @@ use std::time::Duration;
 use metrics::{Key, Label, Metadata, Recorder};
 
 use super::shared::NodeShared;
+use crate::base::alarm::{Alarm, AlarmKind};
 use crate::base::ids::ClusterId;
 use crate::base::status::{Role, Status};
 use crate::base::time::Instant;
@@ -43,9 +44,6 @@ const GAUGES: &[GaugeDefinition] = &[
     }),
     (HAS_LEADER, "1 if this member knows a leader", |input| {
         (input.is_running && input.status.raft.leader.is_some()).into()
-    }),
-    ("quorate_divergence_alarm", "1 if the state of this member is wrong or in doubt", |input| {
-        input.status.checks.divergence_alarm.into()
     }),
     ("quorate_checked_index", "last log index at which all voters had this state", |input| {
         input.status.checks.checked_index.get()
@@ -139,6 +137,8 @@ const METADATA: Metadata<'static> =
 const UP: &str = "quorate_up";
 const IS_LEADER: &str = "quorate_is_leader";
 const HAS_LEADER: &str = "quorate_has_leader";
+const ALARM: &str = "quorate_alarm";
+const ALARM_DESCRIPTION: &str = "1 while the node has an alarm of this kind, otherwise 0";
 const DROPPED: &str = "quorate_dropped_envelopes_total";
 
 /// The histograms, in seconds: their names and descriptions.
@@ -201,8 +201,8 @@ impl<'a> MetricsPublisher<'a> {
 
     /// Switches the labels to the current cluster, if the node has founded or joined one.
     ///
-    /// This also resets the liveness and leader gauges that carry the old labels to 0. Otherwise
-    /// those gauges would show a running node forever.
+    /// This also resets the liveness, leader and alarm gauges that carry the old labels to 0.
+    /// Otherwise those gauges would show a running node forever.
     fn follow_cluster(&mut self, recorder: &dyn Recorder, status: &Status) {
         let current = labels(status.cluster, &status.name);
         if self.labels != current {
@@ -210,6 +210,7 @@ impl<'a> MetricsPublisher<'a> {
             for name in [UP, IS_LEADER, HAS_LEADER] {
                 recorder.register_gauge(&Key::from_parts(name, former.clone()), &METADATA).set(0.0);
             }
+            publish_alarms(recorder, &former, &[]);
         }
     }
 
@@ -228,6 +229,7 @@ impl<'a> MetricsPublisher<'a> {
             let key = Key::from_parts(*name, self.labels.clone());
             recorder.register_gauge(&key, &METADATA).set(to_f64(value(input)));
         }
+        publish_alarms(recorder, &self.labels, &input.status.alarms);
 
         for ((name, reason, description, value), published) in
             COUNTERS.iter().zip(&mut self.published)
@@ -259,6 +261,18 @@ impl<'a> MetricsPublisher<'a> {
 impl Drop for MetricsPublisher<'_> {
     fn drop(&mut self) {
         self.publish();
+    }
+}
+
+/// Publishes a gauge for every kind of alarm, so that a cleared alarm returns to 0.
+fn publish_alarms(recorder: &dyn Recorder, labels: &[Label], alarms: &[Alarm]) {
+    recorder.describe_gauge(ALARM.into(), None, ALARM_DESCRIPTION.into());
+    for kind in AlarmKind::ALL {
+        let labels = [labels, &[Label::new("kind", kind.name())]].concat();
+        let is_raised = alarms.iter().any(|alarm| alarm.kind == *kind);
+        recorder
+            .register_gauge(&Key::from_parts(ALARM, labels), &METADATA)
+            .set(f64::from(is_raised));
     }
 }
 

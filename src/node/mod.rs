@@ -13,6 +13,7 @@
 //! * After a failure the node is *halted*: all waiting callers receive an error, and the node
 //!   processes and writes nothing more. The process continues.
 
+mod alarms;
 mod backend;
 mod backup;
 mod backup_reader;
@@ -33,6 +34,7 @@ mod status;
 mod threads;
 mod value_readers;
 
+pub(crate) use self::alarms::obstacle_of;
 pub use self::backup::Backup;
 pub use self::backup_reader::BackupReader;
 pub use self::blocking_call::BlockingCall;

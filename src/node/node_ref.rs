@@ -17,7 +17,8 @@ use crate::base::time::Instant;
 use crate::base::vfs::{OpenMode, Vfs, VfsFile};
 use crate::cluster::lifecycle::Core;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Backend, StageTimes};
+use crate::mvcc::RangeSet;
+use crate::requests::Backend;
 use crate::storage::UPLOAD_FILE;
 
 /// An uploaded backup needs this many times its size in free disk space. The space is for the
@@ -45,6 +46,11 @@ impl NodeRef {
         self.0.status()
     }
 
+    /// Returns the status, whose alarms name only the queues and schedules in `readable`.
+    pub(crate) fn status_for(&self, readable: &RangeSet) -> Status {
+        self.0.status_for(Some(readable))
+    }
+
     /// Calls `read` under the driver lock, unless the state may be inconsistent after a panic.
     pub(crate) fn with_state<T>(&self, read: impl FnOnce(&Core) -> T) -> Result<T> {
         self.0.with_core(|core| {
@@ -67,10 +73,9 @@ impl NodeRef {
         self.0.clock.now().since(confirmed_at.max(outage.unwrap_or_default()))
     }
 
-    /// Returns how long ago the last slow call ended, and how long it waited in each stage.
-    pub(crate) fn last_slow_call(&self) -> Option<(Duration, StageTimes)> {
-        let (at, stages) = self.0.driver.lock().last_slow_call()?;
-        Some((self.0.clock.now().since(at), stages))
+    /// Records whether a quorum has just confirmed this node in time for a summary.
+    pub(crate) fn record_probe(&self, is_confirmed: bool) {
+        *self.0.probe_failed_at.lock() = (!is_confirmed).then(|| self.0.clock.now());
     }
 
     pub(crate) fn backup_to(&self, writer: impl Write) -> Result<Backup> {

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::base::alarm::AlarmSources;
 use crate::base::application_code::{
     contain_panic, contain_panics, log_event, panic_text, start_event_delay, stop_event_delay,
 };
@@ -27,8 +28,10 @@ use crate::base::random::random_number;
 use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::base::sync::channel::{self, Sender, TrySendError};
 use crate::base::sync::{Mutex, MutexGuard, OnceLock, Parker, Unparker};
+use crate::base::time::Instant;
 use crate::base::vfs::absolute;
 use crate::base::waker_set::WakerSet;
+use crate::base::wall_clock::WallClock;
 use crate::cluster::io::Output;
 use crate::cluster::lifecycle::Core;
 use crate::cluster::members::SecretSeed;
@@ -80,6 +83,8 @@ pub(super) struct NodeShared {
     pub(super) name: String,
     pub(super) data_dir: PathBuf,
     pub(super) clock: MonotonicClock,
+    /// Only the alarm about the cursors of schedules uses this clock.
+    pub(super) wall_clock: WallClock,
     pub(super) limits: Limits,
     /// The duration after which an unfinished log sync counts as a slow disk.
     pub(super) slow_disk_timeout: Duration,
@@ -131,6 +136,9 @@ pub(super) struct NodeShared {
     /// The duration of the longest garbage collection step so far, in nanoseconds. A step holds the
     /// driver lock.
     pub(super) longest_gc_step: AtomicU64,
+    pub(super) alarm_sources: Arc<AlarmSources>,
+    /// When the last summary gave up waiting for a quorum. `None` if a quorum confirmed it.
+    pub(super) probe_failed_at: Mutex<Option<Instant>>,
     /// `None` once the node is closed.
     pub(super) threads: Mutex<Option<Threads>>,
 }
@@ -213,6 +221,7 @@ impl NodeShared {
             name: config.name,
             data_dir: config.data_dir,
             clock,
+            wall_clock: WallClock::system(),
             limits: opened.limits,
             slow_disk_timeout: opened.slow_disk_timeout,
             mailbox: opened.mailbox,
@@ -249,6 +258,8 @@ impl NodeShared {
             rejected_envelopes: AtomicU64::new(0),
             deferred_tasks: DeferredTasks::default(),
             longest_gc_step: AtomicU64::new(0),
+            alarm_sources: Arc::default(),
+            probe_failed_at: Mutex::new(None),
             threads: Mutex::new(Some(Threads::new(opened.lock, parts))),
         });
         shared.ids.set(opened.address.cluster, opened.address.node);
@@ -276,6 +287,7 @@ impl NodeShared {
             ids: Arc::clone(&self.ids),
             name: self.name.as_str().into(),
             max_message_bytes: self.max_message_bytes,
+            alarm_sources: Arc::clone(&self.alarm_sources),
             receiver: Arc::downgrade(self) as Weak<dyn EnvelopeReceiver>,
         }
     }

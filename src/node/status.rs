@@ -5,14 +5,24 @@ use std::time::Duration;
 use crate::base::ids::{Index, Revision};
 use crate::base::status::{DiskStatus, Status, StoreStatus, TrafficStatus};
 use crate::base::sync::atomic::Ordering;
+use crate::mvcc::RangeSet;
 use crate::requests::quota::is_at_quota;
 
+use super::alarms::AlarmInput;
 use super::shared::NodeShared;
 
 impl NodeShared {
     /// Returns the driver's status, plus the fields that the driver cannot know.
     pub(super) fn status(&self) -> Status {
-        let mut status = self.driver.lock().status();
+        self.status_for(None)
+    }
+
+    /// Returns the status. With `readable`, the alarms name only the objects within those keys.
+    pub(super) fn status_for(&self, readable: Option<&RangeSet>) -> Status {
+        let driver = self.driver.lock();
+        let mut status = driver.status();
+        let input = AlarmInput::new(self, &driver);
+        drop(driver);
 
         // Report the same ids that `Node::id` and the response headers report.
         status.id = self.ids.node();
@@ -26,6 +36,7 @@ impl NodeShared {
         self.complete_store_status(&mut status.store);
         self.complete_disk_status(&mut status.disk);
         self.complete_traffic_status(&mut status.traffic);
+        status.alarms = input.alarms(self, self.clock.now(), &status, readable);
         status
     }
 

@@ -200,6 +200,19 @@ pub fn with_decoder(queue: &Queue, decode: fn(&[u8]) -> Result<Box<[u8]>>) -> Qu
     queue.with_decoder(decode)
 }
 
+/// Returns the clock that a runner of schedules on `store` derives from a wall clock. Both clocks
+/// return milliseconds since the Unix epoch.
+pub fn runner_clock<F: Fn() -> u64 + Send + Sync + 'static>(
+    store: &crate::Store,
+    wall_clock: F,
+) -> impl Fn() -> u64 + Send + Sync + use<F> {
+    use crate::base::wall_clock::{WallClock, to_system_time};
+
+    let wall_clock = WallClock::new(move || to_system_time(wall_clock()));
+    let clock = crate::coordination::without_jumps(store, wall_clock);
+    move || clock.now()
+}
+
 /// Decodes a schedule's stored record. The result lacks the schedule's name.
 pub fn decode_schedule(record: bytes::Bytes) -> Option<crate::schedule::ScheduleInfo> {
     crate::schedule::ScheduleInfo::decode(record)

@@ -6,9 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_executor::block_on;
+use quorate::admin::AlarmKind;
 use quorate::inspect::{Damage, InspectOptions, Inspector, StoredState};
 use quorate::{LocalCluster, Op, Store, WriteOutcome};
 
+use super::alarms::{wait_for_alarm, wait_for_no_alarm};
 use super::closing::begin;
 use super::cluster::{ClusterChecks, open, open_restored, open_with, value};
 use super::contenders::enter;
@@ -151,6 +153,9 @@ fn a_damaged_snapshot_counts_as_damage_after_the_open() {
     assert_eq!(keys(&Inspector::open(cluster.dir(0)).unwrap().state().unwrap()).len(), 200);
     cluster.start(0).wait().unwrap();
     assert_eq!(cluster.at(0).status().disk.damages, 1);
+    wait_for_alarm(&cluster, 0, AlarmKind::DiskDamaged);
+    cluster.restart(0).wait().unwrap();
+    wait_for_no_alarm(&cluster, 0, AlarmKind::DiskDamaged);
 }
 
 #[test]

@@ -13,6 +13,7 @@
 
 mod access;
 mod administration;
+mod alarms;
 mod attributes;
 mod autopilot;
 mod backup_contents;

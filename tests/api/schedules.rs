@@ -131,12 +131,14 @@ async fn a_runner_ends_with_the_guard_of_its_store(via: Via) -> Result<()> {
 fn a_blocking_runner_ends_with_its_store(via: Via) {
     let (cluster, store) = via.open_single();
     let day = Duration::from_secs(86_400);
-    let time = Arc::new(Mutex::new(SystemTime::UNIX_EPOCH));
+    // The step is longer than the timeout, but short enough for the runner to trust it at once.
+    let step = Duration::from_secs(55);
+    let time = Arc::new(Mutex::new(SystemTime::UNIX_EPOCH + day - step));
     let clock = Arc::clone(&time);
     let schedules = store.schedules().with_clock(move || *clock.lock());
     schedules.declare(Schedule::every("a", day, store.queue("q").enqueue("v"))).wait().unwrap();
     let runner = std::thread::spawn(move || schedules.run([]).wait());
-    *time.lock() += day;
+    *time.lock() += step;
     let session = store.session(TTL).wait().unwrap();
     let job = store.queue("q").claim(&session).wait_timeout(TIMEOUT).unwrap();
     assert_eq!(job.due_time(), Some(SystemTime::UNIX_EPOCH + day));

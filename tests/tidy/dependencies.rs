@@ -109,7 +109,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     ),
     (
         &["SystemTime"],
-        &["src/coordination/schedule/"],
+        &["src/base/wall_clock.rs", "src/coordination/schedule/"],
         "only schedules use the wall clock, which can jump, and they get it as a parameter",
     ),
     (

@@ -115,7 +115,7 @@ fn cluster_commands() -> [Command; 9] {
             .about("Lets one empty node found a cluster: once in the life of the cluster")
             .arg(backup.value_parser(value_parser!(PathBuf))),
         queues(),
-        Command::new("schedules").about("Lists the schedules"),
+        schedules(),
         Command::new("shards").about("Lists the shards of each worker"),
         Command::new("revoke")
             .about("Ends a session, which releases its locks and claims")
@@ -152,6 +152,17 @@ fn queues() -> Command {
             .arg(state.value_parser(["ready", "claimed", "delayed", "dead"])),
         of_dead_jobs("retry", "Makes dead jobs ready again"),
         of_dead_jobs("delete", "Deletes dead jobs"),
+    ])
+}
+
+fn schedules() -> Command {
+    let name = Arg::new("name").value_name("NAME").help("[default: all schedules of the scope]");
+    let scope = option("scope", "PREFIX", "The scope of the schedules").value_parser(parse_key);
+    Command::new("schedules").about("Lists or resets the schedules").subcommands([
+        Command::new("list").about("Lists the schedules; the default"),
+        Command::new("reset")
+            .about("Moves cursors that are in the future back to the time of this machine")
+            .args([name, scope]),
     ])
 }
 

@@ -134,6 +134,37 @@ pub(crate) fn revoke(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
     Ok(true)
 }
 
+/// Runs the command `schedules`. Returns false if there is no cursor to reset.
+pub(crate) fn schedules(
+    cluster: &Cluster,
+    arguments: &ArgMatches,
+    out: &mut Output,
+) -> Result<bool> {
+    let Some(arguments) = arguments.subcommand_matches("reset") else {
+        let overview = crate::commands::overview(cluster, out)?;
+        out.rows(overview.schedules.iter().map(rows::schedule));
+        return Ok(true);
+    };
+    let store = cluster.store(out)?;
+    let scope = bytes(arguments, "scope");
+    let schedules = scope.map_or_else(|| store.clone(), |scope| store.scoped(scope)).schedules();
+    let name = arguments.get_one::<String>("name");
+    let mut ahead = schedules.list().timeout(cluster.timeout).wait()?;
+    ahead.retain(|schedule| schedule.is_ahead && name.is_none_or(|name| *name == schedule.name));
+    if ahead.is_empty() {
+        out.note("no such schedule is ahead of the clock of this machine: check `--scope`");
+        return Ok(false);
+    }
+    let names = Vec::from_iter(ahead.iter().map(|schedule| Bytes::from(schedule.name.clone())));
+    let names = first_names(&names);
+    out.confirm(format_args!("reset the schedules {names}, whose early runs will be repeated"))?;
+    for schedule in &ahead {
+        schedules.reset(&schedule.name).timeout(cluster.timeout).wait()?;
+    }
+    out.rows(ahead.iter().map(|schedule| rows::reset_schedule(&schedule.name)));
+    Ok(true)
+}
+
 /// Runs the command `queues`. Returns false if a job to retry or cancel is not a dead letter.
 pub(crate) fn queues(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
     let Some((command, arguments)) = arguments.subcommand().filter(|(name, _)| *name != "counts")

@@ -61,10 +61,7 @@ fn dispatch(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool
         "queues" => return changes::queues(&cluster()?, arguments, out),
         "members" => members::members(&cluster()?, arguments, out)?,
         "found" => members::found(&cluster()?, arguments, out)?,
-        "schedules" => {
-            let schedules = overview(&cluster()?, out)?.schedules;
-            out.rows(schedules.iter().map(rows::schedule));
-        }
+        "schedules" => return changes::schedules(&cluster()?, arguments, out),
         "shards" => {
             let sets = overview(&cluster()?, out)?.shards;
             out.rows(sets.iter().flat_map(rows::shards));

@@ -24,11 +24,8 @@ pub(crate) fn status(cluster: &Cluster, out: &mut Output) -> Result<bool> {
     let nodes = answers.iter().map(rows::node).collect();
     let have_answered = answers.iter().all(Result::is_ok);
     // Collect every node's summary, because only the affected node reports a slow or full disk.
-    let mut summaries = Vec::from_iter(answers.iter().flatten().map(|node| node.summary.clone()));
+    let summaries = Vec::from_iter(answers.iter().flatten().map(|node| node.summary.clone()));
     let node = cluster.choose_among(answers)?;
-    // Also fetch the chosen node's overview, because the alarms about jobs are missing from a plain
-    // summary.
-    summaries.push(node.admin.overview()?.node);
     let alarms = merge_alarms(&summaries);
 
     let mut row = rows::cluster_status(&node.summary, nodes);
@@ -46,8 +43,8 @@ pub(crate) fn status(cluster: &Cluster, out: &mut Output) -> Result<bool> {
     Ok(have_answered && alarms.is_empty())
 }
 
-/// Returns each distinct alarm with the names of the nodes that report it. If a node appears twice
-/// in `summaries`, only its later summary counts.
+/// Returns each distinct alarm with the names of the nodes that report it. If two endpoints lead
+/// to one node, only its later summary counts.
 fn merge_alarms(summaries: &[NodeSummary]) -> Vec<(&Alarm, Vec<String>)> {
     let by_node = BTreeMap::from_iter(
         summaries.iter().map(|summary| ((&summary.name, summary.id), &summary.alarms)),

@@ -93,8 +93,17 @@ pub(crate) fn node(answer: &NodeAnswer) -> Field {
 }
 
 pub(crate) fn alarm(nodes: &[String], alarm: &Alarm) -> Field {
-    let Alarm { problem, remedy, .. } = alarm;
-    Object(vec![("nodes", list(nodes, text)), ("problem", text(problem)), ("remedy", text(remedy))])
+    let Alarm { kind, problem, remedy, .. } = alarm;
+    Object(vec![
+        ("nodes", list(nodes, text)),
+        ("kind", text(kind)),
+        ("problem", text(problem)),
+        ("remedy", text(remedy)),
+    ])
+}
+
+pub(crate) fn reset_schedule(name: &str) -> Row {
+    vec![("name", text(&name))]
 }
 
 pub(crate) fn running_member(member: &MemberSummary) -> Row {

@@ -12,7 +12,7 @@ mod faults;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use std::{env, fs};
 
 use quorate::schedule::Schedule;
@@ -154,6 +154,7 @@ fn an_operator_founds_inspects_steers_and_restores_a_cluster() {
     bad_connections_get_clear_errors(&cluster);
     keys_are_written_and_watched(&cluster);
     locks_and_jobs_are_found_and_freed(&cluster);
+    cursors_in_the_future_are_reset(&cluster);
 
     cluster.check("members transfer b", 0, "");
     cluster.wait_for("members --json", r#""leader":true,"name":"b""#, 1);
@@ -223,6 +224,22 @@ fn keys_are_written_and_watched(cluster: &Deployment) {
     cluster.check("delete --prefix old/", 2, "up to 1 keys in the prefix old/");
     cluster.check("delete --prefix old/ --yes --json", 0, r#""deleted":1"#);
     cluster.check("get old/1", 1, "does not exist");
+}
+
+fn cursors_in_the_future_are_reset(cluster: &Deployment) {
+    let store = cluster.worker().scoped("eu/");
+    let schedules = store.schedules().with_clock(|| SystemTime::now() + MINUTE * 600);
+    for name in ["first", "second"] {
+        let schedule = Schedule::every(name, MINUTE, store.queue("mail").enqueue(""));
+        schedules.declare(schedule).wait().unwrap();
+    }
+    cluster.check("status", 1, "\"eu/first\" has its cursor in the future");
+    cluster.check("schedules reset --yes", 1, "--scope");
+    cluster.check("schedules reset --scope eu/", 2, "[first, second]");
+    cluster.check("schedules reset first --scope eu/ --yes", 0, "first");
+    cluster.wait_for("status --json", r#""kind":"schedule_ahead""#, 1);
+    cluster.check("schedules reset --scope eu/ --yes", 0, "second");
+    cluster.wait_for("status --json", "schedule_ahead", 0);
 }
 
 fn locks_and_jobs_are_found_and_freed(cluster: &Deployment) {

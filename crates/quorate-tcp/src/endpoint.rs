@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate::admin::AlarmSource;
 use quorate::{ClusterId, Inbox, Lane, NodeId, Peer};
 use tokio::sync::{oneshot, watch};
 
@@ -26,6 +27,8 @@ pub(crate) trait NodeInbox: Send + Sync {
     fn cluster(&self) -> ClusterId;
 
     fn address(&self) -> String;
+
+    fn alarm_source(&self) -> AlarmSource;
 
     /// Returns false if the node has halted.
     fn deliver(&self, from: NodeId, envelope: Bytes) -> bool;
@@ -52,6 +55,10 @@ impl NodeInbox for Inbox {
 
     fn address(&self) -> String {
         Self::address(self)
+    }
+
+    fn alarm_source(&self) -> AlarmSource {
+        Self::alarm_source(self)
     }
 
     fn deliver(&self, from: NodeId, envelope: Bytes) -> bool {

@@ -182,7 +182,10 @@ impl TcpTransport {
         };
         #[cfg(feature = "metrics")]
         let metrics = MetricsPublisher::new(Arc::clone(&endpoint)).run();
-        let monitor = endpoint.tls.clone().map(|tls| async { match tls.0.monitor().await {} });
+        let monitor = endpoint
+            .tls
+            .clone()
+            .map(|tls| tls.0.monitor_with_alarms(endpoint.inbox.alarm_source()));
         let started = StartedTransport {
             search: Arc::new(SearchSender::new(Arc::clone(&endpoint))),
             endpoint,

@@ -20,7 +20,7 @@ pub use self::client::Admin;
 pub use self::overview::{ContenderSummary, LockSummary, Overview, QueueSummary, ShardsSummary};
 use self::overview::{ScanLimits, scan};
 use self::server::AdminServer;
-pub use self::summary::{Alarm, MemberSummary, NodeSummary};
+pub use self::summary::{MemberSummary, NodeSummary};
 use crate::admin::stopped::LockEntry;
 use crate::admin::view::{StateView, describe_owners};
 use crate::api::{Call, Store, wait_ready};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::summary::{Alarm, NodeSummary};
+use super::summary::NodeSummary;
 use super::{MAX_RESULT_BYTES, Monitor};
 use crate::admin::stopped::{HoldTime, LockEntry};
 use crate::admin::view::{ROW_BYTES, StateView, is_contender, list_locks};
@@ -143,7 +143,7 @@ impl ScanLimits {
 
 /// Returns the overview of the keys that `store` may read.
 pub(super) fn scan(monitor: &Monitor, limits: ScanLimits, store: &Store) -> Result<Overview> {
-    let mut summary = NodeSummary::new(monitor)?;
+    let summary = NodeSummary::new(monitor, store)?;
     let view = monitor.view(store)?;
     let now = monitor.node.lease_clock()?;
 
@@ -176,11 +176,6 @@ pub(super) fn scan(monitor: &Monitor, limits: ScanLimits, store: &Store) -> Resu
     let locks = group_locks(&list_locks(contenders, &|entries| monitor.describe_owners(entries)));
     let (schedules, shards) = schedules_and_shards(&others);
 
-    summary.alarms.extend(queues.iter().filter(|queue| queue.dead > 0).take(5).map(|queue| {
-        let QueueSummary { scope, name, dead, .. } = queue;
-        let remedy = "read their errors with `quorate queues list`, and retry or delete them";
-        Alarm::new(format!("the queue \"{scope}{name}\" has dead jobs: {dead}"), remedy)
-    }));
     Ok(Overview { node: summary, locks, queues, schedules, shards, omitted })
 }
 

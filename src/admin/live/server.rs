@@ -132,7 +132,8 @@ impl AdminCall {
         }
         match request {
             AdminRequest::Summary => {
-                return Ok(AdminReply::Summary(Box::new(NodeSummary::new(&self.monitor)?)));
+                let summary = NodeSummary::new(&self.monitor, &self.restricted)?;
+                return Ok(AdminReply::Summary(Box::new(summary)));
             }
             AdminRequest::Overview => {
                 let overview = scan(&self.monitor, ScanLimits::COMPLETE, &self.restricted);

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use super::name_of;
 use super::record::ScheduleRecord;
 use super::timetable::Timetable;
-use super::wall_clock::to_system_time;
 use crate::api::KeyValue;
 use crate::base::codec::impl_encode;
+use crate::base::wall_clock::to_system_time;
 use crate::error::Error;
 
 /// The state of a schedule, returned by [`Schedules::list`](super::Schedules::list) and

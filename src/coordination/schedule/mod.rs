@@ -5,9 +5,10 @@
 //!   timetable.rs     the due times of an interval, or of a pattern (cron.rs)
 //!   record.rs        the stored record, and the transaction that changes it
 //!   runner.rs        the loop that waits for the due times
+//!   steady_clock.rs  the clock of a runner, which does not trust a jump at once
 //! ```
 //!
-//! A schedule is one reserved key. The state machine knows nothing of schedules or of the wall
+//! A schedule is one reserved key. No command of the state machine depends on schedules or the wall
 //! clock. Runners elect no leader. They all try to write the record, on the condition that its
 //! revision is unchanged, so only one runner succeeds.
 //!
@@ -31,10 +32,10 @@ mod definition;
 mod info;
 mod record;
 mod runner;
+mod steady_clock;
 #[cfg(test)]
 mod tests;
 mod timetable;
-mod wall_clock;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -46,11 +47,13 @@ pub use self::definition::{MissedRuns, Schedule};
 pub use self::info::{ScheduleInfo, ScheduleSummary};
 use self::record::{ScheduleDefinition, ScheduleRecord};
 pub use self::runner::ScheduleRunner;
-use self::wall_clock::WallClock;
+#[cfg(any(test, feature = "internals"))]
+pub(crate) use self::steady_clock::without_jumps;
 use crate::api::call::{Call, CallContext};
 use crate::api::watch::RangeContents;
 use crate::api::{KeyRange, ReservedKey, ReservedKind, Store};
 use crate::base::ids::Revision;
+use crate::base::wall_clock::WallClock;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The maximum length of a schedule's name. The name becomes part of each job id, and an id has at
@@ -95,7 +98,8 @@ impl Schedules {
 
     /// Replaces the system's wall clock, for example in a test or a simulation.
     ///
-    /// A runner reads the clock at least once a second.
+    /// A runner reads the clock at least once a second. It follows a step forward of more than a
+    /// minute only after a minute, so start a new runner to skip ahead in a test.
     #[must_use]
     pub fn with_clock(self, now: impl Fn() -> SystemTime + Send + Sync + 'static) -> Self {
         Self { clock: WallClock::new(now), ..self }

@@ -6,22 +6,15 @@ use std::time::SystemTime;
 use bytes::{Bytes, BytesMut};
 
 use super::timetable::{Timetable, Timing};
-use super::wall_clock::{MAX_TIME, to_system_time};
 use super::{MissedRuns, name_of, record_key};
 use crate::api::call::CallContext;
 use crate::api::{Compare, KeyRange, KeyValue, Op, Store};
 use crate::base::codec::{ByteReader, Encode, decode_all, impl_encode};
 use crate::base::ids::Revision;
+use crate::base::schedule_cursor::{RECORD_VERSION, is_ahead};
+use crate::base::wall_clock::{MAX_TIME, to_system_time};
 use crate::coordination::queue::{Enqueue, Job, JobTemplate};
 use crate::error::{Error, ErrorKind, Result};
-
-/// The format version, which is the first byte of a record. Records with an unknown version are
-/// skipped.
-const VERSION: u64 = 1;
-
-/// How far, in milliseconds, `ScheduleRecord::cursor` can be in the future before it is reported as
-/// ahead. The clocks of different machines always differ a little.
-const CLOCK_TOLERANCE: u64 = 60_000;
 
 /// The maximum lateness that [`MissedRuns::Skip`] allows for a run, in milliseconds.
 const MAX_LATENESS: u64 = 60_000;
@@ -50,7 +43,8 @@ pub(super) struct ScheduleRecord {
 }
 
 impl_encode!(struct ScheduleDefinition { timing, job, missed_runs, allows_overlap });
-impl_encode!(struct ScheduleRecord { definition, is_paused, cursor, last_job, runs, skipped });
+// The cursor comes first, because members read it: see `base/schedule_cursor.rs`.
+impl_encode!(struct ScheduleRecord { cursor, definition, is_paused, last_job, runs, skipped });
 
 impl fmt::Display for ScheduleDefinition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -79,7 +73,7 @@ impl ScheduleRecord {
 
     pub(super) fn parse(bytes: Bytes) -> Option<Self> {
         let (version, record): (u64, _) = decode_all(ByteReader::new(bytes), "schedule").ok()?;
-        (version == VERSION).then_some(record)
+        (version == RECORD_VERSION).then_some(record)
     }
 
     pub(super) fn redefined(mut self, definition: ScheduleDefinition, now: u64) -> Self {
@@ -139,7 +133,7 @@ impl ScheduleRecord {
     ) -> Result<Option<Revision>> {
         let key = record_key(name)?;
         let mut value = BytesMut::new();
-        VERSION.encode_to(&mut value);
+        RECORD_VERSION.encode_to(&mut value);
         self.encode_to(&mut value);
         let is_unchanged = Compare::mod_revision(KeyRange::key(&key)).equals(read_at);
         let txn = context.store.txn().when(is_unchanged).then((Op::put(key, value.freeze()), job));
@@ -159,7 +153,7 @@ impl ScheduleRecord {
     }
 
     pub(super) fn is_ahead(&self, now: u64) -> bool {
-        self.cursor.saturating_sub(now) > CLOCK_TOLERANCE
+        is_ahead(self.cursor, now)
     }
 }
 

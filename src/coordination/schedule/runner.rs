@@ -12,8 +12,8 @@ use bytes::Bytes;
 use futures_util::future::{join_all, try_join};
 
 use super::record::{ScheduleDefinition, ScheduleRecord, job_id};
+use super::steady_clock::without_jumps;
 use super::timetable::Timetable;
-use super::wall_clock::WallClock;
 use super::{Schedules, UndecodableRecord, all_records, declare, name_of};
 use crate::api::call::{CallContext, polled_after_completion};
 use crate::api::retry::{LogLimit, LoopMonitor, Retry, pause};
@@ -22,6 +22,7 @@ use crate::api::{KeyValue, Store, run_fenced};
 use crate::base::codec::checksum;
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
+use crate::base::wall_clock::WallClock;
 use crate::coordination::role::{EndOnDrop, RoleControl, RoleHandle, run_unless};
 use crate::error::{Error, Result};
 
@@ -84,6 +85,7 @@ impl ScheduleRunner {
         let running = EndOnDrop(control);
         let steps = async move {
             let RoleControl { monitor, loop_stop, .. } = &*running.0;
+            let clock = without_jumps(&context.store, clock);
             let rank = checksum(0, context.store.unique_name().as_bytes()) % 256;
             let runner = RunnerContext { context: &context, clock: &clock, monitor, rank };
             // Declare and run concurrently. A full store refuses declarations, and that must not

@@ -7,15 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::timetable::Timing;
-use super::wall_clock::{MAX_TIME, to_system_time};
 use super::*;
 use crate::api::tests::fake::stepping::{notify_and_poll, poll_once, responding_node};
 use crate::api::tests::fake::{FakeNode, FakeResponse};
 use crate::base::sync::Mutex;
+use crate::base::wall_clock::{MAX_TIME, to_system_time};
 use crate::coordination::Enqueue;
 use crate::state_machine::queue::{JobKey, JobPart};
 
 const HOUR: u64 = 3_600_000;
+const YEAR: u64 = 365 * 24 * HOUR;
 
 /// A node, and the wall clock of all its runners.
 struct ScheduleBench {
@@ -49,9 +50,24 @@ impl ScheduleBench {
         runner
     }
 
+    /// Sets the wall clock. If it moves forward, the monotonic clock moves as far.
+    fn set_time(&self, time: u64) {
+        let before = std::mem::replace(&mut *self.time.lock(), time);
+        self.node.advance_clock(Duration::from_millis(time.saturating_sub(before)));
+    }
+
+    /// Lets only the wall clock jump to `time`, and then both clocks run for some seconds.
+    fn jump_to(&self, time: u64, seconds: u64, runner: &mut ScheduleRunner) {
+        *self.time.lock() = time;
+        for second in 1..=seconds {
+            self.set_time(time + second * 1000);
+            assert!(notify_and_poll(&self.node, runner).is_none());
+        }
+    }
+
     /// Sets the wall clock, and lets the runner work through its longest pause.
     fn run_at(&self, time: u64, runner: &mut ScheduleRunner) {
-        *self.time.lock() = time;
+        self.set_time(time);
         for _ in 0..12 {
             self.node.advance_clock(Duration::from_millis(500));
             assert!(notify_and_poll(&self.node, runner).is_none());
@@ -125,7 +141,7 @@ fn many_runners_write_once_for_a_due_time_and_never_in_between() {
     let bench = ScheduleBench::new();
     let mut runners: Vec<_> = (0..5).map(|_| bench.start([bench.hourly("a")])).collect();
     let run_all_at = |time, runners: &mut [ScheduleRunner]| {
-        *bench.time.lock() = time;
+        bench.set_time(time);
         for _ in 0..300 {
             bench.node.advance_clock(Duration::from_millis(10));
             // Notify the watchers before polling the runners, so that no runner learns of a write
@@ -156,10 +172,10 @@ fn only_the_runner_that_has_written_last_acts_at_once() {
         assert!(notify_and_poll(&bench.node, runner).is_none());
         bench.info("a").runs
     };
-    *bench.time.lock() = 12 * HOUR;
+    bench.set_time(12 * HOUR);
     assert_eq!([step(&mut second), step(&mut first), step(&mut second)], [1, 2, 2]);
     drop(first);
-    *bench.time.lock() = 13 * HOUR;
+    bench.set_time(13 * HOUR);
     assert_eq!([step(&mut second), step(&mut second)], [2, 3]);
 }
 
@@ -185,7 +201,7 @@ fn a_declaration_keeps_an_overdue_run_unless_the_times_change() {
     let bench = ScheduleBench::new();
     let declare = |schedule| bench.schedules.declare(schedule).wait().unwrap();
     assert!(["same", "job", "times"].iter().all(|name| declare(bench.hourly(name))));
-    *bench.time.lock() = 12 * HOUR + 5;
+    bench.set_time(12 * HOUR + 5);
     let before = bench.node.revision();
     assert!(!declare(bench.hourly("same")));
     assert_eq!(bench.node.revision(), before);
@@ -222,8 +238,10 @@ fn missed_runs_follow_their_policy() {
 #[test]
 fn no_number_of_missed_runs_ends_a_schedule() {
     let bench = ScheduleBench::new();
-    let mut runner = bench.start([Schedule::every("a", Duration::from_millis(1), bench.job())]);
-    bench.run_at(u64::MAX, &mut runner);
+    let runner = bench.start([Schedule::every("a", Duration::from_millis(1), bench.job())]);
+    *bench.time.lock() = u64::MAX;
+    drop(runner);
+    bench.run_at(u64::MAX, &mut bench.start([]));
     assert_eq!(bench.jobs(), [format!("a@{MAX_TIME}")]);
     assert_eq!(bench.counts("a"), (1, MAX_TIME - 10 * HOUR - 8));
 }
@@ -260,20 +278,68 @@ fn a_clock_that_steps_back_repeats_nothing_until_a_reset() {
         bench.run_at(time, &mut runner);
         assert_eq!((bench.info("a").runs, bench.info("a").is_ahead), (1, is_ahead));
     }
-    *bench.time.lock() = 20 * HOUR - 1;
+    bench.set_time(20 * HOUR - 1);
     let before = bench.node.revision();
     bench.schedules.reset("a").wait().unwrap();
     assert_eq!(bench.node.revision(), before, "a clock that is a little behind repeats no run");
-    *bench.time.lock() = 12 * HOUR;
+    bench.set_time(12 * HOUR);
     bench.schedules.pause("a").wait().unwrap();
     bench.schedules.resume("a").wait().unwrap();
     assert!(bench.info("a").is_ahead);
     bench.schedules.reset("a").wait().unwrap();
     assert!(!bench.info("a").is_ahead);
-    *bench.time.lock() = 13 * HOUR + 1;
+    bench.set_time(13 * HOUR + 1);
     bench.schedules.reset("a").wait().unwrap();
     bench.run_at(13 * HOUR + 1, &mut runner);
     assert_eq!(bench.jobs(), ids("a", [13]));
+}
+
+/// SCH-13
+#[test]
+fn a_runner_keeps_its_time_during_a_short_jump_forward() {
+    let bench = ScheduleBench::new();
+    let mut runner = bench.start([bench.hourly("a").allow_overlap()]);
+    for hour in [11, 12] {
+        bench.run_at(hour * HOUR - 30_000, &mut runner);
+        bench.jump_to(YEAR, 55, &mut runner);
+        assert_eq!(bench.jobs(), ids("a", 11..=hour));
+        bench.jump_to(hour * HOUR + 25_000, 3, &mut runner);
+    }
+}
+
+/// SCH-13
+#[test]
+fn a_runner_trusts_each_jump_forward_after_a_minute() {
+    let bench = ScheduleBench::new();
+    let mut runner = bench.start([bench.hourly("a")]);
+    bench.jump_to(15 * HOUR, 50, &mut runner);
+    bench.jump_to(20 * HOUR, 60, &mut runner);
+    assert_eq!(bench.jobs(), [""; 0]);
+    bench.jump_to(20 * HOUR + 60_000, 3, &mut runner);
+    assert_eq!(bench.jobs(), ids("a", [20]));
+}
+
+/// SCH-13
+#[test]
+fn the_end_of_a_short_jump_back_delays_no_run() {
+    let bench = ScheduleBench::new();
+    let mut runner = bench.start([bench.hourly("a")]);
+    bench.run_at(11 * HOUR - 1000, &mut runner);
+    bench.jump_to(0, 5, &mut runner);
+    assert_eq!(bench.jobs(), [""; 0]);
+    bench.jump_to(11 * HOUR + 4000, 3, &mut runner);
+    assert_eq!(bench.jobs(), ids("a", [11]));
+}
+
+/// SCH-13
+#[test]
+fn a_declaration_of_a_runner_ignores_a_short_jump_forward() {
+    let bench = ScheduleBench::new();
+    bench.node.set_response(FakeResponse::Fail(ErrorKind::Timeout));
+    let mut runner = bench.start([bench.hourly("a")]);
+    bench.node.set_response(FakeResponse::Normal);
+    bench.jump_to(YEAR, 10, &mut runner);
+    assert_eq!(bench.info("a").next_due, Some(to_system_time(11 * HOUR)));
 }
 
 /// SCH-7
@@ -297,7 +363,7 @@ fn a_schedule_is_paused_triggered_resumed_and_deleted() {
     schedules.resume("a").wait().unwrap();
     bench.run_at(12 * HOUR, &mut runner);
     assert_eq!(bench.counts("a"), (2, 2));
-    *bench.time.lock() = 13 * HOUR;
+    bench.set_time(13 * HOUR);
     schedules.resume("a").wait().unwrap();
     bench.run_at(13 * HOUR, &mut runner);
     assert!(schedules.delete("a").wait().unwrap() && !schedules.delete("a").wait().unwrap());

@@ -5,8 +5,8 @@ use std::{fmt, iter};
 
 #[cfg(feature = "cron")]
 use super::cron::CronTimes;
-use super::wall_clock::MAX_TIME;
 use crate::base::codec::impl_encode;
+use crate::base::wall_clock::MAX_TIME;
 use crate::error::{Error, Result};
 
 /// The maximum that `Timetable::count` counts to for a cron pattern. The limit exists because each

@@ -57,6 +57,7 @@ fn start(
         ids,
         name: "test".into(),
         max_message_bytes: MAX_BYTES,
+        alarm_sources: Arc::default(),
         receiver: Arc::downgrade(&node),
     });
     let others = [A, B, C].into_iter().filter(|other| *other != id);

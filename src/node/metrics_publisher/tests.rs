@@ -98,6 +98,28 @@ fn a_node_publishes_all_metrics() {
     });
 }
 
+fn alarm_series(cluster: ClusterId, member: &str, kind: AlarmKind) -> String {
+    format!("{ALARM}{{cluster=\"{cluster}\",member=\"{member}\",kind=\"{kind}\"}}")
+}
+
+/// ALM-9
+#[test]
+fn each_kind_of_alarm_has_a_gauge_that_returns_to_zero() {
+    let node = ThreadlessNode::lead();
+    let recorder = TextRecorder::default();
+    let mut publisher = MetricsPublisher::new(&node.shared);
+    for raised in AlarmKind::ALL {
+        let source = node.shared.alarm_sources.add();
+        source.set([Alarm::new(*raised, "problem", "remedy")]);
+        metrics::with_local_recorder(&recorder, || publisher.publish());
+        let text = recorder.render();
+        for kind in AlarmKind::ALL {
+            let series = alarm_series(node.shared.ids.cluster(), "a", *kind);
+            assert_eq!(value(&text, &series), if kind == raised { "1" } else { "0" }, "{kind}");
+        }
+    }
+}
+
 /// MEM-37.
 #[test]
 fn the_metrics_have_the_label_of_the_cluster_after_a_join() {
@@ -113,6 +135,8 @@ fn the_metrics_have_the_label_of_the_cluster_after_a_join() {
     };
     let series = |name, cluster| format!("{name}{{cluster=\"{cluster}\",member=\"b\"}}");
     assert_eq!(value(&publish(), &series(UP, ClusterId::default())), "1");
+    let not_ready = alarm_series(ClusterId::default(), "b", AlarmKind::NotReady);
+    assert_eq!(value(&publish(), &not_ready), "1");
 
     let founder = Node::open(config("a").found_if_all_empty(true), network.endpoint());
     let nodes = [founder.wait().unwrap(), Node::start(Arc::clone(&shared)).unwrap()];
@@ -120,6 +144,7 @@ fn the_metrics_have_the_label_of_the_cluster_after_a_join() {
     let text = publish();
     let cluster = nodes[0].status().cluster;
     assert_eq!(value(&text, &series(UP, ClusterId::default())), "0");
+    assert_eq!(value(&text, &not_ready), "0");
     assert_eq!(value(&text, &series(UP, cluster)), "1");
     assert_eq!(value(&text, &series("quorate_keys", cluster)), "1");
     assert_eq!(value(&text, &series("quorate_healings_total", cluster)), "0");
@@ -186,7 +211,8 @@ fn documented_rows() -> Vec<String> {
     let histograms =
         HISTOGRAMS.iter().map(|(name, text)| format!("| `{name}` | histogram | {text} |"));
     let clients = format!("| `{CLIENTS}{{state}}` | gauge | {CLIENTS_DESCRIPTION} |");
-    gauges.chain(counters).chain(histograms).chain([clients]).collect()
+    let alarms = format!("| `{ALARM}{{kind}}` | gauge | {ALARM_DESCRIPTION} |");
+    gauges.chain([alarms]).chain(counters).chain(histograms).chain([clients]).collect()
 }
 
 #[test]

@@ -22,6 +22,8 @@ pub struct JobIndex {
     deadlines: SortedBy<u64>,
     /// The keys of the claim records, sorted by the lease and the tag of the claim request.
     claims: SortedBy<(LeaseId, u32)>,
+    /// The number of dead jobs of each queue that has any.
+    dead: BTreeMap<Bytes, u64>,
     pub(super) allowance: ErrorAllowance,
     /// The number of jobs that have become ready since [`take_arrivals`](Self::take_arrivals), for
     /// the queues in `ready`. It is local to this member, and affects no command.
@@ -45,6 +47,9 @@ impl JobIndex {
         }
         if let Some(tag) = claim_tag(state, record) {
             self.claims.insert(((lease, tag), key.into()));
+        }
+        if state == JobState::Dead {
+            *self.dead.entry(Bytes::copy_from_slice(job.queue)).or_default() += 1;
         }
         if state == JobState::Ready {
             let known = self.ready.get_key_value(job.queue).map(|(queue, _)| queue.clone());
@@ -77,6 +82,13 @@ impl JobIndex {
                 self.arrivals.remove(job.queue);
             }
         }
+        if state == JobState::Dead {
+            let dead = self.dead.get_mut(job.queue).expect("a dead job is in the index");
+            *dead -= 1;
+            if *dead == 0 {
+                self.dead.remove(job.queue);
+            }
+        }
         Some(record)
     }
 
@@ -93,6 +105,11 @@ impl JobIndex {
     /// Returns the bytes that are set aside for future errors of the jobs.
     pub(in crate::state_machine) fn unused_allowance(&self) -> usize {
         self.allowance.unused()
+    }
+
+    /// Returns the directory of each queue that has dead jobs, and their number.
+    pub fn dead_counts(&self) -> impl Iterator<Item = (&Bytes, u64)> {
+        self.dead.iter().map(|(queue, count)| (queue, *count))
     }
 
     pub fn ready_count(&self, queue: &[u8]) -> usize {
@@ -118,8 +135,9 @@ impl JobIndex {
 
 impl PartialEq for JobIndex {
     fn eq(&self, other: &Self) -> bool {
-        let Self { ready, deadlines, claims, allowance, arrivals: _ } = self;
+        let Self { ready, deadlines, claims, dead, allowance, arrivals: _ } = self;
         (ready, deadlines, claims) == (&other.ready, &other.deadlines, &other.claims)
+            && *dead == other.dead
             && *allowance == other.allowance
     }
 }

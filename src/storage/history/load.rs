@@ -61,6 +61,7 @@ pub(super) fn load(
         )));
     }
     mvcc.set_files(Arc::new(HistoryFiles::new(dir, loader.complete, revision)));
+    mvcc.load_schedule_cursors();
     Ok(mvcc)
 }
 

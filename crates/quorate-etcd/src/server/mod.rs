@@ -66,9 +66,6 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
     }
     let recorder = crate::prometheus::install()?;
     let tls = crate::tls::for_clients(&settings)?;
-    if let Some(tls) = tls.clone() {
-        tokio::spawn(tls.monitor());
-    }
     let peer_tls = crate::tls::for_peers(&settings)?;
     let binder = SocketBinder::new(settings.reuses_port);
     // Bind first, so that a port that is in use fails the start before the node opens.
@@ -79,6 +76,9 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
         node = Box::pin(open::open_node(&settings, &binder, peer_tls.as_ref())) => Arc::new(node?),
         () = &mut stop_signal => return Ok(()),
     };
+    if let Some(tls) = tls.clone() {
+        tokio::spawn(tls.monitor_with_alarms(node.alarm_source()));
+    }
 
     let availability = Arc::new(Availability::new(Arc::clone(&node)));
     let stop = watch::Sender::new(());

@@ -120,7 +120,7 @@ impl ClientListener {
             Arc::new(ClientPort::new(node, &handle, address, tls.clone(), access, open_files));
         let accept = Arc::clone(&port).accept(listener, node.halted());
         let mut tasks = vec![ScopedTask::spawn(&handle, accept)];
-        let monitor = tls.map(|tls| async { match tls.monitor().await {} });
+        let monitor = tls.map(|tls| tls.monitor_with_alarms(node.alarm_source()));
         if let Some(monitor) = monitor {
             tasks.push(ScopedTask::spawn(&handle, monitor));
         }

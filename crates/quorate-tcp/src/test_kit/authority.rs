@@ -25,6 +25,13 @@ impl TestAuthority {
         Self::with_issuer(CertifiedIssuer::self_signed(authority_params(), new_key()).unwrap())
     }
 
+    /// Creates an authority that is valid until the end of a year.
+    pub fn expiring_after(last_year: i32) -> Self {
+        let mut params = authority_params();
+        params.not_after = date_time_ymd(last_year, 12, 31);
+        Self::with_issuer(CertifiedIssuer::self_signed(params, new_key()).unwrap())
+    }
+
     /// Creates an authority that this one has signed.
     #[must_use]
     pub fn intermediate(&self) -> Self {

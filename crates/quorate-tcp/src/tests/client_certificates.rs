@@ -4,6 +4,7 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use quorate::Access;
+use quorate::admin::AlarmKind;
 
 use super::clients::{ServingMember, seed, wait_until};
 use super::{TIMEOUT, tls};
@@ -221,4 +222,35 @@ fn certificates_can_come_from_memory() {
     let shown = format!("{tls:?}");
     let key_as_numbers = format!("{:?}", &key.as_bytes()[..8]);
     assert!(!shown.contains("BEGIN") && !shown.contains(key_as_numbers.trim_end_matches(']')));
+}
+
+/// ALM-10
+#[test]
+fn an_expired_certificate_of_either_port_is_an_alarm_until_it_is_replaced() {
+    let member = ServingMember::start();
+    let wait_for = |files: &[&str]| {
+        wait_until(|| {
+            let mut alarms = member.node.status().alarms;
+            alarms.retain(|alarm| alarm.kind == AlarmKind::CertificateExpired);
+            alarms.len() == files.len()
+                && alarms.iter().zip(files).all(|(alarm, file)| alarm.problem.contains(file))
+        });
+        assert!(member.node.status().is_ready);
+    };
+    let trust_clients_of = |authority: TestAuthority| {
+        std::fs::copy(authority.dir().join("ca.pem"), member.clients.dir().join("ca.pem")).unwrap();
+    };
+    member.members.issue("a", 2020);
+    wait_for(&["a.pem"]);
+    let listener = member.serve_all();
+    trust_clients_of(TestAuthority::expiring_after(2020));
+    wait_for(&["a.pem", "ca.pem"]);
+    member.members.issue("a", 2090);
+    trust_clients_of(TestAuthority::new());
+    wait_for(&[]);
+
+    trust_clients_of(TestAuthority::expiring_after(2020));
+    wait_for(&["ca.pem"]);
+    drop(listener);
+    wait_for(&[]);
 }

@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate::admin::AlarmSource;
 use quorate::{ClusterId, Config, Lane, NodeId, Peer, Transport};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
@@ -154,6 +155,10 @@ impl NodeInbox for TestInbox {
     fn deliver_from(&self, sender: &SearchHello, message: Bytes) -> quorate::Result<()> {
         let _ = self.deliver_from.send((sender.clone(), message));
         Ok(())
+    }
+
+    fn alarm_source(&self) -> AlarmSource {
+        AlarmSource::default()
     }
 
     fn report_nodes(&self, address: &str, nodes: usize) {

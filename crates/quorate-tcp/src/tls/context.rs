@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
 use quorate::Peer;
+use quorate::admin::AlarmSource;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio_rustls::rustls::client::Resumption;
@@ -82,6 +83,11 @@ impl TlsContext {
     /// Watches the files for changes, which [`wait_for_distrust`] needs, and reports expiry dates.
     pub async fn monitor(self) -> Infallible {
         self.0.monitor().await
+    }
+
+    /// Works like [`monitor`](Self::monitor), and also raises the alarms about expiry dates.
+    pub async fn monitor_with_alarms(self, source: AlarmSource) {
+        tokio::join!(self.clone().monitor(), self.0.report_alarms(source));
     }
 
     /// Performs the handshake of a server. Returns the certificate of the client if it is verified.

@@ -204,6 +204,22 @@ impl TrustedCertificates {
         ))
     }
 
+    /// Returns the validity of the last certificate in this file on which `own` can rely.
+    ///
+    /// During a rotation, the file has an old and a new authority. The old one matters only as long
+    /// as `own` depends on it. If the file does not cover `own`, as on a port for clients, the
+    /// certificates of the other side are unknown, and all authorities count.
+    pub(super) fn period_for(&self, own: &OwnCertificate) -> Option<ValidityPeriod> {
+        let covers_own = |listed: &CertificateDer<'_>| {
+            let mut chain = own.key.cert.iter();
+            chain.any(|link| link == listed || is_signed_by(link, listed, self.algorithms))
+        };
+        let all = self.certificates.iter().zip(&self.periods);
+        let needed = all.filter(|(listed, _)| covers_own(listed));
+        let last = needed.map(|(_, period)| period).max_by_key(|period| period.not_after);
+        last.or_else(|| self.periods.iter().max_by_key(|period| period.not_after)).copied()
+    }
+
     fn contains_issuer(&self, certificate: &CertificateDer<'_>) -> bool {
         self.certificates.iter().any(|listed| is_signed_by(certificate, listed, self.algorithms))
     }

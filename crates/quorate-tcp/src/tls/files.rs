@@ -12,6 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate::admin::{Alarm, AlarmKind, AlarmSource};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -47,6 +48,25 @@ pub(super) struct Credentials {
     pub(super) trusted: Option<Arc<TrustedCertificates>>,
     pub(super) own: Option<Arc<OwnCertificate>>,
     pub(super) own_as_client: Option<Arc<OwnCertificate>>,
+}
+
+impl Credentials {
+    /// Returns the alarms about the own certificates, and about the authorities that they need.
+    fn alarms(&self, now: u64) -> Vec<Alarm> {
+        // Finding the needed authority verifies signatures, so skip it while none is due.
+        let trusted =
+            self.trusted.as_ref().filter(|trusted| due_warning(&trusted.periods, now).is_some());
+        let mut alarms = Vec::new();
+        for own in self.own.iter().chain(&self.own_as_client) {
+            let due = due_warning(&own.periods, now);
+            alarms.extend(due.map(|due| due.to_alarm("a certificate", &own.path)));
+            if let Some(trusted) = trusted {
+                let due = due_warning(trusted.period_for(own).as_slice(), now);
+                alarms.extend(due.map(|due| due.to_alarm("an authority", &trusted.path)));
+            }
+        }
+        alarms
+    }
 }
 
 pub(super) struct CertificateFiles {
@@ -270,6 +290,14 @@ impl CertificateFiles {
         if is_unchanged { Vec::new() } else { errors }
     }
 
+    /// Keeps the alarms of `source` current. Each node runs this, even if nodes share the files.
+    pub(super) async fn report_alarms(&self, source: AlarmSource) -> Infallible {
+        loop {
+            source.set(self.current().alarms(UnixTime::now().as_secs()));
+            tokio::time::sleep(READ_INTERVAL).await;
+        }
+    }
+
     /// Rereads the files once a second, publishes new authorities in `settled`, and reports when
     /// the certificates expire.
     pub(super) async fn monitor(self: Arc<Self>) -> Infallible {
@@ -318,6 +346,22 @@ struct ExpiryWarning {
     not_after: u64,
     /// The number of whole days until `not_after`; negative once the certificate has expired.
     days_left: i128,
+}
+
+impl ExpiryWarning {
+    fn to_alarm(self, subject: &str, path: &Path) -> Alarm {
+        let has_expired = self.days_left < 0;
+        let kind = if has_expired {
+            AlarmKind::CertificateExpired
+        } else {
+            AlarmKind::CertificateExpiring
+        };
+        let verb = if has_expired { "has expired" } else { "expires" };
+        let problem = format!("{subject} in {} {verb} at {}", path.display(), date(self.not_after));
+        let remedy = "renew it: after that date, new connections can fail, also those of a member \
+                      that restarts; a replaced file needs no restart";
+        Alarm::new(kind, problem, remedy)
+    }
 }
 
 /// Publishes the time until a file's earliest certificate expiry, and logs a warning if one is due.
@@ -389,6 +433,39 @@ mod tests {
             std::fs::copy(path(2), path(second)).unwrap();
             assert_eq!([second, first, first].map(read), [(0, true), (0, true), (0, false)]);
         }
+    }
+
+    /// ALM-10
+    #[test]
+    fn an_authority_is_an_alarm_until_its_successor_is_in_use() {
+        let old = TestAuthority::expiring_after(2030);
+        let new = TestAuthority::new();
+        let unrelated = TestAuthority::new();
+        // This is 2030-12-20.
+        let now = 1_923_955_200;
+        let kinds = |bundle: &[&TestAuthority], issuer: &TestAuthority, last_year| {
+            let read =
+                |authority: &&TestAuthority| read_file(&authority.dir().join("ca.pem")).unwrap();
+            let path = |name| issuer.dir().join(name);
+            std::fs::write(path("bundle.pem"), Vec::from_iter(bundle.iter().flat_map(read)))
+                .unwrap();
+            issuer.issue("a", last_year);
+            let options = TlsOptions {
+                authorities: Some(path("bundle.pem")),
+                identity: Some((path("a.pem"), path("a.key"))),
+                ..TlsOptions::default()
+            };
+            let alarms = CertificateFiles::load(options).unwrap().current().alarms(now);
+            Vec::from_iter(alarms.iter().map(|alarm| alarm.kind))
+        };
+        let raised = [AlarmKind::CertificateExpiring];
+        assert_eq!(kinds(&[&old], &old, 2090), raised);
+        assert_eq!(kinds(&[&old, &new], &old, 2090), raised);
+        assert_eq!(kinds(&[&old, &new], &new, 2030), raised);
+        assert_eq!(kinds(&[&old, &new], &new, 2090), []);
+        // The authorities of a port for clients have not signed its own certificate.
+        assert_eq!(kinds(&[&old], &unrelated, 2090), raised);
+        assert_eq!(kinds(&[&old, &new], &unrelated, 2090), []);
     }
 
     #[test]

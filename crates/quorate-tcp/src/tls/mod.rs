@@ -104,7 +104,8 @@ impl Tls {
     /// authorities. An open connection ends within three seconds after its authority is removed.
     ///
     /// The transport logs a warning once a day if a certificate in the files expires within 30 days
-    /// and is in the last quarter of its lifetime.
+    /// and is in the last quarter of its lifetime. If the member depends on that certificate, it
+    /// also has an [alarm](quorate::guides::administration#alarms).
     ///
     /// ```no_run
     /// # fn main() -> std::io::Result<()> {

@@ -11,6 +11,7 @@ use crate::check::schedules::{QUEUE, SCOPE, SimSchedule, millis};
 use crate::failure::Failure;
 use crate::rng::SimRng;
 use crate::selftest::holder_checks::HolderChecks;
+use quorate::internals::runner_clock;
 use quorate::schedule::{MissedRuns, Schedule};
 use quorate::{Result, Store};
 
@@ -77,16 +78,19 @@ impl ScheduleWorkload {
     async fn run_once(
         &self,
         store: &Store,
-        time: impl Fn() -> Duration + Send + Sync + 'static,
+        time: impl Fn() -> Duration + Clone + Send + Sync + 'static,
         life: Duration,
     ) {
         let cluster = &self.endpoints.cluster;
         let checks = self.checks.clone();
+        // The checker needs the times on which the runner acts, which differ after a jump.
+        let wall_time = time.clone();
+        let trusted_time = runner_clock(store, move || millis(wall_time()));
         let schedules = store.schedules().with_clock(move || {
             let newest = checks.newest();
-            let time = time();
-            checks.record(|records| records.schedules.record_reading(newest, millis(time)));
-            UNIX_EPOCH + time
+            let trusted = trusted_time();
+            checks.record(|records| records.schedules.record_reading(newest, trusted));
+            UNIX_EPOCH + time()
         });
         let runner =
             schedules.run(self.schedules().iter().map(|schedule| define(schedule, store, None)));

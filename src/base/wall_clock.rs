@@ -1,32 +1,32 @@
-//! The wall clock. In this module, a time is a number of milliseconds since the Unix epoch.
+//! The wall clock. Its time is a number of milliseconds since the Unix epoch.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 /// The latest supported time: the start of the year 9999. Every platform and the calendar can
 /// represent it.
-pub(super) const MAX_TIME: u64 = 253_370_764_800_000;
+pub(crate) const MAX_TIME: u64 = 253_370_764_800_000;
 
 #[derive(Clone)]
-pub(super) struct WallClock(Arc<dyn Fn() -> SystemTime + Send + Sync>);
+pub(crate) struct WallClock(Arc<dyn Fn() -> SystemTime + Send + Sync>);
 
 impl WallClock {
-    pub(super) fn new(now: impl Fn() -> SystemTime + Send + Sync + 'static) -> Self {
+    pub(crate) fn new(now: impl Fn() -> SystemTime + Send + Sync + 'static) -> Self {
         Self(Arc::new(now))
     }
 
     #[expect(clippy::disallowed_methods, reason = "the only place that reads the wall clock")]
-    pub(super) fn system() -> Self {
+    pub(crate) fn system() -> Self {
         Self::new(SystemTime::now)
     }
 
     /// Returns the time, which is at most [`MAX_TIME`].
-    pub(super) fn now(&self) -> u64 {
+    pub(crate) fn now(&self) -> u64 {
         let since_epoch = self.0().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         u64::try_from(since_epoch.as_millis()).unwrap_or(MAX_TIME).min(MAX_TIME)
     }
 }
 
-pub(super) fn to_system_time(time: u64) -> SystemTime {
+pub(crate) fn to_system_time(time: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_millis(time.min(MAX_TIME))
 }

@@ -1,0 +1,87 @@
+# An alert for each kind of alarm. `quorate status` and the page show the details and the remedy.
+#
+# All members report the alarms about their cluster, so these rules merge them. `for` outlasts an
+# election or the restart of one member. A process that is down reports nothing: also alert on the
+# metric `up` of your scrape job.
+groups:
+  - name: quorate
+    rules:
+      - alert: QuorateHalted
+        expr: quorate_alarm{kind="halted"} == 1
+        labels: {severity: critical}
+        annotations: {summary: The node has halted}
+      - alert: QuorateNotReady
+        expr: quorate_alarm{kind="not_ready"} == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: The node is not ready}
+      - alert: QuorateUnconfirmed
+        expr: quorate_alarm{kind="unconfirmed"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: No quorum confirms the node in time}
+      - alert: QuorateDiverged
+        expr: quorate_alarm{kind="diverged"} == 1
+        labels: {severity: critical}
+        annotations: {summary: The state of the member differs from that of a voter}
+      - alert: QuorateCertificateExpired
+        expr: quorate_alarm{kind="certificate_expired"} == 1
+        labels: {severity: critical}
+        annotations: {summary: A certificate or an authority has expired}
+      - alert: QuorateDiskFull
+        expr: quorate_alarm{kind="disk_full"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: The disk has no room for data}
+      - alert: QuorateDiskStalled
+        expr: quorate_alarm{kind="disk_stalled"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: A write to the log is overdue}
+      - alert: QuorateQuota
+        expr: max by (cluster, kind) (quorate_alarm{kind="quota"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: The live keys take three quarters of the quota}
+      - alert: QuorateDiskDamaged
+        expr: quorate_alarm{kind="disk_damaged"} == 1
+        labels: {severity: warning}
+        annotations: {summary: The member has found damage in its files}
+      - alert: QuorateHealed
+        expr: quorate_alarm{kind="healed"} == 1
+        labels: {severity: warning}
+        annotations: {summary: The node has lost its data and returned as a new member}
+      - alert: QuorateSlowCall
+        expr: quorate_alarm{kind="slow_call"} == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: Calls are slow}
+      - alert: QuorateMemberUnavailable
+        expr: max by (cluster, kind) (quorate_alarm{kind="member_unavailable"}) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: Another member does not do its part}
+      - alert: QuorateTooFewMembers
+        expr: max by (cluster, kind) (quorate_alarm{kind="too_few_members"}) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: The cluster has fewer members than intended voters}
+      - alert: QuorateZoneAtRisk
+        expr: max by (cluster, kind) (quorate_alarm{kind="zone_at_risk"}) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: The loss of one zone would stop the cluster}
+      - alert: QuorateCertificateExpiring
+        expr: quorate_alarm{kind="certificate_expiring"} == 1
+        labels: {severity: warning}
+        annotations: {summary: A certificate or an authority expires soon}
+      - alert: QuorateScheduleAhead
+        expr: max by (cluster, kind) (quorate_alarm{kind="schedule_ahead"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: The cursor of a schedule is in the future}
+      - alert: QuorateDeadJobs
+        expr: max by (cluster, kind) (quorate_alarm{kind="dead_jobs"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: A queue has dead jobs}

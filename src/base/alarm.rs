@@ -1,0 +1,195 @@
+//! Alarms, their kinds, and the alarms that transports report. `node/alarms.rs` raises the others.
+
+use std::fmt;
+use std::sync::{Arc, Weak};
+
+use super::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
+use super::sync::Mutex;
+
+/// A condition that needs an operator: see [`Status::alarms`](crate::Status::alarms).
+///
+/// The texts are for people, and can change in any release.
+///
+/// ```no_run
+/// # fn example(node: quorate::Node) {
+/// for alarm in node.status().alarms {
+///     println!("{}: {}: {}", alarm.kind, alarm.problem, alarm.remedy);
+/// }
+/// # }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct Alarm {
+    /// What kind of condition this is, for programs.
+    pub kind: AlarmKind,
+    /// What is wrong.
+    pub problem: String,
+    /// What to do about it.
+    pub remedy: String,
+}
+
+impl_encode!(struct Alarm { kind, problem, remedy });
+
+impl Alarm {
+    /// Creates an alarm, for an [`AlarmSource`].
+    pub fn new(kind: AlarmKind, problem: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { kind, problem: problem.into(), remedy: remedy.into() }
+    }
+}
+
+/// Defines `AlarmKind` together with its list and its names, so that neither can miss a kind.
+macro_rules! alarm_kinds {
+    ($($(#[$doc:meta])+ $kind:ident = $name:literal,)+) => {
+        /// The kind of an [`Alarm`]. More urgent kinds sort first.
+        ///
+        /// ```
+        /// assert_eq!(quorate::admin::AlarmKind::DiskFull.name(), "disk_full");
+        /// ```
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
+        #[non_exhaustive]
+        pub enum AlarmKind {
+            $($(#[$doc])+ $kind,)+
+            /// A node of a newer release has reported a kind that this release does not know.
+            Unknown,
+        }
+
+        impl AlarmKind {
+            /// All kinds that a node of this release can raise.
+            pub const ALL: &[Self] = &[$(Self::$kind),+];
+
+            /// Returns the name in the metric `quorate_alarm` and in JSON. It never changes.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $name,)+
+                    Self::Unknown => "unknown",
+                }
+            }
+        }
+    };
+}
+
+alarm_kinds! {
+    /// The node has [halted](crate::Node::halted).
+    Halted = "halted",
+    /// The node is not ready. The remedy is its [obstacle](crate::Status::obstacle).
+    NotReady = "not_ready",
+    /// No quorum has confirmed the node in time for an overview or a summary.
+    ///
+    /// The alarm ends with the next confirmation, or after a minute.
+    Unconfirmed = "unconfirmed",
+    /// The state of the member is [wrong or in doubt](crate::CheckStatus::divergence_alarm).
+    Diverged = "diverged",
+    /// A certificate of the member, or an authority on which it depends, has expired.
+    CertificateExpired = "certificate_expired",
+    /// The disk of the member [has no room](crate::DiskStatus::is_full) for more data.
+    DiskFull = "disk_full",
+    /// A write to the log of the member is overdue.
+    DiskStalled = "disk_stalled",
+    /// The live keys take at least three quarters of the [quota](crate::Config::quota_bytes).
+    Quota = "quota",
+    /// The node has found [damage](crate::DiskStatus::damages) since it was opened.
+    DiskDamaged = "disk_damaged",
+    /// The node has [replaced its member](crate::Status::healings) since it was opened.
+    Healed = "healed",
+    /// A call was [slow](crate::Config::slow_call_threshold) within the last minute.
+    SlowCall = "slow_call",
+    /// Another member is silent, has a full disk, or does not have its final role yet.
+    MemberUnavailable = "member_unavailable",
+    /// The cluster has fewer members than its intended number of [voters](crate::Config::voters).
+    TooFewMembers = "too_few_members",
+    /// The loss of one [zone](crate::Config::zone) would stop a cluster that has at least three.
+    ZoneAtRisk = "zone_at_risk",
+    /// A certificate of the member, or an authority on which it depends, expires soon.
+    CertificateExpiring = "certificate_expiring",
+    /// The cursor of a schedule is more than a minute ahead of the wall clock of this node.
+    ScheduleAhead = "schedule_ahead",
+    /// A queue has dead jobs.
+    DeadJobs = "dead_jobs",
+}
+
+impl fmt::Display for AlarmKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+/// A kind is encoded as its name, so that an older program still shows the alarms of a newer node.
+impl Encode for AlarmKind {
+    fn encode_to(&self, out: &mut impl ByteWriter) {
+        self.name().to_owned().encode_to(out);
+    }
+
+    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
+        let name = String::decode_from(reader, what)?;
+        Ok(Self::ALL.iter().copied().find(|kind| kind.name() == name).unwrap_or(Self::Unknown))
+    }
+}
+
+/// Adds alarms that only a transport can know to the status of a node.
+///
+/// [`Inbox::alarm_source`](crate::Inbox::alarm_source) and
+/// [`Node::alarm_source`](crate::Node::alarm_source) create one. Dropping it clears its alarms. It
+/// does not keep the node open. The default source belongs to no node, which is useful in tests.
+///
+/// ```no_run
+/// use quorate::admin::{Alarm, AlarmKind};
+///
+/// # fn example(inbox: quorate::Inbox) {
+/// let source = inbox.alarm_source();
+/// source.set([Alarm::new(AlarmKind::CertificateExpiring, "a.pem expires today", "renew it")]);
+/// # }
+/// ```
+#[derive(Default)]
+#[must_use = "dropping the source clears its alarms"]
+pub struct AlarmSource(Arc<Mutex<Vec<Alarm>>>);
+
+impl AlarmSource {
+    /// Replaces the alarms of this source. Each status of the node copies them, so set only a few.
+    pub fn set(&self, alarms: impl IntoIterator<Item = Alarm>) {
+        let alarms = Vec::from_iter(alarms);
+        *self.0.lock() = alarms;
+    }
+}
+
+impl fmt::Debug for AlarmSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AlarmSource").finish_non_exhaustive()
+    }
+}
+
+/// The sources of one node.
+#[derive(Default)]
+pub(crate) struct AlarmSources(Mutex<Vec<Weak<Mutex<Vec<Alarm>>>>>);
+
+impl AlarmSources {
+    pub(crate) fn add(&self) -> AlarmSource {
+        let source = AlarmSource::default();
+        let mut sources = self.0.lock();
+        sources.retain(|source| source.strong_count() > 0);
+        sources.push(Arc::downgrade(&source.0));
+        source
+    }
+
+    pub(crate) fn alarms(&self) -> Vec<Alarm> {
+        let sources = self.0.lock();
+        sources.iter().filter_map(Weak::upgrade).flat_map(|source| source.lock().clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::codec::decode_all;
+
+    #[test]
+    fn the_kind_of_a_newer_release_is_decoded_as_unknown() {
+        let known = AlarmKind::ALL.iter().map(|kind| (kind.name(), *kind));
+        for (name, kind) in known.chain([("newer", AlarmKind::Unknown)]) {
+            let mut bytes = bytes::BytesMut::new();
+            name.to_owned().encode_to(&mut bytes);
+            assert_eq!(decode_all(ByteReader::new(bytes.freeze()), "kind"), Ok(kind));
+        }
+    }
+}

@@ -1,0 +1,290 @@
+//! Computes `Status::alarms`, the one list that the metrics, the page and the program show.
+//!
+//! Each status computes the list anew, so a condition must be cheap: it uses counters and indexes,
+//! and reads no keys. A new kind needs an entry in `base/alarm.rs`, a condition here, and a rule in
+//! `deploy/prometheus/alerts.yaml`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::driver::Driver;
+use super::shared::NodeShared;
+use crate::base::alarm::{Alarm, AlarmKind};
+use crate::base::members::{MemberInfo, MemberList, MemberRole, PromotionDelay};
+use crate::base::status::Status;
+use crate::base::time::Instant;
+use crate::mvcc::{KeyRange, RangeSet};
+use crate::requests::{StageTimes, WaitStage};
+use crate::state_machine::reserved::ReservedKey;
+
+/// How long the alarm about a slow call or a missing confirmation stays raised.
+const EVENT_AGE: Duration = Duration::from_secs(60);
+
+/// The maximum number of queues or schedules that the alarms of one kind name.
+const MAX_OBJECTS: usize = 5;
+
+/// An alarm shows at most this much of the scope and the name of a queue or a schedule.
+const MAX_SHOWN_BYTES: usize = 256;
+
+/// With fewer zones, no placement of the voters survives the loss of each zone.
+const MIN_ZONES: usize = 3;
+
+/// What the alarms need from the driver, besides the status.
+pub(super) struct AlarmInput {
+    members: MemberList,
+    is_connected: bool,
+    current_as_of: Instant,
+    last_slow_call: Option<(Instant, StageTimes)>,
+    /// The keys of schedules whose cursors are in the future.
+    schedules_ahead: Vec<Bytes>,
+    /// The directories of queues, with the numbers of their dead jobs.
+    dead_jobs: Vec<(Bytes, u64)>,
+}
+
+impl AlarmInput {
+    pub(super) fn new(node: &NodeShared, driver: &Driver) -> Self {
+        let core = &driver.core;
+        let ahead = core.machine().mvcc().schedules_ahead(node.wall_clock.now());
+        let dead = core.machine().jobs().dead_counts();
+        Self {
+            members: core.member_list(),
+            is_connected: core.is_connected(),
+            current_as_of: core.current_as_of(),
+            last_slow_call: driver.last_slow_call(),
+            schedules_ahead: ahead.take(MAX_OBJECTS).cloned().collect(),
+            dead_jobs: dead.take(MAX_OBJECTS).map(|(queue, jobs)| (queue.clone(), jobs)).collect(),
+        }
+    }
+
+    /// Returns all alarms, the most urgent first.
+    pub(super) fn alarms(
+        &self,
+        node: &NodeShared,
+        now: Instant,
+        status: &Status,
+        readable: Option<&RangeSet>,
+    ) -> Vec<Alarm> {
+        let mut alarms = node.alarm_sources.alarms();
+        alarms.extend(self.own_alarms(status));
+        // A slow call replaces the alarm about a missing confirmation, because it names a cause.
+        let slow_call = slow_call_alarm(now, self.last_slow_call);
+        alarms.extend(slow_call.or_else(|| self.unconfirmed_alarm(node, now, status)));
+        alarms.extend(member_alarms(&self.members, status, node.limits.election_timeout));
+        alarms.extend(self.object_alarms(readable));
+        alarms.sort_by(|a, b| (a.kind, &a.problem).cmp(&(b.kind, &b.problem)));
+        // Two ports can report the same certificate.
+        alarms.dedup();
+        alarms
+    }
+
+    fn own_alarms(&self, status: &Status) -> Vec<Alarm> {
+        let Status { store, disk, checks, .. } = status;
+        let mut alarms = Vec::new();
+        let mut raise = |kind, problem: &str, remedy: &str| {
+            alarms.push(Alarm::new(kind, problem, remedy));
+        };
+        if let Some(cause) = &status.halted {
+            raise(AlarmKind::Halted, cause, "remove the cause, and restart the process");
+        } else if let Some(obstacle) = &status.obstacle {
+            raise(AlarmKind::NotReady, "this node is not ready", obstacle);
+        }
+        if checks.divergence_alarm {
+            raise(
+                AlarmKind::Diverged,
+                "the state of this member differs from that of a voter",
+                "back up each member, and follow \"Diverged members\" in the guide to operations",
+            );
+        }
+        if disk.is_full {
+            raise(
+                AlarmKind::DiskFull,
+                "the disk of this member has no room, so writes that add data fail",
+                "free space on the disk or enlarge it, or delete keys",
+            );
+        } else if status.is_ready && !self.is_connected {
+            // A ready member has a leader, so only its disk can disconnect it.
+            raise(
+                AlarmKind::DiskStalled,
+                "a write to the log of this member is overdue",
+                "check the disk of this member, and what else writes to it",
+            );
+        }
+        if store.is_at_quota || store.live_bytes >= store.quota_bytes / 4 * 3 {
+            let percent = u128::from(store.live_bytes) * 100 / u128::from(store.quota_bytes.max(1));
+            let problem = format!(
+                "the live keys take {percent} % of the quota, beyond which writes and schedules \
+                 fail"
+            );
+            let remedy = "find the largest prefixes with `quorate usage` and delete keys, or raise \
+                          quota_bytes";
+            raise(AlarmKind::Quota, &problem, remedy);
+        }
+        if disk.damages > 0 {
+            raise(
+                AlarmKind::DiskDamaged,
+                &format!("this member has found damage in its files {} times", disk.damages),
+                "the member repairs what it can: replace the disk",
+            );
+        }
+        if status.healings > 0 {
+            raise(
+                AlarmKind::Healed,
+                "this node has lost its data, and has returned as a new member",
+                "check that its volume is mounted and intact; a restart clears this alarm",
+            );
+        }
+        alarms
+    }
+
+    fn unconfirmed_alarm(&self, node: &NodeShared, now: Instant, status: &Status) -> Option<Alarm> {
+        let failed_at = (*node.probe_failed_at.lock())?;
+        let is_current = self.current_as_of < failed_at && now.since(failed_at) < EVENT_AGE;
+        (status.is_ready && is_current).then(|| {
+            let remedy = "check the other members, the network and the disks";
+            Alarm::new(AlarmKind::Unconfirmed, "no quorum has confirmed this node in time", remedy)
+        })
+    }
+
+    /// Returns the alarms about schedules and queues.
+    fn object_alarms(&self, readable: Option<&RangeSet>) -> Vec<Alarm> {
+        let mut alarms = Vec::new();
+        for key in &self.schedules_ahead {
+            let problem = match visible_name(key, readable) {
+                Some(name) => format!("the schedule {name:?} has its cursor in the future"),
+                None => "a schedule has its cursor in the future".to_owned(),
+            };
+            let remedy = "it is silent until then: correct the clocks of the runners and of this \
+                          member, and run `quorate schedules reset`";
+            alarms.push(Alarm::new(AlarmKind::ScheduleAhead, problem, remedy));
+        }
+        for (queue, jobs) in &self.dead_jobs {
+            let problem = match visible_name(queue, readable) {
+                Some(name) => format!("the queue {name:?} has dead jobs: {jobs}"),
+                None => "a queue has dead jobs".to_owned(),
+            };
+            let remedy = "read their errors with `quorate queues list`, and retry or delete them";
+            alarms.push(Alarm::new(AlarmKind::DeadJobs, problem, remedy));
+        }
+        alarms
+    }
+}
+
+/// Returns the scope and the name of a queue or a schedule, if the caller may read it.
+fn visible_name(directory: &Bytes, readable: Option<&RangeSet>) -> Option<String> {
+    if readable.is_some_and(|readable| !readable.covers(&KeyRange::prefix(directory.clone()))) {
+        return None;
+    }
+    let key = ReservedKey::parse(directory)?;
+    let name = Vec::from_iter(key.scope.iter().chain(&key.name).take(MAX_SHOWN_BYTES).copied());
+    Some(String::from_utf8_lossy(&name).into_owned())
+}
+
+fn slow_call_alarm(now: Instant, last: Option<(Instant, StageTimes)>) -> Option<Alarm> {
+    let (ended_at, stages) = last.filter(|(ended_at, _)| now.since(*ended_at) < EVENT_AGE)?;
+    let stage = stages.longest();
+    let remedy = match stage {
+        WaitStage::Queue => "send fewer or smaller writes at once, or give the process more cores",
+        WaitStage::Disk => "check the disk of this member, and what else writes to it",
+        WaitStage::Quorum => "check the network, and the disks and processes of the other members",
+        WaitStage::Apply => "look for large transactions and deletions, and for a lack of cores",
+    };
+    let age = now.since(ended_at).as_secs();
+    let total = stages.total().as_millis();
+    let problem = format!("{age} s ago, a call took {total} ms, mostly for {stage}");
+    Some(Alarm::new(AlarmKind::SlowCall, problem, remedy))
+}
+
+/// Returns the alarms about the other members, their number and their zones.
+fn member_alarms(list: &MemberList, own: &Status, election_timeout: Duration) -> Vec<Alarm> {
+    let mut alarms = Vec::new();
+    // Only a leader knows how the members are doing.
+    if list.leader.is_none() {
+        return alarms;
+    }
+    let mut working = Vec::new();
+    for member in &list.members {
+        match obstacle_of(member, list, own, election_timeout) {
+            None => working.push(member),
+            Some(_) if member.id == own.id => {}
+            Some(obstacle) => {
+                let problem = format!("the member {:?} {obstacle}", member.name);
+                let remedy = "stop no other member meanwhile; if this lasts, check that its \
+                              process runs, and read its log";
+                alarms.push(Alarm::new(AlarmKind::MemberUnavailable, problem, remedy));
+            }
+        }
+    }
+    if own.is_ready {
+        let count = list.members.len();
+        let wanted = list.target_voters;
+        if count < wanted {
+            let problem = format!("the cluster has {count} members for {wanted} voters");
+            let remedy = "start more replicas, or run `quorate members set-voters`";
+            alarms.push(Alarm::new(AlarmKind::TooFewMembers, problem, remedy));
+        }
+        alarms.extend(zone_alarms(&list.members, &working));
+    }
+    alarms
+}
+
+/// Returns an alarm for each zone without which the `working` members have no quorum.
+fn zone_alarms(members: &[MemberInfo], working: &[&MemberInfo]) -> Vec<Alarm> {
+    let zones = BTreeSet::from_iter(members.iter().filter_map(|member| member.zone.as_ref()));
+    if zones.len() < MIN_ZONES {
+        return Vec::new();
+    }
+    let votes = |member: &MemberInfo| member.role == MemberRole::Voter;
+    let quorum = members.iter().filter(|member| votes(member)).count() / 2 + 1;
+    let is_needed = |zone: &&String| {
+        let elsewhere = working.iter().filter(|member| member.zone.as_ref() != Some(*zone));
+        elsewhere.filter(|member| votes(member)).count() < quorum
+    };
+    let describe = |zone| {
+        let problem = format!("the loss of the zone {zone:?} would stop the cluster");
+        let remedy = "stop no member in that zone; if this lasts, check that three zones have a \
+                      running replica that may vote, and that there are at least three voters";
+        Alarm::new(AlarmKind::ZoneAtRisk, problem, remedy)
+    };
+    zones.into_iter().filter(is_needed).map(describe).collect()
+}
+
+/// Describes what keeps `member` from working normally. The text is a phrase that follows the
+/// member's name, such as "is not ready".
+pub(crate) fn obstacle_of(
+    member: &MemberInfo,
+    list: &MemberList,
+    own: &Status,
+    election_timeout: Duration,
+) -> Option<String> {
+    if member.id == own.id && !own.is_ready {
+        return Some("is not ready".to_owned());
+    }
+    if list.leader.is_none() {
+        return Some("unknown, because there is no leader".to_owned());
+    }
+    let is_heard = member.last_heard.is_some_and(|age| age < election_timeout);
+    let delay = match member.promotion_delay {
+        _ if member.is_disk_full => PromotionDelay::DiskFull,
+        Some(delay) if !member.has_final_role => delay,
+        _ if is_heard || [list.leader, Some(own.id)].contains(&Some(member.id)) => return None,
+        _ => PromotionDelay::Unreachable,
+    };
+    Some(delay.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_call_is_an_alarm_for_a_minute() {
+        let ended_at = Instant::default();
+        let kind_after = |seconds| {
+            let now = ended_at.after(Duration::from_secs(seconds));
+            slow_call_alarm(now, Some((ended_at, StageTimes::default()))).map(|alarm| alarm.kind)
+        };
+        assert_eq!([59, 60].map(kind_after), [Some(AlarmKind::SlowCall), None]);
+    }
+}

@@ -1,0 +1,247 @@
+//! Raises and clears the alarms. The tests of damage, slow calls and certificates raise the others.
+
+use std::fs;
+use std::time::{Duration, SystemTime};
+
+use quorate::admin::{Admin, AlarmKind};
+use quorate::internals::corrupt_state;
+use quorate::schedule::Schedule;
+use quorate::{Access, LinkFaults, LocalCluster, Result};
+
+use super::cluster::{
+    ClusterChecks, ELECTION_TIMEOUT, TIMEOUT, open, open_restored, open_with, prepare, succeed,
+};
+use super::faults::FaultyDisk;
+use super::values_on_disk::{evict, on_disk};
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+fn problems(cluster: &LocalCluster, member: usize, kind: AlarmKind) -> Vec<String> {
+    let alarms = cluster.at(member).status().alarms.into_iter();
+    alarms.filter(|alarm| alarm.kind == kind).map(|alarm| alarm.problem).collect()
+}
+
+#[track_caller]
+pub(crate) fn wait_for_alarm(cluster: &LocalCluster, member: usize, kind: AlarmKind) {
+    cluster.wait_until(kind.name(), || !problems(cluster, member, kind).is_empty());
+}
+
+#[track_caller]
+pub(crate) fn wait_for_no_alarm(cluster: &LocalCluster, member: usize, kind: AlarmKind) {
+    cluster.wait_until(&format!("the end of {kind}"), || {
+        // A node that is not ready lacks some alarms only because it knows too little.
+        let status = cluster.at(member).status();
+        status.is_ready && status.alarms.iter().all(|alarm| alarm.kind != kind)
+    });
+}
+
+#[test]
+fn each_kind_has_a_rule_a_row_in_the_guide_and_one_name() {
+    let rules = include_str!("../../deploy/prometheus/alerts.yaml");
+    let guide = include_str!("../../docs/guides/administration.md");
+    assert_eq!(rules.matches("- alert:").count(), AlarmKind::ALL.len());
+    for kind in AlarmKind::ALL {
+        assert!(rules.contains(&format!("quorate_alarm{{kind=\"{kind}\"}}")), "{kind}");
+        assert!(guide.contains(&format!("| `{kind}` |")), "{kind}");
+        assert_eq!(serde_json::to_value(kind).unwrap(), kind.name());
+    }
+}
+
+#[test]
+fn missing_members_are_alarms_until_they_start() -> Result<()> {
+    let cluster = prepare(3, |_, config| config.found_if_all_empty(false));
+    cluster.start(0).wait()?;
+    cluster.at(0).found().wait()?;
+    for (member, kind) in [(1, AlarmKind::NotReady), (2, AlarmKind::TooFewMembers)] {
+        wait_for_alarm(&cluster, 0, kind);
+        cluster.start(member).wait()?;
+        wait_for_no_alarm(&cluster, 0, kind);
+    }
+    Ok(())
+}
+
+/// ALM-11
+#[test]
+fn a_silent_voter_is_an_alarm_and_puts_the_other_zones_at_risk() -> Result<()> {
+    for zones in [2, 3] {
+        let cluster = open_with(3, move |member, config| config.zone((member % zones).to_string()));
+        wait_for_no_alarm(&cluster, 0, AlarmKind::ZoneAtRisk);
+        cluster.crash(2).wait()?;
+        wait_for_alarm(&cluster, 0, AlarmKind::MemberUnavailable);
+        let at_risk = if zones == 3 { 2 } else { 0 };
+        cluster.wait_until("the zones", || {
+            problems(&cluster, 0, AlarmKind::ZoneAtRisk).len() == at_risk
+        });
+        cluster.start(2).wait()?;
+        wait_for_no_alarm(&cluster, 0, AlarmKind::MemberUnavailable);
+        wait_for_no_alarm(&cluster, 0, AlarmKind::ZoneAtRisk);
+    }
+    Ok(())
+}
+
+/// ALM-11
+#[test]
+fn two_of_three_votes_in_a_zone_are_an_alarm_until_one_moves() -> Result<()> {
+    let cluster = open_with(3, |member, config| {
+        config.zone(["a", "a", "b", "c"][member]).may_vote(member < 3)
+    });
+    let standby = cluster.add().wait()?;
+    cluster.wait_until("the alarm", || {
+        problems(&cluster, 0, AlarmKind::ZoneAtRisk)
+            == ["the loss of the zone \"a\" would stop the cluster"]
+    });
+    cluster.wait_ready(TIMEOUT).wait()?;
+    cluster.stop(standby).wait()?;
+    cluster.start_with(standby, cluster.config(standby).may_vote(true)).wait()?;
+    wait_for_no_alarm(&cluster, 0, AlarmKind::ZoneAtRisk);
+    Ok(())
+}
+
+#[test]
+fn a_missing_confirmation_is_an_alarm_until_the_next_one() {
+    let cluster = open_with(3, |_, config| config.slow_call_threshold(TIMEOUT));
+    let [leader, follower, other] = cluster.roles();
+    for to in [leader, other] {
+        let faults = LinkFaults { is_cut: true, ..LinkFaults::default() };
+        cluster.network().set_faults(cluster.id(follower), cluster.id(to), faults);
+    }
+    cluster.at(follower).monitor().overview().wait().unwrap();
+    wait_for_alarm(&cluster, follower, AlarmKind::Unconfirmed);
+    cluster.network().heal_all();
+    cluster.catch_up(follower);
+    wait_for_no_alarm(&cluster, follower, AlarmKind::Unconfirmed);
+}
+
+#[test]
+fn a_stalled_a_full_and_a_failed_disk_are_alarms() -> Result<()> {
+    let (disk, faults) = FaultyDisk::new();
+    let cluster = open_with(
+        3,
+        move |member, config| if member == 2 { config.vfs(disk.clone()) } else { config },
+    );
+    let write_until = |kind: AlarmKind| {
+        cluster.wait_until(kind.name(), || {
+            // A write can fail if the faulty member leads.
+            let _ = cluster.store_at(0).put("k", vec![1; 16 << 10]).wait_timeout(ELECTION_TIMEOUT);
+            !problems(&cluster, 2, kind).is_empty()
+        });
+    };
+    faults.block_syncs();
+    write_until(AlarmKind::DiskStalled);
+    faults.unblock_syncs();
+    wait_for_no_alarm(&cluster, 2, AlarmKind::DiskStalled);
+
+    let filler = cluster.path("filler");
+    fs::write(&filler, "").unwrap();
+    faults.fill_while_exists(&filler);
+    write_until(AlarmKind::DiskFull);
+    fs::remove_file(&filler).unwrap();
+    wait_for_no_alarm(&cluster, 2, AlarmKind::DiskFull);
+
+    faults.fail_syncs("the disk has failed");
+    write_until(AlarmKind::Halted);
+    faults.stop_failing();
+    cluster.crash(2).wait()?;
+    cluster.start(2).wait()?;
+    wait_for_no_alarm(&cluster, 2, AlarmKind::Halted);
+    Ok(())
+}
+
+#[test]
+fn a_lost_disk_is_an_alarm_until_a_restart() -> Result<()> {
+    let cluster = open(3);
+    cluster.crash(2).wait()?;
+    fs::remove_dir_all(cluster.dir(2)).unwrap();
+    cluster.start(2).wait()?;
+    wait_for_alarm(&cluster, 2, AlarmKind::Healed);
+    cluster.settle(3);
+    cluster.restart(2).wait()?;
+    wait_for_no_alarm(&cluster, 2, AlarmKind::Healed);
+    Ok(())
+}
+
+#[test]
+fn different_states_are_an_alarm_until_one_is_removed() -> Result<()> {
+    let cluster = open_with(2, |_, config| config.state_check_interval(ELECTION_TIMEOUT));
+    let store = cluster.store_at(0);
+    store.put("k", "right").wait()?;
+    corrupt_state(&cluster.at(0), b"k", b"wrong");
+    store.put("other", "").wait()?;
+    wait_for_alarm(&cluster, 0, AlarmKind::Diverged);
+    succeed(|| cluster.at(0).members().remove(cluster.id(1)));
+    wait_for_no_alarm(&cluster, 0, AlarmKind::Diverged);
+    Ok(())
+}
+
+#[test]
+fn three_quarters_of_the_quota_are_an_alarm() -> Result<()> {
+    let cluster = open_with(1, |_, config| config.quota_bytes(2 << 20));
+    for key in ["a", "b", "c"] {
+        wait_for_no_alarm(&cluster, 0, AlarmKind::Quota);
+        cluster.store_at(0).put(key, vec![0; 512 << 10]).wait()?;
+    }
+    wait_for_alarm(&cluster, 0, AlarmKind::Quota);
+    cluster.store_at(0).delete("a").wait()?;
+    wait_for_no_alarm(&cluster, 0, AlarmKind::Quota);
+    Ok(())
+}
+
+/// ALM-9
+#[test]
+fn dead_jobs_are_an_alarm_that_names_the_queue_only_to_its_readers() -> Result<()> {
+    let cluster = open(1);
+    let store = cluster.store_at(0);
+    let session = store.session(TIMEOUT).wait()?;
+    let queue = store.scoped("eu/").queue("mail");
+    for id in ["1", "2"] {
+        queue.enqueue("").id(id).wait()?;
+        queue.claim(&session).wait()?.reject("failed").wait()?;
+    }
+    for (access, problem) in [
+        (Access::all(), "the queue \"eu/mail\" has dead jobs: 2"),
+        (Access::none(), "a queue has dead jobs"),
+    ] {
+        let admin = Admin::new(cluster.connector(&[0], "client", access)).timeout(TIMEOUT);
+        for summary in [admin.summary()?, admin.overview()?.node] {
+            assert!(summary.alarms.iter().any(|alarm| alarm.problem == problem), "{summary:?}");
+        }
+    }
+    for id in ["1", "2"] {
+        wait_for_alarm(&cluster, 0, AlarmKind::DeadJobs);
+        queue.cancel(id).wait()?;
+    }
+    wait_for_no_alarm(&cluster, 0, AlarmKind::DeadJobs);
+    Ok(())
+}
+
+/// SCH-6, ALM-9
+#[test]
+fn a_cursor_in_the_future_is_an_alarm_wherever_its_record_is() -> Result<()> {
+    let cluster = open_with(1, |_, config| on_disk(config));
+    let store = || cluster.store_at(0).scoped("eu/");
+    let daily = |name| Schedule::every(name, DAY, store().queue("q").enqueue(vec![0; 1000]));
+    let ahead_by = |lead| store().schedules().with_clock(move || SystemTime::now() + lead);
+    ahead_by(Duration::from_secs(50)).declare(daily("nearly right")).wait()?;
+    let names = ["a", "b", "c", "d", "e", "f"];
+    for name in names {
+        ahead_by(DAY).declare(daily(name)).wait()?;
+    }
+    assert_eq!(problems(&cluster, 0, AlarmKind::ScheduleAhead).len(), 5);
+    for name in &names[1..] {
+        store().schedules().delete(*name).wait()?;
+    }
+
+    evict(&cluster, &[0]);
+    cluster.restart(0).wait()?;
+    let added = cluster.add().wait()?;
+    cluster.wait_ready(TIMEOUT).wait()?;
+    cluster.at(0).backup(cluster.path("backup")).wait()?;
+    let restored = open_restored(1, &cluster.path("backup"));
+    for (cluster, member) in [(&cluster, 0), (&cluster, added), (&restored, 0)] {
+        let found = problems(cluster, member, AlarmKind::ScheduleAhead);
+        assert_eq!(found, ["the schedule \"eu/a\" has its cursor in the future"]);
+    }
+    store().schedules().reset("a").wait()?;
+    wait_for_no_alarm(&cluster, added, AlarmKind::ScheduleAhead);
+    Ok(())
+}

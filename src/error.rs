@@ -49,7 +49,8 @@ pub enum ErrorKind {
     LeaseNotFound,
     /// A lease with this id already exists.
     LeaseExists,
-    /// A put with `ignore_value` or `ignore_lease` names a key that does not exist.
+    /// A put with `ignore_value` or `ignore_lease` names a key that does not exist, or a queue does
+    /// not have the requested outcome.
     KeyNotFound,
     /// A transaction writes the same key twice.
     DuplicateKey,

@@ -459,9 +459,10 @@ pub mod members {
 /// # }
 /// ```
 pub mod queue {
-    pub use crate::api::EnqueueResponse;
+    pub use crate::api::{EnqueueResponse, EnqueueStatus};
     pub use crate::coordination::{
-        Ack, Claim, Enqueue, Job, JobCounts, JobInfo, ListJobs, Queue, WorkerOptions,
+        Ack, Claim, Enqueue, Job, JobCounts, JobInfo, ListJobs, Outcome, Queue, Receipt,
+        WorkerOptions,
     };
     pub use crate::state_machine::queue::JobState;
 }

@@ -83,9 +83,9 @@ pub use members::{MemberWatcher, Members};
 use read::GetQuery;
 pub use read::{Get, RangeRead};
 pub use response::{
-    CompactResponse, DeleteResponse, EnqueueResponse, GetResponse, GrantResponse, HashResponse,
-    Header, KeepAliveResponse, LeasesResponse, PutResponse, RangeResponse, RevokeResponse,
-    TimeToLiveResponse,
+    CompactResponse, DeleteResponse, EnqueueResponse, EnqueueStatus, GetResponse, GrantResponse,
+    HashResponse, Header, KeepAliveResponse, LeasesResponse, PutResponse, RangeResponse,
+    RevokeResponse, TimeToLiveResponse,
 };
 pub(crate) use scope::Scope;
 use session::OpenMethod;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::api::Store;
 use crate::base::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
 use crate::mvcc::KeyValue;
-use crate::state_machine::queue::{JobOutcome, generated_id};
+use crate::state_machine::queue::{JobEffect, JobResponse, JobState, generated_id, receipt};
 
 /// The member that has responded, and the revision and term of its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,21 +123,65 @@ pub struct EnqueueResponse {
     pub header: Header,
     /// The id of the job. Either the caller chose it, or the cluster generated it.
     pub id: String,
-    /// Whether the id was in use, so that no job was added.
-    pub is_duplicate: bool,
+    /// What the request has done.
+    pub status: EnqueueStatus,
+    /// The revision in the name of the job's outcome.
+    kept_since: Revision,
+}
+
+/// What an [`Enqueue`](crate::queue::Enqueue) has done.
+///
+/// ```no_run
+/// # async fn example(jobs: quorate::queue::Queue) -> quorate::Result<()> {
+/// use quorate::queue::{EnqueueStatus, JobState};
+///
+/// let job = jobs.enqueue("invoice").id("invoice/7").await?;
+/// if job.status == EnqueueStatus::Duplicate(JobState::Dead) {
+///     jobs.retry(job.id).await?;
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum EnqueueStatus {
+    /// The queue has one job more.
+    Added,
+    /// The job has [replaced](crate::queue::Enqueue::coalesce) one that was waiting.
+    Replaced,
+    /// Nothing has changed, because a job in this state has the id.
+    Duplicate(JobState),
 }
 
 impl EnqueueResponse {
     /// Creates the response.
     ///
     /// `id` is the job id from the command. If `id` is empty, the cluster has generated an id.
-    pub(crate) fn new(store: &Store, id: &[u8], outcome: JobOutcome) -> Self {
-        let JobOutcome { revision, position, has_changed } = outcome;
+    pub(crate) fn new(store: &Store, id: &[u8], response: JobResponse) -> Self {
+        let JobResponse { revision, position, effect } = response;
         let id = match id {
             [] => generated_id(revision, position),
             chosen => String::from_utf8_lossy(chosen).into_owned(),
         };
-        Self { header: Header::new(store, revision), id, is_duplicate: !has_changed }
+        let (status, kept_since) = match effect {
+            // No outcome has the revision 0 in its name.
+            JobEffect::Duplicate { state, kept_since } => {
+                (EnqueueStatus::Duplicate(state), kept_since.unwrap_or_default())
+            }
+            JobEffect::Replaced => (EnqueueStatus::Replaced, revision),
+            JobEffect::Changed | JobEffect::Unchanged => (EnqueueStatus::Added, revision),
+        };
+        Self { header: Header::new(store, revision), id, status, kept_since }
+    }
+
+    /// Returns whether the id was in use, so that nothing has changed.
+    pub fn is_duplicate(&self) -> bool {
+        matches!(self.status, EnqueueStatus::Duplicate(_))
+    }
+
+    /// Returns the name of the outcome of the job that was added, or that has the id.
+    pub(crate) fn outcome_name(&self) -> String {
+        receipt(self.id.as_bytes(), self.kept_since)
     }
 }
 

@@ -15,9 +15,8 @@ impl WallClock {
         Self(Arc::new(now))
     }
 
-    #[expect(clippy::disallowed_methods, reason = "the only place that reads the wall clock")]
     pub(crate) fn system() -> Self {
-        Self::new(SystemTime::now)
+        Self::new(wall_time)
     }
 
     /// Returns the time, which is at most [`MAX_TIME`].
@@ -25,6 +24,11 @@ impl WallClock {
         let since_epoch = self.0().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         u64::try_from(since_epoch.as_millis()).unwrap_or(MAX_TIME).min(MAX_TIME)
     }
+}
+
+#[expect(clippy::disallowed_methods, reason = "the only place that reads the wall clock")]
+pub(crate) fn wall_time() -> SystemTime {
+    SystemTime::now()
 }
 
 pub(crate) fn to_system_time(time: u64) -> SystemTime {

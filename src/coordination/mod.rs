@@ -39,7 +39,9 @@ pub use election::{Election, Leader, Leadership, Observed, Observer};
 pub use group::{Group, GroupMember, GroupWatcher};
 pub use guard::LockGuard;
 pub use lock::Lock;
-pub use queue::{Ack, Claim, Enqueue, Job, JobCounts, JobInfo, ListJobs, Queue, WorkerOptions};
+pub use queue::{
+    Ack, Claim, Enqueue, Job, JobCounts, JobInfo, ListJobs, Outcome, Queue, Receipt, WorkerOptions,
+};
 pub use role::{RoleHandle, RoleLoop, RoleStatus, WorkError};
 pub use rwlock::RwLock;
 #[cfg(any(test, feature = "internals"))]

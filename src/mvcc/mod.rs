@@ -176,7 +176,7 @@ pub use self::prefetch::PREFETCH_KEYS;
 pub use self::query::{Order, Query, RangePage, RevisionBounds, SortBy};
 pub use self::range_set::RangeSet;
 pub use self::read::MvccReader;
-pub use self::record::{MAX_PINNED_VALUE_BYTES, Position, Record, RecordFields, RecordPages};
+pub use self::record::{Position, Record, RecordFields, RecordPages};
 pub use self::reserved_keys::{RESERVED_MARKER, is_skipped, reserved_prefix_len};
 pub use self::scan::RangeScan;
 pub use self::value_files::{

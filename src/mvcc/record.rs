@@ -40,7 +40,10 @@ const MAX_HEADER_BYTES: usize = NUMBERS_AT + 10 * (LEASE + 1);
 pub type Position = (Revision, u32);
 
 /// Values of up to this size always stay in memory, so locks and counters never need the disk.
-pub const MAX_PINNED_VALUE_BYTES: usize = 64;
+const MAX_PINNED_VALUE_BYTES: usize = 64;
+
+/// The same limit for the records of jobs, which can contain an ordering key.
+const MAX_PINNED_JOB_BYTES: usize = 512;
 
 /// The bit that is set in a record's first byte if the record is a stub: its value is only on disk.
 const STUB_FLAG: u8 = 0x80;

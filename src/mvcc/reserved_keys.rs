@@ -21,3 +21,13 @@ pub fn reserved_prefix_len(key: &[u8]) -> Option<usize> {
 pub fn is_skipped(range: &KeyRange, key: &[u8]) -> bool {
     reserved_prefix_len(key).is_some() && reserved_prefix_len(range.start()).is_none()
 }
+
+/// Returns whether `key` holds the state of a job, and not one of its values.
+///
+/// The state machine reads these records in each transition, and cannot wait for the disk then.
+pub(super) fn is_job_record(key: &[u8]) -> bool {
+    let Some(prefix_len) = reserved_prefix_len(key) else { return false };
+    let Some(in_queues) = key[prefix_len..].strip_prefix(b"queue/") else { return false };
+    let part = in_queues.split(|byte| *byte == b'/').nth(1);
+    !matches!(part, Some(b"value" | b"error" | b"result"))
+}

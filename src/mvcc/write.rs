@@ -1,7 +1,7 @@
 //! Write transactions.
 
 use super::index::{KeyUpdate, WalkRange};
-use super::record::{Record, RecordFields};
+use super::record::{Position, Record, RecordFields};
 use super::scan::ReadPoint;
 use super::{DeferredRange, KeyValue, MAX_REVISION, Mvcc, MvccView, Query, RevisionPin};
 use crate::base::ids::{LeaseId, Revision};
@@ -106,9 +106,9 @@ impl<'a> WriteTxn<'a> {
         self.mvcc.revision
     }
 
-    /// Returns the revision that the changes of this transaction have.
-    pub fn change_revision(&self) -> Revision {
-        self.main
+    /// Returns the position that the next change of this transaction will have.
+    pub fn next_position(&self) -> Position {
+        (self.main, self.sub)
     }
 
     /// Returns a view of the state that includes the changes of this transaction.

@@ -132,8 +132,15 @@ fn put_bytes(reader: &MvccReader, put: &txn::PutCommand) -> usize {
 fn job_bytes(command: &JobCommand) -> usize {
     let key_bytes = |id: &[u8]| VERSION_BYTES + command.queue.len() + id.len();
     match &command.change {
-        JobChange::Enqueue(job) => 2 * key_bytes(&job.id) + job.value.len(),
-        JobChange::Fail { reason, .. } => reason.len().saturating_sub(SHORT_REASON_BYTES),
+        JobChange::Enqueue(job) => {
+            let keys = if job.outcome_ttl.is_some() { 3 } else { 2 };
+            let ordering_key = job.ordering.as_ref().map_or(0, |terms| terms.key.len());
+            keys * key_bytes(&job.id) + ordering_key + job.value.len()
+        }
+        JobChange::Fail { reason: text, .. } | JobChange::Ack { result: text, .. } => {
+            text.len().saturating_sub(SHORT_REASON_BYTES)
+        }
+        JobChange::SetPaused(true) => key_bytes(b""),
         _ => 0,
     }
 }
@@ -167,11 +174,12 @@ fn put_growth(reader: &MvccReader, put: &txn::PutCommand) -> i128 {
 }
 
 fn job_growth(reader: &MvccReader, command: &JobCommand) -> i128 {
-    let JobChange::Ack(claim) = &command.change else { return job_bytes(command) as i128 };
+    let added = job_bytes(command) as i128;
+    let JobChange::Ack { claim, .. } = &command.change else { return added };
     let job = JobKey { queue: &command.queue, id: &claim.id };
     let freed = [JobPart::Value, JobPart::State(JobState::Claimed)]
         .map(|part| current(reader, &job.of(part)).as_ref().map_or(0, version_bytes));
-    -(freed.iter().sum::<usize>() as i128)
+    added - freed.iter().sum::<usize>() as i128
 }
 
 /// Returns an upper bound on the growth of the live data, in bytes, if `ops` run.

@@ -5,7 +5,7 @@ use super::client_origins::CLIENT_WINDOW;
 use super::dedup::MAX_WINDOW;
 use super::lease::{LeaseTerms, MAX_IMPLICIT_OWNER_BYTES, MAX_OWNER_BYTES};
 use super::members::MemberRejection;
-use super::queue::{ClaimedJob, JobOutcome};
+use super::queue::{ClaimedJob, JobResponse};
 use super::txn::{MAX_TXN_KEYS, TxnCommandResponse};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{Incarnation, Index, LeaseId, NodeId, Revision};
@@ -44,7 +44,7 @@ pub enum CommandResponse {
         prev: Vec<KeyValue>,
     },
     Txn(TxnCommandResponse),
-    Job(JobOutcome),
+    Job(JobResponse),
     Claimed {
         /// The claim's fencing token, or the current revision if no job was ready.
         revision: Revision,
@@ -146,6 +146,8 @@ pub enum Rejection {
     FenceLost(Revision),
     /// The queue has `len` jobs, and the request allows it to have `limit`.
     QueueFull { len: u64, limit: u64 },
+    /// The ordering key of a new job does not meet the condition of the request.
+    OrderingKeyBusy,
 }
 
 impl_encode!(enum Rejection {
@@ -168,6 +170,7 @@ impl_encode!(enum Rejection {
     17: OwnerFull(bytes),
     18: FenceLost(token),
     19: QueueFull { len, limit },
+    20: OrderingKeyBusy,
 });
 
 impl Rejection {
@@ -246,6 +249,9 @@ impl From<Rejection> for Error {
                 ErrorKind::Lost,
                 format!("the key with token {token} is gone: acquire it again"),
             ),
+            Rejection::OrderingKeyBusy => {
+                Self::new(ErrorKind::Conflict, "an earlier job with the ordering key is unfinished")
+            }
             Rejection::QueueFull { len, limit } => Self::new(
                 ErrorKind::Overloaded,
                 format!("the queue is full: {len} jobs (max_len is {limit}): retry later"),

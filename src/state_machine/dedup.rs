@@ -34,7 +34,7 @@ use std::collections::VecDeque;
 
 use super::command::Origin;
 use super::command_response::{CommandResponse, Rejection};
-use super::queue::JobOutcome;
+use super::queue::{JobEffect, JobResponse};
 use super::txn::TxnCommandResponse;
 use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::base::ids::{BootId, Incarnation, Index, LeaseId, NodeId, Revision};
@@ -88,7 +88,11 @@ pub(super) enum RecordedResponse {
     },
     Rejected(Rejection),
     OriginOpened(Index),
-    Job(JobOutcome),
+    JobChanged {
+        revision: Revision,
+    },
+    /// Any other response to a job command. It is boxed for the same reason as a grant.
+    Job(Box<JobResponse>),
     ExtendedPut {
         revision: Revision,
         /// 0 for no lease. An `Option` would make every slot larger.
@@ -135,7 +139,10 @@ impl RecordedResponse {
             CommandResponse::Txn(TxnCommandResponse { revision, succeeded, .. }) => {
                 Some(Self::Txn { revision: *revision, succeeded: *succeeded })
             }
-            CommandResponse::Job(outcome) => Some(Self::Job(*outcome)),
+            &CommandResponse::Job(JobResponse { revision, effect: JobEffect::Changed, .. }) => {
+                Some(Self::JobChanged { revision })
+            }
+            CommandResponse::Job(response) => Some(Self::Job(Box::new(*response))),
             CommandResponse::Claimed { revision, job: None } => {
                 Some(Self::NoJob { revision: *revision })
             }
@@ -190,7 +197,12 @@ impl RecordedResponse {
                 responses: Vec::new(),
             }),
             Self::NoJob { revision } => CommandResponse::Claimed { revision, job: None },
-            Self::Job(outcome) => CommandResponse::Job(outcome),
+            Self::JobChanged { revision } => CommandResponse::Job(JobResponse {
+                revision,
+                position: 0,
+                effect: JobEffect::Changed,
+            }),
+            Self::Job(ref response) => CommandResponse::Job(**response),
             Self::Compacted { revision } => CommandResponse::Compacted { revision },
             Self::Announced => CommandResponse::Announced,
             Self::AttributeSet { existed } => CommandResponse::AttributeSet { existed },
@@ -226,7 +238,8 @@ impl_encode!(enum RecordedResponse {
     10: MemberChanged(id),
     11: AttributeSet { existed },
     12: OriginOpened(origin),
-    13: Job(outcome),
+    13: Job(response),
+    14: JobChanged { revision },
     20: ExtendedPut { revision, granted },
     21: KeyExisted { revision },
 });

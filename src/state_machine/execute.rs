@@ -135,7 +135,7 @@ impl StateMachine {
         command: Command,
     ) -> Result<CommandResponse> {
         let ProposalEntry { entry, origin, restriction } = proposal;
-        let Self { mvcc, state, examined, .. } = self;
+        let Self { mvcc, state, jobs, examined, .. } = self;
         if let Err(rejection) = restriction.check(&command, state, &mvcc.view(), examined) {
             return Ok(CommandResponse::Rejected(rejection));
         }
@@ -146,11 +146,12 @@ impl StateMachine {
             Command::Put(put) => Ok(put.apply(mvcc, leases)),
             Command::Delete(_) | Command::Txn(_) => self.start_proposal(proposal, client, command),
             Command::Job(job) => {
-                if let Err(rejection) = JobValidator::default().validate(&job, &mvcc.view()) {
+                if let Err(rejection) = JobValidator::new(jobs).validate_single(&job, &mvcc.view())
+                {
                     return Ok(CommandResponse::Rejected(rejection));
                 }
-                let outcome = self.change_jobs(self.limits.max_changes, |step| step.run(&job, 0));
-                Ok(CommandResponse::Job(outcome))
+                let response = self.change_jobs(self.limits.max_changes, |step| step.run(&job, 0));
+                Ok(CommandResponse::Job(response))
             }
             Command::Claim(claim) => Ok(self.claim(&claim)),
             Command::Grant { lease, ttl, scope, process } => {

@@ -129,7 +129,7 @@ impl Restriction {
 
         // An ack whose lease has ended can never succeed. Say so before checking the attributes,
         // because a client repeats an ack for as long as a changed attribute rejects it.
-        if let Command::Job(JobCommand { change: JobChange::Ack(claim), .. }) = command
+        if let Command::Job(JobCommand { change: JobChange::Ack { claim, .. }, .. }) = command
             && state.leases.get(claim.lease).is_none()
         {
             return Err(Rejection::FenceLost(claim.token));

@@ -333,7 +333,7 @@ fn derive_indexes(mvcc: &Mvcc, leases: &mut LeaseTable) -> Result<JobIndex> {
             is_consistent &= leases.attach(kv.key(), kv.lease());
             leased.push(kv.clone());
         }
-        jobs.add_restored(&kv);
+        jobs.insert(&kv);
     });
     leases.hold_times = HoldTimes::restore(leases.clock().now, leased);
     let cause = "a key names a lease that does not exist or has another scope";

@@ -43,7 +43,9 @@ use super::{AttributeTable, StateMachine};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{Index, LeaseId, Revision};
 use crate::error::{Error, Result};
-use crate::mvcc::{KeyRange, KeyValue, Mvcc, MvccView, Query, RangeScan, ReadInSteps, WriteTxn};
+use crate::mvcc::{
+    KeyRange, KeyValue, Mvcc, MvccView, Position, Query, RangeScan, ReadInSteps, WriteTxn,
+};
 
 /// The maximum number of changes that one entry makes to the store.
 ///
@@ -344,9 +346,9 @@ impl<'a> ChangeStep<'a> {
         self.write.revision()
     }
 
-    /// Returns the revision that the command's changes will get.
-    pub(super) fn change_revision(&self) -> Revision {
-        self.write.change_revision()
+    /// Returns the position in the history that the command's next change will get.
+    pub(super) fn next_position(&self) -> Position {
+        self.write.next_position()
     }
 
     /// Returns the state with all changes of the command so far.

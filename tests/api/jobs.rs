@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use quorate::client::{ClientServer, LocalConnector, connect};
-use quorate::queue::{Job, JobCounts, JobState, Queue};
+use quorate::queue::{Job, JobCounts, JobState, Outcome, Queue};
 use quorate::{Access, KeyRange, LocalCluster, Op, Store};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -29,6 +29,10 @@ test_both! {
     the_neighbors_of_a_job_that_kills_its_worker_finish,
     workers_drain_a_queue_at_the_quota,
     a_worker_starts_after_all_jobs_of_a_full_store_have_failed,
+    a_good_job_waits_for_one_attempt_of_each_failing_job,
+    the_last_change_of_each_object_is_synced_last,
+    a_handler_awaits_the_result_of_its_job,
+    a_full_store_pauses_resumes_and_records_outcomes,
 }
 
 test_both! {
@@ -260,7 +264,7 @@ async fn a_cancellation_drops_the_running_work(via: Via) -> Result<()> {
     });
     let cancel = async {
         for _ in 0..2 {
-            assert!(!jobs.enqueue("").id("1").await.unwrap().is_duplicate);
+            assert!(!jobs.enqueue("").id("1").await.unwrap().is_duplicate());
             let (fenced, dropped) = timeout(TIMEOUT, starts.recv()).await.unwrap().unwrap();
             assert!(jobs.cancel("1").await.unwrap());
             timeout(TIMEOUT, dropped).await.unwrap().unwrap_err();
@@ -388,4 +392,91 @@ async fn a_worker_starts_after_all_jobs_of_a_full_store_have_failed(via: Via) ->
     assert!(stores[0].lock("l").try_acquire(&session).await?.is_some());
     jobs.retry(&jobs.list(JobState::Dead).await?[0].id).await?;
     Ok(jobs.work(async |_| anyhow::Ok(())).until(drained(&jobs)).await?)
+}
+
+/// JOB-2
+async fn a_good_job_waits_for_one_attempt_of_each_failing_job(via: Via) -> Result<()> {
+    let (_cluster, store) = via.open_single();
+    let jobs = store.queue("jobs");
+    store.txn().then(Vec::from_iter((0..30).map(|_| jobs.enqueue("bad")))).await?;
+    let good = jobs.enqueue("good").keep_outcome(TTL).await?;
+    let attempts = AtomicU64::new(0);
+    let worker = jobs.work(async |job| {
+        let earlier = attempts.fetch_add(1, Ordering::SeqCst);
+        ensure!(job.value() == b"good");
+        job.ack_with(earlier.to_string()).await?;
+        Ok(())
+    });
+    worker.backoff(Duration::ZERO, Duration::ZERO).until(jobs.outcome(&good)).await?;
+    assert_eq!(jobs.outcome(&good).await?, Outcome::Done("30".into()));
+    Ok(())
+}
+
+/// JOB-17, JOB-18: each run causes two more changes of its object, and some runs fail.
+async fn the_last_change_of_each_object_is_synced_last(via: Via) -> Result<()> {
+    let (_cluster, stores) = via.open(3);
+    let syncs = stores[0].scoped("a/").typed::<u64>().queue("sync");
+    let change =
+        |object: &[u8], spec| syncs.enqueue(&spec).ordering_key(object.to_vec()).coalesce();
+    for object in [b"x", b"y"] {
+        change(object, 0).await?;
+    }
+    let (sender, mut runs) = mpsc::unbounded_channel();
+    let worker = stores[1].scoped("a/").typed::<u64>().queue("sync").work(async |job| {
+        let object = job.ordering_key().unwrap();
+        let spec = *job.value();
+        if spec < 6 {
+            change(object, spec + 1).await?;
+            change(object, spec + 2).await?;
+        }
+        sender.send((object[0], spec))?;
+        ensure!(spec != 2);
+        Ok(())
+    });
+    worker.concurrency(8).backoff(BRIEF, BRIEF).until(drained(&syncs.untyped())).await?;
+    let mut runs = Vec::from_iter(std::iter::from_fn(|| runs.try_recv().ok()));
+    runs.sort_by_key(|(object, _)| *object);
+    assert_eq!(Vec::from_iter(runs.iter().map(|(_, spec)| *spec)), [0, 2, 4, 6, 0, 2, 4, 6]);
+    Ok(())
+}
+
+/// JOB-19, JOB-20
+async fn a_handler_awaits_the_result_of_its_job(via: Via) -> Result<()> {
+    let (_cluster, stores) = via.open(3);
+    let access = |access: Access| stores[0].scoped("a/").restricted(access).queue("pdf");
+    let producer = access(Access::none().write(KeyRange::all()));
+    let reader = access(Access::none().queue("pdf").read_only());
+    let job = producer.enqueue("text").metadata("trace", "7").keep_outcome(TTL).await?;
+    assert!(producer.outcome(&job).await.unwrap_err().is_permission_denied());
+    assert!(producer.pause().await.unwrap_err().is_permission_denied());
+    assert!(reader.outcome(&job).timeout(BRIEF).await.unwrap_err().is_timeout());
+
+    let handler = tokio::spawn(reader.outcome(&job).timeout(TIMEOUT));
+    let jobs = stores[1].scoped("a/").queue("pdf");
+    let worker = jobs.work(async |job| {
+        job.ack_with(format!("{} {}", job.value_str()?, job.metadata()["trace"])).await.map(drop)
+    });
+    worker.until(drained(&jobs)).await?;
+    assert_eq!(handler.await??, Outcome::Done("text 7".into()));
+    Ok(())
+}
+
+/// JOB-19, JOB-21
+async fn a_full_store_pauses_resumes_and_records_outcomes(via: Via) -> Result<()> {
+    let (_cluster, stores) = via.open_with(1, |_, config| config.quota_bytes(1 << 20));
+    stores[0].put("data", vec![7; 980_000]).await?;
+    let jobs = stores[0].queue("jobs");
+    let first = jobs.enqueue("").keep_outcome(TTL).await?;
+    while jobs.enqueue("").keep_outcome(TTL).await.is_ok() {}
+    assert!(jobs.pause().await?);
+    let session = stores[0].session(TTL).await?;
+    let mut claim = jobs.claim(&session).timeout(TIMEOUT);
+    timeout(BRIEF * 50, &mut claim).await.unwrap_err();
+    assert!(jobs.resume().await?);
+
+    let job = claim.await?;
+    assert!(job.ack_with(vec![7; 20_000]).await.unwrap_err().is_no_space());
+    job.ack_with(vec![7; 128]).await?;
+    assert_eq!(jobs.outcome(&first).await?, Outcome::Done(vec![7; 128].into()));
+    Ok(())
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_executor::block_on;
 use quorate::backup::BackupReader;
-use quorate::queue::{Job, JobState, Queue};
+use quorate::queue::{Job, JobState, Outcome, Queue};
 use quorate::{Backup, Session};
 
 use super::cluster::{ClusterChecks, TIMEOUT, open_restored};
@@ -15,11 +15,12 @@ use super::via::{Via, test_both};
 test_both! {
     a_restore_keeps_the_jobs_in_all_states_with_their_delays,
     a_large_value_on_disk_is_claimed,
+    long_ordering_keys_errors_and_results_outlast_evictions_and_restarts,
 }
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Adds five jobs, whose ids and values name their states. Returns the claimed one.
+/// Adds six jobs, whose ids and values name their states. Returns the claimed one.
 pub(crate) fn add_job_in_each_state(queue: &Queue, session: &Session) -> Job {
     let enqueue = |id: &str| queue.enqueue(id).id(id).id_window(2 * HOUR);
     let claim = |id| {
@@ -29,7 +30,9 @@ pub(crate) fn add_job_in_each_state(queue: &Queue, session: &Session) -> Job {
     claim("done").ack().wait().unwrap();
     claim("dead").reject("the reason").wait().unwrap();
     let claimed = claim("claimed");
-    enqueue("delayed").delay(HOUR).wait().unwrap();
+    enqueue("delayed").delay(HOUR).ordering_key("key").wait().unwrap();
+    let blocked = enqueue("blocked").ordering_key("key").metadata("name", "text");
+    blocked.keep_outcome(HOUR).wait().unwrap();
     enqueue("ready").priority(7).wait().unwrap();
     claimed
 }
@@ -41,6 +44,7 @@ pub(crate) fn assert_job_in_each_state(queue: &Queue) {
         ("dead", JobState::Dead, None),
         ("claimed", JobState::Claimed, Some(3)),
         ("delayed", JobState::Delayed, Some(1)),
+        ("blocked", JobState::Blocked, None),
         ("ready", JobState::Ready, None),
     ] {
         let job = queue.info(id).wait().unwrap().unwrap();
@@ -77,15 +81,20 @@ fn a_restore_keeps_the_jobs_in_all_states_with_their_delays(via: Via) {
         let remaining = soon.info("second").wait().unwrap().unwrap().remaining;
         assert!(remaining <= Some(Duration::from_secs(1)), "{remaining:?} in {file:?}");
         assert_job_in_each_state(&jobs);
-        assert!(jobs.enqueue("again").id("done").wait().unwrap().is_duplicate);
+        assert!(jobs.enqueue("again").id("done").wait().unwrap().is_duplicate());
         assert_eq!(block_on(take(&soon)).unwrap(), b"second");
 
         store.revoke(session.lease()).wait_timeout(TIMEOUT).unwrap();
         assert!(jobs.retry("dead").wait().unwrap());
-        for id in ["dead", "claimed", "ready"] {
+        for id in ["claimed", "dead", "ready"] {
             assert_eq!(block_on(take(&jobs)).unwrap(), id.as_bytes());
         }
-        assert_eq!(jobs.counts().wait().unwrap().len(), 1);
+        assert_eq!(jobs.counts().wait().unwrap().len(), 2);
+
+        let blocked = jobs.enqueue("again").id("blocked").wait().unwrap();
+        assert!(jobs.cancel("delayed").wait().unwrap());
+        assert_eq!(block_on(take(&jobs)).unwrap(), b"blocked");
+        assert_eq!(jobs.outcome(&blocked).wait().unwrap(), Outcome::Done("".into()));
     }
 }
 
@@ -102,5 +111,28 @@ fn a_large_value_on_disk_is_claimed(via: Via) {
         job.release().wait().unwrap();
     }
     assert!(block_on(take(&stores[1].queue("jobs"))).unwrap() == large);
+    cluster.assert_equal_hashes();
+}
+
+/// JOB-1, JOB-18, JOB-19
+fn long_ordering_keys_errors_and_results_outlast_evictions_and_restarts(via: Via) {
+    let (cluster, stores) = via.open_with(3, |_, config| on_disk(config));
+    let jobs = stores[0].queue("jobs");
+    let long = "x".repeat(256);
+    let request = |value: &str| jobs.enqueue(value.repeat(99)).ordering_key(long.clone());
+    let session = stores[0].session(HOUR).wait().unwrap();
+    let claim = || jobs.claim(&session).backoff(HOUR, HOUR).wait_timeout(TIMEOUT).unwrap();
+    let kept = request("a").keep_outcome(HOUR).wait().unwrap();
+    request("b").coalesce().wait().unwrap();
+    claim().ack_with(long.clone()).wait().unwrap();
+    claim().fail(&long).wait().unwrap();
+
+    evict(&cluster, &[0, 1, 2]);
+    cluster.restart(2).wait().unwrap();
+    let last = request("c").coalesce().wait().unwrap();
+    let restarted = via.store(&cluster, 2).queue("jobs");
+    let info = restarted.info(&last.id).wait_timeout(TIMEOUT).unwrap().unwrap();
+    assert_eq!((info.state, info.last_error), (JobState::Delayed, Some(long.clone())));
+    assert_eq!(restarted.outcome(&kept).wait().unwrap(), Outcome::Done(long.into()));
     cluster.assert_equal_hashes();
 }

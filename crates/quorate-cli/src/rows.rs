@@ -147,6 +147,7 @@ pub(crate) fn job_state(state: JobState) -> &'static str {
         JobState::Delayed => "delayed",
         JobState::Ready => "ready",
         JobState::Claimed => "claimed",
+        JobState::Blocked => "blocked",
         JobState::Dead => "dead",
         JobState::Done => "done",
     }

@@ -129,7 +129,7 @@ fn describe_put(put: &PutCommand) -> String {
 fn describe_job(command: &JobCommand) -> String {
     let action = match &command.change {
         JobChange::Enqueue(job) => format!("enqueue {}", size(&job.value)),
-        JobChange::Ack(claim) => format!("acknowledge job {}", quote(&claim.id)),
+        JobChange::Ack { claim, .. } => format!("acknowledge job {}", quote(&claim.id)),
         JobChange::Fail { claim, .. } => format!("fail job {}", quote(&claim.id)),
         JobChange::Extend { claim, .. } => format!("extend the claim of job {}", quote(&claim.id)),
         JobChange::Release { claim, .. } => format!("release job {}", quote(&claim.id)),
@@ -137,6 +137,8 @@ fn describe_job(command: &JobCommand) -> String {
         JobChange::Cancel { id } => format!("cancel job {}", quote(id)),
         JobChange::Retry { id } => format!("retry job {}", quote(id)),
         JobChange::Clear => "delete jobs".to_owned(),
+        JobChange::SetPaused(true) => "pause claims".to_owned(),
+        JobChange::SetPaused(false) => "resume claims".to_owned(),
     };
     format!("{action} in {}", quote(&command.queue))
 }

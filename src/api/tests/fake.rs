@@ -464,7 +464,7 @@ impl FakeNodeState {
 
     fn wake_job_waiters(&mut self) {
         let jobs = self.machine.jobs();
-        let woken = self.job_waiters.extract_if(.., |(queue, _)| jobs.ready_count(queue) > 0);
+        let woken = self.job_waiters.extract_if(.., |(queue, _)| jobs.claimable_count(queue) > 0);
         self.responses.extend(woken.map(|(_, waiter)| (waiter, Ok(Response::Done))));
     }
 }

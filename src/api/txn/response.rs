@@ -139,9 +139,9 @@ impl OpResponse {
             (OpKind::Txn(txn), OpCommandResponse::Txn(response)) => {
                 Self::Txn(TxnResponse::new(txn, store, response)?)
             }
-            (OpKind::Job(job), OpCommandResponse::Job(outcome)) => {
+            (OpKind::Job(job), OpCommandResponse::Job(response)) => {
                 let id = job.new_job().map_or(&[][..], |job| &job.id);
-                Self::Enqueue(EnqueueResponse::new(store, id, outcome))
+                Self::Enqueue(EnqueueResponse::new(store, id, response))
             }
             (_, other) => return Err(mismatch_error(&other)),
         })

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::job::{HeldClaim, Job, panic_reason};
-use super::{Queue, millis, short_millis};
+use super::listing::is_paused;
+use super::{Queue, metadata, millis, short_millis, ttl_millis};
 use crate::api::call::{
     Call, CallContext, FromResponse, LazyCall, MethodCall, PlainMethod, impl_call, on_response,
 };
@@ -127,6 +128,14 @@ macro_rules! claim_options {
         pub fn time_limit(self, limit: Duration) -> Self {
             self.change_claims(|options| options.time_limit = Some(limit))
         }
+
+        /// Deletes a job that has become a dead letter after `ttl`, from 1 ms to 49 days.
+        ///
+        /// By default a dead letter stays until a call retries or deletes it. Dead letters count
+        /// towards the quota, but not towards [`max_len`](crate::queue::Enqueue::max_len).
+        pub fn dead_letter_ttl(self, ttl: Duration) -> Self {
+            self.change_claims(|options| options.dead_letter_ttl = Some(ttl))
+        }
     };
 }
 
@@ -147,23 +156,25 @@ pub(super) struct ClaimOptions {
     pub(super) first_backoff: Duration,
     pub(super) max_backoff: Duration,
     pub(super) time_limit: Option<Duration>,
+    pub(super) dead_letter_ttl: Option<Duration>,
 }
 
 impl Default for ClaimOptions {
     fn default() -> Self {
-        let RetryPolicy { max_attempts, first_backoff, max_backoff } = RetryPolicy::default();
+        let RetryPolicy { max_attempts, first_backoff, max_backoff, .. } = RetryPolicy::default();
         Self {
             max_attempts,
             first_backoff: Duration::from_millis(first_backoff.into()),
             max_backoff: Duration::from_millis(max_backoff.into()),
             time_limit: None,
+            dead_letter_ttl: None,
         }
     }
 }
 
 impl ClaimOptions {
     fn policy(&self) -> Result<RetryPolicy> {
-        let Self { max_attempts, first_backoff: first, max_backoff: max, time_limit } = *self;
+        let Self { max_attempts, first_backoff: first, max_backoff: max, time_limit, .. } = *self;
         if max_attempts == 0 {
             return Err(Error::invalid("max_attempts is 0 (minimum 1)"));
         }
@@ -177,7 +188,9 @@ impl ClaimOptions {
         }
         let max_backoff = short_millis("backoff", max)?;
         let first_backoff = short_millis("backoff", first)?;
-        Ok(RetryPolicy { max_attempts, first_backoff, max_backoff })
+        let dead_letter_ttl =
+            self.dead_letter_ttl.map_or(Ok(0), |ttl| ttl_millis("dead letters", ttl))?;
+        Ok(RetryPolicy { max_attempts, first_backoff, max_backoff, dead_letter_ttl })
     }
 }
 
@@ -217,8 +230,10 @@ impl<T: ?Sized> Consumer<T> {
 
     /// Waits for a job, and claims it.
     pub(super) async fn next(&mut self, context: &CallContext) -> Result<Job<T>> {
+        // Look at the local state only once. The ready jobs of a paused queue cannot be claimed.
+        self.expects_job = self.expects_job || self.has_local_job();
         loop {
-            if !self.expects_job && !self.has_local_job() {
+            if !self.expects_job {
                 let wait = Request::lookup(Lookup::AwaitJob(self.command.queue.clone()));
                 context.store.start(wait, Duration::MAX)?.await?;
             }
@@ -245,7 +260,8 @@ impl<T: ?Sized> Consumer<T> {
     }
 
     async fn try_next(&mut self, context: &CallContext) -> Result<Option<Job<T>>> {
-        self.expects_job = context.run(self.count_ready()).await?.count > 0;
+        self.expects_job = context.run(self.count_ready()).await?.count > 0
+            && !is_paused(context, &self.queue.scoped_directory()?).await?;
         while self.expects_job {
             if let Some(job) = self.claim(context).await? {
                 return Ok(Some(job));
@@ -268,10 +284,14 @@ impl<T: ?Sized> Consumer<T> {
         pending.unclaim = None;
         self.expects_job = claimed.has_more;
 
-        let decode = AssertUnwindSafe(|| (self.queue.decode)(claimed.value.value()));
+        let decode = AssertUnwindSafe(|| -> Result<_> {
+            let (metadata, value) = metadata::split(claimed.value.value(), claimed.metadata_bytes)?;
+            Ok(((self.queue.decode)(value)?, metadata))
+        });
         let reason = match catch_unwind(decode) {
-            Ok(Ok(value)) => {
-                return Ok(Some(Job::new(value, Arc::new(claim), &claimed, self.stop.clone())));
+            Ok(Ok((value, metadata))) => {
+                let stop = self.stop.clone();
+                return Ok(Some(Job::new(value, metadata, Arc::new(claim), &claimed, stop)));
             }
             Ok(Err(error)) => error.to_string(),
             Err(panic) => panic_reason(&*panic),

@@ -1,16 +1,18 @@
 //! Adding a job to a queue.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 
-use super::{JobTemplate, Queue, millis, short_millis};
+use super::metadata::{self, JobMetadata};
+use super::{JobTemplate, Queue, millis, short_millis, ttl_millis};
 use crate::api::call::{Method, MethodCall, Steps, SubmitContext, Submitted, impl_call};
 use crate::api::kv::write_error;
 use crate::api::txn::check_handle;
 use crate::api::{EnqueueResponse, IntoBytes, Op, Store, Transaction};
+use crate::base::wall_clock::wall_time;
 use crate::error::{Error, Result};
-use crate::state_machine::queue::{JobChange, JobCommand, NewJob};
+use crate::state_machine::queue::{JobChange, JobCommand, KeyCondition, KeyTerms, NewJob};
 use crate::state_machine::reserved::ReservedKey;
 use crate::state_machine::{Command, CommandResponse};
 
@@ -37,6 +39,10 @@ impl<T: ?Sized> Queue<T> {
             value,
             id: None,
             id_window: DEFAULT_ID_WINDOW,
+            ordering_key: None,
+            coalesces: false,
+            outcome_ttl: None,
+            metadata: JobMetadata::new(),
             job: NewJob::default(),
         };
         Enqueue { call: MethodCall::new(&self.store, method) }
@@ -87,6 +93,10 @@ struct EnqueueMethod {
     value: Result<Bytes>,
     id: Option<Bytes>,
     id_window: Duration,
+    ordering_key: Option<Bytes>,
+    coalesces: bool,
+    outcome_ttl: Option<Duration>,
+    metadata: JobMetadata,
     /// The priority, the delay and the maximum length. `command` fills in the other fields.
     job: NewJob,
 }
@@ -96,6 +106,9 @@ impl Enqueue {
     ///
     /// If the queue has a job with this id, or had one within its [`id_window`](Self::id_window),
     /// the request changes nothing and reports a [duplicate](EnqueueResponse::is_duplicate).
+    ///
+    /// An id stands for one piece of work. To run work again after each change of an object, use
+    /// [`coalesce`](Self::coalesce): with an id, the later changes would be dropped as duplicates.
     ///
     /// An id has 1 to 256 bytes, and does not begin with "~". By default the cluster generates an
     /// id, which is never used again.
@@ -114,23 +127,86 @@ impl Enqueue {
 
     /// Prevents workers from claiming the job before `delay` has passed.
     ///
-    /// The cluster measures the delay, and counts no time while it has no majority. To run a job at
-    /// a time of day, use a [schedule](crate::schedule::Schedules).
+    /// The cluster measures the delay, and counts no time while it has no majority.
     pub fn delay(mut self, delay: Duration) -> Self {
         self.call.method_mut().job.delay = millis(delay);
         self
     }
 
-    /// Sets the priority. Ready jobs with a lower number are claimed first. The default is 0.
-    pub fn priority(mut self, priority: u16) -> Self {
+    /// Sets the [`delay`](Self::delay) to the span from now until `time`, by this process's clock.
+    ///
+    /// A time in the past means no delay. The job is late by the time that the cluster spends
+    /// without a majority. For repeated runs, use a [schedule](crate::schedule::Schedules).
+    pub fn at(self, time: impl Into<SystemTime>) -> Self {
+        self.delay(time.into().duration_since(wall_time()).unwrap_or_default())
+    }
+
+    /// Lets the jobs with this key run one at a time, in the order of their enqueues.
+    ///
+    /// The first job of a key holds back the others until it is done, dead or cancelled, also
+    /// during its delay and its backoff, and whatever their priorities. The next job then goes to
+    /// the end of the queue, so the keys take turns. A key has 1 to 256 bytes.
+    ///
+    /// The work of a claim that was lost may still run when the next job starts. Its writes through
+    /// [`Job::store`](super::Job::store) fail, and other systems can compare
+    /// [tokens](super::Job::token).
+    pub fn ordering_key(mut self, key: impl IntoBytes) -> Self {
+        self.call.method_mut().ordering_key = Some(key.into_bytes());
+        self
+    }
+
+    /// Replaces the job that waits at the end of the [ordering key](Self::ordering_key), if that
+    /// job coalesces too.
+    ///
+    /// So at most one job of the key runs and one waits, and the last value always runs last. The
+    /// job has a new id, value and metadata. It keeps the position and the failed attempts of the
+    /// replaced job, and has the more urgent of the two priorities. It has the delay that ends
+    /// first, but a job that has failed waits as long as before.
+    ///
+    /// A key keeps only its newest coalescing dead letter. The request needs an ordering key, and
+    /// can have neither an [`id`](Self::id) nor [`keep_outcome`](Self::keep_outcome).
+    ///
+    /// ```no_run
+    /// # async fn example(syncs: quorate::queue::Queue, spec: String) -> quorate::Result<()> {
+    /// syncs.enqueue(spec).ordering_key("user/7").coalesce().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn coalesce(mut self) -> Self {
+        self.call.method_mut().coalesces = true;
+        self
+    }
+
+    /// Keeps the [outcome](Queue::outcome) of the job for `ttl` after the job has ended.
+    ///
+    /// `ttl` is above zero and at most 49 days. It must cover the time that a waiting caller needs
+    /// to read the outcome. Outcomes count towards the quota.
+    pub fn keep_outcome(mut self, ttl: Duration) -> Self {
+        self.call.method_mut().outcome_ttl = Some(ttl);
+        self
+    }
+
+    /// Adds a pair to the [metadata](super::Job::metadata), such as the context of a trace.
+    ///
+    /// A second text for a name replaces the first. All names and texts together have at most 1,024
+    /// bytes.
+    pub fn metadata(mut self, name: impl Into<String>, text: impl Into<String>) -> Self {
+        self.call.method_mut().metadata.insert(name.into(), text.into());
+        self
+    }
+
+    /// Sets the priority. Ready jobs with a lower number are claimed first.
+    ///
+    /// The default is 0, so a negative priority makes a job more urgent than the others.
+    pub fn priority(mut self, priority: i16) -> Self {
         self.call.method_mut().job.priority = priority;
         self
     }
 
     /// Refuses the job if the queue already has this [length](super::JobCounts::len).
     ///
-    /// A transaction that contains the request then changes nothing. A duplicate is never refused.
-    /// By default, only the quota limits a queue.
+    /// A transaction that contains the request then changes nothing. A duplicate or a replacement
+    /// is never refused. By default, only the quota limits a queue.
     pub fn max_len(mut self, jobs: u64) -> Self {
         self.call.method_mut().job.max_len = Some(jobs);
         self
@@ -159,16 +235,38 @@ impl Enqueue {
 impl EnqueueMethod {
     fn command(&self) -> Result<JobCommand> {
         let queue = self.queue.as_ref().map_err(Error::duplicate)?.clone();
-        let value = self.value.as_ref().map_err(Error::duplicate)?.clone();
+        let value = self.value.as_ref().map_err(Error::duplicate)?;
+        let (value, metadata_bytes) = metadata::join(&self.metadata, value)?;
         if self.id.as_ref().is_some_and(Bytes::is_empty) {
             return Err(Error::invalid("the id of a job is empty: an id has at least one byte"));
         }
-        let id_window = short_millis("id window", self.id_window)?;
-        let id = self.id.clone();
-        let job = NewJob { id: id.unwrap_or_default(), value, id_window, ..self.job.clone() };
+        let job = NewJob {
+            id: self.id.clone().unwrap_or_default(),
+            value,
+            metadata_bytes,
+            id_window: short_millis("id window", self.id_window)?,
+            ordering: self.key_terms()?.map(Box::new),
+            outcome_ttl: self.outcome_ttl.map(|ttl| ttl_millis("outcome", ttl)).transpose()?,
+            ..self.job
+        };
         let command = JobCommand { queue, change: JobChange::Enqueue(job) };
         command.check()?;
         Ok(command)
+    }
+
+    fn key_terms(&self) -> Result<Option<KeyTerms>> {
+        let coalesces = self.coalesces;
+        if coalesces && self.ordering_key.is_none() {
+            return Err(Error::invalid("coalesce needs an ordering key: add ordering_key"));
+        }
+        if coalesces && self.id.is_some() {
+            return Err(Error::invalid(
+                "a coalescing job cannot have an id, which would drop later changes as \
+                 duplicates: remove id",
+            ));
+        }
+        let condition = KeyCondition::Any;
+        Ok(self.ordering_key.clone().map(|key| KeyTerms { key, coalesces, condition }))
     }
 }
 
@@ -187,11 +285,11 @@ impl Method for EnqueueMethod {
         store: &Store,
         response: CommandResponse,
     ) -> Result<Steps<EnqueueResponse>> {
-        let CommandResponse::Job(outcome) = response else {
+        let CommandResponse::Job(response) = response else {
             return Err(write_error("enqueue", response));
         };
         let id = self.id.as_deref().unwrap_or_default();
-        Ok(Steps::Done(EnqueueResponse::new(store, id, outcome)))
+        Ok(Steps::Done(EnqueueResponse::new(store, id, response)))
     }
 }
 

@@ -1,6 +1,7 @@
 //! A claimed job, and the ways in which its claim ends.
 
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -8,9 +9,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use super::metadata::JobMetadata;
 use super::{change_jobs, millis};
 use crate::api::call::{Call, CallContext, Notice, impl_call, unexpected_response};
-use crate::api::{Compare, Fence, IntoOps, Op, SessionRef, Store, Txn, TxnResponse, decode_text};
+use crate::api::{
+    Compare, Fence, IntoBytes, IntoOps, Op, SessionRef, Store, Txn, TxnResponse, decode_text,
+};
 use crate::base::application_code::panic_text;
 use crate::base::ids::Revision;
 use crate::base::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -54,7 +58,9 @@ use crate::state_machine::queue::{
 pub struct Job<T: ?Sized = [u8]> {
     value: Box<T>,
     attempt: u32,
-    priority: u16,
+    priority: i16,
+    ordering_key: Option<Bytes>,
+    metadata: JobMetadata,
     pub(super) claim: Arc<HeldClaim>,
     stop: StopSignal,
 }
@@ -73,13 +79,20 @@ impl Job {
 impl<T: ?Sized> Job<T> {
     pub(super) fn new(
         value: Box<T>,
+        metadata: JobMetadata,
         claim: Arc<HeldClaim>,
         claimed: &ClaimedJob,
         stop: Option<StopSignal>,
     ) -> Self {
-        let attempt = u32::from(claimed.attempts) + 1;
-        let priority = claimed.priority;
-        Self { value, attempt, priority, claim, stop: stop.unwrap_or_default() }
+        Self {
+            value,
+            attempt: u32::from(claimed.attempts) + 1,
+            priority: claimed.priority,
+            ordering_key: claimed.ordering_key.clone(),
+            metadata,
+            claim,
+            stop: stop.unwrap_or_default(),
+        }
     }
 
     /// Returns the value that was enqueued.
@@ -87,7 +100,7 @@ impl<T: ?Sized> Job<T> {
         &self.value
     }
 
-    /// Returns the id, which is the same in all attempts.
+    /// Returns the id, which is the same in all attempts with the same value.
     pub fn id(&self) -> &str {
         &self.claim.id
     }
@@ -98,8 +111,18 @@ impl<T: ?Sized> Job<T> {
     }
 
     /// Returns the [priority](super::Enqueue::priority).
-    pub fn priority(&self) -> u16 {
+    pub fn priority(&self) -> i16 {
         self.priority
+    }
+
+    /// Returns the [ordering key](super::Enqueue::ordering_key), if the job has one.
+    pub fn ordering_key(&self) -> Option<&[u8]> {
+        self.ordering_key.as_deref()
+    }
+
+    /// Returns the [metadata](super::Enqueue::metadata), by name.
+    pub fn metadata(&self) -> &BTreeMap<String, String> {
+        &self.metadata
     }
 
     /// Returns the fencing token.
@@ -157,8 +180,18 @@ impl<T: ?Sized> Job<T> {
 
     /// Deletes the job, because it is done: see [`Ack`].
     pub fn ack(&self) -> Ack {
+        self.ack_with(Bytes::new())
+    }
+
+    /// Like [`ack`](Self::ack), and stores `result` in the [outcome](super::Queue::outcome).
+    ///
+    /// The result is discarded if the producer has not asked for the outcome. It can be as large as
+    /// a value. If the store is full, the ack fails with [`is_no_space`](Error::is_no_space) unless
+    /// the result has at most 128 bytes, or is no larger than the job.
+    pub fn ack_with(&self, result: impl IntoBytes) -> Ack {
         let claim = Arc::clone(&self.claim);
-        let txn = claim.store.txn().then(Op::of_job(claim.command(JobChange::Ack(claim.to_ref()))));
+        let change = JobChange::Ack { claim: claim.to_ref(), result: result.into_bytes() };
+        let txn = claim.store.txn().then(Op::of_job(claim.command(change)));
         Ack { call: AckCall { claim, txn, ending: None } }
     }
 
@@ -194,6 +227,8 @@ impl<T: ?Sized> Job<T> {
     }
 
     /// Makes the job ready again after `delay`, without an attempt and without a backoff.
+    ///
+    /// The job then goes to the end of the queue.
     ///
     /// # Errors
     ///

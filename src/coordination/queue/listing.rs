@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 
-use super::Queue;
+use super::{Queue, metadata};
 use crate::api::call::{Call, CallContext, LazyCall, impl_call, unexpected_response};
 use crate::api::{KeyRange, KeyValue, Op, client_names};
 use crate::base::ids::{LeaseId, Revision};
@@ -28,6 +28,8 @@ const MAX_LIMIT: usize = 1000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobCounts {
+    /// The jobs that wait for an earlier job with their ordering key.
+    pub blocked: u64,
     /// The jobs that wait for the end of their delay or their backoff.
     pub delayed: u64,
     /// The jobs that wait for a worker.
@@ -39,12 +41,14 @@ pub struct JobCounts {
 }
 
 impl JobCounts {
-    /// Returns the length of the queue: the number of its delayed, ready and claimed jobs.
+    /// Returns the length of the queue: the number of its jobs that are neither dead nor done.
     pub fn len(&self) -> u64 {
-        self.delayed.saturating_add(self.ready).saturating_add(self.claimed)
+        [self.blocked, self.delayed, self.ready, self.claimed]
+            .into_iter()
+            .fold(0, u64::saturating_add)
     }
 
-    /// Returns whether no job is delayed, ready or claimed.
+    /// Returns whether all jobs are dead or done.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -62,7 +66,12 @@ pub struct JobInfo {
     /// The current state.
     pub state: JobState,
     /// The [priority](super::Enqueue::priority).
-    pub priority: u16,
+    pub priority: i16,
+    /// The [ordering key](super::Enqueue::ordering_key).
+    pub ordering_key: Option<Bytes>,
+    /// Whether this is a [coalescing](super::Enqueue::coalesce) dead letter whose key has had a
+    /// later job. It cannot be retried, because its stale value would run last.
+    pub is_superseded: bool,
     /// The number of failed attempts.
     pub failures: u16,
     /// The reason for the last failure. `None` if there was none, or if the job is done.
@@ -70,7 +79,8 @@ pub struct JobInfo {
     /// How long the job has been in its current state. For a claimed job, this is the age of the
     /// claim.
     pub age: Duration,
-    /// The time left until the job's delay, its claim's time limit, or its id window ends.
+    /// The time left of the job's delay, its claim's time limit, its life as a dead letter, or its
+    /// id window.
     pub remaining: Option<Duration>,
     /// The lease of the session that has claimed the job. [Revoking](crate::Store::revoke) it ends
     /// the claim.
@@ -88,17 +98,28 @@ impl<T: ?Sized> Queue<T> {
     /// The errors of [`Get`](crate::kv::Get).
     pub fn counts(&self) -> Call<JobCounts> {
         self.read(async |reader| {
-            let states = [JobState::Delayed, JobState::Ready, JobState::Claimed, JobState::Dead];
-            let ops = states.map(|state| Op::range(reader.range(state)).count_only());
+            let states = JobState::ALL.into_iter().filter(|state| *state != JobState::Done);
+            let ops =
+                Vec::from_iter(states.map(|state| Op::range(reader.range(state)).count_only()));
             let read = reader.context.run(reader.context.store.txn().then(ops)).await?;
-            let count = |index| read.range(index).map(|range| range.count);
+            let count = |state: JobState| read.range(state as usize).map(|range| range.count);
             Ok(JobCounts {
-                delayed: count(0)?,
-                ready: count(1)?,
-                claimed: count(2)?,
-                dead: count(3)?,
+                blocked: count(JobState::Blocked)?,
+                delayed: count(JobState::Delayed)?,
+                ready: count(JobState::Ready)?,
+                claimed: count(JobState::Claimed)?,
+                dead: count(JobState::Dead)?,
             })
         })
+    }
+
+    /// Returns whether the queue is [paused](Self::pause). The read is linearizable.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Get`](crate::kv::Get).
+    pub fn is_paused(&self) -> Call<bool> {
+        self.read(async |reader| is_paused(&reader.context, &reader.queue).await)
     }
 
     /// Lists the jobs in one state: see [`ListJobs`].
@@ -119,12 +140,8 @@ impl<T: ?Sized> Queue<T> {
     pub fn info(&self, id: impl Into<String>) -> Call<Option<JobInfo>> {
         let id = id.into();
         self.read(async move |reader| {
-            let job = JobKey { queue: &reader.queue, id: id.as_bytes() };
-            let ops = JobState::ALL.map(|state| Op::get(job.of(JobPart::State(state))));
-            let read = reader.context.run(reader.context.store.txn().then(ops)).await?;
-            let found =
-                (0..JobState::ALL.len()).filter_map(|index| read.get(index).ok()?.kv.clone());
-            Ok(reader.describe(found.collect(), read.header.revision).await?.pop())
+            let (record, revision) = reader.find_record(&id).await?;
+            Ok(reader.describe(Vec::from_iter(record), revision).await?.pop())
         })
     }
 
@@ -140,9 +157,12 @@ impl<T: ?Sized> Queue<T> {
         let id = id.into();
         let decode = self.decode;
         self.read(async move |reader| {
+            let (Some(record), revision) = reader.find_record(&id).await? else { return Ok(None) };
             let key = JobKey { queue: &reader.queue, id: id.as_bytes() }.of(JobPart::Value);
-            let found = reader.context.run(reader.context.store.get(key)).await?.kv;
-            found.map(|kv| decode(kv.value())).transpose()
+            let Some(stored) = reader.get_at(key, revision).await? else { return Ok(None) };
+            let metadata_bytes = JobRecord::of(&record).options.metadata_bytes;
+            let (_, value) = metadata::split(stored.value(), metadata_bytes)?;
+            decode(value).map(Some)
         })
     }
 
@@ -150,13 +170,18 @@ impl<T: ?Sized> Queue<T> {
         &self,
         steps: impl FnOnce(QueueReader) -> F + Send + 'static,
     ) -> Call<R> {
-        let queue = self.directory().map(|queue| self.store.scope().strip_key(&queue));
+        let queue = self.scoped_directory();
         // Drop the fences. A fenced handle runs every transaction as a write, even a transaction
         // that only reads.
         Call::new(&self.store.unfenced(), async move |context| {
             steps(QueueReader { context, queue: queue? }).await
         })
     }
+}
+
+/// Reads whether the queue with this directory, without the prefix of the scope, is paused.
+pub(super) async fn is_paused(context: &CallContext, queue: &[u8]) -> Result<bool> {
+    Ok(context.run(context.store.get(JobPart::Pause.prefix(queue))).await?.kv.is_some())
 }
 
 /// A request that lists the jobs in one state, created by [`Queue::list`].
@@ -224,6 +249,19 @@ impl QueueReader {
         KeyRange::prefix(JobPart::State(state).prefix(&self.queue))
     }
 
+    /// Returns the record of a job in any state, and the revision of the read.
+    async fn find_record(&self, id: &str) -> Result<(Option<KeyValue>, Revision)> {
+        let job = JobKey { queue: &self.queue, id: id.as_bytes() };
+        let ops = JobState::ALL.map(|state| Op::get(job.of(JobPart::State(state))));
+        let read = self.context.run(self.context.store.txn().then(ops)).await?;
+        let found = (0..JobState::ALL.len()).find_map(|index| read.get(index).ok()?.kv.clone());
+        Ok((found, read.header.revision))
+    }
+
+    async fn get_at(&self, key: Bytes, revision: Revision) -> Result<Option<KeyValue>> {
+        Ok(self.context.run(self.context.store.get(key).at(revision).serializable()).await?.kv)
+    }
+
     async fn list(
         &self,
         state: JobState,
@@ -264,14 +302,15 @@ impl QueueReader {
         let record = JobRecord::of(kv);
         let mut last_error = None;
         if record.attempts > 0 {
-            let read = self.context.store.get(job.of(JobPart::Error)).at(revision).serializable();
-            let found = self.context.run(read).await?.kv;
+            let found = self.get_at(record.error_key(job), revision).await?;
             last_error = found.map(|kv| String::from_utf8_lossy(kv.value()).into_owned());
         }
         Ok(JobInfo {
             id: String::from_utf8_lossy(job.id).into_owned(),
             state,
             priority: record.order.priority,
+            ordering_key: record.ordering_key().map(|key| Bytes::copy_from_slice(key)),
+            is_superseded: record.is_superseded(),
             failures: record.attempts,
             last_error,
             lease: Some(kv.lease()).filter(|lease| lease.get() != 0),

@@ -22,6 +22,8 @@ mod claim;
 mod enqueue;
 mod job;
 mod listing;
+mod metadata;
+mod outcome;
 mod template;
 #[cfg(test)]
 mod tests;
@@ -36,6 +38,7 @@ pub use self::claim::Claim;
 pub use self::enqueue::Enqueue;
 pub use self::job::{Ack, Job};
 pub use self::listing::{JobCounts, JobInfo, ListJobs};
+pub use self::outcome::{Outcome, Receipt};
 pub(super) use self::template::JobTemplate;
 pub use self::worker::WorkerOptions;
 use crate::api::Store;
@@ -54,14 +57,14 @@ use crate::state_machine::{Command, CommandResponse};
 /// `TypedStore::queue` for values of the type `T`. A `Queue` is cheap to clone, and needs no setup.
 ///
 /// ```text
-///   enqueue ─► delayed ─► ready ─► claimed ─► done
-///                 ▲         ▲         │
-///                 │         └─────────┤ released, or its worker has stopped gracefully
-///                 └───────────────────┤ failed, too slow, or its worker has died: one attempt
-///                                     └─► dead, after the last attempt or a permanent failure
+///   enqueue ─► blocked ─► delayed ─► ready ─► claimed ─► done
+///                            ▲         ▲         │
+///                            │         └─────────┤ released, or its worker has stopped gracefully
+///                            └───────────────────┤ failed, too slow, or its worker has died
+///                                                └─► dead, after the last attempt or a rejection
 /// ```
 ///
-/// Ready jobs are claimed by priority, and then in the order in which they were enqueued. A job is
+/// Ready jobs are claimed by priority, and then in the order in which they became ready. A job is
 /// delivered *at least once*. Writes that [commit with its ack](Ack::then) happen exactly once. The
 /// [guide](crate::guides::jobs) explains this with examples.
 ///
@@ -136,7 +139,7 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
 }
 
 impl<T: ?Sized> Queue<T> {
-    /// Deletes a job that is delayed, ready, claimed or dead. Returns whether there was one.
+    /// Deletes a job in any state but done. Returns whether there was one.
     ///
     /// The id is free at once. A worker that has the job loses its claim, and drops the work.
     ///
@@ -149,7 +152,9 @@ impl<T: ?Sized> Queue<T> {
 
     /// Makes a dead or delayed job ready now. Returns whether there was one.
     ///
-    /// A dead job has all its attempts again. The job keeps its id and its position.
+    /// The job keeps its id, and goes to the end of the queue. A dead job has all its attempts
+    /// again, and waits for the other jobs with its ordering key. For a dead job that is
+    /// [superseded](JobInfo::is_superseded), the call changes nothing and returns false.
     ///
     /// # Errors
     ///
@@ -169,8 +174,9 @@ impl<T: ?Sized> Queue<T> {
 
     /// Deletes all jobs of the queue in all states, and forgets the ids of the finished ones.
     ///
-    /// Nothing of the queue remains. The call deletes a few hundred jobs with each write, so other
-    /// writes do not wait for it. It ends when the queue is empty, so stop the producers first.
+    /// The outcomes are deleted too, but a paused queue stays paused. The call deletes a few
+    /// hundred jobs with each write, so other writes do not wait for it. It ends when the queue is
+    /// empty, so stop the producers first.
     ///
     /// # Errors
     ///
@@ -182,6 +188,36 @@ impl<T: ?Sized> Queue<T> {
             while change_jobs(&context, queue.clone(), JobChange::Clear).await? {}
             Ok(())
         })
+    }
+
+    /// Stops all new claims until [`resume`](Self::resume). Returns false if it was paused already.
+    ///
+    /// Claimed jobs run to their end, producers can enqueue, and delays continue to pass. The pause
+    /// is stored, so it outlasts restarts, and applies to workers that start later.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Put`](crate::kv::Put). Like a lock, a pause also works at the quota.
+    ///
+    /// ```no_run
+    /// # async fn example(jobs: quorate::queue::Queue) -> quorate::Result<()> {
+    /// jobs.pause().await?;
+    /// assert!(jobs.is_paused().await?);
+    /// jobs.resume().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn pause(&self) -> Call<bool> {
+        self.change_call(JobChange::SetPaused(true))
+    }
+
+    /// Ends a [`pause`](Self::pause). Returns false if the queue was not paused.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Delete`](crate::kv::Delete).
+    pub fn resume(&self) -> Call<bool> {
+        self.change_call(JobChange::SetPaused(false))
     }
 
     /// Returns the same queue with bytes as values, for example to read an undecodable job.
@@ -211,12 +247,17 @@ impl<T: ?Sized> Queue<T> {
         check_directory(&directory)?;
         Ok(directory)
     }
+
+    /// Returns the queue's key prefix as the reads of its handle need it: without the scope.
+    fn scoped_directory(&self) -> Result<Bytes> {
+        Ok(self.store.scope().strip_key(&self.directory()?))
+    }
 }
 
 /// Proposes a change. Returns whether it has changed anything.
 async fn change_jobs(context: &CallContext, queue: Bytes, change: JobChange) -> Result<bool> {
     match context.write(&Command::Job(JobCommand { queue, change })).await? {
-        CommandResponse::Job(outcome) => Ok(outcome.has_changed),
+        CommandResponse::Job(response) => Ok(response.has_changed()),
         other => Err(write_error("change of a job", other)),
     }
 }
@@ -231,6 +272,14 @@ fn short_millis(what: &str, span: Duration) -> Result<u32> {
     u32::try_from(millis(span)).map_err(|_| {
         Error::invalid(format!("the {what} is too long: {span:?} (limit {} ms)", u32::MAX))
     })
+}
+
+/// Like [`short_millis`], for the time during which a queue keeps `what`. Fails if it is zero.
+fn ttl_millis(what: &str, ttl: Duration) -> Result<u32> {
+    if ttl.is_zero() {
+        return Err(Error::invalid(format!("the lifetime of the {what} is zero (minimum 1 ms)")));
+    }
+    short_millis(&format!("lifetime of the {what}"), ttl)
 }
 
 impl<T: ?Sized> Clone for Queue<T> {

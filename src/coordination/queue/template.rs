@@ -21,7 +21,7 @@ pub(in crate::coordination) struct JobTemplate {
     /// The name of the queue.
     pub(in crate::coordination) queue: Bytes,
     pub(in crate::coordination) value: Bytes,
-    pub(super) priority: u16,
+    pub(super) priority: i16,
     /// The delay before the job becomes ready, in milliseconds.
     pub(super) delay: u64,
     pub(super) max_len: Option<u64>,

@@ -1,5 +1,7 @@
 //! Tests of producers and consumers, on a node whose time and responses the test controls.
 
+mod ordering;
+mod outcomes;
 mod worker;
 
 use std::sync::Arc;
@@ -7,7 +9,7 @@ use std::sync::Arc;
 use super::*;
 use crate::api::tests::fake::stepping::{all_keys, notify_and_poll, poll_once, responding_node};
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse};
-use crate::api::{Compare, Op, Session};
+use crate::api::{Compare, EnqueueStatus, Op, Session};
 use crate::error::ErrorKind;
 use crate::queue::JobState;
 
@@ -22,7 +24,7 @@ fn open_queue() -> (Arc<FakeNode>, Queue, Session) {
 }
 
 fn enqueue(queue: &Queue, id: &str) {
-    assert!(!queue.enqueue(id).id(id).wait().unwrap().is_duplicate);
+    assert!(!queue.enqueue(id).id(id).wait().unwrap().is_duplicate());
 }
 
 fn info(queue: &Queue, id: &str) -> JobInfo {
@@ -32,6 +34,22 @@ fn info(queue: &Queue, id: &str) -> JobInfo {
 fn state(queue: &Queue, id: &str) -> (JobState, u16) {
     let info = info(queue, id);
     (info.state, info.failures)
+}
+
+/// Claims the next job, which must be ready.
+#[track_caller]
+fn claim(queue: &Queue, session: &Session) -> Job {
+    queue.try_claim(session).wait().unwrap().expect("no job is ready")
+}
+
+/// Claims and acknowledges jobs while one is ready, and returns their values, with spaces between.
+fn drain(queue: &Queue, session: &Session) -> String {
+    let mut values = Vec::new();
+    while let Some(job) = queue.try_claim(session).wait().unwrap() {
+        job.ack().wait().unwrap();
+        values.push(job.value_str().unwrap().to_owned());
+    }
+    values.join(" ")
 }
 
 fn writes(node: &FakeNode) -> usize {
@@ -198,7 +216,8 @@ fn only_failures_count_and_a_job_that_waits_holds_up_no_other() {
 #[test]
 fn an_id_is_in_use_until_its_window_ends() {
     let (node, queue, session) = open_queue();
-    let is_duplicate = || queue.enqueue("").id("a").id_window(SECOND).wait().unwrap().is_duplicate;
+    let is_duplicate =
+        || queue.enqueue("").id("a").id_window(SECOND).wait().unwrap().is_duplicate();
     assert!(!is_duplicate() && is_duplicate());
     queue.claim(&session).wait().unwrap().reject("no").wait().unwrap();
     assert!(is_duplicate() && queue.retry("a").wait().unwrap());
@@ -300,4 +319,92 @@ fn the_handles_can_move_to_other_threads() {
     fn assert_sent<T: Send + 'static>() {}
     assert_shared::<(Queue, Job, Queue<String>, Job<String>)>();
     assert_sent::<(Enqueue, Ack, Claim<Job>, ListJobs)>();
+}
+
+/// JOB-11
+#[test]
+fn an_ack_makes_room_for_the_enqueues_of_its_transaction() {
+    let (_, queue, session) = open_queue();
+    let request = |value| queue.enqueue(value).id("a").id_window(Duration::ZERO).max_len(1);
+    request("first").wait().unwrap();
+    let job = claim(&queue, &session);
+    let too_many = [request("second"), queue.enqueue("third").max_len(1)];
+    assert!(job.ack().then(too_many).wait().unwrap_err().is_overloaded());
+    job.ack().then(request("second")).wait().unwrap();
+    assert_eq!(drain(&queue, &session), "second");
+}
+
+/// JOB-21
+#[test]
+fn a_paused_queue_accepts_jobs_and_acks_but_no_claims() {
+    let (node, queue, session) = open_queue();
+    enqueue(&queue, "a");
+    let running = claim(&queue, &session);
+    assert!(queue.pause().wait().unwrap() && !queue.pause().wait().unwrap());
+    running.ack().wait().unwrap();
+    queue.clear().wait().unwrap();
+    assert!(queue.is_paused().wait().unwrap());
+    enqueue(&queue, "b");
+
+    node.take_log();
+    assert_eq!(drain(&queue, &session), "");
+    assert_eq!(writes(&node), 0);
+    let mut waiting = queue.claim(&session);
+    for _ in 0..10 {
+        assert!(notify_and_poll(&node, &mut waiting).is_none());
+    }
+    assert!(writes(&node) <= 1);
+    assert!(queue.resume().wait().unwrap() && !queue.resume().wait().unwrap());
+    assert_eq!(waiting.wait().unwrap().id(), "b");
+}
+
+/// JOB-4
+#[test]
+fn a_dead_letter_expires_only_if_its_claim_has_given_it_a_lifetime() {
+    let (node, queue, session) = open_queue();
+    enqueue(&queue, "a");
+    enqueue(&queue, "b");
+    let job = queue.claim(&session).dead_letter_ttl(SECOND).wait().unwrap();
+    job.reject("no").wait().unwrap();
+    claim(&queue, &session).reject("no").wait().unwrap();
+    node.tick(SECOND);
+    assert_eq!(state(&queue, "a"), (JobState::Dead, 1));
+    node.tick(SECOND * 1_000);
+    assert!(queue.cancel("b").wait().unwrap());
+    assert_eq!(all_keys(&queue.store), [""; 0]);
+}
+
+/// JOB-20
+#[test]
+fn metadata_stays_apart_from_the_value_in_all_attempts() {
+    let (_, queue, session) = open_queue();
+    let request = queue.enqueue("value").id("a").metadata("trace", "old");
+    request.metadata("trace", "00-1f").metadata("", "").wait().unwrap();
+    assert_eq!(*queue.value("a").wait().unwrap().unwrap(), *b"value");
+    claim(&queue, &session).reject("no").wait().unwrap();
+    queue.retry("a").wait().unwrap();
+    let job = claim(&queue, &session);
+    assert_eq!(job.value(), b"value");
+    assert_eq!(format!("{:?}", job.metadata()), r#"{"": "", "trace": "00-1f"}"#);
+}
+
+#[test]
+fn an_enqueue_with_unfit_options_says_what_to_change() {
+    let (_, queue, _) = open_queue();
+    let request = || queue.enqueue("");
+    let coalescing = || request().ordering_key("k").coalesce();
+    for (request, text) in [
+        (request().coalesce(), "add ordering_key"),
+        (coalescing().id("a"), "remove id"),
+        (coalescing().keep_outcome(SECOND), "remove coalesce or keep_outcome"),
+        (request().ordering_key(""), "the ordering key is empty"),
+        (request().ordering_key("k".repeat(257)), "257 bytes (limit 256)"),
+        (request().metadata("n", "t".repeat(1_024)), "1025 bytes (limit 1024)"),
+        (request().keep_outcome(Duration::ZERO), "(minimum 1 ms)"),
+        (request().keep_outcome(Duration::MAX), "too long"),
+    ] {
+        let error = request.wait().unwrap_err();
+        assert!(error.is_invalid() && error.to_string().contains(text), "{error}");
+    }
+    assert_eq!(all_keys(&queue.store), [""; 0]);
 }

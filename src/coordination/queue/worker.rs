@@ -243,7 +243,7 @@ impl Worker {
         }
 
         let change = || match outcome {
-            Ok(()) => JobChange::Ack(claim.to_ref()),
+            Ok(()) => JobChange::Ack { claim: claim.to_ref(), result: Bytes::new() },
             Err(reason) => claim.failure(reason, false),
         };
         if claim.has_ended() {

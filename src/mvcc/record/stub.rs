@@ -4,11 +4,12 @@ use append_only_bytes::BytesSlice;
 use twox_hash::XxHash3_64;
 
 use super::{
-    MAX_PINNED_VALUE_BYTES, NUMBERS_AT, Position, Record, RecordTag, STUB_FLAG, STUB_TAIL_BYTES,
-    SUB, TAG_AT, decode_numbers,
+    MAX_PINNED_JOB_BYTES, MAX_PINNED_VALUE_BYTES, NUMBERS_AT, Position, Record, RecordTag,
+    STUB_FLAG, STUB_TAIL_BYTES, SUB, TAG_AT, decode_numbers,
 };
 use crate::base::codec::{checksum, put_len};
 use crate::base::ids::Revision;
+use crate::mvcc::reserved_keys::is_job_record;
 
 impl Record {
     pub fn is_stub(&self) -> bool {
@@ -40,10 +41,12 @@ impl Record {
         if self.is_stub() { self.head().len() + self.value_len() } else { self.as_bytes().len() }
     }
 
-    /// Returns the length of the value if it exceeds [`MAX_PINNED_VALUE_BYTES`], or else 0.
+    /// Returns the length of the value if it may leave the memory, or else 0.
     pub fn large_value_bytes(&self) -> usize {
         let len = self.value_len();
-        if len > MAX_PINNED_VALUE_BYTES { len } else { 0 }
+        let is_pinned = len <= MAX_PINNED_VALUE_BYTES
+            || (len <= MAX_PINNED_JOB_BYTES && is_job_record(self.key()));
+        if is_pinned { 0 } else { len }
     }
 
     /// Returns the memory that an eviction of this record frees.

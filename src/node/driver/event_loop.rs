@@ -424,7 +424,7 @@ impl Driver {
             unreachable!("a waiter has a lookup")
         };
         let Lookup::AwaitJob(queue) = *lookup else { unreachable!("not a waiter: {lookup:?}") };
-        let response = if self.core.machine().jobs().ready_count(&queue) > 0 {
+        let response = if self.core.machine().jobs().claimable_count(&queue) > 0 {
             Response::Done
         } else if let Err(error) = self.job_waiters.check_room() {
             Response::Failed(error)

@@ -58,7 +58,7 @@ impl JobWaiters {
         for (name, arrivals) in jobs.take_arrivals() {
             let Some(queue) = self.queues.get_mut(&name) else { continue };
             let before = queue.waiters.len();
-            let count = arrivals.min(jobs.ready_count(&name));
+            let count = arrivals.min(jobs.claimable_count(&name));
             let next = std::iter::from_fn(|| queue.waiters.pop_front());
             woken.extend(next.filter(|waiter| !waiter.is_closed()).take(count));
             self.bytes -= (before - queue.waiters.len()) * (WAITER_BYTES + name.len());
@@ -76,7 +76,7 @@ impl JobWaiters {
     fn check(&mut self, jobs: &JobIndex, woken: &mut Vec<ResponseSender>) {
         self.bytes = 0;
         self.queues.retain(|name, queue| {
-            let first = jobs.first_ready(name);
+            let first = jobs.first_claimable(name);
             if first.is_some() && first == queue.first_ready.as_deref() {
                 woken.extend(queue.waiters.drain(..));
             }

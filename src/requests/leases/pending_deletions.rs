@@ -155,6 +155,7 @@ pub fn must_repeat_cleanup(response: &Response) -> bool {
         | Rejection::AttributesFull(_)
         | Rejection::TooManyCompared
         | Rejection::OwnerFull(_)
-        | Rejection::QueueFull { .. } => false,
+        | Rejection::QueueFull { .. }
+        | Rejection::OrderingKeyBusy => false,
     }
 }

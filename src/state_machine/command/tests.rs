@@ -5,7 +5,9 @@ use crate::base::format::{Format, FormatRange};
 use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::mvcc::{KeyRange, Order, Query, RangeSet, RevisionBounds, SortBy};
 use crate::state_machine::KeyIdentity;
-use crate::state_machine::queue::{ClaimRef, JobChange, NewJob, RetryPolicy};
+use crate::state_machine::queue::{
+    ClaimRef, JobChange, KeyCondition, KeyTerms, NewJob, RetryPolicy,
+};
 use crate::state_machine::reserved::ReservedKind;
 use crate::state_machine::txn::{CompareCondition, CompareOperator, CompareTarget};
 use crate::state_machine::{Announcement, Candidacy, ClientStamp, InviteCommand};
@@ -107,15 +109,25 @@ fn queue_samples() -> Vec<Command> {
     let job = NewJob {
         id: id.clone(),
         value: "value".into(),
-        priority: u16::MAX,
+        metadata_bytes: 1,
+        priority: i16::MIN,
         delay: 1,
         id_window: 2,
         max_len: Some(3),
+        ordering: None,
+        outcome_ttl: Some(4),
+    };
+    let keyed = |condition| {
+        let terms = KeyTerms { key: "key".into(), coalesces: true, condition };
+        JobChange::Enqueue(NewJob { ordering: Some(Box::new(terms)), ..NewJob::default() })
     };
     let changes = [
         JobChange::Enqueue(NewJob::default()),
         JobChange::Enqueue(job),
-        JobChange::Ack(claim()),
+        keyed(KeyCondition::Any),
+        keyed(KeyCondition::Unclaimed),
+        keyed(KeyCondition::Free),
+        JobChange::Ack { claim: claim(), result: "result".into() },
         JobChange::Fail { claim: claim(), reason: "reason".into(), is_permanent: true },
         JobChange::Extend { claim: claim(), time_limit: 4 },
         JobChange::Release { claim: claim(), delay: 5 },
@@ -123,6 +135,7 @@ fn queue_samples() -> Vec<Command> {
         JobChange::Cancel { id: id.clone() },
         JobChange::Retry { id: id.clone() },
         JobChange::Clear,
+        JobChange::SetPaused(true),
     ];
     let changes = changes.map(|change| Command::Job(JobCommand { queue: queue.clone(), change }));
     [&changes[..], &[Command::Claim(ClaimCommand { queue, lease, tag, time_limit: 6, policy })]]
@@ -287,7 +300,7 @@ fn only_the_restriction_of_a_request_has_a_limit() {
 fn a_command_shows_whether_it_uses_leases() {
     let uses =
         |commands: Vec<Command>| commands.iter().map(Command::uses_leases).collect::<Vec<_>>();
-    assert_eq!(uses(queue_samples()).iter().position(|uses| *uses), Some(10), "only the claim");
+    assert_eq!(uses(queue_samples()).iter().position(|uses| *uses), Some(14), "only the claim");
     assert_eq!(uses(txn_samples()), [true, false, false, false, false]);
     let Command::Put(leased) = put(b"k", b"", 7, false) else { unreachable!() };
     let in_failure = |op| TxnCommand { failure: vec![op], ..TxnCommand::default() };

@@ -131,7 +131,12 @@ fn recorded_responses_match_their_fixture() {
         RecordedResponse::MemberChanged(NodeId::new(23)),
         RecordedResponse::AttributeSet { existed: true },
         RecordedResponse::OriginOpened(index),
-        RecordedResponse::Job(JobOutcome { revision, position: 1, has_changed: true }),
+        RecordedResponse::Job(Box::new(JobResponse {
+            revision,
+            position: 1,
+            effect: JobEffect::Replaced,
+        })),
+        RecordedResponse::JobChanged { revision },
         RecordedResponse::ExtendedPut { revision, granted: lease },
         RecordedResponse::KeyExisted { revision },
     ];

@@ -3,7 +3,8 @@
 //! A failure must be recorded even if the store is full, and the state machine records some
 //! failures itself, without a check of the quota. So each job counts toward the quota from the
 //! start as if it had an error with a short reason. Its real error then takes the place of that
-//! *allowance*. Otherwise the errors of a full queue would take the reserve that locks need.
+//! *allowance*. Otherwise the errors of a full queue would take the reserve that locks need. An
+//! outcome has an allowance too, for its copy of the error or for a short result.
 
 use super::SHORT_REASON_BYTES;
 use super::record::JobPart;
@@ -42,14 +43,16 @@ impl ErrorAllowance {
     }
 
     fn of_key(part: JobPart, key: &[u8], value_len: usize) -> Self {
-        // The keys of a job's value and of its error have the same length.
+        // The keys of a job's value and of its error have about the same length.
         let error_bytes = |reason_len| Record::size_of(key.len(), reason_len);
         match part {
-            JobPart::Value => Self { granted: error_bytes(SHORT_REASON_BYTES), used: 0 },
-            JobPart::Error => {
+            JobPart::Value | JobPart::Outcome => {
+                Self { granted: error_bytes(SHORT_REASON_BYTES), used: 0 }
+            }
+            JobPart::Error | JobPart::Result => {
                 Self { granted: 0, used: error_bytes(value_len.min(SHORT_REASON_BYTES)) }
             }
-            JobPart::State(_) => Self::default(),
+            JobPart::State(_) | JobPart::Pause => Self::default(),
         }
     }
 }

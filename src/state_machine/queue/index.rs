@@ -1,95 +1,178 @@
-//! An index of the ready jobs, the deadlines and the claims. It is derived from the job records.
+//! An index of the queues, the deadlines and the claims. It is derived from the records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::allowance::ErrorAllowance;
-use super::record::{JobKey, JobOrder, JobPart, JobRecord, JobState};
+use super::ordering::OrderingIndex;
+use super::record::{JobKey, JobOrder, JobPart, JobRecord, JobState, OutcomeRecord};
 use crate::base::ids::LeaseId;
-use crate::mvcc::KeyValue;
+use crate::mvcc::{KeyValue, Position};
 
 /// A set of job ids or keys, sorted by an associated value of type `K`.
 type SortedBy<K> = BTreeSet<(K, Box<[u8]>)>;
 
-/// Indexes the ready jobs, the deadlines and the claims. Each index entry corresponds to a live
-/// key, so the store's quota also bounds the size of the index.
+/// Indexes the queues, the deadlines and the claims. Each index entry corresponds to a live key, so
+/// the store's quota also bounds the size of the index.
 #[derive(Debug, Default)]
 pub struct JobIndex {
-    /// The ids of the ready jobs of each queue. No set is empty.
-    ready: BTreeMap<Bytes, SortedBy<JobOrder>>,
-    /// The keys of the records that have a deadline.
-    deadlines: SortedBy<u64>,
+    /// The queues that have a record or are paused, by their directories.
+    queues: BTreeMap<Bytes, QueueIndex>,
+    /// The directories of the queues that have dead letters.
+    with_dead_letters: BTreeSet<Bytes>,
+    /// The keys of the records that have a deadline. Jobs with equal deadlines keep their order.
+    deadlines: SortedBy<(u64, Position)>,
     /// The keys of the claim records, sorted by the lease and the tag of the claim request.
     claims: SortedBy<(LeaseId, u32)>,
-    /// The number of dead jobs of each queue that has any.
-    dead: BTreeMap<Bytes, u64>,
-    pub(super) allowance: ErrorAllowance,
-    /// The number of jobs that have become ready since [`take_arrivals`](Self::take_arrivals), for
-    /// the queues in `ready`. It is local to this member, and affects no command.
+    allowance: ErrorAllowance,
+    /// The number of jobs that have become claimable since [`take_arrivals`](Self::take_arrivals),
+    /// for the queues that have ready jobs. It is local to this member, and affects no command.
     arrivals: BTreeMap<Bytes, usize>,
 }
 
+#[derive(Debug, Default, PartialEq, Eq)]
+struct QueueIndex {
+    /// The ids of the ready jobs.
+    ready: SortedBy<JobOrder>,
+    ordering: OrderingIndex,
+    /// The number of jobs in each state.
+    counts: [u64; JobState::ALL.len()],
+    is_paused: bool,
+}
+
+impl QueueIndex {
+    fn is_unused(&self) -> bool {
+        !self.is_paused && self.counts.iter().all(|count| *count == 0)
+    }
+}
+
+/// The record of a job, with the properties of the key that holds it.
+pub(super) struct StoredRecord<'a> {
+    pub(super) key: &'a [u8],
+    pub(super) record: &'a JobRecord,
+    pub(super) lease: LeaseId,
+    pub(super) written_at: Position,
+}
+
+impl<'a> StoredRecord<'a> {
+    fn new(kv: &'a KeyValue, record: &'a JobRecord) -> Self {
+        Self { key: kv.key(), record, lease: kv.lease(), written_at: kv.record().position() }
+    }
+
+    fn deadline(&self, state: JobState) -> Option<(u64, Position)> {
+        Some((self.record.deadline(state)?, self.record.order.position))
+    }
+
+    fn claim(&self, state: JobState) -> Option<(LeaseId, u32)> {
+        let terms = self.record.claim.filter(|_| state == JobState::Claimed)?;
+        Some((self.lease, terms.tag))
+    }
+}
+
 impl JobIndex {
-    /// Adds a live key, if it belongs to a job.
-    pub(in crate::state_machine) fn add_restored(&mut self, kv: &KeyValue) {
-        match JobKey::parse(kv.key()) {
-            Some((_, JobPart::State(_))) => self.insert(kv.key(), &JobRecord::of(kv), kv.lease()),
-            Some((_, part)) => self.allowance.add(part, kv.key(), kv.value_len()),
-            None => {}
+    /// Adds a live key, if it belongs to a queue.
+    pub(in crate::state_machine) fn insert(&mut self, kv: &KeyValue) {
+        let Some((job, part)) = JobKey::parse(kv.key()) else { return };
+        self.insert_data(part, kv.key(), kv.value_len());
+        match part {
+            JobPart::State(state) => {
+                self.insert_record(job, state, &StoredRecord::new(kv, &JobRecord::of(kv)));
+            }
+            JobPart::Outcome => {
+                if let Some(deadline) = outcome_deadline(kv) {
+                    self.deadlines.insert((deadline, kv.key().into()));
+                }
+            }
+            JobPart::Pause => entry(&mut self.queues, job.queue).is_paused = true,
+            JobPart::Value | JobPart::Error | JobPart::Result => {}
         }
     }
 
-    pub(super) fn insert(&mut self, key: &[u8], record: &JobRecord, lease: LeaseId) {
-        let Some((job, JobPart::State(state))) = JobKey::parse(key) else { return };
-        if let Some(deadline) = record.deadline(state) {
-            self.deadlines.insert((deadline, key.into()));
+    /// Like [`insert`](Self::insert), for a key whose value means nothing to the index.
+    pub(super) fn insert_data(&mut self, part: JobPart, key: &[u8], value_len: usize) {
+        self.allowance.add(part, key, value_len);
+    }
+
+    /// Like [`insert`](Self::insert), for the decoded record of a job.
+    pub(super) fn insert_record(
+        &mut self,
+        job: JobKey<'_>,
+        state: JobState,
+        stored: &StoredRecord<'_>,
+    ) {
+        if let Some(deadline) = stored.deadline(state) {
+            self.deadlines.insert((deadline, stored.key.into()));
         }
-        if let Some(tag) = claim_tag(state, record) {
-            self.claims.insert(((lease, tag), key.into()));
+        if let Some(claim) = stored.claim(state) {
+            self.claims.insert((claim, stored.key.into()));
         }
+        let queue = entry(&mut self.queues, job.queue);
+        queue.counts[state as usize] += 1;
         if state == JobState::Dead {
-            *self.dead.entry(Bytes::copy_from_slice(job.queue)).or_default() += 1;
+            self.with_dead_letters.insert(Bytes::copy_from_slice(job.queue));
         }
+        queue.ordering.insert(job.id, state, stored.record, stored.written_at);
         if state == JobState::Ready {
-            let known = self.ready.get_key_value(job.queue).map(|(queue, _)| queue.clone());
-            let queue = known.unwrap_or_else(|| Bytes::copy_from_slice(job.queue));
-            *self.arrivals.entry(queue.clone()).or_default() += 1;
-            self.ready.entry(queue).or_default().insert((record.order, job.id.into()));
+            queue.ready.insert((stored.record.order, job.id.into()));
+            *entry(&mut self.arrivals, job.queue) += 1;
         }
     }
 
-    /// Removes a key that is no longer live. Returns its record, if it had one.
+    /// Removes a key that is no longer live. Returns the record of a job, if the key had one.
     pub(super) fn remove(&mut self, kv: &KeyValue) -> Option<JobRecord> {
-        let key = kv.key();
-        let (job, part) = JobKey::parse(key)?;
-        let JobPart::State(state) = part else {
-            self.allowance.remove(part, key, kv.value_len());
-            return None;
-        };
-        let record = JobRecord::of(kv);
-        if let Some(deadline) = record.deadline(state) {
-            self.deadlines.remove(&(deadline, key.into()));
+        let (job, part) = JobKey::parse(kv.key())?;
+        self.allowance.remove(part, kv.key(), kv.value_len());
+        match part {
+            JobPart::State(state) => {
+                let record = JobRecord::of(kv);
+                self.remove_record(job, state, &StoredRecord::new(kv, &record));
+                return Some(record);
+            }
+            JobPart::Outcome => {
+                if let Some(deadline) = outcome_deadline(kv) {
+                    self.deadlines.remove(&(deadline, kv.key().into()));
+                }
+            }
+            JobPart::Pause => self.remove_pause(job.queue),
+            JobPart::Value | JobPart::Error | JobPart::Result => {}
         }
-        if let Some(tag) = claim_tag(state, &record) {
-            self.claims.remove(&((kv.lease(), tag), key.into()));
+        None
+    }
+
+    fn remove_record(&mut self, job: JobKey<'_>, state: JobState, stored: &StoredRecord<'_>) {
+        if let Some(deadline) = stored.deadline(state) {
+            self.deadlines.remove(&(deadline, stored.key.into()));
         }
+        if let Some(claim) = stored.claim(state) {
+            self.claims.remove(&(claim, stored.key.into()));
+        }
+        let queue = self.queues.get_mut(job.queue).expect("the record is in the index");
+        queue.counts[state as usize] -= 1;
+        if state == JobState::Dead && queue.counts[state as usize] == 0 {
+            self.with_dead_letters.remove(job.queue);
+        }
+        queue.ordering.remove(state, stored.record, stored.written_at);
         if state == JobState::Ready {
-            let ready = self.ready.get_mut(job.queue).expect("a ready job is in the index");
-            ready.remove(&(record.order, job.id.into()));
-            if ready.is_empty() {
-                self.ready.remove(job.queue);
+            queue.ready.remove(&(stored.record.order, job.id.into()));
+            if queue.ready.is_empty() {
                 self.arrivals.remove(job.queue);
             }
         }
-        if state == JobState::Dead {
-            let dead = self.dead.get_mut(job.queue).expect("a dead job is in the index");
-            *dead -= 1;
-            if *dead == 0 {
-                self.dead.remove(job.queue);
-            }
+        if queue.is_unused() {
+            self.queues.remove(job.queue);
         }
-        Some(record)
+    }
+
+    fn remove_pause(&mut self, directory: &[u8]) {
+        let queue = self.queues.get_mut(directory).expect("the pause is in the index");
+        queue.is_paused = false;
+        if !queue.ready.is_empty() {
+            *entry(&mut self.arrivals, directory) = queue.ready.len();
+        }
+        if queue.is_unused() {
+            self.queues.remove(directory);
+        }
     }
 
     /// Returns the queues in which jobs have become ready since the last call, and how many jobs.
@@ -97,7 +180,7 @@ impl JobIndex {
         std::mem::take(&mut self.arrivals)
     }
 
-    /// Returns whether any queue has a job that is not done.
+    /// Returns whether any queue has a job that is not done, or keeps an outcome.
     pub(in crate::state_machine) fn has_jobs(&self) -> bool {
         self.allowance.has_jobs()
     }
@@ -109,21 +192,38 @@ impl JobIndex {
 
     /// Returns the directory of each queue that has dead jobs, and their number.
     pub fn dead_counts(&self) -> impl Iterator<Item = (&Bytes, u64)> {
-        self.dead.iter().map(|(queue, count)| (queue, *count))
+        let count = |queue| self.queues[queue].counts[JobState::Dead as usize];
+        self.with_dead_letters.iter().map(move |queue| (queue, count(queue)))
     }
 
-    pub fn ready_count(&self, queue: &[u8]) -> usize {
-        self.ready.get(queue).map_or(0, BTreeSet::len)
+    /// Returns the number of ready jobs, or 0 if the queue is paused.
+    pub fn claimable_count(&self, queue: &[u8]) -> usize {
+        self.claimable(queue).map_or(0, BTreeSet::len)
     }
 
     /// Returns the id of the job that the next claim receives.
-    pub fn first_ready(&self, queue: &[u8]) -> Option<&[u8]> {
-        self.ready.get(queue)?.first().map(|(_, id)| &**id)
+    pub fn first_claimable(&self, queue: &[u8]) -> Option<&[u8]> {
+        self.claimable(queue)?.first().map(|(_, id)| &**id)
+    }
+
+    fn claimable(&self, queue: &[u8]) -> Option<&SortedBy<JobOrder>> {
+        self.queues.get(queue).filter(|queue| !queue.is_paused).map(|queue| &queue.ready)
+    }
+
+    /// Returns the number of jobs that are neither dead nor done.
+    pub(super) fn len_of(&self, queue: &[u8]) -> u64 {
+        let Some(queue) = self.queues.get(queue) else { return 0 };
+        let states = JobState::ALL.into_iter().filter(|state| state.is_unfinished());
+        states.map(|state| queue.counts[state as usize]).sum()
+    }
+
+    pub(super) fn ordering(&self, queue: &[u8]) -> &OrderingIndex {
+        self.queues.get(queue).map_or(OrderingIndex::EMPTY, |queue| &queue.ordering)
     }
 
     /// Returns the earliest deadline, and the key of its record.
     pub(in crate::state_machine) fn first_deadline(&self) -> Option<(u64, &[u8])> {
-        self.deadlines.first().map(|(deadline, key)| (*deadline, &**key))
+        self.deadlines.first().map(|((deadline, _), key)| (*deadline, &**key))
     }
 
     /// Returns the key of the claim record that was created by the request with `lease` and `tag`.
@@ -135,13 +235,21 @@ impl JobIndex {
 
 impl PartialEq for JobIndex {
     fn eq(&self, other: &Self) -> bool {
-        let Self { ready, deadlines, claims, dead, allowance, arrivals: _ } = self;
-        (ready, deadlines, claims) == (&other.ready, &other.deadlines, &other.claims)
-            && *dead == other.dead
+        let Self { queues, with_dead_letters, deadlines, claims, allowance, arrivals: _ } = self;
+        (queues, deadlines, claims) == (&other.queues, &other.deadlines, &other.claims)
+            && *with_dead_letters == other.with_dead_letters
             && *allowance == other.allowance
     }
 }
 
-fn claim_tag(state: JobState, record: &JobRecord) -> Option<u32> {
-    record.claim.filter(|_| state == JobState::Claimed).map(|claim| claim.tag)
+fn outcome_deadline(kv: &KeyValue) -> Option<(u64, Position)> {
+    Some((OutcomeRecord::of(kv).deadline()?, Position::default()))
+}
+
+/// Returns the value for a queue, which starts as the default. Copies the directory only then.
+fn entry<'a, V: Default>(map: &'a mut BTreeMap<Bytes, V>, queue: &[u8]) -> &'a mut V {
+    if !map.contains_key(queue) {
+        map.insert(Bytes::copy_from_slice(queue), V::default());
+    }
+    map.get_mut(queue).expect("the map has the queue")
 }

@@ -1,18 +1,18 @@
 //! Job queues: the commands that move a job from one state to the next.
 //!
 //! ```text
-//!   enqueue ─► delayed ─► ready ─► claimed ─► done
-//!                 ▲         ▲         │
-//!                 │         └─────────┤ released, or its session was closed: no attempt
-//!                 └───────────────────┤ failed, time limit, session expired: one attempt
-//!                                     └─► dead, after the last attempt or a permanent failure
+//!   enqueue ─► blocked ─► delayed ─► ready ─► claimed ─► done
+//!                            ▲         ▲         │
+//!                            │         └─────────┤ released, or its session was closed
+//!                            └───────────────────┤ failed, time limit, or session expired
+//!                                                └─► dead, after the last attempt or a rejection
 //! ```
 //!
 //! A job consists of reserved keys (`record.rs`): its value, which is written once, and a small
 //! record under the name of its state. A transition deletes one record and puts another one
 //! (`step.rs`). So callers count, list and watch jobs with ordinary reads, and snapshots, backups
 //! and hashes need to know nothing about them. The order of the ready jobs and the deadlines are in
-//! an index, which is derived from the records (`index.rs`).
+//! an index, which is derived from the records (`index.rs`, `ordering.rs`).
 //!
 //! A consumer does not choose its job. The state machine claims the first ready one, so claims
 //! never conflict. A claim's record is attached to the lease of the consumer's session. The
@@ -21,6 +21,7 @@
 //! # Invariants
 //!
 //! - A job is in exactly one state, and each transition is part of one entry.
+//! - Of the unfinished jobs with one ordering key, all but the oldest are blocked.
 //! - Only these commands, ticks and the ends of leases change the keys of a queue.
 //! - No transition reads or copies the value, and the records are so small that they stay in
 //!   memory.
@@ -28,16 +29,21 @@
 
 mod allowance;
 mod index;
+mod ordering;
 mod record;
 mod step;
 #[cfg(test)]
 mod tests;
+mod validator;
 
 use bytes::Bytes;
 
 pub use self::index::JobIndex;
-pub use self::record::{JobKey, JobPart, JobRecord, JobState, RetryPolicy};
-pub(super) use self::step::{JobContext, JobStep, JobValidator};
+pub use self::record::{
+    JobEnding, JobKey, JobPart, JobRecord, JobState, OutcomeRecord, RetryPolicy, receipt,
+};
+pub(super) use self::step::{JobContext, JobStep};
+pub(super) use self::validator::JobValidator;
 use super::lease::MAX_TTL_MS;
 use super::reserved::ReservedKind;
 use crate::base::codec::impl_encode;
@@ -48,6 +54,7 @@ use crate::mvcc::KeyValue;
 /// The maximum length of a queue's directory. The directory includes the queue's scope and name.
 const MAX_DIRECTORY_BYTES: usize = 4096;
 
+/// The maximum length of an id, and of an ordering key.
 pub const MAX_ID_BYTES: usize = 256;
 
 /// The maximum length of the reason for a failure.
@@ -60,8 +67,8 @@ pub const VALUE_LOST: &[u8] = b"the value of the job is damaged, and no member h
 pub const VALUE_TOO_LARGE: &[u8] =
     b"the job is too large for a client: raise max_request_bytes on the member that serves it";
 
-/// The maximum length of a failure reason that is accepted even when the store is full. Each job
-/// has an allowance for such a reason (`allowance.rs`).
+/// The maximum length of a failure reason or a result that is accepted even when the store is
+/// full. Each job has an allowance for it (`allowance.rs`).
 pub const SHORT_REASON_BYTES: usize = 128;
 
 /// The first character of generated ids. No other id starts with it.
@@ -71,7 +78,8 @@ const GENERATED_ID_PREFIX: u8 = b'~';
 /// all keys of that job.
 pub const CLEARED_KEYS: usize = 256;
 
-/// A request that changes the jobs of a queue. It can be an operation of a transaction.
+/// A request that changes the jobs of a queue. An enqueue or an ack can be an operation of a
+/// transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobCommand {
     /// The directory of the queue, with its scope.
@@ -85,7 +93,9 @@ pub enum JobChange {
     /// Adds a job, unless its id is in use.
     Enqueue(NewJob),
     /// Deletes a claimed job. Like `Fail` and `Extend`, it is rejected if the claim has ended.
-    Ack(ClaimRef),
+    ///
+    /// `result` becomes part of the outcome, if the job keeps one.
+    Ack { claim: ClaimRef, result: Bytes },
     /// Counts a failed attempt. The job is retried after its backoff, or becomes a dead letter.
     Fail { claim: ClaimRef, reason: Bytes, is_permanent: bool },
     /// Moves a claim's deadline to `time_limit` milliseconds from now.
@@ -98,21 +108,48 @@ pub enum JobChange {
     Cancel { id: Bytes },
     /// Makes a dead or delayed job ready. For a dead job, the count of attempts restarts.
     Retry { id: Bytes },
-    /// Deletes some of the jobs: see [`CLEARED_KEYS`]. It cannot be an operation of a transaction.
+    /// Deletes some of the jobs: see [`CLEARED_KEYS`].
     Clear,
+    /// Stops or allows new claims.
+    SetPaused(bool),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NewJob {
     /// If this is empty, the state machine [generates](generated_id) an id.
     pub id: Bytes,
+    /// The encoded metadata, followed by the value.
     pub value: Bytes,
-    pub priority: u16,
+    pub metadata_bytes: u16,
+    pub priority: i16,
     pub delay: u64,
     /// How long the id stays in use after the job is done.
     pub id_window: u32,
-    /// The job is rejected if the queue has this many jobs that are delayed, ready or claimed.
+    /// The job is rejected if the queue has this many jobs that are neither dead nor done.
     pub max_len: Option<u64>,
+    pub ordering: Option<Box<KeyTerms>>,
+    /// How long the outcome is kept after the job has ended.
+    pub outcome_ttl: Option<u32>,
+}
+
+/// The ordering key of a new job, and how the job joins the other jobs of that key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyTerms {
+    pub key: Bytes,
+    /// Whether the job replaces a coalescing job that waits at the end of the key.
+    pub coalesces: bool,
+    pub condition: KeyCondition,
+}
+
+/// What an enqueue requires of its ordering key. Otherwise it is rejected, with its transaction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum KeyCondition {
+    #[default]
+    Any,
+    /// No job of the key is claimed.
+    Unclaimed,
+    /// All jobs of the key are dead or done.
+    Free,
 }
 
 /// Identifies one claim of a job.
@@ -138,12 +175,27 @@ pub struct ClaimCommand {
 
 /// The response to a [`JobCommand`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct JobOutcome {
+pub struct JobResponse {
     /// The revision of the change, or the current revision if nothing has changed.
     pub revision: Revision,
     /// The number of enqueues that the transaction has run before this operation.
     pub position: u16,
-    pub has_changed: bool,
+    pub effect: JobEffect,
+}
+
+/// What a [`JobCommand`] has done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobEffect {
+    Unchanged,
+    Changed,
+    /// An enqueue has replaced a coalescing job.
+    Replaced,
+    /// An enqueue has changed nothing, because a job in this state has its id.
+    Duplicate {
+        state: JobState,
+        /// The revision of that job's enqueue, if the job keeps its outcome.
+        kept_since: Option<Revision>,
+    },
 }
 
 /// The job in the response to a [`ClaimCommand`].
@@ -151,7 +203,10 @@ pub struct JobOutcome {
 pub struct ClaimedJob {
     /// The job's value, under a key that ends with the job's id.
     pub value: KeyValue,
-    pub priority: u16,
+    /// See [`NewJob::value`].
+    pub metadata_bytes: u16,
+    pub ordering_key: Option<Bytes>,
+    pub priority: i16,
     /// The number of failed attempts before this one.
     pub attempts: u16,
     /// Whether the queue has further ready jobs.
@@ -161,7 +216,7 @@ pub struct ClaimedJob {
 impl_encode!(struct JobCommand { queue, change });
 impl_encode!(enum JobChange {
     1: Enqueue(job),
-    2: Ack(claim),
+    2: Ack { claim, result },
     3: Fail { claim, reason, is_permanent },
     4: Extend { claim, time_limit },
     5: Release { claim, delay },
@@ -169,12 +224,22 @@ impl_encode!(enum JobChange {
     7: Cancel { id },
     8: Retry { id },
     9: Clear,
+    10: SetPaused(is_paused),
 });
-impl_encode!(struct NewJob { id, value, priority, delay, id_window, max_len });
+impl_encode!(struct NewJob {
+    id, value, metadata_bytes, priority, delay, id_window, max_len, ordering, outcome_ttl
+});
+impl_encode!(struct KeyTerms { key, coalesces, condition });
+impl_encode!(enum KeyCondition { 1: Any, 2: Unclaimed, 3: Free });
 impl_encode!(struct ClaimRef { id, token, lease });
 impl_encode!(struct ClaimCommand { queue, lease, tag, time_limit, policy });
-impl_encode!(struct JobOutcome { revision, position, has_changed });
-impl_encode!(struct ClaimedJob { value, priority, attempts, has_more });
+impl_encode!(struct JobResponse { revision, position, effect });
+impl_encode!(enum JobEffect {
+    1: Unchanged, 2: Changed, 3: Replaced, 4: Duplicate { state, kept_since }
+});
+impl_encode!(struct ClaimedJob {
+    value, metadata_bytes, ordering_key, priority, attempts, has_more
+});
 
 impl JobCommand {
     /// Checks the queue's directory. Also checks that the job id, the failure reason and the
@@ -182,17 +247,7 @@ impl JobCommand {
     pub fn check(&self) -> Result<()> {
         check_directory(&self.queue)?;
         match &self.change {
-            JobChange::Enqueue(NewJob { id, delay, .. }) => {
-                if id.first() == Some(&GENERATED_ID_PREFIX) || str::from_utf8(id).is_err() {
-                    let id = id[..id.len().min(MAX_ID_BYTES)].escape_ascii();
-                    return Err(Error::invalid(format!(
-                        "the id \"{id}\" must be text that does not begin with \"~\", which marks \
-                         generated ids"
-                    )));
-                }
-                check_len("id of a job", id, MAX_ID_BYTES)?;
-                check_span("delay", *delay)
-            }
+            JobChange::Enqueue(job) => job.check(),
             JobChange::Fail { reason, .. } => check_len("reason", reason, MAX_REASON_BYTES),
             JobChange::Extend { time_limit, .. } => check_span("time limit", *time_limit),
             JobChange::Release { delay, .. } => check_span("delay", *delay),
@@ -200,20 +255,22 @@ impl JobCommand {
         }
     }
 
-    /// Returns whether the command always changes a job, unless the command is rejected.
+    /// Returns whether the command always has the effect `Changed`, unless it is rejected.
     pub(super) fn always_changes(&self) -> bool {
         match &self.change {
-            JobChange::Enqueue(job) => job.id.is_empty(),
-            JobChange::Ack(_) | JobChange::Fail { .. } | JobChange::Extend { .. } => true,
+            JobChange::Enqueue(job) => job.id.is_empty() && !job.coalesces(),
+            JobChange::Ack { .. } | JobChange::Fail { .. } | JobChange::Extend { .. } => true,
             _ => false,
         }
     }
 
-    /// Returns whether the command adds a job, or a reason that exceeds the job's allowance.
+    /// Returns whether the command adds a job, or a text that exceeds the job's allowance.
     pub(super) fn adds_data(&self) -> bool {
         match &self.change {
             JobChange::Enqueue(_) => true,
-            JobChange::Fail { reason, .. } => reason.len() > SHORT_REASON_BYTES,
+            JobChange::Fail { reason: text, .. } | JobChange::Ack { result: text, .. } => {
+                text.len() > SHORT_REASON_BYTES
+            }
             _ => false,
         }
     }
@@ -231,6 +288,51 @@ impl JobCommand {
             | JobChange::Unclaim { lease, .. } => Some(lease),
             _ => None,
         }
+    }
+}
+
+impl NewJob {
+    fn check(&self) -> Result<()> {
+        let id = &self.id;
+        if id.first() == Some(&GENERATED_ID_PREFIX) || str::from_utf8(id).is_err() {
+            let id = id[..id.len().min(MAX_ID_BYTES)].escape_ascii();
+            return Err(Error::invalid(format!(
+                "the id \"{id}\" must be text that does not begin with \"~\", which marks \
+                 generated ids"
+            )));
+        }
+        check_len("id of a job", id, MAX_ID_BYTES)?;
+        if let Some(terms) = &self.ordering {
+            if terms.key.is_empty() {
+                return Err(Error::invalid(
+                    "the ordering key is empty: a key has at least one byte",
+                ));
+            }
+            check_len("ordering key", &terms.key, MAX_ID_BYTES)?;
+        }
+        if self.coalesces() && self.outcome_ttl.is_some() {
+            return Err(Error::invalid(
+                "a coalescing job cannot keep an outcome, because it may be replaced: remove \
+                 coalesce or keep_outcome",
+            ));
+        }
+        check_span("delay", self.delay)
+    }
+
+    fn coalesces(&self) -> bool {
+        self.ordering.as_ref().is_some_and(|terms| terms.coalesces)
+    }
+
+    /// Returns whether the state of the queue can cause a rejection of this job.
+    fn is_conditional(&self) -> bool {
+        self.max_len.is_some()
+            || self.ordering.as_ref().is_some_and(|terms| terms.condition != KeyCondition::Any)
+    }
+}
+
+impl JobResponse {
+    pub fn has_changed(&self) -> bool {
+        matches!(self.effect, JobEffect::Changed | JobEffect::Replaced)
     }
 }
 

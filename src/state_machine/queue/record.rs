@@ -1,17 +1,23 @@
 //! The keys of a job, and the record of its state.
 //!
 //! ```text
-//!   <directory>value/<id>      the value, until the job is done
-//!   <directory>error/<id>      the reason for its last failure, as text
-//!   <directory>ready/<id>      its record; or below delayed/, claimed/, dead/ or done/
+//!   <directory>value/<id>          the metadata and the value, until the job is done
+//!   <directory>error/<id>          the reason for its last failure, as text
+//!   <directory>ready/<id>          its record; or below blocked/, delayed/, claimed/, dead/, done/
+//!   <directory>outcome/<receipt>   how the job has ended, if its producer has asked for that
+//!   <directory>result/<receipt>    the result or the error that belongs to the outcome
+//!   <directory>~paused             exists while the queue is paused
 //! ```
+//!
+//! The keys that begin with "~" describe the queue, and not its jobs.
 
 use bytes::{Bytes, BytesMut};
 use twox_hash::XxHash3_64;
 
+use super::MAX_ID_BYTES;
 use crate::base::codec::{ByteReader, Encode, decode_all, impl_encode};
 use crate::base::ids::Revision;
-use crate::mvcc::{KeyValue, MAX_PINNED_VALUE_BYTES};
+use crate::mvcc::{KeyRange, KeyValue, Position};
 use crate::state_machine::reserved::ReservedKind;
 
 /// The state of a job.
@@ -26,6 +32,9 @@ use crate::state_machine::reserved::ReservedKind;
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum JobState {
+    /// The job waits for an earlier job with its [ordering
+    /// key](crate::queue::Enqueue::ordering_key).
+    Blocked,
     /// The job waits for the end of its delay or its backoff.
     Delayed,
     /// The job waits for a worker.
@@ -39,28 +48,57 @@ pub enum JobState {
 }
 
 impl JobState {
-    pub(crate) const ALL: [Self; 5] =
-        [Self::Delayed, Self::Ready, Self::Claimed, Self::Dead, Self::Done];
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Blocked, Self::Delayed, Self::Ready, Self::Claimed, Self::Dead, Self::Done];
+
+    /// Returns whether the job counts toward the length of its queue.
+    pub(super) fn is_unfinished(self) -> bool {
+        !matches!(self, Self::Dead | Self::Done)
+    }
 }
 
-/// One of the keys of a job.
+impl_encode!(enum JobState { 1: Blocked, 2: Delayed, 3: Ready, 4: Claimed, 5: Dead, 6: Done });
+
+/// One of the kinds of keys in a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobPart {
     Value,
     Error,
     State(JobState),
+    Outcome,
+    Result,
+    Pause,
 }
 
 impl JobPart {
+    /// All kinds, the most frequent first.
+    pub(super) const ALL: [Self; 11] = [
+        Self::Value,
+        Self::State(JobState::Ready),
+        Self::State(JobState::Claimed),
+        Self::State(JobState::Blocked),
+        Self::State(JobState::Delayed),
+        Self::State(JobState::Done),
+        Self::State(JobState::Dead),
+        Self::Error,
+        Self::Outcome,
+        Self::Result,
+        Self::Pause,
+    ];
+
     fn name(self) -> &'static [u8] {
         match self {
             Self::Value => b"value/",
             Self::Error => b"error/",
+            Self::State(JobState::Blocked) => b"blocked/",
             Self::State(JobState::Delayed) => b"delayed/",
             Self::State(JobState::Ready) => b"ready/",
             Self::State(JobState::Claimed) => b"claimed/",
             Self::State(JobState::Dead) => b"dead/",
             Self::State(JobState::Done) => b"done/",
+            Self::Outcome => b"outcome/",
+            Self::Result => b"result/",
+            Self::Pause => b"~paused",
         }
     }
 
@@ -68,6 +106,11 @@ impl JobPart {
     pub fn prefix(self, queue: &[u8]) -> Bytes {
         JobKey { queue, id: b"" }.of(self)
     }
+}
+
+/// Returns the range with the keys of all jobs of `queue`.
+pub(super) fn all_jobs(queue: &[u8]) -> KeyRange {
+    (queue..&[queue, b"~"].concat()[..]).into()
 }
 
 /// The directory of a queue and the id of a job.
@@ -81,10 +124,10 @@ impl<'a> JobKey<'a> {
     /// Parses a key. Returns the job that the key belongs to, and the kind of key.
     pub fn parse(key: &'a [u8]) -> Option<(Self, JobPart)> {
         let (queue, rest) = ReservedKind::Queue.split(key)?;
-        let mut parts = [JobPart::Value, JobPart::Error]
-            .into_iter()
-            .chain(JobState::ALL.into_iter().map(JobPart::State));
-        parts.find_map(|part| Some((Self { queue, id: rest.strip_prefix(part.name())? }, part)))
+        let parse_as =
+            |part: JobPart| Some((Self { queue, id: rest.strip_prefix(part.name())? }, part));
+        let (job, part) = JobPart::ALL.into_iter().find_map(parse_as)?;
+        (part != JobPart::Pause || job.id.is_empty()).then_some((job, part))
     }
 
     pub fn of(self, part: JobPart) -> Bytes {
@@ -93,7 +136,7 @@ impl<'a> JobKey<'a> {
 }
 
 /// The stored state of a job. All times refer to the lease clock.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobRecord {
     pub order: JobOrder,
     /// The number of failed attempts.
@@ -102,11 +145,58 @@ pub struct JobRecord {
     pub id_window: u32,
     /// When the job entered its state.
     pub since: u64,
-    /// The last millisecond in which the job stays delayed, claimed or done. 0 for a claim without
-    /// a time limit.
+    /// The last millisecond in which the job stays in its state, or 0 if there is no such time. For
+    /// a blocked job, it is the last millisecond of the delay, which passes meanwhile.
     pub until: u64,
     /// `None` unless the job is claimed.
     pub claim: Option<ClaimTerms>,
+    pub options: JobOptions,
+}
+
+/// The parts of a record that most jobs do not have. They take no space then.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct JobOptions {
+    /// The number of bytes at the start of the stored value that are metadata.
+    pub metadata_bytes: u16,
+    pub turn: Option<KeyTurn>,
+    pub outcome: Option<OutcomeTerms>,
+}
+
+/// The turn of a job among the jobs with its ordering key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyTurn {
+    pub key: Bytes,
+    /// When the job has joined the key. A job that replaces another one inherits this.
+    pub joined_at: Position,
+    pub coalesces: bool,
+    /// Whether this is a coalescing dead letter whose key has had a later job.
+    pub is_superseded: bool,
+}
+
+/// Where the outcome of a job is kept, and for how long.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OutcomeTerms {
+    /// See [`receipt`].
+    pub enqueued_at: Revision,
+    /// In milliseconds.
+    pub ttl: u32,
+}
+
+/// The stored outcome of one enqueue. It exists from the enqueue on, so that a caller can tell an
+/// outcome that will come from one that will not.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OutcomeRecord {
+    /// `None` until the job has ended.
+    pub ending: Option<JobEnding>,
+    /// The last millisecond in which the outcome of an ended job is kept.
+    pub until: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobEnding {
+    Done,
+    Dead,
+    Cancelled,
 }
 
 /// The fields of a claim request that are stored in the claimed job's record.
@@ -117,13 +207,12 @@ pub struct ClaimTerms {
     pub policy: RetryPolicy,
 }
 
-/// The sort key that orders a job among the ready jobs. It never changes.
+/// The sort key that orders a job among the ready jobs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct JobOrder {
-    pub priority: u16,
-    /// The revision at which the job was enqueued, and its position in that transaction.
-    pub revision: Revision,
-    pub position: u16,
+    pub priority: i16,
+    /// When the job has last begun to wait. A release without a delay does not change it.
+    pub position: Position,
 }
 
 /// What happens after a failed attempt.
@@ -133,24 +222,43 @@ pub struct RetryPolicy {
     /// The backoff after the first failure, and its maximum, in milliseconds.
     pub first_backoff: u32,
     pub max_backoff: u32,
+    /// How long a dead letter stays, in milliseconds, or 0 for no limit.
+    pub dead_letter_ttl: u32,
 }
 
-impl_encode!(struct JobRecord { order, attempts, id_window, since, until, claim });
+impl_encode!(struct JobRecord { order, attempts, id_window, since, until, claim; skip options });
+impl_encode!(struct JobOptions { metadata_bytes, turn, outcome });
+impl_encode!(struct KeyTurn { key, joined_at, coalesces, is_superseded });
+impl_encode!(struct OutcomeTerms { enqueued_at, ttl });
+impl_encode!(struct OutcomeRecord { ending, until });
+impl_encode!(enum JobEnding { 1: Done, 2: Dead, 3: Cancelled });
 impl_encode!(struct ClaimTerms { tag, policy });
-impl_encode!(struct JobOrder { priority, revision, position });
-impl_encode!(struct RetryPolicy { max_attempts, first_backoff, max_backoff });
+impl_encode!(struct JobOrder { priority, position });
+impl_encode!(struct RetryPolicy { max_attempts, first_backoff, max_backoff, dead_letter_ttl });
 
 impl JobRecord {
     /// Decodes a record. Returns the default if it is malformed, as it can be in a converted
     /// backup.
     pub fn of(kv: &KeyValue) -> Self {
-        let bytes = (kv.value_len() <= MAX_PINNED_VALUE_BYTES).then(|| kv.value_bytes());
-        bytes.and_then(|bytes| decode_all(ByteReader::new(bytes), "job").ok()).unwrap_or_default()
+        Self::decode(kv).unwrap_or_default()
+    }
+
+    fn decode(kv: &KeyValue) -> Option<Self> {
+        let mut reader = pinned_value(kv)?;
+        let mut record = Self::decode_from(&mut reader, "job").ok()?;
+        if reader.remaining() > 0 {
+            record.options = decode_all(reader, "job").ok()?;
+        }
+        // With a longer key, the record could outgrow the size that stays in memory.
+        record.ordering_key().is_none_or(|key| key.len() <= MAX_ID_BYTES).then_some(record)
     }
 
     pub(super) fn encode(&self) -> BytesMut {
-        let mut bytes = BytesMut::with_capacity(MAX_PINNED_VALUE_BYTES);
+        let mut bytes = BytesMut::with_capacity(64 + self.ordering_key().map_or(0, Bytes::len));
         self.encode_to(&mut bytes);
+        if self.options != JobOptions::default() {
+            self.options.encode_to(&mut bytes);
+        }
         bytes
     }
 
@@ -158,15 +266,73 @@ impl JobRecord {
     pub fn deadline(&self, state: JobState) -> Option<u64> {
         match state {
             JobState::Delayed | JobState::Done => Some(self.until),
-            JobState::Claimed => Some(self.until).filter(|until| *until > 0),
-            JobState::Ready | JobState::Dead => None,
+            JobState::Claimed | JobState::Dead => Some(self.until).filter(|until| *until > 0),
+            JobState::Blocked | JobState::Ready => None,
+        }
+    }
+
+    pub fn ordering_key(&self) -> Option<&Bytes> {
+        self.options.turn.as_ref().map(|turn| &turn.key)
+    }
+
+    pub(super) fn coalesces(&self) -> bool {
+        self.options.turn.as_ref().is_some_and(|turn| turn.coalesces)
+    }
+
+    pub fn is_superseded(&self) -> bool {
+        self.options.turn.as_ref().is_some_and(|turn| turn.is_superseded)
+    }
+
+    /// Returns the key of the reason for the last failure of `job`, which has this record.
+    ///
+    /// A coalescing job keeps its error when it is replaced and gets another id. The error may be
+    /// only on disk and cannot be moved, so its key is named after the job's turn.
+    pub fn error_key(&self, job: JobKey<'_>) -> Bytes {
+        match &self.options.turn {
+            Some(KeyTurn { coalesces: true, joined_at: (revision, change), .. }) => {
+                let name = format!("~{:x}+{change:x}", revision.get());
+                JobKey { id: name.as_bytes(), ..job }.of(JobPart::Error)
+            }
+            _ => job.of(JobPart::Error),
+        }
+    }
+
+    /// Makes this the record of a newer coalescing job, which replaces this one.
+    pub(super) fn coalesce(&mut self, newer: &Self) {
+        self.options.metadata_bytes = newer.options.metadata_bytes;
+        self.order.priority = self.order.priority.min(newer.order.priority);
+        // The wait of a job that has failed is its backoff, which protects what the work uses.
+        if self.attempts == 0 {
+            self.until = self.until.min(newer.until);
         }
     }
 }
 
+impl OutcomeRecord {
+    /// Decodes a record, like [`JobRecord::of`].
+    pub fn of(kv: &KeyValue) -> Self {
+        pinned_value(kv).and_then(|reader| decode_all(reader, "outcome").ok()).unwrap_or_default()
+    }
+
+    pub(super) fn deadline(&self) -> Option<u64> {
+        self.ending.map(|_| self.until)
+    }
+}
+
+/// Returns a reader of the value of `kv`, if every member has that value in memory.
+fn pinned_value(kv: &KeyValue) -> Option<ByteReader> {
+    (kv.record().large_value_bytes() == 0).then(|| ByteReader::new(kv.value_bytes()))
+}
+
+/// Returns the name of the outcome of one enqueue. The id alone is not enough, because a later job
+/// can have it too.
+pub fn receipt(id: &[u8], enqueued_at: Revision) -> String {
+    format!("{:x}-{}", enqueued_at.get(), String::from_utf8_lossy(id))
+}
+
 impl Default for RetryPolicy {
     fn default() -> Self {
-        Self { max_attempts: 20, first_backoff: 1_000, max_backoff: 3_600_000 }
+        Self { max_attempts: 20, first_backoff: 1_000, max_backoff: 3_600_000, dead_letter_ttl: 0 }
     }
 }
 

@@ -1,15 +1,21 @@
-//! The transitions of jobs. Each transition changes up to three keys, in logarithmic time.
+//! The transitions of jobs. Each transition changes a few keys, in logarithmic time.
+//!
+//! A transition first *takes* the record of its job, which removes the job from the index. It ends
+//! with `wait` if the job will run again, and otherwise with `pass_turn`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use bytes::{Bytes, BytesMut};
 
-use bytes::Bytes;
-
-use super::index::JobIndex;
-use super::record::{ClaimTerms, JobKey, JobOrder, JobPart, JobRecord, JobState};
-use super::{
-    CLEARED_KEYS, ClaimCommand, ClaimRef, ClaimedJob, JobChange, JobCommand, JobOutcome, NewJob,
-    generated_id,
+use super::index::{JobIndex, StoredRecord};
+use super::ordering::{KeyState, KeyedJob};
+use super::record::{
+    ClaimTerms, JobEnding, JobKey, JobOptions, JobOrder, JobPart, JobRecord, JobState, KeyTurn,
+    OutcomeRecord, OutcomeTerms, all_jobs, receipt,
 };
+use super::{
+    CLEARED_KEYS, ClaimCommand, ClaimRef, ClaimedJob, JobChange, JobCommand, JobEffect,
+    JobResponse, NewJob, generated_id,
+};
+use crate::base::codec::Encode;
 use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyRange, KeyValue, MvccView, Query};
 use crate::state_machine::Rejection;
@@ -44,21 +50,25 @@ impl<'s, 'a> JobStep<'s, 'a> {
         Self { step, index: jobs.index, now: jobs.now }
     }
 
-    /// Runs a [valid](JobValidator) command. `position` is the number of earlier enqueues in the
-    /// same transaction.
+    /// Runs a [valid](super::JobValidator) command. `position` is the number of earlier enqueues in
+    /// the same transaction.
     pub(in crate::state_machine) fn run(
         &mut self,
         command: &JobCommand,
         position: u16,
-    ) -> JobOutcome {
+    ) -> JobResponse {
         let queue = &command.queue[..];
         let has_changed = match &command.change {
-            JobChange::Enqueue(job) => self.enqueue(queue, job, position),
+            JobChange::Enqueue(job) => {
+                let effect = self.enqueue(queue, job, position);
+                return JobResponse { revision: self.step.revision(), position, effect };
+            }
             JobChange::Cancel { id } => self.cancel(JobKey { queue, id }),
             JobChange::Retry { id } => self.retry(JobKey { queue, id }),
             JobChange::Clear => self.clear(queue),
+            JobChange::SetPaused(is_paused) => self.set_paused(queue, *is_paused),
             JobChange::Unclaim { lease, tag } => self.unclaim(queue, *lease, *tag),
-            JobChange::Ack(claim)
+            JobChange::Ack { claim, .. }
             | JobChange::Fail { claim, .. }
             | JobChange::Extend { claim, .. }
             | JobChange::Release { claim, .. } => match claim.find(queue, &self.step.view()) {
@@ -69,7 +79,8 @@ impl<'s, 'a> JobStep<'s, 'a> {
                 None => false,
             },
         };
-        JobOutcome { revision: self.step.revision(), position, has_changed }
+        let effect = if has_changed { JobEffect::Changed } else { JobEffect::Unchanged };
+        JobResponse { revision: self.step.revision(), position, effect }
     }
 
     /// Claims the first ready job, if there is one.
@@ -79,7 +90,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
     ) -> Result<Option<ClaimedJob>, Rejection> {
         let ClaimCommand { ref queue, lease, tag, time_limit, policy } = *command;
         self.step.check_lease(&JobPart::State(JobState::Claimed).prefix(queue), lease)?;
-        let Some(id) = self.index.first_ready(queue).map(Vec::from) else { return Ok(None) };
+        let Some(id) = self.index.first_claimable(queue).map(Vec::from) else { return Ok(None) };
         let job = JobKey { queue, id: &id };
         let record = self.take(job, JobState::Ready).expect("the index has only live records");
         let Some(value) = self.step.view().get(&job.of(JobPart::Value)) else {
@@ -87,31 +98,38 @@ impl<'s, 'a> JobStep<'s, 'a> {
             return Ok(None);
         };
 
-        let until = if time_limit == 0 { 0 } else { self.now + time_limit };
+        let until = self.end_of(time_limit);
         let claim = Some(ClaimTerms { tag, policy });
-        let claimed = JobRecord { since: self.now, until, claim, ..record };
-        self.put_record(&job.of(JobPart::State(JobState::Claimed)), &claimed, lease);
+        let record = JobRecord { since: self.now, until, claim, ..record };
+        self.put_record(job, JobState::Claimed, &record, lease);
         Ok(Some(ClaimedJob {
             value,
+            metadata_bytes: record.options.metadata_bytes,
+            ordering_key: record.ordering_key().map(|key| Bytes::copy_from_slice(key)),
             priority: record.order.priority,
             attempts: record.attempts,
-            has_more: self.index.ready_count(queue) > 0,
+            has_more: self.index.claimable_count(queue) > 0,
         }))
     }
 
-    /// Handles the jobs whose deadline has passed, until the step is full.
+    /// Handles the records whose deadline has passed, until the step is full.
     pub(in crate::state_machine) fn handle_deadlines(&mut self) {
         while !self.step.is_full()
             && let Some((_, key)) = self.index.first_deadline().filter(|(at, _)| *at < self.now)
         {
             let key = Vec::from(key);
-            let record = self.delete(key.clone().into()).expect("the index has only live records");
-            match JobKey::parse(&key).expect("the index has only the keys of jobs") {
-                (job, JobPart::State(JobState::Delayed)) => self.put_waiting(job, record, 0),
-                (job, JobPart::State(JobState::Claimed)) => {
-                    self.fail(job, record, TIME_LIMIT_PASSED, false);
-                }
-                _ => {}
+            let (job, part) = JobKey::parse(&key).expect("the index has only the keys of jobs");
+            let JobPart::State(state) = part else {
+                self.delete(job.of(JobPart::Outcome));
+                self.delete(job.of(JobPart::Result));
+                continue;
+            };
+            let record = self.take(job, state).expect("the index has only live records");
+            match state {
+                JobState::Delayed => self.wait(job, record),
+                JobState::Claimed => self.fail(job, record, TIME_LIMIT_PASSED, false),
+                JobState::Dead => self.delete_data(job, &record),
+                JobState::Blocked | JobState::Ready | JobState::Done => {}
             }
         }
     }
@@ -124,26 +142,96 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let Some(record) = self.delete(Bytes::copy_from_slice(key)) else { return };
         match JobKey::parse(key) {
             Some((job, _)) if has_expired => self.fail(job, record, SESSION_EXPIRED, false),
-            Some((job, _)) => self.put_waiting(job, record, 0),
+            Some((job, _)) => self.release(job, record, 0),
             None => unreachable!("only the keys of jobs have records"),
         }
     }
 
-    /// Adds a job. Returns false if its id is in use.
-    fn enqueue(&mut self, queue: &[u8], new: &NewJob, position: u16) -> bool {
+    // ---- producers
+
+    fn enqueue(&mut self, queue: &[u8], new: &NewJob, position: u16) -> JobEffect {
         if new.is_duplicate(queue, &self.step.view()) {
-            return false;
+            // Only a converted backup can have a value without a record.
+            let original = self.find(JobKey { queue, id: &new.id });
+            let (state, record) = original.unwrap_or((JobState::Dead, JobRecord::default()));
+            let kept_since = record.options.outcome.map(|terms| terms.enqueued_at);
+            return JobEffect::Duplicate { state, kept_since };
         }
-        let revision = self.step.change_revision();
+        let record = self.new_record(new);
+        let (revision, _) = record.order.position;
         let generated = new.id.is_empty().then(|| generated_id(revision, position));
         let job = JobKey { queue, id: generated.as_ref().map_or(&new.id, String::as_bytes) };
-        let order = JobOrder { priority: new.priority, revision, position };
-        // A generated id need not stay in use, because no caller can enqueue it again.
-        let id_window = if generated.is_some() { 0 } else { new.id_window };
-        self.put_data(job, JobPart::Value, &new.value);
-        self.put_waiting(job, JobRecord { order, id_window, ..JobRecord::default() }, new.delay);
-        true
+        self.put_data(JobPart::Value, &job.of(JobPart::Value), &new.value);
+        self.put_outcome(job, &record, None, b"");
+
+        let Some(terms) = &new.ordering else {
+            self.wait(job, record);
+            return JobEffect::Changed;
+        };
+        self.supersede_dead_letter(queue, &terms.key);
+        let key = self.index.ordering(queue).state_of(&terms.key);
+        if let Some(replaced) = key.replaced_by(terms) {
+            self.replace(replaced, job, &record);
+            return JobEffect::Replaced;
+        }
+        self.join_key(job, record, &key);
+        JobEffect::Changed
     }
+
+    fn new_record(&self, new: &NewJob) -> JobRecord {
+        let position = self.step.next_position();
+        let (enqueued_at, _) = position;
+        let turn = new.ordering.as_ref().map(|terms| KeyTurn {
+            key: terms.key.clone(),
+            joined_at: position,
+            coalesces: terms.coalesces,
+            is_superseded: false,
+        });
+        let outcome = new.outcome_ttl.map(|ttl| OutcomeTerms { enqueued_at, ttl });
+        JobRecord {
+            order: JobOrder { priority: new.priority, position },
+            // A generated id need not stay in use, because no caller can enqueue it again.
+            id_window: if new.id.is_empty() { 0 } else { new.id_window },
+            until: self.end_of(new.delay),
+            options: JobOptions { metadata_bytes: new.metadata_bytes, turn, outcome },
+            ..JobRecord::default()
+        }
+    }
+
+    /// Puts a job at the end of its ordering key, which has the state `key`.
+    fn join_key(&mut self, job: JobKey<'_>, record: JobRecord, key: &KeyState) {
+        if key.is_free() {
+            self.wait(job, record);
+        } else {
+            self.enter(job, JobState::Blocked, record);
+        }
+    }
+
+    /// Lets a new job take the place of a coalescing one that waits.
+    fn replace(&mut self, replaced: &KeyedJob, job: JobKey<'_>, new: &JobRecord) {
+        let old = JobKey { id: &replaced.id, ..job };
+        let mut record = self.take(old, replaced.state).expect("the index has only live records");
+        self.delete(old.of(JobPart::Value));
+        record.coalesce(new);
+        if replaced.state == JobState::Delayed && record.until == 0 {
+            self.wait(job, record);
+        } else {
+            self.put_record(job, replaced.state, &record, NO_LEASE);
+        }
+    }
+
+    /// Prevents a retry of the key's coalescing dead letter, whose stale value would run last.
+    fn supersede_dead_letter(&mut self, queue: &[u8], key: &Bytes) {
+        let Some(dead) = self.index.ordering(queue).dead_letter(key).cloned() else { return };
+        let job = JobKey { queue, id: &dead.id };
+        let mut record = self.get(job, JobState::Dead).expect("the index has only live records");
+        if let Some(turn) = record.options.turn.as_mut().filter(|turn| !turn.is_superseded) {
+            turn.is_superseded = true;
+            self.put_record(job, JobState::Dead, &record, NO_LEASE);
+        }
+    }
+
+    // ---- consumers
 
     /// Releases the claim created by the request with `lease` and `tag`, if the claim still exists.
     fn unclaim(&mut self, queue: &[u8], lease: LeaseId, tag: u32) -> bool {
@@ -157,78 +245,142 @@ impl<'s, 'a> JobStep<'s, 'a> {
     fn change_claim(&mut self, job: JobKey<'_>, claim: &KeyValue, change: &JobChange) {
         if let JobChange::Extend { time_limit, .. } = change {
             let record = JobRecord { until: self.now + time_limit, ..JobRecord::of(claim) };
-            self.put_record(claim.key(), &record, claim.lease());
+            self.put_record(job, JobState::Claimed, &record, claim.lease());
             return;
         }
         let record = self.take(job, JobState::Claimed).expect("the caller has found the claim");
         match change {
+            JobChange::Ack { result, .. } => self.ack(job, record, result),
             JobChange::Fail { reason, is_permanent, .. } => {
                 self.fail(job, record, reason, *is_permanent);
             }
-            JobChange::Release { delay, .. } => self.put_waiting(job, record, *delay),
-            _ => self.finish(job, record),
+            JobChange::Release { delay, .. } => self.release(job, record, *delay),
+            _ => unreachable!("no other change names a claim"),
         }
     }
 
-    /// Deletes a job's remaining keys, after `take` has deleted its state record. The job's id
-    /// stays in use for `id_window` milliseconds.
-    fn finish(&mut self, job: JobKey<'_>, record: JobRecord) {
-        self.delete(job.of(JobPart::Value));
-        if record.attempts > 0 {
-            self.delete(job.of(JobPart::Error));
-        }
+    fn ack(&mut self, job: JobKey<'_>, record: JobRecord, result: &[u8]) {
+        self.delete_data(job, &record);
+        self.put_outcome(job, &record, Some(JobEnding::Done), result);
+        self.pass_turn(job.queue, &record);
         if record.id_window > 0 {
-            self.put_state(job, JobState::Done, record, self.now + u64::from(record.id_window));
+            let until = self.end_of(record.id_window.into());
+            self.enter(job, JobState::Done, JobRecord { until, ..record });
         }
     }
 
-    /// Counts a failed attempt, after the job's state record was deleted. The job then waits for a
-    /// retry, or becomes a dead letter.
-    fn fail(&mut self, job: JobKey<'_>, record: JobRecord, reason: &[u8], is_permanent: bool) {
-        let record = JobRecord { attempts: record.attempts.saturating_add(1), ..record };
-        let policy = record.claim.unwrap_or_default().policy;
-        self.put_data(job, JobPart::Error, reason);
-        if is_permanent || record.attempts >= policy.max_attempts {
-            self.put_state(job, JobState::Dead, record, 0);
+    /// Ends a claim without counting an attempt. Without a delay, the job keeps its position.
+    fn release(&mut self, job: JobKey<'_>, mut record: JobRecord, delay: u64) {
+        record.until = self.end_of(delay);
+        let newer = self.merge_with_next(job, &mut record);
+        let job = JobKey { id: newer.as_deref().unwrap_or(job.id), ..job };
+        if delay == 0 {
+            self.enter(job, JobState::Ready, record);
         } else {
-            self.put_waiting(job, record, policy.backoff(&record));
+            self.wait(job, record);
         }
     }
+
+    /// Counts a failed attempt. The job then waits for a retry, or becomes a dead letter.
+    fn fail(&mut self, job: JobKey<'_>, mut record: JobRecord, reason: &[u8], is_permanent: bool) {
+        record.attempts = record.attempts.saturating_add(1);
+        let policy = record.claim.unwrap_or_default().policy;
+        self.put_data(JobPart::Error, &record.error_key(job), reason);
+        if is_permanent || record.attempts >= policy.max_attempts {
+            record.until = self.end_of(policy.dead_letter_ttl.into());
+            self.put_outcome(job, &record, Some(JobEnding::Dead), reason);
+            self.put_dead_letter(job, record);
+        } else {
+            record.until = self.end_of(policy.backoff(&record));
+            let newer = self.merge_with_next(job, &mut record);
+            self.wait(JobKey { id: newer.as_deref().unwrap_or(job.id), ..job }, record);
+        }
+    }
+
+    /// Replaces a coalescing job that would wait again, if the next job of its key coalesces too.
+    ///
+    /// Returns the id of that next job, to which `record` then belongs.
+    fn merge_with_next(&mut self, job: JobKey<'_>, record: &mut JobRecord) -> Option<Box<[u8]>> {
+        let key = record.ordering_key().filter(|_| record.coalesces())?;
+        let next = self.index.ordering(job.queue).first(key).filter(|next| next.coalesces)?.clone();
+        let newer = self.take(JobKey { id: &next.id, ..job }, next.state);
+        record.coalesce(&newer.expect("the index has only live records"));
+        self.delete(job.of(JobPart::Value));
+        Some(next.id)
+    }
+
+    fn put_dead_letter(&mut self, job: JobKey<'_>, mut record: JobRecord) {
+        if let Some(turn) = record.options.turn.as_mut().filter(|turn| turn.coalesces) {
+            let ordering = self.index.ordering(job.queue);
+            turn.is_superseded = ordering.first(&turn.key).is_some();
+            if let Some(older) = ordering.dead_letter(&turn.key).cloned() {
+                self.cancel(JobKey { id: &older.id, ..job });
+            }
+        }
+        self.pass_turn(job.queue, &record);
+        self.enter(job, JobState::Dead, record);
+    }
+
+    // ---- operators
 
     /// Deletes a job that is not done. Returns false if there is no such job.
     fn cancel(&mut self, job: JobKey<'_>) -> bool {
-        for state in JobState::ALL.into_iter().filter(|state| *state != JobState::Done) {
-            if let Some(record) = self.take(job, state) {
-                self.finish(job, JobRecord { id_window: 0, ..record });
-                return true;
-            }
+        let found = self.find(job).filter(|(state, _)| *state != JobState::Done);
+        let Some((state, record)) = found else { return false };
+        self.take(job, state);
+        self.delete_data(job, &record);
+        // A dead letter has its outcome already, and holds up no other job.
+        if state.is_unfinished() {
+            self.put_outcome(job, &record, Some(JobEnding::Cancelled), b"");
+            self.pass_turn(job.queue, &record);
         }
-        false
+        true
     }
 
-    /// Makes a dead or delayed job ready. Returns false if there is no such job.
+    /// Ends the delay of a job, or revives a dead letter. Returns false if it can do neither.
     fn retry(&mut self, job: JobKey<'_>) -> bool {
-        let record = if let Some(dead) = self.take(job, JobState::Dead) {
-            self.delete(job.of(JobPart::Error));
-            JobRecord { attempts: 0, ..dead }
-        } else if let Some(delayed) = self.take(job, JobState::Delayed) {
-            delayed
-        } else {
-            return false;
-        };
-        self.put_waiting(job, record, 0);
+        match self.find(job) {
+            Some((JobState::Delayed, record)) => {
+                self.take(job, JobState::Delayed);
+                self.wait(job, JobRecord { until: 0, ..record });
+            }
+            Some((JobState::Dead, record)) if !record.is_superseded() => {
+                self.take(job, JobState::Dead);
+                self.revive(job, record);
+            }
+            _ => return false,
+        }
         true
+    }
+
+    /// Gives a dead letter all its attempts again, at the end of its ordering key.
+    fn revive(&mut self, job: JobKey<'_>, dead: JobRecord) {
+        self.delete(dead.error_key(job));
+        self.put_outcome(job, &dead, None, b"");
+        let mut record = JobRecord { attempts: 0, until: 0, ..dead };
+        let mut key = KeyState::default();
+        if let Some(turn) = &mut record.options.turn {
+            turn.joined_at = self.step.next_position();
+            key = self.index.ordering(job.queue).state_of(&turn.key);
+        }
+        self.join_key(job, record, &key);
     }
 
     /// Deletes the jobs that own the first `CLEARED_KEYS` keys of a queue.
     ///
-    /// Returns false if the queue has no keys.
+    /// Returns false if the queue has no such keys.
     fn clear(&mut self, queue: &[u8]) -> bool {
-        let query = Query { limit: CLEARED_KEYS, ..Query::new(KeyRange::prefix(queue)) };
+        let query = Query { limit: CLEARED_KEYS, ..Query::new(all_jobs(queue)) };
         let first = self.step.view().query(&query).expect("the newest state is readable").kvs;
         for kv in &first {
-            if let Some((job, _)) = JobKey::parse(kv.key()) {
-                self.cancel(job);
+            match JobKey::parse(kv.key()) {
+                Some((outcome, JobPart::Outcome)) => {
+                    self.delete(outcome.of(JobPart::Result));
+                }
+                Some((job, _)) => {
+                    self.cancel(job);
+                }
+                None => {}
             }
             self.delete(Bytes::copy_from_slice(kv.key()));
             if self.step.is_full() {
@@ -238,33 +390,110 @@ impl<'s, 'a> JobStep<'s, 'a> {
         !first.is_empty()
     }
 
-    /// Makes a job ready after `delay` milliseconds.
-    fn put_waiting(&mut self, job: JobKey<'_>, record: JobRecord, delay: u64) {
-        match delay {
-            0 => self.put_state(job, JobState::Ready, record, 0),
-            _ => self.put_state(job, JobState::Delayed, record, self.now + delay),
+    /// Pauses or resumes a queue. Returns false if that changes nothing.
+    fn set_paused(&mut self, queue: &[u8], is_paused: bool) -> bool {
+        let key = JobPart::Pause.prefix(queue);
+        if self.step.view().get(&key).is_some() == is_paused {
+            return false;
+        }
+        if is_paused {
+            self.put_indexed(&key, b"", NO_LEASE);
+        } else {
+            self.delete(key);
+        }
+        true
+    }
+
+    // ---- the parts of transitions
+
+    /// Puts a job at the end of the queue, or delays it until the time in its record.
+    fn wait(&mut self, job: JobKey<'_>, mut record: JobRecord) {
+        record.order.position = self.step.next_position();
+        if record.until == 0 || record.until < self.now {
+            self.enter(job, JobState::Ready, JobRecord { until: 0, ..record });
+        } else {
+            self.enter(job, JobState::Delayed, record);
         }
     }
 
-    /// Writes the value or the error of a job.
-    fn put_data(&mut self, job: JobKey<'_>, part: JobPart, value: &[u8]) {
-        let key = job.of(part);
-        if let Some(before) = self.step.put(&key, value, NO_LEASE) {
+    /// Unblocks the next job with the ordering key of a job that has `ended`, if its turn has come.
+    fn pass_turn(&mut self, queue: &[u8], ended: &JobRecord) {
+        let first = ended.ordering_key().and_then(|key| self.index.ordering(queue).first(key));
+        let Some(next) = first.filter(|next| next.state == JobState::Blocked).cloned() else {
+            return;
+        };
+        let job = JobKey { queue, id: &next.id };
+        let record = self.take(job, JobState::Blocked).expect("the index has only live records");
+        self.wait(job, record);
+    }
+
+    /// Records how a job has ended, or that it has not, if its producer has asked for the outcome.
+    fn put_outcome(
+        &mut self,
+        job: JobKey<'_>,
+        record: &JobRecord,
+        ending: Option<JobEnding>,
+        result: &[u8],
+    ) {
+        let Some(OutcomeTerms { enqueued_at, ttl }) = record.options.outcome else { return };
+        let receipt = receipt(job.id, enqueued_at);
+        let outcome = JobKey { id: receipt.as_bytes(), ..job };
+        let until = ending.map_or(0, |_| self.now + u64::from(ttl));
+        let mut bytes = BytesMut::new();
+        OutcomeRecord { ending, until }.encode_to(&mut bytes);
+        self.put_indexed(&outcome.of(JobPart::Outcome), &bytes, NO_LEASE);
+        if result.is_empty() {
+            self.delete(outcome.of(JobPart::Result));
+        } else {
+            self.put_data(JobPart::Result, &outcome.of(JobPart::Result), result);
+        }
+    }
+
+    /// Deletes the value and the error of a job.
+    fn delete_data(&mut self, job: JobKey<'_>, record: &JobRecord) {
+        self.delete(job.of(JobPart::Value));
+        if record.attempts > 0 {
+            self.delete(record.error_key(job));
+        }
+    }
+
+    /// Returns the last millisecond of a span that begins now, or 0 if the span is 0.
+    fn end_of(&self, span: u64) -> u64 {
+        if span == 0 { 0 } else { self.now + span }
+    }
+
+    // ---- keys
+
+    /// Writes the record of a job that enters a state without a claim.
+    fn enter(&mut self, job: JobKey<'_>, state: JobState, record: JobRecord) {
+        let record = JobRecord { since: self.now, claim: None, ..record };
+        self.put_record(job, state, &record, NO_LEASE);
+    }
+
+    fn put_record(&mut self, job: JobKey<'_>, state: JobState, record: &JobRecord, lease: LeaseId) {
+        let key = &job.of(JobPart::State(state));
+        let written_at = self.step.next_position();
+        self.put(key, &record.encode(), lease);
+        self.index.insert_record(job, state, &StoredRecord { key, record, lease, written_at });
+    }
+
+    /// Writes a value, an error or a result.
+    fn put_data(&mut self, part: JobPart, key: &[u8], value: &[u8]) {
+        self.put(key, value, NO_LEASE);
+        self.index.insert_data(part, key, value.len());
+    }
+
+    /// Writes a key of any kind. It costs one lookup more than `put_record` and `put_data`.
+    fn put_indexed(&mut self, key: &[u8], value: &[u8], lease: LeaseId) {
+        self.put(key, value, lease);
+        self.index.insert(&self.step.view().get(key).expect("the key was just written"));
+    }
+
+    /// Writes a key, and removes its previous version from the index.
+    fn put(&mut self, key: &[u8], value: &[u8], lease: LeaseId) {
+        if let Some(before) = self.step.put(key, value, lease) {
             self.index.remove(&before);
         }
-        self.index.allowance.add(part, &key, value.len());
-    }
-
-    fn put_state(&mut self, job: JobKey<'_>, state: JobState, record: JobRecord, until: u64) {
-        let record = JobRecord { since: self.now, until, claim: None, ..record };
-        self.put_record(&job.of(JobPart::State(state)), &record, NO_LEASE);
-    }
-
-    fn put_record(&mut self, key: &[u8], record: &JobRecord, lease: LeaseId) {
-        if let Some(before) = self.step.put(key, &record.encode(), lease) {
-            self.index.remove(&before);
-        }
-        self.index.insert(key, record, lease);
     }
 
     /// Deletes and returns the record of a job, if the job is in this state.
@@ -277,75 +506,18 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let before = self.step.delete(&KeyRange::key(key)).before.pop()?;
         self.index.remove(&before)
     }
-}
 
-/// Validates one log entry's job commands against the state before the entry, so that they cannot
-/// fail when they run.
-#[derive(Default)]
-pub(in crate::state_machine) struct JobValidator<'c> {
-    /// The jobs that the commands validated so far will add, by queue directory.
-    added: BTreeMap<&'c [u8], AddedJobs<'c>>,
-}
-
-/// The jobs that one entry adds to one queue.
-#[derive(Default)]
-struct AddedJobs<'c> {
-    count: u64,
-    /// The ids that callers have chosen.
-    ids: BTreeSet<&'c [u8]>,
-}
-
-impl<'c> JobValidator<'c> {
-    pub(in crate::state_machine) fn validate(
-        &mut self,
-        command: &'c JobCommand,
-        view: &MvccView<'_>,
-    ) -> Result<(), Rejection> {
-        let queue = &command.queue[..];
-        match &command.change {
-            JobChange::Enqueue(job) => self.add(queue, job, view),
-            JobChange::Ack(claim)
-            | JobChange::Fail { claim, .. }
-            | JobChange::Extend { claim, .. } => match claim.find(queue, view) {
-                Some(_) => Ok(()),
-                None => Err(Rejection::FenceLost(claim.token)),
-            },
-            _ => Ok(()),
-        }
+    fn get(&self, job: JobKey<'_>, state: JobState) -> Option<JobRecord> {
+        self.step.view().get(&job.of(JobPart::State(state))).as_ref().map(JobRecord::of)
     }
 
-    fn add(
-        &mut self,
-        queue: &'c [u8],
-        job: &'c NewJob,
-        view: &MvccView<'_>,
-    ) -> Result<(), Rejection> {
-        let added = self.added.entry(queue).or_default();
-        if !job.id.is_empty() {
-            let is_first_use = added.ids.insert(&job.id);
-            if !is_first_use || job.is_duplicate(queue, view) {
-                // A duplicate adds no job, so the maximum length does not apply to it.
-                return Ok(());
-            }
-        }
-        if let Some(limit) = job.max_len {
-            let count = |part: JobPart| {
-                let all = Query::new(KeyRange::prefix(part.prefix(queue)));
-                let page = view.query(&Query { count_only: true, ..all });
-                page.expect("the newest state is readable").count
-            };
-            let len = count(JobPart::Value).saturating_sub(count(JobPart::State(JobState::Dead)));
-            if len + added.count >= limit {
-                return Err(Rejection::QueueFull { len: len + added.count, limit });
-            }
-        }
-        added.count += 1;
-        Ok(())
+    fn find(&self, job: JobKey<'_>) -> Option<(JobState, JobRecord)> {
+        JobState::ALL.into_iter().find_map(|state| Some((state, self.get(job, state)?)))
     }
 }
 
 impl NewJob {
-    fn is_duplicate(&self, queue: &[u8], view: &MvccView<'_>) -> bool {
+    pub(super) fn is_duplicate(&self, queue: &[u8], view: &MvccView<'_>) -> bool {
         let exists = |part| view.get(&JobKey { queue, id: &self.id }.of(part)).is_some();
         !self.id.is_empty() && (exists(JobPart::Value) || exists(JobPart::State(JobState::Done)))
     }
@@ -373,7 +545,7 @@ impl ClaimRef {
     }
 
     /// Returns the key of the claim, unless the claim has ended.
-    fn find(&self, queue: &[u8], view: &MvccView<'_>) -> Option<KeyValue> {
+    pub(super) fn find(&self, queue: &[u8], view: &MvccView<'_>) -> Option<KeyValue> {
         let found = view.get(&self.job(queue).of(JobPart::State(JobState::Claimed)));
         found.filter(|kv| (kv.create_revision(), kv.lease()) == (self.token, self.lease))
     }

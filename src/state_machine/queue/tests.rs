@@ -1,14 +1,15 @@
 //! Tests of queues that scripts cannot express. The simulator has a reference model.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::identity;
 
 use proptest::prelude::*;
 
-use super::record::{ClaimTerms, JobOrder};
+use super::record::{ClaimTerms, JobOptions, JobOrder, KeyTurn, OutcomeTerms};
 use super::*;
 use crate::base::entry::{Entry, EntryKind};
 use crate::base::ids::{BootId, Incarnation, NodeId};
-use crate::mvcc::{KeyRange, MAX_PINNED_VALUE_BYTES, Query};
+use crate::mvcc::{KeyRange, Query};
 use crate::state_machine::clock::MAX_CLOCK_MS;
 use crate::state_machine::tests::genesis;
 use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand};
@@ -36,8 +37,39 @@ fn new_job(id: &str, delay: u64) -> JobChange {
     })
 }
 
+/// Returns an enqueue whose options are the bits of a random number.
+fn any_job(bits: u16) -> JobChange {
+    let field = |first: u16| usize::from(bits >> first) % 4;
+    let conditions = [KeyCondition::Unclaimed, KeyCondition::Free];
+    let terms = KeyTerms {
+        key: ["k", "k", "k", "l"][field(0)].repeat(100).into(),
+        coalesces: field(2) > 1,
+        condition: conditions.get(field(4) + field(6)).copied().unwrap_or_default(),
+    };
+    JobChange::Enqueue(NewJob {
+        id: ["", "", "a", "b"][field(8)].into(),
+        delay: [0, 0, 0, 5][field(10)],
+        id_window: [0, 0, 9, 9][field(12)],
+        max_len: [None, Some(1), Some(2), Some(3)][field(14)],
+        outcome_ttl: (field(2) == 0).then_some(7),
+        ordering: (field(0) > 0).then(|| Box::new(terms)),
+        ..NewJob::default()
+    })
+}
+
+fn transaction(changes: impl IntoIterator<Item = JobChange>) -> Command {
+    let success = changes.into_iter().map(|change| OpCommand::Job(job(change))).collect();
+    Command::Txn(TxnCommand { success, ..TxnCommand::default() })
+}
+
+/// Returns random arguments for [`QueueTester::draw`].
+fn steps(max: usize) -> impl Strategy<Value = Vec<(u8, u16)>> {
+    proptest::collection::vec((0_u8..24, any::<u16>()), 1..max)
+}
+
 fn claim_command(time_limit: u64) -> Command {
-    let policy = RetryPolicy { max_attempts: 3, first_backoff: 4, max_backoff: 6 };
+    let policy =
+        RetryPolicy { max_attempts: 3, first_backoff: 4, max_backoff: 6, dead_letter_ttl: 20 };
     Command::Claim(ClaimCommand {
         queue: directory("", "q"),
         lease: LEASE,
@@ -107,42 +139,76 @@ impl QueueTester {
     }
 
     /// Returns the command for a pair of random numbers.
-    fn draw(&self, (kind, number): (u8, u8)) -> Command {
+    fn draw(&self, (kind, bits): (u8, u16)) -> Command {
+        let number = bits % 8;
         let id = ["", "a", "b"][usize::from(number % 3)];
         let span = number.into();
         let claim = self.first_claim();
         Command::Job(job(match kind {
             0 | 1 => new_job(id, span / 4 * 4),
             2 | 3 => return claim_command(span),
-            4 => JobChange::Ack(claim),
-            5 => JobChange::Fail { claim, reason: "no".into(), is_permanent: number == 0 },
+            4 => JobChange::Ack { claim, result: id.into() },
+            5 => JobChange::Fail { claim, reason: "no".into(), is_permanent: number < 3 },
             6 => JobChange::Release { claim, delay: span / 2 },
             7 => JobChange::Extend { claim, time_limit: span },
             8 => JobChange::Cancel { id: id.into() },
             9 => JobChange::Retry { id: id.into() },
             10 => JobChange::Unclaim { lease: LEASE, tag: 1 },
             11 => return grant(),
-            12 => {
-                let changes =
-                    [new_job(id, span), JobChange::Cancel { id: "a".into() }, new_job("", 3)];
-                let success = changes.map(|change| OpCommand::Job(job(change))).into();
-                return Command::Txn(TxnCommand { success, ..TxnCommand::default() });
-            }
+            12 => return transaction([new_job(id, span), any_job(bits), any_job(bits ^ 0xff00)]),
             13 | 14 => return Command::Continue,
+            15..19 => any_job(bits),
+            19 => return claim_command(0),
+            20 => JobChange::SetPaused(number == 0),
             _ => return Command::Tick { advance: span },
         }))
     }
 
+    fn records(&self) -> Vec<(Bytes, JobState, JobRecord)> {
+        let parse = |kv: &KeyValue| match JobKey::parse(kv.key())? {
+            (job, JobPart::State(state)) => {
+                Some((job.id.to_vec().into(), state, JobRecord::of(kv)))
+            }
+            _ => None,
+        };
+        self.keys().iter().filter_map(parse).collect()
+    }
+
+    /// Asserts that each job has one record and its data, and that no other data exists.
     fn assert_one_state_for_each_job(&self) {
-        let keys = self.keys();
-        let mut jobs = BTreeMap::<_, Vec<_>>::new();
-        for (job, part) in keys.iter().filter_map(|kv| JobKey::parse(kv.key())) {
-            jobs.entry(job.id).or_default().push(part);
+        let queue = &directory("", "q");
+        let mut ids = BTreeSet::new();
+        let mut expected = BTreeSet::new();
+        for (id, state, record) in self.records() {
+            assert!(ids.insert(id.clone()), "{id:?} has two states");
+            let job = JobKey { queue, id: &id };
+            if state != JobState::Done {
+                expected.insert(job.of(JobPart::Value));
+                expected.extend((record.attempts > 0).then(|| record.error_key(job)));
+            }
+            if let Some(terms) = record.options.outcome.filter(|_| state.is_unfinished()) {
+                let receipt = receipt(&id, terms.enqueued_at);
+                expected.insert(JobKey { queue, id: receipt.as_bytes() }.of(JobPart::Outcome));
+            }
         }
-        for parts in jobs.values() {
-            let states = parts.iter().filter(|part| matches!(part, JobPart::State(_))).count();
-            let is_done = parts == &[JobPart::State(JobState::Done)];
-            assert!(states == 1 && is_done != parts.contains(&JobPart::Value), "{parts:?}");
+        let needs_job = |kv: &KeyValue| match JobKey::parse(kv.key()).unwrap().1 {
+            JobPart::Outcome => OutcomeRecord::of(kv).ending.is_none(),
+            part => matches!(part, JobPart::Value | JobPart::Error),
+        };
+        let stored = self.keys().into_iter().filter(needs_job);
+        assert_eq!(BTreeSet::from_iter(stored.map(|kv| kv.key().to_vec().into())), expected);
+    }
+
+    fn assert_each_key_blocks_all_but_its_oldest_job(&self) {
+        let mut keys = BTreeMap::<_, BTreeMap<_, _>>::new();
+        for (_, state, record) in self.records() {
+            if let Some(turn) = record.options.turn.filter(|_| state.is_unfinished()) {
+                keys.entry(turn.key).or_default().insert(turn.joined_at, state);
+            }
+        }
+        for states in keys.values() {
+            let mut blocked = states.values().map(|state| *state == JobState::Blocked);
+            assert!(blocked.next() == Some(false) && blocked.all(identity), "{states:?}");
         }
     }
 }
@@ -153,7 +219,7 @@ proptest! {
     /// JOB-1, JOB-13: also with a restore during a command of several steps, while the clock runs.
     #[test]
     fn the_index_equals_a_rebuild_and_a_restore_continues_alike(
-        steps in proptest::collection::vec((0_u8..17, 0_u8..8), 1..80),
+        steps in steps(100),
         max_changes in prop_oneof![1_usize..4, Just(100)],
     ) {
         let mut tester = QueueTester::new(max_changes);
@@ -165,27 +231,56 @@ proptest! {
             restored.apply(&command);
             prop_assert_eq!(restored.0.hash(), tester.0.hash());
             tester.assert_one_state_for_each_job();
+            tester.assert_each_key_blocks_all_but_its_oldest_job();
         }
+    }
+
+    /// JOB-11: an operation of a transaction sees the earlier ones, for ids, keys and lengths.
+    #[test]
+    fn a_transaction_is_rejected_like_its_operations_in_turn(
+        steps in steps(8),
+        ops in proptest::collection::vec(proptest::option::weighted(0.7, any::<u16>()), 1..5),
+        first: u16,
+    ) {
+        let mut tester = QueueTester::new(100);
+        tester.apply(&Command::Job(job(any_job(first))));
+        for step in steps {
+            tester.apply(&tester.draw(step));
+        }
+        tester.apply(&claim_command(0));
+        let ack = || JobChange::Ack { claim: tester.first_claim(), result: Bytes::new() };
+        let changes = Vec::from_iter(ops.into_iter().map(|bits| bits.map_or_else(ack, any_job)));
+
+        let is_rejection = |response: &_| matches!(response, CommandResponse::Rejected(_));
+        let mut in_turn = tester.restored();
+        let mut responses =
+            changes.iter().map(|change| in_turn.apply(&Command::Job(job(change.clone()))));
+        let expected = responses.find(is_rejection);
+        prop_assert_eq!(Some(tester.apply(&transaction(changes))).filter(is_rejection), expected);
     }
 
     /// JOB-13: a converted backup can contain any keys.
     #[test]
     fn malformed_records_cause_no_panic(
-        records in proptest::collection::vec((0_usize..6, any::<Vec<u8>>()), 1..8),
-        steps in proptest::collection::vec((0_u8..17, 0_u8..8), 1..40),
+        records in proptest::collection::vec((0..JobPart::ALL.len(), any::<Vec<u8>>()), 1..8),
+        steps in steps(40),
     ) {
         let mut tester = QueueTester::new(100);
         let queue = directory("", "q");
         for (part, value) in records {
-            let part = JobState::ALL.get(part).copied().map_or(JobPart::Value, JobPart::State);
-            tester.0.corrupt(&JobKey { queue: &queue, id: b"a" }.of(part), &value);
+            let part = JobPart::ALL[part];
+            let id: &[u8] = if part == JobPart::Pause { b"" } else { b"a" };
+            tester.0.corrupt(&JobKey { queue: &queue, id }.of(part), &value);
         }
         let mut tester = tester.restored();
         for step in steps {
             tester.apply(&tester.draw(step));
             prop_assert!(tester.restored().0.jobs() == tester.0.jobs());
         }
-        tester.complete(&Command::Job(job(JobChange::Clear)));
+        // The first call can leave the outcomes of the jobs that it cancels.
+        for change in [JobChange::Clear, JobChange::Clear, JobChange::SetPaused(false)] {
+            tester.complete(&Command::Job(job(change)));
+        }
         prop_assert!(tester.keys().is_empty() && *tester.0.jobs() == JobIndex::default());
     }
 }
@@ -194,24 +289,41 @@ proptest! {
 #[test]
 fn the_largest_record_stays_in_memory() {
     let revision = Revision::new(u64::MAX >> 1);
-    let policy =
-        RetryPolicy { max_attempts: u16::MAX, first_backoff: u32::MAX, max_backoff: u32::MAX };
+    let policy = RetryPolicy {
+        max_attempts: u16::MAX,
+        first_backoff: u32::MAX,
+        max_backoff: u32::MAX,
+        dead_letter_ttl: u32::MAX,
+    };
+    let position = (revision, u32::MAX);
+    let key = vec![0; MAX_ID_BYTES].into();
     let record = JobRecord {
-        order: JobOrder { priority: u16::MAX, revision, position: u16::MAX },
+        order: JobOrder { priority: -1, position },
         attempts: u16::MAX,
         id_window: u32::MAX,
         since: MAX_CLOCK_MS,
         until: MAX_CLOCK_MS + MAX_TTL_MS,
         claim: Some(ClaimTerms { tag: u32::MAX, policy }),
+        options: JobOptions {
+            metadata_bytes: u16::MAX,
+            turn: Some(KeyTurn { key, joined_at: position, ..KeyTurn::default() }),
+            outcome: Some(OutcomeTerms { enqueued_at: revision, ttl: u32::MAX }),
+        },
     };
-    assert!(record.encode().len() <= MAX_PINNED_VALUE_BYTES);
+    for part in JobPart::ALL {
+        let mut tester = QueueTester::new(1);
+        let queue = &directory("value/", "error");
+        tester.0.corrupt(&JobKey { queue, id: b"value/a" }.of(part), &record.encode());
+        let is_data = matches!(part, JobPart::Value | JobPart::Error | JobPart::Result);
+        assert_eq!(tester.keys()[0].record().large_value_bytes() > 0, is_data, "{part:?}");
+    }
 }
 
 /// JOB-4: the backoff of River overflowed after some 300 attempts (riverqueue/river#698).
 #[test]
 fn the_backoff_doubles_up_to_its_maximum_and_differs_between_jobs() {
     let backoff = |policy: RetryPolicy, revision, attempts| {
-        let order = JobOrder { revision: Revision::new(revision), ..JobOrder::default() };
+        let order = JobOrder { priority: 0, position: (Revision::new(revision), 0) };
         policy.backoff(&JobRecord { order, attempts, ..JobRecord::default() })
     };
     let default = RetryPolicy::default();
@@ -246,7 +358,7 @@ fn a_tick_does_bounded_work_and_leases_come_first() {
     {
         assert!(tester.0.tick_demand().is_running);
         assert_eq!(tester.apply(&Command::Tick { advance }), CommandResponse::Ticked { expired });
-        assert_eq!(tester.0.jobs().ready_count(&directory("", "q")), ready);
+        assert_eq!(tester.0.jobs().claimable_count(&directory("", "q")), ready);
     }
     assert_eq!(tester.0.tick_demand().next_due, None, "ready jobs need only periodic ticks");
 }

@@ -55,7 +55,7 @@ use crate::base::ids::{BootId, Incarnation, Index, LeaseId, Revision};
 use crate::mvcc::tests::script::number;
 use crate::mvcc::{KeyRange, KeyValue, MvccReader, Query};
 use crate::state_machine::MemberChange;
-use crate::state_machine::queue::{JobKey, JobOutcome, JobPart, JobRecord};
+use crate::state_machine::queue::{JobKey, JobPart, JobRecord, JobResponse};
 use crate::state_machine::response_codec::tests::check_encoding;
 use crate::state_machine::txn::{DeleteCommand, OpCommandResponse, PutCommand, TxnCommandResponse};
 use crate::state_machine::*;
@@ -469,8 +469,9 @@ fn format_slots<const MAX: usize>(responses: &dedup::ResponseSlots<MAX>) -> Stri
     text
 }
 
-fn format_job(JobOutcome { revision, has_changed, .. }: JobOutcome) -> String {
-    format!("{}, revision {revision}", if has_changed { "changed jobs" } else { "changed no job" })
+fn format_job(response: JobResponse) -> String {
+    let effect = if response.has_changed() { "changed jobs" } else { "changed no job" };
+    format!("{effect}, revision {}", response.revision)
 }
 
 fn format_put(revision: Revision, prev: Option<&KeyValue>) -> String {

@@ -9,7 +9,7 @@ use super::{
 use crate::base::ids::LeaseId;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyRange;
-use crate::state_machine::queue::{JobChange, JobCommand, check_plain_write};
+use crate::state_machine::queue::{JobChange, check_plain_write};
 
 impl PutCommand {
     /// Checks the key, and that the options do not contradict each other.
@@ -94,10 +94,10 @@ impl TxnCommand {
                 OpCommand::Range(query) => query.check()?,
                 OpCommand::Put(put) => put.check()?,
                 OpCommand::Delete(delete) => delete.check()?,
-                OpCommand::Job(JobCommand { change: JobChange::Clear, .. }) => {
-                    return Err(Error::invalid("a transaction cannot clear a queue"));
-                }
-                OpCommand::Job(job) => job.check()?,
+                OpCommand::Job(job) => match job.change {
+                    JobChange::Enqueue(_) | JobChange::Ack { .. } => job.check()?,
+                    _ => return Err(Error::invalid("a transaction can only enqueue and ack jobs")),
+                },
                 OpCommand::Txn(txn) => {
                     let Some(depth) = depth.checked_sub(1) else {
                         let text = format!("transactions nested too deeply (limit {MAX_DEPTH})");

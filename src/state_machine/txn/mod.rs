@@ -45,7 +45,7 @@ pub(super) use self::stub_values::StubValues;
 
 use bytes::Bytes;
 
-use super::queue::{JobCommand, JobOutcome};
+use super::queue::{JobCommand, JobEffect, JobResponse};
 use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{DeferredRange, KeyRange, KeyValue, Query, RangePage};
 
@@ -182,7 +182,7 @@ pub enum OpCommandResponse {
         prev: Vec<KeyValue>,
     },
     Txn(TxnCommandResponse),
-    Job(JobOutcome),
+    Job(JobResponse),
 }
 
 impl TxnCommand {
@@ -199,9 +199,9 @@ impl TxnCommand {
         let rebuild = |op: &OpCommand| match op {
             _ if !op.is_plain() => None,
             OpCommand::Job(job) => {
-                let outcome = JobOutcome { revision, position, has_changed: true };
+                let response = JobResponse { revision, position, effect: JobEffect::Changed };
                 position = position.wrapping_add(job.new_job().is_some().into());
-                Some(OpCommandResponse::Job(outcome))
+                Some(OpCommandResponse::Job(response))
             }
             _ => Some(OpCommandResponse::Put { revision, prev: None }),
         };

@@ -13,7 +13,7 @@ use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyRange, KeyValue, Mvcc, MvccView, Query, ReadError};
 use crate::state_machine::lease::LeaseTable;
-use crate::state_machine::queue::{JobContext, JobStep, JobValidator};
+use crate::state_machine::queue::{JobContext, JobIndex, JobStep, JobValidator};
 use crate::state_machine::reserved::protected_prefix;
 use crate::state_machine::unfinished::{ChangeStep, DeletedKeys, LOOKUP_COST};
 use crate::state_machine::{AttributeTable, CommandResponse, Rejection};
@@ -153,7 +153,7 @@ impl TxnCommand {
                 OpCommand::Range(query) => validate_read(query, view)?,
                 OpCommand::Put(put) => put.validate(view, check_lease)?,
                 OpCommand::Delete(_) => {}
-                OpCommand::Job(job) => jobs.validate(job, view)?,
+                OpCommand::Job(job) => jobs.validate_next(job, view)?,
                 OpCommand::Txn(txn) => txn.validate(path, view, check_lease, jobs)?,
             }
         }
@@ -224,7 +224,7 @@ impl TxnRun {
         values: &mut StubValues,
     ) -> Result<Option<CommandResponse>> {
         if let Some(UndecidedTxn { txn, mut decision }) = self.undecided.take() {
-            match plan(&txn, &mut decision, step, attributes, values) {
+            match plan(&txn, &mut decision, step, jobs.index, attributes, values) {
                 Ok(true) => {}
                 Ok(false) => {
                     self.undecided = Some(UndecidedTxn { txn, decision });
@@ -318,9 +318,9 @@ impl TxnRun {
             }
             OpCommand::Txn(txn) => self.enter(txn, &step.view())?,
             OpCommand::Job(job) => {
-                let outcome = JobStep::new(step, jobs).run(&job, self.enqueues);
+                let response = JobStep::new(step, jobs).run(&job, self.enqueues);
                 self.enqueues = self.enqueues.wrapping_add(job.new_job().is_some().into());
-                self.respond(|| Some(OpCommandResponse::Job(outcome)));
+                self.respond(|| Some(OpCommandResponse::Job(response)));
             }
         }
         Ok(())
@@ -358,6 +358,7 @@ fn plan(
     txn: &TxnCommand,
     decision: &mut Decision,
     step: &mut ChangeStep<'_>,
+    jobs: &JobIndex,
     attributes: &AttributeTable,
     values: &mut StubValues,
 ) -> Result<bool, PlanError> {
@@ -373,7 +374,7 @@ fn plan(
     if is_decided {
         let check_lease = |key: &[u8], id| step.check_lease(key, id);
         let path = &mut decision.path.iter().copied();
-        txn.validate(path, &step.view(), &check_lease, &mut JobValidator::default())?;
+        txn.validate(path, &step.view(), &check_lease, &mut JobValidator::new(jobs))?;
     }
     Ok(is_decided)
 }

@@ -17,9 +17,9 @@ use super::store::{NESTED, RevisionWindow, StepDecoder};
 use quorate::internals::{
     Announcement, BootId, COMMAND_HEADER_BYTES, ClaimCommand, ClaimRef, ClientStamp, Command,
     ConfState, Entry, EntryKind, ExtendedPutCommand, InviteCommand, JobChange, JobCommand,
-    MAX_CHANGES, MAX_TTL_MS, MachineLimits, MemberChange, MemberRejection, NewJob, OpCommand,
-    Origin, PutCommand, RangeSet, Restriction, RetryPolicy, StateMachine, decode_proposal,
-    decode_request, set_origin,
+    KeyCondition, KeyTerms, MAX_CHANGES, MAX_TTL_MS, MachineLimits, MemberChange, MemberRejection,
+    NewJob, OpCommand, Origin, PutCommand, RangeSet, Restriction, RetryPolicy, StateMachine,
+    decode_proposal, decode_request, set_origin,
 };
 use quorate::{FormatRange, Incarnation, Index, LeaseId, NodeId, Revision};
 
@@ -324,14 +324,23 @@ pub(super) fn command(input: &mut CaseReader<'_>, step: u8) -> Command {
             let [first_backoff, max_backoff] = [first_backoff, max_backoff]
                 .map(|backoff| u32::try_from(backoff).unwrap_or(u32::MAX));
             let max_attempts = u16::try_from(max_attempts).unwrap_or(u16::MAX);
-            let policy = RetryPolicy { max_attempts, first_backoff, max_backoff };
+            let policy = RetryPolicy {
+                max_attempts,
+                first_backoff,
+                max_backoff,
+                dead_letter_ttl: draw.input.byte().into(),
+            };
             Command::Claim(ClaimCommand { queue, lease, tag, time_limit, policy })
         }
         14 => {
             let mut txn = draw.txn(0);
             let jobs = (0..=draw.input.below(4)).map(|_| job_command(&mut draw));
-            txn.success
-                .extend(jobs.filter(|job| job.change != JobChange::Clear).map(OpCommand::Job));
+            txn.success.extend(
+                jobs.filter(|job| {
+                    matches!(job.change, JobChange::Enqueue(_) | JobChange::Ack { .. })
+                })
+                .map(OpCommand::Job),
+            );
             Command::Txn(txn)
         }
         _ => member_command(draw.input),
@@ -390,27 +399,42 @@ fn member_command(input: &mut CaseReader<'_>) -> Command {
 /// Returns a change of a job. Queues and ids come from a small set.
 fn job_command(draw: &mut StepDecoder<'_, '_>) -> JobCommand {
     let queue = queue(draw.input);
-    let kind = draw.input.byte() % 12;
+    let kind = draw.input.byte() % 13;
     let id = ["", "a", "b"][draw.input.below(3)].into();
     let change = match kind {
         0..4 => {
             let value = draw.value();
-            let priority = u16::from(draw.input.byte() % 3);
+            let priority = i16::from(draw.input.byte() % 3) - 1;
             let delay = span(draw.input);
             let id_window = u32::from(draw.input.byte());
             let max_len = draw.input.flag().then(|| draw.input.number());
-            JobChange::Enqueue(NewJob { id, value, priority, delay, id_window, max_len })
+            let metadata_bytes = u16::from(draw.input.byte());
+            let ordering = draw.input.flag().then(|| Box::new(key_terms(draw.input)));
+            let coalesces = ordering.as_ref().is_some_and(|terms| terms.coalesces);
+            let outcome_ttl = (!coalesces && draw.input.flag()).then(|| draw.input.byte().into());
+            JobChange::Enqueue(NewJob {
+                id,
+                value,
+                metadata_bytes,
+                priority,
+                delay,
+                id_window,
+                max_len,
+                ordering,
+                outcome_ttl,
+            })
         }
         4 => JobChange::Cancel { id },
         5 => JobChange::Retry { id },
         6 => JobChange::Clear,
+        12 => JobChange::SetPaused(draw.input.flag()),
         7 => JobChange::Unclaim { lease: draw.lease(), tag: u32::from(draw.input.byte() % 2) },
         _ => {
             let token = Revision::new(draw.input.number());
             let lease = draw.lease();
             let claim = ClaimRef { id, token, lease };
             match kind {
-                8 => JobChange::Ack(claim),
+                8 => JobChange::Ack { claim, result: draw.value() },
                 9 => JobChange::Fail { claim, reason: "r".into(), is_permanent: draw.input.flag() },
                 10 => JobChange::Extend { claim, time_limit: span(draw.input) },
                 _ => JobChange::Release { claim, delay: span(draw.input) },
@@ -418,6 +442,12 @@ fn job_command(draw: &mut StepDecoder<'_, '_>) -> JobCommand {
         }
     };
     JobCommand { queue, change }
+}
+
+fn key_terms(input: &mut CaseReader<'_>) -> KeyTerms {
+    let conditions = [KeyCondition::Any, KeyCondition::Unclaimed, KeyCondition::Free];
+    let key = ["k", "l"][input.below(2)].into();
+    KeyTerms { key, coalesces: input.flag(), condition: conditions[input.below(3)] }
 }
 
 fn queue(input: &mut CaseReader<'_>) -> bytes::Bytes {

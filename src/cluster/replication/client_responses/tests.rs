@@ -20,7 +20,14 @@ fn claimed(value_bytes: usize) -> CommandResponse {
         lease: LeaseId::new(0),
     };
     let value = KeyValue::new(Record::build(&mut RecordPages::default(), &fields));
-    let job = ClaimedJob { value, priority: 0, attempts: 0, has_more: false };
+    let job = ClaimedJob {
+        value,
+        metadata_bytes: 0,
+        ordering_key: None,
+        priority: 0,
+        attempts: 0,
+        has_more: false,
+    };
     CommandResponse::Claimed { revision, job: Some(Box::new(job)) }
 }
 

@@ -51,8 +51,9 @@ pub(super) fn parse(
             delay: option("delay")?.unwrap_or(0),
             id_window: option("window")?.unwrap_or(0).try_into()?,
             max_len: option("max-len")?,
+            ..NewJob::default()
         }),
-        "ack" => JobChange::Ack(claim),
+        "ack" => JobChange::Ack { claim, result: Bytes::new() },
         "fail" | "reject" => {
             JobChange::Fail { claim, reason: "reason".into(), is_permanent: name == "reject" }
         }

@@ -14,7 +14,7 @@ use crate::check::model::Change;
 use crate::checker::CheckOutcome;
 use crate::history::{CallResponse, Operation};
 use quorate::internals::{
-    ClaimCommand, Command, CommandResponse, JobCommand, JobOutcome, OpCommand, OpCommandResponse,
+    ClaimCommand, Command, CommandResponse, JobCommand, JobResponse, OpCommand, OpCommandResponse,
     Record, Rejection, StateMachine, TxnCommand, TxnCommandResponse,
 };
 use quorate::{LeaseId, Revision, Term};
@@ -150,7 +150,7 @@ impl Replay {
     fn change_jobs(
         &mut self,
         commands: &[&JobCommand],
-        actual: &[JobOutcome],
+        actual: &[JobResponse],
         at: Revision,
     ) -> bool {
         if commands.len() != actual.len() {
@@ -273,7 +273,7 @@ fn concerns_jobs(rejection: &Rejection, commands: &[&JobCommand]) -> bool {
     }
 }
 
-fn job_outcomes(txn: &TxnCommandResponse) -> Vec<JobOutcome> {
+fn job_outcomes(txn: &TxnCommandResponse) -> Vec<JobResponse> {
     let outcomes = txn.responses.iter().flat_map(|response| match response {
         OpCommandResponse::Job(outcome) => vec![*outcome],
         OpCommandResponse::Txn(nested) => job_outcomes(nested),

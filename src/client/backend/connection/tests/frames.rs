@@ -14,7 +14,7 @@ use crate::mvcc::{
 use crate::requests::{ChunkPage, ChunkQuery, Freshness, KeyHash, Limits, Lookup, Response};
 use crate::requests::{LeaseInfo, LeaseState};
 use crate::state_machine::lease::{LeaseFilter, LeasePage, LeaseTerms};
-use crate::state_machine::queue::{ClaimedJob, JobOutcome};
+use crate::state_machine::queue::{ClaimedJob, JobEffect, JobResponse, JobState};
 use crate::state_machine::txn::{OpCommandResponse, TxnCommand, TxnCommandResponse};
 use crate::state_machine::{CommandResponse, KeyIdentity, LeaseKeys, MemberRejection, Rejection};
 use crate::transport::Lane;
@@ -218,12 +218,19 @@ fn command_responses() -> Vec<CommandResponse> {
             revision,
             job: Some(Box::new(ClaimedJob {
                 value: kv(),
-                priority: 1,
+                metadata_bytes: 3,
+                ordering_key: Some("key".into()),
+                priority: -1,
                 attempts: 2,
                 has_more: true,
             })),
         },
-        CommandResponse::Job(JobOutcome { revision, position: 1, has_changed: true }),
+        CommandResponse::Job(JobResponse { revision, position: 1, effect: JobEffect::Changed }),
+        CommandResponse::Job(JobResponse {
+            revision,
+            position: 0,
+            effect: JobEffect::Duplicate { state: JobState::Dead, kept_since: Some(revision) },
+        }),
         CommandResponse::Compacted { revision },
         CommandResponse::Announced,
         CommandResponse::AttributeSet { existed: true },

@@ -84,7 +84,7 @@ impl Holder {
             draw_enqueue(&self.checks, &mut self.rng, &member.store, queue, &value);
         let result = call.timeout(self.workload.timeout).await;
         let outcome = enqueue_outcome(&result, |response| {
-            if response.is_duplicate {
+            if response.is_duplicate() {
                 self.cluster.record_rare_path(RarePath::JobDuplicate);
                 return EnqueueOutcome::NotAdded;
             }

@@ -1,0 +1,169 @@
+//! Waiting for the outcome of a job, with ordinary reads and a watcher.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::Queue;
+use crate::api::call::Call;
+use crate::api::{EnqueueResponse, KeyValue, Op, Store, Txn, TxnResponse};
+use crate::error::{Error, ErrorKind, Result};
+use crate::state_machine::queue::{JobEnding, JobKey, JobPart, OutcomeRecord};
+
+/// How a job has ended, returned by [`Queue::outcome`].
+///
+/// ```no_run
+/// # async fn example(jobs: quorate::queue::Queue) -> quorate::Result<()> {
+/// use std::time::Duration;
+/// use quorate::queue::Outcome;
+///
+/// let job = jobs.enqueue("report 7").keep_outcome(Duration::from_secs(3600)).await?;
+/// match jobs.outcome(&job).timeout(Duration::from_secs(30)).await? {
+///     Outcome::Done(pdf) => println!("the report has {} bytes", pdf.len()),
+///     Outcome::Dead(error) => println!("the report has failed: {error}"),
+///     Outcome::Cancelled => println!("the report was cancelled"),
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The job is done, with the result of [`Job::ack_with`](super::Job::ack_with). After a plain
+    /// ack, the result is empty.
+    Done(Bytes),
+    /// The job has become a dead letter, with this reason for its last failure.
+    Dead(String),
+    /// The job was [cancelled](Queue::cancel) before it was done or dead.
+    Cancelled,
+}
+
+/// Names the outcome of one enqueue. Unlike the id of the job, it never names a later job.
+///
+/// A receipt converts to text and back, so another request or process can ask for the outcome.
+///
+/// ```no_run
+/// # use quorate::queue::{EnqueueResponse, Queue};
+/// # async fn example(jobs: Queue, job: EnqueueResponse) -> quorate::Result<()> {
+/// use quorate::queue::Receipt;
+///
+/// let text = Receipt::from(&job).to_string();
+/// let outcome = jobs.try_outcome(Receipt::new(text)).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Receipt(String);
+
+impl Receipt {
+    /// Returns the receipt that is displayed as `text`. Any other text names no outcome.
+    pub fn new(text: impl Into<String>) -> Self {
+        Self(text.into())
+    }
+}
+
+impl From<&EnqueueResponse> for Receipt {
+    fn from(job: &EnqueueResponse) -> Self {
+        Self(job.outcome_name())
+    }
+}
+
+impl fmt::Display for Receipt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+impl<T: ?Sized> Queue<T> {
+    /// Waits until a job that [keeps its outcome](super::Enqueue::keep_outcome) has ended.
+    ///
+    /// `job` is the response to the enqueue, or its [`Receipt`]. For a duplicate, the call waits
+    /// for the job that has the id. A failed attempt is no outcome. If a dead letter is
+    /// [retried](Self::retry), later calls wait for its new outcome.
+    ///
+    /// The call writes nothing, so dropping it has no effect. It needs the right to read the queue.
+    ///
+    /// # Errors
+    ///
+    /// - [`is_key_not_found`](Error::is_key_not_found) if the outcome has expired or was never
+    ///   kept, or if the queue was [cleared](Self::clear)
+    /// - [`is_timeout`](Error::is_timeout) after a [`timeout`](Call::timeout), which applies to the
+    ///   whole wait
+    /// - the errors of [`Get`](crate::kv::Get)
+    pub fn outcome(&self, job: impl Into<Receipt>) -> Call<Outcome> {
+        let reader = OutcomeReader::new(self, job.into());
+        Call::new(&self.store, async move |_| reader?.wait().await).waits_until("the job ended")
+    }
+
+    /// Like [`outcome`](Self::outcome), but returns `None` if the job has not ended yet.
+    ///
+    /// The read is linearizable.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`outcome`](Self::outcome).
+    pub fn try_outcome(&self, job: impl Into<Receipt>) -> Call<Option<Outcome>> {
+        let reader = OutcomeReader::new(self, job.into());
+        Call::new(&self.store, async move |context| {
+            let reader = reader?;
+            reader.decode(&context.run(reader.read()).await?)
+        })
+    }
+}
+
+/// Reads the two keys of one outcome.
+struct OutcomeReader {
+    store: Store,
+    /// The directory of the queue, without the prefix of the handle's scope.
+    queue: Bytes,
+    receipt: Receipt,
+}
+
+impl OutcomeReader {
+    fn new<T: ?Sized>(queue: &Queue<T>, receipt: Receipt) -> Result<Self> {
+        // Drop the fences, because a fenced handle runs every transaction as a write.
+        Ok(Self { store: queue.store.unfenced(), queue: queue.scoped_directory()?, receipt })
+    }
+
+    async fn wait(&self) -> Result<Outcome> {
+        // The first read is linearizable, so the later ones see the same state or a newer one.
+        let mut read = self.read().await?;
+        loop {
+            if let Some(outcome) = self.decode(&read)? {
+                return Ok(outcome);
+            }
+            let watch = self.store.watch(self.key(JobPart::Outcome));
+            let mut watcher = watch.from_revision(read.header.revision.next()).start()?;
+            poll_fn(|context| watcher.poll_event(context, &|_| true)).await?;
+            read = self.read().serializable().timeout(Duration::MAX).await?;
+        }
+    }
+
+    fn read(&self) -> Txn {
+        self.store
+            .txn()
+            .then([JobPart::Outcome, JobPart::Result].map(|part| Op::get(self.key(part))))
+    }
+
+    fn decode(&self, read: &TxnResponse) -> Result<Option<Outcome>> {
+        let Some(record) = &read.get(0)?.kv else {
+            let text = format!(
+                "the queue has no outcome {:?}: it has expired or was cleared, or the job was \
+                 enqueued without keep_outcome",
+                self.receipt.0
+            );
+            return Err(Error::new(ErrorKind::KeyNotFound, text));
+        };
+        let result = read.get(1)?.kv.as_ref().map_or(&[][..], KeyValue::value);
+        Ok(OutcomeRecord::of(record).ending.map(|ending| match ending {
+            JobEnding::Done => Outcome::Done(Bytes::copy_from_slice(result)),
+            JobEnding::Dead => Outcome::Dead(String::from_utf8_lossy(result).into_owned()),
+            JobEnding::Cancelled => Outcome::Cancelled,
+        }))
+    }
+
+    fn key(&self, part: JobPart) -> Bytes {
+        JobKey { queue: &self.queue, id: self.receipt.0.as_bytes() }.of(part)
+    }
+}

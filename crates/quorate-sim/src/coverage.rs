@@ -218,6 +218,14 @@ coverage! {
         ClaimCancelled = "a claimed job is cancelled";
         JobUndecodable = "a job fails because it cannot be decoded";
         JobDead = "a job ends as a dead letter";
+        DeadLetterExpired = "a dead letter reaches the end of its lifetime";
+        JobUnblocked = "a job gets its turn after another job with its ordering key";
+        RetryBlocked = "a retried dead letter waits at the end of its ordering key";
+        JobReplaced = "an enqueue replaces a coalescing job";
+        ReturnedJobReplaced = "a newer job replaces a coalescing job that would wait again";
+        DeadLetterReplaced = "a coalescing dead letter replaces an older one";
+        StaleRetryRefused = "the retry of a superseded dead letter is refused";
+        OutcomeExpired = "the outcome of a job expires";
         ParticipantLost = "a participant without a session leaves a double barrier";
     }
     Remote {

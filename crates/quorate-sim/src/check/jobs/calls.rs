@@ -55,7 +55,7 @@ pub enum EnqueueOutcome {
 pub struct DeliveredJob {
     pub name: JobName,
     pub value: Bytes,
-    pub priority: u16,
+    pub priority: i16,
     pub attempt: u32,
     pub token: Revision,
 }
@@ -95,7 +95,7 @@ impl JobCalls {
         let found = find_claim(jobs, job.token).filter(|(history, claim)| {
             history.name == job.name
                 && history.value == job.value
-                && history.priority == job.priority
+                && claim.priority == job.priority
                 && u32::from(claim.attempts) + 1 == job.attempt
         });
         let (Some((history, claim)), Some(enqueue)) = (found, self.enqueues.get(&job.value)) else {
@@ -107,7 +107,7 @@ impl JobCalls {
 
         let earlier = history.claims.iter().filter(|claim| claim.token < job.token);
         let waits = earlier.filter_map(|claim| self.requested(claim)).chain([enqueue.not_before]);
-        if let Some(due) = waits.max().filter(|due| now < *due && !history.was_retried) {
+        if let Some(due) = waits.max().filter(|due| now < *due && !history.may_run_early) {
             return Err(format!("job invariant 5: {job:?} was delivered {:?} early", due - now));
         }
         Ok((claim.lease, history.claims[0].token))
@@ -141,7 +141,7 @@ impl JobCalls {
 
     /// Checks all calls at the end of the run. Returns the rare paths that the claims have taken.
     pub fn check_end(&self, jobs: &ReferenceJobs, model: &Model) -> Result<Vec<RarePath>, String> {
-        let mut paths = Vec::new();
+        let mut paths = Vec::from_iter(jobs.rare_paths());
         for (value, call) in &self.enqueues {
             let found: Vec<_> =
                 jobs.histories().filter(|(_, history)| history.value == value).collect();

@@ -1,17 +1,18 @@
 //! The keys of queues, and the jobs that they describe.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::model::{ReferenceClaim, ReferenceJob};
-use quorate::KeyValue;
-use quorate::internals::{JobRecord, Record, key_value};
+use super::model::{JobPositions, ReferenceClaim, ReferenceJob, ReferenceOutcome};
+use quorate::internals::{JobRecord, OutcomeRecord, Record, key_value};
 use quorate::queue::JobState;
+use quorate::{KeyValue, Revision};
 
 const MARKER: &[u8] = b"\xffquorate/";
 
-const STATES: [(&str, JobState); 5] = [
+const STATES: [(&str, JobState); 6] = [
+    ("blocked", JobState::Blocked),
     ("delayed", JobState::Delayed),
     ("ready", JobState::Ready),
     ("claimed", JobState::Claimed),
@@ -19,7 +20,7 @@ const STATES: [(&str, JobState); 5] = [
     ("done", JobState::Done),
 ];
 
-/// The directory of a queue, and the id of a job.
+/// The directory of a queue, and the id of a job or the receipt of an outcome.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct JobName {
     pub queue: Bytes,
@@ -33,16 +34,89 @@ impl JobName {
 
     /// Returns the job to which a key belongs.
     pub fn of_key(key: &[u8]) -> Option<Self> {
-        let in_kind = key[reserved_prefix(key)?.len()..].strip_prefix(b"queue/")?;
-        let mut parts = in_kind.splitn(3, |byte| *byte == b'/');
-        let name = parts.next()?;
-        let _part = parts.next()?;
-        let id = parts.next()?;
-        Some(Self::new(&key[..=key.len() - in_kind.len() + name.len()], id))
+        match QueueKey::parse(key)? {
+            (queue, QueueKey::Job(id)) => Some(Self::new(queue, id)),
+            _ => None,
+        }
+    }
+
+    /// Returns the name of the outcome of the job that was enqueued with this id at a revision.
+    pub(super) fn receipt(&self, enqueued_at: Revision) -> Self {
+        let revision = format!("{:x}-", enqueued_at.get());
+        Self::new(&self.queue, &[revision.as_bytes(), &self.id].concat())
     }
 
     fn key(&self, part: &str) -> Vec<u8> {
         [&self.queue[..], part.as_bytes(), b"/", &self.id].concat()
+    }
+}
+
+/// What a key in the directory of a queue describes.
+enum QueueKey<'a> {
+    Job(&'a [u8]),
+    Outcome(&'a [u8]),
+    Result(&'a [u8]),
+    /// The queue itself, or the error of a coalescing job, whose key has no id.
+    Other,
+}
+
+impl<'a> QueueKey<'a> {
+    /// Returns the directory that contains `key`, and the meaning of the rest.
+    fn parse(key: &'a [u8]) -> Option<(&'a [u8], Self)> {
+        let in_kind = key[reserved_prefix(key)?.len()..].strip_prefix(b"queue/")?;
+        let mut parts = in_kind.splitn(3, |byte| *byte == b'/');
+        let name = parts.next()?;
+        let kind = match (parts.next()?, parts.next()) {
+            ([b'~', ..], _) | (_, None) => Self::Other,
+            (b"error", Some(id @ [b'~', ..])) if id.contains(&b'+') => Self::Other,
+            (b"outcome", Some(receipt)) => Self::Outcome(receipt),
+            (b"result", Some(receipt)) => Self::Result(receipt),
+            (_, Some(id)) => Self::Job(id),
+        };
+        Some((&key[..=key.len() - in_kind.len() + name.len()], kind))
+    }
+}
+
+/// The queues, jobs and outcomes whose keys have changed.
+#[derive(Debug, Default)]
+pub struct QueueChanges {
+    pub queues: BTreeSet<Bytes>,
+    pub jobs: BTreeSet<JobName>,
+    pub outcomes: BTreeSet<JobName>,
+    /// The outcomes whose last change is a deletion.
+    pub deleted_outcomes: BTreeSet<JobName>,
+}
+
+impl QueueChanges {
+    pub fn of(records: &[Record]) -> Self {
+        let mut changes = Self::default();
+        for record in records {
+            changes.add(record);
+        }
+        changes
+    }
+
+    fn add(&mut self, record: &Record) {
+        let Some((queue, kind)) = QueueKey::parse(record.key()) else { return };
+        self.queues.insert(Bytes::copy_from_slice(queue));
+        match kind {
+            QueueKey::Job(id) => {
+                self.jobs.insert(JobName::new(queue, id));
+            }
+            QueueKey::Outcome(receipt) => {
+                let name = JobName::new(queue, receipt);
+                if record.is_tombstone() {
+                    self.deleted_outcomes.insert(name.clone());
+                } else {
+                    self.deleted_outcomes.remove(&name);
+                }
+                self.outcomes.insert(name);
+            }
+            QueueKey::Result(receipt) => {
+                self.outcomes.insert(JobName::new(queue, receipt));
+            }
+            QueueKey::Other => {}
+        }
     }
 }
 
@@ -52,7 +126,7 @@ pub fn reserved_prefix(key: &[u8]) -> Option<&[u8]> {
 }
 
 pub fn is_queue_key(key: &[u8]) -> bool {
-    JobName::of_key(key).is_some()
+    QueueKey::parse(key).is_some()
 }
 
 /// The live keys of all queues, as the state machine has written them.
@@ -60,16 +134,38 @@ pub fn is_queue_key(key: &[u8]) -> bool {
 pub struct StoredJobs(BTreeMap<Vec<u8>, KeyValue>);
 
 impl StoredJobs {
-    /// Stores the change in `record` and returns the job that its key belongs to. Ignores the
-    /// record if the key belongs to no job.
-    pub fn apply(&mut self, record: &Record) -> Option<JobName> {
-        let name = JobName::of_key(record.key())?;
-        if record.is_tombstone() {
-            self.0.remove(record.key());
-        } else {
-            self.0.insert(record.key().to_vec(), key_value(record.clone()));
+    /// Stores the changes of the keys that belong to queues.
+    pub fn apply(&mut self, records: &[Record]) {
+        for record in records.iter().filter(|record| is_queue_key(record.key())) {
+            if record.is_tombstone() {
+                self.0.remove(record.key());
+            } else {
+                self.0.insert(record.key().to_vec(), key_value(record.clone()));
+            }
         }
-        Some(name)
+    }
+
+    pub(super) fn is_paused(&self, queue: &[u8]) -> bool {
+        self.0.contains_key(&[queue, b"~paused"].concat())
+    }
+
+    pub(super) fn error_count(&self, queue: &[u8]) -> usize {
+        let prefix = [queue, b"error/"].concat();
+        self.0.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&prefix)).count()
+    }
+
+    /// Returns the outcome that the keys describe. Fails if only its result exists.
+    pub(super) fn outcome(&self, name: &JobName) -> Result<Option<ReferenceOutcome>, String> {
+        let result = self.0.get(&name.key("result")).map(KeyValue::value_bytes);
+        match self.0.get(&name.key("outcome")).map(OutcomeRecord::of) {
+            Some(OutcomeRecord { ending, until }) => Ok(Some(ReferenceOutcome {
+                ending,
+                result: result.unwrap_or_default(),
+                until: Some(until).filter(|until| *until > 0),
+            })),
+            None if result.is_none() => Ok(None),
+            None => Err(format!("job invariant 1: {name:?} has a result, but no outcome")),
+        }
     }
 
     /// Returns the job that the keys describe. Fails if the keys contradict each other.
@@ -89,7 +185,17 @@ impl StoredJobs {
             }
         };
 
-        let JobRecord { order, attempts, id_window, since, until, claim } = JobRecord::of(kv);
+        let JobRecord { order, attempts, id_window, since, until, claim, options } =
+            JobRecord::of(kv);
+        let turn = options.turn.clone().unwrap_or_default();
+        let error = if turn.coalesces {
+            let (revision, change) = turn.joined_at;
+            let id = format!("~{:x}+{change:x}", revision.get());
+            let key = JobName::new(&name.queue, id.as_bytes()).key("error");
+            self.0.get(&key).map(KeyValue::value_bytes)
+        } else {
+            error
+        };
         let token = kv.create_revision();
         let lease = kv.lease();
         Ok(Some(ReferenceJob {
@@ -97,7 +203,17 @@ impl StoredJobs {
             value,
             error,
             priority: order.priority,
-            enqueued: (order.revision, order.position),
+            metadata_bytes: options.metadata_bytes,
+            ordering_key: options.turn.map(|turn| turn.key),
+            coalesces: turn.coalesces,
+            is_superseded: turn.is_superseded,
+            kept_since: options.outcome.map(|terms| terms.enqueued_at),
+            outcome_ttl: options.outcome.map_or(0, |terms| terms.ttl.into()),
+            positions: JobPositions {
+                enqueue: None,
+                in_queue: order.position,
+                in_key: turn.joined_at,
+            },
             attempts,
             id_window: id_window.into(),
             since,

@@ -20,5 +20,5 @@ mod model;
 pub use self::calls::{
     DeliveredJob, EnqueueOutcome, JobCalls, PROGRESS_KEY, RESULT_KEY, UNDECODABLE,
 };
-pub use self::keys::{JobName, StoredJobs, is_queue_key, reserved_prefix};
+pub use self::keys::{JobName, QueueChanges, StoredJobs, is_queue_key, reserved_prefix};
 pub use self::model::{ClaimEnding, ExpectedClaim, ReferenceJobs, is_enqueue};

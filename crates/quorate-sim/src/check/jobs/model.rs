@@ -4,14 +4,20 @@
 //! cluster detects, and how many jobs one tick or one `Clear` handles. The model checks that the
 //! state machine chooses within the limits, and then adopts its choices.
 
+mod ordering;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 
 use bytes::Bytes;
 
-use super::keys::{JobName, StoredJobs};
+use super::keys::{JobName, QueueChanges, StoredJobs};
+use crate::check::model::Position;
 use crate::checker::CheckOutcome;
+use crate::coverage::RarePath;
 use quorate::internals::{
-    ClaimCommand, ClaimRef, JobChange, JobCommand, NewJob, Rejection, RetryPolicy, VALUE_LOST,
+    ClaimCommand, ClaimRef, JobChange, JobCommand, JobEffect, JobEnding, NewJob, Rejection,
+    RetryPolicy, VALUE_LOST,
 };
 use quorate::queue::JobState;
 use quorate::{LeaseId, Revision, Term};
@@ -23,30 +29,74 @@ pub type EnqueuePosition = (Revision, u16);
 #[derive(Debug, Default)]
 pub struct ReferenceJobs {
     jobs: BTreeMap<JobName, ReferenceJob>,
+    outcomes: BTreeMap<JobName, ReferenceOutcome>,
+    /// The directories of the paused queues.
+    paused: BTreeSet<Bytes>,
+    /// The number of positions that the model has assigned.
+    position_count: u32,
     /// The clock of the jobs: the total time that tick entries have added, in milliseconds.
     clock: u64,
     last_tick_term: Term,
     /// The value of `clock` when the current command began. `clock` can advance during a large
     /// command that spans several entries.
     now: u64,
-    /// The jobs that have changed since the last comparison.
-    changed: BTreeMap<JobName, OpenChoices>,
+    /// What has changed since the last comparison.
+    changed: QueueChanges,
+    choices: BTreeMap<JobName, OpenChoices>,
     histories: BTreeMap<EnqueuePosition, JobHistory>,
+    /// All versions of each outcome. `None` is its deletion.
+    outcome_histories: BTreeMap<JobName, Vec<Option<ReferenceOutcome>>>,
+    rare_paths: BTreeSet<RarePath>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReferenceJob {
     pub state: JobState,
+    /// The metadata, followed by the value.
     pub value: Option<Bytes>,
+    pub metadata_bytes: u16,
     pub error: Option<Bytes>,
-    pub priority: u16,
-    pub enqueued: EnqueuePosition,
+    pub priority: i16,
+    pub ordering_key: Option<Bytes>,
+    pub coalesces: bool,
+    /// Whether the job is a dead letter that cannot be retried.
+    pub is_superseded: bool,
+    /// The revision of the enqueue, if the job keeps its outcome.
+    pub kept_since: Option<Revision>,
+    pub outcome_ttl: u64,
+    pub positions: JobPositions,
     pub attempts: u16,
     pub id_window: u64,
     pub since: u64,
     /// The last millisecond that the job spends in its current state, if that state has a deadline.
+    /// For a blocked job, it is the last millisecond of the delay.
     pub until: Option<u64>,
     pub claim: Option<ReferenceClaim>,
+}
+
+impl ReferenceJob {
+    pub fn is_unfinished(&self) -> bool {
+        !matches!(self.state, JobState::Dead | JobState::Done)
+    }
+}
+
+/// The positions of a job. They are the model's own numbers, so they are not compared with the
+/// stored ones: a wrong order shows in the job that is claimed or unblocked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct JobPositions {
+    /// `None` for a job with which the cluster has begun.
+    pub enqueue: Option<EnqueuePosition>,
+    pub in_queue: Position,
+    pub in_key: Position,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReferenceOutcome {
+    /// `None` until the job has ended.
+    pub ending: Option<JobEnding>,
+    pub result: Bytes,
+    /// The last millisecond in which the outcome of an ended job is kept.
+    pub until: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,11 +129,11 @@ struct OpenChoices {
 #[derive(Debug)]
 pub struct JobHistory {
     pub name: JobName,
+    /// The value without the metadata.
     pub value: Bytes,
-    pub priority: u16,
     pub claims: Vec<ClaimHistory>,
-    /// Whether a call has made the job ready early, without waiting for its delay or backoff.
-    pub was_retried: bool,
+    /// Whether a retry or a replacement may have shortened the wait of the job.
+    pub may_run_early: bool,
 }
 
 #[derive(Debug)]
@@ -92,6 +142,7 @@ pub struct ClaimHistory {
     pub lease: LeaseId,
     /// The number of failures before this claim.
     pub attempts: u16,
+    pub priority: i16,
     pub end: Option<(ClaimEnding, Revision)>,
 }
 
@@ -113,14 +164,18 @@ impl ReferenceJobs {
     /// Returns the model of a store that begins with these jobs and this clock.
     pub fn of_state(
         stored: &StoredJobs,
-        names: BTreeSet<JobName>,
+        content: QueueChanges,
         clock: u64,
         last_tick_term: Term,
     ) -> Result<Self, String> {
         let mut model = Self { clock, last_tick_term, ..Self::default() };
-        for name in names {
+        for name in content.jobs {
             model.jobs.extend(stored.get(&name)?.map(|job| (name, job)));
         }
+        for name in content.outcomes {
+            model.outcomes.extend(stored.outcome(&name)?.map(|outcome| (name, outcome)));
+        }
+        model.paused.extend(content.queues.into_iter().filter(|queue| stored.is_paused(queue)));
         Ok(model)
     }
 
@@ -136,32 +191,40 @@ impl ReferenceJobs {
         self.now = self.clock;
     }
 
-    /// Moves each job in `handled` out of its current state, if that state's deadline has passed.
-    ///
-    /// No other job may have an earlier deadline than the jobs in `handled`. Returns the first job
-    /// that is due but not in `handled`.
-    pub fn pass_deadlines(
-        &mut self,
-        handled: &BTreeSet<JobName>,
-        at: Revision,
-    ) -> Result<Option<JobName>, String> {
-        let deadlines = self.jobs.iter().filter_map(|(name, job)| Some((job.until?, name)));
-        let due = deadlines.filter(|(until, _)| *until < self.now);
-        let due = due.map(|(until, name)| (until, name.clone()));
-        let (handled, left): (Vec<_>, Vec<_>) = due.partition(|(_, name)| handled.contains(name));
-        let first_left = left.into_iter().min();
+    /// Handles the deadlines that have passed, in their order, as far as the state machine has
+    /// `handled` them. Returns the first job or outcome that is still due.
+    pub fn pass_deadlines(&mut self, handled: &QueueChanges, at: Revision) -> Option<JobName> {
+        let now = self.now;
+        let is_due = |until: Option<u64>| until.is_some_and(|until| until < now);
+        let outcomes = self.outcomes.iter().filter(|(_, outcome)| is_due(outcome.until));
+        let (expired, left): (Vec<_>, Vec<_>) = outcomes
+            .map(|(name, _)| name.clone())
+            .partition(|name| handled.outcomes.contains(name));
+        for name in expired {
+            self.rare_paths.insert(RarePath::OutcomeExpired);
+            self.remove_outcome(name);
+        }
 
-        for (until, name) in handled {
-            if let Some((_, skipped)) = first_left.as_ref().filter(|(first, _)| *first < until) {
-                return Err(format!("job invariant 1: {name:?} has overtaken {skipped:?}"));
+        let mut due = self.find(|_, job| job.state != JobState::Blocked && is_due(job.until));
+        due.sort_by_key(|name| (self.jobs[name].until, self.jobs[name].positions.in_queue));
+        for name in due {
+            // A newer dead letter of its key can have replaced the job in this tick.
+            let Some(job) = self.jobs.get(&name) else { continue };
+            if !handled.jobs.contains(&name) {
+                return Some(name);
             }
-            match self.jobs[&name].state {
-                JobState::Delayed => self.wait(&name, 0),
+            match job.state {
+                JobState::Delayed => self.wait(&name, None, at),
                 JobState::Claimed => self.lose_claim(&name, ClaimEnding::TimedOut, at),
-                _ => self.remove(&name),
+                JobState::Dead => {
+                    self.rare_paths.insert(RarePath::DeadLetterExpired);
+                    self.remove(&name);
+                }
+                JobState::Done => self.remove(&name),
+                JobState::Blocked | JobState::Ready => unreachable!("{job:?} has no deadline"),
             }
         }
-        Ok(first_left.map(|(_, name)| name))
+        left.into_iter().next()
     }
 
     /// Ends all claims that use `lease`. This costs the jobs an attempt only if the lease has
@@ -178,83 +241,95 @@ impl ReferenceJobs {
 
     // ---- commands
 
-    /// Returns the reason to reject the write that contains `commands`, if there is one. Uses the
-    /// state before that write.
-    pub fn find_rejection(&self, commands: &[&JobCommand]) -> Option<Rejection> {
-        let mut added: Vec<JobName> = Vec::new();
-        for command in commands {
-            let queue = &command.queue;
-            match &command.change {
-                JobChange::Enqueue(NewJob { id, max_len, .. }) => {
-                    let name = JobName::new(queue, id);
-                    if !id.is_empty() && (self.jobs.contains_key(&name) || added.contains(&name)) {
-                        continue;
-                    }
-                    let counts = |state| !matches!(state, JobState::Dead | JobState::Done);
-                    let len = self.of_queue(queue).filter(|(_, job)| counts(job.state)).count();
-                    let len =
-                        (len + added.iter().filter(|name| name.queue == queue).count()) as u64;
-                    added.push(name);
-                    if let Some(limit) = *max_len
-                        && len >= limit
-                    {
-                        return Some(Rejection::QueueFull { len, limit });
-                    }
-                }
-                JobChange::Ack(claim)
-                | JobChange::Fail { claim, .. }
-                | JobChange::Extend { claim, .. }
-                    if self.held(queue, claim).is_none() =>
-                {
-                    return Some(Rejection::FenceLost(claim.token));
-                }
-                _ => {}
+    /// Returns the reason to reject the write that contains `commands`, if there is one.
+    ///
+    /// Each command sees the earlier ones (`JOB-11`), so they are tried on a copy of the jobs.
+    pub fn find_rejection(&self, commands: &[&JobCommand], at: Revision) -> Option<Rejection> {
+        if commands.len() < 2 {
+            return self.rejection_of(commands.first()?);
+        }
+        let mut copy = Self { jobs: self.jobs.clone(), now: self.now, ..Self::default() };
+        for (position, command) in (0..).zip(commands) {
+            if let Some(rejection) = copy.rejection_of(command) {
+                return Some(rejection);
             }
+            copy.execute(command, (at, position), &QueueChanges::default());
         }
         None
     }
 
-    /// Executes a command that is not rejected. Returns whether it changes anything.
+    fn rejection_of(&self, command: &JobCommand) -> Option<Rejection> {
+        let queue = &command.queue;
+        match &command.change {
+            JobChange::Enqueue(new) if self.jobs.contains_key(&JobName::new(queue, &new.id)) => {
+                None
+            }
+            JobChange::Enqueue(new) if !self.meets_key_condition(queue, new) => {
+                Some(Rejection::OrderingKeyBusy)
+            }
+            JobChange::Enqueue(new) if self.replaced_by(queue, new).is_none() => {
+                let limit = new.max_len?;
+                let len =
+                    self.of_queue(queue).filter(|(_, job)| job.is_unfinished()).count() as u64;
+                (len >= limit).then_some(Rejection::QueueFull { len, limit })
+            }
+            JobChange::Ack { claim, .. }
+            | JobChange::Fail { claim, .. }
+            | JobChange::Extend { claim, .. } => {
+                self.held(queue, claim).is_none().then_some(Rejection::FenceLost(claim.token))
+            }
+            _ => None,
+        }
+    }
+
+    /// Executes a command that is not rejected.
     ///
-    /// `handled` contains the jobs that the state machine has changed. Only `Clear` uses it.
+    /// `handled` contains what the state machine has changed. Only `Clear` uses it.
     pub fn execute(
         &mut self,
         command: &JobCommand,
         position: EnqueuePosition,
-        handled: &BTreeSet<JobName>,
-    ) -> bool {
+        handled: &QueueChanges,
+    ) -> JobEffect {
         let queue = &command.queue;
         let at = position.0;
-        let named = |id: &Bytes, is_in: fn(JobState) -> bool| {
-            let name = JobName::new(queue, id);
-            Vec::from_iter(self.jobs.get(&name).filter(|job| is_in(job.state)).map(|_| name))
-        };
-        let names = match &command.change {
+        let has_changed = match &command.change {
             JobChange::Enqueue(job) => return self.enqueue(queue, job, position),
-            JobChange::Ack(claim)
+            JobChange::Ack { claim, .. }
             | JobChange::Fail { claim, .. }
             | JobChange::Extend { claim, .. }
-            | JobChange::Release { claim, .. } => Vec::from_iter(self.held(queue, claim)),
-            JobChange::Unclaim { lease, tag } => self.find_claims(|name, claim| {
-                name.queue == queue && (claim.lease, claim.tag) == (*lease, *tag)
-            }),
-            JobChange::Cancel { id } => named(id, |state| state != JobState::Done),
-            JobChange::Retry { id } => {
-                named(id, |state| matches!(state, JobState::Dead | JobState::Delayed))
+            | JobChange::Release { claim, .. } => {
+                let Some(name) = self.held(queue, claim) else { return JobEffect::Unchanged };
+                self.change_claim(&name, &command.change, at);
+                true
             }
-            JobChange::Clear => {
-                let all: Vec<_> = self.of_queue(queue).map(|(name, _)| name.clone()).collect();
-                // `Clear` must remove at least one job. If the state machine has removed none, the
-                // model removes all, so that the comparison fails.
-                let is_cleared = |name: &JobName| handled.is_empty() || handled.contains(name);
-                all.into_iter().filter(is_cleared).collect()
+            JobChange::Unclaim { lease, tag } => {
+                let names = self.find_claims(|name, claim| {
+                    name.queue == queue && (claim.lease, claim.tag) == (*lease, *tag)
+                });
+                for name in &names {
+                    self.release(name, ClaimEnding::Released, 0, at);
+                }
+                !names.is_empty()
             }
+            JobChange::Cancel { id } => {
+                let name = JobName::new(queue, id);
+                let exists = self.jobs.get(&name).is_some_and(|job| job.state != JobState::Done);
+                if exists {
+                    self.cancel(&name, at);
+                }
+                exists
+            }
+            JobChange::Retry { id } => self.retry(&JobName::new(queue, id), at),
+            JobChange::Clear => self.clear(queue, handled, at),
+            JobChange::SetPaused(true) => self.paused.insert(queue.clone()),
+            JobChange::SetPaused(false) => self.paused.remove(queue),
         };
-
-        for name in &names {
-            self.change(name, &command.change, at);
+        if !has_changed {
+            return JobEffect::Unchanged;
         }
-        !names.is_empty()
+        self.changed.queues.insert(queue.clone());
+        JobEffect::Changed
     }
 
     /// Claims the first ready job, if there is one.
@@ -262,66 +337,85 @@ impl ReferenceJobs {
         let ClaimCommand { ref queue, lease, tag, time_limit, policy } = *command;
         let mut ready: Vec<_> =
             self.of_queue(queue).filter(|(_, job)| job.state == JobState::Ready).collect();
-        ready.sort_by_key(|(_, job)| (job.priority, job.enqueued));
+        ready.sort_by_key(|(_, job)| (job.priority, job.positions.in_queue));
         let name = ready.first()?.0.clone();
         let has_more = ready.len() > 1;
+        if self.paused.contains(queue) {
+            return None;
+        }
 
         let job = self.enter(&name, JobState::Claimed, time_limit);
         job.claim = Some(ReferenceClaim { token, lease, tag, policy });
         let job = job.clone();
-        if let Some(history) = self.histories.get_mut(&job.enqueued) {
-            history.claims.push(ClaimHistory { token, lease, attempts: job.attempts, end: None });
+        if let Some(history) = self.history(&name) {
+            let ReferenceJob { attempts, priority, .. } = job;
+            history.claims.push(ClaimHistory { token, lease, attempts, priority, end: None });
         }
         Some(ExpectedClaim { name, job, has_more })
     }
 
-    fn enqueue(&mut self, queue: &[u8], new: &NewJob, enqueued: EnqueuePosition) -> bool {
-        let (id, id_window) = match (enqueued.0.get(), enqueued.1) {
-            _ if !new.id.is_empty() => (new.id.clone(), new.id_window.into()),
-            (revision, 0) => (format!("~{revision:016x}").into(), 0),
-            (revision, position) => (format!("~{revision:016x}-{position:04x}").into(), 0),
-        };
-        let name = JobName::new(queue, &id);
-        let priority = new.priority;
-        if self.jobs.contains_key(&name) {
-            return false;
+    fn enqueue(&mut self, queue: &[u8], new: &NewJob, enqueued: EnqueuePosition) -> JobEffect {
+        let at = enqueued.0;
+        let name = new_job_name(queue, new, enqueued);
+        if let Some(job) = self.jobs.get(&name) {
+            return JobEffect::Duplicate { state: job.state, kept_since: job.kept_since };
         }
+        let replaced = self.replaced_by(queue, new);
 
+        // Every job begins blocked, and `unblock` finds out whether it has to stay so.
+        let position = self.next_position(at);
         let job = ReferenceJob {
-            state: JobState::Ready,
+            state: JobState::Blocked,
             value: Some(new.value.clone()),
+            metadata_bytes: new.metadata_bytes,
             error: None,
-            priority,
-            enqueued,
+            priority: new.priority,
+            ordering_key: new.ordering.as_ref().map(|terms| terms.key.clone()),
+            coalesces: new.ordering.as_ref().is_some_and(|terms| terms.coalesces),
+            is_superseded: false,
+            kept_since: new.outcome_ttl.map(|_| at),
+            outcome_ttl: new.outcome_ttl.map_or(0, u64::from),
+            positions: JobPositions {
+                enqueue: Some(enqueued),
+                in_queue: position,
+                in_key: position,
+            },
             attempts: 0,
-            id_window,
+            id_window: if new.id.is_empty() { 0 } else { new.id_window.into() },
             since: self.now,
-            until: None,
+            until: self.end_of(new.delay),
             claim: None,
         };
         self.jobs.insert(name.clone(), job);
-        self.wait(&name, new.delay);
-        let history = JobHistory {
-            name,
-            value: new.value.clone(),
-            priority,
-            claims: Vec::new(),
-            was_retried: false,
-        };
+        self.edit(&name);
+        let value = new.value.slice(usize::from(new.metadata_bytes)..);
+        let history =
+            JobHistory { name: name.clone(), value, claims: Vec::new(), may_run_early: false };
         self.histories.insert(enqueued, history);
-        true
+        self.set_outcome(&name, None, Bytes::new());
+        for dead in self.coalescing_dead_letters(&name) {
+            self.edit(&dead).is_superseded = true;
+        }
+
+        let Some(replaced) = replaced else {
+            self.unblock(&name, at);
+            return JobEffect::Changed;
+        };
+        self.rare_paths.insert(RarePath::JobReplaced);
+        self.replace(&replaced, &name, at);
+        JobEffect::Replaced
     }
 
-    /// Applies a change to a job that is in a suitable state.
-    fn change(&mut self, name: &JobName, change: &JobChange, at: Revision) {
+    /// Applies the change of a consumer to its claimed job.
+    fn change_claim(&mut self, name: &JobName, change: &JobChange, at: Revision) {
         match change {
-            JobChange::Enqueue(_) => unreachable!("`execute` handles new jobs"),
-            JobChange::Ack(_) => {
+            JobChange::Ack { result, .. } => {
                 self.end_claim(name, ClaimEnding::Acked, at);
                 let window = self.jobs[name].id_window;
                 let job = self.enter(name, JobState::Done, window);
                 job.value = None;
                 job.error = None;
+                self.finish(name, JobEnding::Done, result.clone(), at);
                 if window == 0 {
                     self.remove(name);
                 }
@@ -335,36 +429,89 @@ impl ReferenceJobs {
                 let until = self.now + time_limit;
                 self.edit(name).until = Some(until);
             }
-            JobChange::Release { delay: 0, .. } | JobChange::Unclaim { .. } => {
+            JobChange::Release { delay: 0, .. } => {
                 self.release(name, ClaimEnding::Released, 0, at);
             }
             JobChange::Release { delay, .. } => {
                 self.release(name, ClaimEnding::Postponed, *delay, at);
             }
-            JobChange::Cancel { .. } | JobChange::Clear => {
-                self.end_claim(name, ClaimEnding::Cancelled, at);
-                self.remove(name);
-            }
-            JobChange::Retry { .. } => {
-                let job = self.edit(name);
-                if job.state == JobState::Dead {
-                    job.attempts = 0;
-                    job.error = None;
-                }
-                let enqueued = job.enqueued;
-                if let Some(history) = self.histories.get_mut(&enqueued) {
-                    history.was_retried = true;
-                }
-                self.wait(name, 0);
-            }
+            _ => unreachable!("no other change names a claim"),
         }
+    }
+
+    fn cancel(&mut self, name: &JobName, at: Revision) {
+        if self.jobs[name].is_unfinished() {
+            self.end_claim(name, ClaimEnding::Cancelled, at);
+            self.enter(name, JobState::Done, 0);
+            self.finish(name, JobEnding::Cancelled, Bytes::new(), at);
+        }
+        self.remove(name);
+    }
+
+    /// Ends a delay, or puts a dead letter at the end of its key. Returns whether it has done so.
+    fn retry(&mut self, name: &JobName, at: Revision) -> bool {
+        let Some(job) = self.jobs.get(name) else { return false };
+        match job.state {
+            JobState::Delayed => self.wait(name, None, at),
+            JobState::Dead if job.is_superseded => {
+                self.rare_paths.insert(RarePath::StaleRetryRefused);
+                return false;
+            }
+            JobState::Dead => {
+                let position = self.next_position(at);
+                let job = self.enter(name, JobState::Blocked, 0);
+                job.attempts = 0;
+                job.error = None;
+                job.positions.in_key = position;
+                self.set_outcome(name, None, Bytes::new());
+                self.unblock(name, at);
+                if self.jobs[name].state == JobState::Blocked {
+                    self.rare_paths.insert(RarePath::RetryBlocked);
+                }
+            }
+            _ => return false,
+        }
+        self.allow_early_run(name);
+        true
+    }
+
+    /// Removes what the state machine has `handled`. Returns whether there was anything to remove.
+    fn clear(&mut self, queue: &[u8], handled: &QueueChanges, at: Revision) -> bool {
+        // `Clear` must remove something. If the state machine has removed nothing, the model
+        // removes everything, so that the comparison fails.
+        let is_idle = handled.jobs.is_empty() && handled.outcomes.is_empty();
+        let jobs =
+            self.find(|name, _| name.queue == queue && (is_idle || handled.jobs.contains(name)));
+        for name in &jobs {
+            self.cancel(name, at);
+        }
+
+        // The outcome of a job that can still run must stay (`JOB-19`).
+        let ended = self
+            .outcomes
+            .iter()
+            .filter(|(name, outcome)| name.queue == queue && outcome.ending.is_some());
+        let outcomes: Vec<_> = ended
+            .map(|(name, _)| name.clone())
+            .filter(|name| is_idle || handled.deleted_outcomes.contains(name))
+            .collect();
+        let has_changed = !jobs.is_empty() || !outcomes.is_empty();
+        for name in outcomes {
+            self.remove_outcome(name);
+        }
+        has_changed
     }
 
     // ---- transitions
 
     fn release(&mut self, name: &JobName, ending: ClaimEnding, delay: u64, at: Revision) {
         self.end_claim(name, ending, at);
-        self.wait(name, delay);
+        if delay == 0 {
+            self.enter(name, JobState::Ready, 0);
+        } else {
+            self.wait(name, self.end_of(delay), at);
+        }
+        self.yield_to_next(name, at);
     }
 
     /// Counts a failure that the cluster has detected.
@@ -384,21 +531,33 @@ impl ReferenceJobs {
         let policy = self.end_claim(name, ending, at).expect("the job is claimed").policy;
         let job = self.edit(name);
         job.attempts += 1;
-        job.error = Some(reason);
+        job.error = Some(reason.clone());
 
         let max = u64::from(policy.max_backoff);
         let first = u64::from(policy.first_backoff).min(max);
         let backoff = (1..job.attempts).fold(first, |backoff, _| (2 * backoff).min(max));
-        let jitter = if is_permanent || job.attempts >= policy.max_attempts {
-            self.enter(name, JobState::Dead, 0);
-            0
-        } else {
-            self.wait(name, backoff);
-            backoff / 2
-        };
-
         let is_reason_partial = !matches!(ending, ClaimEnding::Failed | ClaimEnding::ValueLost);
-        self.changed.insert(name.clone(), OpenChoices { jitter, is_reason_partial });
+        if is_permanent || job.attempts >= policy.max_attempts {
+            self.supersede_at_death(name);
+            self.enter(name, JobState::Dead, policy.dead_letter_ttl.into());
+            self.finish(name, JobEnding::Dead, reason, at);
+            self.choices.insert(name.clone(), OpenChoices { jitter: 0, is_reason_partial });
+        } else {
+            self.wait(name, self.end_of(backoff), at);
+            let waiting = self.yield_to_next(name, at);
+            self.choices.insert(waiting, OpenChoices { jitter: backoff / 2, is_reason_partial });
+        }
+    }
+
+    /// Sets the outcome of a job that has just ended, and lets the next job of its key continue.
+    fn finish(&mut self, name: &JobName, ending: JobEnding, result: Bytes, at: Revision) {
+        self.set_outcome(name, Some(ending), result);
+        if let Some(next) = self.sharing_key(name).first()
+            && self.jobs[next].state == JobState::Blocked
+        {
+            self.rare_paths.insert(RarePath::JobUnblocked);
+            self.unblock(next, at);
+        }
     }
 
     fn end_claim(
@@ -407,28 +566,41 @@ impl ReferenceJobs {
         ending: ClaimEnding,
         at: Revision,
     ) -> Option<ReferenceClaim> {
-        let job = self.edit(name);
-        let claim = job.claim.take()?;
-        let enqueued = job.enqueued;
-        if let Some(last) =
-            self.histories.get_mut(&enqueued).and_then(|history| history.claims.last_mut())
-        {
+        let claim = self.edit(name).claim.take()?;
+        if let Some(last) = self.history(name).and_then(|history| history.claims.last_mut()) {
             last.end = Some((ending, at));
         }
         Some(claim)
     }
 
-    fn wait(&mut self, name: &JobName, delay: u64) {
-        self.enter(name, if delay == 0 { JobState::Ready } else { JobState::Delayed }, delay);
+    /// Puts a job at the end of its queue (`JOB-2`), or delays it if `until` has not passed.
+    fn wait(&mut self, name: &JobName, until: Option<u64>, at: Revision) {
+        let until = until.filter(|until| *until >= self.now);
+        let state = if until.is_some() { JobState::Delayed } else { JobState::Ready };
+        let position = self.next_position(at);
+        let job = self.enter(name, state, 0);
+        job.until = until;
+        job.positions.in_queue = position;
+    }
+
+    fn next_position(&mut self, at: Revision) -> Position {
+        self.position_count += 1;
+        (at, self.position_count)
+    }
+
+    /// Returns the last millisecond of a span that begins now, unless the span is 0.
+    fn end_of(&self, span: u64) -> Option<u64> {
+        (span > 0).then_some(self.now + span)
     }
 
     /// Moves a job to a state that lasts for `span` milliseconds, or without a limit if that is 0.
     fn enter(&mut self, name: &JobName, state: JobState, span: u64) -> &mut ReferenceJob {
         let now = self.now;
+        let until = self.end_of(span);
         let job = self.edit(name);
         job.state = state;
         job.since = now;
-        job.until = (span > 0).then_some(now + span);
+        job.until = until;
         job
     }
 
@@ -439,31 +611,73 @@ impl ReferenceJobs {
 
     /// Returns a job, and marks it for the next comparison.
     fn edit(&mut self, name: &JobName) -> &mut ReferenceJob {
-        self.changed.entry(name.clone()).or_default();
+        self.changed.queues.insert(name.queue.clone());
+        self.changed.jobs.insert(name.clone());
         self.jobs.get_mut(name).expect("the caller has found the job")
+    }
+
+    fn history(&mut self, name: &JobName) -> Option<&mut JobHistory> {
+        self.histories.get_mut(&self.jobs[name].positions.enqueue?)
+    }
+
+    fn allow_early_run(&mut self, name: &JobName) {
+        if let Some(history) = self.history(name) {
+            history.may_run_early = true;
+        }
+    }
+
+    // ---- outcomes (`JOB-19`)
+
+    fn set_outcome(&mut self, name: &JobName, ending: Option<JobEnding>, result: Bytes) {
+        let job = &self.jobs[name];
+        let Some(receipt) = job.kept_since.map(|at| name.receipt(at)) else { return };
+        let until = ending.map(|_| self.now + job.outcome_ttl);
+        self.outcomes.insert(receipt.clone(), ReferenceOutcome { ending, result, until });
+        self.changed.outcomes.insert(receipt);
+    }
+
+    fn remove_outcome(&mut self, receipt: JobName) {
+        self.outcomes.remove(&receipt);
+        self.changed.queues.insert(receipt.queue.clone());
+        self.changed.outcomes.insert(receipt);
     }
 
     // ---- the comparison
 
-    /// Compares the model with `stored`, for each job that either side has changed in one revision.
-    /// `written` contains the jobs that the state machine has changed.
-    pub fn compare(&mut self, stored: &StoredJobs, written: BTreeSet<JobName>) -> CheckOutcome {
-        for name in written {
-            self.changed.entry(name).or_default();
+    /// Compares the model with `stored`, for all that either side has changed in one revision.
+    /// `written` contains the changes of the state machine.
+    pub fn compare(&mut self, stored: &StoredJobs, written: &QueueChanges) -> CheckOutcome {
+        let changed = std::mem::take(&mut self.changed);
+        for name in changed.jobs.union(&written.jobs) {
+            self.compare_job(name, stored.get(name)?)?;
         }
-        for (name, choices) in std::mem::take(&mut self.changed) {
-            let actual = stored.get(&name)?;
-            let mut expected = self.jobs.get_mut(&name);
-            if let (Some(actual), Some(expected)) = (&actual, &mut expected) {
-                choices.adopt(actual, expected);
-            }
-            if actual.as_ref() != expected.as_deref() {
-                return Err(format!(
-                    "job invariant 1: {name:?} is {actual:?}, expected {expected:?}"
-                ));
-            }
+        for name in changed.outcomes.union(&written.outcomes) {
+            let expected = self.outcomes.get(name).cloned();
+            expect_equal("the outcome", name, &stored.outcome(name)?, &expected)?;
+            self.outcome_histories.entry(name.clone()).or_default().push(expected);
+        }
+        for queue in changed.queues.union(&written.queues) {
+            expect_equal("the pause of", queue, &stored.is_paused(queue), &self.is_paused(queue))?;
+            let errors = self.of_queue(queue).filter(|(_, job)| job.error.is_some()).count();
+            expect_equal("the number of errors in", queue, &stored.error_count(queue), &errors)?;
         }
         Ok(())
+    }
+
+    fn compare_job(&mut self, name: &JobName, mut actual: Option<ReferenceJob>) -> CheckOutcome {
+        let choices = self.choices.remove(name).unwrap_or_default();
+        if let (Some(actual), Some(expected)) = (&mut actual, self.jobs.get_mut(name)) {
+            actual.positions = expected.positions;
+            choices.adopt(actual, expected);
+            if choices.is_reason_partial
+                && expected.state == JobState::Dead
+                && let Some(outcome) =
+                    expected.kept_since.and_then(|at| self.outcomes.get_mut(&name.receipt(at)))
+            {
+                outcome.result = expected.error.clone().unwrap_or_default();
+            }
+        }
+        expect_equal("the job", name, &actual.as_ref(), &self.jobs.get(name))
     }
 
     // ---- getters
@@ -479,11 +693,19 @@ impl ReferenceJobs {
     }
 
     pub fn has_changed(&self) -> bool {
-        !self.changed.is_empty()
+        !self.changed.queues.is_empty()
+    }
+
+    pub fn is_paused(&self, queue: &[u8]) -> bool {
+        self.paused.contains(queue)
+    }
+
+    pub fn rare_paths(&self) -> impl Iterator<Item = RarePath> {
+        self.rare_paths.iter().copied()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.jobs.is_empty()
+        self.jobs.is_empty() && self.outcomes.is_empty() && self.paused.is_empty()
     }
 
     /// Returns the jobs of a queue in the order of their ids.
@@ -504,8 +726,11 @@ impl ReferenceJobs {
     }
 
     fn find_claims(&self, matches: impl Fn(&JobName, &ReferenceClaim) -> bool) -> Vec<JobName> {
-        let all = self.jobs.iter();
-        let found = all.filter(|(name, job)| job.claim.is_some_and(|claim| matches(name, &claim)));
+        self.find(|name, job| job.claim.is_some_and(|claim| matches(name, &claim)))
+    }
+
+    fn find(&self, matches: impl Fn(&JobName, &ReferenceJob) -> bool) -> Vec<JobName> {
+        let found = self.jobs.iter().filter(|(name, job)| matches(name, job));
         found.map(|(name, _)| name.clone()).collect()
     }
 }
@@ -526,6 +751,28 @@ impl OpenChoices {
             expected.error.clone_from(&actual.error);
         }
     }
+}
+
+fn expect_equal<T: Debug + PartialEq>(
+    what: &str,
+    name: &dyn Debug,
+    actual: &T,
+    expected: &T,
+) -> CheckOutcome {
+    if actual == expected {
+        return Ok(());
+    }
+    Err(format!("job invariant 1: {what} {name:?} is {actual:?}, expected {expected:?}"))
+}
+
+/// Returns the name that an enqueue gives its job.
+pub(super) fn new_job_name(queue: &[u8], new: &NewJob, enqueued: EnqueuePosition) -> JobName {
+    let id = match (enqueued.0.get(), enqueued.1) {
+        _ if !new.id.is_empty() => new.id.clone(),
+        (revision, 0) => format!("~{revision:016x}").into(),
+        (revision, position) => format!("~{revision:016x}-{position:04x}").into(),
+    };
+    JobName::new(queue, &id)
 }
 
 pub fn is_enqueue(command: &JobCommand) -> bool {

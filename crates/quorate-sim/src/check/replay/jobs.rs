@@ -4,12 +4,12 @@
 //! the queues executes the rest. No rule specifies the order of the changes within their revision.
 //! So after the comparison, the model of the store adopts the revision from the state machine.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 
 use super::Replay;
-use crate::check::jobs::{ExpectedClaim, JobName, ReferenceJobs, is_enqueue, is_queue_key};
+use crate::check::jobs::{
+    ExpectedClaim, JobName, QueueChanges, ReferenceJobs, is_enqueue, is_queue_key,
+};
 use crate::check::model::Change;
 use crate::checker::CheckOutcome;
 use crate::history::{CallResponse, Operation};
@@ -27,14 +27,11 @@ impl Replay {
     pub(super) fn initialize_jobs(&mut self, machine: &StateMachine) -> CheckOutcome {
         let snapshot = machine.snapshot();
         let clock = machine.leases().clock();
-        let mut names = BTreeSet::new();
-        for record in snapshot.records().flatten() {
-            if let Some(name) = self.stored_jobs.apply(&record) {
-                names.insert(name);
-            }
-        }
+        let records: Vec<_> = snapshot.records().flatten().collect();
+        self.stored_jobs.apply(&records);
+        let content = QueueChanges::of(&records);
         self.jobs =
-            ReferenceJobs::of_state(&self.stored_jobs, names, clock.now, clock.last_tick_term)?;
+            ReferenceJobs::of_state(&self.stored_jobs, content, clock.now, clock.last_tick_term)?;
         Ok(())
     }
 
@@ -71,7 +68,7 @@ impl Replay {
             return Ok(());
         }
         let at = self.model.revision().next();
-        let left = self.jobs.pass_deadlines(&self.written_jobs(at), at)?;
+        let left = self.jobs.pass_deadlines(&self.written_jobs(at), at);
         self.adopt_revision(at)?;
         // A tick must handle all due jobs, unless it has reached the limit of changes for one
         // entry.
@@ -102,7 +99,7 @@ impl Replay {
             Command::Txn(txn) => self.model.chosen_jobs(txn),
             _ => Vec::new(),
         };
-        let rejection = self.jobs.find_rejection(&commands);
+        let rejection = self.jobs.find_rejection(&commands, at);
         let is_correct = match (command, response) {
             (_, CommandResponse::Rejected(actual)) => {
                 !concerns_jobs(actual, &commands) || rejection.as_ref() == Some(actual)
@@ -138,6 +135,8 @@ impl Replay {
                 (has_lease && *revision == at)
                     && JobName::of_key(actual.value.key()) == Some(name)
                     && Some(actual.value.value_bytes()) == job.value
+                    && actual.metadata_bytes == job.metadata_bytes
+                    && actual.ordering_key == job.ordering_key
                     && actual.priority == job.priority
                     && actual.attempts == job.attempts
                     && actual.has_more == has_more
@@ -159,10 +158,11 @@ impl Replay {
         let written = self.written_jobs(at);
         let mut position = 0;
         for (command, actual) in commands.iter().zip(actual) {
-            let has_changed = self.jobs.execute(command, (at, position), &written);
+            let effect = self.jobs.execute(command, (at, position), &written);
             let is_correct = actual.position == position
-                && actual.has_changed == has_changed
-                && (actual.revision == at || (!has_changed && actual.revision.next() == at));
+                && actual.effect == effect
+                && (actual.revision == at
+                    || (!actual.has_changed() && actual.revision.next() == at));
             if !is_correct {
                 return false;
             }
@@ -177,16 +177,12 @@ impl Replay {
     /// Does nothing if neither the state machine nor the model has changed a job in this revision.
     fn adopt_revision(&mut self, at: Revision) -> CheckOutcome {
         let records = self.records_at(at);
-        let mut written = BTreeSet::new();
-        for record in &records {
-            if let Some(name) = self.stored_jobs.apply(record) {
-                written.insert(name);
-            }
-        }
-        if written.is_empty() && !self.jobs.has_changed() {
+        self.stored_jobs.apply(&records);
+        let written = QueueChanges::of(&records);
+        if written.queues.is_empty() && !self.jobs.has_changed() {
             return Ok(());
         }
-        self.jobs.compare(&self.stored_jobs, written)?;
+        self.jobs.compare(&self.stored_jobs, &written)?;
 
         let actual: Vec<Change> = records.iter().map(Change::from).collect();
         let expected = self.model.replace_revision(at, actual.clone());
@@ -200,9 +196,9 @@ impl Replay {
         Ok(())
     }
 
-    /// Returns the jobs whose keys the state machine has changed at a revision.
-    fn written_jobs(&self, at: Revision) -> BTreeSet<JobName> {
-        self.records_at(at).iter().filter_map(|record| JobName::of_key(record.key())).collect()
+    /// Returns what the state machine has changed in the queues at a revision.
+    fn written_jobs(&self, at: Revision) -> QueueChanges {
+        QueueChanges::of(&self.records_at(at))
     }
 
     fn records_at(&self, at: Revision) -> Vec<Record> {
@@ -264,12 +260,12 @@ pub(super) fn changes_jobs(command: &Command) -> bool {
 fn concerns_jobs(rejection: &Rejection, commands: &[&JobCommand]) -> bool {
     use quorate::internals::JobChange::{Ack, Extend, Fail};
     let has_token = |command: &JobCommand, token| match &command.change {
-        Ack(claim) | Fail { claim, .. } | Extend { claim, .. } => claim.token == token,
+        Ack { claim, .. } | Fail { claim, .. } | Extend { claim, .. } => claim.token == token,
         _ => false,
     };
     match rejection {
         Rejection::FenceLost(token) => commands.iter().any(|command| has_token(command, *token)),
-        other => matches!(other, Rejection::QueueFull { .. }),
+        other => matches!(other, Rejection::QueueFull { .. } | Rejection::OrderingKeyBusy),
     }
 }
 

@@ -80,7 +80,7 @@ pub(super) fn draw_enqueue(
         records.jobs.begin_enqueue(&queue.directory(), value.clone(), not_before);
     });
 
-    let priority = u16::try_from(rng.below(PRIORITIES)).unwrap_or_default();
+    let priority = i16::try_from(rng.below(PRIORITIES)).unwrap_or_default() - 1;
     let mut call = queue.open(store).enqueue(value.clone()).delay(delay).priority(priority);
     if rng.chance(200_000) {
         call = call.max_len(rng.below(6));

@@ -60,7 +60,7 @@ groups:
         expr: max by (cluster, kind) (quorate_alarm{kind="member_unavailable"}) == 1
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: Another member does not do its part}
+        annotations: {summary: Another member is unavailable}
       - alert: QuorateTooFewMembers
         expr: max by (cluster, kind) (quorate_alarm{kind="too_few_members"}) == 1
         for: 10m

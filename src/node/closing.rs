@@ -18,23 +18,23 @@ impl NodeShared {
     pub(super) fn close(&self, timeout: Duration) -> Result<()> {
         let until = self.clock.now().after(timeout);
         self.drain(timeout);
-        let handed_over = self.check_handed_over(timeout);
-        self.finish_close(until).and(handed_over)
+        let handed_over = self.check_handed_over();
+        match (self.finish_close(until), handed_over) {
+            (Err(error), Err(kept_vote)) => Err(error.because(kept_vote)),
+            (closed, handed_over) => closed.and(handed_over),
+        }
     }
 
-    /// Fails if this member closes with a vote that it could have handed over.
-    fn check_handed_over(&self, timeout: Duration) -> Result<()> {
-        if self.is_closing.load(Ordering::Acquire) || !self.with_core(Core::owes_vote) {
+    /// Fails if this call closes the node, and the quorum may still need its member.
+    fn check_handed_over(&self) -> Result<()> {
+        if self.is_closing.load(Ordering::Acquire) || self.halted.get().is_some() {
             return Ok(());
         }
-        let cluster = self.ids.cluster();
-        let member = &*self.name;
-        tracing::warn!(%cluster, member, "closing before the votes have moved");
-        let text = format!(
-            "the member has closed, but no standby has taken its vote (the timeout is \
-             {timeout:?}): keep its data directory, and start it again if the cluster has no quorum"
-        );
-        Err(Error::new(ErrorKind::Unavailable, text))
+        self.with_core(Core::check_handed_over).inspect_err(|_| {
+            let cluster = self.ids.cluster();
+            let member = &*self.name;
+            tracing::warn!(%cluster, member, "closing before the votes have moved");
+        })
     }
 
     /// Implements [`Node::leave`](super::Node::leave).
@@ -140,7 +140,7 @@ pub(crate) fn drain_steps(
     let now = backend.now();
     // To close its files, the node completes one sync and makes another. A disk that is not overdue
     // needs less than an election timeout for both, and the rest is for the threads to end.
-    let for_files = (backend.limits().election_timeout * 3 / 2).min(timeout / 2);
+    let for_files = (backend.limits().election_timeout * 3 / 2).clamp(timeout / 10, timeout / 2);
     // Transfer the leadership before ending the sessions: a leader whose disk hangs cannot revoke
     // their leases, but the next leader can.
     let transfer = successor.map(|to| (Request::Transfer(to), now.after(timeout / 4)));

@@ -395,7 +395,8 @@ impl Node {
     ///    that was given up with [`orphan`](crate::Session::orphan) keeps its lease. In the same
     ///    time, a voter hands its vote over, if a
     ///    [standby](crate::guides::life_of_a_member#voters-and-standbys) can take it. This step
-    ///    leaves 1.5 election timeouts for the next one, or half of the timeout if that is less.
+    ///    leaves 1.5 election timeouts for the next one, but between a tenth and a half of the
+    ///    timeout.
     /// 4. All remaining calls fail, the log records what this member has applied, all threads are
     ///    joined, all files are closed, and the transport is dropped.
     ///
@@ -411,8 +412,8 @@ impl Node {
     /// - [`is_halted`](Error::is_halted) if the node had halted before, for another reason than the
     ///   removal of the member. It is closed nevertheless.
     /// - [`is_unavailable`](Error::is_unavailable) if the member has kept its vote although a
-    ///   standby was there to take it. The node is closed nevertheless, and the quorum may need it
-    ///   again, so keep its data directory.
+    ///   standby was there to take it, or if the votes were still moving. The node is closed
+    ///   nevertheless. The quorum may need it again, so keep its data directory.
     pub fn close(&self, timeout: Duration) -> BlockingCall<()> {
         let shared = Arc::clone(&self.shared);
         BlockingCall::new(move || shared.close(timeout))

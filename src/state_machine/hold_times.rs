@@ -27,7 +27,7 @@ pub struct HoldTimes {
     arrivals: u64,
 }
 
-/// When an entry has become a holder.
+/// When an entry became a holder.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HoldStart {
     /// The time of the lease clock, as this member has estimated it.
@@ -58,9 +58,14 @@ impl HoldTimes {
         self.now = HoldStart { clock_ms, is_restored: false };
     }
 
+    /// Returns whether a leased key is an entry of a wait queue.
+    pub(super) fn tracks(key: &[u8], lease: LeaseId) -> bool {
+        is_entry_name(last_segment(key), lease) && Sharing::of(key).is_some()
+    }
+
     /// Records that a key was attached to a lease. Ignores keys outside of wait queues.
     pub(super) fn add(&mut self, key: &[u8], lease: LeaseId) {
-        if !is_entry_name(last_segment(key), lease) || Sharing::of(key).is_none() {
+        if !Self::tracks(key, lease) {
             return;
         }
         let key = Bytes::copy_from_slice(key);
@@ -103,7 +108,7 @@ impl HoldTimes {
         }
     }
 
-    /// Returns since when the entry with this key is a holder, or `None` if it is none.
+    /// Returns since when the entry with this key is a holder, or `None` if it is not one.
     pub fn start_of(&self, key: &[u8]) -> Option<HoldStart> {
         match self.entries.get(key)? {
             EntryTurn::Holding(start) => Some(*start),

@@ -28,13 +28,15 @@ const MAX_SHARD_COUNT_DIGITS: usize = 5;
 /// This library appends a member or client id, a number and an optional suffix such as a priority,
 /// separated by "-".
 pub fn is_entry_name(name: &[u8], lease: LeaseId) -> bool {
-    let mut parts = name.split(|byte| *byte == b'-');
-    if lease == LeaseId::new(0) || parts.next() != Some(lease.to_string().as_bytes()) {
-        return false;
-    }
     let is_hex = |part: &[u8]| {
         !part.is_empty() && part.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
     };
+    let mut parts = name.split(|byte| *byte == b'-');
+    // Each leased key is checked, so format the id only for the few names that can match.
+    let is_lease = |part: &[u8]| is_hex(part) && part == lease.to_string().as_bytes();
+    if lease == LeaseId::new(0) || !parts.next().is_some_and(is_lease) {
+        return false;
+    }
     match (parts.next(), parts.next(), parts.next(), parts.next()) {
         (None, ..) => true,
         (Some(member), Some(number), suffix, None) => {

@@ -324,18 +324,20 @@ pub(super) fn restore(
 /// Attaches the keys to their leases, and returns the index of the jobs.
 fn derive_indexes(mvcc: &Mvcc, leases: &mut LeaseTable) -> Result<JobIndex> {
     let mut jobs = JobIndex::default();
-    let mut leased = Vec::new();
+    let mut entries = Vec::new();
     let mut is_consistent = true;
     let is_job = |key: &[u8]| JobKey::parse(key).is_some();
     let is_indexed = |record: &Record| record.lease().get() != 0 || is_job(record.key());
     mvcc.for_each_live(is_indexed, |kv| {
         if kv.lease().get() != 0 {
             is_consistent &= leases.attach(kv.key(), kv.lease());
-            leased.push(kv.clone());
+        }
+        if HoldTimes::tracks(kv.key(), kv.lease()) {
+            entries.push(kv.clone());
         }
         jobs.insert(&kv);
     });
-    leases.hold_times = HoldTimes::restore(leases.clock().now, leased);
+    leases.hold_times = HoldTimes::restore(leases.clock().now, entries);
     let cause = "a key names a lease that does not exist or has another scope";
     if is_consistent { Ok(jobs) } else { Err(damaged(cause)) }
 }

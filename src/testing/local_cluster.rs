@@ -256,10 +256,10 @@ impl LocalCluster {
     ///
     /// # Errors
     ///
-    /// The errors of `stop` and of `start`, except that a member may have halted.
+    /// The errors of `stop` and of `start`, except that a member may have halted or kept its vote.
     pub fn restart(&self, member: usize) -> BlockingCall<()> {
         self.call(move |shared| match shared.stop(member) {
-            Err(error) if !error.is_halted() => Err(error),
+            Err(error) if !(error.is_halted() || error.is_unavailable()) => Err(error),
             _ => shared.start(member, shared.config(member)),
         })
     }

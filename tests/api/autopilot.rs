@@ -4,7 +4,7 @@ use quorate::members::{MemberList, MemberRole};
 use quorate::{Config, LocalCluster};
 
 use super::cluster::{
-    ClusterChecks, ELECTION_TIMEOUT, assert_says, quick, succeed, value, wait_for_list,
+    ClusterChecks, ELECTION_TIMEOUT, TIMEOUT, assert_says, quick, succeed, value, wait_for_list,
 };
 use super::directories::assert_no_data;
 use super::founding::assert_unavailable;
@@ -151,17 +151,31 @@ fn without_the_autopilot_only_calls_add_and_remove_members() {
 
 /// MEM-45
 #[test]
-fn close_fails_if_no_standby_has_taken_the_vote_in_time() {
-    let cluster = found(1);
+fn close_fails_if_no_standby_has_taken_the_vote() {
+    let cluster = with_standby_but_no_quorum();
+    let node = cluster.at(0);
+    let error = node.close(TIMEOUT).wait().unwrap_err();
+    assert!(error.is_unavailable(), "{error}");
+    assert_says(&error, "no standby has taken its vote (it has no leader)");
+    assert!(node.store().get("k").wait().unwrap_err().is_closed());
+    node.close(TIMEOUT).wait().unwrap();
+}
+
+/// MEM-45
+#[test]
+fn a_local_member_restarts_although_it_has_kept_its_vote() {
+    let cluster = with_standby_but_no_quorum();
+    cluster.restart(0).wait().unwrap();
+    assert!(cluster.running().contains(&0));
+}
+
+/// Returns a cluster with the voters 0 and 1 and a standby, in which member 1 has just crashed.
+fn with_standby_but_no_quorum() -> LocalCluster {
+    let cluster = found(2);
     let standby = cluster.add().wait().unwrap();
     wait_for_list(&cluster.at(0), |list| {
         list.named(&name(standby)).is_some_and(|member| member.has_final_role)
     });
-    cluster.crash(standby).wait().unwrap();
-    let node = cluster.at(0);
-    let error = node.close(ELECTION_TIMEOUT * 4).wait().unwrap_err();
-    assert!(error.is_unavailable(), "{error}");
-    assert_says(&error, "no standby has taken its vote");
-    assert!(node.store().get("k").wait().unwrap_err().is_closed());
-    node.close(ELECTION_TIMEOUT).wait().unwrap();
+    cluster.crash(1).wait().unwrap();
+    cluster
 }

@@ -66,7 +66,7 @@ fn a_closing_leader_completes_a_transaction_and_a_grant() {
     assert_eq!(value(&cluster.store_at(other), "k").unwrap(), b"v");
 }
 
-/// `BST-18`: half of the timeout would be hours.
+/// `BST-18`: the timeout is hours.
 #[test]
 fn a_node_without_a_leader_does_not_wait_for_its_sessions_and_writes() {
     let cluster = open_with(2, |_, config| hasty(config));

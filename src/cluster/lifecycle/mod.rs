@@ -56,7 +56,7 @@ use crate::cluster::replication::{
     Context, DueWork, MemberIdentity, Peers, ReplicaSettings, ServingState,
 };
 use crate::cluster::replication::{GarbageCollector, Replica, StoredLog, successor};
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::MvccReader;
 use crate::mvcc::watch::WatchHub;
 use crate::requests::WaitStage;
@@ -331,11 +331,25 @@ impl Core {
         }
     }
 
-    /// Returns whether this member still has a vote that it could hand over.
-    pub fn owes_vote(&self) -> bool {
-        let is_movable =
-            matches!(self.close_delay(), Some(CloseDelay::VoteCanMove | CloseDelay::VotesMove));
-        is_movable && self.machine().conf().is_voter(self.serving.cx.identity.node)
+    /// Fails if this closing member has a vote that could move, or if a move has not ended.
+    pub fn check_handed_over(&self) -> Result<()> {
+        let problem = match self.close_delay() {
+            Some(CloseDelay::VoteCanMove) => "no standby has taken its vote",
+            Some(CloseDelay::VotesMove) => "the move of the votes has not ended",
+            Some(CloseDelay::Unannounced | CloseDelay::UnreportedCommit) | None => return Ok(()),
+        };
+        let cause = if self.serving.disk.is_rejecting() {
+            "its disk is full"
+        } else if self.has_leader() {
+            "the timeout has passed"
+        } else {
+            "it has no leader"
+        };
+        let text = format!(
+            "the member has closed, but {problem} ({cause}): keep its data directory, and start it \
+             again if the cluster has no quorum"
+        );
+        Err(Error::new(ErrorKind::Unavailable, text))
     }
 
     fn close_delay(&self) -> Option<CloseDelay> {

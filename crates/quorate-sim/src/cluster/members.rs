@@ -90,7 +90,10 @@ impl Cluster {
         let successor = self.with_machine(member.as_ref(), |node| node.core()?.successor())?;
         self.mark_closing(member.as_ref())?;
         quorate::internals::drain(self.backend(member.as_ref())?, successor, timeout).await;
-        self.switch_off(member.as_ref())
+        let handed_over = self.with_machine(member.as_ref(), |node| {
+            node.core().map_or(Ok(()), quorate::internals::Core::check_handed_over)
+        })?;
+        self.switch_off(member.as_ref()).and(handed_over)
     }
 
     /// Removes a member like [`Node::leave`](quorate::Node::leave), and switches its machine off.

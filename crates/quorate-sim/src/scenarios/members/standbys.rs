@@ -1,6 +1,9 @@
 //! Further replicas are standbys, and the votes move to them during deployments and failures.
 
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::{ELECTION, HEARTBEAT, MemberScenario, is_joint};
 use quorate::Config;
@@ -96,6 +99,7 @@ fn closing_voters_stay_while_their_joint_configuration_has_no_leader() {
         scenario.spawn(async move { close.await.unwrap() });
     }
     scenario.wait_until(|| scenario.satisfies("d", is_joint));
+    assert_eq!(scenario.inspect("d", |core| core.machine().conf().learners_next.len()), 3);
     for name in ["a", "b", "c"] {
         scenario.isolate(name).unwrap();
     }
@@ -103,6 +107,27 @@ fn closing_voters_stay_while_their_joint_configuration_has_no_leader() {
     scenario.heal();
     scenario.wait_until(|| scenario.names() == ["d", "e", "f"]);
     scenario.settle_with_voters("d e f");
+}
+
+/// MEM-45. The standby does not learn that it can do without the old voter.
+#[test]
+fn a_close_fails_if_its_successor_may_still_need_it() {
+    let scenario = MemberScenario::new(1);
+    scenario.start_replicas("b");
+    let closed = Arc::new(Mutex::new(None));
+    let close = scenario.0.clone().close("a", ELECTION * 10);
+    let slot = Arc::clone(&closed);
+    scenario.spawn(async move {
+        let result = close.await;
+        *slot.lock() = Some(result);
+    });
+    scenario.wait_until(|| scenario.role("a") == MemberRole::Standby);
+    scenario.cut_and_drop("a", "b");
+    scenario.wait_until(|| closed.lock().is_some());
+    assert!(closed.lock().take().unwrap().unwrap_err().is_unavailable());
+    scenario.heal();
+    scenario.start("a").unwrap();
+    scenario.await_ready("a b");
 }
 
 /// MEM-45.

@@ -93,6 +93,12 @@ pub(crate) struct LoadOptions {
     /// The number of dead letters in these workloads
     #[arg(long, default_value_t = 0)]
     pub(crate) dead: u64,
+    /// The number of jobs that one ordering key holds back in these workloads
+    #[arg(long, default_value_t = 0)]
+    pub(crate) blocked: u64,
+    /// Gives the jobs of each embedded worker in the workload `jobs` an ordering key
+    #[arg(long)]
+    pub(crate) ordering_keys: bool,
     /// The number of schedules in the workload `idle-jobs`, each of which is due once a day
     #[arg(long, default_value_t = 0)]
     pub(crate) schedules: u64,

@@ -1,7 +1,7 @@
 //! Measures job queues: each worker enqueues a job, claims one and acknowledges it, in a loop.
 //!
-//! The queue also has the jobs of `--claimed`, `--delayed` and `--dead`, which never change. An
-//! operation is one job, so `cpu_us_per_op` is the processor time of its three writes.
+//! The queue also has the jobs of `--claimed`, `--delayed`, `--dead` and `--blocked`, which never
+//! change. An operation is one job, so `cpu_us_per_op` is the processor time of its three writes.
 //!
 //! `idle-jobs` has the same jobs and no load, and each member in this process runs the
 //! `--schedules`. It reports the entries that the log gains in a minute.
@@ -13,9 +13,8 @@ use std::task::{Context, Poll};
 use std::thread;
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate::Session;
-use quorate::queue::{Job, Queue};
+use quorate::queue::{Enqueue, Job, Queue};
 use quorate::schedule::Schedule;
 use tokio::sync::oneshot;
 
@@ -30,19 +29,26 @@ pub(crate) const TTL: Duration = Duration::from_secs(60);
 
 /// The delay of the delayed jobs, and the interval of the schedules.
 const DAY: Duration = Duration::from_secs(86_400);
-/// The number of delayed jobs that one transaction adds.
+/// The number of jobs that one transaction adds.
 const BATCH: usize = 100;
 
 /// Enqueues a job, claims one, and acknowledges it. Returns the length of the claimed value.
-pub(crate) async fn do_job(queue: Queue, session: Session, value: Bytes) -> quorate::Result<usize> {
-    queue.enqueue(value).await?;
+pub(crate) async fn do_job(
+    queue: Queue,
+    session: Session,
+    enqueue: Enqueue,
+) -> quorate::Result<usize> {
+    enqueue.await?;
     let job = queue.claim(&session).await?;
     let length = job.value().len();
     job.ack().await.map(|_| length)
 }
 
-/// The workload, with a queue and a session for each worker.
-struct JobWorkload(Vec<(Queue, Session)>);
+struct JobWorkload {
+    /// A queue and a session for each worker.
+    workers: Vec<(Queue, Session)>,
+    has_ordering_keys: bool,
+}
 
 /// A call of [`do_job`].
 struct JobCall(Pin<Box<dyn Future<Output = quorate::Result<usize>> + Send>>);
@@ -67,8 +73,12 @@ impl LoadWorkload for JobWorkload {
     type LoadCall = JobCall;
 
     fn begin(&self, caller: &mut LoadCaller) -> Option<JobCall> {
-        let (queue, session) = self.0.get(usize::try_from(caller.number).ok()?)?.clone();
-        Some(JobCall(Box::pin(do_job(queue, session, caller.value.clone()))))
+        let (queue, session) = self.workers.get(usize::try_from(caller.number).ok()?)?.clone();
+        let mut enqueue = queue.enqueue(caller.value.clone());
+        if self.has_ordering_keys {
+            enqueue = enqueue.ordering_key(format!("object/{}", caller.number));
+        }
+        Some(JobCall(Box::pin(do_job(queue, session, enqueue))))
     }
 
     fn is_correct(&self, caller: &mut LoadCaller, length: &usize) -> bool {
@@ -84,7 +94,8 @@ impl Bench {
                 for store in self.cluster.stores()?.iter().cycle().take(concurrency) {
                     workers.push((store.queue(QUEUE), store.session(TTL).wait()?));
                 }
-                let workload = Arc::new(JobWorkload(workers));
+                let has_ordering_keys = self.options.ordering_keys;
+                let workload = Arc::new(JobWorkload { workers, has_ordering_keys });
                 for _ in 0..self.options.repeat {
                     self.measure("jobs", concurrency, &workload, || self.count_jobs())?;
                 }
@@ -157,12 +168,12 @@ impl Bench {
             async { job.await?.reject("it is for the benchmark").await }
         }))?;
         let claimed: Vec<Job> = self.run_all((0..self.options.claimed).map(|_| claim()))?;
-        self.run_all((0..self.options.delayed).step_by(BATCH).map(|first| {
-            let batch = (first..self.options.delayed).take(BATCH);
-            let jobs = batch.map(|_| queue.enqueue(value.clone()).delay(DAY));
-            let txn = store.txn().then(jobs.collect::<Vec<_>>());
-            async { txn.await.map(drop) }
-        }))?;
+        let delayed = || queue.enqueue(value.clone()).delay(DAY);
+        self.enqueue_all(self.options.delayed, delayed)?;
+        if self.options.blocked > 0 {
+            // The first job of the key is delayed, and holds back the others.
+            self.enqueue_all(self.options.blocked + 1, || delayed().ordering_key("held"))?;
+        }
         // The renewals of an unused session would count as entries of an idle cluster.
         if claimed.is_empty() {
             session.clone().close().wait()?;
@@ -170,6 +181,16 @@ impl Bench {
         self.compact()?;
         measure()?;
         Ok(queue.clear().wait_timeout(NO_LIMIT)?)
+    }
+
+    fn enqueue_all(&self, count: u64, request: impl Fn() -> Enqueue) -> BoxResult<()> {
+        let store = self.store()?;
+        self.run_all((0..count).step_by(BATCH).map(|first| {
+            let jobs = (first..count).take(BATCH).map(|_| request());
+            let txn = store.txn().then(jobs.collect::<Vec<_>>());
+            async { txn.await.map(drop) }
+        }))?;
+        Ok(())
     }
 
     /// Runs the calls, up to [`FILLERS`] at a time, and returns their responses in any order.
@@ -202,6 +223,7 @@ impl Bench {
         record.set("claimed", counts.claimed);
         record.set("delayed", counts.delayed);
         record.set("dead", counts.dead);
+        record.set("blocked", counts.blocked);
         Ok(record)
     }
 }

@@ -88,7 +88,8 @@ async fn run_store_workers(task: &Value) -> ClientResult<Value> {
         let value = value.clone();
         async move {
             let length = value.len();
-            check(do_job(queue, session, value).await? == length)
+            let enqueue = queue.enqueue(value);
+            check(do_job(queue, session, enqueue).await? == length)
         }
     })
     .await

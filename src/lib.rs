@@ -387,9 +387,9 @@ pub mod inspect {
 /// ```
 pub mod kv {
     pub use crate::api::{
-        Attributes, ChunkIter, ChunkedRead, Compact, CompactResponse, Delete, DeleteResponse, Get,
-        GetResponse, HashRead, HashResponse, NextChunk, Put, PutResponse, RangeChunks, RangeRead,
-        RangeResponse,
+        Attributes, ChunkIter, ChunkedRead, Compact, CompactResponse, Delete, DeleteResponse,
+        ExpiringPut, Get, GetResponse, HashRead, HashResponse, NextChunk, Put, PutResponse,
+        RangeChunks, RangeRead, RangeResponse,
     };
 }
 

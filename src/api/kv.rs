@@ -116,8 +116,8 @@ impl Put {
     /// until it expires, like any other lease.
     ///
     /// The put fails with [`is_invalid`](Error::is_invalid) if [`lease`](Self::lease),
-    /// [`ignore_lease`](Self::ignore_lease) or [`ignore_value`](Self::ignore_value) is set too, or
-    /// if it is part of a transaction. For a transaction, grant a lease first.
+    /// [`ignore_lease`](Self::ignore_lease) or [`ignore_value`](Self::ignore_value) is set too. It
+    /// cannot be part of a transaction: see [`ExpiringPut`].
     ///
     /// ```no_run
     /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
@@ -128,9 +128,9 @@ impl Put {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn ttl(mut self, ttl: Duration) -> Self {
+    pub fn ttl(mut self, ttl: Duration) -> ExpiringPut {
         self.call.method_mut().ttl = Some(ttl);
-        self
+        ExpiringPut { call: self.call }
     }
 
     /// Writes the key only if it does not exist. [`PutResponse::written`] tells whether the key was
@@ -217,12 +217,54 @@ impl From<Put> for Op {
     fn from(put: Put) -> Self {
         Self::of_request(&put.call, |method| match &method.encoding_error {
             Some(error) => Err(error.duplicate()),
-            None if method.ttl.is_some() => Err(Error::invalid(
-                "a put with a TTL cannot be part of a transaction: grant a lease first, and pass \
-                 it to the option lease",
-            )),
             None => Ok(OpKind::Put(PutOp { put: method.put.clone(), if_absent: method.if_absent })),
         })
+    }
+}
+
+/// A put that also grants the lease of its key. Created by [`Put::ttl`].
+///
+/// A transaction cannot grant a lease, so this request is no [`Op`]:
+///
+/// ```compile_fail,E0277
+/// # async fn example(store: quorate::Store, ttl: std::time::Duration) -> quorate::Result<()> {
+/// store.txn().then(store.put("color", "green").ttl(ttl)).await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// Grant the lease first. For the result of a job, use an [outcome](crate::queue::Queue::outcome).
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store, ttl: std::time::Duration) -> quorate::Result<()> {
+/// let lease = store.grant(ttl).await?.id;
+/// store.txn().then(store.put("color", "green").lease(lease)).await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Errors
+///
+/// The errors of [`Put`] and of [`Grant`](crate::lease::Grant).
+#[derive(Debug)]
+#[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+pub struct ExpiringPut {
+    call: MethodCall<PutMethod>,
+}
+
+impl_call!(ExpiringPut -> PutResponse);
+
+impl ExpiringPut {
+    /// Returns the previous value of the key.
+    pub fn prev_value(mut self) -> Self {
+        self.call.method_mut().put.prev = true;
+        self
+    }
+
+    /// Writes the key only if it does not exist, like [`Put::if_absent`].
+    pub fn if_absent(mut self) -> Self {
+        self.call.method_mut().if_absent = true;
+        self
     }
 }
 

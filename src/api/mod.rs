@@ -72,7 +72,7 @@ pub(crate) use cleanup::{KeyAge, KeyDeletion, TrackedTxn};
 pub(crate) use cluster::{found, transfer_leader, wait_ready};
 pub(crate) use direct_reads::{client_names, member_names};
 pub(crate) use fence::{Fence, FenceChanged, run_fenced};
-pub use kv::{Delete, Put};
+pub use kv::{Delete, ExpiringPut, Put};
 use kv::{DeleteMethod, PutMethod};
 pub use lease::{Grant, TimeToLive};
 use lease::{GrantMethod, TimeToLiveMethod};

@@ -212,15 +212,27 @@ impl Drop for Retry {
 
 /// Allows one log event a minute.
 #[derive(Debug, Default)]
-pub(crate) struct LogLimit(Mutex<Option<Instant>>);
+pub(crate) struct LogLimit(Mutex<LogLimitState>);
+
+#[derive(Debug, Default)]
+struct LogLimitState {
+    last: Option<Instant>,
+    hidden: u64,
+}
 
 impl LogLimit {
     pub(crate) fn allows(&self, now: Instant) -> bool {
-        let mut last = self.0.lock();
-        let is_allowed = last.is_none_or(|last| now.since(last) >= LOG_PAUSE);
-        if is_allowed {
-            *last = Some(now);
+        self.admit(now).is_some()
+    }
+
+    /// If an event may be logged now, returns the number of events hidden since the last one.
+    pub(crate) fn admit(&self, now: Instant) -> Option<u64> {
+        let mut state = self.0.lock();
+        if state.last.is_some_and(|last| now.since(last) < LOG_PAUSE) {
+            state.hidden += 1;
+            return None;
         }
-        is_allowed
+        state.last = Some(now);
+        Some(std::mem::take(&mut state.hidden))
     }
 }

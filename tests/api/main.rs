@@ -77,3 +77,4 @@ mod values_on_disk;
 mod via;
 mod watch;
 mod watch_options;
+mod workers;

@@ -157,12 +157,11 @@ async fn options_that_contradict_a_ttl_or_if_absent_are_refused(via: Via) -> any
     let (_cluster, store) = via.open_single();
     let put = || store.put("k", "");
     let errors = [
-        put().ttl(MINUTE).lease(LeaseId::new(7)).await.unwrap_err(),
-        put().ttl(MINUTE).ignore_lease().await.unwrap_err(),
+        put().lease(LeaseId::new(7)).ttl(MINUTE).await.unwrap_err(),
+        put().ignore_lease().ttl(MINUTE).await.unwrap_err(),
         put().if_absent().ignore_value().await.unwrap_err(),
         put().ttl(Duration::MAX).await.unwrap_err(),
         store.txn().then(put().if_absent().ignore_value()).await.unwrap_err(),
-        store.txn().then(put().ttl(MINUTE)).await.unwrap_err(),
     ];
     assert!(errors.iter().all(quorate::Error::is_invalid), "{errors:?}");
     assert!(store.leases().await?.leases.is_empty());

@@ -136,8 +136,9 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
             "src/api/call.rs",
             "src/base/park.rs",
             "src/base/sync/mod.rs",
+            "src/coordination/queue/blocking.rs",
         ],
-        "only a node or a client starts threads, and only blocking calls park them",
+        "only nodes, clients and blocking workers start threads, and only blocking calls park them",
     ),
     (
         &[

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::job::{HeldClaim, Job, panic_reason};
+use super::job::{FailureLog, HeldClaim, Job, panic_reason};
 use super::listing::is_paused;
 use super::{Queue, metadata, millis, short_millis, ttl_millis};
 use crate::api::call::{
@@ -200,11 +200,18 @@ pub(super) struct Consumer<T: ?Sized> {
     session_ref: SessionRef,
     /// The template for every claim command. `PendingClaim` adds a unique tag to each copy.
     command: ClaimCommand,
-    /// The worker's stop signal, if this consumer belongs to a worker.
-    stop: Option<StopSignal>,
+    /// `None` unless this consumer belongs to a worker.
+    worker: Option<WorkerLink>,
     /// Whether more jobs were ready after the last claim. If so, the next claim skips waiting for a
     /// job.
     expects_job: bool,
+}
+
+/// What a worker passes on to each of its jobs.
+#[derive(Clone)]
+pub(super) struct WorkerLink {
+    pub(super) stop: StopSignal,
+    pub(super) failure_log: Arc<FailureLog>,
 }
 
 impl<T: ?Sized> Consumer<T> {
@@ -214,7 +221,7 @@ impl<T: ?Sized> Consumer<T> {
         queue: Queue<T>,
         session_ref: SessionRef,
         options: ClaimOptions,
-        stop: Option<StopSignal>,
+        worker: Option<WorkerLink>,
     ) -> Result<Self> {
         let command = ClaimCommand {
             queue: queue.directory()?,
@@ -225,7 +232,7 @@ impl<T: ?Sized> Consumer<T> {
         };
         command.check()?;
         queue.store.scope().check_command(&Command::Claim(command.clone()))?;
-        Ok(Self { queue, session_ref, command, stop, expects_job: false })
+        Ok(Self { queue, session_ref, command, worker, expects_job: false })
     }
 
     /// Waits for a job, and claims it.
@@ -279,7 +286,8 @@ impl<T: ?Sized> Consumer<T> {
             CommandResponse::Claimed { revision, job: Some(job) } => (revision, job),
             other => return Err(map_missing_lease(write_error("claim", other))),
         };
-        let claim = HeldClaim::new(&context.store, self.session_ref.clone(), &claimed, token)?;
+        let log = self.worker.as_ref().map(|worker| Arc::clone(&worker.failure_log));
+        let claim = HeldClaim::new(&context.store, self.session_ref.clone(), &claimed, token, log)?;
         // Disarm `pending`. From here on, dropping the `HeldClaim` ends the claim.
         pending.unclaim = None;
         self.expects_job = claimed.has_more;
@@ -290,12 +298,13 @@ impl<T: ?Sized> Consumer<T> {
         });
         let reason = match catch_unwind(decode) {
             Ok(Ok((value, metadata))) => {
-                let stop = self.stop.clone();
+                let stop = self.worker.as_ref().map(|worker| worker.stop.clone());
                 return Ok(Some(Job::new(value, metadata, Arc::new(claim), &claimed, stop)));
             }
             Ok(Err(error)) => error.to_string(),
             Err(panic) => panic_reason(&*panic),
         };
+        claim.log_failure(&reason);
         claim.fail_in_background(&reason);
         Ok(None)
     }

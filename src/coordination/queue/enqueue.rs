@@ -41,6 +41,8 @@ impl<T: ?Sized> Queue<T> {
             id_window: DEFAULT_ID_WINDOW,
             ordering_key: None,
             coalesces: false,
+            schedule_terms: None,
+            has_start_time: false,
             outcome_ttl: None,
             metadata: JobMetadata::new(),
             job: NewJob::default(),
@@ -95,6 +97,10 @@ struct EnqueueMethod {
     id_window: Duration,
     ordering_key: Option<Bytes>,
     coalesces: bool,
+    /// The ordering key of a schedule's run. Only such a job can coalesce and have an id.
+    schedule_terms: Option<Box<KeyTerms>>,
+    /// Whether the delay was computed from a time, and so is right only for an enqueue now.
+    has_start_time: bool,
     outcome_ttl: Option<Duration>,
     metadata: JobMetadata,
     /// The priority, the delay and the maximum length. `command` fills in the other fields.
@@ -137,7 +143,8 @@ impl Enqueue {
     ///
     /// A time in the past means no delay. The job is late by the time that the cluster spends
     /// without a majority. For repeated runs, use a [schedule](crate::schedule::Schedules).
-    pub fn at(self, time: impl Into<SystemTime>) -> Self {
+    pub fn at(mut self, time: impl Into<SystemTime>) -> Self {
+        self.call.method_mut().has_start_time = true;
         self.delay(time.into().duration_since(wall_time()).unwrap_or_default())
     }
 
@@ -212,15 +219,30 @@ impl Enqueue {
         self
     }
 
+    /// Returns the request for one run of a schedule. `id` can be reused once the job is done.
+    pub(in crate::coordination) fn from_template(
+        store: &Store,
+        template: &JobTemplate,
+        id: String,
+        terms: Option<KeyTerms>,
+    ) -> Self {
+        let JobTemplate { queue, value, metadata, priority, delay, max_len } = template.clone();
+        // An id window would keep the cluster's clock running, which costs log entries.
+        let mut request = store.queue(queue).enqueue(value).id(id).id_window(Duration::ZERO);
+        let method = request.call.method_mut();
+        method.metadata = metadata;
+        method.schedule_terms = terms.map(Box::new);
+        method.job = NewJob { priority, delay, max_len, ..NewJob::default() };
+        request
+    }
+
     /// Converts this request to a schedule's job template. The queue must be in the scope of
     /// `store`.
     pub(in crate::coordination) fn to_template(&self, store: &Store) -> Result<JobTemplate> {
         // Each run of the schedule is a transaction of `store`.
         check_handle(self.call.store(), store)?;
         let method = self.call.method();
-        if method.id.is_some() || method.id_window != DEFAULT_ID_WINDOW {
-            return Err(Error::invalid("the job has an id or an id window: remove that option"));
-        }
+        method.check_repeatable()?;
         let directory = method.command()?.queue;
         let queue = ReservedKey::parse(&directory).expect("`command` has checked it").name;
         if store.queue(&queue).directory()? != directory {
@@ -228,7 +250,14 @@ impl Enqueue {
         }
         let value = method.value.as_ref().map_err(Error::duplicate)?.clone();
         let NewJob { priority, delay, max_len, .. } = method.job;
-        Ok(JobTemplate { queue, value, priority, delay, max_len })
+        Ok(JobTemplate {
+            queue,
+            value,
+            metadata: method.metadata.clone(),
+            priority,
+            delay,
+            max_len,
+        })
     }
 }
 
@@ -245,13 +274,43 @@ impl EnqueueMethod {
             value,
             metadata_bytes,
             id_window: short_millis("id window", self.id_window)?,
-            ordering: self.key_terms()?.map(Box::new),
+            ordering: self.key_terms()?.map(Box::new).or_else(|| self.schedule_terms.clone()),
             outcome_ttl: self.outcome_ttl.map(|ttl| ttl_millis("outcome", ttl)).transpose()?,
             ..self.job
         };
         let command = JobCommand { queue, change: JobChange::Enqueue(job) };
         command.check()?;
         Ok(command)
+    }
+
+    /// Fails if the request has an option that a [`JobTemplate`] does not carry.
+    fn check_repeatable(&self) -> Result<()> {
+        // The pattern names every field, so that a new option needs a decision.
+        let Self {
+            id,
+            id_window,
+            ordering_key,
+            coalesces,
+            has_start_time,
+            outcome_ttl,
+            queue: _,
+            value: _,
+            schedule_terms: _,
+            metadata: _,
+            job: _,
+        } = self;
+        let text = if id.is_some() || *id_window != DEFAULT_ID_WINDOW {
+            "the job has an id or an id window: remove that option"
+        } else if ordering_key.is_some() || *coalesces {
+            "the schedule orders and replaces its runs itself: remove ordering_key and coalesce"
+        } else if *has_start_time {
+            "the job has a fixed time, which cannot apply to every run: replace at with delay"
+        } else if outcome_ttl.is_some() {
+            "no caller receives the receipt of a run: remove keep_outcome"
+        } else {
+            return Ok(());
+        };
+        Err(Error::invalid(text))
     }
 
     fn key_terms(&self) -> Result<Option<KeyTerms>> {

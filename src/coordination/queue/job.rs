@@ -12,10 +12,11 @@ use bytes::Bytes;
 use super::metadata::JobMetadata;
 use super::{change_jobs, millis};
 use crate::api::call::{Call, CallContext, Notice, impl_call, unexpected_response};
+use crate::api::retry::LogLimit;
 use crate::api::{
     Compare, Fence, IntoBytes, IntoOps, Op, SessionRef, Store, Txn, TxnResponse, decode_text,
 };
-use crate::base::application_code::panic_text;
+use crate::base::application_code::{contain_panic, panic_text};
 use crate::base::ids::Revision;
 use crate::base::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::coordination::role::{StopSignal, run_unless};
@@ -57,7 +58,6 @@ use crate::state_machine::queue::{
 #[must_use = "if unused, the job fails immediately"]
 pub struct Job<T: ?Sized = [u8]> {
     value: Box<T>,
-    attempt: u32,
     priority: i16,
     ordering_key: Option<Bytes>,
     metadata: JobMetadata,
@@ -86,7 +86,6 @@ impl<T: ?Sized> Job<T> {
     ) -> Self {
         Self {
             value,
-            attempt: u32::from(claimed.attempts) + 1,
             priority: claimed.priority,
             ordering_key: claimed.ordering_key.clone(),
             metadata,
@@ -107,7 +106,7 @@ impl<T: ?Sized> Job<T> {
 
     /// Returns the number of this attempt: 1, plus the number of failures so far.
     pub fn attempt(&self) -> u32 {
-        self.attempt
+        self.claim.attempt
     }
 
     /// Returns the [priority](super::Enqueue::priority).
@@ -262,7 +261,7 @@ impl<T: ?Sized> Job<T> {
 impl<T: ?Sized> fmt::Debug for Job<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut job = f.debug_struct("Job");
-        job.field("id", &self.id()).field("attempt", &self.attempt).field("token", &self.token());
+        job.field("id", &self.id()).field("attempt", &self.attempt()).field("token", &self.token());
         job.finish_non_exhaustive()
     }
 }
@@ -276,11 +275,22 @@ pub(super) struct HeldClaim {
     /// The directory of the queue, with the prefix of the scope.
     queue: Bytes,
     id: String,
+    attempt: u32,
+    /// The log of the worker, if a worker holds the claim.
+    failure_log: Option<Arc<FailureLog>>,
+    has_logged: AtomicBool,
     /// The number of pending requests that end the claim.
     ending: AtomicUsize,
     /// Whether this process has ended the claim, or has asked its backend to end it in the
     /// background.
     has_ended: AtomicBool,
+}
+
+/// What a worker needs to log its failed attempts. It outlasts the sessions of the worker.
+pub(super) struct FailureLog {
+    /// The name of the queue.
+    pub(super) queue: Bytes,
+    pub(super) limit: LogLimit,
 }
 
 /// A guard that keeps `HeldClaim::ending` incremented while a request to end the claim is pending.
@@ -295,6 +305,7 @@ impl HeldClaim {
         session_ref: SessionRef,
         claimed: &ClaimedJob,
         token: Revision,
+        failure_log: Option<Arc<FailureLog>>,
     ) -> Result<Self> {
         let (job, _) = JobKey::parse(claimed.value.key()).ok_or_else(unexpected_response)?;
         let key = store.scope().strip_key(&job.of(JobPart::State(JobState::Claimed)));
@@ -304,6 +315,9 @@ impl HeldClaim {
             fence,
             queue: Bytes::copy_from_slice(job.queue),
             id: String::from_utf8_lossy(job.id).into_owned(),
+            attempt: u32::from(claimed.attempts) + 1,
+            failure_log,
+            has_logged: AtomicBool::new(false),
             ending: AtomicUsize::new(0),
             has_ended: AtomicBool::new(false),
         })
@@ -319,6 +333,9 @@ impl HeldClaim {
         let store = if is_release { self.store.unfenced() } else { self.store.clone() };
         Call::new(&store, async move |context: CallContext| {
             let _ending = PendingEnd::new(&claim);
+            if let JobChange::Fail { reason, .. } = &change {
+                claim.log_failure(&String::from_utf8_lossy(reason));
+            }
             let shortened = with_short_reason(&change);
             let mut result = change_jobs(&context, claim.queue.clone(), change).await;
             if let Some(change) = shortened
@@ -350,15 +367,33 @@ impl HeldClaim {
         self.end_in_background(|| self.failure(truncate(reason, SHORT_REASON_BYTES), false));
     }
 
+    /// Logs that this attempt of a worker has failed. Only the first call has an effect.
+    pub(super) fn log_failure(&self, reason: &str) {
+        let Some(log) = &self.failure_log else { return };
+        let had_logged = self.has_logged.swap(true, Ordering::SeqCst);
+        if had_logged {
+            return;
+        }
+        let Some(hidden) = log.limit.admit(self.store.now()) else { return };
+        let queue = log.queue.escape_ascii();
+        let Self { id: job, attempt, .. } = self;
+        // This also runs in `Drop`, which must not panic.
+        contain_panic("a tracing subscriber", || {
+            tracing::warn!(%queue, job, attempt, error = reason, hidden, "a job has failed");
+        });
+    }
+
+    /// Returns whether the claim has ended without a request of this process.
+    pub(super) fn is_taken_away(&self) -> bool {
+        // Check again at the end, because work on another thread can end the claim meanwhile.
+        !self.is_ending() && self.fence.is_lost() && !self.is_ending()
+    }
+
     /// Records that the claim has ended. Returns whether that was already recorded.
     fn mark_ended(&self) -> bool {
         let had_ended = self.has_ended.swap(true, Ordering::SeqCst);
         self.fence.mark_removed();
         had_ended
-    }
-
-    pub(super) fn id(&self) -> &str {
-        &self.id
     }
 
     pub(super) fn has_ended(&self) -> bool {

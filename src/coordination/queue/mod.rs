@@ -18,6 +18,7 @@
 //! - Every claim ends. If no caller has received the job, the claim is released and does not count
 //!   as an attempt.
 
+mod blocking;
 mod claim;
 mod enqueue;
 mod job;
@@ -48,6 +49,7 @@ use crate::api::kv::write_error;
 use crate::api::typed::{Codec, TypedStore, decode_value, encode};
 use crate::error::{Error, Result};
 use crate::state_machine::queue::{JobChange, JobCommand, check_directory};
+pub(super) use crate::state_machine::queue::{KeyCondition, KeyTerms};
 use crate::state_machine::reserved::ReservedKind;
 use crate::state_machine::{Command, CommandResponse};
 

@@ -5,21 +5,23 @@ use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt, future};
+use tracing::Instrument;
 
 use super::Queue;
-use super::claim::{ClaimOptions, Consumer, claim_options};
-use super::job::{HeldClaim, Job, panic_reason};
+use super::blocking::WorkThreads;
+use super::claim::{ClaimOptions, Consumer, WorkerLink, claim_options};
+use super::job::{FailureLog, HeldClaim, Job, panic_reason};
 use crate::api::call::CallContext;
 use crate::api::retry::{LogLimit, Retry};
 use crate::api::{SessionRef, run_fenced};
 use crate::base::sync::Mutex;
-use crate::coordination::role::{RoleLoop, StopSignal, Tenure, keep_role, run_unless};
+use crate::coordination::role::{RoleLoop, Tenure, keep_role, run_unless};
 use crate::error::{Error, Result};
 use crate::state_machine::queue::JobChange;
 
@@ -43,8 +45,10 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
     ///
     /// Each job runs a clone of `work`. All jobs run in the task of the worker, which needs no
     /// async runtime. So work that blocks its thread holds up the other jobs of this worker while
-    /// their time limits run, and cannot be dropped: run one worker on each thread, or await the
-    /// blocking part on another thread.
+    /// their time limits run, and cannot be dropped: use [`work_blocking`](Self::work_blocking).
+    ///
+    /// Each attempt runs in the `tracing` span `job`, at the level `info`, with the fields `queue`,
+    /// `id` and `attempt`. The worker logs one failed attempt a minute, and counts the others.
     ///
     /// The error type of `work` is any error, such as `anyhow::Error`, or a `String`. The job
     /// keeps its `{:#}` text. The compiler cannot infer the type from `?` alone: end the closure
@@ -74,10 +78,30 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
         F: AsyncFnOnce(Job<T>) -> Result<(), E> + Clone,
         E: Display,
     {
+        self.worker(None, move |_| work.clone())
+    }
+
+    /// Creates a worker. `work_of_slot` returns the work for the slot with a given number.
+    pub(super) fn worker<S, F, E>(
+        &self,
+        threads: Option<Arc<WorkThreads>>,
+        work_of_slot: S,
+    ) -> RoleLoop<impl Future<Output = Result<()>> + use<T, S, F, E>, WorkerOptions>
+    where
+        S: Fn(usize) -> F + Clone,
+        F: AsyncFnOnce(Job<T>) -> Result<(), E> + Clone,
+        E: Display,
+    {
         let queue = self.clone();
         let options = WorkerOptions::default();
+        let log = Arc::new(FailureLog { queue: self.name.clone(), limit: LogLimit::default() });
         keep_role(&self.store, "worker", &self.name, options.clone(), move |tenure| {
-            serve(queue.clone(), *options.0.lock(), tenure, work.clone())
+            let worker = Worker {
+                context: CallContext::new(queue.store.clone()),
+                link: WorkerLink { stop: tenure.stop.clone(), failure_log: Arc::clone(&log) },
+                threads: threads.clone(),
+            };
+            serve(queue.clone(), worker, *options.0.lock(), tenure, work_of_slot.clone())
         })
     }
 }
@@ -121,29 +145,24 @@ impl<F> RoleLoop<F, WorkerOptions> {
 }
 
 /// Runs a worker for one tenure. Each of its `concurrency` slots runs one job at a time.
-async fn serve<T: ?Sized, E: Display>(
+async fn serve<T: ?Sized, F: AsyncFnOnce(Job<T>) -> Result<(), E> + Clone, E: Display>(
     queue: Queue<T>,
+    worker: Worker,
     WorkerSettings { concurrency, claims }: WorkerSettings,
     tenure: Tenure,
-    work: impl AsyncFnOnce(Job<T>) -> Result<(), E> + Clone,
+    work_of_slot: impl Fn(usize) -> F,
 ) -> Result<()> {
     if !(1..=MAX_CONCURRENCY).contains(&concurrency) {
         let text = format!("the concurrency is {concurrency} (limit 1 to {MAX_CONCURRENCY})");
         return Err(Error::invalid(text));
     }
 
-    let worker = Worker {
-        context: CallContext::new(queue.store.clone()),
-        name: queue.name.clone(),
-        stop: tenure.stop.clone(),
-        failure_log: LogLimit::default(),
-    };
     let session_ref = SessionRef::new(&queue.store, &tenure.session)?;
     let mut slots = FuturesUnordered::new();
-    for _ in 0..concurrency {
-        let stop = Some(worker.stop.clone());
-        let consumer = Consumer::new(queue.clone(), session_ref.clone(), claims, stop)?;
-        slots.push(worker.run_slot(consumer, tenure.monitor().retry(), work.clone()));
+    for slot in 0..concurrency {
+        let link = Some(worker.link.clone());
+        let consumer = Consumer::new(queue.clone(), session_ref.clone(), claims, link)?;
+        slots.push(worker.run_slot(slot, consumer, tenure.monitor().retry(), work_of_slot(slot)));
     }
 
     tenure.begin(None);
@@ -161,9 +180,9 @@ async fn serve<T: ?Sized, E: Display>(
 /// What the slots of a worker share.
 struct Worker {
     context: CallContext,
-    name: Bytes,
-    stop: StopSignal,
-    failure_log: LogLimit,
+    link: WorkerLink,
+    /// The threads of the slots, if the work blocks.
+    threads: Option<Arc<WorkThreads>>,
 }
 
 /// A job whose work has returned, and whose outcome is not reported yet.
@@ -177,6 +196,7 @@ impl Worker {
     /// Runs one job after the other, until the worker stops.
     async fn run_slot<T: ?Sized, E: Display>(
         &self,
+        slot: usize,
         mut consumer: Consumer<T>,
         mut retry: Retry,
         work: impl AsyncFnOnce(Job<T>) -> Result<(), E> + Clone,
@@ -185,20 +205,23 @@ impl Worker {
         loop {
             // Report the previous job and claim the next one concurrently, so that both writes
             // share a commit.
-            let next = run_unless(self.stop.raised(), self.next_job(&mut consumer, &mut retry));
+            let next =
+                run_unless(self.link.stop.raised(), self.next_job(slot, &mut consumer, &mut retry));
             let ((), next) = future::join(self.report(finished.take()), next).await;
             let Ok(next) = next else { return Ok(()) };
             let (held, job) = next?;
-            if self.stop.is_raised() {
+            if self.link.stop.is_raised() {
                 // Drop `held` first, to release the job. Dropping `job` first would count as a
                 // failed attempt.
                 drop(held);
                 return Ok(());
             }
 
+            let queue = self.link.failure_log.queue.escape_ascii();
+            let span = tracing::info_span!("job", %queue, id = job.id(), attempt = job.attempt());
             let work = work.clone();
             let work = async move { work(job).await.map_err(|error| format!("{error:#}")) };
-            let outcome = run_unless_lost(&held.0, work).await;
+            let outcome = run_unless_lost(&held.0, work.instrument(span)).await;
             finished = outcome.map(|outcome| FinishedJob { held, outcome });
         }
     }
@@ -210,9 +233,13 @@ impl Worker {
     /// the job. Dropping the `Job` first would count as a failure.
     async fn next_job<T: ?Sized>(
         &self,
+        slot: usize,
         consumer: &mut Consumer<T>,
         retry: &mut Retry,
     ) -> Result<(ReleaseOnDrop, Job<T>)> {
+        if let Some(threads) = &self.threads {
+            threads.wait_until_free(slot, retry).await?;
+        }
         loop {
             match consumer.next(&self.context).await {
                 Ok(job) => {
@@ -234,12 +261,8 @@ impl Worker {
     async fn report(&self, finished: Option<FinishedJob>) {
         let Some(FinishedJob { held: ReleaseOnDrop(claim), outcome }) = &finished else { return };
         let store = &self.context.store;
-        if let Err(error) = outcome
-            && self.failure_log.allows(store.now())
-        {
-            let queue = self.name.escape_ascii();
-            let job = claim.id();
-            tracing::warn!(%queue, job, error, "a job has failed");
+        if let Err(reason) = outcome {
+            claim.log_failure(reason);
         }
 
         let change = || match outcome {
@@ -249,9 +272,9 @@ impl Worker {
         if claim.has_ended() {
             return;
         }
-        let is_reported = claim.end(change()).await.is_ok();
-        if is_reported {
-            return;
+        let Err(error) = claim.end(change()).await else { return };
+        if error.is_lost() {
+            claim.log_failure(&error.to_string());
         }
         match outcome {
             Err(reason) => claim.fail_in_background(reason),
@@ -272,7 +295,7 @@ async fn run_unless_lost(
     let mut lost = None;
     let outcome = poll_fn(|context| {
         // Stop if the claim is lost. If `work` has ended the claim itself, let it continue.
-        if !claim.is_ending() && claim.fence.is_lost() {
+        if claim.is_taken_away() {
             return Poll::Ready(None);
         }
         if let Poll::Ready(result) = work.as_mut().poll(context) {
@@ -283,8 +306,9 @@ async fn run_unless_lost(
         }
         // Create the `lost` future only after `work` has returned `Pending`. On a node it needs a
         // watcher, which would be wasted on a job that completes at its first poll.
-        let lost = lost.get_or_insert_with(|| claim.fence.lost());
-        Pin::new(lost).poll(context).map(|()| None)
+        let lost = lost.get_or_insert_with(|| claim.fence.lost().fuse());
+        ready!(Pin::new(lost).poll(context));
+        if claim.is_ending() { Poll::Pending } else { Poll::Ready(None) }
     })
     .await;
     // Catch panics from dropping `work` too, so that they do not end the worker's other jobs.
@@ -298,6 +322,10 @@ struct ReleaseOnDrop(Arc<HeldClaim>);
 
 impl Drop for ReleaseOnDrop {
     fn drop(&mut self) {
+        // Log the loss here, because the end of a session drops all slots without polling them.
+        if self.0.is_taken_away() {
+            self.0.log_failure(&self.0.fence.lost_error().to_string());
+        }
         self.0.end_in_background(|| JobChange::Release { claim: self.0.to_ref(), delay: 0 });
     }
 }

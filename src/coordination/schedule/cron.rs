@@ -24,6 +24,8 @@ impl CronTimes {
         }
         // Disallow years, because a pattern with a year would stop matching after that year.
         let parser = CronParser::builder().year(Year::Disallowed);
+        // Accept steps such as `0/5`, which the schedules of Kubernetes and GitLab use.
+        let parser = parser.sloppy_ranges(true);
         let cron = parser.fixed_time_rule(FixedTimeRule::NoWildcard).build().parse(pattern);
         let cron = cron.map_err(|error| {
             Error::invalid(format!("the cron pattern {pattern:?} is invalid: {error}"))

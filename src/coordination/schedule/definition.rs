@@ -21,8 +21,8 @@ const MAX_MISSED_RUNS: u16 = 1000;
 /// Pass it to [`Schedules::run`](super::Schedules::run) or
 /// [`Schedules::declare`](super::Schedules::declare).
 ///
-/// The job is an [`Enqueue`] that is not awaited. It can have a priority, a delay and a maximum
-/// length. The schedule chooses the ids, from which a worker reads the
+/// The job is an [`Enqueue`] that is not awaited. It can have a priority, a delay, metadata and a
+/// maximum length. The schedule chooses the ids, from which a worker reads the
 /// [due time](crate::queue::Job::due_time).
 ///
 /// # Errors
@@ -31,8 +31,9 @@ const MAX_MISSED_RUNS: u16 = 1000;
 ///
 /// - The interval is zero, or no whole number of milliseconds.
 /// - The pattern is invalid or never matches, or the zone is unknown.
-/// - The job has an id or an id window, its value has more than 64 KiB, or its queue belongs to
-///   another scope than the schedules.
+/// - The job has one of the options `id`, `id_window`, `ordering_key`, `coalesce`, `at` and
+///   `keep_outcome`.
+/// - The value has more than 64 KiB, or the queue belongs to another scope than the schedules.
 /// - The job was built from the handle of another node or client, or has a fence that the handle of
 ///   the schedules lacks.
 ///
@@ -72,7 +73,7 @@ pub enum MissedRuns {
     /// 1,000.
     ///
     /// A run that would [overlap](Schedule::allow_overlap) is not skipped. It waits for the
-    /// previous job, as long as its due time is still among the latest due times.
+    /// unfinished jobs, as long as its due time is still among the latest due times.
     UpTo(u16),
     /// The latest due time runs only if it is at most a minute old.
     Skip,
@@ -139,10 +140,11 @@ impl Schedule {
         Self { missed_runs, ..self }
     }
 
-    /// Enqueues a job even while the previous one is delayed, ready or claimed.
+    /// Enqueues a job for each run, even while earlier jobs wait or run.
     ///
-    /// By default such a run is skipped. A previous job that is done, dead or cancelled never holds
-    /// back a run.
+    /// By default the jobs share the [ordering key](Enqueue::ordering_key) `schedule/<name>`. A run
+    /// then replaces a job that waits, and is skipped while a job is claimed. With
+    /// [`MissedRuns::UpTo`], it waits in both cases.
     pub fn allow_overlap(self) -> Self {
         Self { allows_overlap: true, ..self }
     }

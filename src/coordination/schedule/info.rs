@@ -45,7 +45,7 @@ pub struct ScheduleInfo {
     pub is_ahead: bool,
     /// The id of the newest job.
     pub last_job: Option<String>,
-    /// The number of runs, including the triggered ones.
+    /// The number of runs, including the triggered ones and those that a later run has replaced.
     pub runs: u64,
     /// The number of due times that got no job, because they were missed, overlapped another run,
     /// or fell in a pause.

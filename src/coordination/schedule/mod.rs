@@ -4,6 +4,7 @@
 //!   definition.rs    what a program declares
 //!   timetable.rs     the due times of an interval, or of a pattern (cron.rs)
 //!   record.rs        the stored record, and the transaction that changes it
+//!   deletion.rs      the marker that a deleted schedule leaves
 //!   runner.rs        the loop that waits for the due times
 //!   steady_clock.rs  the clock of a runner, which does not trust a jump at once
 //! ```
@@ -25,10 +26,12 @@
 //! - Every write of a record has the condition that the record is unchanged since it was read.
 //! - The transaction that enqueues the job of a due time moves the cursor to that time.
 //! - Only a reset moves the cursor back.
+//! - Unless a schedule allows overlap, all its jobs have one ordering key.
 
 #[cfg(feature = "cron")]
 mod cron;
 mod definition;
+mod deletion;
 mod info;
 mod record;
 mod runner;
@@ -44,8 +47,9 @@ use std::time::SystemTime;
 use bytes::Bytes;
 
 pub use self::definition::{MissedRuns, Schedule};
+use self::deletion::{delete_record, was_deleted};
 pub use self::info::{ScheduleInfo, ScheduleSummary};
-use self::record::{ScheduleDefinition, ScheduleRecord};
+use self::record::{RunWrite, ScheduleDefinition, ScheduleRecord};
 pub use self::runner::ScheduleRunner;
 #[cfg(any(test, feature = "internals"))]
 pub(crate) use self::steady_clock::without_jumps;
@@ -54,6 +58,7 @@ use crate::api::watch::RangeContents;
 use crate::api::{KeyRange, ReservedKey, ReservedKind, Store};
 use crate::base::ids::Revision;
 use crate::base::wall_clock::WallClock;
+use crate::coordination::queue::KeyCondition;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The maximum length of a schedule's name. The name becomes part of each job id, and an id has at
@@ -124,9 +129,10 @@ impl Schedules {
     ///
     /// The first due time of a new schedule is the next one after now. A changed schedule stays
     /// paused if it was, and keeps its counts. It also keeps its overdue runs, unless its interval,
-    /// pattern or zone has changed. The previous job prevents an overlap only if the queue stays
-    /// the same. A record that is damaged, or that this build cannot read, is replaced. The
-    /// schedule is then new: it is not paused, and its counts start at 0.
+    /// pattern or zone has changed. An earlier job prevents an overlap only if it is in the same
+    /// queue, and was enqueued while overlap was not allowed. A record that is damaged, or that
+    /// this build cannot read, is replaced. The schedule is then new: it is not paused, and its
+    /// counts start at 0.
     ///
     /// At the start of a service, pass the schedules to [`run`](Self::run), which outlasts outages.
     ///
@@ -186,8 +192,9 @@ impl Schedules {
 
     /// Enqueues an additional job now, also while the schedule is paused. Returns its id.
     ///
-    /// The due times do not change. The call returns `None` and enqueues nothing if the previous
-    /// job is unfinished, unless the schedule [allows overlap](Schedule::allow_overlap).
+    /// The due times do not change. The call returns `None` and enqueues nothing if any job of the
+    /// schedule is unfinished, unless the schedule [allows overlap](Schedule::allow_overlap). The
+    /// next due time can replace the job while it waits, like any other run.
     ///
     /// # Errors
     ///
@@ -197,15 +204,13 @@ impl Schedules {
         let clock = self.clock.clone();
         Call::new(&self.store, async move |context| {
             loop {
-                let (mut record, revision) = read_existing(&context, &name).await?;
-                if record.would_overlap(&context).await? {
-                    return Ok(None);
-                }
+                let (record, revision) = read_existing(&context, &name).await?;
                 let id = record::triggered_job_id(&name, clock.now(), revision);
-                let job = record.add_run(&context.store, id);
-                let written_at = record.write(&context, &name, revision, Some(job)).await?;
-                if written_at.is_some() {
-                    return Ok(record.last_job);
+                let condition = KeyCondition::Free;
+                match record.write_run(&context, &name, revision, id.clone(), condition).await? {
+                    RunWrite::Enqueued(_) => return Ok(Some(id)),
+                    RunWrite::KeyBusy => return Ok(None),
+                    RunWrite::RecordChanged => {}
                 }
             }
         })
@@ -214,15 +219,14 @@ impl Schedules {
     /// Deletes a schedule, but not its jobs. Returns whether there was one.
     ///
     /// A runner that was given the schedule creates it again only when that runner starts again.
+    /// The call leaves a small marker, so that the runner then logs a warning.
     ///
     /// # Errors
     ///
     /// The errors of [`Delete`](crate::kv::Delete).
     pub fn delete(&self, name: impl Into<String>) -> Call<bool> {
         let key = record_key(&name.into());
-        Call::new(&self.store, async move |context| {
-            Ok(context.run(context.store.delete(KeyRange::key(key?))).await?.deleted > 0)
-        })
+        Call::new(&self.store, async move |context| delete_record(&context, &key?).await)
     }
 
     /// Returns the state of a schedule, or `None` if there is none. The read is linearizable.
@@ -311,9 +315,10 @@ async fn declare(
             StoredRecord::Undecodable if undecodable == UndecodableRecord::Keep => {
                 return Ok(None);
             }
-            StoredRecord::Missing | StoredRecord::Damaged | StoredRecord::Undecodable => {
-                ScheduleRecord::new(definition.clone(), clock.now())
-            }
+            StoredRecord::Missing
+            | StoredRecord::Deleted
+            | StoredRecord::Damaged
+            | StoredRecord::Undecodable => ScheduleRecord::new(definition.clone(), clock.now()),
         };
         let written_at = record.write(context, name, revision, None).await?;
         if written_at.is_some() {
@@ -325,6 +330,7 @@ async fn declare(
 /// What the store has under the name of a schedule.
 enum StoredRecord {
     Missing,
+    Deleted,
     Damaged,
     Undecodable,
     Decoded(Box<ScheduleRecord>),
@@ -333,7 +339,8 @@ enum StoredRecord {
 impl fmt::Display for StoredRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Missing => f.write_str("none (new or deleted)"),
+            Self::Missing => f.write_str("none"),
+            Self::Deleted => f.write_str("none (deleted)"),
             Self::Damaged | Self::Undecodable => f.write_str("unreadable"),
             Self::Decoded(record) => write!(f, "{}", record.definition),
         }
@@ -342,7 +349,8 @@ impl fmt::Display for StoredRecord {
 
 /// Reads the record of a schedule, and the revision of its last write (0 if it is missing).
 async fn read_stored(context: &CallContext, name: &str) -> Result<(StoredRecord, Revision)> {
-    let watch = context.store.watch(KeyRange::key(record_key(name)?));
+    let key = record_key(name)?;
+    let watch = context.store.watch(KeyRange::key(&key));
     let mut contents = RangeContents::read(context, watch).await?;
     if let Some(kv) = contents.kvs.pop() {
         let stored = ScheduleRecord::decode(&kv)
@@ -354,7 +362,11 @@ async fn read_stored(context: &CallContext, name: &str) -> Result<(StoredRecord,
         Some(key) if key.error.is_corrupt() => Ok((StoredRecord::Damaged, key.kv.mod_revision())),
         // The record may be intact, so it must not be replaced.
         Some(key) => Err(key.error),
-        None => Ok((StoredRecord::Missing, Revision::default())),
+        None => {
+            let is_deleted = was_deleted(context, &key).await?;
+            let stored = if is_deleted { StoredRecord::Deleted } else { StoredRecord::Missing };
+            Ok((stored, Revision::default()))
+        }
     }
 }
 
@@ -382,5 +394,10 @@ fn name_of(key: &[u8]) -> String {
 }
 
 fn all_records() -> KeyRange {
-    KeyRange::prefix(ReservedKind::Schedule.prefix())
+    (ReservedKind::Schedule.prefix().to_vec()..end_of_records()).into()
+}
+
+/// Returns a key after all records. A name is text, so it does not start with the byte 255.
+fn end_of_records() -> Vec<u8> {
+    [&ReservedKind::Schedule.prefix()[..], b"\xff"].concat()
 }

@@ -8,17 +8,18 @@ use bytes::{Bytes, BytesMut};
 use super::timetable::{Timetable, Timing};
 use super::{MissedRuns, name_of, record_key};
 use crate::api::call::CallContext;
-use crate::api::{Compare, KeyRange, KeyValue, Op, Store};
+use crate::api::{Compare, KeyRange, KeyValue, Op};
 use crate::base::codec::{ByteReader, Encode, decode_all, impl_encode};
 use crate::base::ids::Revision;
 use crate::base::schedule_cursor::{RECORD_VERSION, is_ahead};
 use crate::base::wall_clock::{MAX_TIME, to_system_time};
-use crate::coordination::queue::{Enqueue, Job, JobTemplate};
+use crate::coordination::queue::{Enqueue, Job, JobTemplate, KeyCondition, KeyTerms};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The maximum lateness that [`MissedRuns::Skip`] allows for a run, in milliseconds.
 const MAX_LATENESS: u64 = 60_000;
 
+/// The start of the id of each run, and of its ordering key.
 const JOB_ID_PREFIX: &str = "schedule/";
 
 /// A schedule's settings, as the program has declared them.
@@ -45,6 +46,16 @@ pub(super) struct ScheduleRecord {
 impl_encode!(struct ScheduleDefinition { timing, job, missed_runs, allows_overlap });
 // The cursor comes first, because members read it: see `base/schedule_cursor.rs`.
 impl_encode!(struct ScheduleRecord { cursor, definition, is_paused, last_job, runs, skipped });
+
+impl ScheduleDefinition {
+    /// Returns whether only the newest run matters, so that it replaces a run that waits.
+    pub(super) fn coalesces(&self) -> bool {
+        match self.missed_runs {
+            MissedRuns::Latest | MissedRuns::Skip => true,
+            MissedRuns::UpTo(_) => false,
+        }
+    }
+}
 
 impl fmt::Display for ScheduleDefinition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -95,30 +106,48 @@ impl ScheduleRecord {
     }
 
     /// Moves the cursor to the oldest due time that the `missed_runs` policy keeps. Earlier due
-    /// times count as skipped. `overlaps` is true if an unfinished previous job prevents a new run.
+    /// times count as skipped.
     ///
-    /// Returns the due time if it must run. The record is unchanged if the run has to wait.
-    pub(super) fn advance(&mut self, times: &Timetable, now: u64, overlaps: bool) -> Option<u64> {
+    /// Returns the due time if it must run.
+    pub(super) fn advance(&mut self, times: &Timetable, now: u64) -> Option<u64> {
         let policy = self.definition.missed_runs;
         let kept = match policy {
-            MissedRuns::UpTo(_) if overlaps => return None,
             MissedRuns::UpTo(runs) => usize::from(runs).max(1),
             MissedRuns::Latest | MissedRuns::Skip => 1,
         };
         let due = times.oldest_of_latest(self.cursor, now, kept)?;
-        let is_skipped = overlaps || (policy == MissedRuns::Skip && now - due > MAX_LATENESS);
+        let is_skipped = policy == MissedRuns::Skip && now - due > MAX_LATENESS;
         let skipped = times.count(self.cursor, due - 1) + u64::from(is_skipped);
         self.cursor = due;
         self.skipped = self.skipped.saturating_add(skipped);
         (!is_skipped).then_some(due)
     }
 
-    /// Counts a run, and returns the `Enqueue` for its job. The `Enqueue` must commit together with
-    /// this record.
-    pub(super) fn add_run(&mut self, store: &Store, id: String) -> Enqueue {
+    /// Writes the record with one more run and enqueues its job, like [`write`](Self::write).
+    ///
+    /// Unless the schedule allows overlap, its ordering key must meet `condition`.
+    pub(super) async fn write_run(
+        mut self,
+        context: &CallContext,
+        name: &str,
+        read_at: Revision,
+        id: String,
+        condition: KeyCondition,
+    ) -> Result<RunWrite> {
         self.runs = self.runs.saturating_add(1);
         self.last_job = Some(id.clone());
-        self.definition.job.to_request(store, id)
+        let definition = &self.definition;
+        let terms = (!definition.allows_overlap).then(|| KeyTerms {
+            key: format!("{JOB_ID_PREFIX}{name}").into(),
+            coalesces: definition.coalesces(),
+            condition,
+        });
+        let job = Enqueue::from_template(&context.store, &definition.job, id, terms);
+        match self.write(context, name, read_at, Some(job)).await {
+            Ok(written_at) => Ok(written_at.map_or(RunWrite::RecordChanged, RunWrite::Enqueued)),
+            Err(error) if error.kind() == ErrorKind::Conflict => Ok(RunWrite::KeyBusy),
+            Err(error) => Err(error),
+        }
     }
 
     /// Writes the record and its new job, unless the stored record has changed since `read_at`.
@@ -141,20 +170,20 @@ impl ScheduleRecord {
         Ok(response.succeeded().then_some(response.header.revision))
     }
 
-    /// Returns whether the previous job is unfinished and the schedule does not allow overlapping
-    /// runs.
-    pub(super) async fn would_overlap(&self, context: &CallContext) -> Result<bool> {
-        match &self.last_job {
-            Some(id) if !self.definition.allows_overlap => {
-                context.store.queue(&self.definition.job.queue).is_unfinished(context, id).await
-            }
-            _ => Ok(false),
-        }
-    }
-
     pub(super) fn is_ahead(&self, now: u64) -> bool {
         is_ahead(self.cursor, now)
     }
+}
+
+/// The result of [`ScheduleRecord::write_run`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RunWrite {
+    /// The record and the job have committed at this revision.
+    Enqueued(Revision),
+    /// Nothing was written, because the stored record has changed.
+    RecordChanged,
+    /// Nothing was written, because of an earlier run.
+    KeyBusy,
 }
 
 pub(super) fn job_id(name: &str, due: u64) -> String {

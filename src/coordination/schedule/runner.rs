@@ -11,10 +11,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join};
 
-use super::record::{ScheduleDefinition, ScheduleRecord, job_id};
+use super::record::{RunWrite, ScheduleDefinition, ScheduleRecord, job_id};
 use super::steady_clock::without_jumps;
 use super::timetable::Timetable;
-use super::{Schedules, UndecodableRecord, all_records, declare, name_of};
+use super::{Schedules, StoredRecord, UndecodableRecord, all_records, declare, name_of};
 use crate::api::call::{CallContext, polled_after_completion};
 use crate::api::retry::{LogLimit, LoopMonitor, Retry, pause};
 use crate::api::watch::{Pull, RangeUpdate, Reflector};
@@ -23,6 +23,7 @@ use crate::base::codec::checksum;
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
 use crate::base::wall_clock::WallClock;
+use crate::coordination::queue::KeyCondition;
 use crate::coordination::role::{EndOnDrop, RoleControl, RoleHandle, run_unless};
 use crate::error::{Error, Result};
 
@@ -44,7 +45,7 @@ const MAX_CONCURRENT_RUNS: usize = 32;
 /// any time.
 ///
 /// The runner first [declares](Schedules::declare) the schedules that it was given, each one once.
-/// If that creates or changes a schedule, it logs a warning with the old and the new definition.
+/// If that changes a schedule or brings back a deleted one, it logs a warning with the definitions.
 /// It replaces a damaged record, but not a record that a newer release may have written. It
 /// [outlasts errors](crate::role#errors), even if the cluster has no majority for hours. A schedule
 /// that cannot run, for example because its queue is full or its record is damaged, is logged at
@@ -175,9 +176,7 @@ impl RunnerContext<'_> {
             let declared =
                 declare(context, clock, &name, &definition, UndecodableRecord::Keep).await;
             match declared {
-                Ok(None) => {}
-                // A creation is a warning too, because after a compaction nothing tells a deleted
-                // schedule from a new one.
+                Ok(None | Some(StoredRecord::Missing)) => {}
                 Ok(Some(old)) => {
                     let new = &definition;
                     tracing::warn!(schedule = %name, %old, %new, "a runner has changed a schedule");
@@ -400,19 +399,32 @@ impl WatchedSchedule {
         let ParsedSchedule { record: before, timetable } =
             self.parsed.as_ref().map_err(Error::duplicate)?;
 
-        // Read the clock before checking the previous job. Otherwise a run that became due after
-        // that job ended could be skipped.
-        let now = clock.now();
-        let overlaps = before.would_overlap(context).await?;
         let mut record = before.clone();
-        let due = record.advance(timetable, now, overlaps);
-        if record != *before {
-            let job = due.map(|due| record.add_run(&context.store, job_id(&self.name, due)));
-            self.replaced_at = record.write(context, &self.name, self.revision, job).await?;
-            // Do nothing more with this version of the record. Either this runner or another runner
-            // has just replaced it, so the watcher will deliver a newer version.
-            self.next_due = None;
+        let due = record.advance(timetable, clock.now());
+        if record == *before {
+            return Ok(());
         }
+        let name = &self.name;
+        let coalesces = record.definition.coalesces();
+        self.replaced_at = if let Some(due) = due {
+            let condition = if coalesces { KeyCondition::Unclaimed } else { KeyCondition::Free };
+            let id = job_id(name, due);
+            match record.clone().write_run(context, name, self.revision, id, condition).await? {
+                RunWrite::Enqueued(revision) => Some(revision),
+                RunWrite::RecordChanged => None,
+                RunWrite::KeyBusy if coalesces => {
+                    record.skipped = record.skipped.saturating_add(1);
+                    record.write(context, name, self.revision, None).await?
+                }
+                // The cursor stays, so the runner tries again after its pause.
+                RunWrite::KeyBusy => return Ok(()),
+            }
+        } else {
+            record.write(context, name, self.revision, None).await?
+        };
+        // Do nothing more with this version of the record. Either this runner or another runner has
+        // just replaced it, so the watcher will deliver a newer version.
+        self.next_due = None;
         Ok(())
     }
 }

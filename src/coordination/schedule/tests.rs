@@ -185,13 +185,12 @@ fn a_runner_with_an_old_record_enqueues_nothing() {
     let bench = ScheduleBench::new();
     let mut runner = bench.start([bench.hourly("a")]);
     let context = CallContext::new(bench.store.clone());
-    let (mut stale, read_at) =
-        poll_once(&mut Box::pin(read_existing(&context, "a"))).unwrap().unwrap();
+    let (stale, read_at) = poll_once(&mut Box::pin(read_existing(&context, "a"))).unwrap().unwrap();
     bench.run_at(11 * HOUR, &mut runner);
     bench.cancel_last_job("a");
-    let job = stale.add_run(&bench.store, record::job_id("a", 11 * HOUR));
-    let mut write = Box::pin(stale.write(&context, "a", read_at, Some(job)));
-    assert_eq!(poll_once(&mut write).unwrap().unwrap(), None);
+    let id = record::job_id("a", 11 * HOUR);
+    let mut write = Box::pin(stale.write_run(&context, "a", read_at, id, KeyCondition::Free));
+    assert_eq!(poll_once(&mut write).unwrap().unwrap(), RunWrite::RecordChanged);
     assert_eq!(bench.jobs(), [""; 0]);
 }
 
@@ -254,7 +253,10 @@ fn an_overlapping_run_is_skipped_or_waits() {
     {
         let bench = ScheduleBench::new();
         let mut runner = bench.start([bench.hourly("a").missed_runs(policy)]);
-        for hour in 11..=14 {
+        bench.run_at(11 * HOUR, &mut runner);
+        let session = bench.store.session(Duration::from_millis(24 * HOUR)).wait().unwrap();
+        let _running = bench.store.queue("q").try_claim(&session).wait().unwrap().unwrap();
+        for hour in 12..=14 {
             bench.run_at(hour * HOUR, &mut runner);
         }
         assert_eq!(bench.jobs(), ids("a", [11]));
@@ -264,6 +266,21 @@ fn an_overlapping_run_is_skipped_or_waits() {
         bench.store.queue("q").clear().wait().unwrap();
         bench.run_at(15 * HOUR, &mut runner);
         assert_eq!(bench.info("a").runs, counts.0 + 1);
+    }
+}
+
+/// SCH-5
+#[test]
+fn a_waiting_run_is_replaced_or_holds_back_the_cursor() {
+    for (policy, hour, runs) in
+        [(MissedRuns::Latest, 14, 4), (MissedRuns::Skip, 14, 4), (MissedRuns::UpTo(2), 11, 1)]
+    {
+        let bench = ScheduleBench::new();
+        let mut runner = bench.start([bench.hourly("a").missed_runs(policy)]);
+        for hour in 11..=14 {
+            bench.run_at(hour * HOUR, &mut runner);
+        }
+        assert_eq!((bench.jobs(), bench.counts("a")), (ids("a", [hour]), (runs, 0)));
     }
 }
 
@@ -390,6 +407,10 @@ fn an_invalid_schedule_is_refused() {
         (bench.hourly(&"n".repeat(201)), "limit 200"),
         (with_job(bench.job().id("mine")), "has an id"),
         (with_job(bench.job().id_window(second)), "id window"),
+        (with_job(bench.job().ordering_key("k")), "remove ordering_key"),
+        (with_job(bench.job().coalesce()), "and coalesce"),
+        (with_job(bench.job().at(to_system_time(0))), "replace at"),
+        (with_job(bench.job().keep_outcome(second)), "remove keep_outcome"),
         (with_job(queue.enqueue(vec![0; 65_537])), "limit 65536"),
         (with_job(bench.store.scoped("s/").queue("q").enqueue("v")), "not in the scope"),
     ] {

@@ -55,6 +55,9 @@ fn the_fields_have_their_documented_meaning() {
         ("0 0 2 * MON", ["Thu 12-02 00:00+00", "Mon 12-06 00:00+00"]),
         ("0 0 29 2 *", ["Tue 02-29 00:00+00", "Sun 02-29 00:00+00"]),
         ("30 0 3 * * *", ["Wed 12-01 03:00+00", "Thu 12-02 03:00+00"]),
+        ("0/5 * * * *", ["Wed 12-01 00:05+00", "Wed 12-01 00:10+00"]),
+        ("0 3/12 * * *", ["Wed 12-01 03:00+00", "Wed 12-01 15:00+00"]),
+        ("0 0 2/10 * *", ["Thu 12-02 00:00+00", "Sun 12-12 00:00+00"]),
         ("@daily", ["Thu 12-02 00:00+00", "Fri 12-03 00:00+00"]),
     ] {
         assert_due(pattern, "UTC", "2027-12-01T00:00:00.5Z", &expected);
@@ -85,6 +88,7 @@ fn a_fixed_time_runs_even_if_its_gap_ends_on_the_next_day() {
 fn a_wildcard_follows_the_local_time() {
     let spring = ["Sun 03-28 00:00+01", "Sun 03-28 04:00+02", "Sun 03-28 06:00+02"];
     assert_due("0 */2 * * *", BERLIN, "2027-03-27T22:30Z", &spring);
+    assert_due("0 0/2 * * *", BERLIN, "2027-03-27T22:30Z", &spring);
     let autumn = ["Sun 10-31 02:30+02", "Sun 10-31 02:30+01", "Sun 10-31 03:30+01"];
     assert_due("30 * * * *", BERLIN, "2027-10-31T00:00Z", &autumn);
 }
@@ -142,6 +146,7 @@ fn an_invalid_pattern_or_zone_is_refused() {
     for (schedule, text) in [
         (cron(""), "is invalid"),
         (cron("61 * * * *"), "is invalid"),
+        (cron("0/0 * * * *"), "is invalid"),
         (cron("*/0 * * * *"), "is invalid"),
         (cron("0 0 0 1 1 * 2030"), "is invalid"),
         (cron(&"1,".repeat(300)), "limit 512"),

@@ -1,0 +1,204 @@
+//! A worker whose work blocks: each slot has a thread, and awaits the result of that thread.
+//!
+//! A thread cannot be stopped, so its work can outlast the claim, the session and the worker. The
+//! threads therefore belong to the whole worker, and not to one of its tenures.
+//!
+//! # Invariants
+//!
+//! - A slot claims a job only while its thread exists and is idle.
+//! - No two threads of a worker run the same job, or jobs with the same ordering key.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::task::Poll;
+
+use tracing::{Dispatch, Span, dispatcher};
+
+use super::job::{Job, panic_reason};
+use super::{Queue, WorkerOptions};
+use crate::api::retry::Retry;
+use crate::base::application_code::contain_panic;
+use crate::base::sync::channel::{self, Sender};
+use crate::base::sync::{Mutex, oneshot, thread};
+use crate::base::waker_set::{WakerSet, WakerSlot};
+use crate::coordination::role::RoleLoop;
+use crate::error::{Error, Result};
+
+impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
+    /// Runs a worker like [`work`](Self::work), for a plain closure that may block.
+    ///
+    /// The worker starts as many threads as its [`concurrency`](RoleLoop::concurrency), and claims
+    /// a job only for an idle thread. The worker itself does not block: await it on any runtime, or
+    /// call [`wait`](RoleLoop::wait). A simulation cannot control these threads.
+    ///
+    /// A thread cannot be stopped, so long work should check [`Job::is_stopping`] between its
+    /// steps. If the claim or the session is lost, the closure keeps its thread until it returns,
+    /// and its result is discarded. A retry of that job, or the next job of its ordering key, waits
+    /// for the closure while its own time limit runs. *Another* worker does not wait.
+    ///
+    /// After the [`grace`](RoleLoop::grace) period of a stop, or if it is dropped, the worker
+    /// releases its jobs and ends without waiting for their closures. Each thread ends when its
+    /// closure has returned.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`work`](Self::work). If the system cannot start a thread, the worker logs
+    /// that and tries again, which costs no job an attempt.
+    ///
+    /// ```no_run
+    /// # fn render(text: &str) -> anyhow::Result<Vec<u8>> { Ok(Vec::new()) }
+    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// let worker = store.queue("pdf").work_blocking(|job| {
+    ///     job.ack_with(render(job.value_str()?)?).wait()?;
+    ///     anyhow::Ok(())
+    /// });
+    /// worker.concurrency(4).wait()
+    /// # }
+    /// ```
+    pub fn work_blocking<F, E>(
+        &self,
+        work: F,
+    ) -> RoleLoop<impl Future<Output = Result<()>> + use<T, F, E>, WorkerOptions>
+    where
+        F: Fn(Job<T>) -> Result<(), E> + Send + Sync + 'static,
+        E: Display,
+    {
+        let work = Arc::new(work);
+        let threads = Arc::new(WorkThreads::default());
+        self.worker(Some(Arc::clone(&threads)), move |slot| {
+            let threads = Arc::clone(&threads);
+            let work = Arc::clone(&work);
+            async move |job: Job<T>| threads.run(slot, job, work).await
+        })
+    }
+}
+
+/// The threads of a worker. When this is dropped, each thread ends as soon as it is idle.
+#[derive(Default)]
+pub(super) struct WorkThreads {
+    /// The channel to the thread of each slot.
+    senders: Mutex<BTreeMap<usize, Sender<ThreadTask>>>,
+    running: Arc<Mutex<RunningWork>>,
+    /// Woken whenever a thread becomes idle.
+    wakers: Arc<WakerSet>,
+}
+
+type ThreadTask = Box<dyn FnOnce() + Send>;
+
+/// The slots and the jobs whose closures have not returned.
+#[derive(Default)]
+struct RunningWork {
+    slots: BTreeSet<usize>,
+    series: BTreeSet<JobSeries>,
+}
+
+/// Identifies the attempts that must not overlap.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum JobSeries {
+    OrderingKey(Vec<u8>),
+    Id(String),
+}
+
+impl WorkThreads {
+    /// Waits until `slot` has an idle thread. Fails only if the worker must end.
+    pub(super) async fn wait_until_free(&self, slot: usize, retry: &mut Retry) -> Result<()> {
+        while let Err(error) = self.ensure_thread(slot) {
+            retry.pause_after(error).await?;
+        }
+        retry.clear_obstacle();
+        self.wait_until(|running| !running.slots.contains(&slot)).await;
+        Ok(())
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "not joined, because the work may never return")]
+    fn ensure_thread(&self, slot: usize) -> Result<()> {
+        let mut senders = self.senders.lock();
+        let Entry::Vacant(entry) = senders.entry(slot) else { return Ok(()) };
+        let (sender, tasks) = channel::bounded::<ThreadTask>(1);
+        let spawned = thread::Builder::new().name("quorate-work".to_owned()).spawn(move || {
+            while let Ok(task) = tasks.recv() {
+                contain_panic("the thread of a job", task);
+            }
+        });
+        spawned.map_err(|error| Error::io("cannot start a thread", error))?;
+        entry.insert(sender);
+        Ok(())
+    }
+
+    /// Runs `work` on the thread of a [free](Self::wait_until_free) slot, in the current span.
+    async fn run<T: ?Sized + Send + 'static, E: Display>(
+        self: Arc<Self>,
+        slot: usize,
+        job: Job<T>,
+        work: Arc<impl Fn(Job<T>) -> Result<(), E> + Send + Sync + 'static>,
+    ) -> Result<(), String> {
+        let series = match job.ordering_key() {
+            Some(key) => JobSeries::OrderingKey(key.to_vec()),
+            None => JobSeries::Id(job.id().to_owned()),
+        };
+        // All slots share one task, so no other slot starts between these two statements.
+        self.wait_until(|running| !running.series.contains(&series)).await;
+        let busy = BusyThread::new(&self, slot, series);
+
+        let subscriber = dispatcher::get_default(Dispatch::clone);
+        let span = Span::current();
+        let (sender, result) = oneshot::channel();
+        let task = move || {
+            let attempt = || {
+                let _entered = span.entered();
+                work(job).map_err(|error| format!("{error:#}"))
+            };
+            let ended =
+                dispatcher::with_default(&subscriber, || catch_unwind(AssertUnwindSafe(attempt)));
+            // Free the slot first, so that its next claim shares a commit with this job's ack.
+            drop(busy);
+            // Sending fails only if the claim has ended, and the result does not matter then.
+            let _ = sender.send(ended.unwrap_or_else(|panic| Err(panic_reason(&*panic))));
+        };
+        // The channel of an idle thread has room. A task that was not sent would close `result`.
+        let _ = self.senders.lock()[&slot].try_send(Box::new(task));
+        result.await.unwrap_or_else(|_| Err("the thread of the job has panicked".to_owned()))
+    }
+
+    async fn wait_until(&self, is_reached: impl Fn(&RunningWork) -> bool) {
+        let mut waker = WakerSlot::new(&self.wakers);
+        poll_fn(|context| {
+            // Set the waker first. Otherwise a thread could become idle unnoticed after the check.
+            waker.set(context.waker());
+            if is_reached(&self.running.lock()) { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+}
+
+/// Keeps a slot and its job in [`RunningWork`] until it is dropped.
+struct BusyThread {
+    running: Arc<Mutex<RunningWork>>,
+    wakers: Arc<WakerSet>,
+    slot: usize,
+    series: JobSeries,
+}
+
+impl BusyThread {
+    fn new(threads: &WorkThreads, slot: usize, series: JobSeries) -> Self {
+        let mut running = threads.running.lock();
+        running.slots.insert(slot);
+        running.series.insert(series.clone());
+        let wakers = Arc::clone(&threads.wakers);
+        Self { running: Arc::clone(&threads.running), wakers, slot, series }
+    }
+}
+
+impl Drop for BusyThread {
+    fn drop(&mut self) {
+        let mut running = self.running.lock();
+        running.slots.remove(&self.slot);
+        running.series.remove(&self.series);
+        drop(running);
+        self.wakers.wake();
+    }
+}

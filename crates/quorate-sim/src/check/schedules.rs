@@ -3,9 +3,10 @@
 //!
 //! The checker knows every time that was read from a wall clock. A schedule's cursor may advance
 //! only as the schedule's policy prescribes for one of the times read since the record last
-//! changed.
+//! changed. Unless a schedule allows overlap, no two of its jobs are claimed at the same time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::model::{Change, Model};
@@ -61,6 +62,39 @@ pub struct ScheduleVersion {
     skipped: u64,
 }
 
+/// The revisions during which the jobs of a schedule can hold back a run.
+#[derive(Default)]
+struct RunSpans {
+    claimed: Vec<Range<Revision>>,
+    /// The spans in which a job is blocked, delayed or ready.
+    waiting: Vec<Range<Revision>>,
+}
+
+impl RunSpans {
+    fn of(model: &Model, schedule: &SimSchedule) -> Self {
+        if schedule.allows_overlap {
+            return Self::default();
+        }
+        let spans = |state| {
+            let prefix = job_key(state, &format!("schedule/{}@", schedule.name));
+            let all = model.generations(prefix.into());
+            all.map(|(created, deleted)| created.at.0..deleted.unwrap_or(Revision::new(u64::MAX)))
+        };
+        let mut claimed: Vec<_> = spans("claimed").collect();
+        claimed.sort_by_key(|span| span.start);
+        let waiting = ["blocked", "delayed", "ready"].into_iter().flat_map(spans).collect();
+        Self { claimed, waiting }
+    }
+
+    fn has_claim(&self, during: Range<Revision>) -> bool {
+        self.claimed.iter().any(|span| span.start < during.end && during.start < span.end)
+    }
+
+    fn count_waiting(&self, at: Revision) -> usize {
+        self.waiting.iter().filter(|span| span.contains(&at)).count()
+    }
+}
+
 impl ScheduleCalls {
     pub fn record_reading(&mut self, newest: Revision, time: u64) {
         self.readings.insert((newest, time));
@@ -87,6 +121,11 @@ impl ScheduleCalls {
             }
         }
 
+        let spans = RunSpans::of(model, schedule);
+        if let Some(pair) = spans.claimed.windows(2).find(|pair| pair[1].start < pair[0].end) {
+            return Err(format!("SCH-5: two runs overlap, with the claims {pair:?}"));
+        }
+
         let mut previous = None::<ScheduleVersion>;
         let mut enqueued = BTreeSet::new();
         for change in model.changes_of(&schedule.key()) {
@@ -101,7 +140,7 @@ impl ScheduleCalls {
                     ));
                 }
             }
-            self.check_step(model, schedule, &before, &after, job)
+            self.check_step(model, schedule, &spans, &before, &after, job)
                 .map_err(|error| format!("{error}, from {before:?} to {after:?}"))?;
             // After a reset, due times after the new cursor may run again, so forget that they were
             // enqueued.
@@ -121,6 +160,7 @@ impl ScheduleCalls {
         &self,
         model: &Model,
         schedule: &SimSchedule,
+        spans: &RunSpans,
         before: &ScheduleVersion,
         after: &ScheduleVersion,
         job: Option<JobCause>,
@@ -133,8 +173,6 @@ impl ScheduleCalls {
         let exists = |part, id: &Option<String>, at| {
             id.as_ref().is_some_and(|id| model.get(&job_key(part, id), at).is_some())
         };
-        // The workload has no workers, so each job is ready until it is cancelled.
-        let overlaps = |at| !schedule.allows_overlap && exists("ready", &before.last_job, at);
         let has_run = after.runs != before.runs;
         let just_before = Revision::new(after.revision.get() - 1);
         // After a reset, a due time can run again while the job from its earlier run still exists.
@@ -142,8 +180,18 @@ impl ScheduleCalls {
         if after.runs != before.runs + u64::from(job.is_some() || is_duplicate) {
             return Err("SCH-1: the number of runs does not match the jobs");
         }
-        if has_run && overlaps(just_before) {
-            return Err("SCH-5: the previous job is unfinished");
+        if let Some(cause) = job {
+            let replaces = cause != JobCause::Triggered
+                && !matches!(schedule.missed_runs, MissedRuns::UpTo(_));
+            if spans.has_claim(just_before..after.revision) {
+                return Err("SCH-5: an earlier run is claimed");
+            }
+            if !replaces && spans.count_waiting(just_before) > 0 {
+                return Err("SCH-5: an earlier run is waiting");
+            }
+            if spans.count_waiting(after.revision) > 1 {
+                return Err("SCH-5: the run has not replaced the waiting one");
+            }
         }
 
         let interval = schedule.interval;
@@ -161,6 +209,7 @@ impl ScheduleCalls {
             return if is_resumed { Ok(()) } else { Err("SCH-7: a paused schedule continues") };
         }
 
+        let has_met_claim = spans.has_claim(before.revision..after.revision);
         // The run is late by at least `min_late`, and by less than `max_late`.
         let (min_late, max_late) = match (schedule.missed_runs, has_run) {
             (MissedRuns::UpTo(runs), true) => {
@@ -169,9 +218,7 @@ impl ScheduleCalls {
             }
             (MissedRuns::Skip, true) => (0, interval.min(MAX_LATENESS + 1)),
             (MissedRuns::Latest, true) => (0, interval),
-            (MissedRuns::Latest | MissedRuns::Skip, false) if overlaps(before.revision) => {
-                (0, interval)
-            }
+            (MissedRuns::Latest | MissedRuns::Skip, false) if has_met_claim => (0, interval),
             (MissedRuns::Skip, false) => (MAX_LATENESS + 1, interval),
             _ => return Err("SCH-4: a due time is lost"),
         };

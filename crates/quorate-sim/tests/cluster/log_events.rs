@@ -201,6 +201,25 @@ fn a_quota_is_reported_before_it_is_reached() {
     assert_counts(&events, &expected);
 }
 
+/// JOB-8
+#[test]
+fn a_worker_counts_each_failure_that_it_does_not_log() {
+    let mut events = events_of(Builder::new(Seed::new(1)), |cluster| {
+        let jobs = cluster.store(&cluster.wait_for_leader().unwrap()).unwrap().queue("q");
+        for seconds in [0, 0, 0, 0, 70, 140] {
+            jobs.enqueue("").delay(Duration::from_secs(seconds)).wait().unwrap();
+        }
+        let worker = jobs.work(async |job| {
+            job.reject("rejected").await.unwrap();
+            Err("the same attempt")
+        });
+        cluster.spawn(async move { worker.await.unwrap() });
+        cluster.run_for(Duration::from_secs(150)).unwrap();
+    });
+    events.retain(|event| event.contains("a job has failed"));
+    assert_counts(&events, &[("hidden=0", 2), ("hidden=3", 1)]);
+}
+
 #[test]
 fn a_runner_warns_when_it_changes_a_schedule_or_brings_it_back() {
     let mut events = events_of(Builder::new(Seed::new(1)), |cluster| {

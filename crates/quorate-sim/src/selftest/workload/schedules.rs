@@ -1,7 +1,8 @@
 //! Random tasks that use schedules: runners, whose wall clocks differ and jump, and an operator.
 //!
 //! Each runner uses a random member or client for a while, and is then dropped at any step. The
-//! operator pauses, resumes, triggers, resets and changes the schedules, and cancels their jobs.
+//! operator pauses, resumes, triggers, resets and changes the schedules, and cancels and retries
+//! their jobs. A worker finishes, fails and rejects the jobs.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -12,6 +13,7 @@ use crate::failure::Failure;
 use crate::rng::SimRng;
 use crate::selftest::holder_checks::HolderChecks;
 use quorate::internals::runner_clock;
+use quorate::queue::JobState;
 use quorate::schedule::{MissedRuns, Schedule};
 use quorate::{Result, Store};
 
@@ -39,8 +41,8 @@ impl ScheduleWorkload {
         Self { endpoints: endpoints.clone(), checks: checks.clone() }
     }
 
-    /// Starts the runners and the operator, which end at the time `until`. In half of the runs,
-    /// starts nothing.
+    /// Starts the runners, the worker and the operator, which end at the time `until`. In half of
+    /// the runs, starts nothing.
     pub(crate) fn start(&self, until: Duration) {
         let cluster = &self.endpoints.cluster;
         let mut rng = SimRng::for_component(cluster.seed(), "schedules");
@@ -55,6 +57,7 @@ impl ScheduleWorkload {
         for _ in 0..2 + rng.below(3) {
             cluster.spawn(self.clone().run(rng.fork(), skew, until));
         }
+        cluster.spawn(self.clone().work(rng.fork(), until));
         cluster.spawn(self.clone().operate(rng, skew, until));
     }
 
@@ -101,6 +104,30 @@ impl ScheduleWorkload {
         }
     }
 
+    /// Runs a worker from time to time. Its jobs often last longer than their interval.
+    async fn work(self, mut rng: SimRng, until: Duration) {
+        let clock = self.endpoints.cluster.clock();
+        while clock.now() < until {
+            let life = rng.duration(until / 20, until / 3).min(until - clock.now());
+            if let Some(endpoint) = self.endpoints.draw(&mut rng) {
+                let span = rng.duration(Duration::ZERO, Duration::from_secs(1));
+                let job_clock = clock.clone();
+                let worker = endpoint.store.scoped(SCOPE).queue(QUEUE).work(async move |job| {
+                    job_clock.sleep(span).await;
+                    match job.token().get() % 3 {
+                        0 => job.fail("failed").await,
+                        1 => job.reject("rejected").await,
+                        _ => Ok(()),
+                    }
+                });
+                let worker = worker.concurrency(3).backoff(span, span).ttl(Duration::ZERO);
+                // The worker ends early if its process does, and the next one replaces it.
+                let _ = with_timeout(&clock, life, worker).await;
+            }
+            clock.sleep(rng.duration(Duration::from_millis(1), until / 5)).await;
+        }
+    }
+
     async fn operate(self, mut rng: SimRng, skew: Duration, until: Duration) {
         let clock = self.endpoints.cluster.clock();
         let all = self.schedules();
@@ -139,6 +166,13 @@ impl ScheduleWorkload {
             ScheduleCall::Trigger => schedules.trigger(name).await.map(drop),
             ScheduleCall::Declare { max_len } => {
                 schedules.declare(define(schedule, store, max_len)).await.map(drop)
+            }
+            ScheduleCall::RetryJobs => {
+                let jobs = store.queue(QUEUE);
+                for job in jobs.list(JobState::Dead).await? {
+                    jobs.retry(job.id).await?;
+                }
+                Ok(())
             }
             ScheduleCall::CancelJob => {
                 match schedules.get(name).await?.and_then(|info| info.last_job) {
@@ -204,6 +238,7 @@ enum ScheduleCall {
     Reset,
     Trigger,
     Declare { max_len: Option<u64> },
+    RetryJobs,
     CancelJob,
 }
 
@@ -214,6 +249,7 @@ fn draw_call(rng: &mut SimRng) -> ScheduleCall {
         4 => ScheduleCall::Reset,
         5 => ScheduleCall::Trigger,
         6 => ScheduleCall::Declare { max_len: Some(rng.below(20)) },
+        7..=9 => ScheduleCall::RetryJobs,
         _ => ScheduleCall::CancelJob,
     }
 }

@@ -139,17 +139,22 @@ fn sessions(cluster: &mut FleetWorkload) -> Vec<(u64, String)> {
 }
 
 /// Starts a replica for each setting, and waits until all of them are ready.
+///
+/// As in a real deployment, a replica receives writes only once it is ready. Replicas join two at a
+/// time, so on a busy machine the last ones need longer than a write waits.
 fn start_group(round: &mut FleetRound, settings: &[Option<&str>]) -> Vec<usize> {
     let start = |setting: &Option<&str>| {
         let [address] = round.choose_free_addresses();
         let member = round.cluster.prepare(address);
         round.cluster.machines[member].settings.extend(setting.map(str::to_owned));
+        round.cluster.machines[member].is_stray = true;
         round.cluster.restart(&[member]);
         member
     };
     let group: Vec<_> = settings.iter().map(start).collect();
     for &member in &group {
         round.cluster.run_command(member, "ready");
+        round.cluster.machines[member].is_stray = false;
     }
     group
 }

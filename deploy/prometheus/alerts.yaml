@@ -80,6 +80,11 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: The cursor of a schedule is in the future}
+      - alert: QuorateUnclaimedJobs
+        expr: max by (cluster, kind) (quorate_alarm{kind="unclaimed_jobs"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: A queue has ready jobs that no worker takes}
       - alert: QuorateDeadJobs
         expr: max by (cluster, kind) (quorate_alarm{kind="dead_jobs"}) == 1
         for: 5m

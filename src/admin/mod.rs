@@ -21,6 +21,6 @@ mod view;
 
 pub use self::live::{
     Admin, ContenderSummary, LockSummary, MemberSummary, Monitor, NodeSummary, Overview,
-    QueueSummary, ScheduleSummary, ShardsSummary,
+    QueueSummary, ScheduleSummary, ShardsSummary, WorkerSummary,
 };
 pub use crate::base::alarm::{Alarm, AlarmKind, AlarmSource};

@@ -237,12 +237,6 @@ impl StateView {
         Ok(by_prefix.into_iter().map(named).collect())
     }
 
-    /// Returns the number of live keys in a range, in logarithmic time.
-    pub(super) fn count(&self, range: KeyRange) -> Result<u64> {
-        let query = crate::mvcc::Query { count_only: true, ..crate::mvcc::Query::new(range) };
-        Ok(self.reader.query(&query)?.count)
-    }
-
     /// Returns the keys with their values, in the order of their revisions.
     pub(super) fn load_values(&self, kvs: Vec<KeyValue>) -> Result<Vec<KeyValue>> {
         let mut records: Vec<Record> = kvs.into_iter().map(|kv| kv.record().clone()).collect();

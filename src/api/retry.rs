@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use super::Store;
 use super::read_completion::submit_deferred;
+use crate::base::log_limit::LogLimit;
 use crate::base::sync::Mutex;
-use crate::base::time::Instant;
 use crate::base::waker_set::WakerSet;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::Request;
@@ -27,9 +27,6 @@ const MIN_PAUSE: Duration = Duration::from_millis(100);
 /// The longest pause after a failure. If an attempt has run for at least this long, the next pause
 /// is `MIN_PAUSE` again.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
-
-/// The minimum time between two log events of one [`LogLimit`].
-const LOG_PAUSE: Duration = Duration::from_secs(60);
 
 /// The maximum number of characters that a status keeps of a cause.
 const MAX_CAUSE_CHARS: usize = 1024;
@@ -207,32 +204,5 @@ impl Retry {
 impl Drop for Retry {
     fn drop(&mut self) {
         self.clear_obstacle();
-    }
-}
-
-/// Allows one log event a minute.
-#[derive(Debug, Default)]
-pub(crate) struct LogLimit(Mutex<LogLimitState>);
-
-#[derive(Debug, Default)]
-struct LogLimitState {
-    last: Option<Instant>,
-    hidden: u64,
-}
-
-impl LogLimit {
-    pub(crate) fn allows(&self, now: Instant) -> bool {
-        self.admit(now).is_some()
-    }
-
-    /// If an event may be logged now, returns the number of events hidden since the last one.
-    pub(crate) fn admit(&self, now: Instant) -> Option<u64> {
-        let mut state = self.0.lock();
-        if state.last.is_some_and(|last| now.since(last) < LOG_PAUSE) {
-            state.hidden += 1;
-            return None;
-        }
-        state.last = Some(now);
-        Some(std::mem::take(&mut state.hidden))
     }
 }

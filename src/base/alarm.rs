@@ -105,6 +105,8 @@ alarm_kinds! {
     CertificateExpiring = "certificate_expiring",
     /// The cursor of a schedule is more than a minute ahead of the wall clock of this node.
     ScheduleAhead = "schedule_ahead",
+    /// A queue that is not paused has had ready jobs, and no claimed one, for a minute.
+    UnclaimedJobs = "unclaimed_jobs",
     /// A queue has dead jobs.
     DeadJobs = "dead_jobs",
 }

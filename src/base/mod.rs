@@ -11,6 +11,7 @@ pub mod deferred_tasks;
 pub mod entry;
 pub mod format;
 pub mod ids;
+pub mod log_limit;
 pub mod members;
 mod park;
 pub mod random;

@@ -9,24 +9,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::driver::Driver;
+use super::driver::{Driver, shown_name};
 use super::shared::NodeShared;
 use crate::base::alarm::{Alarm, AlarmKind};
 use crate::base::members::{MemberInfo, MemberList, MemberRole, PromotionDelay};
 use crate::base::status::Status;
 use crate::base::time::Instant;
-use crate::mvcc::{KeyRange, RangeSet};
+use crate::mvcc::RangeSet;
 use crate::requests::{StageTimes, WaitStage};
-use crate::state_machine::reserved::ReservedKey;
+use crate::state_machine::queue::JobState;
 
 /// How long the alarm about a slow call or a missing confirmation stays raised.
 const EVENT_AGE: Duration = Duration::from_secs(60);
 
 /// The maximum number of queues or schedules that the alarms of one kind name.
 const MAX_OBJECTS: usize = 5;
-
-/// An alarm shows at most this much of the scope and the name of a queue or a schedule.
-const MAX_SHOWN_BYTES: usize = 256;
 
 /// With fewer zones, no placement of the voters survives the loss of each zone.
 const MIN_ZONES: usize = 3;
@@ -41,38 +38,40 @@ pub(super) struct AlarmInput {
     schedules_ahead: Vec<Bytes>,
     /// The directories of queues, with the numbers of their dead jobs.
     dead_jobs: Vec<(Bytes, u64)>,
+    /// The directories of queues that no worker serves, with the numbers of their ready jobs.
+    unclaimed_jobs: Vec<(Bytes, u64)>,
 }
 
 impl AlarmInput {
-    pub(super) fn new(node: &NodeShared, driver: &Driver) -> Self {
+    /// Leaves out the queues and schedules that are not `readable`.
+    pub(super) fn new(node: &NodeShared, driver: &Driver, readable: &RangeSet) -> Self {
         let core = &driver.core;
         let ahead = core.machine().mvcc().schedules_ahead(node.wall_clock.now());
-        let dead = core.machine().jobs().dead_counts();
+        let ahead = ahead.filter(|key| readable.contains(key));
+        let jobs = core.machine().jobs();
+        let with_count = |state| move |queue: &Bytes| (queue.clone(), jobs.counts(queue).of(state));
+        let dead = jobs.queues_with_dead_jobs(readable).map(with_count(JobState::Dead));
+        let unclaimed = jobs.unclaimed_queues(readable).map(with_count(JobState::Ready));
         Self {
             members: core.member_list(),
             is_connected: core.is_connected(),
             current_as_of: core.current_as_of(),
             last_slow_call: driver.last_slow_call(),
             schedules_ahead: ahead.take(MAX_OBJECTS).cloned().collect(),
-            dead_jobs: dead.take(MAX_OBJECTS).map(|(queue, jobs)| (queue.clone(), jobs)).collect(),
+            dead_jobs: dead.take(MAX_OBJECTS).collect(),
+            unclaimed_jobs: unclaimed.take(MAX_OBJECTS).collect(),
         }
     }
 
     /// Returns all alarms, the most urgent first.
-    pub(super) fn alarms(
-        &self,
-        node: &NodeShared,
-        now: Instant,
-        status: &Status,
-        readable: Option<&RangeSet>,
-    ) -> Vec<Alarm> {
+    pub(super) fn alarms(&self, node: &NodeShared, now: Instant, status: &Status) -> Vec<Alarm> {
         let mut alarms = node.alarm_sources.alarms();
         alarms.extend(self.own_alarms(status));
         // A slow call replaces the alarm about a missing confirmation, because it names a cause.
         let slow_call = slow_call_alarm(now, self.last_slow_call);
         alarms.extend(slow_call.or_else(|| self.unconfirmed_alarm(node, now, status)));
         alarms.extend(member_alarms(&self.members, status, node.limits.election_timeout));
-        alarms.extend(self.object_alarms(readable));
+        alarms.extend(self.object_alarms());
         alarms.sort_by(|a, b| (a.kind, &a.problem).cmp(&(b.kind, &b.problem)));
         // Two ports can report the same certificate.
         alarms.dedup();
@@ -148,37 +147,29 @@ impl AlarmInput {
     }
 
     /// Returns the alarms about schedules and queues.
-    fn object_alarms(&self, readable: Option<&RangeSet>) -> Vec<Alarm> {
+    fn object_alarms(&self) -> Vec<Alarm> {
         let mut alarms = Vec::new();
         for key in &self.schedules_ahead {
-            let problem = match visible_name(key, readable) {
-                Some(name) => format!("the schedule {name:?} has its cursor in the future"),
-                None => "a schedule has its cursor in the future".to_owned(),
-            };
+            let name = shown_name(key);
+            let problem = format!("the schedule {name:?} has its cursor in the future");
             let remedy = "it is silent until then: correct the clocks of the runners and of this \
                           member, and run `quorate schedules reset`";
             alarms.push(Alarm::new(AlarmKind::ScheduleAhead, problem, remedy));
         }
+        for (queue, jobs) in &self.unclaimed_jobs {
+            let name = shown_name(queue);
+            let problem = format!("the queue {name:?} has ready jobs that no worker takes: {jobs}");
+            let remedy = "start a worker, check its queue and scope with `quorate queues workers`, \
+                          or pause the queue";
+            alarms.push(Alarm::new(AlarmKind::UnclaimedJobs, problem, remedy));
+        }
         for (queue, jobs) in &self.dead_jobs {
-            let problem = match visible_name(queue, readable) {
-                Some(name) => format!("the queue {name:?} has dead jobs: {jobs}"),
-                None => "a queue has dead jobs".to_owned(),
-            };
-            let remedy = "read their errors with `quorate queues list`, and retry or delete them";
+            let problem = format!("the queue {:?} has dead jobs: {jobs}", shown_name(queue));
+            let remedy = "read their errors with `quorate queues list`, and retry or cancel them";
             alarms.push(Alarm::new(AlarmKind::DeadJobs, problem, remedy));
         }
         alarms
     }
-}
-
-/// Returns the scope and the name of a queue or a schedule, if the caller may read it.
-fn visible_name(directory: &Bytes, readable: Option<&RangeSet>) -> Option<String> {
-    if readable.is_some_and(|readable| !readable.covers(&KeyRange::prefix(directory.clone()))) {
-        return None;
-    }
-    let key = ReservedKey::parse(directory)?;
-    let name = Vec::from_iter(key.scope.iter().chain(&key.name).take(MAX_SHOWN_BYTES).copied());
-    Some(String::from_utf8_lossy(&name).into_owned())
 }
 
 fn slow_call_alarm(now: Instant, last: Option<(Instant, StageTimes)>) -> Option<Alarm> {

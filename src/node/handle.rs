@@ -246,6 +246,14 @@ impl Node {
         self.shared.status()
     }
 
+    /// Returns the [`status`](Self::status) with an empty list of [alarms](Status::alarms).
+    ///
+    /// The alarms need the list of members and many texts. Use this call in code that runs for each
+    /// request of your service.
+    pub fn status_without_alarms(&self) -> Status {
+        self.shared.status_without_alarms()
+    }
+
     /// Returns a new source of alarms, for example about the certificates of a port for clients.
     pub fn alarm_source(&self) -> AlarmSource {
         self.shared.alarm_sources.add()

@@ -7,6 +7,8 @@
 //! The tables below define the names. `docs/reference/metrics.md` contains the same tables for
 //! users.
 
+mod queues;
+
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
@@ -182,12 +184,14 @@ impl<'a> MetricsPublisher<'a> {
         let shared = self.shared;
         let write_durations = shared.driver.lock().core.take_write_durations();
         let histograms = [write_durations, shared.log.take_sync_durations()];
+        let queues = shared.driver.lock().sample_queues();
         let input = MetricsInput { status: shared.status(), is_running: !shared.has_ended() };
 
         let publish = || {
             metrics::with_recorder(|recorder| {
                 self.follow_cluster(recorder, &input.status);
                 self.publish_to(recorder, &input, &histograms);
+                queues::publish(recorder, &self.labels, &queues);
             });
         };
         // The recorder belongs to the application. Its panic must not halt the node.
@@ -246,14 +250,8 @@ impl<'a> MetricsPublisher<'a> {
             *published = value;
         }
 
-        for ((name, description), histogram) in HISTOGRAMS.iter().zip(histograms) {
-            recorder.describe_histogram((*name).into(), None, (*description).into());
-            let key = Key::from_parts(*name, self.labels.clone());
-            let published = recorder.register_histogram(&key, &METADATA);
-            for (duration, count) in histogram.counts() {
-                let count = usize::try_from(count).unwrap_or(usize::MAX);
-                published.record_many(duration.as_secs_f64(), count);
-            }
+        for (definition, histogram) in HISTOGRAMS.into_iter().zip(histograms) {
+            publish_histogram(recorder, definition, &self.labels, histogram);
         }
     }
 }
@@ -261,6 +259,20 @@ impl<'a> MetricsPublisher<'a> {
 impl Drop for MetricsPublisher<'_> {
     fn drop(&mut self) {
         self.publish();
+    }
+}
+
+fn publish_histogram(
+    recorder: &dyn Recorder,
+    (name, description): (&'static str, &'static str),
+    labels: &[Label],
+    histogram: &DurationHistogram,
+) {
+    recorder.describe_histogram(name.into(), None, description.into());
+    let published = recorder.register_histogram(&Key::from_parts(name, labels.to_vec()), &METADATA);
+    for (duration, count) in histogram.counts() {
+        let count = usize::try_from(count).unwrap_or(usize::MAX);
+        published.record_many(duration.as_secs_f64(), count);
     }
 }
 

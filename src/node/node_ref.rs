@@ -48,7 +48,7 @@ impl NodeRef {
 
     /// Returns the status, whose alarms name only the queues and schedules in `readable`.
     pub(crate) fn status_for(&self, readable: &RangeSet) -> Status {
-        self.0.status_for(Some(readable))
+        self.0.status_for(readable)
     }
 
     /// Calls `read` under the driver lock, unless the state may be inconsistent after a panic.
@@ -59,11 +59,6 @@ impl NodeRef {
             }
             Ok(read(core))
         })
-    }
-
-    /// Returns the time of the lease clock in milliseconds, as this node estimates it.
-    pub(crate) fn lease_clock(&self) -> Result<u64> {
-        self.with_state(Core::estimate_clock)
     }
 
     /// Returns how long this node has been without a leader and without confirmation from a quorum.

@@ -5,25 +5,35 @@ use std::time::Duration;
 use crate::base::ids::{Index, Revision};
 use crate::base::status::{DiskStatus, Status, StoreStatus, TrafficStatus};
 use crate::base::sync::atomic::Ordering;
-use crate::mvcc::RangeSet;
+use crate::mvcc::{KeyRange, RangeSet};
 use crate::requests::quota::is_at_quota;
 
 use super::alarms::AlarmInput;
 use super::shared::NodeShared;
 
 impl NodeShared {
-    /// Returns the driver's status, plus the fields that the driver cannot know.
     pub(super) fn status(&self) -> Status {
-        self.status_for(None)
+        self.status_for(&RangeSet::of(&KeyRange::all()))
     }
 
-    /// Returns the status. With `readable`, the alarms name only the objects within those keys.
-    pub(super) fn status_for(&self, readable: Option<&RangeSet>) -> Status {
+    /// Returns the status, without the alarms about objects outside the `readable` keys.
+    pub(super) fn status_for(&self, readable: &RangeSet) -> Status {
         let driver = self.driver.lock();
-        let mut status = driver.status();
-        let input = AlarmInput::new(self, &driver);
+        let status = driver.status();
+        let input = AlarmInput::new(self, &driver, readable);
         drop(driver);
 
+        let status = self.complete_status(status);
+        Status { alarms: input.alarms(self, self.clock.now(), &status), ..status }
+    }
+
+    pub(super) fn status_without_alarms(&self) -> Status {
+        let status = self.driver.lock().status();
+        self.complete_status(status)
+    }
+
+    /// Adds the fields that the driver cannot know.
+    fn complete_status(&self, mut status: Status) -> Status {
         // Report the same ids that `Node::id` and the response headers report.
         status.id = self.ids.node();
         status.cluster = self.ids.cluster();
@@ -36,7 +46,6 @@ impl NodeShared {
         self.complete_store_status(&mut status.store);
         self.complete_disk_status(&mut status.disk);
         self.complete_traffic_status(&mut status.traffic);
-        status.alarms = input.alarms(self, self.clock.now(), &status, readable);
         status
     }
 

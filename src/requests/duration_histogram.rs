@@ -1,4 +1,4 @@
-//! A histogram of the durations of writes or of log syncs, for the metrics.
+//! A histogram of the durations of writes, log syncs or jobs, for the metrics.
 
 use std::time::Duration;
 

@@ -22,7 +22,7 @@
 //! | `leases/renewals.rs` | when the agent renews each lease |
 //! | `leases/pending_deletions.rs` | the abandoned keys that the agent deletes |
 //! | `slow_calls.rs` | the warning that explains a slow call |
-//! | `duration_histogram.rs` | the durations of writes and of log syncs, for the metrics |
+//! | `duration_histogram.rs` | the durations of writes, log syncs and jobs, for the metrics |
 
 mod backend;
 #[cfg(feature = "metrics")]

@@ -140,7 +140,7 @@ fn job_bytes(command: &JobCommand) -> usize {
         JobChange::Fail { reason: text, .. } | JobChange::Ack { result: text, .. } => {
             text.len().saturating_sub(SHORT_REASON_BYTES)
         }
-        JobChange::SetPaused(true) => key_bytes(b""),
+        JobChange::SetPaused(true) | JobChange::Register { .. } => key_bytes(b""),
         _ => 0,
     }
 }

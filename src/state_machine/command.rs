@@ -21,7 +21,7 @@ use super::command_response::CommandResponse;
 use super::lease::MAX_TTL_MS;
 use super::members::{Announcement, MemberChange, MemberRejection};
 use super::processes::LeaseProcess;
-use super::queue::{ClaimCommand, JobCommand};
+use super::queue::{ClaimCommand, JobChange, JobCommand};
 use super::restriction::Restriction;
 use super::txn::{
     DeleteCommand, ExtendedPutCommand, MAX_DEPTH, MAX_ITEMS, OpCommand, PutCommand, TxnCommand,
@@ -337,6 +337,7 @@ impl Command {
         match self {
             Self::Put(PutCommand { lease, .. })
             | Self::Claim(ClaimCommand { lease, .. })
+            | Self::Job(JobCommand { change: JobChange::Register { lease, .. }, .. })
             | Self::Revoke { lease, .. } => visit(*lease),
             Self::Txn(txn) => txn.for_each_lease(visit),
             Self::Renew { leases, .. } => {

@@ -64,7 +64,7 @@ pub use crate::state_machine::lease::{Lease, LeaseFilter, LeaseTerms, MAX_TTL_MS
 pub use crate::state_machine::queue::{
     ClaimCommand, ClaimRef, ClaimedJob, JobChange, JobCommand, JobEffect, JobEnding, JobKey,
     JobPart, JobRecord, JobResponse, KeyCondition, KeyTerms, NewJob, OutcomeRecord, RetryPolicy,
-    VALUE_LOST, generated_id,
+    VALUE_LOST, WorkerRecord, generated_id,
 };
 pub use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, ExtendedPutCommand, OpCommand,

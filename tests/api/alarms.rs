@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use quorate::admin::{Admin, AlarmKind};
 use quorate::internals::corrupt_state;
 use quorate::schedule::Schedule;
-use quorate::{Access, LinkFaults, LocalCluster, Result};
+use quorate::{Access, KeyRange, LinkFaults, LocalCluster, Result};
 
 use super::cluster::{
     ClusterChecks, ELECTION_TIMEOUT, TIMEOUT, open, open_restored, open_with, prepare, succeed,
@@ -188,7 +188,7 @@ fn three_quarters_of_the_quota_are_an_alarm() -> Result<()> {
 
 /// ALM-9
 #[test]
-fn dead_jobs_are_an_alarm_that_names_the_queue_only_to_its_readers() -> Result<()> {
+fn dead_jobs_are_an_alarm_until_the_last_one_is_gone() -> Result<()> {
     let cluster = open(1);
     let store = cluster.store_at(0);
     let session = store.session(TIMEOUT).wait()?;
@@ -197,20 +197,38 @@ fn dead_jobs_are_an_alarm_that_names_the_queue_only_to_its_readers() -> Result<(
         queue.enqueue("").id(id).wait()?;
         queue.claim(&session).wait()?.reject("failed").wait()?;
     }
-    for (access, problem) in [
-        (Access::all(), "the queue \"eu/mail\" has dead jobs: 2"),
-        (Access::none(), "a queue has dead jobs"),
-    ] {
-        let admin = Admin::new(cluster.connector(&[0], "client", access)).timeout(TIMEOUT);
-        for summary in [admin.summary()?, admin.overview()?.node] {
-            assert!(summary.alarms.iter().any(|alarm| alarm.problem == problem), "{summary:?}");
-        }
-    }
+    let found = problems(&cluster, 0, AlarmKind::DeadJobs);
+    assert_eq!(found, ["the queue \"eu/mail\" has dead jobs: 2"]);
+    assert_eq!(cluster.at(0).status_without_alarms().alarms, []);
     for id in ["1", "2"] {
         wait_for_alarm(&cluster, 0, AlarmKind::DeadJobs);
         queue.cancel(id).wait()?;
     }
     wait_for_no_alarm(&cluster, 0, AlarmKind::DeadJobs);
+    Ok(())
+}
+
+/// ALM-9
+#[test]
+fn each_tenant_sees_its_own_alarms_and_no_others() -> Result<()> {
+    let cluster = open_with(1, |_, config| config.slow_call_threshold(TIMEOUT));
+    let session = cluster.store_at(0).session(TIMEOUT).wait()?;
+    let scopes = ["a/", "b/", "c/", "d/", "e/", "f/"];
+    for store in scopes.map(|scope| cluster.store_at(0).scoped(scope)) {
+        let queue = store.queue("q");
+        queue.enqueue("").wait()?;
+        queue.claim(&session).wait()?.reject("failed").wait()?;
+        let schedules = store.schedules().with_clock(|| SystemTime::now() + DAY);
+        schedules.declare(Schedule::every("s", DAY, queue.enqueue(""))).wait()?;
+    }
+    for (scope, count) in scopes.map(|scope| (scope, 2)).into_iter().chain([("healthy/", 0)]) {
+        let access = Access::none().read(KeyRange::prefix(scope)).read(KeyRange::key("a"));
+        let admin = Admin::new(cluster.connector(&[0], "client", access)).timeout(TIMEOUT);
+        for alarms in [admin.summary()?.alarms, admin.overview()?.node.alarms] {
+            assert_eq!(alarms.len(), count, "{alarms:?}");
+            assert!(alarms.iter().all(|alarm| alarm.problem.contains(scope)), "{alarms:?}");
+        }
+    }
     Ok(())
 }
 

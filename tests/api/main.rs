@@ -42,6 +42,7 @@ mod healing;
 mod history;
 mod inspection;
 mod invalid_requests;
+mod job_operation;
 mod jobs;
 mod large_requests;
 mod leased_locks;

@@ -167,6 +167,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         &["metrics::"],
         &[
             "src/node/metrics_publisher.rs",
+            "src/node/metrics_publisher/queues.rs",
             "src/client/metrics_publisher.rs",
             "crates/quorate-tcp/src/metrics_publisher.rs",
         ],

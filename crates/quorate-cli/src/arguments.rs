@@ -141,17 +141,22 @@ fn queues() -> Command {
         let scope = option("scope", "PREFIX", "The scope of the queue");
         Command::new(name).about(about).args([queue, scope].map(|arg| arg.value_parser(parse_key)))
     };
-    let of_dead_jobs = |name, about| {
+    let state = option("state", "STATE", "Only the jobs in this state")
+        .value_parser(crate::queues::STATES.map(crate::rows::job_state));
+    let of_jobs = |name, about| {
         let ids = Arg::new("ids").value_name("ID").num_args(1..).required_unless_present("all");
-        of_queue(name, about).args([ids, flag("all", "All dead jobs").conflicts_with("ids")])
+        let all = flag("all", "All dead jobs, or all jobs in `--state`").conflicts_with("ids");
+        of_queue(name, about).args([ids, all, state.clone()])
     };
-    let state = option("state", "STATE", "Only the jobs in this state");
-    Command::new("queues").about("Shows the queues, or handles dead jobs").subcommands([
-        Command::new("counts").about("Counts the jobs of each queue; the default"),
+    Command::new("queues").about("Shows or changes the queues and their jobs").subcommands([
+        Command::new("counts").about("Counts the jobs and workers of each queue; the default"),
+        Command::new("workers").about("Lists the workers of each queue"),
         of_queue("list", "Lists the jobs of a queue, with their errors and their clients")
-            .arg(state.value_parser(["ready", "claimed", "delayed", "dead"])),
-        of_dead_jobs("retry", "Makes dead jobs ready again"),
-        of_dead_jobs("delete", "Deletes dead jobs"),
+            .arg(state.clone()),
+        of_jobs("retry", "Runs dead or delayed jobs now"),
+        of_jobs("cancel", "Deletes jobs, also running ones").visible_alias("delete"),
+        of_queue("pause", "Stops new claims; running jobs continue"),
+        of_queue("resume", "Allows claims again"),
     ])
 }
 

@@ -6,7 +6,6 @@ use std::ops::ControlFlow;
 use anyhow::Result;
 use clap::ArgMatches;
 use quorate::inspect::{StateQuery, StateRow};
-use quorate::queue::{JobInfo, JobState, Queue};
 use quorate::{Bytes, Error, KeyRange, LeaseId, Revision};
 
 use crate::cluster::Cluster;
@@ -24,8 +23,6 @@ const NAMED_KEYS: usize = 5;
 
 /// The marker in all reserved keys, which hold the data of locks, queues and similar types.
 const RESERVED_MARKER: &[u8] = b"\xffquorate/";
-
-const PAGE_JOBS: usize = 1_000;
 
 fn bytes<'a>(arguments: &'a ArgMatches, name: &str) -> Option<&'a Vec<u8>> {
     arguments.get_one(name)
@@ -163,82 +160,4 @@ pub(crate) fn schedules(
     }
     out.rows(ahead.iter().map(|schedule| rows::reset_schedule(&schedule.name)));
     Ok(true)
-}
-
-/// Runs the command `queues`. Returns false if a job to retry or cancel is not a dead letter.
-pub(crate) fn queues(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
-    let Some((command, arguments)) = arguments.subcommand().filter(|(name, _)| *name != "counts")
-    else {
-        let overview = crate::commands::overview(cluster, out)?;
-        out.rows(overview.queues.iter().map(rows::queue));
-        return Ok(true);
-    };
-    let store = cluster.store(out)?;
-    let scope = bytes(arguments, "scope");
-    let name = bytes(arguments, "queue").expect("it is required");
-    let queue = scope.map_or_else(|| store.clone(), |scope| store.scoped(scope)).queue(name);
-    if command == "list" {
-        let all = [JobState::Dead, JobState::Claimed, JobState::Ready, JobState::Delayed];
-        let wanted = arguments.get_one::<String>("state");
-        for state in all
-            .into_iter()
-            .filter(|state| wanted.is_none_or(|name| name == rows::job_state(*state)))
-        {
-            for_each_job(&queue, state, |job| out.row(rows::job(job)))?;
-        }
-        return Ok(true);
-    }
-
-    let mut ids =
-        Vec::from_iter(arguments.get_many::<String>("ids").into_iter().flatten().cloned());
-    if arguments.get_flag("all") {
-        for_each_job(&queue, JobState::Dead, |job| {
-            ids.push(job.id.clone());
-            true
-        })?;
-    }
-    if ids.is_empty() {
-        return Ok(false);
-    }
-    if command == "delete" {
-        let count = ids.len();
-        let name = escape(name);
-        out.confirm(format_args!(
-            "delete {count} dead jobs of the queue {name}, with their values"
-        ))?;
-    }
-
-    // Hold back an error until the number of changed jobs is printed.
-    let mut changed = 0;
-    let result = ids.iter().try_for_each(|id| {
-        let is_dead = queue.info(id).wait()?.is_some_and(|job| job.state == JobState::Dead);
-        let change = || if command == "retry" { queue.retry(id) } else { queue.cancel(id) };
-        if is_dead && change().wait()? {
-            changed += 1;
-        } else {
-            out.note(format_args!("{id} is not a dead job of this queue"));
-        }
-        anyhow::Ok(())
-    });
-    out.record(vec![("jobs", Number(changed))]);
-    result?;
-    Ok(changed == ids.len() as u64)
-}
-
-/// Visits the jobs in a state, until `visit` returns false.
-fn for_each_job(
-    queue: &Queue,
-    state: JobState,
-    mut visit: impl FnMut(&JobInfo) -> bool,
-) -> Result<()> {
-    let mut page = queue.list(state).limit(PAGE_JOBS).wait()?;
-    while let Some(last) = page.last() {
-        for job in &page {
-            if !visit(job) {
-                return Ok(());
-            }
-        }
-        page = queue.list(state).limit(PAGE_JOBS).after(&last.id).wait()?;
-    }
-    Ok(())
 }

@@ -12,7 +12,7 @@ use quorate::{Bytes, Index, KeyRange, Revision};
 
 use crate::cluster::Cluster;
 use crate::output::Output;
-use crate::{arguments, backup, changes, members, rows};
+use crate::{arguments, backup, changes, members, queues, rows};
 
 /// The names of the command-line arguments that select a data directory or a backup to read.
 #[derive(Clone, Copy)]
@@ -58,7 +58,7 @@ fn dispatch(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool
         "delete" => return changes::delete(&cluster()?, arguments, out),
         "watch" => changes::watch(&cluster()?, arguments, out)?,
         "revoke" => return changes::revoke(&cluster()?, arguments, out),
-        "queues" => return changes::queues(&cluster()?, arguments, out),
+        "queues" => return queues::run(&cluster()?, arguments, out),
         "members" => members::members(&cluster()?, arguments, out)?,
         "found" => members::found(&cluster()?, arguments, out)?,
         "schedules" => return changes::schedules(&cluster()?, arguments, out),

@@ -12,6 +12,7 @@ mod cluster;
 mod commands;
 mod members;
 mod output;
+mod queues;
 mod rows;
 mod text;
 

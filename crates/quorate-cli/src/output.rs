@@ -29,6 +29,7 @@ pub(crate) enum Field {
     Missing,
     Flag(bool),
     Number(u64),
+    Signed(i64),
     Size(u64),
     Text(String),
     Bytes(Vec<u8>),
@@ -42,6 +43,7 @@ impl Field {
             Self::Missing => Value::Null,
             Self::Flag(flag) => json!(flag),
             Self::Number(number) | Self::Size(number) => json!(number),
+            Self::Signed(number) => json!(number),
             Self::Text(text) => json!(text),
             Self::Bytes(bytes) => std::str::from_utf8(bytes)
                 .map_or_else(|_| json!({ "base64": BASE64_STANDARD.encode(bytes) }), Value::from),
@@ -55,6 +57,7 @@ impl Field {
             Self::Missing => "-".to_owned(),
             Self::Flag(flag) => if *flag { "yes" } else { "no" }.to_owned(),
             Self::Number(number) => number.to_string(),
+            Self::Signed(number) => number.to_string(),
             Self::Size(bytes) => HumanBytes(*bytes).to_string(),
             Self::Text(text) => printable(text),
             Self::Bytes(bytes) if bytes.len() > MAX_CELL_BYTES => {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate::admin::{
-    Alarm, MemberSummary, NodeSummary, QueueSummary, ScheduleSummary, ShardsSummary,
+    Alarm, MemberSummary, NodeSummary, QueueSummary, ScheduleSummary, ShardsSummary, WorkerSummary,
 };
 use quorate::backup::BackupVersion;
 use quorate::inspect::{
@@ -133,13 +133,33 @@ pub(crate) fn queue(queue: &QueueSummary) -> Row {
     vec![
         ("scope", text(&queue.scope)),
         ("name", text(&queue.name)),
+        ("paused", Flag(queue.is_paused)),
+        ("workers", Number(queue.worker_count)),
         ("ready", Number(queue.ready)),
         ("claimed", Number(queue.claimed)),
         ("delayed", Number(queue.delayed)),
+        ("retrying", Number(queue.retrying)),
+        ("blocked", Number(queue.blocked)),
+        ("ordering_keys", Number(queue.ordering_keys)),
         ("dead", Number(queue.dead)),
         ("oldest", optional(queue.oldest.as_ref(), |(id, _)| text(id))),
         ("oldest_age_s", optional(queue.oldest.as_ref(), |(_, age)| seconds(*age))),
     ]
+}
+
+pub(crate) fn workers(queue: &QueueSummary) -> Vec<Row> {
+    let row = |worker: &WorkerSummary| {
+        vec![
+            ("scope", text(&queue.scope)),
+            ("queue", text(&queue.name)),
+            ("member", optional(worker.member.as_ref(), text)),
+            ("client", optional(worker.client.as_ref(), text)),
+            ("address", optional(worker.address.as_ref(), text)),
+            ("lease", lease(worker.lease)),
+            ("concurrency", Number(worker.concurrency.into())),
+        ]
+    };
+    queue.workers.iter().map(row).collect()
 }
 
 pub(crate) fn job_state(state: JobState) -> &'static str {
@@ -157,7 +177,9 @@ pub(crate) fn job(job: &JobInfo) -> Row {
     vec![
         ("id", text(&job.id)),
         ("state", text(&job_state(job.state))),
-        ("priority", Number(job.priority.into())),
+        ("priority", Field::Signed(job.priority.into())),
+        ("ordering_key", optional(job.ordering_key.as_ref(), |key| Field::Bytes(key.to_vec()))),
+        ("superseded", Flag(job.is_superseded)),
         ("failures", Number(job.failures.into())),
         ("age_s", seconds(job.age)),
         ("remaining_s", optional(job.remaining, seconds)),

@@ -153,6 +153,7 @@ fn an_operator_founds_inspects_steers_and_restores_a_cluster() {
     cluster.check("found --node b", 2, "did not found a cluster");
     bad_connections_get_clear_errors(&cluster);
     keys_are_written_and_watched(&cluster);
+    jobs_are_handled_in_every_state(&cluster);
     locks_and_jobs_are_found_and_freed(&cluster);
     cursors_in_the_future_are_reset(&cluster);
 
@@ -242,6 +243,43 @@ fn cursors_in_the_future_are_reset(cluster: &Deployment) {
     cluster.wait_for("status --json", "schedule_ahead", 0);
 }
 
+fn jobs_are_handled_in_every_state(cluster: &Deployment) {
+    let store = cluster.worker();
+    let session = store.session(MINUTE * 9).wait().unwrap();
+    let jobs = store.queue("sync");
+    let claim = || jobs.claim(&session).backoff(MINUTE * 9, MINUTE * 9).wait().unwrap();
+    jobs.enqueue("").ordering_key("user/7").coalesce().wait().unwrap();
+    claim().reject("stale").wait().unwrap();
+    for id in ["failing", "blocked"] {
+        jobs.enqueue("").id(id).ordering_key("user/7").priority(-3).wait().unwrap();
+    }
+    claim().fail("no route").wait().unwrap();
+    jobs.enqueue("").id("running").wait().unwrap();
+    let _running = claim();
+
+    cluster.check("queues pause sync --json", 0, r#""changed":true"#);
+    cluster.check("queues --json", 0, r#""ordering_keys":1,"paused":true,"ready":0,"retrying":1"#);
+    cluster.check("queues list sync --state blocked --json", 0, r#""user/7","priority":-3"#);
+    cluster.check("queues retry sync --all", 1, "is superseded");
+    cluster.check("queues retry sync blocked", 1, "first job of its ordering key");
+    cluster.check("queues retry sync running", 1, "is running");
+    cluster.check("queues retry sync --all --state delayed", 0, "");
+    cluster.check("queues retry sync failing", 1, "is ready already");
+    cluster.check("queues cancel sync blocked failing running --yes", 0, "3");
+    cluster.check("queues cancel sync running --yes", 1, "not a job");
+    cluster.check("queues cancel sync --all --yes", 0, "1");
+    cluster.check("queues resume sync", 0, "the queue is empty");
+    assert!(!jobs.is_paused().wait().unwrap());
+
+    let worker = jobs.work(async |_| anyhow::Ok(())).concurrency(3);
+    let handle = worker.handle();
+    let thread = std::thread::spawn(|| worker.wait());
+    cluster.wait_for("queues workers --json", r#""client":"worker","concurrency":3"#, 1);
+    handle.stop();
+    thread.join().unwrap().unwrap();
+    cluster.wait_for("queues --json", "sync", 0);
+}
+
 fn locks_and_jobs_are_found_and_freed(cluster: &Deployment) {
     let worker = cluster.worker();
     let session = worker.session(MINUTE * 9).wait().unwrap();
@@ -259,7 +297,7 @@ fn locks_and_jobs_are_found_and_freed(cluster: &Deployment) {
     cluster.check("queues list mail --scope eu/ --state dead", 0, "no such user");
     cluster.check("queues list mail --scope eu/ --state claimed", 0, "worker");
     cluster.check("queues retry mail --scope eu/ 1", 0, "");
-    cluster.check("queues delete mail --scope eu/ 1 --yes", 1, "not a dead job");
+    cluster.check("queues delete mail --scope eu/ 1 --state dead --yes", 1, "and not dead");
     cluster.check("queues delete mail --scope eu/ --all --yes", 0, "");
     cluster.check("queues --json", 0, r#""claimed":1,"dead":0"#);
 

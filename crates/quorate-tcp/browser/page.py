@@ -49,6 +49,24 @@ def photograph(page, name):
     print("checked:", name)
 
 
+def check_queues(page):
+    def cell(queue, column):
+        row = section(page, "Queues").locator("tr", has_text=queue)
+        return row.locator(f'[data-label="{column}"]')
+
+    expect(cell("webhooks", "workers")).to_have_text("client billing ×8")
+    expect(cell("webhooks", "delayed")).to_have_text("2 (2 to retry)")
+    expect(cell("webhooks", "blocked")).to_have_text("3 (2 keys)")
+    expect(cell("mail", "name")).to_have_text("mail paused")
+    expect(cell("mail", "workers")).to_have_text("m0 ×4")
+    expect(cell("exports", "workers").locator(".bad")).to_have_text("none")
+    expect(cell("thumbnails", "workers")).to_have_text("client billing ×1")
+    # The alarm about the abandoned queue takes a minute.
+    alarms = ['"exports" has ready jobs that no worker takes: 5', '"reports" has dead jobs']
+    expect(page.locator("main .alarm")).to_contain_text(alarms, timeout=120_000)
+    expect(page.locator("main .alarm")).to_have_count(2)
+
+
 def check_failures(page):
     with cluster(page) as process:
         expect(page.locator("h1")).to_have_text("m0 is ready")
@@ -57,8 +75,7 @@ def check_failures(page):
         expect(section(page, "Shards")).to_contain_text("billing: ")
         expect(section(page, "Shards")).to_contain_text("reports: ")
         expect(section(page, "Schedules")).to_contain_text("billing")
-        expect(page.locator("main .alarm")).to_contain_text(["has dead jobs"])
-        expect(page.locator("main .alarm")).to_have_count(1)
+        check_queues(page)
         photograph(page, "healthy")
 
         process.stdin.write("\n")

@@ -31,6 +31,7 @@ async fn main() -> anyhow::Result<()> {
     println!("http://{}/", http.page_addr());
 
     let member = node.store();
+    tokio::spawn(run_queues(member.clone(), client.clone()));
     tokio::spawn(async move { tokio::try_join!(work(member, "reports"), work(client, &name)) });
     let mut lines = BufReader::new(stdin()).lines();
     let mut running = 3;
@@ -38,6 +39,24 @@ async fn main() -> anyhow::Result<()> {
         running -= 1;
         cluster.stop(running).await?;
     }
+    Ok(())
+}
+
+/// Keeps a failing, a paused, an abandoned and an idle queue.
+async fn run_queues(member: Store, client: Store) -> quorate::Result<()> {
+    let failing = client.queue("webhooks");
+    let paused = member.queue("mail");
+    paused.pause().await?;
+    for number in 1..=5 {
+        failing.enqueue("").ordering_key(format!("shop-{}", number % 2)).await?;
+        paused.enqueue("").id(format!("welcome-{number}")).await?;
+        member.queue("exports").enqueue("").id(format!("export-{number}")).await?;
+    }
+    tokio::try_join!(
+        failing.work(async |_| Err("connection refused")).concurrency(8).backoff(HOUR, HOUR),
+        paused.work(async |_| anyhow::Ok(())).concurrency(4),
+        client.queue("thumbnails").work(async |_| anyhow::Ok(())),
+    )?;
     Ok(())
 }
 

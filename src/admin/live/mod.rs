@@ -10,6 +10,7 @@ mod client;
 mod frame;
 mod overview;
 mod pipe;
+mod queues;
 mod server;
 mod summary;
 
@@ -17,8 +18,9 @@ use std::fmt;
 use std::time::Duration;
 
 pub use self::client::Admin;
-pub use self::overview::{ContenderSummary, LockSummary, Overview, QueueSummary, ShardsSummary};
+pub use self::overview::{ContenderSummary, LockSummary, Overview, ShardsSummary};
 use self::overview::{ScanLimits, scan};
+pub use self::queues::{QueueSummary, WorkerSummary};
 use self::server::AdminServer;
 pub use self::summary::{MemberSummary, NodeSummary};
 use crate::admin::stopped::LockEntry;

@@ -5,10 +5,10 @@
 //! any scope, and then all other keys in order. It counts a queue's jobs without reading them.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::queues::{FoundQueue, QueueSummary, summarize_queues};
 use super::summary::NodeSummary;
 use super::{MAX_RESULT_BYTES, Monitor};
 use crate::admin::stopped::{HoldTime, LockEntry};
@@ -19,13 +19,13 @@ use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::ScheduleSummary;
 use crate::error::Result;
 use crate::mvcc::{KeyRange, KeyValue, RESERVED_MARKER, RangeSet};
-use crate::state_machine::queue::{JobKey, JobPart, JobRecord, JobState};
+use crate::state_machine::queue::MAX_ID_BYTES;
 use crate::state_machine::reserved::{ReservedKey, ReservedKind};
 
 /// The number of keys that a scan takes from the index at a time.
 const CHUNK_KEYS: usize = 256;
 
-/// Each queue uses up this many keys of a scan's budget, however many jobs it has.
+/// Each queue uses up this many keys of a scan's budget, and one more for each listed worker.
 const QUEUE_KEYS: usize = 25;
 
 /// What runs in a cluster: see [`Monitor::overview`].
@@ -39,7 +39,7 @@ pub struct Overview {
     pub node: NodeSummary,
     /// The locks, semaphores and elections that have a holder, by name.
     pub locks: Vec<LockSummary>,
-    /// The queues that have jobs or still remember the ids of finished jobs.
+    /// The queues that have jobs or workers, are paused, or still remember finished jobs.
     pub queues: Vec<QueueSummary>,
     /// The schedules.
     pub schedules: Vec<ScheduleSummary>,
@@ -84,28 +84,6 @@ pub struct ContenderSummary {
     pub held: Option<HoldTime>,
 }
 
-/// A queue in an [`Overview`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize))]
-#[non_exhaustive]
-pub struct QueueSummary {
-    /// The prefix of its scope.
-    pub scope: String,
-    /// The name.
-    pub name: String,
-    /// The number of jobs that are waiting for their delay or backoff to end.
-    pub delayed: u64,
-    /// The number of jobs that wait for a worker.
-    pub ready: u64,
-    /// The number of jobs that workers have.
-    pub claimed: u64,
-    /// The number of dead letters.
-    pub dead: u64,
-    /// The id and the [age](crate::queue::JobInfo::age) of the oldest ready job, among the first
-    /// 256 ids. Generated ids are in the order in which the jobs were enqueued.
-    pub oldest: Option<(String, Duration)>,
-}
-
 /// A set of shards in an [`Overview`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
@@ -122,7 +100,6 @@ pub struct ShardsSummary {
 impl_encode!(struct Overview { node, locks, queues, schedules, shards, omitted });
 impl_encode!(struct LockSummary { name, kind, holders, waiters });
 impl_encode!(struct ContenderSummary { member, client, lease, token, address, held });
-impl_encode!(struct QueueSummary { scope, name, delayed, ready, claimed, dead, oldest });
 impl_encode!(struct ShardsSummary { name, count, workers });
 
 /// The number of keys that a scan may still examine, and the bytes that it may still copy.
@@ -145,16 +122,9 @@ impl ScanLimits {
 pub(super) fn scan(monitor: &Monitor, limits: ScanLimits, store: &Store) -> Result<Overview> {
     let summary = NodeSummary::new(monitor, store)?;
     let view = monitor.view(store)?;
-    let now = monitor.node.lease_clock()?;
 
-    let mut scan = KeyScan {
-        view: &view,
-        now,
-        limits,
-        items: Vec::new(),
-        queues: Vec::new(),
-        omitted: Vec::new(),
-    };
+    let mut scan =
+        KeyScan { view: &view, limits, items: Vec::new(), queues: Vec::new(), omitted: Vec::new() };
     let unscoped = KeyRange::prefix(RESERVED_MARKER);
     let after = KeyRange::starting_at(unscoped.end().expect("the marker ends with a slash"));
     for part in [unscoped, (..RESERVED_MARKER).into(), after] {
@@ -175,18 +145,17 @@ pub(super) fn scan(monitor: &Monitor, limits: ScanLimits, store: &Store) -> Resu
     };
     let locks = group_locks(&list_locks(contenders, &|entries| monitor.describe_owners(entries)));
     let (schedules, shards) = schedules_and_shards(&others);
+    let queues = summarize_queues(monitor, &queues)?;
 
     Ok(Overview { node: summary, locks, queues, schedules, shards, omitted })
 }
 
 struct KeyScan<'a> {
     view: &'a StateView,
-    /// The time of the lease clock.
-    now: u64,
     limits: ScanLimits,
     /// The keys of contenders, schedules and shards.
     items: Vec<KeyValue>,
-    queues: Vec<QueueSummary>,
+    queues: Vec<FoundQueue>,
     omitted: Vec<String>,
 }
 
@@ -267,25 +236,12 @@ impl KeyScan<'_> {
     }
 
     fn add_queue(&mut self, directory: &[u8]) -> Result<()> {
-        let range = |state| KeyRange::prefix(JobPart::State(state).prefix(directory));
-        let ready = self.view.pin.chunk(&range(JobState::Ready), None, CHUNK_KEYS)?;
-        let oldest = ready.iter().min_by_key(|kv| JobRecord::of(kv).since).and_then(|kv| {
-            let age = Duration::from_millis(self.now.saturating_sub(JobRecord::of(kv).since));
-            Some((text(JobKey::parse(kv.key())?.0.id), age))
-        });
-        let names = directory.len() + oldest.as_ref().map_or(0, |(id, _)| id.len());
-        self.spend(QUEUE_KEYS, names + ROW_BYTES);
-
-        let key = ReservedKey::parse(directory).expect("it is the directory of a queue");
-        let queue = QueueSummary {
-            scope: text(key.scope),
-            name: text(&key.name),
-            delayed: self.view.count(range(JobState::Delayed))?,
-            ready: self.view.count(range(JobState::Ready))?,
-            claimed: self.view.count(range(JobState::Claimed))?,
-            dead: self.view.count(range(JobState::Dead))?,
-            oldest,
-        };
+        let queue = FoundQueue::read(self.view, directory)?;
+        let rows = 1 + queue.workers.len();
+        self.spend(
+            QUEUE_KEYS + queue.workers.len(),
+            directory.len() + MAX_ID_BYTES + rows * ROW_BYTES,
+        );
         self.queues.push(queue);
         Ok(())
     }
@@ -362,6 +318,6 @@ fn schedules_and_shards(kvs: &[KeyValue]) -> (Vec<ScheduleSummary>, Vec<ShardsSu
     (schedules, sets.into_iter().map(named).collect())
 }
 
-fn text(bytes: &[u8]) -> String {
+pub(super) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

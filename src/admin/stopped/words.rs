@@ -139,6 +139,7 @@ fn describe_job(command: &JobCommand) -> String {
         JobChange::Clear => "delete jobs".to_owned(),
         JobChange::SetPaused(true) => "pause claims".to_owned(),
         JobChange::SetPaused(false) => "resume claims".to_owned(),
+        JobChange::Register { lease, .. } => format!("register a worker with lease {lease}"),
     };
     format!("{action} in {}", quote(&command.queue))
 }

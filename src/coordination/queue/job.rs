@@ -12,12 +12,12 @@ use bytes::Bytes;
 use super::metadata::JobMetadata;
 use super::{change_jobs, millis};
 use crate::api::call::{Call, CallContext, Notice, impl_call, unexpected_response};
-use crate::api::retry::LogLimit;
 use crate::api::{
     Compare, Fence, IntoBytes, IntoOps, Op, SessionRef, Store, Txn, TxnResponse, decode_text,
 };
 use crate::base::application_code::{contain_panic, panic_text};
 use crate::base::ids::Revision;
+use crate::base::log_limit::LogLimit;
 use crate::base::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::coordination::role::{StopSignal, run_unless};
 use crate::error::{Error, Result};

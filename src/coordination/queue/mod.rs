@@ -25,6 +25,7 @@ mod job;
 mod listing;
 mod metadata;
 mod outcome;
+mod registration;
 mod template;
 #[cfg(test)]
 mod tests;

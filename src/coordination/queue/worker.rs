@@ -17,9 +17,11 @@ use super::Queue;
 use super::blocking::WorkThreads;
 use super::claim::{ClaimOptions, Consumer, WorkerLink, claim_options};
 use super::job::{FailureLog, HeldClaim, Job, panic_reason};
+use super::registration::run_registered;
 use crate::api::call::CallContext;
-use crate::api::retry::{LogLimit, Retry};
+use crate::api::retry::Retry;
 use crate::api::{SessionRef, run_fenced};
+use crate::base::log_limit::LogLimit;
 use crate::base::sync::Mutex;
 use crate::coordination::role::{RoleLoop, Tenure, keep_role, run_unless};
 use crate::error::{Error, Result};
@@ -174,6 +176,7 @@ async fn serve<T: ?Sized, F: AsyncFnOnce(Job<T>) -> Result<(), E> + Clone, E: Di
         }
         Ok(())
     };
+    let run_slots = run_registered(queue.untyped(), session_ref.lease(), concurrency, run_slots);
     run_fenced(&queue.store, run_slots).await
 }
 

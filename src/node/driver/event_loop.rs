@@ -24,6 +24,7 @@ use crate::state_machine::{
     Command, CommandResponse, KEYS_PER_CHANGE, LeaseKeys, MAX_CHANGES, MemberChange,
 };
 
+use super::job_reports::JobReports;
 use super::job_waiters::JobWaiters;
 use super::mailbox::{Mailbox, MailboxBatch, PendingRequest};
 use super::slow_requests::SlowRequests;
@@ -64,6 +65,7 @@ pub struct Driver {
     /// Callers that wait for the attributes to reach a version.
     attribute_watchers: Timers<u64>,
     job_waiters: JobWaiters,
+    job_reports: JobReports,
     slow: SlowRequests,
     /// The responses of the current iteration. They are sent after the driver lock is released,
     /// because waking a caller can run the caller's code.
@@ -104,6 +106,7 @@ impl Driver {
             member_watchers: Timers::default(),
             attribute_watchers: Timers::default(),
             job_waiters: JobWaiters::new(limits.election_timeout),
+            job_reports: JobReports::default(),
             slow: SlowRequests::new(limits.slow_call_threshold),
             responses: Responses::default(),
         }
@@ -174,6 +177,7 @@ impl Driver {
         self.finish_drain();
         self.slow.end_iteration(now, &self.core, &mut self.responses.responses);
         self.finish_waits(now);
+        self.job_reports.end_iteration(now, &mut self.core);
         Ok(std::mem::take(&mut self.responses))
     }
 
@@ -193,6 +197,12 @@ impl Driver {
         for waiter in self.job_waiters.take_woken(now, self.core.jobs_mut()) {
             self.responses.push(PendingRequest::timer(waiter), Response::Done);
         }
+    }
+
+    /// Returns the state of the queues, and their attempts since the last call.
+    #[cfg(feature = "metrics")]
+    pub(in crate::node) fn sample_queues(&mut self) -> super::queue_samples::QueueSamples {
+        self.job_reports.sampler.take(&self.core)
     }
 
     /// Returns when the last slow request ended, and how long it waited in each stage.

@@ -26,9 +26,12 @@ mod directory;
 mod disk_io;
 mod event_loop;
 mod fair_queue;
+mod job_reports;
 mod job_waiters;
 mod mailbox;
 mod open;
+#[cfg(feature = "metrics")]
+pub(super) mod queue_samples;
 mod recovery;
 mod slow_requests;
 mod worker;
@@ -37,6 +40,7 @@ mod write_queue;
 pub use self::directory::{VerifiedBackup, read_backup};
 pub use self::disk_io::{LogStorage, MAX_SNAPSHOT_JOBS, snapshot_head, stuck_worker_error};
 pub use self::event_loop::Driver;
+pub(super) use self::job_reports::shown_name;
 pub use self::mailbox::Mailbox;
 pub use self::open::open;
 #[cfg(any(test, feature = "internals"))]

@@ -17,6 +17,8 @@ use crate::requests::{Backend, ConnectionState, LocalData};
 
 const PAGE: &str = include_str!("../../../docs/reference/metrics.md");
 
+const HOUR: Duration = Duration::from_secs(3600);
+
 /// The only member of a cluster, without threads: the test does their work.
 struct ThreadlessNode {
     shared: Arc<NodeShared>,
@@ -120,6 +122,102 @@ fn each_kind_of_alarm_has_a_gauge_that_returns_to_zero() {
     }
 }
 
+/// Returns the value of the series of a queue that has these further labels.
+fn queue_value<'a>(text: &'a str, name: &str, queue: &str, labels: &str) -> &'a str {
+    let name = format!("quorate_queue_{name}{{");
+    let end = format!("queue=\"{queue}\"{labels}}} ");
+    let mut series = text.lines().filter(|line| line.starts_with(&name));
+    series.find_map(|line| line.split_once(&end)).unwrap_or_else(|| panic!("no {name} {end}")).1
+}
+
+/// JOB-23
+#[test]
+fn a_queue_has_metrics_of_its_jobs_and_attempts() -> crate::Result<()> {
+    let node = ThreadlessNode::lead();
+    let session = node.store().session(HOUR).wait()?;
+    let queue = node.store().queue("q");
+    for _ in 0..6 {
+        queue.enqueue("").wait()?;
+    }
+    let claim = || queue.claim(&session).backoff(HOUR, HOUR).wait();
+    claim()?.ack().wait()?;
+    claim()?.fail("later").wait()?;
+    claim()?.reject("never").wait()?;
+    claim()?.postpone(HOUR).wait()?;
+    let cancelled = claim()?;
+    queue.cancel(cancelled.id()).wait()?;
+    queue.pause().wait()?;
+
+    let recorder = TextRecorder::default();
+    metrics::with_local_recorder(&recorder, || MetricsPublisher::new(&node.shared).publish());
+    let text = recorder.render();
+    for result in ["done", "failed", "dead", "released", "cancelled"] {
+        assert_eq!(queue_value(&text, "attempts_total", "q", &format!(",result={result:?}")), "1");
+    }
+    for (state, jobs) in [("delayed", "2"), ("ready", "1"), ("claimed", "0"), ("dead", "1")] {
+        assert_eq!(queue_value(&text, "jobs", "q", &format!(",state={state:?}")), jobs);
+    }
+    let names = ["retrying_jobs", "paused", "workers", "attempt_duration_seconds_count"];
+    assert_eq!(names.map(|name| queue_value(&text, name, "q", "")), ["1", "1", "0", "5"]);
+    Ok(())
+}
+
+#[test]
+fn queues_beyond_the_limit_share_their_series_even_if_the_first_ones_are_gone() -> crate::Result<()>
+{
+    let node = ThreadlessNode::lead();
+    let store = node.store();
+    let recorder = TextRecorder::default();
+    let mut publisher = MetricsPublisher::new(&node.shared);
+    for (round, own, shared) in [("a", "1", "3"), ("b", "0", "103")] {
+        let queues = Vec::from_iter((0..103).map(|number| store.queue(format!("{round}{number}"))));
+        store.txn().then(Vec::from_iter(queues.iter().map(|queue| queue.enqueue("")))).wait()?;
+        metrics::with_local_recorder(&recorder, || publisher.publish());
+        let text = recorder.render();
+        let ready = ",state=\"ready\"";
+        assert_eq!(text.matches(ready).count(), 101);
+        assert_eq!(["a0", ""].map(|queue| queue_value(&text, "jobs", queue, ready)), [own, shared]);
+        for queue in queues {
+            queue.clear().wait()?;
+        }
+    }
+    Ok(())
+}
+
+/// ALM-12
+#[test]
+fn ready_jobs_are_an_alarm_after_a_minute_without_a_claim_or_a_pause() -> crate::Result<()> {
+    let node = ThreadlessNode::lead();
+    let session = node.store().session(HOUR).wait()?;
+    let queue = node.store().queue("q");
+    let is_raised_after = |seconds: u64| {
+        let mut driver = node.shared.driver.lock();
+        let now = driver.core.estimate_clock();
+        driver.core.jobs_mut().find_unclaimed(now);
+        driver.core.jobs_mut().find_unclaimed(now + seconds * 1000);
+        drop(driver);
+        node.shared.status().alarms.iter().any(|alarm| alarm.kind == AlarmKind::UnclaimedJobs)
+    };
+    for _ in 0..3 {
+        queue.enqueue("").wait()?;
+    }
+    assert_eq!([30, 60].map(is_raised_after), [false, true]);
+    let long_job = queue.claim(&session).wait()?;
+    assert!(!is_raised_after(3600));
+    long_job.ack().wait()?;
+    assert_eq!([30, 60].map(is_raised_after), [false, true]);
+    // The search never sees the claim of a short job.
+    queue.claim(&session).wait()?.ack().wait()?;
+    assert_eq!([30, 60].map(is_raised_after), [false, true]);
+    queue.pause().wait()?;
+    assert!(!is_raised_after(3600));
+    queue.resume().wait()?;
+    assert_eq!([30, 60].map(is_raised_after), [false, true]);
+    queue.clear().wait()?;
+    assert!(!is_raised_after(3600));
+    Ok(())
+}
+
 /// MEM-37.
 #[test]
 fn the_metrics_have_the_label_of_the_cluster_after_a_join() {
@@ -212,7 +310,24 @@ fn documented_rows() -> Vec<String> {
         HISTOGRAMS.iter().map(|(name, text)| format!("| `{name}` | histogram | {text} |"));
     let clients = format!("| `{CLIENTS}{{state}}` | gauge | {CLIENTS_DESCRIPTION} |");
     let alarms = format!("| `{ALARM}{{kind}}` | gauge | {ALARM_DESCRIPTION} |");
-    gauges.chain([alarms]).chain(counters).chain(histograms).chain([clients]).collect()
+    let queues = [
+        (queues::JOBS, "{state}", "gauge"),
+        (queues::RETRYING, "", "gauge"),
+        (queues::WORKERS, "", "gauge"),
+        (queues::PAUSED, "", "gauge"),
+        (queues::OLDEST, "", "gauge"),
+        (queues::ATTEMPTS, "{result}", "counter"),
+        (queues::DURATIONS, "", "histogram"),
+    ];
+    let queues =
+        queues.map(|((name, text), label, kind)| format!("| `{name}{label}` | {kind} | {text} |"));
+    gauges
+        .chain([alarms])
+        .chain(counters)
+        .chain(histograms)
+        .chain([clients])
+        .chain(queues)
+        .collect()
 }
 
 #[test]

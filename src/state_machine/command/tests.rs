@@ -6,7 +6,7 @@ use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::mvcc::{KeyRange, Order, Query, RangeSet, RevisionBounds, SortBy};
 use crate::state_machine::KeyIdentity;
 use crate::state_machine::queue::{
-    ClaimRef, JobChange, KeyCondition, KeyTerms, NewJob, RetryPolicy,
+    ClaimRef, JobChange, KeyCondition, KeyTerms, NewJob, RetryPolicy, WorkerRecord,
 };
 use crate::state_machine::reserved::ReservedKind;
 use crate::state_machine::txn::{CompareCondition, CompareOperator, CompareTarget};
@@ -136,6 +136,10 @@ fn queue_samples() -> Vec<Command> {
         JobChange::Retry { id: id.clone() },
         JobChange::Clear,
         JobChange::SetPaused(true),
+        JobChange::Register {
+            lease,
+            worker: WorkerRecord { member: NodeId::new(2), concurrency: 3 },
+        },
     ];
     let changes = changes.map(|change| Command::Job(JobCommand { queue: queue.clone(), change }));
     [&changes[..], &[Command::Claim(ClaimCommand { queue, lease, tag, time_limit: 6, policy })]]

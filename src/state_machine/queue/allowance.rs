@@ -52,7 +52,7 @@ impl ErrorAllowance {
             JobPart::Error | JobPart::Result => {
                 Self { granted: 0, used: error_bytes(value_len.min(SHORT_REASON_BYTES)) }
             }
-            JobPart::State(_) | JobPart::Pause => Self::default(),
+            JobPart::State(_) | JobPart::Pause | JobPart::Worker => Self::default(),
         }
     }
 }

@@ -1,10 +1,15 @@
 //! An index of the queues, the deadlines and the claims. It is derived from the records.
 
+mod health;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+pub use self::health::QueueCounts;
+use self::health::UnclaimedQueues;
 use super::allowance::ErrorAllowance;
+use super::attempts::AttemptLog;
 use super::ordering::OrderingIndex;
 use super::record::{JobKey, JobOrder, JobPart, JobRecord, JobState, OutcomeRecord};
 use crate::base::ids::LeaseId;
@@ -17,7 +22,7 @@ type SortedBy<K> = BTreeSet<(K, Box<[u8]>)>;
 /// the store's quota also bounds the size of the index.
 #[derive(Debug, Default)]
 pub struct JobIndex {
-    /// The queues that have a record or are paused, by their directories.
+    /// The queues that have a record or a worker, or are paused, by their directories.
     queues: BTreeMap<Bytes, QueueIndex>,
     /// The directories of the queues that have dead letters.
     with_dead_letters: BTreeSet<Bytes>,
@@ -29,6 +34,10 @@ pub struct JobIndex {
     /// The number of jobs that have become claimable since [`take_arrivals`](Self::take_arrivals),
     /// for the queues that have ready jobs. It is local to this member, and affects no command.
     arrivals: BTreeMap<Bytes, usize>,
+    /// The sums of the counts of all queues.
+    totals: QueueCounts,
+    unclaimed: UnclaimedQueues,
+    pub attempts: AttemptLog,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -36,14 +45,13 @@ struct QueueIndex {
     /// The ids of the ready jobs.
     ready: SortedBy<JobOrder>,
     ordering: OrderingIndex,
-    /// The number of jobs in each state.
-    counts: [u64; JobState::ALL.len()],
+    counts: QueueCounts,
     is_paused: bool,
 }
 
 impl QueueIndex {
     fn is_unused(&self) -> bool {
-        !self.is_paused && self.counts.iter().all(|count| *count == 0)
+        !self.is_paused && self.counts == QueueCounts::default()
     }
 }
 
@@ -84,7 +92,14 @@ impl JobIndex {
                     self.deadlines.insert((deadline, kv.key().into()));
                 }
             }
-            JobPart::Pause => entry(&mut self.queues, job.queue).is_paused = true,
+            JobPart::Pause => {
+                entry(&mut self.queues, job.queue).is_paused = true;
+                self.unclaimed.forget(job.queue);
+            }
+            JobPart::Worker => {
+                entry(&mut self.queues, job.queue).counts.workers += 1;
+                self.totals.workers += 1;
+            }
             JobPart::Value | JobPart::Error | JobPart::Result => {}
         }
     }
@@ -108,7 +123,11 @@ impl JobIndex {
             self.claims.insert((claim, stored.key.into()));
         }
         let queue = entry(&mut self.queues, job.queue);
-        queue.counts[state as usize] += 1;
+        queue.counts.add(state, stored.record);
+        self.totals.add(state, stored.record);
+        if state == JobState::Claimed {
+            self.unclaimed.forget(job.queue);
+        }
         if state == JobState::Dead {
             self.with_dead_letters.insert(Bytes::copy_from_slice(job.queue));
         }
@@ -135,6 +154,7 @@ impl JobIndex {
                 }
             }
             JobPart::Pause => self.remove_pause(job.queue),
+            JobPart::Worker => self.remove_worker(job.queue),
             JobPart::Value | JobPart::Error | JobPart::Result => {}
         }
         None
@@ -148,8 +168,9 @@ impl JobIndex {
             self.claims.remove(&(claim, stored.key.into()));
         }
         let queue = self.queues.get_mut(job.queue).expect("the record is in the index");
-        queue.counts[state as usize] -= 1;
-        if state == JobState::Dead && queue.counts[state as usize] == 0 {
+        queue.counts.remove(state, stored.record);
+        self.totals.remove(state, stored.record);
+        if state == JobState::Dead && queue.counts.of(state) == 0 {
             self.with_dead_letters.remove(job.queue);
         }
         queue.ordering.remove(state, stored.record, stored.written_at);
@@ -157,10 +178,20 @@ impl JobIndex {
             queue.ready.remove(&(stored.record.order, job.id.into()));
             if queue.ready.is_empty() {
                 self.arrivals.remove(job.queue);
+                self.unclaimed.forget(job.queue);
             }
         }
         if queue.is_unused() {
             self.queues.remove(job.queue);
+        }
+    }
+
+    fn remove_worker(&mut self, directory: &[u8]) {
+        let queue = self.queues.get_mut(directory).expect("the worker is in the index");
+        queue.counts.workers -= 1;
+        self.totals.workers -= 1;
+        if queue.is_unused() {
+            self.queues.remove(directory);
         }
     }
 
@@ -190,12 +221,6 @@ impl JobIndex {
         self.allowance.unused()
     }
 
-    /// Returns the directory of each queue that has dead jobs, and their number.
-    pub fn dead_counts(&self) -> impl Iterator<Item = (&Bytes, u64)> {
-        let count = |queue| self.queues[queue].counts[JobState::Dead as usize];
-        self.with_dead_letters.iter().map(move |queue| (queue, count(queue)))
-    }
-
     /// Returns the number of ready jobs, or 0 if the queue is paused.
     pub fn claimable_count(&self, queue: &[u8]) -> usize {
         self.claimable(queue).map_or(0, BTreeSet::len)
@@ -214,7 +239,7 @@ impl JobIndex {
     pub(super) fn len_of(&self, queue: &[u8]) -> u64 {
         let Some(queue) = self.queues.get(queue) else { return 0 };
         let states = JobState::ALL.into_iter().filter(|state| state.is_unfinished());
-        states.map(|state| queue.counts[state as usize]).sum()
+        states.map(|state| queue.counts.of(state)).sum()
     }
 
     pub(super) fn ordering(&self, queue: &[u8]) -> &OrderingIndex {
@@ -235,10 +260,21 @@ impl JobIndex {
 
 impl PartialEq for JobIndex {
     fn eq(&self, other: &Self) -> bool {
-        let Self { queues, with_dead_letters, deadlines, claims, allowance, arrivals: _ } = self;
+        let Self {
+            queues,
+            with_dead_letters,
+            deadlines,
+            claims,
+            allowance,
+            totals,
+            arrivals: _,
+            unclaimed: _,
+            attempts: _,
+        } = self;
         (queues, deadlines, claims) == (&other.queues, &other.deadlines, &other.claims)
             && *with_dead_letters == other.with_dead_letters
             && *allowance == other.allowance
+            && *totals == other.totals
     }
 }
 

@@ -28,6 +28,7 @@
 //! - A claim contains its retry policy, and the jitter is a hash, so all members decide alike.
 
 mod allowance;
+mod attempts;
 mod index;
 mod ordering;
 mod record;
@@ -38,9 +39,11 @@ mod validator;
 
 use bytes::Bytes;
 
-pub use self::index::JobIndex;
+pub use self::attempts::{AttemptResult, EndedAttempt};
+pub use self::index::{JobIndex, QueueCounts};
 pub use self::record::{
-    JobEnding, JobKey, JobPart, JobRecord, JobState, OutcomeRecord, RetryPolicy, receipt,
+    JobEnding, JobKey, JobPart, JobRecord, JobState, OutcomeRecord, RetryPolicy, WorkerRecord,
+    receipt,
 };
 pub(super) use self::step::{JobContext, JobStep};
 pub(super) use self::validator::JobValidator;
@@ -112,6 +115,8 @@ pub enum JobChange {
     Clear,
     /// Stops or allows new claims.
     SetPaused(bool),
+    /// Shows a worker to operators until its lease ends. Does nothing if the lease has ended.
+    Register { lease: LeaseId, worker: WorkerRecord },
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -225,6 +230,7 @@ impl_encode!(enum JobChange {
     8: Retry { id },
     9: Clear,
     10: SetPaused(is_paused),
+    11: Register { lease, worker },
 });
 impl_encode!(struct NewJob {
     id, value, metadata_bytes, priority, delay, id_window, max_len, ordering, outcome_ttl
@@ -251,6 +257,9 @@ impl JobCommand {
             JobChange::Fail { reason, .. } => check_len("reason", reason, MAX_REASON_BYTES),
             JobChange::Extend { time_limit, .. } => check_span("time limit", *time_limit),
             JobChange::Release { delay, .. } => check_span("delay", *delay),
+            JobChange::Register { lease, .. } if lease.get() == 0 => {
+                Err(Error::invalid("a worker needs a lease"))
+            }
             _ => Ok(()),
         }
     }

@@ -7,6 +7,7 @@
 //!   <directory>outcome/<receipt>   how the job has ended, if its producer has asked for that
 //!   <directory>result/<receipt>    the result or the error that belongs to the outcome
 //!   <directory>~paused             exists while the queue is paused
+//!   <directory>~worker/<lease>     a worker, until its session ends
 //! ```
 //!
 //! The keys that begin with "~" describe the queue, and not its jobs.
@@ -16,7 +17,7 @@ use twox_hash::XxHash3_64;
 
 use super::MAX_ID_BYTES;
 use crate::base::codec::{ByteReader, Encode, decode_all, impl_encode};
-use crate::base::ids::Revision;
+use crate::base::ids::{NodeId, Revision};
 use crate::mvcc::{KeyRange, KeyValue, Position};
 use crate::state_machine::reserved::ReservedKind;
 
@@ -68,11 +69,12 @@ pub enum JobPart {
     Outcome,
     Result,
     Pause,
+    Worker,
 }
 
 impl JobPart {
     /// All kinds, the most frequent first.
-    pub(super) const ALL: [Self; 11] = [
+    pub(super) const ALL: [Self; 12] = [
         Self::Value,
         Self::State(JobState::Ready),
         Self::State(JobState::Claimed),
@@ -84,6 +86,7 @@ impl JobPart {
         Self::Outcome,
         Self::Result,
         Self::Pause,
+        Self::Worker,
     ];
 
     fn name(self) -> &'static [u8] {
@@ -99,6 +102,7 @@ impl JobPart {
             Self::Outcome => b"outcome/",
             Self::Result => b"result/",
             Self::Pause => b"~paused",
+            Self::Worker => b"~worker/",
         }
     }
 
@@ -199,6 +203,14 @@ pub enum JobEnding {
     Cancelled,
 }
 
+/// What a worker says about itself. It is only shown, and affects no claim.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WorkerRecord {
+    /// The member that runs the worker. It is ignored if a client owns the lease.
+    pub member: NodeId,
+    pub concurrency: u16,
+}
+
 /// The fields of a claim request that are stored in the claimed job's record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClaimTerms {
@@ -232,6 +244,7 @@ impl_encode!(struct KeyTurn { key, joined_at, coalesces, is_superseded });
 impl_encode!(struct OutcomeTerms { enqueued_at, ttl });
 impl_encode!(struct OutcomeRecord { ending, until });
 impl_encode!(enum JobEnding { 1: Done, 2: Dead, 3: Cancelled });
+impl_encode!(struct WorkerRecord { member, concurrency });
 impl_encode!(struct ClaimTerms { tag, policy });
 impl_encode!(struct JobOrder { priority, position });
 impl_encode!(struct RetryPolicy { max_attempts, first_backoff, max_backoff, dead_letter_ttl });
@@ -316,6 +329,13 @@ impl OutcomeRecord {
 
     pub(super) fn deadline(&self) -> Option<u64> {
         self.ending.map(|_| self.until)
+    }
+}
+
+impl WorkerRecord {
+    /// Decodes a record, like [`JobRecord::of`].
+    pub fn of(kv: &KeyValue) -> Self {
+        pinned_value(kv).and_then(|reader| decode_all(reader, "worker").ok()).unwrap_or_default()
     }
 }
 

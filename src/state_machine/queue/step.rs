@@ -5,11 +5,12 @@
 
 use bytes::{Bytes, BytesMut};
 
+use super::attempts::AttemptResult;
 use super::index::{JobIndex, StoredRecord};
 use super::ordering::{KeyState, KeyedJob};
 use super::record::{
     ClaimTerms, JobEnding, JobKey, JobOptions, JobOrder, JobPart, JobRecord, JobState, KeyTurn,
-    OutcomeRecord, OutcomeTerms, all_jobs, receipt,
+    OutcomeRecord, OutcomeTerms, WorkerRecord, all_jobs, receipt,
 };
 use super::{
     CLEARED_KEYS, ClaimCommand, ClaimRef, ClaimedJob, JobChange, JobCommand, JobEffect,
@@ -67,6 +68,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
             JobChange::Retry { id } => self.retry(JobKey { queue, id }),
             JobChange::Clear => self.clear(queue),
             JobChange::SetPaused(is_paused) => self.set_paused(queue, *is_paused),
+            JobChange::Register { lease, worker } => self.register(queue, *lease, *worker),
             JobChange::Unclaim { lease, tag } => self.unclaim(queue, *lease, *tag),
             JobChange::Ack { claim, .. }
             | JobChange::Fail { claim, .. }
@@ -233,6 +235,18 @@ impl<'s, 'a> JobStep<'s, 'a> {
 
     // ---- consumers
 
+    fn register(&mut self, queue: &[u8], lease: LeaseId, worker: WorkerRecord) -> bool {
+        let name = format!("{:x}", lease.get());
+        let key = JobKey { queue, id: name.as_bytes() }.of(JobPart::Worker);
+        if self.step.check_lease(&key, lease).is_err() {
+            return false;
+        }
+        let mut bytes = BytesMut::new();
+        worker.encode_to(&mut bytes);
+        self.put_indexed(&key, &bytes, lease);
+        true
+    }
+
     /// Releases the claim created by the request with `lease` and `tag`, if the claim still exists.
     fn unclaim(&mut self, queue: &[u8], lease: LeaseId, tag: u32) -> bool {
         let found = self.index.find_claim(lease, tag).filter(|key| key.starts_with(queue));
@@ -260,6 +274,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
     }
 
     fn ack(&mut self, job: JobKey<'_>, record: JobRecord, result: &[u8]) {
+        self.index.attempts.record(self.now, job, &record, AttemptResult::Done);
         self.delete_data(job, &record);
         self.put_outcome(job, &record, Some(JobEnding::Done), result);
         self.pass_turn(job.queue, &record);
@@ -271,6 +286,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
 
     /// Ends a claim without counting an attempt. Without a delay, the job keeps its position.
     fn release(&mut self, job: JobKey<'_>, mut record: JobRecord, delay: u64) {
+        self.index.attempts.record(self.now, job, &record, AttemptResult::Released);
         record.until = self.end_of(delay);
         let newer = self.merge_with_next(job, &mut record);
         let job = JobKey { id: newer.as_deref().unwrap_or(job.id), ..job };
@@ -287,10 +303,13 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let policy = record.claim.unwrap_or_default().policy;
         self.put_data(JobPart::Error, &record.error_key(job), reason);
         if is_permanent || record.attempts >= policy.max_attempts {
+            let result = AttemptResult::Dead { id: job.id.into(), reason: reason.into() };
+            self.index.attempts.record(self.now, job, &record, result);
             record.until = self.end_of(policy.dead_letter_ttl.into());
             self.put_outcome(job, &record, Some(JobEnding::Dead), reason);
             self.put_dead_letter(job, record);
         } else {
+            self.index.attempts.record(self.now, job, &record, AttemptResult::Failed);
             record.until = self.end_of(policy.backoff(&record));
             let newer = self.merge_with_next(job, &mut record);
             self.wait(JobKey { id: newer.as_deref().unwrap_or(job.id), ..job }, record);
@@ -327,6 +346,9 @@ impl<'s, 'a> JobStep<'s, 'a> {
     fn cancel(&mut self, job: JobKey<'_>) -> bool {
         let found = self.find(job).filter(|(state, _)| *state != JobState::Done);
         let Some((state, record)) = found else { return false };
+        if state == JobState::Claimed {
+            self.index.attempts.record(self.now, job, &record, AttemptResult::Cancelled);
+        }
         self.take(job, state);
         self.delete_data(job, &record);
         // A dead letter has its outcome already, and holds up no other job.

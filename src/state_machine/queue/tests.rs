@@ -64,7 +64,7 @@ fn transaction(changes: impl IntoIterator<Item = JobChange>) -> Command {
 
 /// Returns random arguments for [`QueueTester::draw`].
 fn steps(max: usize) -> impl Strategy<Value = Vec<(u8, u16)>> {
-    proptest::collection::vec((0_u8..24, any::<u16>()), 1..max)
+    proptest::collection::vec((0_u8..25, any::<u16>()), 1..max)
 }
 
 fn claim_command(time_limit: u64) -> Command {
@@ -160,6 +160,7 @@ impl QueueTester {
             15..19 => any_job(bits),
             19 => return claim_command(0),
             20 => JobChange::SetPaused(number == 0),
+            21 => JobChange::Register { lease: LEASE, worker: WorkerRecord::default() },
             _ => return Command::Tick { advance: span },
         }))
     }
@@ -269,13 +270,23 @@ proptest! {
         let queue = directory("", "q");
         for (part, value) in records {
             let part = JobPart::ALL[part];
-            let id: &[u8] = if part == JobPart::Pause { b"" } else { b"a" };
+            let id: &[u8] = match part {
+                JobPart::Pause => b"",
+                JobPart::Worker => b"7",
+                _ => b"a",
+            };
             tester.0.corrupt(&JobKey { queue: &queue, id }.of(part), &value);
         }
         let mut tester = tester.restored();
         for step in steps {
             tester.apply(&tester.draw(step));
             prop_assert!(tester.restored().0.jobs() == tester.0.jobs());
+        }
+        // A registration replaces the malformed one, and ends with its lease.
+        let register = JobChange::Register { lease: LEASE, worker: WorkerRecord::default() };
+        let expire = || Command::Tick { advance: 100 };
+        for command in [grant(), Command::Job(job(register)), expire(), expire()] {
+            tester.complete(&command);
         }
         // The first call can leave the outcomes of the jobs that it cancels.
         for change in [JobChange::Clear, JobChange::Clear, JobChange::SetPaused(false)] {
@@ -442,4 +453,25 @@ fn a_range_deletion_skips_reserved_keys_in_all_scopes() {
         assert_eq!(prev.len(), *count, "{range:?} in steps of {max_changes}");
         assert_eq!(tester.keys().iter().filter(|kv| JobKey::parse(kv.key()).is_some()).count(), 8);
     }
+}
+
+/// JOB-22
+#[test]
+fn a_registration_needs_a_live_lease_and_is_subject_to_the_checks_of_leases() {
+    let mut tester = QueueTester::new(100);
+    let register =
+        |lease| Command::Job(job(JobChange::Register { lease, worker: WorkerRecord::default() }));
+    assert!(register(LeaseId::new(0)).check().is_err());
+    assert!(register(LEASE).uses_leases() && !register(LEASE).adds_data());
+    for (command, workers) in [
+        (register(LeaseId::new(8)), 0),
+        (register(LEASE), 1),
+        (register(LEASE), 1),
+        (Command::Tick { advance: 1 }, 1),
+        (Command::Tick { advance: 100 }, 0),
+    ] {
+        tester.apply(&command);
+        assert_eq!(tester.0.jobs().counts(&directory("", "q")).workers, workers);
+    }
+    assert_eq!(*tester.0.jobs(), JobIndex::default());
 }

@@ -19,7 +19,7 @@ use quorate::internals::{
     ConfState, Entry, EntryKind, ExtendedPutCommand, InviteCommand, JobChange, JobCommand,
     KeyCondition, KeyTerms, MAX_CHANGES, MAX_TTL_MS, MachineLimits, MemberChange, MemberRejection,
     NewJob, OpCommand, Origin, PutCommand, RangeSet, Restriction, RetryPolicy, StateMachine,
-    decode_proposal, decode_request, set_origin,
+    WorkerRecord, decode_proposal, decode_request, set_origin,
 };
 use quorate::{FormatRange, Incarnation, Index, LeaseId, NodeId, Revision};
 
@@ -399,7 +399,7 @@ fn member_command(input: &mut CaseReader<'_>) -> Command {
 /// Returns a change of a job. Queues and ids come from a small set.
 fn job_command(draw: &mut StepDecoder<'_, '_>) -> JobCommand {
     let queue = queue(draw.input);
-    let kind = draw.input.byte() % 13;
+    let kind = draw.input.byte() % 14;
     let id = ["", "a", "b"][draw.input.below(3)].into();
     let change = match kind {
         0..4 => {
@@ -428,6 +428,11 @@ fn job_command(draw: &mut StepDecoder<'_, '_>) -> JobCommand {
         5 => JobChange::Retry { id },
         6 => JobChange::Clear,
         12 => JobChange::SetPaused(draw.input.flag()),
+        13 => {
+            let lease = Some(draw.lease()).filter(|lease| lease.get() != 0);
+            let lease = lease.unwrap_or(LeaseId::new(1));
+            JobChange::Register { lease, worker: WorkerRecord::default() }
+        }
         7 => JobChange::Unclaim { lease: draw.lease(), tag: u32::from(draw.input.byte() % 2) },
         _ => {
             let token = Revision::new(draw.input.number());

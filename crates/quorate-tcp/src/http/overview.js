@@ -46,12 +46,36 @@ function table(title, items, columns) {
   return element("section", "", element("h2", "", title), content, rest);
 }
 
+const owner = (it) => it.member ?? (it.client === null ? "unnamed" : `client ${it.client}`);
+
+function workers(queue) {
+  if (queue.worker_count === 0) {
+    return queue.ready && !queue.claimed && !queue.is_paused ? bad("none") : "none";
+  }
+  const lines = queue.workers.slice(0, MAX_NAMES).map((it) => `${owner(it)} ×${it.concurrency}`);
+  const rest = queue.worker_count - lines.length;
+  if (rest > 0) lines.push(`and ${number(rest)} more`);
+  return lines.join("\n");
+}
+
+function queueName({ scope, name, is_paused }) {
+  return element("span", "", scope + name, " ", is_paused ? element("span", "tag", "paused") : "");
+}
+
+function delayedJobs({ delayed, retrying }) {
+  const failed = retrying ? bad(` (${number(retrying)} to retry)`) : "";
+  return element("span", "", number(delayed), failed);
+}
+
+function blockedJobs({ blocked, ordering_keys: keys }) {
+  return number(blocked) + (keys ? ` (${number(keys)} ${keys === 1 ? "key" : "keys"})` : "");
+}
+
 function contenders(all) {
-  const name = (it) => it.member ?? (it.client === null ? "unnamed" : `client ${it.client}`);
   const place = ({ address }) => (address ? ` at ${address}` : "");
   const time = ({ held }) =>
     held ? ` for ${held.is_lower_bound ? "at least " : ""}${span(held.duration.secs)}` : "";
-  const line = (it) => `${name(it)}${place(it)}${time(it)} (lease ${it.lease})`;
+  const line = (it) => `${owner(it)}${place(it)}${time(it)} (lease ${it.lease})`;
   const lines = all.slice(0, MAX_NAMES).map(line);
   if (all.length > MAX_NAMES) lines.push(`and ${number(all.length - MAX_NAMES)} more`);
   return lines.join("\n");
@@ -116,10 +140,12 @@ function render({ node, locks, queues, schedules, shards, omitted }) {
       waiting: (it) => contenders(it.waiters),
     }),
     table("Queues", queues, {
-      name: (it) => it.scope + it.name,
+      name: queueName,
+      workers,
       ready: (it) => number(it.ready),
       claimed: (it) => number(it.claimed),
-      delayed: (it) => number(it.delayed),
+      delayed: delayedJobs,
+      blocked: blockedJobs,
       dead: (it) => (it.dead ? bad(number(it.dead)) : "0"),
       oldest: (it) => it.oldest && `${span(it.oldest[1].secs)} (${it.oldest[0]})`,
     }),

@@ -44,6 +44,23 @@ fn the_result_of_the_work_ends_the_claim() {
     assert_eq!(reasons, ["cannot send: no route", "panicked: out of paper"]);
 }
 
+/// JOB-22
+#[test]
+fn a_worker_that_cannot_register_works_and_registers_later() {
+    let (node, queue, _session) = open_queue();
+    enqueue(&queue, "a");
+    let prefix = crate::state_machine::queue::JobPart::Worker.prefix(&queue.directory().unwrap());
+    let workers = || queue.store().range(crate::KeyRange::prefix(&prefix)).wait().unwrap().count;
+    node.set_quota(1);
+    let mut worker = queue.work(async |_| anyhow::Ok(())).ttl(LONG_TTL);
+    assert!(run(&node, &mut worker).is_none());
+    assert_eq!((state(&queue, "a").0, workers()), (JobState::Done, 0));
+    node.set_quota(1 << 20);
+    node.tick(6 * SECOND);
+    assert!(run(&node, &mut worker).is_none());
+    assert_eq!(workers(), 1);
+}
+
 /// JOB-8: the prefetch of `RabbitMQ` let a bad job use up the attempts of those fetched with it.
 #[test]
 fn a_worker_claims_only_what_it_starts_and_drops_work_after_its_time_limit() {

@@ -121,7 +121,7 @@ impl Authenticator {
     ///
     /// Without a leader, the local policy applies, so that root can still save a snapshot.
     pub(super) async fn catch_up_if_possible(&self) -> Result<(), EtcdError> {
-        if visible_leader(&self.node.status()).is_none() {
+        if visible_leader(&self.node.status_without_alarms()).is_none() {
             return Ok(());
         }
         Box::pin(self.catch_up()).await

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::model::{JobPositions, ReferenceClaim, ReferenceJob, ReferenceOutcome};
-use quorate::internals::{JobRecord, OutcomeRecord, Record, key_value};
+use quorate::internals::{JobRecord, OutcomeRecord, Record, WorkerRecord, key_value};
 use quorate::queue::JobState;
-use quorate::{KeyValue, Revision};
+use quorate::{KeyValue, LeaseId, Revision};
 
 const MARKER: &[u8] = b"\xffquorate/";
 
@@ -147,6 +147,12 @@ impl StoredJobs {
 
     pub(super) fn is_paused(&self, queue: &[u8]) -> bool {
         self.0.contains_key(&[queue, b"~paused"].concat())
+    }
+
+    pub(super) fn workers(&self, queue: &[u8]) -> BTreeMap<LeaseId, WorkerRecord> {
+        let prefix = [queue, b"~worker/"].concat();
+        let keys = self.0.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&prefix));
+        keys.map(|(_, kv)| (kv.lease(), WorkerRecord::of(kv))).collect()
     }
 
     pub(super) fn error_count(&self, queue: &[u8]) -> usize {

@@ -17,7 +17,7 @@ use crate::checker::CheckOutcome;
 use crate::coverage::RarePath;
 use quorate::internals::{
     ClaimCommand, ClaimRef, JobChange, JobCommand, JobEffect, JobEnding, NewJob, Rejection,
-    RetryPolicy, VALUE_LOST,
+    RetryPolicy, VALUE_LOST, WorkerRecord,
 };
 use quorate::queue::JobState;
 use quorate::{LeaseId, Revision, Term};
@@ -32,6 +32,8 @@ pub struct ReferenceJobs {
     outcomes: BTreeMap<JobName, ReferenceOutcome>,
     /// The directories of the paused queues.
     paused: BTreeSet<Bytes>,
+    /// The registered workers, by the directories of their queues.
+    workers: BTreeMap<Bytes, BTreeMap<LeaseId, WorkerRecord>>,
     /// The number of positions that the model has assigned.
     position_count: u32,
     /// The clock of the jobs: the total time that tick entries have added, in milliseconds.
@@ -175,6 +177,9 @@ impl ReferenceJobs {
         for name in content.outcomes {
             model.outcomes.extend(stored.outcome(&name)?.map(|outcome| (name, outcome)));
         }
+        model
+            .workers
+            .extend(content.queues.iter().map(|queue| (queue.clone(), stored.workers(queue))));
         model.paused.extend(content.queues.into_iter().filter(|queue| stored.is_paused(queue)));
         Ok(model)
     }
@@ -230,6 +235,12 @@ impl ReferenceJobs {
     /// Ends all claims that use `lease`. This costs the jobs an attempt only if the lease has
     /// expired.
     pub fn end_lease(&mut self, lease: LeaseId, has_expired: bool, at: Revision) {
+        for (queue, workers) in &mut self.workers {
+            let removed = workers.remove(&lease);
+            if removed.is_some() {
+                self.changed.queues.insert(queue.clone());
+            }
+        }
         for name in self.find_claims(|_, claim| claim.lease == lease) {
             if has_expired {
                 self.lose_claim(&name, ClaimEnding::Expired, at);
@@ -319,6 +330,10 @@ impl ReferenceJobs {
                     self.cancel(&name, at);
                 }
                 exists
+            }
+            JobChange::Register { lease, worker } => {
+                self.workers.entry(queue.clone()).or_default().insert(*lease, *worker);
+                true
             }
             JobChange::Retry { id } => self.retry(&JobName::new(queue, id), at),
             JobChange::Clear => self.clear(queue, handled, at),
@@ -658,6 +673,8 @@ impl ReferenceJobs {
         }
         for queue in changed.queues.union(&written.queues) {
             expect_equal("the pause of", queue, &stored.is_paused(queue), &self.is_paused(queue))?;
+            let workers = self.workers.get(queue).cloned().unwrap_or_default();
+            expect_equal("the workers of", queue, &stored.workers(queue), &workers)?;
             let errors = self.of_queue(queue).filter(|(_, job)| job.error.is_some()).count();
             expect_equal("the number of errors in", queue, &stored.error_count(queue), &errors)?;
         }

@@ -14,8 +14,8 @@ use crate::check::model::Change;
 use crate::checker::CheckOutcome;
 use crate::history::{CallResponse, Operation};
 use quorate::internals::{
-    ClaimCommand, Command, CommandResponse, JobCommand, JobResponse, OpCommand, OpCommandResponse,
-    Record, Rejection, StateMachine, TxnCommand, TxnCommandResponse,
+    ClaimCommand, Command, CommandResponse, JobChange, JobCommand, JobResponse, OpCommand,
+    OpCommandResponse, Record, Rejection, StateMachine, TxnCommand, TxnCommandResponse,
 };
 use quorate::{LeaseId, Revision, Term};
 
@@ -158,6 +158,13 @@ impl Replay {
         let written = self.written_jobs(at);
         let mut position = 0;
         for (command, actual) in commands.iter().zip(actual) {
+            // A registration needs its lease. Like a claim, it also fails with a lease that has
+            // expired and is not deleted yet, which the model does not know.
+            if let JobChange::Register { lease, .. } = command.change
+                && !(actual.has_changed() && self.model.has_lease(lease))
+            {
+                return !actual.has_changed();
+            }
             let effect = self.jobs.execute(command, (at, position), &written);
             let is_correct = actual.position == position
                 && actual.effect == effect
@@ -258,7 +265,7 @@ pub(super) fn changes_jobs(command: &Command) -> bool {
 
 /// Returns whether the state of the jobs is the cause of a rejection.
 fn concerns_jobs(rejection: &Rejection, commands: &[&JobCommand]) -> bool {
-    use quorate::internals::JobChange::{Ack, Extend, Fail};
+    use JobChange::{Ack, Extend, Fail};
     let has_token = |command: &JobCommand, token| match &command.change {
         Ack { claim, .. } | Fail { claim, .. } | Extend { claim, .. } => claim.token == token,
         _ => false,

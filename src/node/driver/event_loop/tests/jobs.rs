@@ -1,6 +1,7 @@
-//! Which of the waiting consumers a job wakes.
+//! Which of the waiting consumers a job wakes, and the search for jobs that none takes.
 
 use super::*;
+use crate::mvcc::RangeSet;
 use crate::state_machine::queue::{JobChange, JobCommand, NewJob};
 use crate::state_machine::reserved::ReservedKind;
 
@@ -58,4 +59,21 @@ fn the_waiting_consumers_have_a_limit_in_bytes() {
     drop(waiters);
     member.run_until_next_check();
     assert!(!member.wait_for_job(b"q").has_message());
+}
+
+/// ALM-12
+#[test]
+fn the_search_for_unclaimed_jobs_reaches_every_queue() {
+    let mut member = SingleMember::filled(0, b"").with_room();
+    for name in 0..1500 {
+        member.enqueue(name.to_string().as_bytes());
+    }
+    let all = RangeSet::of(&KeyRange::all());
+    for (seconds, queues) in [(59, 0), (5, 1500)] {
+        for _ in 0..seconds {
+            member.advance_clock(Duration::from_secs(1));
+            member.run_until_idle();
+        }
+        assert_eq!(member.driver.core.machine().jobs().unclaimed_queues(&all).count(), queues);
+    }
 }

@@ -1,0 +1,155 @@
+//! The command `queues`.
+
+use anyhow::Result;
+use clap::ArgMatches;
+use quorate::queue::{JobInfo, JobState, Queue};
+
+use crate::cluster::Cluster;
+use crate::commands::overview;
+use crate::output::Field::{Flag, Number};
+use crate::output::Output;
+use crate::rows;
+use crate::text::escape;
+
+const PAGE_JOBS: usize = 1_000;
+
+/// The states that the program lists, in that order.
+pub(crate) const STATES: [JobState; 5] =
+    [JobState::Dead, JobState::Claimed, JobState::Ready, JobState::Delayed, JobState::Blocked];
+
+/// Runs the command. Returns false if a job could not be retried or cancelled.
+pub(crate) fn run(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
+    let (command, arguments) = arguments.subcommand().unwrap_or(("counts", arguments));
+    match command {
+        "counts" => {
+            let queues = overview(cluster, out)?.queues;
+            out.rows(queues.iter().map(rows::queue));
+        }
+        "workers" => {
+            let queues = overview(cluster, out)?.queues;
+            out.rows(queues.iter().flat_map(rows::workers));
+        }
+        "list" => {
+            let queue = open(cluster, arguments, out)?;
+            for state in chosen_state(arguments).map_or(STATES.to_vec(), |state| vec![state]) {
+                for_each_job(&queue, state, |job| out.row(rows::job(job)))?;
+            }
+        }
+        "pause" | "resume" => set_paused(&open(cluster, arguments, out)?, command == "pause", out)?,
+        _ => return change_jobs(&open(cluster, arguments, out)?, command, arguments, out),
+    }
+    Ok(true)
+}
+
+fn open(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<Queue> {
+    let store = cluster.store(out)?;
+    let scope = arguments.get_one::<Vec<u8>>("scope");
+    let name = arguments.get_one::<Vec<u8>>("queue").expect("it is required");
+    Ok(scope.map_or_else(|| store.clone(), |scope| store.scoped(scope)).queue(name))
+}
+
+fn chosen_state(arguments: &ArgMatches) -> Option<JobState> {
+    let name = arguments.get_one::<String>("state")?;
+    STATES.into_iter().find(|state| name == rows::job_state(*state))
+}
+
+fn set_paused(queue: &Queue, is_paused: bool, out: &mut Output) -> Result<()> {
+    let has_changed = if is_paused { queue.pause() } else { queue.resume() }.wait()?;
+    out.record(vec![("paused", Flag(is_paused)), ("changed", Flag(has_changed))]);
+    // A queue needs no setup, so a wrong name is no error.
+    if queue.counts().wait()?.is_empty() {
+        out.note("the queue is empty: if you expect jobs, check its name and `--scope`");
+    }
+    Ok(())
+}
+
+/// Retries or cancels jobs. Returns whether it has changed all of them.
+fn change_jobs(
+    queue: &Queue,
+    command: &str,
+    arguments: &ArgMatches,
+    out: &mut Output,
+) -> Result<bool> {
+    let mut ids =
+        Vec::from_iter(arguments.get_many::<String>("ids").into_iter().flatten().cloned());
+    let mut wanted = chosen_state(arguments);
+    if arguments.get_flag("all") {
+        let state = wanted.unwrap_or(JobState::Dead);
+        wanted = Some(state);
+        for_each_job(queue, state, |job| {
+            ids.push(job.id.clone());
+            true
+        })?;
+    }
+    if ids.is_empty() {
+        return Ok(false);
+    }
+    if command == "cancel" {
+        let count = ids.len();
+        let state = wanted.map_or("waiting, running or dead", rows::job_state);
+        let name = escape(queue.name());
+        out.confirm(format_args!(
+            "delete {count} {state} jobs of the queue {name}, with their values"
+        ))?;
+    }
+
+    // Hold back an error until the number of changed jobs is printed.
+    let mut changed = 0;
+    let result = ids.iter().try_for_each(|id| {
+        let Some(job) = queue.info(id).wait()? else {
+            out.note(format_args!("{id} is not a job of this queue"));
+            return Ok(());
+        };
+        if let Some(wanted) = wanted.filter(|wanted| *wanted != job.state) {
+            let state = rows::job_state(job.state);
+            out.note(format_args!("{id} is {state}, and not {}", rows::job_state(wanted)));
+            return Ok(());
+        }
+        let is_retry = command == "retry";
+        let has_changed = if is_retry { queue.retry(id) } else { queue.cancel(id) }.wait()?;
+        if has_changed {
+            changed += 1;
+        } else {
+            let cause = if is_retry { retry_obstacle(&job) } else { "has ended already" };
+            out.note(format_args!("{id} {cause}"));
+        }
+        anyhow::Ok(())
+    });
+    out.record(vec![("jobs", Number(changed))]);
+    result?;
+    Ok(changed == ids.len() as u64)
+}
+
+/// Explains why a retry has not changed a job. The text follows the id of the job.
+fn retry_obstacle(job: &JobInfo) -> &'static str {
+    match job.state {
+        JobState::Ready => "is ready already: it needs a free worker, and a queue without a pause",
+        JobState::Blocked => {
+            "waits for the first job of its ordering key: retry or cancel that job"
+        }
+        JobState::Claimed => "is running: to restart it, end its session with `quorate revoke`",
+        JobState::Done => "is done, and its value is gone: enqueue a new job",
+        JobState::Dead if job.is_superseded => {
+            "is superseded by a later job of its ordering key, so its value is stale: cancel it"
+        }
+        JobState::Dead | JobState::Delayed => "has changed its state meanwhile",
+    }
+}
+
+/// Visits the jobs in a state, until `visit` returns false.
+fn for_each_job(
+    queue: &Queue,
+    state: JobState,
+    mut visit: impl FnMut(&JobInfo) -> bool,
+) -> Result<()> {
+    let mut page = queue.list(state).limit(PAGE_JOBS).wait()?;
+    while let Some(last) = page.last() {
+        for job in &page {
+            if !visit(job) {
+                return Ok(());
+            }
+        }
+        page = queue.list(state).limit(PAGE_JOBS).after(&last.id).wait()?;
+    }
+    Ok(())
+}

@@ -1,0 +1,165 @@
+//! What the index tells operators: for the alarms, the metrics and the overview.
+//!
+//! The callers hold up the event loop, so no function here visits all queues or all jobs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::JobIndex;
+use crate::mvcc::{KeyRange, MvccView, RangeSet};
+use crate::state_machine::queue::record::{JobKey, JobOrder, JobPart, JobRecord, JobState};
+
+/// How long a queue must have ready jobs and no claim for an alarm.
+const UNCLAIMED_MS: u64 = 60_000;
+
+/// The number of queues that one call of [`JobIndex::find_unclaimed`] visits.
+const VISITED_QUEUES: usize = 1024;
+
+/// The number of priorities among which [`JobIndex::oldest_ready`] searches.
+const SEARCHED_PRIORITIES: usize = 32;
+
+/// The numbers of the jobs and the workers of a queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QueueCounts {
+    by_state: [u64; JobState::ALL.len()],
+    /// The delayed jobs that have failed before.
+    pub retrying: u64,
+    /// The ordering keys that have an unfinished job.
+    pub ordering_keys: u64,
+    pub workers: u64,
+}
+
+impl QueueCounts {
+    pub(super) fn add(&mut self, state: JobState, record: &JobRecord) {
+        self.change(state, record, |count| *count += 1);
+    }
+
+    pub(super) fn remove(&mut self, state: JobState, record: &JobRecord) {
+        self.change(state, record, |count| *count -= 1);
+    }
+
+    fn change(&mut self, state: JobState, record: &JobRecord, change: impl Fn(&mut u64)) {
+        change(&mut self.by_state[state as usize]);
+        if state == JobState::Delayed && record.attempts > 0 {
+            change(&mut self.retrying);
+        }
+        // Exactly one unfinished job of each key is not blocked.
+        if record.ordering_key().is_some() && state.is_unfinished() && state != JobState::Blocked {
+            change(&mut self.ordering_keys);
+        }
+    }
+
+    pub fn of(&self, state: JobState) -> u64 {
+        self.by_state[state as usize]
+    }
+}
+
+/// The queues that have claimable jobs, but no claim. This is local to a member.
+///
+/// A healthy queue is in that state for a moment before each job. So a periodic search adds the
+/// queues, and a transition only removes them.
+#[derive(Debug, Default)]
+pub(super) struct UnclaimedQueues {
+    /// When the search has first found each queue, by the lease clock.
+    found_at: BTreeMap<Bytes, u64>,
+    /// The queues that were found at least [`UNCLAIMED_MS`] ago.
+    overdue: BTreeSet<Bytes>,
+    /// The directory at which the search continues.
+    cursor: Bytes,
+}
+
+impl UnclaimedQueues {
+    pub(super) fn forget(&mut self, queue: &[u8]) {
+        self.found_at.remove(queue);
+        self.overdue.remove(queue);
+    }
+}
+
+impl JobIndex {
+    /// Continues the search for queues whose jobs no worker takes.
+    pub fn find_unclaimed(&mut self, now: u64) {
+        let UnclaimedQueues { found_at, overdue, cursor } = &mut self.unclaimed;
+        let mut rest = self.queues.range(cursor.clone()..);
+        for (directory, queue) in rest.by_ref().take(VISITED_QUEUES) {
+            if queue.is_paused || queue.ready.is_empty() || queue.counts.of(JobState::Claimed) > 0 {
+                continue;
+            }
+            let since = *found_at.entry(directory.clone()).or_insert(now);
+            if now.saturating_sub(since) >= UNCLAIMED_MS {
+                overdue.insert(directory.clone());
+            }
+        }
+        *cursor = rest.next().map(|(directory, _)| directory.clone()).unwrap_or_default();
+    }
+
+    /// Returns the readable queues that have had claimable jobs and no claim for a minute.
+    pub fn unclaimed_queues<'a>(
+        &'a self,
+        readable: &'a RangeSet,
+    ) -> impl Iterator<Item = &'a Bytes> {
+        readable_queues(&self.unclaimed.overdue, readable)
+    }
+
+    /// Returns the readable queues that have dead letters.
+    pub fn queues_with_dead_jobs<'a>(
+        &'a self,
+        readable: &'a RangeSet,
+    ) -> impl Iterator<Item = &'a Bytes> {
+        readable_queues(&self.with_dead_letters, readable)
+    }
+
+    #[cfg(feature = "metrics")]
+    pub fn directories(&self) -> impl Iterator<Item = &Bytes> {
+        self.queues.keys()
+    }
+
+    #[cfg(feature = "metrics")]
+    pub fn totals(&self) -> QueueCounts {
+        self.totals
+    }
+
+    pub fn counts(&self, queue: &[u8]) -> QueueCounts {
+        self.queues.get(queue).map(|queue| queue.counts).unwrap_or_default()
+    }
+
+    pub fn is_paused(&self, queue: &[u8]) -> bool {
+        self.queues.get(queue).is_some_and(|queue| queue.is_paused)
+    }
+
+    /// Returns the id and the age of the ready job with the earliest position.
+    ///
+    /// The search begins at the least urgent priority, whose jobs are the ones that can starve.
+    pub fn oldest_ready(
+        &self,
+        now: u64,
+        queue: &[u8],
+        view: &MvccView<'_>,
+    ) -> Option<(&[u8], Duration)> {
+        let ready = &self.queues.get(queue)?.ready;
+        let first_of_priority = |(order, _): &(JobOrder, Box<[u8]>)| {
+            let start = JobOrder { priority: order.priority, ..JobOrder::default() };
+            ready.range((start, Box::default())..).next()
+        };
+        let firsts = std::iter::successors(first_of_priority(ready.last()?), |(order, _)| {
+            first_of_priority(ready.range(..(*order, Box::default())).next_back()?)
+        });
+        let (_, id) = firsts.take(SEARCHED_PRIORITIES).min_by_key(|(order, _)| order.position)?;
+        let stored = view.get(&JobKey { queue, id }.of(JobPart::State(JobState::Ready)))?;
+        Some((id, Duration::from_millis(now.saturating_sub(JobRecord::of(&stored).since))))
+    }
+}
+
+/// Returns the queues whose keys are all readable, without visiting those of other tenants.
+fn readable_queues<'a>(
+    queues: &'a BTreeSet<Bytes>,
+    readable: &'a RangeSet,
+) -> impl Iterator<Item = &'a Bytes> {
+    let intervals = readable.ranges().filter(|range| range.single().is_none());
+    let candidates = intervals.flat_map(|range| {
+        queues.range::<[u8], _>((Included(range.start()), range.end().map_or(Unbounded, Excluded)))
+    });
+    candidates.filter(|queue| readable.covers(&KeyRange::prefix(*queue)))
+}

@@ -388,28 +388,38 @@ impl<'s, 'a> JobStep<'s, 'a> {
         self.join_key(job, record, &key);
     }
 
-    /// Deletes the jobs that own the first `CLEARED_KEYS` keys of a queue.
-    ///
-    /// Returns false if the queue has no such keys.
+    /// Deletes up to `CLEARED_KEYS` jobs and outcomes. Returns false if the queue has none.
     fn clear(&mut self, queue: &[u8]) -> bool {
-        let query = Query { limit: CLEARED_KEYS, ..Query::new(all_jobs(queue)) };
-        let first = self.step.view().query(&query).expect("the newest state is readable").kvs;
-        for kv in &first {
-            match JobKey::parse(kv.key()) {
-                Some((outcome, JobPart::Outcome)) => {
-                    self.delete(outcome.of(JobPart::Result));
+        // The records come first, so that a job that stays keeps its error and its outcome.
+        let records =
+            JobState::ALL.map(|state| KeyRange::prefix(JobPart::State(state).prefix(queue)));
+        let mut cleared = 0;
+        for range in records.into_iter().chain([all_jobs(queue)]) {
+            let query = Query { limit: CLEARED_KEYS - cleared, ..Query::new(range) };
+            let first = self.step.view().query(&query).expect("the newest state is readable").kvs;
+            for kv in &first {
+                self.clear_key(kv.key());
+                cleared += 1;
+                if cleared == CLEARED_KEYS || self.step.is_full() {
+                    return true;
                 }
-                Some((job, _)) => {
-                    self.cancel(job);
-                }
-                None => {}
-            }
-            self.delete(Bytes::copy_from_slice(kv.key()));
-            if self.step.is_full() {
-                break;
             }
         }
-        !first.is_empty()
+        cleared > 0
+    }
+
+    /// Deletes a key, and the other keys of its job or its outcome.
+    fn clear_key(&mut self, key: &[u8]) {
+        match JobKey::parse(key) {
+            Some((outcome, JobPart::Outcome)) => {
+                self.delete(outcome.of(JobPart::Result));
+            }
+            Some((job, JobPart::State(_))) => {
+                self.cancel(job);
+            }
+            _ => {}
+        }
+        self.delete(Bytes::copy_from_slice(key));
     }
 
     /// Pauses or resumes a queue. Returns false if that changes nothing.

@@ -161,6 +161,7 @@ impl QueueTester {
             19 => return claim_command(0),
             20 => JobChange::SetPaused(number == 0),
             21 => JobChange::Register { lease: LEASE, worker: WorkerRecord::default() },
+            22 if number < 4 => JobChange::Clear,
             _ => return Command::Tick { advance: span },
         }))
     }
@@ -288,8 +289,7 @@ proptest! {
         for command in [grant(), Command::Job(job(register)), expire(), expire()] {
             tester.complete(&command);
         }
-        // The first call can leave the outcomes of the jobs that it cancels.
-        for change in [JobChange::Clear, JobChange::Clear, JobChange::SetPaused(false)] {
+        for change in [JobChange::Clear, JobChange::SetPaused(false)] {
             tester.complete(&Command::Job(job(change)));
         }
         prop_assert!(tester.keys().is_empty() && *tester.0.jobs() == JobIndex::default());

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use quorate::{Header, KeyValue, Revision};
 
+use crate::ordering::check_syncs;
 use crate::service::{ATTEMPTS, Chore};
 
 /// The beginning of the ids of the scheduled jobs. The due time in milliseconds follows it.
@@ -76,16 +77,16 @@ pub(crate) struct AddedJob {
     pub(crate) outcome: ReportedOutcome,
 }
 
-/// The result of a job or an entry in the log of a shard, as the store has it.
+/// A write of a worker or of the producer, as the store has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StoredWrite {
-    /// `results/ID` or `log/SHARD/NAME`.
-    key: String,
+    /// `results/ID`, `log/SHARD/NAME`, `changes/OBJECT/NUMBER` or `syncs/OBJECT/TOKEN/STEP`.
+    pub(crate) key: String,
     /// The token of the claim or of the shard.
-    token: u64,
-    /// The number of the attempt, or the name of the owner.
-    detail: String,
-    revision: u64,
+    pub(crate) token: u64,
+    /// The number of the attempt or of the change, or the name of the owner.
+    pub(crate) detail: String,
+    pub(crate) revision: u64,
     version: u64,
 }
 
@@ -107,11 +108,13 @@ pub(crate) fn shard_of(key: &str) -> Option<&str> {
     Some(key.strip_prefix("log/")?.split_once('/')?.0)
 }
 
-/// The data of a store whose queue is empty. The writes are sorted by revision.
+/// The data of a store whose queues are empty. The writes are sorted by revision.
 #[derive(Clone)]
 pub(crate) struct FinalData {
     pub(crate) results: Vec<StoredWrite>,
     pub(crate) log: Vec<StoredWrite>,
+    pub(crate) changes: Vec<StoredWrite>,
+    pub(crate) syncs: Vec<StoredWrite>,
     /// The failed attempts of each dead letter, by its id.
     pub(crate) dead: BTreeMap<String, u16>,
     /// The id of the last job that the schedule has enqueued.
@@ -136,6 +139,7 @@ impl WorkLedger {
             return Err(format!("written more than once: {twice:?}"));
         }
         check_shards(&data.log)?;
+        check_syncs(&data.changes, &data.syncs)?;
         let stored: BTreeMap<_, _> =
             writes().map(|write| ((&write.key, write.token), write.revision)).collect();
         for ((key, token), outcome) in &self.reports {
@@ -212,11 +216,11 @@ fn check_shards(log: &[StoredWrite]) -> Result<(), String> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::service::SECOND;
 
-    fn stored(key: &str, token: u64, detail: &str, revision: u64) -> StoredWrite {
+    pub(crate) fn stored(key: &str, token: u64, detail: &str, revision: u64) -> StoredWrite {
         StoredWrite { key: key.into(), token, detail: detail.into(), revision, version: 1 }
     }
 
@@ -239,6 +243,8 @@ mod tests {
                 stored("log/0/b", 9, "new", 11),
                 stored("log/1/c", 8, "old", 12),
             ],
+            changes: Vec::new(),
+            syncs: Vec::new(),
             dead: [("hanging".into(), ATTEMPTS), ("schedule/tick@8000".into(), ATTEMPTS)].into(),
             last_tick: "schedule/tick@9000".into(),
         };

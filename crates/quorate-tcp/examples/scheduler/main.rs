@@ -7,7 +7,8 @@
 //! **`service.rs` is the part to copy**, and `processes.rs` starts it. Three processes are its
 //! replicas, and the members of the cluster. Six processes are workers, which are clients. This
 //! process is a client too, without an async runtime. It adds good, delayed, flaky, hanging and
-//! undecodable jobs, and watches their results.
+//! undecodable jobs, and watches their results. It also changes objects, and enqueues a sync with
+//! an ordering key for each change. The syncs of half of the objects coalesce.
 //!
 //! A round is the life of one cluster, with these events in random order:
 //!
@@ -23,9 +24,10 @@
 //! and more jobs are done. The table shows how long that took.
 //!
 //! Each job and each due time of the schedule must have exactly one result or one dead letter. No
-//! shard may have a write of an older owner after one of a newer owner (`ledger.rs`). Otherwise, or
-//! if a recovery takes more than a minute, the program prints the logs of the processes, and its
-//! exit code is 1.
+//! shard may have a write of an older owner after one of a newer owner (`ledger.rs`). The syncs of
+//! an object must run one at a time and in order, and end with its last change (`ordering.rs`).
+//! Otherwise, or if a recovery takes more than a minute, the program prints the logs of the
+//! processes, and its exit code is 1.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -40,6 +42,7 @@
 )]
 
 mod ledger;
+mod ordering;
 mod processes;
 mod producer;
 mod round;
@@ -92,6 +95,7 @@ fn run_rounds(args: Vec<String>) -> ExitCode {
     if std::panic::catch_unwind(run).is_err() {
         return ExitCode::FAILURE;
     }
+    println!("the syncs of each object ran one at a time, in order, and up to its last change");
     println!("each job has one result or one dead letter, and no shard a write of an old owner");
     ExitCode::SUCCESS
 }

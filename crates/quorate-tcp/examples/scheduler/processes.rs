@@ -13,11 +13,19 @@ use crate::service;
 
 /// Returns what the client with this name may do.
 fn access(client: &str) -> Option<Access> {
-    let jobs = Access::none().queue("jobs");
-    let [results, log] = ["results/", "log/"].map(KeyRange::prefix);
+    let jobs = Access::none().queue("jobs").queue("syncs");
+    let [results, log, changes, syncs] =
+        ["results/", "log/", "changes/", "syncs/"].map(KeyRange::prefix);
     match client {
-        "worker" => Some(jobs.shards("users").write(results).write(log)),
-        "producer" => Some(jobs.schedules().read(results).read(log)),
+        "worker" => Some(jobs.shards("users").write(results).write(log).write(syncs)),
+        "producer" => Some(
+            jobs.schedules()
+                .read(results)
+                .read(log)
+                .read(changes.clone())
+                .write(changes)
+                .read(syncs),
+        ),
         _ => None,
     }
 }

@@ -1,14 +1,15 @@
-//! Adds jobs of all kinds to the queue, on a thread that blocks.
+//! Adds jobs of all kinds to the queues, on a thread that blocks.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use quorate::Store;
+use quorate::{Op, Store};
 
 use crate::ledger::{AddedJob, ReportedOutcome};
-use crate::service::{Chore, SECOND, jobs};
+use crate::ordering::{OBJECTS, coalesces};
+use crate::service::{Chore, ObjectChange, SECOND, jobs, syncs};
 
 /// The pause between two jobs.
 const JOB_INTERVAL: Duration = Duration::from_millis(25);
@@ -34,6 +35,7 @@ impl JobProducer {
                 };
                 let id = format!("job/{}", added.len());
                 added.insert(id.clone(), add_job(&store, &id, chore, delay));
+                change_object(&store, added.len());
             }
             added
         });
@@ -45,6 +47,19 @@ impl JobProducer {
         drop(self.stop);
         self.thread.join().expect("the producer has panicked")
     }
+}
+
+/// Records a change of an object, and enqueues its sync in the same transaction.
+fn change_object(store: &Store, number: usize) {
+    // An object changes three times in a row, faster than a worker syncs it.
+    let object = number / 3 % OBJECTS;
+    let sync = syncs(store).enqueue(&ObjectChange { object, number });
+    let sync = sync.ordering_key(object.to_string());
+    let sync = if coalesces(object) { sync.coalesce() } else { sync };
+    // The producer has no claim, so its token is 0.
+    let change = Op::put(format!("changes/{object}/{number}"), format!("0 {number}"));
+    // The check reads from the store which changes have committed, and in which order.
+    let _ = store.txn().then(change).then(sync).wait();
 }
 
 /// Enqueues a job. Without a chore, no worker can decode it.

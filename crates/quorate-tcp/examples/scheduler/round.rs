@@ -17,7 +17,7 @@ use quorate_tcp::internals::{
 use crate::FATAL_EXIT_CODE;
 use crate::ledger::{FinalData, ReportedOutcome, StoredWrite, WorkLedger, shard_of};
 use crate::producer::{JobProducer, add_job};
-use crate::service::{Chore, SHARDS, jobs};
+use crate::service::{Chore, SHARDS, jobs, syncs};
 
 /// The slots of the processes of the replicas, and of the workers.
 const REPLICAS: Range<usize> = 0..3;
@@ -117,15 +117,16 @@ impl SchedulerRound {
         round
     }
 
-    /// Lets the workers empty the queue, checks the data, and returns a summary.
+    /// Lets the workers empty the queues, checks the data, and returns a summary.
     pub(crate) fn end(mut self) -> String {
         self.ledger.added.extend(self.producer.take().expect("the round has started").stop());
         let store = self.store();
         store.schedules().pause("tick").wait_timeout(TIMEOUT).expect("cannot pause the schedule");
-        let queue = jobs(&store);
-        self.run_until("an empty queue", |_| {
-            queue.counts().wait().is_ok_and(|counts| counts.is_empty())
-        });
+        for queue in [jobs(&store).untyped(), syncs(&store).untyped()] {
+            self.run_until("an empty queue", |_| {
+                queue.counts().wait().is_ok_and(|counts| counts.is_empty())
+            });
+        }
         WORKERS.for_each(|slot| self.processes.kill(&name_of(slot)));
         // All reports precede the reads below, which therefore contain their writes.
         while self.step() {}
@@ -137,10 +138,13 @@ impl SchedulerRound {
         });
         format!(
             "{} results and {} dead letters, of which {} are of jobs that could have succeeded\n\
+             {} changes of objects, and {} finished syncs\n\
              {} writes to shards; {} writes were rejected, and {} were unknown",
             data.results.len(),
             data.dead.len(),
             data.dead.len() - bad.count(),
+            data.changes.len(),
+            data.syncs.iter().filter(|sync| sync.key.ends_with("/end")).count(),
             data.log.len(),
             self.ledger.count(ReportedOutcome::NotApplied),
             self.ledger.count(ReportedOutcome::Unknown)
@@ -329,5 +333,12 @@ fn read_final_data(store: &Store) -> quorate::Result<FinalData> {
     }
     let last_tick = store.schedules().get("tick").wait()?.and_then(|schedule| schedule.last_job);
     let last_tick = last_tick.expect("the schedule has enqueued no job");
-    Ok(FinalData { results: read("results/")?, log: read("log/")?, dead, last_tick })
+    Ok(FinalData {
+        results: read("results/")?,
+        log: read("log/")?,
+        changes: read("changes/")?,
+        syncs: read("syncs/")?,
+        dead,
+        last_tick,
+    })
 }

@@ -28,6 +28,17 @@ pub(crate) fn jobs(store: &Store) -> Queue<Chore> {
     store.typed().queue("jobs")
 }
 
+/// A change of an object. The object is the ordering key of the job.
+#[derive(Debug, serde::Serialize, serde::Deserialize)]
+pub(crate) struct ObjectChange {
+    pub(crate) object: usize,
+    pub(crate) number: usize,
+}
+
+pub(crate) fn syncs(store: &Store) -> Queue<ObjectChange> {
+    store.typed().queue("syncs")
+}
+
 /// Enqueues a job for each second, also for the seconds of an outage.
 pub(crate) async fn run_replica(store: Store, shutdown: impl Future) -> Result<()> {
     let tick = Schedule::every("tick", SECOND, jobs(&store).enqueue(&Chore::Good));
@@ -35,17 +46,23 @@ pub(crate) async fn run_replica(store: Store, shutdown: impl Future) -> Result<(
     Ok(store.schedules().run([tick]).until(shutdown).await?)
 }
 
-/// Runs ten jobs at a time, and the work of a fair share of the shards.
+/// Runs ten jobs and four syncs at a time, and the work of a fair share of the shards.
 pub(crate) async fn run_worker(store: Store, name: &str, shutdown: impl Future) -> Result<()> {
     let shutdown = shutdown.map(drop).shared();
     let ttl = 3 * SECOND;
     let worker = jobs(&store).work(run_job).concurrency(10).time_limit(2 * SECOND);
     let worker = worker.max_attempts(ATTEMPTS).backoff(SECOND / 2, 10 * SECOND);
+    let syncer = syncs(&store).work(run_sync).concurrency(4);
+    let syncer = syncer.max_attempts(u16::MAX).backoff(SECOND / 10, SECOND);
     // A spawned task outlives the loss of its shard, but it cannot write after that.
     let owner = store.shards("users", SHARDS).run(name, async |shard| -> Result<()> {
         tokio::spawn(run_shard(shard, name.to_owned())).await?
     });
-    tokio::try_join!(worker.ttl(ttl).until(shutdown.clone()), owner.ttl(ttl).until(shutdown))?;
+    tokio::try_join!(
+        worker.ttl(ttl).until(shutdown.clone()),
+        syncer.ttl(ttl).until(shutdown.clone()),
+        owner.ttl(ttl).until(shutdown)
+    )?;
     Ok(store.disconnect().await?)
 }
 
@@ -60,6 +77,20 @@ async fn run_job(job: Job<Chore>) -> Result<()> {
     let key = format!("results/{}", job.id());
     let acked = job.ack().then(Op::put(&key, format!("{} {}", job.token(), job.attempt()))).await;
     Ok(report(&key, job.token(), acked.map(|response| response.header))?)
+}
+
+/// Records the beginning and the end of a sync, with writes that commit only during its claim.
+async fn run_sync(job: Job<ObjectChange>) -> Result<()> {
+    let ObjectChange { object, number } = job.value();
+    let token = job.token();
+    let value = format!("{token} {number}");
+    job.store().put(format!("syncs/{object}/{token}/begin"), &value).await?;
+    sleep(SECOND / 10).await;
+    if number.is_multiple_of(5) && job.attempt() == 1 {
+        bail!("the first attempt fails");
+    }
+    job.ack().then(Op::put(format!("syncs/{object}/{token}/end"), value)).await?;
+    Ok(())
 }
 
 /// Appends to the log of a shard, with writes that commit only while this worker owns the shard.

@@ -92,7 +92,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::queue::Queue;
+use crate::queue::{Enqueue, Queue};
 use crate::{
     Backup, Call, Config, Error, Incarnation, KeyRange, KeyValue, NodeId, Result, Revision,
     Session, Store, Vfs,
@@ -199,6 +199,11 @@ pub fn corrupt_state(node: &crate::Node, key: &[u8], value: &[u8]) {
 /// reject a value.
 pub fn with_decoder(queue: &Queue, decode: fn(&[u8]) -> Result<Box<[u8]>>) -> Queue {
     queue.with_decoder(decode)
+}
+
+/// Makes an enqueue depend on the other jobs of its ordering key, as a schedule does.
+pub fn with_key_terms(enqueue: Enqueue, terms: KeyTerms) -> Enqueue {
+    enqueue.with_key_terms(terms)
 }
 
 /// Returns the clock that a runner of schedules on `store` derives from a wall clock. Both clocks

@@ -226,6 +226,9 @@ coverage! {
         DeadLetterReplaced = "a coalescing dead letter replaces an older one";
         StaleRetryRefused = "the retry of a superseded dead letter is refused";
         OutcomeExpired = "the outcome of a job expires";
+        OutcomeReceived = "a producer receives the outcome of a job";
+        OrderingKeyBusy = "a job is refused because of another job with its ordering key";
+        QueueResumed = "a paused queue with ready jobs is resumed";
         ParticipantLost = "a participant without a session leaves a double barrier";
     }
     Remote {

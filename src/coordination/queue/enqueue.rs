@@ -219,6 +219,12 @@ impl Enqueue {
         self
     }
 
+    #[cfg(any(test, feature = "internals"))]
+    pub(crate) fn with_key_terms(mut self, terms: KeyTerms) -> Self {
+        self.call.method_mut().schedule_terms = Some(Box::new(terms));
+        self
+    }
+
     /// Returns the request for one run of a schedule. `id` can be reused once the job is done.
     pub(in crate::coordination) fn from_template(
         store: &Store,

@@ -325,9 +325,9 @@ impl Model {
         changes.find(|change| change.at.0 <= revision)
     }
 
-    /// Returns the change of a key at exactly this revision.
-    pub fn find(&self, key: &[u8], revision: Revision) -> Option<&Change> {
-        self.last(key, revision).filter(|change| change.at.0 == revision)
+    /// Returns the changes of a key at exactly this revision. Only a key of a queue has several.
+    pub fn find(&self, key: &[u8], revision: Revision) -> impl Iterator<Item = &Change> {
+        self.between(revision..=revision).iter().filter(move |change| change.key == key)
     }
 
     /// Returns a key as it was at revision `at`, even if `at` is compacted (`DM-10`).

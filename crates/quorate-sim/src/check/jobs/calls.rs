@@ -10,10 +10,12 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::keys::{JobName, reserved_prefix};
-use super::model::{ClaimEnding, ClaimHistory, JobHistory, ReferenceJobs};
+use super::model::{ClaimEnding, ClaimHistory, JobHistory, ReferenceJobs, ReferenceOutcome};
 use crate::check::model::Model;
 use crate::checker::CheckOutcome;
 use crate::coverage::RarePath;
+use quorate::internals::JobEnding;
+use quorate::queue::Outcome;
 use quorate::{LeaseId, Revision};
 
 /// The keys to which a consumer writes its fencing token, relative to the queue's scope. The
@@ -38,7 +40,15 @@ pub struct JobCalls {
 struct EnqueueCall {
     queue: Bytes,
     not_before: Duration,
+    labels: JobLabels,
     outcome: EnqueueOutcome,
+}
+
+/// What a consumer must receive as the producer has sent it, apart from the value.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct JobLabels {
+    pub ordering_key: Option<Bytes>,
+    pub metadata: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug)]
@@ -55,6 +65,7 @@ pub enum EnqueueOutcome {
 pub struct DeliveredJob {
     pub name: JobName,
     pub value: Bytes,
+    pub labels: JobLabels,
     pub priority: i16,
     pub attempt: u32,
     pub token: Revision,
@@ -73,10 +84,16 @@ struct ConsumerCalls {
 }
 
 impl JobCalls {
-    pub fn begin_enqueue(&mut self, queue: &Bytes, value: Bytes, not_before: Duration) {
+    pub fn begin_enqueue(
+        &mut self,
+        queue: &Bytes,
+        value: Bytes,
+        labels: JobLabels,
+        not_before: Duration,
+    ) {
         let queue = queue.clone();
         let outcome = EnqueueOutcome::Unknown;
-        self.enqueues.insert(value, EnqueueCall { queue, not_before, outcome });
+        self.enqueues.insert(value, EnqueueCall { queue, not_before, labels, outcome });
     }
 
     pub fn end_enqueue(&mut self, value: &Bytes, outcome: EnqueueOutcome) {
@@ -101,6 +118,9 @@ impl JobCalls {
         let (Some((history, claim)), Some(enqueue)) = (found, self.enqueues.get(&job.value)) else {
             return Err(format!("job invariant 3: {job:?} was delivered, but not claimed"));
         };
+        if job.labels != enqueue.labels {
+            return Err(format!("job invariant 3: {job:?} was delivered for {enqueue:?}"));
+        }
         if self.deliveries.insert(job.token, ConsumerCalls::default()).is_some() {
             return Err(format!("job invariant 4: {job:?} was delivered twice"));
         }
@@ -225,6 +245,53 @@ impl JobCalls {
             ClaimEnding::TimedOut => RarePath::ClaimTimedOut,
             ClaimEnding::Expired => RarePath::ClaimExpired,
             _ => return None,
+        })
+    }
+}
+
+/// A call that reads or waits for the outcome of an enqueue.
+#[derive(Debug)]
+pub struct OutcomeRead {
+    receipt: JobName,
+    /// The index of the version that was current when the call began.
+    first_version: usize,
+}
+
+impl OutcomeRead {
+    /// Begins a call for the job that had this name at revision `at`.
+    pub fn begin(jobs: &ReferenceJobs, name: &JobName, at: Revision) -> Result<Self, String> {
+        let named = jobs.histories().filter(|(_, job)| job.name == *name);
+        let enqueued =
+            named.map(|((revision, _), _)| revision).filter(|revision| *revision <= at).max();
+        let enqueued = enqueued.ok_or_else(|| format!("job invariant 3: {name:?} is unknown"))?;
+        let receipt = name.receipt(enqueued);
+        Ok(Self { first_version: jobs.outcome_history(&receipt).len() - 1, receipt })
+    }
+
+    /// Checks that the call has returned a version that was current while it ran.
+    pub fn check(
+        &self,
+        jobs: &ReferenceJobs,
+        result: &quorate::Result<Option<Outcome>>,
+    ) -> CheckOutcome {
+        let versions = &jobs.outcome_history(&self.receipt)[self.first_version..];
+        let is_correct = match result {
+            Ok(actual) => versions.iter().flatten().any(|version| version.to_public() == *actual),
+            Err(error) => !error.is_key_not_found() || versions.contains(&None),
+        };
+        if is_correct {
+            return Ok(());
+        }
+        Err(format!("job invariant 3: {self:?} returns {result:?}, expected one of {versions:?}"))
+    }
+}
+
+impl ReferenceOutcome {
+    fn to_public(&self) -> Option<Outcome> {
+        Some(match self.ending? {
+            JobEnding::Done => Outcome::Done(self.result.clone()),
+            JobEnding::Dead => Outcome::Dead(String::from_utf8_lossy(&self.result).into_owned()),
+            JobEnding::Cancelled => Outcome::Cancelled,
         })
     }
 }

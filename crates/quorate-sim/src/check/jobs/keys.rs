@@ -145,6 +145,16 @@ impl StoredJobs {
         }
     }
 
+    pub(super) fn state(&self, name: &JobName) -> Option<JobState> {
+        let found = STATES.into_iter().find(|(part, _)| self.0.contains_key(&name.key(part)));
+        found.map(|(_, state)| state)
+    }
+
+    /// Returns the token of the claim that holds a job.
+    pub(super) fn token(&self, name: &JobName) -> Option<Revision> {
+        self.0.get(&name.key("claimed")).map(KeyValue::create_revision)
+    }
+
     pub(super) fn is_paused(&self, queue: &[u8]) -> bool {
         self.0.contains_key(&[queue, b"~paused"].concat())
     }

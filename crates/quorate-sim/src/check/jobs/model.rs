@@ -338,7 +338,7 @@ impl ReferenceJobs {
             JobChange::Retry { id } => self.retry(&JobName::new(queue, id), at),
             JobChange::Clear => self.clear(queue, handled, at),
             JobChange::SetPaused(true) => self.paused.insert(queue.clone()),
-            JobChange::SetPaused(false) => self.paused.remove(queue),
+            JobChange::SetPaused(false) => self.resume(queue),
         };
         if !has_changed {
             return JobEffect::Unchanged;
@@ -488,6 +488,14 @@ impl ReferenceJobs {
         }
         self.allow_early_run(name);
         true
+    }
+
+    fn resume(&mut self, queue: &[u8]) -> bool {
+        let was_paused = self.paused.remove(queue);
+        if was_paused && self.of_queue(queue).any(|(_, job)| job.state == JobState::Ready) {
+            self.rare_paths.insert(RarePath::QueueResumed);
+        }
+        was_paused
     }
 
     /// Removes what the state machine has `handled`. Returns whether there was anything to remove.
@@ -728,6 +736,16 @@ impl ReferenceJobs {
     /// Returns the jobs of a queue in the order of their ids.
     pub fn of_queue(&self, queue: &[u8]) -> impl Iterator<Item = (&JobName, &ReferenceJob)> {
         self.jobs.iter().filter(move |(name, _)| name.queue == queue)
+    }
+
+    /// Returns the number of outcomes that a queue keeps.
+    pub fn outcome_count(&self, queue: &[u8]) -> usize {
+        self.outcomes.keys().filter(|receipt| receipt.queue == queue).count()
+    }
+
+    /// Returns all versions of an outcome. `None` means that it does not exist.
+    pub(super) fn outcome_history(&self, receipt: &JobName) -> &[Option<ReferenceOutcome>] {
+        self.outcome_histories.get(receipt).map_or(&[None], Vec::as_slice)
     }
 
     /// Returns the histories of all jobs that were ever enqueued, in enqueue order.

@@ -1,4 +1,4 @@
-//! Replays the entries that change jobs: invariants 1 and 2 of `check/jobs/mod.rs`.
+//! Replays the entries that change jobs: invariants 1, 2 and 8 to 10 of `check/jobs/mod.rs`.
 //!
 //! The model of the store executes the part of an entry that concerns other keys, and the model of
 //! the queues executes the rest. No rule specifies the order of the changes within their revision.
@@ -99,6 +99,7 @@ impl Replay {
             Command::Txn(txn) => self.model.chosen_jobs(txn),
             _ => Vec::new(),
         };
+        self.check_turns(&commands, response, at)?;
         let rejection = self.jobs.find_rejection(&commands, at);
         let is_correct = match (command, response) {
             (_, CommandResponse::Rejected(actual)) => {
@@ -106,13 +107,13 @@ impl Replay {
             }
             _ if rejection.is_some() => false,
             (Command::Claim(claim), _) => self.claim(claim, response, at),
-            (_, CommandResponse::Job(outcome)) => self.change_jobs(&commands, &[*outcome], at),
+            (_, CommandResponse::Job(response)) => self.change_jobs(&commands, &[*response], at),
             (Command::Txn(txn), CommandResponse::Txn(done)) => {
                 let op = Operation::Txn { txn: txn.clone(), serializable: false };
                 let CallResponse::Txn { succeeded, .. } = self.model.apply(&op) else {
                     return Err(format!("INV-1: {op} is applied, expected a rejection"));
                 };
-                succeeded == done.succeeded && self.change_jobs(&commands, &job_outcomes(done), at)
+                succeeded == done.succeeded && self.change_jobs(&commands, &job_responses(done), at)
             }
             _ => false,
         };
@@ -123,6 +124,28 @@ impl Replay {
             ));
         }
         self.adopt_revision(at)
+    }
+
+    /// Passes a write to the checker of ordering keys.
+    fn check_turns(
+        &mut self,
+        commands: &[&JobCommand],
+        response: &CommandResponse,
+        at: Revision,
+    ) -> CheckOutcome {
+        let responses = match response {
+            CommandResponse::Claimed { revision, job: Some(job) } => {
+                return self.turns.check_claim(job, *revision, &self.stored_jobs);
+            }
+            CommandResponse::Job(response) => vec![*response],
+            CommandResponse::Txn(done) => job_responses(done),
+            _ => return Ok(()),
+        };
+        let written = self.written_jobs(at);
+        for (command, response) in commands.iter().zip(&responses) {
+            self.turns.record(command, response, &written, &self.stored_jobs)?;
+        }
+        Ok(())
     }
 
     /// Executes a claim, and returns whether the response is correct.
@@ -145,7 +168,7 @@ impl Replay {
         }
     }
 
-    /// Executes the commands of one write, and returns whether their outcomes are correct.
+    /// Executes the commands of one write, and returns whether their responses are correct.
     fn change_jobs(
         &mut self,
         commands: &[&JobCommand],
@@ -189,6 +212,7 @@ impl Replay {
         if written.queues.is_empty() && !self.jobs.has_changed() {
             return Ok(());
         }
+        self.turns.check_last_values(&self.stored_jobs)?;
         self.jobs.compare(&self.stored_jobs, &written)?;
 
         let actual: Vec<Change> = records.iter().map(Change::from).collect();
@@ -276,11 +300,11 @@ fn concerns_jobs(rejection: &Rejection, commands: &[&JobCommand]) -> bool {
     }
 }
 
-fn job_outcomes(txn: &TxnCommandResponse) -> Vec<JobResponse> {
-    let outcomes = txn.responses.iter().flat_map(|response| match response {
-        OpCommandResponse::Job(outcome) => vec![*outcome],
-        OpCommandResponse::Txn(nested) => job_outcomes(nested),
+fn job_responses(txn: &TxnCommandResponse) -> Vec<JobResponse> {
+    let responses = txn.responses.iter().flat_map(|response| match response {
+        OpCommandResponse::Job(response) => vec![*response],
+        OpCommandResponse::Txn(nested) => job_responses(nested),
         _ => Vec::new(),
     });
-    outcomes.collect()
+    responses.collect()
 }

@@ -269,7 +269,11 @@ impl WatcherCheck {
                 "filtered (WAT-20, WAT-22): delivers {name}, which the watcher's options exclude"
             ));
         }
-        let Some(change) = replay.model.find(key, revision) else {
+        // Without a change that is still to deliver, the checks below explain the mismatch.
+        let changes = || replay.model.find(key, revision);
+        let next = changes()
+            .find(|change| Some(change.at) > before && self.options.selects_change(change));
+        let Some(change) = next.or_else(|| changes().last()) else {
             return Err(format!("true (INV-7): delivers {name}, which never happened"));
         };
         let is_same = match &change.kv {
@@ -281,7 +285,7 @@ impl WatcherCheck {
             return Err(format!("true (WAT-13): delivers {name} as {kv:?}, expected {change:?}"));
         }
 
-        let is_create = change.kv.as_ref().is_some_and(|kv| kv.create == revision);
+        let is_create = change.kv.as_ref().is_some_and(|kv| kv.version == 1);
         if event.is_create != is_create {
             let how = if is_create { "not as" } else { "as" };
             return Err(format!("true (WAT-14): delivers {name} {how} a creation"));

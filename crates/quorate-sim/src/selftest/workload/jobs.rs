@@ -9,25 +9,28 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::check::jobs::{
-    ClaimEnding, DeliveredJob, EnqueueOutcome, JobCalls, JobName, PROGRESS_KEY, RESULT_KEY,
-    UNDECODABLE,
+    ClaimEnding, DeliveredJob, EnqueueOutcome, JobCalls, JobLabels, JobName, PROGRESS_KEY,
+    RESULT_KEY, UNDECODABLE,
 };
 use crate::cluster::Cluster;
 use crate::coverage::RarePath;
 use crate::rng::SimRng;
 use crate::selftest::holder_checks::{Guard, HolderChecks, ProcessId};
-use quorate::internals::{ErrorInternals, with_decoder};
+use quorate::internals::{ErrorInternals, KeyCondition, KeyTerms, with_decoder, with_key_terms};
 use quorate::queue::{Enqueue, Job, Queue};
 use quorate::{Compare, Error, Op, Result, Revision, Store};
 
 /// The upper limit for a job's delay, backoff and time limit, and for the time that a queue
-/// remembers a job's id.
+/// keeps an id, an outcome or a dead letter with a lifetime.
 pub(crate) const MAX_SPAN: Duration = Duration::from_secs(2);
 
 /// The number of distinct priorities and of distinct explicit job ids. Both are small, so that jobs
 /// often share a priority or an id.
 const PRIORITIES: u64 = 3;
 const IDS: u64 = 4;
+
+/// The ordering keys, each with the chance in a million that one of its jobs coalesces.
+const ORDERING_KEYS: [(&str, u32); 2] = [("user", 900_000), ("user/1", 200_000)];
 
 /// The queues of a run. Their scopes are nested.
 pub(crate) const QUEUES: [SimQueue; 3] = [
@@ -70,26 +73,52 @@ pub(super) struct DrawnEnqueue {
 pub(super) fn draw_enqueue(
     checks: &HolderChecks,
     rng: &mut SimRng,
-    store: &Store,
-    queue: SimQueue,
+    queue: &Queue,
+    directory: &Bytes,
     value: &Bytes,
 ) -> DrawnEnqueue {
     let delay = if rng.chance(300_000) { draw_span(rng) } else { Duration::ZERO };
-    let not_before = checks.earliest_end(delay);
-    checks.record(|records| {
-        records.jobs.begin_enqueue(&queue.directory(), value.clone(), not_before);
-    });
-
     let priority = i16::try_from(rng.below(PRIORITIES)).unwrap_or_default() - 1;
-    let mut call = queue.open(store).enqueue(value.clone()).delay(delay).priority(priority);
+    let mut call = queue.enqueue(value.clone()).delay(delay).priority(priority);
     if rng.chance(200_000) {
         call = call.max_len(rng.below(6));
     }
-    let has_id = rng.chance(400_000);
+
+    let mut labels = JobLabels::default();
+    if rng.chance(300_000) {
+        // The length varies, because a replacement has to adopt it.
+        let text = "x".repeat(rng.position(20));
+        labels.metadata.insert("trace".to_owned(), text.clone());
+        call = call.metadata("trace", text);
+    }
+    let mut coalesces = false;
+    if rng.chance(550_000) {
+        let (key, coalescing_chance) = ORDERING_KEYS[rng.position(ORDERING_KEYS.len())];
+        let condition = match rng.below(10) {
+            0 => KeyCondition::Unclaimed,
+            1 => KeyCondition::Free,
+            _ => KeyCondition::Any,
+        };
+        coalesces = rng.chance(coalescing_chance);
+        labels.ordering_key = Some(key.into());
+        call = match condition {
+            KeyCondition::Any if coalesces => call.ordering_key(key).coalesce(),
+            KeyCondition::Any => call.ordering_key(key),
+            _ => with_key_terms(call, KeyTerms { key: key.into(), coalesces, condition }),
+        };
+    }
+    if !coalesces && rng.chance(400_000) {
+        call = call.keep_outcome(draw_span(rng));
+    }
+    let has_id = !coalesces && rng.chance(500_000);
     if has_id {
         let window = if rng.chance(200_000) { Duration::ZERO } else { draw_span(rng) };
         call = call.id(format!("id/{}", rng.below(IDS))).id_window(window);
     }
+
+    let not_before = checks.earliest_end(delay);
+    checks
+        .record(|records| records.jobs.begin_enqueue(directory, value.clone(), labels, not_before));
     DrawnEnqueue { call, has_id }
 }
 
@@ -106,6 +135,7 @@ pub(crate) struct ClaimSettings {
     pub(crate) first_backoff: Duration,
     pub(crate) max_backoff: Duration,
     pub(crate) time_limit: Option<Duration>,
+    pub(crate) dead_letter_ttl: Option<Duration>,
 }
 
 impl ClaimSettings {
@@ -116,6 +146,7 @@ impl ClaimSettings {
             first_backoff,
             max_backoff: rng.duration(first_backoff, MAX_SPAN),
             time_limit: rng.chance(400_000).then(|| draw_span(rng)),
+            dead_letter_ttl: rng.chance(300_000).then(|| draw_span(rng)),
         }
     }
 }
@@ -126,6 +157,10 @@ macro_rules! with_settings {
         let settings = $settings;
         let call = $call.max_attempts(settings.max_attempts);
         let call = call.backoff(settings.first_backoff, settings.max_backoff);
+        let call = match settings.dead_letter_ttl {
+            Some(ttl) => call.dead_letter_ttl(ttl),
+            None => call,
+        };
         match settings.time_limit {
             Some(limit) => call.time_limit(limit),
             None => call,
@@ -200,6 +235,10 @@ impl JobHandler {
         let delivered = DeliveredJob {
             name: JobName::new(&self.queue.directory(), job.id().as_bytes()),
             value: Bytes::copy_from_slice(job.value()),
+            labels: JobLabels {
+                ordering_key: job.ordering_key().map(Bytes::copy_from_slice),
+                metadata: job.metadata().clone(),
+            },
             priority: job.priority(),
             attempt: job.attempt(),
             token: job.token(),
@@ -262,21 +301,22 @@ impl JobHandler {
 
         let mut call = ack(job);
         let next = Bytes::from(format!("after {}", job.token()));
-        let has_next = rng.chance(150_000);
+        let has_next = rng.chance(250_000);
+        let mut has_id = false;
         if has_next {
             // Use an empty scope, because `job.store()` is already scoped to the queue's scope.
-            let queue = SimQueue { scope: "", ..self.queue };
-            let directory = self.queue.directory();
-            let now = Duration::ZERO;
-            self.checks.record(|records| records.jobs.begin_enqueue(&directory, next.clone(), now));
-            call = call.then(queue.open(job.store()).enqueue(next.clone()));
+            let queue = SimQueue { scope: "", ..self.queue }.open(job.store());
+            let drawn = draw_enqueue(&self.checks, rng, &queue, &self.queue.directory(), &next);
+            has_id = drawn.has_id;
+            call = call.then(drawn.call);
         }
 
         let acked = self.end(job, ClaimEnding::Acked, Duration::ZERO, call.timeout(self.timeout));
         let acked = acked.await;
         if has_next {
             let outcome = enqueue_outcome(&acked, |response| {
-                EnqueueOutcome::Added(response.header.revision, None)
+                let added = EnqueueOutcome::Added(response.header.revision, None);
+                if has_id { EnqueueOutcome::Unknown } else { added }
             });
             self.checks.record(|records| records.jobs.end_enqueue(&next, outcome));
         }
@@ -323,7 +363,7 @@ impl JobHandler {
 }
 
 fn ack(job: &Job) -> quorate::queue::Ack {
-    job.ack().then(Op::put(RESULT_KEY, job.token().to_string()))
+    job.ack_with(job.token().to_string()).then(Op::put(RESULT_KEY, job.token().to_string()))
 }
 
 /// Unwraps the job. The checkers then no longer assume that its consumer relies on the claim.

@@ -27,9 +27,20 @@ const LAST_ATTEMPT: ClaimSettings = ClaimSettings {
     first_backoff: Duration::ZERO,
     max_backoff: Duration::ZERO,
     time_limit: None,
+    dead_letter_ttl: None,
 };
 
-/// Runs a worker on each queue, until only dead letters are left.
+/// The states in the order in which a job reaches them while the queues are drained.
+const STATES: [JobState; 6] = [
+    JobState::Blocked,
+    JobState::Delayed,
+    JobState::Ready,
+    JobState::Claimed,
+    JobState::Dead,
+    JobState::Done,
+];
+
+/// Runs a worker on each queue, until only dead letters without a lifetime are left.
 pub(super) fn drain_queues(
     endpoints: &Endpoints,
     settings: &RunSettings,
@@ -54,18 +65,13 @@ pub(super) fn drain_queues(
         handle
     });
 
-    let states = [JobState::Delayed, JobState::Ready, JobState::Claimed, JobState::Done];
-    // Measures the remaining work. Each job adds one step for each state in `states` that it still
-    // has to leave. A job leaves `Done` when the queue forgets its id.
-    let steps_left = || {
-        let mut steps = 0;
-        for (position, state) in states.into_iter().enumerate() {
-            for queue in QUEUES {
-                steps += (states.len() - position) * ids(checks, queue, state).len();
-            }
-        }
-        steps
-    };
+    for queue in QUEUES {
+        // If this fails, the check below reports the jobs that stay.
+        let _ = cluster.block_on(queue.open(store).resume().timeout(bound))?;
+    }
+
+    let steps_left =
+        || -> usize { QUEUES.into_iter().map(|queue| remaining_steps(checks, queue)).sum() };
     let mut left = steps_left();
     while left > 0 {
         let deadline = cluster.clock().now() + MAX_SPAN + bound;
@@ -75,7 +81,7 @@ pub(super) fn drain_queues(
         let left_before = left;
         left = steps_left();
         if left >= left_before {
-            let jobs = states.map(|state| (state, QUEUES.map(|queue| ids(checks, queue, state))));
+            let jobs = STATES.map(|state| (state, QUEUES.map(|queue| ids(checks, queue, state))));
             cluster.fail(format!("job invariant 7: workers wait, but these jobs stay: {jobs:?}"));
             break;
         }
@@ -86,6 +92,20 @@ pub(super) fn drain_queues(
     }
     stopped.expect_returned(settings, QUEUES.len(), "job invariant 6: stopping idle workers")?;
     QUEUES.into_iter().try_for_each(|queue| check_dead_letters(cluster, checks, queue, store))
+}
+
+/// Measures the remaining work: the states that the jobs can still leave, and the outcomes.
+fn remaining_steps(checks: &HolderChecks, queue: SimQueue) -> usize {
+    checks.check_jobs(|_, replay| {
+        let directory = queue.directory();
+        let mut steps = replay.jobs.outcome_count(&directory);
+        for (_, job) in replay.jobs.of_queue(&directory) {
+            if job.state != JobState::Dead || job.until.is_some() {
+                steps += STATES.into_iter().skip_while(|state| *state != job.state).count();
+            }
+        }
+        Ok(steps)
+    })
 }
 
 /// Checks that the list of dead letters shows each dead letter with its reason, and no other job.

@@ -11,14 +11,14 @@ use parking_lot::Mutex;
 
 use super::request::MAX_WAIT;
 use super::{Endpoint, HeldSession, Holder, SharedByHolders};
-use crate::check::jobs::{EnqueueOutcome, UNDECODABLE};
+use crate::check::jobs::{EnqueueOutcome, JobName, OutcomeRead, UNDECODABLE};
 use crate::coverage::RarePath;
 use crate::selftest::workload::jobs::{
-    ClaimSettings, DrawnEnqueue, HeldJob, JobHandler, QUEUES, SimQueue, draw_enqueue,
+    ClaimSettings, DrawnEnqueue, HeldJob, JobHandler, MAX_SPAN, QUEUES, SimQueue, draw_enqueue,
     enqueue_outcome, into_job, with_settings,
 };
 use crate::selftest::workload::waker::with_timeout;
-use quorate::queue::{Job, JobState};
+use quorate::queue::{EnqueueResponse, Job, JobState};
 use quorate::{Error, KeyRange, Op, Result};
 
 type ClaimCall = Pin<Box<dyn Future<Output = Result<Option<Job>>> + Send>>;
@@ -68,6 +68,9 @@ impl Holder {
             };
             let (Some(name), Some(member)) = (name, self.draw_endpoint()) else { continue };
             match QUEUES.into_iter().find(|queue| queue.directory() == name) {
+                Some(queue) if clock.now() > self.workload.until && self.is_paused(queue) => {
+                    self.resume_queue(&member, queue).await;
+                }
                 // Do not add a job while another job is ready. The new job would wake the waiting
                 // consumer, and so hide a missed wake-up.
                 Some(_) if clock.now() > self.workload.until && self.has_ready_job(&name) => {}
@@ -80,8 +83,13 @@ impl Holder {
 
     async fn enqueue(&mut self, member: &Endpoint, queue: SimQueue) {
         let value = self.job_value();
-        let DrawnEnqueue { call, .. } =
-            draw_enqueue(&self.checks, &mut self.rng, &member.store, queue, &value);
+        let DrawnEnqueue { call, .. } = draw_enqueue(
+            &self.checks,
+            &mut self.rng,
+            &queue.open(&member.store),
+            &queue.directory(),
+            &value,
+        );
         let result = call.timeout(self.workload.timeout).await;
         let outcome = enqueue_outcome(&result, |response| {
             if response.is_duplicate() {
@@ -90,10 +98,44 @@ impl Holder {
             }
             EnqueueOutcome::Added(response.header.revision, Some(response.id.clone()))
         });
-        if result.is_err_and(|error| error.to_string().contains("max_len")) {
-            self.cluster.record_rare_path(RarePath::QueueFull);
-        }
         self.checks.record(|records| records.jobs.end_enqueue(&value, outcome));
+        match result {
+            Ok(response) if self.rng.chance(500_000) => self.read_outcome(member, queue, &response),
+            Err(error) if error.to_string().contains("max_len") => {
+                self.cluster.record_rare_path(RarePath::QueueFull);
+            }
+            Err(error) if error.to_string().contains("ordering key is unfinished") => {
+                self.cluster.record_rare_path(RarePath::OrderingKeyBusy);
+            }
+            _ => {}
+        }
+    }
+
+    /// Starts a task that reads or waits for the outcome of an enqueue, which may keep none.
+    fn read_outcome(&mut self, member: &Endpoint, queue: SimQueue, job: &EnqueueResponse) {
+        let cluster = self.cluster.clone();
+        let checks = self.checks.clone();
+        let job = job.clone();
+        let name = JobName::new(&queue.directory(), job.id.as_bytes());
+        let queue = queue.open(&member.store);
+        let pause = self.rng.duration(Duration::ZERO, MAX_SPAN / 4);
+        let waits = self.rng.chance(700_000);
+        self.cluster.spawn(async move {
+            cluster.clock().sleep(pause).await;
+            let read = checks.check_jobs(|_, replay| {
+                OutcomeRead::begin(&replay.jobs, &name, job.header.revision).map(Some)
+            });
+            let Some(read) = read else { return };
+            let result = if waits {
+                queue.outcome(&job).timeout(MAX_SPAN).await.map(Some)
+            } else {
+                queue.try_outcome(&job).timeout(MAX_SPAN).await
+            };
+            checks.check_jobs(|_, replay| read.check(&replay.jobs, &result));
+            if matches!(result, Ok(Some(_))) {
+                cluster.record_rare_path(RarePath::OutcomeReceived);
+            }
+        });
     }
 
     /// Enqueues up to four jobs and puts a key in one transaction, which can take several log
@@ -104,8 +146,13 @@ impl Holder {
         for number in 0..=self.rng.below(4) {
             let queue = if number < 2 { first } else { self.draw_queue() };
             let value = self.job_value();
-            let DrawnEnqueue { call, has_id } =
-                draw_enqueue(&self.checks, &mut self.rng, &member.store, queue, &value);
+            let DrawnEnqueue { call, has_id } = draw_enqueue(
+                &self.checks,
+                &mut self.rng,
+                &queue.open(&member.store),
+                &queue.directory(),
+                &value,
+            );
             ops.insert(self.rng.position(ops.len() + 1), Op::from(call));
             jobs.push((value, has_id));
         }
@@ -126,6 +173,10 @@ impl Holder {
         self.checks.check_jobs(|_, replay| {
             Ok(replay.jobs.of_queue(queue).any(|(_, job)| job.state == JobState::Ready))
         })
+    }
+
+    fn is_paused(&self, queue: SimQueue) -> bool {
+        self.checks.check_jobs(|_, replay| Ok(replay.jobs.is_paused(&queue.directory())))
     }
 
     fn job_value(&mut self) -> Bytes {
@@ -258,8 +309,9 @@ impl Holder {
 
     // ---- the operator
 
-    /// Cancels, retries and clears jobs, and tries to change their keys with plain writes.
+    /// Cancels, retries and clears jobs, pauses queues, and tries plain writes of their keys.
     pub(super) async fn manage_jobs(mut self) {
+        use JobState::{Blocked, Claimed, Dead, Delayed, Ready};
         let clock = self.cluster.clock();
         let timeout = self.workload.timeout;
         while clock.now() < self.workload.until && !self.cluster.has_failed() {
@@ -267,10 +319,17 @@ impl Holder {
             let Some(member) = self.draw_endpoint() else { continue };
             let drawn = self.draw_queue();
             let queue = drawn.open(&member.store);
-            let states = [JobState::Delayed, JobState::Ready, JobState::Claimed, JobState::Dead];
+            if self.is_paused(drawn) {
+                self.resume_queue(&member, drawn).await;
+            }
+            let states = [Blocked, Delayed, Ready, Claimed, Dead, Dead];
             let list = queue.list(states[self.rng.position(states.len())]).timeout(timeout);
             let listed = list.await.unwrap_or_default();
             let id = self.rng.pick(&listed).map_or("id/0".to_owned(), |job| job.id.clone());
+            if let Some(stale) = listed.iter().find(|job| job.is_superseded) {
+                // The model checks that this changes nothing.
+                let _ = queue.retry(&stale.id).timeout(timeout).await;
+            }
 
             match self.rng.below(20) {
                 0 => {
@@ -283,6 +342,9 @@ impl Holder {
                     let _ = queue.retry(id).timeout(timeout).await;
                 }
                 12..15 => self.write_job_key(&member, drawn, &id).await,
+                15 | 16 => {
+                    let _ = queue.pause().timeout(timeout).await;
+                }
                 _ => {
                     let ranges = [Bytes::from("j/"), "j/inner/".into(), drawn.directory()];
                     let range = KeyRange::prefix(ranges[self.rng.position(ranges.len())].clone());
@@ -290,6 +352,11 @@ impl Holder {
                 }
             }
         }
+    }
+
+    async fn resume_queue(&self, member: &Endpoint, queue: SimQueue) {
+        // After a failure, the caller finds the queue paused again.
+        let _ = queue.open(&member.store).resume().timeout(self.workload.timeout).await;
     }
 
     /// Checks that the store refuses a plain put or deletion of a job's key.

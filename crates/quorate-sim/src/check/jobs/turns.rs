@@ -1,0 +1,215 @@
+//! Checks what ordering keys promise: invariants 8 to 10.
+//!
+//! This checker does not use the reference model. It follows only the commands, their responses and
+//! the stored jobs, so it also finds a rule that the model and the state machine both get wrong.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::keys::{JobName, QueueChanges, StoredJobs};
+use super::model::new_job_name;
+use crate::checker::CheckOutcome;
+use quorate::Revision;
+use quorate::internals::{ClaimedJob, JobChange, JobCommand, JobResponse};
+use quorate::queue::JobState;
+
+/// The history of each ordering key, by the directory of its queue and the key.
+#[derive(Debug, Default)]
+pub struct TurnChecker(BTreeMap<(Bytes, Bytes), OrderingKeyHistory>);
+
+impl TurnChecker {
+    /// Records a command that has run. `before` contains the jobs before its revision.
+    pub fn record(
+        &mut self,
+        command: &JobCommand,
+        response: &JobResponse,
+        written: &QueueChanges,
+        before: &StoredJobs,
+    ) -> CheckOutcome {
+        let queue = &command.queue;
+        match &command.change {
+            _ if !response.has_changed() => {}
+            JobChange::Enqueue(new) => {
+                let Some(terms) = &new.ordering else { return Ok(()) };
+                let name = new_job_name(queue, new, (response.revision, response.position));
+                let job =
+                    JobTurn { name, value: new.value.clone(), may_be_skipped: terms.coalesces };
+                self.history(queue, &terms.key).enqueue(job);
+            }
+            JobChange::Retry { id } => {
+                let name = JobName::new(queue, id);
+                if let Some(dead) = before.get(&name)?.filter(|job| job.state == JobState::Dead)
+                    && let (Some(key), Some(value)) = (dead.ordering_key, dead.value)
+                {
+                    self.history(queue, &key).revive(name, value, dead.coalesces);
+                }
+            }
+            JobChange::Cancel { id } => self.cancel(&JobName::new(queue, id), before)?,
+            JobChange::Clear => {
+                written.jobs.iter().try_for_each(|name| self.cancel(name, before))?
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn cancel(&mut self, name: &JobName, before: &StoredJobs) -> CheckOutcome {
+        if let Some(job) = before.get(name)?
+            && job.is_unfinished()
+            && let Some(key) = job.ordering_key
+        {
+            self.history(&name.queue, &key).cancel(name);
+        }
+        Ok(())
+    }
+
+    /// Checks a claim. `before` contains the jobs before its revision.
+    pub fn check_claim(
+        &mut self,
+        job: &ClaimedJob,
+        token: Revision,
+        before: &StoredJobs,
+    ) -> CheckOutcome {
+        let (Some(name), Some(key)) = (JobName::of_key(job.value.key()), &job.ordering_key) else {
+            return Ok(());
+        };
+        let history = self.history(&name.queue, key);
+        let claim = TurnClaim { name, value: job.value.value_bytes(), token };
+        history.check_claim(claim, |last| before.token(&last.name) == Some(last.token))
+    }
+
+    /// Checks that the last value of each key is the last one claimed, or can still become that.
+    pub fn check_last_values(&self, stored: &StoredJobs) -> CheckOutcome {
+        self.0.values().try_for_each(|history| history.check_last_value(|name| stored.state(name)))
+    }
+
+    fn history(&mut self, queue: &Bytes, key: &Bytes) -> &mut OrderingKeyHistory {
+        self.0.entry((queue.clone(), key.clone())).or_default()
+    }
+}
+
+#[derive(Debug, Default)]
+struct OrderingKeyHistory {
+    /// The jobs in the order of their enqueues. A retried dead letter is added again.
+    turns: Vec<JobTurn>,
+    /// The number of `turns` up to and including the one that was claimed last.
+    reached: usize,
+    last_claim: Option<TurnClaim>,
+    /// The last enqueue, unless a call has since asked for another job to run last.
+    last_enqueue: Option<JobTurn>,
+}
+
+#[derive(Clone, Debug)]
+struct JobTurn {
+    name: JobName,
+    value: Bytes,
+    /// Whether the job coalesces or was cancelled, so that it may never be claimed.
+    may_be_skipped: bool,
+}
+
+#[derive(Debug)]
+struct TurnClaim {
+    name: JobName,
+    value: Bytes,
+    token: Revision,
+}
+
+impl OrderingKeyHistory {
+    fn enqueue(&mut self, job: JobTurn) {
+        self.turns.push(job.clone());
+        self.last_enqueue = Some(job);
+    }
+
+    fn revive(&mut self, name: JobName, value: Bytes, coalesces: bool) {
+        self.turns.push(JobTurn { name, value, may_be_skipped: coalesces });
+        if !coalesces {
+            self.last_enqueue = None;
+        }
+    }
+
+    fn cancel(&mut self, name: &JobName) {
+        if let Some(job) = self.turns.iter_mut().rfind(|job| job.name == *name) {
+            job.may_be_skipped = true;
+        }
+        self.last_enqueue.take_if(|job| job.name == *name);
+    }
+
+    fn check_claim(
+        &mut self,
+        claim: TurnClaim,
+        is_valid: impl Fn(&TurnClaim) -> bool,
+    ) -> CheckOutcome {
+        if let Some(last) = &self.last_claim
+            && (last.token >= claim.token || is_valid(last))
+        {
+            return Err(format!("job invariant 8: {claim:?} overlaps with {last:?}"));
+        }
+
+        // A job with which the cluster has begun has no turn, and comes before all others.
+        let position = self.turns.iter().rposition(|job| job.name == claim.name);
+        let reached = position.map_or(0, |position| position + 1);
+        if reached < self.reached {
+            return Err(format!("job invariant 9: {claim:?} follows {:?}", self.last_claim));
+        }
+        let mut skipped = self.turns.iter().take(position.unwrap_or(0)).skip(self.reached);
+        if let Some(earlier) = skipped.find(|job| !job.may_be_skipped) {
+            return Err(format!("job invariant 9: {claim:?} overtakes {earlier:?}"));
+        }
+        self.reached = reached;
+        self.last_claim = Some(claim);
+        Ok(())
+    }
+
+    fn check_last_value(&self, state_of: impl Fn(&JobName) -> Option<JobState>) -> CheckOutcome {
+        use JobState::{Blocked, Delayed, Ready};
+        let Some(last) = &self.last_enqueue else { return Ok(()) };
+        if self.last_claim.as_ref().is_some_and(|claim| claim.value == last.value)
+            || matches!(state_of(&last.name), Some(Blocked | Delayed | Ready))
+        {
+            return Ok(());
+        }
+        Err(format!(
+            "job invariant 10: {last:?} is the last job, but {:?} ran last",
+            self.last_claim
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Enqueues the jobs "a" and "b", and claims the jobs in `claims`, which then have `state`.
+    fn check(coalesces: bool, claims: &str, state: JobState) -> CheckOutcome {
+        let name = |id| JobName::new(b"queue", &[id]);
+        let mut history = OrderingKeyHistory::default();
+        for id in *b"ab" {
+            history.enqueue(JobTurn {
+                name: name(id),
+                value: vec![id].into(),
+                may_be_skipped: coalesces,
+            });
+        }
+        for (token, id) in (1..).map(Revision::new).zip(claims.bytes()) {
+            let claim = TurnClaim { name: name(id), value: vec![id].into(), token };
+            history.check_claim(claim, |_| state == JobState::Claimed)?;
+        }
+        history.check_last_value(|_| Some(state))
+    }
+
+    #[test]
+    fn each_broken_promise_is_detected() {
+        assert_eq!(check(false, "aab", JobState::Done), Ok(()));
+        assert_eq!(check(true, "b", JobState::Done), Ok(()));
+        for (coalesces, claims, state, reason) in [
+            (false, "ab", JobState::Claimed, "overlaps"),
+            (false, "b", JobState::Done, "overtakes"),
+            (true, "aba", JobState::Done, "follows"),
+            (true, "a", JobState::Done, "ran last"),
+        ] {
+            let error = check(coalesces, claims, state).unwrap_err();
+            assert!(error.contains(reason), "{error}");
+        }
+    }
+}

@@ -593,7 +593,10 @@ impl std::error::Error for Error {}
 /// A client receives the kind, the text and the outcome of an error, but not its cause.
 impl Encode for Error {
     fn encode_to(&self, out: &mut impl ByteWriter) {
-        self.0.kind.encode_to(out);
+        // Without the cause, a client would take a lack of file descriptors for a damaged value.
+        let lacks_descriptors = self.is_io() && self.is_exhausted() && !self.is_disk_full();
+        let kind = if lacks_descriptors { ErrorKind::Overloaded } else { self.0.kind };
+        kind.encode_to(out);
         self.0.message.encode_to(out);
         self.is_unknown().encode_to(out);
     }

@@ -366,3 +366,25 @@ async fn wait_until_readable(
     drop(retry);
     pending().await
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use bytes::BytesMut;
+
+    use super::*;
+    use crate::base::codec::{ByteReader, Encode, decode_all};
+
+    /// REC-71. The codes are those of a failed device, and of a lack of file descriptors.
+    #[test]
+    fn a_client_blames_a_value_for_the_same_errors_as_its_member() {
+        for code in [5, 23, 24] {
+            let error = Error::io("cannot read", io::Error::from_raw_os_error(code));
+            let mut sent = BytesMut::new();
+            error.encode_to(&mut sent);
+            let received = decode_all(ByteReader::new(sent.freeze()), "error").unwrap();
+            assert_eq!(is_caused_by_value(&received), is_caused_by_value(&error), "{error}");
+        }
+    }
+}

@@ -15,17 +15,26 @@ use quorate::{Config, LocalNetwork, Node, Result, Store};
 
 /// Enqueues a sync for every object, and then for every change.
 async fn follow(store: &Store) -> Result<()> {
-    let enqueue = |name: &[u8]| store.queue("sync").enqueue(name).ordering_key(name).coalesce();
     let mut specs = store.scoped("specs/").watch(..).list().await?;
     // An object that was deleted while no replica was watching has only its status left.
     let statuses = store.scoped("status/").range(..).keys_only().await?;
     for object in specs.kvs.iter().chain(&statuses.kvs) {
-        enqueue(object.key()).await?;
+        enqueue(store, object.key()).await?;
     }
     while let Some(batch) = specs.watcher.next().await {
         for event in batch? {
-            enqueue(event.key()).await?;
+            enqueue(store, event.key()).await?;
         }
+    }
+    Ok(())
+}
+
+async fn enqueue(store: &Store, name: &[u8]) -> Result<()> {
+    match store.queue("sync").enqueue(name).ordering_key(name).coalesce().await {
+        // One name that is too long for an ordering key must not stop the controller.
+        Err(error) if error.is_invalid() => println!("skipping {}: {error}", name.escape_ascii()),
+        Err(error) => return Err(error),
+        Ok(_) => {}
     }
     Ok(())
 }

@@ -14,7 +14,7 @@
 //! |---|---|
 //! | adds nothing, grants a lease, or only changes the state of a job | none |
 //! | a lock or a shard, which a client may need before it can delete | an eighth more |
-//! | replaces or deletes at least as much as it adds | a sixteenth more |
+//! | replaces or deletes at least as much as it adds, or pauses a queue | a sixteenth more |
 //! | any other | the quota |
 //!
 //! The first row includes the failure of a job with a short reason. That failure adds no live data,
@@ -57,8 +57,10 @@ pub fn check(limits: &Limits, reader: &MvccReader, command: &Command) -> Result<
     let with_history = limits.quota_includes_history;
     let bytes = used_bytes(limits, reader);
     let fits = |reserve: u64| (bytes as u64 + added as u64) < quota.saturating_add(reserve);
+    let is_pause = matches!(command, Command::Job(job) if job.change == JobChange::SetPaused(true));
     if fits(0)
         || (fits(quota / 8) && added <= MAX_RESERVE_BYTES && !command.adds_data())
+        || (fits(quota / 16) && is_pause)
         || (!with_history && fits(quota / 16) && frees_space(reader, command, 0))
     {
         return Ok(());

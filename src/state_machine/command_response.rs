@@ -5,7 +5,7 @@ use super::client_origins::CLIENT_WINDOW;
 use super::dedup::MAX_WINDOW;
 use super::lease::{LeaseTerms, MAX_IMPLICIT_OWNER_BYTES, MAX_OWNER_BYTES};
 use super::members::MemberRejection;
-use super::queue::{ClaimedJob, JobResponse};
+use super::queue::{ClaimedJob, JobResponse, OrderingKeyBusy};
 use super::txn::{MAX_TXN_KEYS, TxnCommandResponse};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{Incarnation, Index, LeaseId, NodeId, Revision};
@@ -250,7 +250,7 @@ impl From<Rejection> for Error {
                 format!("the key with token {token} is gone: acquire it again"),
             ),
             Rejection::OrderingKeyBusy => {
-                Self::new(ErrorKind::Conflict, "an earlier job with the ordering key is unfinished")
+                Self::new(ErrorKind::Conflict, "cannot enqueue the job").because(OrderingKeyBusy)
             }
             Rejection::QueueFull { len, limit } => Self::new(
                 ErrorKind::Overloaded,

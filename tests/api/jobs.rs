@@ -478,5 +478,9 @@ async fn a_full_store_pauses_resumes_and_records_outcomes(via: Via) -> Result<()
     assert!(job.ack_with(vec![7; 20_000]).await.unwrap_err().is_no_space());
     job.ack_with(vec![7; 128]).await?;
     assert_eq!(jobs.outcome(&first).await?, Outcome::Done(vec![7; 128].into()));
+
+    let pause = |number| stores[0].queue(format!("{number:3000}")).pause().wait();
+    assert!((0..100).find_map(|number| pause(number).err()).unwrap().is_no_space());
+    assert!(stores[0].lock("l".repeat(3_500)).try_acquire(&session).await?.is_some());
     Ok(())
 }

@@ -145,3 +145,13 @@ fn a_blocking_runner_ends_with_its_store(via: Via) {
     via.stop(&cluster, &store);
     assert!(runner.join().unwrap().unwrap_err().is_closed());
 }
+
+/// SCH-7
+#[test]
+fn a_trigger_without_access_does_not_look_like_an_overlap() {
+    let (_cluster, store) = Via::Node.open_single();
+    let daily = Schedule::every("s", Duration::from_secs(86_400), store.queue("q").enqueue(""));
+    store.schedules().declare(daily).wait().unwrap();
+    let access = quorate::Access::all().only_while("role", Some("admin".into()));
+    assert!(store.restricted(access).schedules().trigger("s").wait().unwrap_err().is_conflict());
+}

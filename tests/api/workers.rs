@@ -161,14 +161,19 @@ async fn a_blocking_job_overlaps_neither_its_retry_nor_its_key(via: Via) -> Resu
     jobs.enqueue("").id("slow").await?;
     let slow = attempts.next().await;
     slow.job.extend(SOON).await?;
-    wait_for_job(&jobs, "slow", JobState::Claimed, 1).await;
+    // The backoff is much shorter than the time for which the worker postpones the retry.
+    let is_postponed = async || {
+        let job = jobs.info("slow").await.unwrap().unwrap();
+        job.state == JobState::Delayed && job.remaining > Some(SOON)
+    };
+    wait_until(&store, is_postponed).await;
 
     for id in ["cancelled", "next"] {
         jobs.enqueue("").id(id).ordering_key("k").await?;
     }
     let cancelled = attempts.next().await;
     jobs.cancel("cancelled").await?;
-    wait_for_job(&jobs, "next", JobState::Claimed, 0).await;
+    wait_for_job(&jobs, "next", JobState::Delayed, 0).await;
 
     jobs.enqueue("").id("other").await?;
     assert_eq!(attempts.next().await.job.id(), "other");

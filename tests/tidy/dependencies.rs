@@ -109,8 +109,12 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     ),
     (
         &["SystemTime"],
-        &["src/base/wall_clock.rs", "src/coordination/schedule/"],
-        "only schedules use the wall clock, which can jump, and they get it as a parameter",
+        &[
+            "src/base/wall_clock.rs",
+            "src/coordination/queue/enqueue.rs",
+            "src/coordination/schedule/",
+        ],
+        "the wall clock can jump, so only schedules and `Enqueue::at` use it",
     ),
     (
         &["Instant::now"],

@@ -77,11 +77,14 @@ fn change_jobs(
         let state = wanted.unwrap_or(JobState::Dead);
         wanted = Some(state);
         for_each_job(queue, state, |job| {
-            ids.push(job.id.clone());
+            if command == "cancel" || !job.is_superseded {
+                ids.push(job.id.clone());
+            }
             true
         })?;
     }
     if ids.is_empty() {
+        out.note(format_args!("there is no job to {command}"));
         return Ok(false);
     }
     if command == "cancel" {

@@ -15,6 +15,7 @@ use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use tracing::{Dispatch, Span, dispatcher};
 
@@ -28,6 +29,9 @@ use crate::base::waker_set::{WakerSet, WakerSlot};
 use crate::coordination::role::RoleLoop;
 use crate::error::{Error, Result};
 
+/// How long a job is postponed while an earlier closure of its series has not returned.
+const OVERLAP_DELAY: Duration = Duration::from_secs(1);
+
 impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     /// Runs a worker like [`work`](Self::work), for a plain closure that may block.
     ///
@@ -37,8 +41,9 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     ///
     /// A thread cannot be stopped, so long work should check [`Job::is_stopping`] between its
     /// steps. If the claim or the session is lost, the closure keeps its thread until it returns,
-    /// and its result is discarded. A retry of that job, or the next job of its ordering key, waits
-    /// for the closure while its own time limit runs. *Another* worker does not wait.
+    /// and its result is discarded. Until then, this worker [postpones](Job::postpone) a retry of
+    /// that job and the next job of its ordering key, a second at a time. *Another* worker runs
+    /// them.
     ///
     /// After the [`grace`](RoleLoop::grace) period of a stop, or if it is dropped, the worker
     /// releases its jobs and ends without waiting for their closures. Each thread ends when its
@@ -110,7 +115,14 @@ impl WorkThreads {
             retry.pause_after(error).await?;
         }
         retry.clear_obstacle();
-        self.wait_until(|running| !running.slots.contains(&slot)).await;
+        let mut waker = WakerSlot::new(&self.wakers);
+        poll_fn(|context| {
+            // Set the waker first. Otherwise the thread could become idle unnoticed after the
+            // check.
+            waker.set(context.waker());
+            if self.running.lock().slots.contains(&slot) { Poll::Pending } else { Poll::Ready(()) }
+        })
+        .await;
         Ok(())
     }
 
@@ -130,7 +142,7 @@ impl WorkThreads {
     }
 
     /// Runs `work` on the thread of a [free](Self::wait_until_free) slot, in the current span.
-    async fn run<T: ?Sized + Send + 'static, E: Display>(
+    async fn run<T: ?Sized + Send + Sync + 'static, E: Display>(
         self: Arc<Self>,
         slot: usize,
         job: Job<T>,
@@ -140,8 +152,12 @@ impl WorkThreads {
             Some(key) => JobSeries::OrderingKey(key.to_vec()),
             None => JobSeries::Id(job.id().to_owned()),
         };
-        // All slots share one task, so no other slot starts between these two statements.
-        self.wait_until(|running| !running.series.contains(&series)).await;
+        // All slots share one task, so no other slot starts between this check and the start.
+        let would_overlap = self.running.lock().series.contains(&series);
+        if would_overlap {
+            // If the job waited here, its time limit would use up attempts that never ran.
+            return job.postpone(OVERLAP_DELAY).await.map_err(|error| error.to_string());
+        }
         let busy = BusyThread::new(&self, slot, series);
 
         let subscriber = dispatcher::get_default(Dispatch::clone);
@@ -162,16 +178,6 @@ impl WorkThreads {
         // The channel of an idle thread has room. A task that was not sent would close `result`.
         let _ = self.senders.lock()[&slot].try_send(Box::new(task));
         result.await.unwrap_or_else(|_| Err("the thread of the job has panicked".to_owned()))
-    }
-
-    async fn wait_until(&self, is_reached: impl Fn(&RunningWork) -> bool) {
-        let mut waker = WakerSlot::new(&self.wakers);
-        poll_fn(|context| {
-            // Set the waker first. Otherwise a thread could become idle unnoticed after the check.
-            waker.set(context.waker());
-            if is_reached(&self.running.lock()) { Poll::Ready(()) } else { Poll::Pending }
-        })
-        .await;
     }
 }
 

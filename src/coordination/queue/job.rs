@@ -227,7 +227,9 @@ impl<T: ?Sized> Job<T> {
 
     /// Makes the job ready again after `delay`, without an attempt and without a backoff.
     ///
-    /// The job then goes to the end of the queue.
+    /// The job then goes to the end of the queue. A [replacement](super::Enqueue::coalesce) can end
+    /// the delay of a job that has never failed. Only [`fail`](Self::fail) makes it wait in any
+    /// case.
     ///
     /// # Errors
     ///

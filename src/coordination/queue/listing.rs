@@ -77,7 +77,7 @@ pub struct JobInfo {
     /// The reason for the last failure. `None` if there was none, or if the job is done.
     pub last_error: Option<String>,
     /// How long the job has been in its current state. For a claimed job, this is the age of the
-    /// claim.
+    /// claim. A released job counts as ready since before its claim.
     pub age: Duration,
     /// The time left of the job's delay, its claim's time limit, its life as a dead letter, or its
     /// id window.

@@ -50,7 +50,7 @@ use crate::api::kv::write_error;
 use crate::api::typed::{Codec, TypedStore, decode_value, encode};
 use crate::error::{Error, Result};
 use crate::state_machine::queue::{JobChange, JobCommand, check_directory};
-pub(super) use crate::state_machine::queue::{KeyCondition, KeyTerms};
+pub(super) use crate::state_machine::queue::{KeyCondition, KeyTerms, OrderingKeyBusy};
 use crate::state_machine::reserved::ReservedKind;
 use crate::state_machine::{Command, CommandResponse};
 
@@ -200,7 +200,7 @@ impl<T: ?Sized> Queue<T> {
     ///
     /// # Errors
     ///
-    /// The errors of [`Put`](crate::kv::Put). Like a lock, a pause also works at the quota.
+    /// The errors of [`Put`](crate::kv::Put). A pause also works at the quota.
     ///
     /// ```no_run
     /// # async fn example(jobs: quorate::queue::Queue) -> quorate::Result<()> {

@@ -408,3 +408,16 @@ fn an_enqueue_with_unfit_options_says_what_to_change() {
     }
     assert_eq!(all_keys(&queue.store), [""; 0]);
 }
+
+/// JOB-2
+#[test]
+fn a_released_job_keeps_its_age() {
+    let (node, queue, session) = open_queue();
+    enqueue(&queue, "a");
+    node.tick(SECOND * 5);
+    let job = claim(&queue, &session);
+    node.tick(SECOND);
+    assert_eq!(info(&queue, "a").age, SECOND);
+    job.release().wait().unwrap();
+    assert_eq!(info(&queue, "a").age, SECOND * 6);
+}

@@ -13,7 +13,9 @@ use crate::base::codec::{ByteReader, Encode, decode_all, impl_encode};
 use crate::base::ids::Revision;
 use crate::base::schedule_cursor::{RECORD_VERSION, is_ahead};
 use crate::base::wall_clock::{MAX_TIME, to_system_time};
-use crate::coordination::queue::{Enqueue, Job, JobTemplate, KeyCondition, KeyTerms};
+use crate::coordination::queue::{
+    Enqueue, Job, JobTemplate, KeyCondition, KeyTerms, OrderingKeyBusy,
+};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The maximum lateness that [`MissedRuns::Skip`] allows for a run, in milliseconds.
@@ -145,7 +147,7 @@ impl ScheduleRecord {
         let job = Enqueue::from_template(&context.store, &definition.job, id, terms);
         match self.write(context, name, read_at, Some(job)).await {
             Ok(written_at) => Ok(written_at.map_or(RunWrite::RecordChanged, RunWrite::Enqueued)),
-            Err(error) if error.kind() == ErrorKind::Conflict => Ok(RunWrite::KeyBusy),
+            Err(error) if error.find_cause::<OrderingKeyBusy>().is_some() => Ok(RunWrite::KeyBusy),
             Err(error) => Err(error),
         }
     }

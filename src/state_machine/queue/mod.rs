@@ -157,6 +157,11 @@ pub enum KeyCondition {
     Free,
 }
 
+/// The cause of the error for an enqueue whose [`KeyCondition`] does not hold.
+#[derive(Debug, thiserror::Error)]
+#[error("an earlier job with its ordering key is unfinished")]
+pub struct OrderingKeyBusy;
+
 /// Identifies one claim of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClaimRef {
@@ -273,10 +278,10 @@ impl JobCommand {
         }
     }
 
-    /// Returns whether the command adds a job, or a text that exceeds the job's allowance.
+    /// Returns whether the command adds a job, a pause, or a text that exceeds the job's allowance.
     pub(super) fn adds_data(&self) -> bool {
         match &self.change {
-            JobChange::Enqueue(_) => true,
+            JobChange::Enqueue(_) | JobChange::SetPaused(true) => true,
             JobChange::Fail { reason: text, .. } | JobChange::Ack { result: text, .. } => {
                 text.len() > SHORT_REASON_BYTES
             }

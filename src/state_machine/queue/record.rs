@@ -211,12 +211,14 @@ pub struct WorkerRecord {
     pub concurrency: u16,
 }
 
-/// The fields of a claim request that are stored in the claimed job's record.
+/// What the record of a job has only while the job is claimed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClaimTerms {
     /// See [`ClaimCommand::tag`](super::ClaimCommand::tag).
     pub tag: u32,
     pub policy: RetryPolicy,
+    /// For how many milliseconds the job had been ready.
+    pub waited: u64,
 }
 
 /// The sort key that orders a job among the ready jobs.
@@ -245,7 +247,7 @@ impl_encode!(struct OutcomeTerms { enqueued_at, ttl });
 impl_encode!(struct OutcomeRecord { ending, until });
 impl_encode!(enum JobEnding { 1: Done, 2: Dead, 3: Cancelled });
 impl_encode!(struct WorkerRecord { member, concurrency });
-impl_encode!(struct ClaimTerms { tag, policy });
+impl_encode!(struct ClaimTerms { tag, policy, waited });
 impl_encode!(struct JobOrder { priority, position });
 impl_encode!(struct RetryPolicy { max_attempts, first_backoff, max_backoff, dead_letter_ttl });
 

@@ -101,7 +101,8 @@ impl<'s, 'a> JobStep<'s, 'a> {
         };
 
         let until = self.end_of(time_limit);
-        let claim = Some(ClaimTerms { tag, policy });
+        let waited = self.now.saturating_sub(record.since);
+        let claim = Some(ClaimTerms { tag, policy, waited });
         let record = JobRecord { since: self.now, until, claim, ..record };
         self.put_record(job, JobState::Claimed, &record, lease);
         Ok(Some(ClaimedJob {
@@ -212,14 +213,17 @@ impl<'s, 'a> JobStep<'s, 'a> {
     /// Lets a new job take the place of a coalescing one that waits.
     fn replace(&mut self, replaced: &KeyedJob, job: JobKey<'_>, new: &JobRecord) {
         let old = JobKey { id: &replaced.id, ..job };
-        let mut record = self.take(old, replaced.state).expect("the index has only live records");
-        self.delete(old.of(JobPart::Value));
+        let mut record = self.get(old, replaced.state).expect("the index has only live records");
         record.coalesce(new);
         if replaced.state == JobState::Delayed && record.until == 0 {
             self.wait(job, record);
         } else {
             self.put_record(job, replaced.state, &record, NO_LEASE);
         }
+        // Delete the old job last. A moment without a ready job would restart the time until the
+        // alarm about unclaimed jobs.
+        self.take(old, replaced.state);
+        self.delete(old.of(JobPart::Value));
     }
 
     /// Prevents a retry of the key's coalescing dead letter, whose stale value would run last.
@@ -284,14 +288,17 @@ impl<'s, 'a> JobStep<'s, 'a> {
         }
     }
 
-    /// Ends a claim without counting an attempt. Without a delay, the job keeps its position.
+    /// Ends a claim without counting an attempt. Without a delay, the job keeps its position
+    /// and its age.
     fn release(&mut self, job: JobKey<'_>, mut record: JobRecord, delay: u64) {
         self.index.attempts.record(self.now, job, &record, AttemptResult::Released);
         record.until = self.end_of(delay);
         let newer = self.merge_with_next(job, &mut record);
         let job = JobKey { id: newer.as_deref().unwrap_or(job.id), ..job };
         if delay == 0 {
-            self.enter(job, JobState::Ready, record);
+            let waited = record.claim.take().unwrap_or_default().waited;
+            record.since = record.since.saturating_sub(waited);
+            self.put_record(job, JobState::Ready, &record, NO_LEASE);
         } else {
             self.wait(job, record);
         }

@@ -314,7 +314,7 @@ fn the_largest_record_stays_in_memory() {
         id_window: u32::MAX,
         since: MAX_CLOCK_MS,
         until: MAX_CLOCK_MS + MAX_TTL_MS,
-        claim: Some(ClaimTerms { tag: u32::MAX, policy }),
+        claim: Some(ClaimTerms { tag: u32::MAX, policy, waited: MAX_CLOCK_MS }),
         options: JobOptions {
             metadata_bytes: u16::MAX,
             turn: Some(KeyTurn { key, joined_at: position, ..KeyTurn::default() }),
@@ -474,4 +474,18 @@ fn a_registration_needs_a_live_lease_and_is_subject_to_the_checks_of_leases() {
         assert_eq!(tester.0.jobs().counts(&directory("", "q")).workers, workers);
     }
     assert_eq!(*tester.0.jobs(), JobIndex::default());
+}
+
+/// ALM-12
+#[test]
+fn replacements_do_not_hide_that_no_worker_takes_a_job() {
+    let mut tester = QueueTester::new(100);
+    let terms = KeyTerms { key: "k".into(), coalesces: true, ..KeyTerms::default() };
+    let new = NewJob { ordering: Some(Box::new(terms)), ..NewJob::default() };
+    for seconds in [0, 30, 60] {
+        tester.apply(&Command::Job(job(JobChange::Enqueue(new.clone()))));
+        tester.0.jobs_mut().find_unclaimed(seconds * 1_000);
+    }
+    let all = crate::mvcc::RangeSet::of(&KeyRange::all());
+    assert_eq!(tester.0.jobs().unclaimed_queues(&all).count(), 1);
 }

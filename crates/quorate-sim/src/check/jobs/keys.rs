@@ -239,6 +239,7 @@ impl StoredJobs {
                 lease,
                 tag: terms.tag,
                 policy: terms.policy,
+                ready_since: since.saturating_sub(terms.waited),
             }),
         }))
     }

@@ -107,6 +107,8 @@ pub struct ReferenceClaim {
     pub lease: LeaseId,
     pub tag: u32,
     pub policy: RetryPolicy,
+    /// When the job had become ready.
+    pub ready_since: u64,
 }
 
 /// The job that a claim must return.
@@ -359,8 +361,9 @@ impl ReferenceJobs {
             return None;
         }
 
+        let ready_since = self.jobs[&name].since;
         let job = self.enter(&name, JobState::Claimed, time_limit);
-        job.claim = Some(ReferenceClaim { token, lease, tag, policy });
+        job.claim = Some(ReferenceClaim { token, lease, tag, policy, ready_since });
         let job = job.clone();
         if let Some(history) = self.history(&name) {
             let ReferenceJob { attempts, priority, .. } = job;
@@ -528,9 +531,11 @@ impl ReferenceJobs {
     // ---- transitions
 
     fn release(&mut self, name: &JobName, ending: ClaimEnding, delay: u64, at: Revision) {
+        let ready_since = self.jobs[name].claim.expect("the job is claimed").ready_since;
         self.end_claim(name, ending, at);
         if delay == 0 {
             self.enter(name, JobState::Ready, 0);
+            self.jobs.get_mut(name).expect("the job exists").since = ready_since;
         } else {
             self.wait(name, self.end_of(delay), at);
         }

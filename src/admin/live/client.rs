@@ -107,7 +107,7 @@ impl Admin {
         let pipe = self.start(&AdminRequest::Query(query.clone()))?;
         loop {
             let flow = match receive(&pipe)? {
-                AdminReply::Row(row) => visit(row),
+                AdminReply::Row(row) => visit(*row),
                 AdminReply::Done => return Ok(()),
                 _ => return Err(unexpected_response()),
             };

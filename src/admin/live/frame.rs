@@ -75,7 +75,7 @@ pub(super) enum AdminReply {
     /// The node waits for the upload.
     Ready,
     Data(Bytes),
-    Row(StateRow),
+    Row(Box<StateRow>),
     Summary(Box<NodeSummary>),
     Overview(Box<Overview>),
 }

@@ -165,7 +165,7 @@ impl AdminCall {
         let mut sent = Ok(());
         let view = self.monitor.view(&self.restricted)?;
         view.query(query, &|entries| self.monitor.describe_owners(entries), &mut |row| {
-            sent = self.pipe.send(&AdminReply::Row(row));
+            sent = self.pipe.send(&AdminReply::Row(Box::new(row)));
             if sent.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         sent

@@ -101,6 +101,6 @@ impl<'a> QueueSeries<'a> {
     }
 
     fn key(&self, name: &'static str, label: Option<Label>) -> Key {
-        Key::from_parts(name, [&self.labels, label.as_slice()].concat())
+        Key::from_parts(name, Vec::from_iter(self.labels.iter().cloned().chain(label)))
     }
 }

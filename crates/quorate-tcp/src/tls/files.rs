@@ -437,6 +437,7 @@ mod tests {
 
     /// ALM-10
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "the test writes a bundle")]
     fn an_authority_is_an_alarm_until_its_successor_is_in_use() {
         let old = TestAuthority::expiring_after(2030);
         let new = TestAuthority::new();

@@ -47,7 +47,7 @@ impl TurnChecker {
             }
             JobChange::Cancel { id } => self.cancel(&JobName::new(queue, id), before)?,
             JobChange::Clear => {
-                written.jobs.iter().try_for_each(|name| self.cancel(name, before))?
+                written.jobs.iter().try_for_each(|name| self.cancel(name, before))?;
             }
             _ => {}
         }

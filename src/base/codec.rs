@@ -40,6 +40,12 @@ pub trait ByteWriter {
     fn format(&self) -> IntegerFormat;
 
     fn buffer(&mut self) -> &mut BytesMut;
+
+    /// Appends one byte. `BufMut::put_u8` does the same, but calls `memcpy` for it.
+    #[inline]
+    fn put_byte(&mut self, byte: u8) {
+        self.buffer().extend_from_slice(&[byte]);
+    }
 }
 
 impl ByteWriter for BytesMut {
@@ -271,7 +277,7 @@ macro_rules! impl_encode {
             fn encode_to(&self, out: &mut impl $crate::base::codec::ByteWriter) {
                 match self {
                     $(Self::$variant $(($($item),+))? $({ $($field),+ })? => {
-                        ::bytes::BufMut::put_u8(out.buffer(), $tag);
+                        out.put_byte($tag);
                         $($($crate::base::codec::Encode::encode_to($item, out);)+)?
                         $($($crate::base::codec::Encode::encode_to($field, out);)+)?
                     })+
@@ -309,13 +315,12 @@ impl Encode for u64 {
             out.buffer().put_u64_le(*self);
             return;
         }
-        let out = out.buffer();
         let mut rest = *self;
         while rest > 0x7f {
-            out.put_u8(rest.to_le_bytes()[0] | 0x80);
+            out.put_byte(rest.to_le_bytes()[0] | 0x80);
             rest >>= 7;
         }
-        out.put_u8(rest.to_le_bytes()[0]);
+        out.put_byte(rest.to_le_bytes()[0]);
     }
 
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
@@ -383,7 +388,7 @@ impl_encode_as! {
 
 impl Encode for bool {
     fn encode_to(&self, out: &mut impl ByteWriter) {
-        out.buffer().put_u8(u8::from(*self));
+        out.put_byte(u8::from(*self));
     }
 
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {

@@ -390,8 +390,14 @@ impl Record {
         RecordTag(u64::from_le_bytes(*field))
     }
 
+    #[inline]
     fn key_len(&self) -> usize {
-        usize::try_from(self.number(KEY_LEN)).expect("the key is inside the record")
+        match self.as_bytes()[NUMBERS_AT..self.key_at()] {
+            // Every search needs this length, which is the first number, and nearly always one
+            // byte.
+            [len @ ..0x80, ..] => len.into(),
+            _ => usize::try_from(self.number(KEY_LEN)).expect("the key is inside the record"),
+        }
     }
 
     pub fn key(&self) -> &[u8] {

@@ -40,7 +40,9 @@ mod validator;
 use bytes::Bytes;
 
 pub use self::attempts::{AttemptResult, EndedAttempt};
-pub use self::index::{JobIndex, QueueCounts};
+pub use self::index::JobIndex;
+#[cfg(feature = "metrics")]
+pub use self::index::QueueCounts;
 pub use self::record::{
     JobEnding, JobKey, JobPart, JobRecord, JobState, OutcomeRecord, RetryPolicy, WorkerRecord,
     receipt,

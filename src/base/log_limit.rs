@@ -6,7 +6,7 @@ use super::sync::Mutex;
 use super::time::Instant;
 
 /// The minimum time between two log events of one [`LogLimit`].
-const LOG_PAUSE: Duration = Duration::from_secs(60);
+pub(crate) const LOG_PAUSE: Duration = Duration::from_secs(60);
 
 /// Allows one log event a minute.
 #[derive(Debug, Default)]
@@ -32,5 +32,12 @@ impl LogLimit {
         }
         state.last = Some(now);
         Some(std::mem::take(&mut state.hidden))
+    }
+
+    /// Returns the number of hidden events that are not reported yet, if there are any.
+    ///
+    /// After the end of a burst, no further event reports them.
+    pub(crate) fn take_hidden(&self) -> Option<u64> {
+        Some(std::mem::take(&mut self.0.lock().hidden)).filter(|hidden| *hidden > 0)
     }
 }

@@ -18,12 +18,16 @@ use crate::base::time::Instant;
 use crate::mvcc::RangeSet;
 use crate::requests::{StageTimes, WaitStage};
 use crate::state_machine::queue::JobState;
+use crate::state_machine::reserved::ReservedKey;
 
 /// How long the alarm about a slow call or a missing confirmation stays raised.
 const EVENT_AGE: Duration = Duration::from_secs(60);
 
 /// The maximum number of queues or schedules that the alarms of one kind name.
 const MAX_OBJECTS: usize = 5;
+
+/// The maximum length of a name or a scope in the command of a remedy.
+const MAX_WORD_BYTES: usize = 128;
 
 /// With fewer zones, no placement of the voters survives the loss of each zone.
 const MIN_ZONES: usize = 3;
@@ -152,24 +156,53 @@ impl AlarmInput {
         for key in &self.schedules_ahead {
             let name = shown_name(key);
             let problem = format!("the schedule {name:?} has its cursor in the future");
-            let remedy = "it is silent until then: correct the clocks of the runners and of this \
-                          member, and run `quorate schedules reset`";
+            let remedy = format!(
+                "it is silent until then: correct the clocks of the runners and of this member, \
+                 and run `quorate schedules reset {}`",
+                arguments_for(key)
+            );
             alarms.push(Alarm::new(AlarmKind::ScheduleAhead, problem, remedy));
         }
         for (queue, jobs) in &self.unclaimed_jobs {
             let name = shown_name(queue);
             let problem = format!("the queue {name:?} has ready jobs that no worker takes: {jobs}");
-            let remedy = "start a worker, check its queue and scope with `quorate queues workers`, \
-                          or pause the queue";
+            let remedy = format!(
+                "start a worker, check its queue and scope with `quorate queues workers`, or run \
+                 `quorate queues pause {}`",
+                arguments_for(queue)
+            );
             alarms.push(Alarm::new(AlarmKind::UnclaimedJobs, problem, remedy));
         }
         for (queue, jobs) in &self.dead_jobs {
             let problem = format!("the queue {:?} has dead jobs: {jobs}", shown_name(queue));
-            let remedy = "read their errors with `quorate queues list`, and retry or cancel them";
+            let remedy = format!(
+                "read their errors with `quorate queues list {}`, and retry or cancel them",
+                arguments_for(queue)
+            );
             alarms.push(Alarm::new(AlarmKind::DeadJobs, problem, remedy));
         }
         alarms
     }
+}
+
+/// Returns the arguments with which the program selects a queue or a schedule.
+fn arguments_for(directory: &[u8]) -> String {
+    match ReservedKey::parse(directory) {
+        Some(key) if key.scope.is_empty() => shell_word(&key.name, "NAME").to_owned(),
+        Some(key) => {
+            format!("{} --scope {}", shell_word(&key.name, "NAME"), shell_word(key.scope, "PREFIX"))
+        }
+        None => "NAME".to_owned(),
+    }
+}
+
+/// Returns `text` if it is safe to paste into a shell, and otherwise `placeholder`. Any client can
+/// choose the name of a queue.
+fn shell_word<'a>(text: &'a [u8], placeholder: &'a str) -> &'a str {
+    let is_plain = text.len() <= MAX_WORD_BYTES
+        && !text.starts_with(b"-")
+        && text.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:".contains(byte));
+    str::from_utf8(text).ok().filter(|_| is_plain).unwrap_or(placeholder)
 }
 
 fn slow_call_alarm(now: Instant, last: Option<(Instant, StageTimes)>) -> Option<Alarm> {
@@ -268,6 +301,13 @@ pub(crate) fn obstacle_of(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_remedy_has_the_scope_and_only_plain_words() {
+        assert_eq!(arguments_for(b"\xffquorate/queue/a%2Fb/"), "a/b");
+        assert_eq!(arguments_for(b"eu/\xffquorate/schedule/daily/"), "daily --scope eu/");
+        assert_eq!(arguments_for(b"-x\xffquorate/queue/two words/"), "NAME --scope PREFIX");
+    }
 
     #[test]
     fn a_slow_call_is_an_alarm_for_a_minute() {

@@ -153,6 +153,7 @@ async fn a_blocked_thread_keeps_its_slot_after_its_claim_or_its_session(via: Via
 
 /// JOB-8
 async fn a_blocking_job_overlaps_neither_its_retry_nor_its_key(via: Via) -> Result<()> {
+    let (log, _recording) = ThreadLog::record();
     let (_cluster, store) = via.open_single();
     let jobs = store.queue("q");
     let (work, mut attempts) = blocked_work();
@@ -167,6 +168,7 @@ async fn a_blocking_job_overlaps_neither_its_retry_nor_its_key(via: Via) -> Resu
         job.state == JobState::Delayed && job.remaining > Some(SOON)
     };
     wait_until(&store, is_postponed).await;
+    log.line_with("a job waits for a closure").await;
 
     for id in ["cancelled", "next"] {
         jobs.enqueue("").id(id).ordering_key("k").await?;

@@ -35,6 +35,7 @@ pub(crate) fn run(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -
                 for_each_job(&queue, state, |job| out.row(rows::job(job)))?;
             }
         }
+        "clear" => clear(&open(cluster, arguments, out)?, out)?,
         "pause" | "resume" => set_paused(&open(cluster, arguments, out)?, command == "pause", out)?,
         _ => return change_jobs(&open(cluster, arguments, out)?, command, arguments, out),
     }
@@ -51,6 +52,16 @@ fn open(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<Q
 fn chosen_state(arguments: &ArgMatches) -> Option<JobState> {
     let name = arguments.get_one::<String>("state")?;
     STATES.into_iter().find(|state| name == rows::job_state(*state))
+}
+
+fn clear(queue: &Queue, out: &mut Output) -> Result<()> {
+    let counts = queue.counts().wait()?;
+    let jobs = counts.len() + counts.dead;
+    let name = escape(queue.name());
+    out.confirm(format_args!("delete all {jobs} jobs and all outcomes of the queue {name}"))?;
+    queue.clear().wait()?;
+    out.record(vec![("jobs", Number(jobs))]);
+    Ok(())
 }
 
 fn set_paused(queue: &Queue, is_paused: bool, out: &mut Output) -> Result<()> {
@@ -77,14 +88,15 @@ fn change_jobs(
         let state = wanted.unwrap_or(JobState::Dead);
         wanted = Some(state);
         for_each_job(queue, state, |job| {
-            if command == "cancel" || !job.is_superseded {
+            if command == "retry" && job.is_superseded {
+                out.note(format_args!("{} {}", job.id, retry_obstacle(job)));
+            } else {
                 ids.push(job.id.clone());
             }
             true
         })?;
     }
     if ids.is_empty() {
-        out.note(format_args!("there is no job to {command}"));
         return Ok(false);
     }
     if command == "cancel" {

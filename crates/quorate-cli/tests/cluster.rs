@@ -300,6 +300,9 @@ fn locks_and_jobs_are_found_and_freed(cluster: &Deployment) {
     cluster.check("queues delete mail --scope eu/ 1 --state dead --yes", 1, "and not dead");
     cluster.check("queues delete mail --scope eu/ --all --yes", 0, "");
     cluster.check("queues --json", 0, r#""claimed":1,"dead":0"#);
+    cluster.check("queues clear mail --scope eu/", 2, "and all outcomes");
+    cluster.check("queues clear mail --scope eu/ --yes", 0, "");
+    cluster.wait_for("queues --json", "mail", 0);
 
     let daily = Schedule::every("daily", MINUTE * 24 * 60, worker.queue("mail").enqueue(""));
     worker.schedules().declare(daily).wait().unwrap();

@@ -23,6 +23,7 @@ use super::job::{Job, panic_reason};
 use super::{Queue, WorkerOptions};
 use crate::api::retry::Retry;
 use crate::base::application_code::contain_panic;
+use crate::base::log_limit::LogLimit;
 use crate::base::sync::channel::{self, Sender};
 use crate::base::sync::{Mutex, oneshot, thread};
 use crate::base::waker_set::{WakerSet, WakerSlot};
@@ -90,6 +91,7 @@ pub(super) struct WorkThreads {
     running: Arc<Mutex<RunningWork>>,
     /// Woken whenever a thread becomes idle.
     wakers: Arc<WakerSet>,
+    overlap_log: LogLimit,
 }
 
 type ThreadTask = Box<dyn FnOnce() + Send>;
@@ -155,6 +157,9 @@ impl WorkThreads {
         // All slots share one task, so no other slot starts between this check and the start.
         let would_overlap = self.running.lock().series.contains(&series);
         if would_overlap {
+            if self.overlap_log.allows(job.store().now()) {
+                tracing::warn!(job = job.id(), "a job waits for a closure that has lost its claim");
+            }
             // If the job waited here, its time limit would use up attempts that never ran.
             return job.postpone(OVERLAP_DELAY).await.map_err(|error| error.to_string());
         }

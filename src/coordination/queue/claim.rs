@@ -5,7 +5,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::job::{FailureLog, HeldClaim, Job, panic_reason};
+use super::failure_log::FailureLog;
+use super::job::{HeldClaim, Job, panic_reason};
 use super::listing::is_paused;
 use super::{Queue, metadata, millis, short_millis, ttl_millis};
 use crate::api::call::{

@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use super::failure_log::FailureLog;
 use super::metadata::JobMetadata;
 use super::{change_jobs, millis};
 use crate::api::call::{Call, CallContext, Notice, impl_call, unexpected_response};
 use crate::api::{
     Compare, Fence, IntoBytes, IntoOps, Op, SessionRef, Store, Txn, TxnResponse, decode_text,
 };
-use crate::base::application_code::{contain_panic, panic_text};
+use crate::base::application_code::panic_text;
 use crate::base::ids::Revision;
-use crate::base::log_limit::LogLimit;
 use crate::base::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::coordination::role::{StopSignal, run_unless};
 use crate::error::{Error, Result};
@@ -288,13 +288,6 @@ pub(super) struct HeldClaim {
     has_ended: AtomicBool,
 }
 
-/// What a worker needs to log its failed attempts. It outlasts the sessions of the worker.
-pub(super) struct FailureLog {
-    /// The name of the queue.
-    pub(super) queue: Bytes,
-    pub(super) limit: LogLimit,
-}
-
 /// A guard that keeps `HeldClaim::ending` incremented while a request to end the claim is pending.
 struct PendingEnd(Arc<HeldClaim>);
 
@@ -373,16 +366,9 @@ impl HeldClaim {
     pub(super) fn log_failure(&self, reason: &str) {
         let Some(log) = &self.failure_log else { return };
         let had_logged = self.has_logged.swap(true, Ordering::SeqCst);
-        if had_logged {
-            return;
+        if !had_logged {
+            log.record(self.store.now(), &self.id, self.attempt, reason);
         }
-        let Some(hidden) = log.limit.admit(self.store.now()) else { return };
-        let queue = log.queue.escape_ascii();
-        let Self { id: job, attempt, .. } = self;
-        // This also runs in `Drop`, which must not panic.
-        contain_panic("a tracing subscriber", || {
-            tracing::warn!(%queue, job, attempt, error = reason, hidden, "a job has failed");
-        });
     }
 
     /// Returns whether the claim has ended without a request of this process.

@@ -21,6 +21,7 @@
 mod blocking;
 mod claim;
 mod enqueue;
+mod failure_log;
 mod job;
 mod listing;
 mod metadata;

@@ -1,10 +1,6 @@
 //! The registration of a worker, by which operators see it even while it has no job.
 
-use std::future::pending;
-use std::pin::pin;
 use std::time::Duration;
-
-use futures_util::future::select;
 
 use super::{Queue, change_jobs};
 use crate::api::call::CallContext;
@@ -15,23 +11,8 @@ use crate::state_machine::queue::{JobChange, WorkerRecord};
 
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// Runs `work`, and meanwhile registers its worker until the end of `lease`.
-pub(super) async fn run_registered<R>(
-    queue: Queue,
-    lease: LeaseId,
-    concurrency: usize,
-    work: impl Future<Output = R>,
-) -> R {
-    let registration = async {
-        // The worker needs no registration. It meets every lasting error in its own calls too.
-        let _ = register(&queue, lease, concurrency).await;
-        pending().await
-    };
-    let (result, _) = select(pin!(registration), pin!(work)).await.factor_first();
-    result
-}
-
-async fn register(queue: &Queue, lease: LeaseId, concurrency: usize) -> Result<()> {
+/// Registers a worker until the end of `lease`. Retries unless the error ends loops.
+pub(super) async fn register(queue: Queue, lease: LeaseId, concurrency: usize) -> Result<()> {
     let context = CallContext::new(queue.store.clone());
     let member = queue.store.info().member;
     let worker = WorkerRecord { member, concurrency: concurrency.try_into().unwrap_or(u16::MAX) };

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
@@ -16,12 +16,12 @@ use tracing::Instrument;
 use super::Queue;
 use super::blocking::WorkThreads;
 use super::claim::{ClaimOptions, Consumer, WorkerLink, claim_options};
-use super::job::{FailureLog, HeldClaim, Job, panic_reason};
-use super::registration::run_registered;
+use super::failure_log::FailureLog;
+use super::job::{HeldClaim, Job, panic_reason};
+use super::registration::register;
 use crate::api::call::CallContext;
 use crate::api::retry::Retry;
 use crate::api::{SessionRef, run_fenced};
-use crate::base::log_limit::LogLimit;
 use crate::base::sync::Mutex;
 use crate::coordination::role::{RoleLoop, Tenure, keep_role, run_unless};
 use crate::error::{Error, Result};
@@ -96,7 +96,7 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
     {
         let queue = self.clone();
         let options = WorkerOptions::default();
-        let log = Arc::new(FailureLog { queue: self.name.clone(), limit: LogLimit::default() });
+        let log = Arc::new(FailureLog::new(self.name.clone()));
         keep_role(&self.store, "worker", &self.name, options.clone(), move |tenure| {
             let worker = Worker {
                 context: CallContext::new(queue.store.clone()),
@@ -176,8 +176,14 @@ async fn serve<T: ?Sized, F: AsyncFnOnce(Job<T>) -> Result<(), E> + Clone, E: Di
         }
         Ok(())
     };
-    let run_slots = run_registered(queue.untyped(), session_ref.lease(), concurrency, run_slots);
-    run_fenced(&queue.store, run_slots).await
+    let reports = async {
+        let registration = register(queue.untyped(), session_ref.lease(), concurrency);
+        // The worker needs no registration. It meets every lasting error in its own calls too.
+        let _ = future::join(registration, worker.link.failure_log.summarize(&queue.store)).await;
+        future::pending().await
+    };
+    let run = async { future::select(pin!(reports), pin!(run_slots)).await.factor_first().0 };
+    run_fenced(&queue.store, run).await
 }
 
 /// What the slots of a worker share.

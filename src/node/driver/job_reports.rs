@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::base::application_code::log_event;
-use crate::base::log_limit::LogLimit;
+use crate::base::log_limit::{LOG_PAUSE, LogLimit};
 use crate::base::time::Instant;
 use crate::cluster::lifecycle::Core;
 use crate::state_machine::queue::{AttemptResult, EndedAttempt};
@@ -18,6 +18,7 @@ const MAX_SHOWN_BYTES: usize = 256;
 #[derive(Default)]
 pub(super) struct JobReports {
     next_search: Instant,
+    next_summary: Instant,
     death_log: LogLimit,
     #[cfg(feature = "metrics")]
     pub(super) sampler: super::queue_samples::QueueSampler,
@@ -35,6 +36,17 @@ impl JobReports {
             let clock = core.estimate_clock();
             core.jobs_mut().find_unclaimed(clock);
         }
+        if now >= self.next_summary {
+            self.next_summary = now.after(LOG_PAUSE);
+            self.log_hidden(core);
+        }
+    }
+
+    fn log_hidden(&self, core: &Core) {
+        let Some(hidden) = self.death_log.take_hidden() else { return };
+        let cluster = core.address().cluster;
+        let member = core.name().to_owned();
+        log_event(move || tracing::warn!(%cluster, member, hidden, "further jobs are dead"));
     }
 
     fn log_if_dead(&self, now: Instant, core: &Core, attempt: EndedAttempt) {

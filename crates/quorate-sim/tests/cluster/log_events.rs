@@ -203,10 +203,10 @@ fn a_quota_is_reported_before_it_is_reached() {
 
 /// JOB-8
 #[test]
-fn a_worker_counts_each_failure_that_it_does_not_log() {
-    let mut events = events_of(Builder::new(Seed::new(1)), |cluster| {
+fn a_worker_and_the_leader_count_each_failure_that_they_do_not_log() {
+    let events = events_of(Builder::new(Seed::new(1)), |cluster| {
         let jobs = cluster.store(&cluster.wait_for_leader().unwrap()).unwrap().queue("q");
-        for seconds in [0, 0, 0, 0, 70, 140] {
+        for seconds in [0, 0, 0, 0, 100, 130, 170, 170, 170] {
             jobs.enqueue("").delay(Duration::from_secs(seconds)).wait().unwrap();
         }
         let worker = jobs.work(async |job| {
@@ -214,10 +214,17 @@ fn a_worker_counts_each_failure_that_it_does_not_log() {
             Err("the same attempt")
         });
         cluster.spawn(async move { worker.await.unwrap() });
-        cluster.run_for(Duration::from_secs(150)).unwrap();
+        cluster.run_for(Duration::from_secs(200)).unwrap();
     });
-    events.retain(|event| event.contains("a job has failed"));
-    assert_counts(&events, &[("hidden=0", 2), ("hidden=3", 1)]);
+    for [single, summary] in [
+        ["a job has failed", "further jobs have failed"],
+        ["a job is dead", "further jobs are dead"],
+    ] {
+        let with =
+            |text| Vec::from_iter(events.iter().filter(|event| event.contains(text)).cloned());
+        assert_counts(&with(single), &[("hidden=0", 2), ("hidden=1", 1)]);
+        assert_counts(&with(summary), &[("hidden=3", 1), ("hidden=2", 1)]);
+    }
 }
 
 #[test]

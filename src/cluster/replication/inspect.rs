@@ -225,8 +225,9 @@ impl<'a> CoreInspector<'a> {
             ("outgoing snapshot transfers", snapshots.outgoing.len(), members),
             // An iteration starts no further entry after `max_changes` changes, but its last entry
             // can make up to `max_changes` more. The limit is doubled again because each change can
-            // be a job's state transition.
-            ("changes in one iteration", apply_queue.work_done, cx.settings.max_changes * 4 + 1),
+            // be a job's state transition. The last transition can change eight keys instead of
+            // two.
+            ("changes in one iteration", apply_queue.work_done, cx.settings.max_changes * 4 + 6),
             ("unprocessed effects", unprocessed, 0),
             ("reads for other members", snapshots.reading.len(), max_reads),
             ("bytes of responses to clients", response_bytes, MAX_CLIENT_RESPONSES_BYTES),

@@ -1,4 +1,4 @@
-//! The transitions of jobs. Each transition changes a few keys, in logarithmic time.
+//! The transitions of jobs. Each transition changes up to eight keys, in logarithmic time.
 //!
 //! A transition first *takes* the record of its job, which removes the job from the index. It ends
 //! with `wait` if the job will run again, and otherwise with `pass_turn`.

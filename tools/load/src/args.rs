@@ -84,6 +84,19 @@ pub(crate) struct LoadOptions {
     /// The number of leases that expire together (lease-expiry), or of sessions (idle-sessions)
     #[arg(long, default_value_t = 10_000)]
     pub(crate) leases: u64,
+    /// The parts of the workload `jobs`
+    #[arg(long, value_delimiter = ',', default_value = "latency,steady,drain")]
+    pub(crate) job_loads: Vec<JobLoad>,
+    /// The number of workers in the workload `jobs`. Remote ones use the members in turn
+    #[arg(long, default_value_t = 1)]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
+    pub(crate) workers: usize,
+    /// The number of jobs that the worker drains
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(2..))]
+    pub(crate) backlog: u64,
+    /// Lets the work of each job yield once, as work that awaits something does
+    #[arg(long)]
+    pub(crate) work_yields: bool,
     /// The number of jobs that stay claimed in the workloads `jobs` and `idle-jobs`
     #[arg(long, default_value_t = 0)]
     pub(crate) claimed: u64,
@@ -96,7 +109,7 @@ pub(crate) struct LoadOptions {
     /// The number of jobs that one ordering key holds back in these workloads
     #[arg(long, default_value_t = 0)]
     pub(crate) blocked: u64,
-    /// Gives the jobs of each embedded worker in the workload `jobs` an ordering key
+    /// Gives the jobs of each producer in the workload `jobs` an ordering key
     #[arg(long)]
     pub(crate) ordering_keys: bool,
     /// The number of schedules in the workload `idle-jobs`, each of which is due once a day
@@ -140,10 +153,9 @@ pub(crate) struct LoadOptions {
     /// The program that was built from tools/load/etcd-client
     #[arg(long, requires = "etcd")]
     pub(crate) etcd_client: Option<PathBuf>,
-    /// The program redis-server, against which the workload `jobs` also runs. Requires --via
-    /// clients
+    /// Uses no TLS on any port. Only for the workload `jobs` with --via clients
     #[arg(long)]
-    pub(crate) redis: Option<PathBuf>,
+    pub(crate) without_tls: bool,
     /// The number of log entries between two snapshots [default: the library's default]
     #[arg(long)]
     pub(crate) snapshot_count: Option<u64>,
@@ -178,6 +190,16 @@ pub(crate) enum CallerKind {
     Tokio,
     /// One blocking thread for each caller
     Threads,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum JobLoad {
+    /// One producer, which rests for 2 ms after each job, and a worker with 8 slots
+    Latency,
+    /// Producers that each wait for the start of their job, and a worker with as many slots
+    Steady,
+    /// A backlog, and a worker with 1,024 slots
+    Drain,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -269,11 +291,14 @@ impl LoadOptions {
         {
             return Err("--via clients has its own network and callers");
         }
-        if !has_clients && (self.etcd.is_some() || self.redis.is_some()) {
-            return Err("--etcd and --redis require --via clients");
+        if !has_clients && self.etcd.is_some() {
+            return Err("--etcd requires --via clients");
         }
-        if has_clients && [self.claimed, self.delayed, self.dead] != [0; 3] {
-            return Err("--via clients supports none of --claimed, --delayed and --dead");
+        if has_clients && self.without_tls && self.workloads != ["jobs"] {
+            return Err("--without-tls supports only the workload jobs");
+        }
+        if has_clients && [self.claimed, self.delayed, self.dead, self.blocked] != [0; 4] {
+            return Err("--via clients supports none of --claimed, --delayed, --dead, --blocked");
         }
         if !self.rest.is_zero() && self.callers != CallerKind::Threads {
             return Err("--rest-ms requires --callers threads");

@@ -1,107 +1,45 @@
-//! Measures job queues: each worker enqueues a job, claims one and acknowledges it, in a loop.
+//! Measures job queues with embedded callers. `jobs/loads.rs` describes the loads.
 //!
 //! The queue also has the jobs of `--claimed`, `--delayed`, `--dead` and `--blocked`, which never
-//! change. An operation is one job, so `cpu_us_per_op` is the processor time of its three writes.
+//! change.
 //!
 //! `idle-jobs` has the same jobs and no load, and each member in this process runs the
 //! `--schedules`. It reports the entries that the log gains in a minute.
 
-use std::pin::Pin;
-use std::sync::Arc;
+pub(crate) mod loads;
+
 use std::sync::mpsc::channel;
-use std::task::{Context, Poll};
 use std::thread;
 use std::time::Duration;
 
-use quorate::Session;
-use quorate::queue::{Enqueue, Job, Queue};
+use quorate::queue::{Enqueue, Job};
 use quorate::schedule::Schedule;
 use tokio::sync::oneshot;
 
+use self::loads::{JobBench, job_runtime};
 use crate::BoxResult;
 use crate::bench::Bench;
-use crate::callers::{FILLERS, LoadCall, LoadCaller, LoadWorkload, NO_LIMIT};
+use crate::callers::{FILLERS, NO_LIMIT};
 use crate::report::{MeasurementSummary, Meter, ResultRecord};
 
-pub(crate) const QUEUE: &str = "jobs";
-pub(crate) const WORKERS: usize = 64;
-pub(crate) const TTL: Duration = Duration::from_secs(60);
+const QUEUE: &str = "jobs";
+const TTL: Duration = Duration::from_secs(60);
 
 /// The delay of the delayed jobs, and the interval of the schedules.
 const DAY: Duration = Duration::from_secs(86_400);
 /// The number of jobs that one transaction adds.
 const BATCH: usize = 100;
 
-/// Enqueues a job, claims one, and acknowledges it. Returns the length of the claimed value.
-pub(crate) async fn do_job(
-    queue: Queue,
-    session: Session,
-    enqueue: Enqueue,
-) -> quorate::Result<usize> {
-    enqueue.await?;
-    let job = queue.claim(&session).await?;
-    let length = job.value().len();
-    job.ack().await.map(|_| length)
-}
-
-struct JobWorkload {
-    /// A queue and a session for each worker.
-    workers: Vec<(Queue, Session)>,
-    has_ordering_keys: bool,
-}
-
-/// A call of [`do_job`].
-struct JobCall(Pin<Box<dyn Future<Output = quorate::Result<usize>> + Send>>);
-
-impl Future for JobCall {
-    type Output = quorate::Result<usize>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        self.0.as_mut().poll(context)
-    }
-}
-
-impl LoadCall for JobCall {
-    type Response = usize;
-
-    fn block(self) -> quorate::Result<usize> {
-        futures_executor::block_on(self)
-    }
-}
-
-impl LoadWorkload for JobWorkload {
-    type LoadCall = JobCall;
-
-    fn begin(&self, caller: &mut LoadCaller) -> Option<JobCall> {
-        let (queue, session) = self.workers.get(usize::try_from(caller.number).ok()?)?.clone();
-        let mut enqueue = queue.enqueue(caller.value.clone());
-        if self.has_ordering_keys {
-            enqueue = enqueue.ordering_key(format!("object/{}", caller.number));
-        }
-        Some(JobCall(Box::pin(do_job(queue, session, enqueue))))
-    }
-
-    fn is_correct(&self, caller: &mut LoadCaller, length: &usize) -> bool {
-        *length == caller.value.len()
-    }
-}
-
 impl Bench {
     pub(crate) fn jobs(&self) -> BoxResult<()> {
-        self.with_other_jobs(|| {
-            for concurrency in self.options.concurrency(&[WORKERS]) {
-                let mut workers = Vec::new();
-                for store in self.cluster.stores()?.iter().cycle().take(concurrency) {
-                    workers.push((store.queue(QUEUE), store.session(TTL).wait()?));
-                }
-                let has_ordering_keys = self.options.ordering_keys;
-                let workload = Arc::new(JobWorkload { workers, has_ordering_keys });
-                for _ in 0..self.options.repeat {
-                    self.measure("jobs", concurrency, &workload, || self.count_jobs())?;
-                }
-            }
-            Ok(())
-        })
+        let stores = self.cluster.stores()?;
+        let bench = JobBench {
+            options: &self.options,
+            producers: stores[0].clone(),
+            workers: stores.iter().cycle().take(self.options.workers).cloned().collect(),
+            members: self.cluster.process_ids(),
+        };
+        self.with_other_jobs(|| job_runtime()?.block_on(bench.run()))
     }
 
     pub(crate) fn idle_jobs(&self) -> BoxResult<()> {

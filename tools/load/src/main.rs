@@ -127,10 +127,6 @@ fn run_with(options: &LoadOptions) -> BoxResult<()> {
                 clients::generator::run::<quorate::Store>().map_err(|error| error as BoxError)?;
             }
             #[cfg(feature = "tcp")]
-            clients::WORKER_WORKLOAD => {
-                clients::run_workers().map_err(|error| error as BoxError)?;
-            }
-            #[cfg(feature = "tcp")]
             clients::HOLDER_WORKLOAD => clients::run_holder().map_err(|error| error as BoxError)?,
             #[cfg(feature = "tcp")]
             clients::OFFENDER_WORKLOAD => clients::run_offenders()?,

@@ -77,6 +77,9 @@ pub(crate) fn own_command(options: &LoadOptions, workload: &str) -> BoxResult<Co
     if options.map_history_files {
         command.arg("--map-history-files");
     }
+    if options.without_tls {
+        command.arg("--without-tls");
+    }
     Ok(command)
 }
 

@@ -5,7 +5,7 @@
 //!
 //! - `put` and `get-lin`: the callers share `--connections` connections, to all members.
 //! - `mutex`: 16 callers hand one lock over. Each has its own connection.
-//! - `jobs`: the workers share the connections in the same way. `jobs.rs` describes it.
+//! - `jobs`: `jobs.rs` describes it. etcd has no job queue.
 //! - `failover`: a member or a client fails. `failover.rs` describes it.
 //! - `idle-clients`: one member has all clients, each with a session and a watcher. This measures
 //!   the memory of that member, and the time until all clients work again after it is killed.
@@ -25,7 +25,6 @@ use std::time::Instant;
 use serde_json::{Value, json};
 
 pub(crate) use self::failover::{HOLDER_WORKLOAD, run_holder};
-pub(crate) use self::jobs::{WORKER_WORKLOAD, run_workers};
 pub(crate) use self::noisy::{OFFENDER_WORKLOAD, run_offenders};
 use self::servers::ServerCluster;
 pub(crate) use self::servers::{MEMBER_WORKLOAD, run_member};
@@ -58,14 +57,15 @@ pub(crate) fn measure(workload: &str, options: &LoadOptions) -> BoxResult<()> {
     if workload == "noisy" {
         return noisy::measure(options);
     }
+    if workload == "jobs" {
+        return jobs::measure(options);
+    }
     let etcd = options.etcd.as_deref().zip(options.etcd_client.as_deref());
     let etcd = etcd.map(|(server, client)| EtcdPrograms { server, client });
-    // etcd has no job queue.
-    let etcd = etcd.filter(|_| workload != "jobs");
     for etcd in [None].into_iter().chain(etcd.map(Some)) {
         let bench = ClientBench { options, etcd };
         match workload {
-            "put" | "get-lin" | "jobs" => {
+            "put" | "get-lin" => {
                 let callers = options.concurrency(&[64]).into_iter();
                 let loads = callers.flat_map(|callers| {
                     options.connections.iter().map(move |count| (callers, callers.min(*count)))
@@ -86,10 +86,6 @@ pub(crate) fn measure(workload: &str, options: &LoadOptions) -> BoxResult<()> {
             _ => return Err(format!("--via clients has no workload {workload}").into()),
         }
     }
-    let redis = options.redis.as_deref().filter(|_| workload == "jobs");
-    if let Some(redis) = redis {
-        jobs::measure_redis(options, redis)?;
-    }
     Ok(())
 }
 
@@ -108,8 +104,7 @@ impl ClientBench<'_> {
             loads.into_iter().flat_map(|load| std::iter::repeat_n(load, self.options.repeat))
         {
             let mut clients = self.start_clients(&cluster, workload, load)?;
-            let servers: Vec<_> =
-                cluster.members.iter().flatten().map(|member| member.child.id()).collect();
+            let servers = cluster.process_ids();
             self.record(workload, load, &receive_with_cpu(&mut clients, &servers)?).print();
         }
         Ok(())
@@ -154,7 +149,6 @@ impl ClientBench<'_> {
     ) -> BoxResult<ChildProcess> {
         let mut command = match self.etcd {
             Some(etcd) => Command::new(etcd.client),
-            None if workload == "jobs" => own_command(self.options, WORKER_WORKLOAD)?,
             None if workload == HOLDER_WORKLOAD => own_command(self.options, workload)?,
             None => own_command(self.options, CLIENT_WORKLOAD)?,
         };

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use quorate::{Access, Node};
 use quorate_tcp::internals::TestAuthority;
-use quorate_tcp::{TcpTransport, Tls};
+use quorate_tcp::{TcpTransport, Tls, serve_clients_without_tls};
 use serde_json::{Value, json};
 
 use super::ChildProcess;
@@ -110,6 +110,10 @@ impl ServerCluster {
         Ok(())
     }
 
+    pub(super) fn process_ids(&self) -> Vec<u32> {
+        self.members.iter().flatten().map(|member| member.child.id()).collect()
+    }
+
     pub(super) fn member(&mut self, at: usize) -> BoxResult<&mut ChildProcess> {
         Ok(self.members[at].as_mut().ok_or("the member was killed")?)
     }
@@ -186,7 +190,12 @@ pub(crate) fn run_member(options: &LoadOptions) -> BoxResult<()> {
     let (_, address) = own.ok_or("the member is not a founder")?;
     let config = with_founders(member_config(options, &name).address(address), &founders);
     let tls = Tls::from_pem_files(authority, certificate, key)?;
-    let node = Node::open(config, TcpTransport::bind(address, tls.clone())?).wait()?;
+    let transport = if options.without_tls {
+        TcpTransport::bind_without_tls(address)?
+    } else {
+        TcpTransport::bind(address, tls.clone())?
+    };
+    let node = Node::open(config, transport).wait()?;
     let mut listeners = Vec::new();
     for line in lines {
         let line: Value = serde_json::from_str(&line?)?;
@@ -206,7 +215,9 @@ pub(crate) fn run_member(options: &LoadOptions) -> BoxResult<()> {
         if let Some(limit) = line["open_files"].as_u64() {
             set_open_file_limit(Some(limit));
         }
-        if line == "serve" {
+        if line == "serve" && options.without_tls {
+            listeners.push(serve_clients_without_tls(&node, &client_address, Access::all())?);
+        } else if line == "serve" {
             let tls = tls.for_clients(&clients)?;
             let access = |_: &str| Some(Access::all());
             listeners.push(quorate_tcp::serve_clients(&node, &client_address, tls, access)?);

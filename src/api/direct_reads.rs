@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::call::{Call, CallContext, Method, PendingResponse, Steps, SubmitContext, Submitted};
+use super::call::{Call, CallContext, Method, Steps, SubmitContext, Submitted};
 use super::chunks::read_chunk;
 use super::read_query::{Read, ReadQuery, read_in_steps};
 use super::{Scope, Store, Watch, Watcher};
@@ -118,15 +118,9 @@ impl Store {
         }
     }
 
-    /// On a client, starts a request that completes when `key` is gone.
-    ///
-    /// Returns `None` on a node. There the caller reads the key directly, which needs no watcher.
-    pub(super) fn monitor_key(&self, key: &KeyIdentity) -> Result<Option<PendingResponse>> {
-        if !self.is_client() {
-            return Ok(None);
-        }
-        let request = Request::lookup(Lookup::AwaitKeyGone(key.clone()));
-        self.start(request, Duration::MAX).map(Some)
+    /// Returns whether only a request can tell that a key is gone. A node reads the key directly.
+    pub(super) fn needs_key_monitor(&self) -> bool {
+        self.is_client()
     }
 
     /// Starts a watcher and reads its range. Returns `None` if that needs the network or the disk.

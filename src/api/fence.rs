@@ -8,11 +8,12 @@ use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
 use crate::api::call::{Notice, PendingResponse};
+use crate::api::retry::pause;
 use crate::api::watch::Watcher;
 use crate::api::{ReservedKey, SessionRef, Store};
 use crate::base::ids::Revision;
@@ -21,12 +22,15 @@ use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::base::waker_set::{WakerSet, WakerSlot};
 use crate::error::{Error, Result};
 use crate::mvcc::KeyValue;
-use crate::requests::Response;
+use crate::requests::{Lookup, Request, Response};
 use crate::state_machine::queue::JobKey;
 use crate::state_machine::{CommandResponse, KeyIdentity, Rejection};
 
 /// The maximum number of fences of a handle. Each one costs a lookup for every write.
 const MAX_FENCES: usize = 16;
+
+/// The pause after a client had no room for the request that monitors a key.
+const MONITOR_PAUSE: Duration = Duration::from_millis(100);
 
 /// Fails if a handle or a command would have too many fences.
 pub(super) fn check_fence_count(count: usize) -> Result<()> {
@@ -86,6 +90,8 @@ pub(crate) struct Fence {
 
 /// The request with which a client waits until its key is gone.
 enum KeyLookup {
+    /// See [`Fence::unmonitored`].
+    NotStarted,
     Pending(PendingResponse),
     /// The member has responded that the key is gone.
     KeyGone,
@@ -103,10 +109,38 @@ impl Fence {
         key: Bytes,
         create_revision: Revision,
     ) -> Result<Self> {
+        let fence = Self::unmonitored(store, session_ref, key, create_revision)?;
+        fence.monitor()?;
+        Ok(fence)
+    }
+
+    /// Like [`new`](Self::new), but a client sends no request until [`monitor`](Self::monitor) or
+    /// [`lost`](Self::lost) is called. Until then, it assumes that the key exists.
+    pub(crate) fn unmonitored(
+        store: &Store,
+        session_ref: SessionRef,
+        key: Bytes,
+        create_revision: Revision,
+    ) -> Result<Self> {
         let fence = Self::watched_by_holder(store, session_ref, key, create_revision)?;
-        let response = store.monitor_key(&fence.identity)?;
-        let lookup = response.map(|response| Mutex::new(KeyLookup::Pending(response)));
+        let lookup = store.needs_key_monitor().then(|| Mutex::new(KeyLookup::NotStarted));
         Ok(Self { lookup, is_watched_by_holder: false, ..fence })
+    }
+
+    /// Makes a client ask its member to report the loss of the key, unless it has asked already.
+    pub(crate) fn monitor(&self) -> Result<()> {
+        let Some(lookup) = &self.lookup else { return Ok(()) };
+        if self.is_removed() || !matches!(*lookup.lock(), KeyLookup::NotStarted) {
+            return Ok(());
+        }
+        // Submit without the lock, because that can run wakers.
+        let request = Request::lookup(Lookup::AwaitKeyGone(self.identity.clone()));
+        let response = self.store.start(request, Duration::MAX)?;
+        let mut lookup = lookup.lock();
+        if matches!(*lookup, KeyLookup::NotStarted) {
+            *lookup = KeyLookup::Pending(response);
+        }
+        Ok(())
     }
 
     /// Creates a fence that costs no request and no watcher.
@@ -260,6 +294,10 @@ impl Fence {
                     if fence.is_lost() {
                         return Ok(());
                     }
+                    if fence.monitor().is_err() {
+                        pause(&fence.store, MONITOR_PAUSE).await?;
+                        continue;
+                    }
                     // Ignore an error from the wait, because the next iteration checks the key
                     // again.
                     let _ = fence.changed_after(revision)?.await;
@@ -320,9 +358,9 @@ impl fmt::Debug for Fence {
 }
 
 impl KeyLookup {
-    /// Returns whether the request is still pending. If so, the response will wake `wakers`.
+    /// Returns whether the request has no response yet. If so, the response will wake `wakers`.
     fn is_pending(&mut self, wakers: &Arc<WakerSet>) -> bool {
-        let Self::Pending(response) = self else { return false };
+        let Self::Pending(response) = self else { return matches!(self, Self::NotStarted) };
         let waker = Waker::from(Arc::clone(wakers));
         let Poll::Ready(result) = Pin::new(response).poll(&mut Context::from_waker(&waker)) else {
             return true;
@@ -337,7 +375,7 @@ impl KeyLookup {
     fn failure(&self) -> Option<String> {
         match self {
             Self::Failed(error) => Some(error.to_string()),
-            Self::Pending(_) | Self::KeyGone => None,
+            Self::NotStarted | Self::Pending(_) | Self::KeyGone => None,
         }
     }
 }

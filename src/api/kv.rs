@@ -369,7 +369,6 @@ impl From<Delete> for Op {
 ///   member encodes the command again.
 pub(crate) fn encode_command(store: &Store, command: &Command) -> Result<BytesMut> {
     command.check()?;
-    let mut payload = command.encode();
     let scope = store.scope();
     scope.check_command(command)?;
 
@@ -379,7 +378,7 @@ pub(crate) fn encode_command(store: &Store, command: &Command) -> Result<BytesMu
         scope.check_fences()?;
         restriction.fences.extend(scope.fences().map(|fence| fence.identity.clone()));
     }
-    restriction.append_to(&mut payload);
+    let payload = command.encode_with(&restriction);
 
     check_request_size(payload.len(), &store.limits())?;
     store.backend().check_quota(command)?;
@@ -425,8 +424,7 @@ pub(crate) fn encode_relayed(
     store.backend().check_quota(command)?;
 
     sent.attributes.extend(access.restriction(command).attributes);
-    let mut payload = command.encode();
-    sent.append_to(&mut payload);
+    let payload = command.encode_with(&sent);
     check_request_size(payload.len().saturating_sub(MAX_STAMP_BYTES), &limits)?;
     Ok(payload)
 }

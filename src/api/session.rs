@@ -248,7 +248,7 @@ impl Session {
 
     /// Returns the TTL that the lease was granted with.
     pub fn ttl(&self) -> Duration {
-        self.session_ref.managed_lease.ttl()
+        self.session_ref.ttl()
     }
 
     /// Returns the deadline: until then the session is valid, even if it is not renewed again.
@@ -404,6 +404,10 @@ impl SessionRef {
 
     pub(crate) fn lease(&self) -> LeaseId {
         self.managed_lease.lease()
+    }
+
+    pub(crate) fn ttl(&self) -> Duration {
+        self.managed_lease.ttl()
     }
 
     /// Makes the backend stop renewing the session after `span`, unless this is called again.

@@ -107,10 +107,9 @@ impl Store {
         self.backend.system_time(at)
     }
 
-    /// Returns a tag that differs from the tags of all pending requests on this backend.
-    pub(crate) fn unique_tag(&self) -> u32 {
-        let number = self.backend.lease_releases().unique_number(self.info().revision.get());
-        u32::try_from(number % (1 << 32)).expect("the remainder has 32 bits")
+    /// Returns a tag that is higher than all earlier tags of this backend.
+    pub(crate) fn unique_tag(&self) -> u64 {
+        self.backend.lease_releases().unique_number(self.info().revision.get())
     }
 
     /// Returns a new name of the form `<member or client id>-<counter>`, in hexadecimal.

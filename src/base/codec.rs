@@ -328,14 +328,15 @@ impl Encode for u64 {
             return reader.u64(what);
         }
         let mut number = 0;
-        for shift in (0..64).step_by(7) {
-            let byte = reader.u8(what)?;
+        for (at, &byte) in reader.rest.iter().take(10).enumerate() {
+            let shift = 7 * at;
             let bits = Self::from(byte & 0x7f);
             number |= bits << shift;
             if byte < 0x80 {
                 // Reject a redundant trailing zero byte, and bits beyond the 64th. Otherwise a
                 // number would have several encodings.
                 let is_valid = (byte > 0 || shift == 0) && bits << shift >> shift == bits;
+                reader.rest.advance(at + 1);
                 return if is_valid { Ok(number) } else { Err(Malformed { what }) };
             }
         }
@@ -413,7 +414,7 @@ impl Encode for Bytes {
 
     fn encode_to(&self, out: &mut impl ByteWriter) {
         encode_len(self.len(), out);
-        out.buffer().put_slice(self);
+        out.buffer().extend_from_slice(self);
     }
 
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {

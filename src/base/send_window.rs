@@ -41,6 +41,10 @@ impl SendWindow {
         self.min.saturating_add(delivered).min(self.max).saturating_sub(self.in_flight)
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.in_flight == 0
+    }
+
     pub fn on_sent(&mut self, amount: usize) {
         self.sent_now = self.sent_now.saturating_add(amount);
         self.in_flight = self.in_flight.saturating_add(amount);

@@ -8,7 +8,7 @@ use std::ops::Index;
 
 use smallvec::SmallVec;
 
-use super::leaf::key_head;
+use super::leaf::{equal_heads, key_head};
 
 /// The number of fence keys whose ends and heads are stored in the node itself.
 ///
@@ -89,26 +89,42 @@ impl FenceKeys {
             Greater => return self.heads.len(),
             Equal => {}
         }
-        let head = key_head(key, self.prefix_len);
-        let mut at = self.heads.partition_point(|&other| other < head);
-        // This loop usually runs at most once. Few heads are equal, because a fence key ends at the
-        // first byte that differs from the previous key.
-        while self.heads.get(at).is_some_and(|&other| other == head) && self[at + 1] <= *key {
-            at += 1;
+        // Only the whole keys tell the order of the fence keys that have the same head as `key`.
+        let mut run = equal_heads(&self.heads, key_head(key, self.prefix_len));
+        while !run.is_empty() {
+            let middle = run.start.midpoint(run.end);
+            if self[middle + 1] <= *key {
+                run.start = middle + 1;
+            } else {
+                run.end = middle;
+            }
         }
-        at
+        run.start
     }
 
     pub(super) fn insert(&mut self, at: usize, fence: &[u8]) {
-        let right = self.split_off(at);
-        self.extend([fence]);
-        self.append(&right);
+        self.ends.insert(at, self.start_of(at));
+        self.replace(at, fence);
+    }
+
+    pub(super) fn replace(&mut self, at: usize, fence: &[u8]) {
+        self.splice(at, fence);
+        self.rebuild_heads();
     }
 
     pub(super) fn remove(&mut self, at: usize) {
-        let mut right = self.split_off(at);
-        let right = right.split_off(1);
-        self.append(&right);
+        self.splice(at, &[]);
+        self.ends.remove(at);
+        self.rebuild_heads();
+    }
+
+    /// Replaces the bytes of a fence key, and leaves the heads as they are.
+    fn splice(&mut self, at: usize, fence: &[u8]) {
+        let old = self.start_of(at)..self.ends[at];
+        for end in &mut self.ends[at..] {
+            *end = *end - old.len() + fence.len();
+        }
+        self.bytes.splice(old, fence.iter().copied());
     }
 
     /// Removes the fence keys from index `at` on and returns them.

@@ -35,7 +35,7 @@ use super::tree::{KeyTree, SPARSE_SLOTS, Visitor, Walk, WalkStop};
 use super::value_files::ValueFiles;
 use crate::base::ids::Revision;
 use crate::error::{Error, Result};
-use crate::mvcc::KeyRange;
+use crate::mvcc::{KeyRange, KeyValue};
 
 /// The keys of the store with all their versions, and the revisions that can be read.
 #[derive(Default)]
@@ -278,6 +278,25 @@ impl KeyIndex {
         update
     }
 
+    /// Deletes `key`, if it is live and `build` returns a tombstone for its newest version.
+    ///
+    /// Returns that version and the tombstone.
+    pub(super) fn delete(
+        &self,
+        key: &[u8],
+        build: impl FnOnce(&KeyValue) -> Option<Record>,
+    ) -> Option<(KeyValue, Record)> {
+        self.tree.read().update_leaf(key, |leaf| {
+            let mut leaf = leaf.write();
+            let found = leaf.find(key);
+            let live = found.ok().and_then(|at| leaf.slot(at).newest_live());
+            let Some(before) = live.cloned().map(KeyValue::new) else { return (None, None) };
+            let Some(tombstone) = build(&before) else { return (None, None) };
+            let change = leaf.put(found, tombstone.clone());
+            (Some((before, tombstone)), change)
+        })
+    }
+
     /// Returns the newest version of `key`, which can be a tombstone.
     pub(super) fn newest(&self, key: &[u8]) -> Option<Record> {
         let tree = self.tree.read();
@@ -286,6 +305,7 @@ impl KeyIndex {
     }
 
     /// Adds an existing record. Returns the previous version if the key was live.
+    #[cfg(test)]
     pub(super) fn insert(&self, record: &Record) -> Option<Record> {
         self.update(record.key(), |_| record.clone()).before
     }

@@ -178,6 +178,17 @@ pub(super) fn key_head(key: &[u8], prefix_len: usize) -> u64 {
     u64::from_be_bytes(bytes)
 }
 
+/// Returns the positions in `heads`, which are sorted, that have the value `head`.
+pub(super) fn equal_heads(heads: &[u64], head: u64) -> Range<usize> {
+    let from = heads.partition_point(|&other| other < head);
+    let count = match &heads[from..] {
+        // Many heads are equal where two long prefixes meet, such as two states of a queue.
+        run @ [_, second, ..] if *second == head => run.partition_point(|&other| other == head),
+        run => usize::from(run.first() == Some(&head)),
+    };
+    from..from + count
+}
+
 impl Leaf {
     pub(super) fn new() -> Self {
         Self {
@@ -230,11 +241,9 @@ impl Leaf {
     ///
     /// The key must lie between the fence keys of the leaf.
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
-        let head = key_head(key, self.prefix_len);
-        let heads = &self.heads[..self.len];
-        let from = heads.partition_point(|&other| other < head);
-        let same_head = heads.iter().skip(from).take_while(|&&other| other == head).count();
-        let run = &self.slots[from..from + same_head];
+        let span = equal_heads(&self.heads[..self.len], key_head(key, self.prefix_len));
+        let from = span.start;
+        let run = &self.slots[span];
         run.binary_search_by(|slot| slot.as_ref().map(|slot| slot.newest.key()).cmp(&Some(key)))
             .map(|at| from + at)
             .map_err(|at| from + at)
@@ -266,7 +275,7 @@ impl Leaf {
     /// Inserts a slot and moves the ones after it. The leaf must not be full.
     fn insert(&mut self, at: usize, slot: KeySlot) {
         assert!(!self.is_full(), "a full leaf is split before an insert");
-        self.heads[at..=self.len].rotate_right(1);
+        self.heads.copy_within(at..self.len, at + 1);
         self.slots[at..=self.len].rotate_right(1);
         self.older.insert_slot(at);
         self.len += 1;
@@ -276,7 +285,7 @@ impl Leaf {
 
     /// Removes a slot without older versions, and closes the gap.
     fn remove(&mut self, at: usize) {
-        self.heads[at..self.len].rotate_left(1);
+        self.heads.copy_within(at + 1..self.len, at);
         self.slots[at..self.len].rotate_left(1);
         self.older.remove_slot(at);
         self.len -= 1;
@@ -439,12 +448,16 @@ impl Leaf {
         let taken = &mut other.slots[from..other.len];
         let room = &mut self.slots[self.len..self.len + taken.len()];
         other.older.move_to(from, &mut self.older, self.len);
+        let heads = &mut self.heads[self.len..self.len + taken.len()];
+        heads.copy_from_slice(&other.heads[from..other.len]);
         self.len += taken.len();
         other.len = from;
         for (target, source) in room.iter_mut().zip(taken) {
             *target = source.take();
         }
-        self.rebuild_heads();
+        if self.prefix_len != other.prefix_len {
+            self.rebuild_heads();
+        }
     }
 
     /// Returns the last main revision that created or deleted a key in this leaf.

@@ -396,10 +396,16 @@ impl Record {
             // Every search needs this length, which is the first number, and nearly always one
             // byte.
             [len @ ..0x80, ..] => len.into(),
-            _ => usize::try_from(self.number(KEY_LEN)).expect("the key is inside the record"),
+            _ => self.long_key_len(),
         }
     }
 
+    #[cold]
+    fn long_key_len(&self) -> usize {
+        usize::try_from(self.number(KEY_LEN)).expect("the key is inside the record")
+    }
+
+    #[inline]
     pub fn key(&self) -> &[u8] {
         &self.as_bytes()[self.key_at()..][..self.key_len()]
     }

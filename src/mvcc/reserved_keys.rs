@@ -7,8 +7,8 @@ pub const RESERVED_MARKER: &[u8] = b"\xffquorate/";
 
 /// Returns the length of `key` up to the end of the marker, or `None` if the key is not reserved.
 pub fn reserved_prefix_len(key: &[u8]) -> Option<usize> {
-    // Fast path: few keys contain the marker's first byte, and searching for one byte is cheap.
-    if !key.contains(&RESERVED_MARKER[0]) {
+    // Most keys are text, which cannot contain the marker, and which is quick to recognize.
+    if key.is_ascii() {
         return None;
     }
     let at = key.windows(RESERVED_MARKER.len()).position(|window| window == RESERVED_MARKER)?;

@@ -350,8 +350,7 @@ impl InnerNode {
             set_fence(left, right, &self.fences[left_at], &fence, next, last_change);
         self.counts[left_at] = left_count;
         self.counts[right_at] = right_count;
-        self.fences.remove(right_at);
-        self.fences.insert(right_at, &fence);
+        self.fences.replace(right_at, &fence);
         true
     }
 

@@ -79,24 +79,30 @@ impl<'a> WriteTxn<'a> {
 
     /// Deletes the first `max` live keys of `range`, like [`delete`](Self::delete).
     pub fn delete_first(&mut self, range: &KeyRange, max: usize) -> Vec<KeyValue> {
-        let found = match range.single() {
-            Some(key) => self.mvcc.index.get(key, self.main).into_iter().take(max).collect(),
-            None => {
-                let live = self.mvcc.index.live_records(&WalkRange::new(range), self.main, max);
-                live.expect("only the writer replaces the tree")
-            }
-        };
-
-        for before in &found {
-            let position = (self.main, self.sub);
-            let tombstone = Record::tombstone(&mut self.mvcc.pages, before.key(), position);
-            self.mvcc.index.insert(&tombstone);
-            self.mvcc.supersede(self.main, [before, &tombstone]);
-            self.push_change(tombstone);
+        if let Some(key) = range.single() {
+            return Vec::from_iter(self.delete_key_if(key, |_| max > 0));
         }
-        let live_keys = self.mvcc.live_keys.checked_sub(found.len());
-        self.mvcc.live_keys = live_keys.expect("the deleted keys were counted");
-        found.into_iter().map(KeyValue::new).collect()
+        let live = self.mvcc.index.live_records(&WalkRange::new(range), self.main, max);
+        let live = live.expect("only the writer replaces the tree");
+        let delete = |found: Record| self.delete_key_if(found.key(), |_| true).expect("it is live");
+        live.into_iter().map(delete).collect()
+    }
+
+    /// Deletes a key and returns its previous version, if it is live and `accepts` returns true.
+    pub fn delete_key_if(
+        &mut self,
+        key: &[u8],
+        accepts: impl FnOnce(&KeyValue) -> bool,
+    ) -> Option<KeyValue> {
+        let position = (self.main, self.sub);
+        let pages = &mut self.mvcc.pages;
+        let (before, tombstone) = self.mvcc.index.delete(key, |before| {
+            accepts(before).then(|| Record::tombstone(pages, key, position))
+        })?;
+        self.mvcc.supersede(self.main, [before.record(), &tombstone]);
+        self.push_change(tombstone);
+        self.mvcc.live_keys = self.mvcc.live_keys.checked_sub(1).expect("the key was counted");
+        Some(before)
     }
 
     /// Returns the newest revision that is visible inside the transaction.

@@ -14,7 +14,7 @@ use crate::mvcc::{KeyRange, KeyValue, KeyValues, MissingValues, PinnedHistory};
 use crate::requests::{LeaseOpened, LeaseOpening, LeaseState};
 use crate::state_machine::lease::{LeaseFilter, LeasePage};
 use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
-use crate::state_machine::{CommandResponse, KeyIdentity};
+use crate::state_machine::{COMMAND_HEADER_BYTES, CommandResponse, KeyIdentity};
 
 /// A request from a handle to its backend.
 #[derive(Debug)]
@@ -86,6 +86,11 @@ impl Request {
         Self::Lookup(Box::new(lookup))
     }
 
+    /// Returns the request for a standing claim. `payload` is encoded as for a write.
+    pub fn standing_claim(payload: BytesMut) -> Self {
+        Self::lookup(Lookup::StandingClaim(payload.freeze().slice(COMMAND_HEADER_BYTES..)))
+    }
+
     /// Returns whether the request changes the store. The change may happen even if no response
     /// arrives.
     pub fn is_write(&self) -> bool {
@@ -102,7 +107,7 @@ impl Request {
     }
 }
 
-/// A request that changes nothing, so a client can repeat it on another member.
+/// A request that a client can repeat on another member without a dedup window.
 ///
 /// All keys include the prefix of the handle's scope.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -149,8 +154,15 @@ pub enum Lookup {
     AwaitRevision(Revision),
     /// Waits until no key has this identity.
     AwaitKeyGone(KeyIdentity),
-    /// Waits until the queue with this directory (key prefix) has a ready job for the caller.
-    AwaitJob(Bytes),
+    /// Waits until the queue with this directory (key prefix) has a ready job for the consumer
+    /// with this lease.
+    AwaitJob(Bytes, LeaseId),
+    /// Like `AwaitJob`, but the member then proposes this claim, and returns its response. It
+    /// responds with `Done` if it leaves the claim to the caller.
+    ///
+    /// The bytes are a command and its restriction, without a header. The command runs at most once
+    /// (`state_machine/queue/claim.rs`).
+    StandingClaim(Bytes),
 }
 
 impl_encode!(enum Lookup {
@@ -163,9 +175,10 @@ impl_encode!(enum Lookup {
     7: MemberNames,
     8: AwaitRevision(revision),
     9: AwaitKeyGone(key),
-    10: AwaitJob(queue),
+    10: AwaitJob(queue, lease),
     11: Clock,
     12: ClientNames(keys),
+    13: StandingClaim(command),
 });
 
 /// The maximum number of leases for which a member looks up client names in one step.
@@ -175,7 +188,13 @@ impl Lookup {
     /// Returns whether the lookup waits for a change that another caller makes. Such a lookup has
     /// no timeout.
     pub fn waits(&self) -> bool {
-        matches!(self, Self::AwaitRevision(_) | Self::AwaitKeyGone(_) | Self::AwaitJob(_))
+        matches!(
+            self,
+            Self::AwaitRevision(_)
+                | Self::AwaitKeyGone(_)
+                | Self::AwaitJob(..)
+                | Self::StandingClaim(_)
+        )
     }
 
     pub fn encode(&self) -> Bytes {

@@ -295,6 +295,15 @@ impl PendingWrites {
         });
     }
 
+    /// Restarts the wait for the response to a write that has reached this member's log.
+    ///
+    /// On a slow link, the commit takes a second round trip. A copy would only enter the log too.
+    pub fn on_logged(&mut self, now: Instant, sequence: u64) {
+        if let Some(Some(PendingWrite { sent: Some(attempt), .. })) = self.slot(sequence) {
+            attempt.sent_at = now;
+        }
+    }
+
     /// Marks postponed writes as unsent if the state machine now accepts them.
     pub fn resume_postponed(&mut self, is_changing_members: bool) {
         if !self.has_postponed {

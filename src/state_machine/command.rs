@@ -201,7 +201,7 @@ impl Command {
             (_, recorded @ (CommandResponse::Rejected(_) | CommandResponse::Superseded)) => {
                 Some(recorded)
             }
-            (Self::Claim(_), recorded @ CommandResponse::Claimed { .. })
+            (Self::Claim(_), recorded @ CommandResponse::Claimed(_))
             | (Self::Delete(_), recorded @ CommandResponse::Deleted { count: 0, .. }) => {
                 Some(recorded)
             }
@@ -225,16 +225,38 @@ impl Command {
         }
     }
 
+    /// Returns whether the command must pass the client's dedup window, if a client sends it.
+    pub fn uses_client_window(&self) -> bool {
+        match self {
+            // Repeating a renewal is harmless, and it must succeed even if the window is full or
+            // the origin was evicted.
+            Self::Renew { .. } => false,
+            Self::Claim(claim) => !claim.is_standing,
+            _ => true,
+        }
+    }
+
     /// Encodes the command, and reserves space for the header, which [`set_header`] fills in.
     pub fn encode(&self) -> BytesMut {
+        self.encode_with(&Restriction::default())
+    }
+
+    /// Like [`encode`](Self::encode), and appends `restriction`.
+    pub fn encode_with(&self, restriction: &Restriction) -> BytesMut {
         let value_bytes = match self {
             Self::Put(put) => put.key.len() + put.value.len(),
+            Self::Claim(claim) => claim.queue.len() + 32 * (claim.acks.len() + 1),
+            Self::Job(command) => {
+                command.queue.len() + command.new_job().map_or(0, |job| job.value.len())
+            }
             _ => 0,
         };
-        // The extra 64 bytes leave room for the header, the tag and a put's other fields.
-        let mut payload = BytesMut::with_capacity(value_bytes + 64);
+        // The extra 64 bytes leave room for the header, the tag and the other fields.
+        let stamp_bytes = restriction.client.as_ref().map_or(0, |stamp| stamp.name.len() + 32);
+        let mut payload = BytesMut::with_capacity(value_bytes + 64 + stamp_bytes);
         payload.put_bytes(0, COMMAND_HEADER_BYTES);
         self.encode_to(&mut payload);
+        restriction.append_to(&mut payload);
         payload
     }
 
@@ -424,16 +446,15 @@ impl Command {
         matches!(payload.get(COMMAND_HEADER_BYTES), Some(&(DELETE_TAG | REVOKE_TAG)))
     }
 
-    /// Returns whether a payload may enqueue a job by itself. The check is faster than decoding,
-    /// and can return a false positive.
-    pub fn encoded_may_enqueue(payload: &[u8]) -> bool {
-        match payload.get(COMMAND_HEADER_BYTES..) {
-            Some([JOB_TAG, queue_len @ ..0x80, rest @ ..]) => {
-                rest.get(usize::from(*queue_len)) == Some(&ENQUEUE_TAG)
-            }
-            Some([JOB_TAG, ..]) => true,
-            _ => false,
-        }
+    /// Returns the directory of the queue, if a payload enqueues a job by itself.
+    pub fn encoded_enqueue_target(payload: &[u8]) -> Option<&[u8]> {
+        let (queue, change) = split_queue(payload, JOB_TAG)?;
+        (change.first() == Some(&ENQUEUE_TAG)).then_some(queue)
+    }
+
+    /// Returns the directory of the queue, if a payload is a claim.
+    pub fn encoded_claim_source(payload: &[u8]) -> Option<&[u8]> {
+        split_queue(payload, CLAIM_TAG).map(|(queue, _)| queue)
     }
 
     /// Returns the key of an encoded put, if the key is under 128 bytes. Does not validate the
@@ -471,11 +492,28 @@ impl Command {
     }
 }
 
+/// Returns the directory with which a command of the kind `tag` begins, and the bytes after it.
+fn split_queue(payload: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
+    // The length of a directory has one or two groups of seven bits.
+    match payload.get(COMMAND_HEADER_BYTES..)?.strip_prefix(&[tag])? {
+        [len @ ..0x80, rest @ ..] => rest.split_at_checked(usize::from(*len)),
+        [low, high, rest @ ..] => {
+            rest.split_at_checked(usize::from(low & 0x7f) | usize::from(*high) << 7)
+        }
+        _ => None,
+    }
+}
+
 /// Returns the sequence number that [`set_header`] has written, without decoding the payload.
 pub fn encoded_sequence(payload: &[u8]) -> u64 {
     // The offset of the sequence in the header: see the module documentation.
     let bytes = payload.get(25..).and_then(|rest| rest.first_chunk());
     bytes.map_or(0, |bytes| u64::from_le_bytes(*bytes))
+}
+
+/// Returns whether `node` has made the proposal in a log entry, without decoding the entry.
+pub fn encoded_is_from(payload: &[u8], node: NodeId) -> bool {
+    payload.get(1..).is_some_and(|rest| rest.starts_with(&node.get().to_le_bytes()))
 }
 
 /// Returns the format of the command in a log entry, without validating the command.
@@ -547,6 +585,14 @@ pub fn decode_proposal(payload: Bytes) -> Result<(Origin, Command, Restriction),
 /// The restriction may have up to [`MAX_ITEMS`] items, which bounds the memory used for decoding.
 pub fn decode_request(body: Bytes) -> Result<(Command, Restriction), Malformed> {
     decode_body(body, MAX_ITEMS)
+}
+
+/// Like [`decode_request`], but fails unless the command is a standing claim.
+pub fn decode_standing_claim(body: Bytes) -> Result<(ClaimCommand, Restriction)> {
+    match decode_request(body) {
+        Ok((Command::Claim(claim), restriction)) if claim.is_standing => Ok((claim, restriction)),
+        _ => Err(Error::invalid("the standing claim is malformed")),
+    }
 }
 
 /// Decodes a payload that [`Command::encode`] has produced, and whose header is not set yet.

@@ -5,7 +5,7 @@ use super::client_origins::CLIENT_WINDOW;
 use super::dedup::MAX_WINDOW;
 use super::lease::{LeaseTerms, MAX_IMPLICIT_OWNER_BYTES, MAX_OWNER_BYTES};
 use super::members::MemberRejection;
-use super::queue::{ClaimedJob, JobResponse, OrderingKeyBusy};
+use super::queue::{ClaimResponse, JobResponse, OrderingKeyBusy};
 use super::txn::{MAX_TXN_KEYS, TxnCommandResponse};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{Incarnation, Index, LeaseId, NodeId, Revision};
@@ -45,11 +45,7 @@ pub enum CommandResponse {
     },
     Txn(TxnCommandResponse),
     Job(JobResponse),
-    Claimed {
-        /// The claim's fencing token, or the current revision if no job was ready.
-        revision: Revision,
-        job: Option<Box<ClaimedJob>>,
-    },
+    Claimed(Box<ClaimResponse>),
     Compacted {
         /// The current revision, which a compaction does not change.
         revision: Revision,
@@ -148,6 +144,8 @@ pub enum Rejection {
     QueueFull { len: u64, limit: u64 },
     /// The ordering key of a new job does not meet the condition of the request.
     OrderingKeyBusy,
+    /// Another copy of the standing claim has run, or its worker has given it up.
+    ClaimSpent,
 }
 
 impl_encode!(enum Rejection {
@@ -171,18 +169,23 @@ impl_encode!(enum Rejection {
     18: FenceLost(token),
     19: QueueFull { len, limit },
     20: OrderingKeyBusy,
+    21: ClaimSpent,
 });
 
 impl Rejection {
     /// Returns whether it is certain that no other copy of the proposal succeeds.
     ///
     /// After `NotMember`, `WindowFull` or `ClientWindowFull`, a later copy can succeed, because the
-    /// state machine may not have recorded the rejection. After `OriginUnknown`, an earlier copy
-    /// may have succeeded. In all these cases, the outcome of the write is unknown.
+    /// state machine may not have recorded the rejection. After `OriginUnknown` or `ClaimSpent`, an
+    /// earlier copy may have succeeded. In all these cases, the outcome of the write is unknown.
     fn is_final(&self) -> bool {
         !matches!(
             self,
-            Self::NotMember(_) | Self::WindowFull(_) | Self::ClientWindowFull | Self::OriginUnknown
+            Self::NotMember(_)
+                | Self::WindowFull(_)
+                | Self::ClientWindowFull
+                | Self::OriginUnknown
+                | Self::ClaimSpent
         )
     }
 }
@@ -256,6 +259,7 @@ impl From<Rejection> for Error {
                 ErrorKind::Overloaded,
                 format!("the queue is full: {len} jobs (max_len is {limit}): retry later"),
             ),
+            Rejection::ClaimSpent => Self::new(ErrorKind::Conflict, "the standing claim is spent"),
             Rejection::AttributesFull(bytes) => attributes_full_error(bytes),
             Rejection::AttributeChanged => Self::new(
                 ErrorKind::Conflict,

@@ -14,6 +14,9 @@ const CHANGE_COST: usize = KEY_COST * KEYS_PER_CHANGE;
 /// The cost of the work of one log entry: about 4 MB. A command that costs more is *large*.
 pub const STEP_COST: usize = MAX_CHANGES * KEYS_PER_CHANGE * KEY_COST;
 
+/// A write that costs at most this much counts as small. The release of a lock is an example.
+pub const SMALL_WRITE_BYTES: usize = 4 << 10;
+
 /// The minimum cost of a key range, or of a put that keeps the current value. The range or the
 /// value can grow between the estimate and the time when the write is applied.
 const UNKNOWN_COST: usize = 64 << 10;
@@ -25,12 +28,18 @@ const COMPARED_BYTES_PER_COST: usize = 20;
 /// of the cost, because the cost in flight limits how far writes can overshoot the quota.
 const NEW_JOB_COST: usize = 256;
 
+/// The cost of each ack and each claim in a batch: about the size of such a write by itself.
+const BATCHED_JOB_COST: usize = 128;
+
 /// Returns the cost of a payload from [`Command::encode`], if `machine` applied it now.
 pub fn write_cost(payload: &[u8], machine: &StateMachine) -> usize {
-    if Command::encoded_may_enqueue(payload) {
+    if Command::encoded_enqueue_target(payload).is_some() {
         return payload.len() + NEW_JOB_COST;
     }
-    if !Command::encoded_may_need_values(payload) && !Command::encoded_may_scan(payload) {
+    if !Command::encoded_may_need_values(payload)
+        && !Command::encoded_may_scan(payload)
+        && Command::encoded_claim_source(payload).is_none()
+    {
         return payload.len();
     }
     let mvcc = machine.mvcc();
@@ -38,6 +47,10 @@ pub fn write_cost(payload: &[u8], machine: &StateMachine) -> usize {
         Some(Command::Put(put)) => put_cost(&put, mvcc),
         Some(Command::Delete(delete)) => range_cost(&delete.range, CHANGE_COST, mvcc),
         Some(Command::Txn(txn)) => txn_cost(&txn, mvcc),
+        Some(Command::Claim(claim)) => {
+            let claimed = claim.max_jobs.min(machine.jobs().claimable_count(&claim.queue));
+            (claim.acks.len() + claimed) * BATCHED_JOB_COST
+        }
         Some(Command::Revoke { lease, .. }) => {
             let keys = machine.leases().get(lease).map_or(0, |lease| lease.keys().len());
             keys.saturating_mul(CHANGE_COST)

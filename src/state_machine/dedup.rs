@@ -34,7 +34,7 @@ use std::collections::VecDeque;
 
 use super::command::Origin;
 use super::command_response::{CommandResponse, Rejection};
-use super::queue::{JobEffect, JobResponse};
+use super::queue::{ClaimResponse, JobEffect, JobResponse};
 use super::txn::TxnCommandResponse;
 use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::base::ids::{BootId, Incarnation, Index, LeaseId, NodeId, Revision};
@@ -68,9 +68,9 @@ pub(super) enum RecordedResponse {
         revision: Revision,
         succeeded: bool,
     },
-    /// A claim that has found no job.
+    /// A claim that has no acks, and has taken no job.
     NoJob {
-        revision: Revision,
+        ready: usize,
     },
     Compacted {
         revision: Revision,
@@ -143,14 +143,13 @@ impl RecordedResponse {
                 Some(Self::JobChanged { revision })
             }
             CommandResponse::Job(response) => Some(Self::Job(Box::new(*response))),
-            CommandResponse::Claimed { revision, job: None } => {
-                Some(Self::NoJob { revision: *revision })
+            CommandResponse::Claimed(claimed) if claimed.is_empty() => {
+                Some(Self::NoJob { ready: claimed.ready })
             }
-            // A window does not record the claimed job, and `Claimed` without a job would mean that
-            // the queue was empty. So record `Deleted` as a marker, which
-            // `Command::rebuild_response` treats as a lost response to a claim.
-            CommandResponse::Claimed { revision, job: Some(_) } => {
-                Some(Self::Deleted { revision: *revision, count: 1 })
+            // A window records neither the jobs nor the results of the acks. So record `Deleted` as
+            // a marker, which `Command::rebuild_response` treats as a lost response to a claim.
+            CommandResponse::Claimed(_) => {
+                Some(Self::Deleted { revision: Revision::default(), count: 1 })
             }
             CommandResponse::Compacted { revision } => {
                 Some(Self::Compacted { revision: *revision })
@@ -196,7 +195,10 @@ impl RecordedResponse {
                 succeeded,
                 responses: Vec::new(),
             }),
-            Self::NoJob { revision } => CommandResponse::Claimed { revision, job: None },
+            Self::NoJob { ready } => CommandResponse::Claimed(Box::new(ClaimResponse {
+                ready,
+                ..ClaimResponse::default()
+            })),
             Self::JobChanged { revision } => CommandResponse::Job(JobResponse {
                 revision,
                 position: 0,
@@ -229,7 +231,7 @@ impl_encode!(enum RecordedResponse {
     1: Put { revision },
     2: Deleted { revision, count },
     3: Txn { revision, succeeded },
-    4: NoJob { revision },
+    4: NoJob { ready },
     5: Compacted { revision },
     6: Announced,
     7: Granted(grant),

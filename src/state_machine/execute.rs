@@ -3,13 +3,13 @@
 use super::client_origins::ClientWrite;
 use super::dedup::Execution;
 use super::lease::LeaseTable;
-use super::queue::{ClaimCommand, JobContext, JobStep, JobValidator};
+use super::queue::{JobContext, JobStep, JobValidator};
 use super::unfinished::{
     ChangeStep, CommandProgress, CommandSource, LargeCommand, UnfinishedCommand,
 };
 use super::{
     AppliedEntry, Command, CommandResponse, LeaseProcess, MachineState, Origin, Rejection,
-    Restriction, StateMachine,
+    Restriction, SMALL_WRITE_BYTES, StateMachine,
 };
 use crate::base::entry::Entry;
 use crate::base::ids::{Index, LeaseId, Revision};
@@ -91,9 +91,15 @@ impl StateMachine {
         let previous_revision = self.mvcc.revision();
         let (client, response) = self.execute_for_client(proposal, command)?;
         debug_assert!(
-            self.mvcc.revision().get() <= previous_revision.get() + 1,
-            "a proposal creates at most one revision"
+            self.mvcc.revision().get() <= previous_revision.get() + 1
+                || matches!(response, CommandResponse::Claimed(_)),
+            "a proposal other than a claim creates at most one revision"
         );
+        if proposal.entry.data.len() <= SMALL_WRITE_BYTES
+            && self.mvcc.revision() > previous_revision
+        {
+            self.small_writes += 1;
+        }
         self.state.windows.record(origin, &response);
         Ok(AppliedEntry { origin: Some(*origin), client, response })
     }
@@ -107,10 +113,8 @@ impl StateMachine {
         proposal: &ProposalEntry<'_>,
         command: Command,
     ) -> Result<(Option<ClientWrite>, CommandResponse)> {
-        // A lease renewal bypasses the client's dedup window: repeating it is harmless, and it must
-        // succeed even if the window is full or the origin was evicted.
         let stamp = proposal.restriction.client.as_ref();
-        let Some(stamp) = stamp.filter(|_| !matches!(command, Command::Renew { .. })) else {
+        let Some(stamp) = stamp.filter(|_| command.uses_client_window()) else {
             return Ok((None, self.execute(proposal, None, command)?));
         };
         let write = ClientWrite::new(stamp, command.returns_data());
@@ -153,7 +157,10 @@ impl StateMachine {
                 let response = self.change_jobs(self.limits.max_changes, |step| step.run(&job, 0));
                 Ok(CommandResponse::Job(response))
             }
-            Command::Claim(claim) => Ok(self.claim(&claim)),
+            Command::Claim(claim) => Ok(match self.run_claim(&claim) {
+                Ok(response) => CommandResponse::Claimed(Box::new(response)),
+                Err(rejection) => CommandResponse::Rejected(rejection),
+            }),
             Command::Grant { lease, ttl, scope, process } => {
                 Ok(proposal.grant(leases, lease, ttl, &scope, process))
             }
@@ -210,18 +217,10 @@ impl StateMachine {
         }
     }
 
-    fn claim(&mut self, claim: &ClaimCommand) -> CommandResponse {
-        match self.change_jobs(0, |step| step.claim(claim)) {
-            Ok(job) => {
-                CommandResponse::Claimed { revision: self.mvcc.revision(), job: job.map(Box::new) }
-            }
-            Err(rejection) => CommandResponse::Rejected(rejection),
-        }
-    }
-
-    /// Runs `change` on the jobs, in one revision. `max_changes` applies only to `Clear` and to the
-    /// handling of jobs whose deadlines have passed. Other job changes always run to completion.
-    fn change_jobs<T>(
+    /// Runs `change` on the jobs, in one revision. `max_changes` applies only to `Clear`, to
+    /// `Unclaim` and to the handling of jobs whose deadlines have passed. Other job changes always
+    /// run to completion.
+    pub(super) fn change_jobs<T>(
         &mut self,
         max_changes: usize,
         change: impl FnOnce(&mut JobStep<'_, '_>) -> T,

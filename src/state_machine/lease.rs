@@ -179,6 +179,8 @@ pub struct Lease {
     pub address: Bytes,
     /// Whether the lease ends when it loses its key: see the module documentation.
     is_implicit: bool,
+    /// The highest tag with which no standing claim may run any more (`queue/claim.rs`).
+    spent_claim: u64,
     /// The keys whose live version names this lease.
     keys: BTreeSet<Box<[u8]>>,
 }
@@ -368,6 +370,17 @@ impl LeaseTable {
         self.by_id.get_mut(&id).expect("the put has granted the lease").is_implicit = true;
     }
 
+    /// Returns whether a standing claim with this lease and tag has run or was given up.
+    pub fn is_claim_spent(&self, id: LeaseId, tag: u64) -> bool {
+        self.get(id).is_some_and(|lease| tag <= lease.spent_claim)
+    }
+
+    pub(super) fn spend_claim(&mut self, id: LeaseId, tag: u64) {
+        if let Some(lease) = self.by_id.get_mut(&id) {
+            lease.spent_claim = lease.spent_claim.max(tag);
+        }
+    }
+
     /// Records that a command has named a lease, which from now on outlives its keys.
     pub(super) fn mark_named(&mut self, id: LeaseId) {
         if let Some(lease) = self.by_id.get_mut(&id) {
@@ -552,7 +565,7 @@ impl Encode for LeaseTable {
 }
 
 impl_encode!(struct Lease {
-    ttl, granted_at, until, scope, owner, address, is_implicit; skip keys
+    ttl, granted_at, until, scope, owner, address, is_implicit, spent_claim; skip keys
 });
 
 /// Converts a number to a lease id. The mapping is one-to-one for numbers below
@@ -582,6 +595,7 @@ impl Lease {
             owner: Bytes::new(),
             address: Bytes::new(),
             is_implicit: false,
+            spent_claim: 0,
             keys: BTreeSet::new(),
         }
     }

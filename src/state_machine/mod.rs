@@ -39,9 +39,9 @@
 //! # Invariants
 //!
 //! 1. Entries are applied in the order of their indexes, without gaps. Any other entry is an error.
-//! 2. A proposal is applied at most once, and creates at most one revision. The exception is a
-//!    tick, which advances the clock of the leases: it creates one revision for each expired lease
-//!    that has keys, and one for the jobs whose deadlines have passed.
+//! 2. A proposal is applied at most once, and creates at most one revision. A claim instead creates
+//!    one for each job. A tick advances the clock of the leases: it creates one revision for each
+//!    expired lease that has keys, and one for the jobs whose deadlines have passed.
 //! 3. A member is permanently bound to one data directory (`members/mod.rs`). A random id, the
 //!    incarnation, identifies the directory. Proposals from another directory under the same member
 //!    id are rejected.
@@ -106,10 +106,11 @@ pub use clock::TickDemand;
 pub use command::set_origin;
 pub use command::{
     COMMAND_HEADER_BYTES, Command, MAX_RENEWALS, Origin, decode_command, decode_proposal,
-    decode_request, decode_unstamped, encoded_format, encoded_raise, encoded_sequence, set_header,
+    decode_request, decode_standing_claim, decode_unstamped, encoded_format, encoded_is_from,
+    encoded_raise, encoded_sequence, set_header,
 };
 pub use command_response::{CommandResponse, Rejection};
-pub use cost::{STEP_COST, write_cost};
+pub use cost::{SMALL_WRITE_BYTES, STEP_COST, write_cost};
 pub use dedup::MAX_WINDOW;
 pub use hold_times::{Sharing, entry_suffix, is_reader};
 pub use holder_keys::{SHARD_COUNT_KEY, is_entry_name};
@@ -204,6 +205,8 @@ pub struct StateMachine {
     discarded: Vec<KeyValue>,
     /// The number of keys that the last entry examined on this member.
     examined: usize,
+    /// The number of small entries that have changed the store, since this member has started.
+    small_writes: u64,
     attributes_version: AttributesVersion,
     /// Tracks which values the next entry needs from disk, and the comparison results for the
     /// values that have been read so far.
@@ -284,6 +287,7 @@ impl StateMachine {
             limits: MachineLimits::default(),
             discarded: Vec::new(),
             examined: 0,
+            small_writes: 0,
             attributes_version: AttributesVersion::default(),
             values: StubValues::default(),
             keeps_values: false,
@@ -410,6 +414,10 @@ impl StateMachine {
     /// Returns the number of keys that the last call of `apply` has examined on this member.
     pub fn examined_keys(&self) -> usize {
         self.examined
+    }
+
+    pub fn small_writes(&self) -> u64 {
+        self.small_writes
     }
 
     /// Makes everything applied so far visible to readers. Called once per batch of entries.

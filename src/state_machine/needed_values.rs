@@ -176,7 +176,7 @@ impl KeyValues for CommandResponse {
     fn for_each_kv(&mut self, visit: &mut dyn FnMut(&mut KeyValue)) {
         match self {
             Self::Put { prev, .. } => prev.for_each_kv(visit),
-            Self::Claimed { job: Some(job), .. } => visit(&mut job.value),
+            Self::Claimed(claimed) => claimed.jobs.iter_mut().for_each(|job| visit(&mut job.value)),
             Self::Deleted { prev, .. } => prev.for_each_kv(visit),
             Self::Txn(txn) => txn.for_each_kv(visit),
             Self::ExtendedPut { prev, .. } => prev.for_each_kv(visit),

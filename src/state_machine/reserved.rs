@@ -73,10 +73,7 @@ impl ReservedKind {
         if name.is_empty() {
             return Err(Error::invalid("the name is empty: a name has at least one byte"));
         }
-        let mut directory = BytesMut::from(self.prefix());
-        directory.put_slice(&escape_name(name));
-        directory.put_u8(b'/');
-        Ok(directory.freeze())
+        Ok([RESERVED_MARKER, self.name(), b"/", &escape_name(name), b"/"].concat().into())
     }
 
     /// Splits a key of this kind into its directory and the rest. The directory includes the scope.

@@ -28,7 +28,13 @@ impl CommandResponse {
     pub fn data_bytes(&self) -> usize {
         FIXED_BYTES.saturating_add(match self {
             Self::Put { prev, .. } => sum_bytes(prev.as_slice()),
-            Self::Claimed { job, .. } => job.as_ref().map_or(0, |job| job.value.encoded_bytes()),
+            Self::Claimed(claimed) => {
+                let jobs = claimed.jobs.iter().map(|job| {
+                    let key_bytes = job.ordering_key.as_ref().map_or(0, bytes::Bytes::len);
+                    FIXED_BYTES + key_bytes + job.value.encoded_bytes()
+                });
+                claimed.acks.len() + jobs.sum::<usize>()
+            }
             Self::Deleted { prev, .. } => sum_bytes(prev),
             Self::Txn(txn) => txn.data_bytes(),
             Self::Repeated(recorded) => recorded.data_bytes(),
@@ -92,7 +98,7 @@ impl Encode for CommandResponse {
             Self::Put { revision, prev } => put_variant!(out, 2, revision, prev),
             Self::Deleted { revision, count, prev } => put_variant!(out, 3, revision, count, prev),
             Self::Txn(txn) => put_variant!(out, 4, txn),
-            Self::Claimed { revision, job } => put_variant!(out, 5, revision, job),
+            Self::Claimed(claimed) => put_variant!(out, 5, claimed),
             Self::Compacted { revision } => put_variant!(out, 6, revision),
             Self::Announced => put_variant!(out, 7),
             Self::AttributeSet { existed } => put_variant!(out, 8, existed),
@@ -144,7 +150,7 @@ fn decode_variant(
             prev: field(from)?,
         },
         4 => CommandResponse::Txn(field(from)?),
-        5 => CommandResponse::Claimed { revision: field(from)?, job: field(from)? },
+        5 => CommandResponse::Claimed(field(from)?),
         6 => CommandResponse::Compacted { revision: field(from)? },
         7 => CommandResponse::Announced,
         8 => CommandResponse::AttributeSet { existed: field(from)? },

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::queue::{ClaimCommand, JobChange, JobCommand, NewJob, RetryPolicy};
+use super::queue::{ClaimCommand, JobChange, JobCommand, NewJob};
 use super::reserved::ReservedKind;
 use super::state_snapshot::MAX_SECTION_BYTES;
 use super::txn::{
@@ -108,9 +108,9 @@ fn claim(lease: u64) -> Command {
     Command::Claim(ClaimCommand {
         queue,
         lease,
-        tag: 0,
         time_limit: 9,
-        policy: RetryPolicy::default(),
+        max_jobs: 1,
+        ..ClaimCommand::default()
     })
 }
 
@@ -218,8 +218,8 @@ fn without_unrecorded_parts(response: CommandResponse) -> CommandResponse {
         CommandResponse::Deleted { revision, count, .. } => {
             CommandResponse::Deleted { revision, count, prev: Vec::new() }
         }
-        CommandResponse::Claimed { revision, job: Some(_) } => {
-            CommandResponse::Deleted { revision, count: 1, prev: Vec::new() }
+        CommandResponse::Claimed(claimed) if !claimed.is_empty() => {
+            CommandResponse::Deleted { revision: Revision::default(), count: 1, prev: Vec::new() }
         }
         other => other,
     }

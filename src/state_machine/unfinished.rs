@@ -376,12 +376,31 @@ impl<'a> ChangeStep<'a> {
             let is_complete = before.len() < self.left;
             (before, is_complete)
         };
-        self.left = self.left.saturating_sub(before.len());
-        for before in before.iter().filter(|before| before.lease() != LeaseId::new(0)) {
+        before.iter().for_each(|before| self.on_deleted(before));
+        DeletedKeys { before, is_complete }
+    }
+
+    /// Deletes and returns a key, if it exists and `accepts` returns true for it.
+    pub(super) fn delete_key_if(
+        &mut self,
+        key: &[u8],
+        accepts: impl FnOnce(&KeyValue) -> bool,
+    ) -> Option<KeyValue> {
+        let before = self.write.delete_key_if(key, accepts)?;
+        self.on_deleted(&before);
+        Some(before)
+    }
+
+    fn on_deleted(&mut self, before: &KeyValue) {
+        self.left = self.left.saturating_sub(1);
+        if before.lease() != LeaseId::new(0) {
             self.leases.detach(Some(before));
             self.detached.push(before.clone());
         }
-        DeletedKeys { before, is_complete }
+    }
+
+    pub(super) fn spend_claim(&mut self, lease: LeaseId, tag: u64) {
+        self.leases.spend_claim(lease, tag);
     }
 
     /// Ends the command: its changes become visible with the next [`Mvcc::publish`].

@@ -62,9 +62,9 @@ pub use crate::requests::{
 pub use crate::requests::{LeaseReleases, ManagedLease, ManagedLeaseId, PendingDeletion, deadline};
 pub use crate::state_machine::lease::{Lease, LeaseFilter, LeaseTerms, MAX_TTL_MS};
 pub use crate::state_machine::queue::{
-    ClaimCommand, ClaimRef, ClaimedJob, JobChange, JobCommand, JobEffect, JobEnding, JobKey,
-    JobPart, JobRecord, JobResponse, KeyCondition, KeyTerms, NewJob, OutcomeRecord, RetryPolicy,
-    VALUE_LOST, WorkerRecord, generated_id,
+    ClaimCommand, ClaimRef, ClaimResponse, ClaimedJob, JobAck, JobChange, JobCommand, JobEffect,
+    JobEnding, JobKey, JobPart, JobRecord, JobResponse, KeyCondition, KeyTerms, NewJob,
+    OutcomeRecord, RetryPolicy, VALUE_LOST, WorkerRecord, generated_id,
 };
 pub use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, ExtendedPutCommand, OpCommand,

@@ -9,10 +9,10 @@ use bytes::{Bytes, BytesMut};
 use futures_executor::block_on;
 use quorate::client::{ClientServer, Link, LocalConnector, connect};
 use quorate::internals::{
-    Announcement, COMMAND_HEADER_BYTES, ClientFrame, ClientStamp, Command, CommandResponse, Encode,
-    EventFilter, Freshness, KeyIdentity, LinkIdentity, LinkStream, Lookup, MAX_WINDOW_BYTES,
-    MemberChange, MemberFrame, MemberMessage, OpCommand, PutCommand, Query, Rejection,
-    RelayedWrite, Response, Restriction, TxnCommand, whole_frame,
+    Announcement, COMMAND_HEADER_BYTES, ClaimCommand, ClientFrame, ClientStamp, Command,
+    CommandResponse, Encode, EventFilter, Freshness, KeyIdentity, LinkIdentity, LinkStream, Lookup,
+    MAX_WINDOW_BYTES, MemberChange, MemberFrame, MemberMessage, OpCommand, PutCommand, Query,
+    Rejection, RelayedWrite, Response, Restriction, TxnCommand, whole_frame,
 };
 use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, Lane, LeaseId, Revision};
 
@@ -185,6 +185,69 @@ fn a_client_cannot_use_the_origin_or_the_leases_of_another_name() {
     assert_eq!(value(&cluster.store_at(0), "own/k"), None);
 }
 
+fn standing_claim(scope: &str, lease: LeaseId, tag: u64) -> ClaimCommand {
+    let queue = queue_directory(scope);
+    ClaimCommand { queue, lease, tag, max_jobs: 1, is_standing: true, ..ClaimCommand::default() }
+}
+
+fn leave(claim: ClaimCommand, trailer: &Restriction) -> ClientFrame {
+    let id = claim.tag;
+    let mut payload = Command::Claim(claim).encode();
+    trailer.append_to(&mut payload);
+    lookup(id, &Lookup::StandingClaim(payload.freeze().slice(COMMAND_HEADER_BYTES..)))
+}
+
+/// JOB-25
+#[test]
+fn a_standing_claim_has_only_the_rights_of_its_client() {
+    let cluster = open(1);
+    let [own, foreign] = ["worker", "other"].map(|name| {
+        cluster.connect(&[0], name, Access::all()).grant(TIMEOUT * 9).wait().unwrap().id
+    });
+    let queue = cluster.store_at(0).scoped("own/").queue("q");
+    queue.enqueue("").wait().unwrap();
+    let mut forger = Forger::connect(&cluster.at(0).client_server(), "worker");
+    let plain = Restriction::default();
+
+    let elsewhere = forger.request(&leave(standing_claim("other/", own, 1), &plain));
+    assert!(response(elsewhere).unwrap_err().is_permission_denied());
+    let repeatable = ClaimCommand { is_standing: false, ..standing_claim("own/", own, 2) };
+    assert!(response(forger.request(&leave(repeatable, &plain))).unwrap_err().is_invalid());
+    let stolen = forger.request(&leave(standing_claim("own/", foreign, 3), &plain));
+    assert_eq!(rejection(stolen), Rejection::LeaseNotFound(foreign));
+    // This would spend all tags of the other worker.
+    let unclaim = Command::Job(standing_claim("own/", foreign, u64::MAX).unclaim());
+    let origin = forger.open_origin();
+    assert_eq!(
+        rejection(forger.write(origin, &unclaim, &plain)),
+        Rejection::LeaseNotFound(foreign)
+    );
+    let fence = KeyIdentity { key: "secret".into(), create_revision: Revision::new(2), lease: own };
+    let fenced = Restriction { fences: vec![fence], ..Restriction::default() };
+    let guess = forger.request(&leave(standing_claim("own/", own, 4), &fenced));
+    assert!(response(guess).unwrap_err().is_permission_denied());
+    assert_eq!(queue.counts().wait().unwrap().ready, 1);
+}
+
+/// JOB-25
+#[test]
+fn a_standing_claim_runs_once_through_two_members() {
+    let cluster = open(3);
+    let store = cluster.connect(&[0], "worker", Access::all());
+    let lease = store.grant(TIMEOUT * 9).wait().unwrap().id;
+    let queue = store.scoped("own/").queue("q");
+    for _ in 0..2 {
+        queue.enqueue("").wait().unwrap();
+    }
+    let frame = leave(standing_claim("own/", lease, 1), &Restriction::default());
+    let [_, second] = [0, 1].map(|member| {
+        cluster.store_at(member).get("k").wait().unwrap();
+        Forger::connect(&cluster.at(member).client_server(), "worker").request(&frame)
+    });
+    assert_eq!(rejection(second), Rejection::ClaimSpent);
+    assert_eq!(queue.counts().wait().unwrap().claimed, 1);
+}
+
 /// REC-50
 #[test]
 fn fences_are_limited_and_reveal_no_other_keys() {
@@ -216,7 +279,7 @@ fn a_lookup_neither_writes_nor_reveals_other_keys() {
     let filter = EventFilter::default();
     for frame in [
         lookup(2, &Lookup::AwaitKeyGone(key)),
-        lookup(3, &Lookup::AwaitJob(queue_directory("other/"))),
+        lookup(3, &Lookup::AwaitJob(queue_directory("other/"), LeaseId::default())),
         ClientFrame::Watch { id: 4, range, from, filter, include_prev: true },
     ] {
         assert!(response(forger.request(&frame)).unwrap_err().is_permission_denied(), "{frame:?}");
@@ -253,7 +316,7 @@ fn a_link_that_never_reads_takes_bounded_input_and_delays_no_other_client() {
     let mut stalled = Forger::connect(&server, "a");
     let context = &mut Context::from_waker(Waker::noop());
     // It is the first consumer of the queue, and then only sends.
-    stalled.send(&lookup(0, &Lookup::AwaitJob(queue_directory("own/"))));
+    stalled.send(&lookup(0, &Lookup::AwaitJob(queue_directory("own/"), LeaseId::default())));
     let read = keys(OpCommand::Range(Query::new(KeyRange::key("own/large"))));
     for id in 1..=100 {
         stalled.send(&lookup(id, &read));

@@ -461,3 +461,29 @@ fn a_job_whose_value_is_lost_fails_and_does_not_block_its_queue() {
         assert_eq!(queue.counts().wait().unwrap().dead, 1);
     }
 }
+
+/// JOB-10, JOB-24
+#[test]
+fn a_lost_value_costs_the_other_jobs_of_its_batch_no_attempt() {
+    for is_client in [false, true] {
+        let cluster = open_with(1, |_, config| hasty(on_disk(config)));
+        let client = cluster.connect(&[0], "worker", Access::all());
+        let queue = if is_client { client } else { cluster.store_at(0) }.queue("q");
+        for number in 0..3 {
+            queue.enqueue(value_of(number)).id(key(number)).wait().unwrap();
+            // Damage affects a whole block, so keep the values apart.
+            queue.store().put(key(number), vec![0; 100_000]).wait().unwrap();
+        }
+        evict(&cluster, &[0]);
+        damage_value(&cluster.dir(0), 1);
+        let worker = queue.work(async |_| anyhow::Ok(())).concurrency(3).max_attempts(2);
+        let worker = worker.backoff(Duration::ZERO, Duration::ZERO);
+        let handle = worker.handle();
+        let thread = std::thread::spawn(move || worker.wait());
+        cluster.wait_until("the end of all jobs", || queue.counts().wait().unwrap().is_empty());
+        handle.stop();
+        thread.join().unwrap().unwrap();
+        let failures = |number| queue.info(key(number)).wait().unwrap().unwrap().failures;
+        assert_eq!([0, 1, 2].map(failures), [0, 2, 0]);
+    }
+}

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, bail};
+use futures_executor::block_on;
 use parking_lot::Mutex;
 use quorate::Store;
 use quorate::queue::{Job, JobState, Queue};
@@ -24,6 +25,7 @@ test_both! {
     a_blocking_job_overlaps_neither_its_retry_nor_its_key,
     a_stopped_or_dropped_worker_releases_its_blocked_jobs,
     a_thread_outlasts_errors_and_panics,
+    work_that_awaits_blocks_or_polls_learns_of_its_cancellation,
     each_attempt_has_a_span,
     each_kind_of_failed_attempt_is_logged,
     a_late_worker_receives_the_newest_run,
@@ -113,6 +115,45 @@ async fn let_workers_claim(store: &Store) -> Result<()> {
     let timers = store.queue("timers");
     let timer = timers.enqueue("").delay(SOON * 5).await?;
     wait_for_job(&timers, &timer.id, JobState::Ready, 0).await;
+    Ok(())
+}
+
+/// JOB-8: a client monitors a claim only if the work needs that.
+async fn work_that_awaits_blocks_or_polls_learns_of_its_cancellation(via: Via) -> Result<()> {
+    let (_cluster, store) = via.open_single();
+    for kind in ["awaits", "blocks", "polls"] {
+        let jobs = store.queue(kind);
+        let (started, mut attempts) = mpsc::unbounded_channel();
+        let work = move |job: Job| {
+            let (running, ended) = oneshot::channel::<()>();
+            started.send(ended).unwrap();
+            async move {
+                let _running = running;
+                match kind {
+                    "awaits" => pending().await,
+                    "blocks" => job.stopping().await,
+                    _ => {
+                        while !job.is_lost() {
+                            std::thread::yield_now();
+                        }
+                    }
+                }
+                anyhow::Ok(())
+            }
+        };
+        let (stop, stopped) = oneshot::channel::<()>();
+        let queue = jobs.clone();
+        let worker = std::thread::spawn(move || match kind {
+            "blocks" => queue.work_blocking(move |job| block_on(work(job))).until(stopped).wait(),
+            _ => queue.work(work).until(stopped).wait(),
+        });
+        jobs.enqueue("").id("a").await?;
+        let ended = timeout(TIMEOUT, attempts.recv()).await?.unwrap();
+        jobs.cancel("a").await?;
+        timeout(TIMEOUT, ended).await.expect(kind).unwrap_err();
+        drop(stop);
+        worker.join().unwrap()?;
+    }
     Ok(())
 }
 

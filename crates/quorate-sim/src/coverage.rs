@@ -213,6 +213,10 @@ coverage! {
         ClaimedAgain = "a job is claimed again";
         AckTooLate = "a claim is lost before it is acknowledged";
         ClaimUndelivered = "a claim that no consumer has received is released";
+        JobsBatched = "one command claims several jobs";
+        AckBatched = "one command acknowledges a job and claims another";
+        JobHandedOver = "a standing claim takes a job";
+        StandingClaimDeclined = "a standing claim leaves a ready job to its worker";
         ClaimTimedOut = "a claim reaches its time limit";
         ClaimExpired = "a claim ends with an expired session";
         ClaimCancelled = "a claimed job is cancelled";
@@ -233,6 +237,7 @@ coverage! {
     }
     Remote {
         ConnectionFull = "the buffer of a connection is full";
+        StandingClaimRelayed = "a member proposes the standing claim of a client";
         StampRepeated = "a repeated write of a client is not applied again";
         StampSuperseded = "an abandoned write of a client is not applied";
         OriginEvicted = "a client writes with an evicted origin";

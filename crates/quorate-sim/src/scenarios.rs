@@ -14,7 +14,9 @@ mod large_requests;
 mod loops;
 mod members;
 mod message_sizes;
+mod schedules;
 mod shards;
+mod workers;
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -46,7 +46,13 @@ pub(super) fn command(command: &Command) -> String {
         Command::Txn(txn) => describe_txn(txn, MAX_LEVELS),
         Command::Job(job) => describe_job(job),
         Command::Claim(claim) => {
-            format!("claim a job of {} with lease {}", quote(&claim.queue), claim.lease)
+            format!(
+                "ack {} and claim up to {} jobs of {} with lease {}",
+                claim.acks.len(),
+                claim.max_jobs,
+                quote(&claim.queue),
+                claim.lease
+            )
         }
         Command::Compact { revision } => format!("compact at revision {revision}"),
         Command::Announce(announcement) if announcement.candidacy.is_closing => {
@@ -133,7 +139,7 @@ fn describe_job(command: &JobCommand) -> String {
         JobChange::Fail { claim, .. } => format!("fail job {}", quote(&claim.id)),
         JobChange::Extend { claim, .. } => format!("extend the claim of job {}", quote(&claim.id)),
         JobChange::Release { claim, .. } => format!("release job {}", quote(&claim.id)),
-        JobChange::Unclaim { lease, .. } => format!("release a job of lease {lease}"),
+        JobChange::Unclaim { lease, .. } => format!("release the jobs of a claim of lease {lease}"),
         JobChange::Cancel { id } => format!("cancel job {}", quote(id)),
         JobChange::Retry { id } => format!("retry job {}", quote(id)),
         JobChange::Clear => "delete jobs".to_owned(),

@@ -24,8 +24,8 @@ use crate::requests::{
 };
 use crate::state_machine::lease::{Lease, LeaseFilter};
 use crate::state_machine::{
-    Command, CommandResponse, Genesis, LeaseKeys, Member, Origin, Rejection, StateMachine,
-    set_origin,
+    COMMAND_HEADER_BYTES, Command, CommandResponse, Genesis, LeaseKeys, Member, Origin, Rejection,
+    StateMachine, decode_standing_claim, set_origin,
 };
 
 pub const MEMBER: NodeId = NodeId::new(7);
@@ -89,14 +89,19 @@ struct FakeNodeState {
     /// The leases to revoke and the keys to delete, as reported by the owners of managed leases.
     releases: Arc<LeaseReleases>,
     timers: Vec<(Instant, ResponseSender)>,
-    /// The consumers that wait for a job, with their queues. A ready job wakes all consumers of its
-    /// queue.
-    job_waiters: Vec<(Bytes, ResponseSender)>,
+    /// The consumers that wait for a job. They are woken in turn, for as long as a job is ready.
+    job_waiters: Vec<FakeWaiter>,
     /// Responses to send after the lock is released, because receivers may submit new requests.
     responses: Vec<(ResponseSender, Result<Response>)>,
     /// The sequence number of the last write, which is its log index minus 1.
     last_sequence: u64,
     log: Vec<String>,
+}
+
+struct FakeWaiter {
+    queue: Bytes,
+    standing_claim: Option<Bytes>,
+    response: ResponseSender,
 }
 
 /// Creates a node and a handle to it.
@@ -328,9 +333,16 @@ impl FakeNodeState {
         let is_write =
             matches!(request, Request::Write(_) | Request::Compact(_) | Request::KeepAlive(_));
         if let Request::Lookup(lookup) = &request
-            && let Lookup::AwaitJob(queue) = &**lookup
+            && lookup.waits()
         {
-            self.job_waiters.push((queue.clone(), response));
+            let (queue, standing_claim) = match (**lookup).clone() {
+                Lookup::AwaitJob(queue, _) => (queue, None),
+                Lookup::StandingClaim(body) => {
+                    (decode_standing_claim(body.clone()).unwrap().0.queue, Some(body))
+                }
+                other => panic!("`submit` does not accept {other:?}"),
+            };
+            self.job_waiters.push(FakeWaiter { queue, standing_claim, response });
             self.wake_job_waiters();
             return;
         }
@@ -463,9 +475,21 @@ impl FakeNodeState {
     }
 
     fn wake_job_waiters(&mut self) {
-        let jobs = self.machine.jobs();
-        let woken = self.job_waiters.extract_if(.., |(queue, _)| jobs.claimable_count(queue) > 0);
-        self.responses.extend(woken.map(|(_, waiter)| (waiter, Ok(Response::Done))));
+        self.job_waiters.retain(|waiter| !waiter.response.is_closed());
+        loop {
+            let has_job =
+                |waiter: &FakeWaiter| self.machine.jobs().claimable_count(&waiter.queue) > 0;
+            let Some(at) = self.job_waiters.iter().position(has_job) else { return };
+            let FakeWaiter { standing_claim, response, .. } = self.job_waiters.remove(at);
+            let Some(body) = standing_claim else {
+                self.responses.push((response, Ok(Response::Done)));
+                continue;
+            };
+            let mut payload = BytesMut::zeroed(COMMAND_HEADER_BYTES);
+            payload.extend_from_slice(&body);
+            let (write, _) = Submission::new(Request::Write(payload), DEFAULT_TIMEOUT);
+            self.respond(Submission { response, ..write });
+        }
     }
 }
 
@@ -486,7 +510,8 @@ fn describe(request: &Request) -> String {
             Lookup::Lease { lease, .. } => format!("lease info of {lease} and its keys"),
             Lookup::Leases { .. } => "list leases".to_owned(),
             Lookup::Attributes(_) => "attributes".to_owned(),
-            Lookup::AwaitJob(_) | Lookup::Clock => format!("{lookup:?}"),
+            Lookup::AwaitJob(..) | Lookup::Clock => format!("{lookup:?}"),
+            Lookup::StandingClaim(_) => "standing claim".to_owned(),
             Lookup::Hash(_) => "pin".to_owned(),
             other => panic!("`submit` does not accept {other:?}"),
         },

@@ -41,11 +41,12 @@ impl ServedClient {
             Lookup::AwaitRevision(_) | Lookup::AwaitKeyGone(_) => {
                 self.store.look_up(lookup, timeout).await?.complete().await
             }
-            Lookup::AwaitJob(ref queue) => {
+            Lookup::AwaitJob(ref queue, _) => {
                 check_directory(queue)?;
                 self.store.scope().check_read(&KeyRange::prefix(queue))?;
                 self.store.start(Request::lookup(lookup), timeout)?.await
             }
+            Lookup::StandingClaim(claim) => Box::pin(self.relay_standing_claim(claim)).await,
             // Box the future for these rare lookups. It is large, and would otherwise enlarge the
             // future of every read.
             other => Box::pin(self.scan_turn.run(self.inspect(other, timeout))).await,

@@ -133,6 +133,7 @@ impl ClientServer {
             name,
             server: Arc::clone(&self.shared),
             scan_turn: tasks::ScanTurn::default(),
+            standing_claims: Arc::default(),
         }))
     }
 
@@ -164,5 +165,7 @@ struct ServedClient {
     store: Store,
     server: Arc<ClientServerShared>,
     scan_turn: tasks::ScanTurn,
+    /// Each standing claim that the node holds for this client has a clone, which counts them.
+    standing_claims: Arc<()>,
     presence: Mutex<LinkPresence>,
 }

@@ -4,6 +4,8 @@
 //! retries by the member. The client's stamp covers retries that the client sends through other
 //! members (`state_machine/restriction.rs`).
 
+use std::future::poll_fn;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,20 +16,42 @@ use crate::api::Store;
 use crate::api::call::{MethodCall, PlainMethod};
 use crate::api::kv::encode_relayed;
 use crate::api::txn::complete_reads;
-use crate::base::ids::LeaseId;
+use crate::base::ids::{Index, LeaseId};
 use crate::client::frame::RelayedWrite;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Request, response_lost};
-use crate::state_machine::{ClientStamp, Command, CommandResponse, Rejection, decode_request};
+use crate::requests::{Lookup, Request, Response, response_lost};
+use crate::state_machine::{
+    ClientStamp, Command, CommandResponse, Rejection, decode_request, decode_standing_claim,
+};
+
+/// The maximum number of standing claims of a link. It bounds the responses for a client that does
+/// not read. Further workers are only woken, and then send their claims.
+const MAX_STANDING_CLAIMS: usize = 128;
+
+type WriteCall = MethodCall<PlainMethod<CommandResponse, true>>;
+
+/// A checked write, and what the member needs to complete its response.
+struct PendingRelay {
+    call: WriteCall,
+    command: Command,
+    /// The maximum number of keys that each read of a transaction may return.
+    max_keys: usize,
+    /// What the stamp of this write says. It can be less than the client's right.
+    owns_all_leases: bool,
+}
 
 impl ServedClient {
     pub(super) async fn open_origin(&self) -> Result<CommandResponse> {
         let payload = Command::OpenOrigin { name: self.name.clone() }.encode();
-        submit(&self.server.store, Request::Write(payload), self.store.limits().request_timeout)
-            .await
+        let timeout = self.store.limits().request_timeout;
+        let mut call = write_call(&self.server.store, Request::Write(payload), timeout);
+        check_proposer(poll_fn(|context| call.poll(context)).await?)
     }
 
-    pub(super) async fn relay(&self, write: RelayedWrite) -> Result<CommandResponse> {
+    /// Checks a write, and adds the client's stamp.
+    ///
+    /// Inside `relay`, these variables would enlarge a future that is allocated for each write.
+    fn prepare_relay(&self, write: RelayedWrite) -> Result<PendingRelay> {
         let RelayedWrite { origin, sequence, watermark, timeout, is_physical, command } = write;
         let (mut command, mut restriction) = decode_request(command)
             .map_err(|cause| Error::invalid("the write is malformed").because(cause))?;
@@ -60,47 +84,78 @@ impl ServedClient {
             _ => {}
         }
         let payload = encode_relayed(&self.store, &command, restriction)?;
-        let process = if let Command::Grant { process, .. } = command { process } else { None };
-        if let Some(id) = process {
+        if let Command::Grant { process: Some(id), .. } = command {
             self.presence.lock().on_grant(id);
         }
 
-        let limits = self.store.limits();
-        let response = if is_physical && matches!(command, Command::Compact { .. }) {
-            submit(&self.store, Request::Compact(payload), timeout).await?
+        let (request, timeout) = if is_physical && matches!(command, Command::Compact { .. }) {
+            (Request::Compact(payload), timeout)
         } else {
             // Cap the timeout, because the request keeps running in the node even if the link ends.
             // If the client's deadline is later, the client resends the request.
-            submit(&self.store, Request::Write(payload), timeout.min(limits.request_timeout))
-                .await?
+            (Request::Write(payload), timeout.min(self.store.limits().request_timeout))
         };
+        let call = write_call(&self.store, request, timeout);
+        Ok(PendingRelay { call, command, max_keys, owns_all_leases })
+    }
 
+    /// Proposes a write, and returns the response for the client.
+    pub(super) async fn relay(&self, write: RelayedWrite) -> Result<CommandResponse> {
+        let mut relay = self.prepare_relay(write)?;
+        let response = check_proposer(poll_fn(|context| relay.call.poll(context)).await?)?;
         let response = match response {
             CommandResponse::Repeated(recorded) => {
-                command.rebuild_response(*recorded).ok_or_else(|| {
+                relay.command.rebuild_response(*recorded).ok_or_else(|| {
                     let text = "the write was applied, but this member does not have its response";
                     Error::new(ErrorKind::Unavailable, text).with_unknown_outcome()
                 })?
             }
             CommandResponse::Txn(response) => {
-                let response =
-                    self.scan_turn.complete(complete_reads(&self.store, response, None)?).await?;
-                check_pages(&response, max_keys).map_err(response_lost)?;
+                let reads = complete_reads(&self.store, response, None)?;
+                let response = Box::pin(self.scan_turn.complete(reads)).await?;
+                check_pages(&response, relay.max_keys).map_err(response_lost)?;
                 CommandResponse::Txn(response)
             }
             response => response,
         };
 
         if let CommandResponse::Rejected(Rejection::LeaseNotFound(lease)) = response
-            && owns_all_leases != self.owns_all_leases
+            && relay.owns_all_leases != self.owns_all_leases
         {
             Box::pin(self.explain_missing_lease(lease)).await?;
         }
-        if process.is_some() && matches!(response, CommandResponse::Granted { .. }) {
+        if matches!(relay.command, Command::Grant { process: Some(_), .. })
+            && matches!(response, CommandResponse::Granted { .. })
+        {
             self.presence.lock().on_granted();
         }
         self.store.check_response_size(|| response.data_bytes()).map_err(response_lost)?;
         Ok(response)
+    }
+
+    /// Leaves a standing claim with the node, after the same checks as for any write of the client.
+    pub(super) async fn relay_standing_claim(&self, body: Bytes) -> Result<Response> {
+        let (claim, mut restriction) = decode_standing_claim(body)?;
+        let wake_up = Lookup::AwaitJob(claim.queue.clone(), claim.lease);
+        // The stamp only gives the claim the rights of the client. No dedup window reads it.
+        restriction.client = Some(ClientStamp {
+            name: self.name.clone(),
+            owns_all_leases: self.owns_all_leases,
+            origin: Index::default(),
+            sequence: 0,
+            watermark: 0,
+            address: Bytes::new(),
+        });
+        let payload = encode_relayed(&self.store, &Command::Claim(claim), restriction)?;
+        let timeout = self.store.limits().request_timeout;
+        if Arc::strong_count(&self.standing_claims) > MAX_STANDING_CLAIMS {
+            return self.store.submit(Request::lookup(wake_up), timeout).await;
+        }
+        let _counted = Arc::clone(&self.standing_claims);
+        match self.store.submit(Request::standing_claim(payload), timeout).await? {
+            Response::Applied(response) => check_proposer(response).map(Response::Applied),
+            declined => Ok(declined),
+        }
     }
 
     /// Returns whether a client with this name has granted `lease`.
@@ -128,10 +183,10 @@ impl ServedClient {
     }
 }
 
-async fn submit(store: &Store, request: Request, timeout: Duration) -> Result<CommandResponse> {
-    let mut call = MethodCall::new(store, PlainMethod::<_, true>::new(request));
+fn write_call(store: &Store, request: Request, timeout: Duration) -> WriteCall {
+    let mut call = MethodCall::new(store, PlainMethod::new(request));
     call.set_timeout(timeout);
-    check_proposer(std::future::poll_fn(|context| call.poll(context)).await?)
+    call
 }
 
 /// Turns a rejection into an error if its cause is the relaying member rather than the write.

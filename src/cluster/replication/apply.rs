@@ -23,7 +23,7 @@ use super::context::Context;
 use super::lease_clock::LeaseTicker;
 use super::log_cache::KEPT_QUEUE_ITEMS;
 use super::snapshots::Snapshots;
-use super::writes::fail_claimed_job;
+use super::writes::{DeliveryFailure, fail_claimed_jobs};
 use crate::base::entry::{ConfState, Entry, EntryKind};
 use crate::base::ids::{LeaseId, Revision, Term};
 use crate::base::time::Instant;
@@ -33,7 +33,6 @@ use crate::mvcc::{KeyValues, Mvcc, PREFETCH_KEYS};
 use crate::requests::ManagedLease;
 use crate::requests::{LeaseAgent, PendingWrites, WriteOwner};
 use crate::requests::{check_response_size, response_lost};
-use crate::state_machine::queue::VALUE_TOO_LARGE;
 use crate::state_machine::{
     AppliedEntry, ClientWrite, Command, CommandResponse, KEYS_PER_CHANGE, StateMachine,
 };
@@ -41,6 +40,13 @@ use crate::state_machine::{
 /// Converts copied bytes into an iteration's work budget: copying this many bytes of a value or a
 /// response counts as examining one key.
 const COPIED_BYTES_PER_KEY: usize = 256;
+
+/// An iteration ends after it has completed this many writes of this node.
+///
+/// Their callers then prepare their next writes while the rest is applied. Otherwise all callers
+/// would move as one batch, and the callers, the event loop and the disk would take turns. A
+/// lower limit costs more in syncs than it gains.
+const MAX_COMPLETED_WRITES: usize = 256;
 
 /// The committed entries that are not applied yet, and the progress of this iteration.
 #[derive(Debug, Default)]
@@ -54,6 +60,8 @@ pub struct ApplyQueue {
     pub work_done: usize,
     /// The number of keys that the entries of this iteration have examined.
     examined: usize,
+    /// The number of this node's writes that this iteration has completed.
+    completed: usize,
     /// Whether some applied changes are not visible to readers yet.
     has_unpublished: bool,
     /// Whether an installed snapshot contained a partly applied command (one that takes several log
@@ -80,6 +88,7 @@ impl ApplyQueue {
     pub fn start_iteration(&mut self) {
         self.work_done = 0;
         self.examined = 0;
+        self.completed = 0;
     }
 
     /// Makes the applied changes visible to readers.
@@ -107,8 +116,9 @@ impl ApplyQueue {
 
     /// Returns the next entry, unless this iteration has done enough work.
     pub fn next(&self, max_changes: usize) -> Option<&Entry> {
-        let has_budget =
-            self.work_done < max_changes && self.examined < max_changes * KEYS_PER_CHANGE;
+        let has_budget = self.work_done < max_changes
+            && self.examined < max_changes * KEYS_PER_CHANGE
+            && self.completed < MAX_COMPLETED_WRITES;
         self.committed.front().filter(|_| has_budget).map(|(entry, _)| entry)
     }
 
@@ -184,6 +194,7 @@ impl<'a> ApplyHandler<'a> {
             self.apply_command(&entry)?
         };
         self.apply_queue.work_done += self.machine.mvcc().written() - written + 1;
+        self.apply_queue.completed += usize::from(outcome.completed.is_some());
         Ok(Some(outcome))
     }
 
@@ -232,7 +243,13 @@ impl<'a> ApplyHandler<'a> {
         if applied.client.is_some()
             && let Err(cause) = check_response_size(least_response_bytes(&mut response), max_bytes)
         {
-            fail_claimed_job(self.cx, self.writes, self.machine, &response, VALUE_TOO_LARGE);
+            fail_claimed_jobs(
+                self.cx,
+                self.writes,
+                self.machine,
+                &response,
+                DeliveryFailure::TooLarge,
+            );
             response = Response::Failed(response_lost(cause));
         }
         Some(CompletedWrite { owner, response, deadline })
@@ -334,7 +351,7 @@ fn least_response_bytes(response: &mut Response) -> usize {
     match response {
         // The size of a claim must be exact. If only a later check refused the response, the job
         // would not fail.
-        Response::Applied(claimed @ CommandResponse::Claimed { .. }) => claimed.data_bytes(),
+        Response::Applied(claimed @ CommandResponse::Claimed(_)) => claimed.data_bytes(),
         _ => response.whole_bytes(),
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A client's dedup window records the responses to its latest writes, but without keys and values,
 //! because the window is replicated state. A client that loses its connection still needs that
-//! data: the job that it has claimed, the previous values of its keys, or the reads of its
+//! data: the jobs that it has claimed, the previous values of its keys, or the reads of its
 //! transaction. The client may repeat the write on any member, so each member keeps the whole
 //! responses in memory. If a member lacks a response, the client receives only the part in the
 //! dedup window.
@@ -74,14 +74,14 @@ impl ClientResponses {
             self.remove(key);
         }
 
-        let has_data = matches!(
-            response,
+        let has_data = match response {
             CommandResponse::Put { .. }
-                | CommandResponse::ExtendedPut { .. }
-                | CommandResponse::Deleted { .. }
-                | CommandResponse::Txn(_)
-                | CommandResponse::Claimed { job: Some(_), .. }
-        );
+            | CommandResponse::ExtendedPut { .. }
+            | CommandResponse::Deleted { .. }
+            | CommandResponse::Txn(_) => true,
+            CommandResponse::Claimed(claimed) => !claimed.is_empty(),
+            _ => false,
+        };
         if !write.returns_data || !has_data {
             return 0;
         }

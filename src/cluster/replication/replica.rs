@@ -16,7 +16,7 @@ use super::serving_state::ServingState;
 use super::snapshots::{SnapshotHandler, Snapshots};
 use super::state_checks::{StateCheckHandler, StateChecks};
 use super::value_reads::{ValueHandler, ValueOutcome};
-use super::writes::{Proposals, WriteHandler};
+use super::writes::{Proposals, WriteHandler, note_logged_writes};
 use crate::base::entry::{Entry, HardState, SnapshotMetadata};
 use crate::base::time::Instant;
 use crate::cluster::consensus::{Consensus, ConsensusEffect, ConsensusInit, RoleInfo};
@@ -401,6 +401,7 @@ impl Replica {
                     if log_write.install_snapshot.is_some() {
                         self.snapshots.on_accepted();
                     }
+                    note_logged_writes(cx, &mut serving.writes, &log_write.entries);
                     serving.unsynced = Some(log_write.ticket);
                     cx.push(Output::Persist(log_write));
                 }

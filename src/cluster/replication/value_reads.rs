@@ -19,14 +19,13 @@ use super::client_responses::ClientResponses;
 use super::context::Context;
 #[cfg(any(test, feature = "internals"))]
 use super::inspect::BoundedSize;
-use super::writes::{fail_claimed_job, queue_write};
+use super::writes::{DeliveryFailure, fail_claimed_jobs, queue_write};
 use crate::base::entry::{Entry, EntryPages};
 use crate::base::time::Instant;
 use crate::cluster::io::{Output, RequestId, Response, ValueRead};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyValues, MissingValues};
 use crate::requests::{AgentContext, PendingWrites};
-use crate::state_machine::queue::VALUE_LOST;
 use crate::state_machine::{
     COMMAND_HEADER_BYTES, ClientWrite, CommandResponse, StateMachine, StubSearch, decode_request,
 };
@@ -359,7 +358,8 @@ impl<'a> ValueHandler<'a> {
             }
             (waiter, Err(error), response) => {
                 if matches!(waiter, ValueWaiter::AppliedWrite(_)) {
-                    fail_claimed_job(self.cx, self.writes, self.machine, &response, VALUE_LOST);
+                    let failure = DeliveryFailure::ValueLost;
+                    fail_claimed_jobs(self.cx, self.writes, self.machine, &response, failure);
                 }
                 waiter.fail(self.cx, error);
             }

@@ -17,6 +17,7 @@ use super::context::Context;
 use super::disk::DiskState;
 use super::lease_clock::LeaseTicker;
 use super::value_reads::ValueHandler;
+use crate::base::entry::Entry;
 use crate::base::ids::{Index, Term};
 use crate::base::time::Instant;
 use crate::cluster::consensus::Consensus;
@@ -24,8 +25,10 @@ use crate::cluster::envelope::{Envelope, EnvelopeBody, HEADER_BYTES};
 use crate::cluster::io::{RequestId, Response};
 use crate::config::MAX_REQUEST_BYTES;
 use crate::requests::{AgentContext, PendingWrite, PendingWrites, WriteOwner};
+use crate::state_machine::queue::{VALUE_LOST, VALUE_TOO_LARGE};
 use crate::state_machine::{
-    Command, CommandResponse, StateMachine, decode_command, encoded_format,
+    Command, CommandResponse, StateMachine, decode_command, encoded_format, encoded_is_from,
+    encoded_sequence,
 };
 
 /// The size of the largest entry that any member may propose, in bytes.
@@ -67,21 +70,47 @@ pub fn queue_write(
     }
 }
 
-/// If `response` contains a claimed job, counts a failed attempt of that job.
+/// Tells the pending writes of a follower which of them are among the new `entries` of its log.
+pub fn note_logged_writes(cx: &Context, writes: &mut PendingWrites, entries: &[Entry]) {
+    if cx.is_leader() || writes.len() == 0 {
+        return;
+    }
+    // An entry of an earlier boot can have the same sequence, which only delays a retry.
+    for entry in entries.iter().filter(|entry| encoded_is_from(&entry.data, cx.identity.node)) {
+        writes.on_logged(cx.now, encoded_sequence(&entry.data));
+    }
+}
+
+/// Why a member cannot deliver the response to a claim.
+#[derive(Clone, Copy)]
+pub enum DeliveryFailure {
+    /// The response has one job, which is too large for a client.
+    TooLarge,
+    /// The values that the response still lacks are damaged.
+    ValueLost,
+}
+
+/// If `response` contains claimed jobs, counts a failed attempt for those that cause `failure`.
 ///
-/// A member does this if it cannot deliver the response. Otherwise the consumer would just release
-/// the job, which would then stay at the head of its queue and block the queue.
-pub fn fail_claimed_job(
+/// Otherwise the consumer would just release such a job, which would then stay at the head of its
+/// queue and block the queue.
+pub fn fail_claimed_jobs(
     cx: &mut Context,
     writes: &mut PendingWrites,
     machine: &StateMachine,
     response: &Response,
-    reason: &'static [u8],
+    failure: DeliveryFailure,
 ) {
-    if let Response::Applied(CommandResponse::Claimed { revision, job: Some(job) }) = response
-        && let Some(failure) = job.failure(*revision, reason.into(), &machine.mvcc().view())
-    {
-        writes.push_internal(cx, WriteOwner::Internal, Command::Job(failure).encode());
+    let Response::Applied(CommandResponse::Claimed(claimed)) = response else { return };
+    for job in &claimed.jobs {
+        let reason = match failure {
+            DeliveryFailure::TooLarge => VALUE_TOO_LARGE,
+            DeliveryFailure::ValueLost if job.value.lacks_value() => VALUE_LOST,
+            DeliveryFailure::ValueLost => continue,
+        };
+        if let Some(command) = job.failure(reason.into(), &machine.mvcc().view()) {
+            writes.push_internal(cx, WriteOwner::Internal, Command::Job(command).encode());
+        }
     }
 }
 

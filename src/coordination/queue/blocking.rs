@@ -1,32 +1,28 @@
-//! A worker whose work blocks: each slot has a thread, and awaits the result of that thread.
+//! A worker whose work blocks: each job runs on an idle thread, and awaits its result.
 //!
 //! A thread cannot be stopped, so its work can outlast the claim, the session and the worker. The
 //! threads therefore belong to the whole worker, and not to one of its tenures.
 //!
 //! # Invariants
 //!
-//! - A slot claims a job only while its thread exists and is idle.
+//! - The worker claims a job only for a thread that exists and is idle.
 //! - No two threads of a worker run the same job, or jobs with the same ordering key.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
-use std::task::Poll;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tracing::{Dispatch, Span, dispatcher};
 
 use super::job::{Job, panic_reason};
 use super::{Queue, WorkerOptions};
-use crate::api::retry::Retry;
 use crate::base::application_code::contain_panic;
 use crate::base::log_limit::LogLimit;
 use crate::base::sync::channel::{self, Sender};
 use crate::base::sync::{Mutex, oneshot, thread};
-use crate::base::waker_set::{WakerSet, WakerSlot};
+use crate::base::waker_set::WakerSet;
 use crate::coordination::role::RoleLoop;
 use crate::error::{Error, Result};
 
@@ -75,10 +71,11 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     {
         let work = Arc::new(work);
         let threads = Arc::new(WorkThreads::default());
-        self.worker(Some(Arc::clone(&threads)), move |slot| {
+        self.worker(Some(Arc::clone(&threads)), move || {
+            let thread = threads.reserve();
             let threads = Arc::clone(&threads);
             let work = Arc::clone(&work);
-            async move |job: Job<T>| threads.run(slot, job, work).await
+            async move |job: Job<T>| threads.run(thread, job, work).await
         })
     }
 }
@@ -86,21 +83,21 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
 /// The threads of a worker. When this is dropped, each thread ends as soon as it is idle.
 #[derive(Default)]
 pub(super) struct WorkThreads {
-    /// The channel to the thread of each slot.
-    senders: Mutex<BTreeMap<usize, Sender<ThreadTask>>>,
-    running: Arc<Mutex<RunningWork>>,
+    state: Mutex<WorkThreadsState>,
     /// Woken whenever a thread becomes idle.
-    wakers: Arc<WakerSet>,
+    pub(super) wakers: Arc<WakerSet>,
     overlap_log: LogLimit,
 }
 
 type ThreadTask = Box<dyn FnOnce() + Send>;
 
-/// The slots and the jobs whose closures have not returned.
 #[derive(Default)]
-struct RunningWork {
-    slots: BTreeSet<usize>,
-    series: BTreeSet<JobSeries>,
+struct WorkThreadsState {
+    started: usize,
+    /// The channel to each idle thread.
+    idle: Vec<Sender<ThreadTask>>,
+    /// The jobs whose closures have not returned.
+    running: BTreeSet<JobSeries>,
 }
 
 /// Identifies the attempts that must not overlap.
@@ -111,42 +108,37 @@ enum JobSeries {
 }
 
 impl WorkThreads {
-    /// Waits until `slot` has an idle thread. Fails only if the worker must end.
-    pub(super) async fn wait_until_free(&self, slot: usize, retry: &mut Retry) -> Result<()> {
-        while let Err(error) = self.ensure_thread(slot) {
-            retry.pause_after(error).await?;
-        }
-        retry.clear_obstacle();
-        let mut waker = WakerSlot::new(&self.wakers);
-        poll_fn(|context| {
-            // Set the waker first. Otherwise the thread could become idle unnoticed after the
-            // check.
-            waker.set(context.waker());
-            if self.running.lock().slots.contains(&slot) { Poll::Pending } else { Poll::Ready(()) }
-        })
-        .await;
-        Ok(())
-    }
-
+    /// Starts threads until there are `count` of them.
     #[expect(clippy::disallowed_methods, reason = "not joined, because the work may never return")]
-    fn ensure_thread(&self, slot: usize) -> Result<()> {
-        let mut senders = self.senders.lock();
-        let Entry::Vacant(entry) = senders.entry(slot) else { return Ok(()) };
-        let (sender, tasks) = channel::bounded::<ThreadTask>(1);
-        let spawned = thread::Builder::new().name("quorate-work".to_owned()).spawn(move || {
-            while let Ok(task) = tasks.recv() {
-                contain_panic("the thread of a job", task);
-            }
-        });
-        spawned.map_err(|error| Error::io("cannot start a thread", error))?;
-        entry.insert(sender);
+    pub(super) fn start(&self, count: usize) -> Result<()> {
+        let mut state = self.state.lock();
+        while state.started < count {
+            let (sender, tasks) = channel::bounded::<ThreadTask>(1);
+            let spawned = thread::Builder::new().name("quorate-work".to_owned()).spawn(move || {
+                while let Ok(task) = tasks.recv() {
+                    contain_panic("the thread of a job", task);
+                }
+            });
+            spawned.map_err(|error| Error::io("cannot start a thread", error))?;
+            state.started += 1;
+            state.idle.push(sender);
+        }
         Ok(())
     }
 
-    /// Runs `work` on the thread of a [free](Self::wait_until_free) slot, in the current span.
+    pub(super) fn idle_count(&self) -> usize {
+        self.state.lock().idle.len()
+    }
+
+    fn reserve(self: &Arc<Self>) -> BusyThread {
+        let sender = self.state.lock().idle.pop().expect("a job is claimed for an idle thread");
+        BusyThread { threads: Arc::downgrade(self), sender, series: None }
+    }
+
+    /// Runs `work` on a thread, in the current span.
     async fn run<T: ?Sized + Send + Sync + 'static, E: Display>(
         self: Arc<Self>,
-        slot: usize,
+        mut busy: BusyThread,
         job: Job<T>,
         work: Arc<impl Fn(Job<T>) -> Result<(), E> + Send + Sync + 'static>,
     ) -> Result<(), String> {
@@ -154,8 +146,7 @@ impl WorkThreads {
             Some(key) => JobSeries::OrderingKey(key.to_vec()),
             None => JobSeries::Id(job.id().to_owned()),
         };
-        // All slots share one task, so no other slot starts between this check and the start.
-        let would_overlap = self.running.lock().series.contains(&series);
+        let would_overlap = !self.state.lock().running.insert(series.clone());
         if would_overlap {
             if self.overlap_log.allows(job.store().now()) {
                 tracing::warn!(job = job.id(), "a job waits for a closure that has lost its claim");
@@ -163,7 +154,8 @@ impl WorkThreads {
             // If the job waited here, its time limit would use up attempts that never ran.
             return job.postpone(OVERLAP_DELAY).await.map_err(|error| error.to_string());
         }
-        let busy = BusyThread::new(&self, slot, series);
+        busy.series = Some(series);
+        let thread = busy.sender.clone();
 
         let subscriber = dispatcher::get_default(Dispatch::clone);
         let span = Span::current();
@@ -175,41 +167,35 @@ impl WorkThreads {
             };
             let ended =
                 dispatcher::with_default(&subscriber, || catch_unwind(AssertUnwindSafe(attempt)));
-            // Free the slot first, so that its next claim shares a commit with this job's ack.
+            // Free the thread first, so that the next claim shares a command with this job's ack.
             drop(busy);
             // Sending fails only if the claim has ended, and the result does not matter then.
             let _ = sender.send(ended.unwrap_or_else(|panic| Err(panic_reason(&*panic))));
         };
         // The channel of an idle thread has room. A task that was not sent would close `result`.
-        let _ = self.senders.lock()[&slot].try_send(Box::new(task));
+        let _ = thread.try_send(Box::new(task));
         result.await.unwrap_or_else(|_| Err("the thread of the job has panicked".to_owned()))
     }
 }
 
-/// Keeps a slot and its job in [`RunningWork`] until it is dropped.
+/// A thread that belongs to one job. It becomes idle when this value is dropped.
 struct BusyThread {
-    running: Arc<Mutex<RunningWork>>,
-    wakers: Arc<WakerSet>,
-    slot: usize,
-    series: JobSeries,
-}
-
-impl BusyThread {
-    fn new(threads: &WorkThreads, slot: usize, series: JobSeries) -> Self {
-        let mut running = threads.running.lock();
-        running.slots.insert(slot);
-        running.series.insert(series.clone());
-        let wakers = Arc::clone(&threads.wakers);
-        Self { running: Arc::clone(&threads.running), wakers, slot, series }
-    }
+    /// A closure that never returns must not keep the other threads alive.
+    threads: Weak<WorkThreads>,
+    sender: Sender<ThreadTask>,
+    /// `None` until the closure is sent to the thread.
+    series: Option<JobSeries>,
 }
 
 impl Drop for BusyThread {
     fn drop(&mut self) {
-        let mut running = self.running.lock();
-        running.slots.remove(&self.slot);
-        running.series.remove(&self.series);
-        drop(running);
-        self.wakers.wake();
+        let Some(threads) = self.threads.upgrade() else { return };
+        let mut state = threads.state.lock();
+        state.idle.push(self.sender.clone());
+        if let Some(series) = &self.series {
+            state.running.remove(series);
+        }
+        drop(state);
+        threads.wakers.wake();
     }
 }

@@ -1,34 +1,32 @@
-//! Claiming a job: waiting until one is ready, claiming it, and releasing it if the call is
-//! dropped.
+//! The calls that claim one job, and the options of all claims.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::time::Duration;
 
-use super::failure_log::FailureLog;
-use super::job::{HeldClaim, Job, panic_reason};
+use super::consumer::Consumer;
+use super::job::Job;
 use super::listing::is_paused;
-use super::{Queue, metadata, millis, short_millis, ttl_millis};
-use crate::api::call::{
-    Call, CallContext, FromResponse, LazyCall, MethodCall, PlainMethod, impl_call, on_response,
-};
-use crate::api::kv::{encode_command, write_error};
-use crate::api::{KeyRange, RangeRead, Session, SessionRef, Store, map_missing_lease, run_fenced};
-use crate::coordination::role::StopSignal;
+use super::{Queue, short_millis, ttl_millis};
+use crate::api::call::{Call, CallContext, LazyCall, impl_call};
+use crate::api::{KeyRange, RangeRead, Session, SessionRef, run_fenced};
 use crate::error::{Error, Result};
-use crate::requests::{Lookup, Request};
-use crate::state_machine::queue::{
-    ClaimCommand, JobChange, JobCommand, JobPart, JobState, RetryPolicy,
-};
-use crate::state_machine::{Command, CommandResponse};
+use crate::state_machine::queue::{JobPart, JobState, RetryPolicy};
 
 impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     /// Waits until a job is ready, and then claims the first ready job. See [`Claim`].
     ///
     /// Most programs use [`work`](Self::work) instead, which also keeps a session open.
     pub fn claim(&self, session: &Session) -> Claim<Job<T>> {
-        self.claim_call(session, "a job was ready", async |mut consumer, context| {
-            consumer.next(&context).await
+        self.claim_call(session, "a job was ready", async |queue, consumer| {
+            // Look at the local state only once. A paused queue's ready jobs cannot be claimed.
+            if !queue.has_local_job()? {
+                consumer.wait_for_job().await?;
+            }
+            loop {
+                match queue.claim_first(&consumer).await? {
+                    Some(job) => return Ok(job),
+                    None => consumer.wait_for_job().await?,
+                }
+            }
         })
     }
 
@@ -36,8 +34,11 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     ///
     /// The result is linearizable. The call writes nothing if no job is ready.
     pub fn try_claim(&self, session: &Session) -> Claim<Option<Job<T>>> {
-        self.claim_call(session, "the attempt completed", async |mut consumer, context| {
-            consumer.try_next(&context).await
+        self.claim_call(session, "the attempt completed", async |queue, consumer| {
+            let context = &consumer.context;
+            let has_job = context.run(queue.count_ready()?).await?.count > 0
+                && !is_paused(context, &queue.scoped_directory()?).await?;
+            if has_job { queue.claim_first(&consumer).await } else { Ok(None) }
         })
     }
 
@@ -45,7 +46,7 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
         &self,
         session: &Session,
         goal: &'static str,
-        claim: impl FnOnce(Consumer<T>, CallContext) -> F + Send + 'static,
+        claim: impl FnOnce(Self, Consumer) -> F + Send + 'static,
     ) -> Claim<R> {
         let queue = self.clone();
         let session_ref = SessionRef::new(&self.store, session);
@@ -54,12 +55,39 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
             let steps = async move |context: CallContext| {
                 let session_ref = session_ref?;
                 let store = context.store.clone();
-                let consumer = Consumer::new(queue, session_ref.clone(), options, None)?;
-                session_ref.run(run_fenced(&store, claim(consumer, context))).await
+                let consumer =
+                    Consumer::new(context, queue.directory()?, session_ref.clone(), options, None)?;
+                session_ref.run(run_fenced(&store, claim(queue, consumer))).await
             };
             Call::new(&store, steps).waits_until(goal)
         });
         Claim { call }
+    }
+
+    fn count_ready(&self) -> Result<RangeRead> {
+        let ready = JobPart::State(JobState::Ready).prefix(&self.scoped_directory()?);
+        Ok(self.store.range(KeyRange::prefix(ready)).count_only())
+    }
+
+    /// Returns whether this node's local state has a ready job. On a client, this is always false.
+    fn has_local_job(&self) -> Result<bool> {
+        let count = self.count_ready()?.serializable();
+        let read = Call::new(&self.store, async move |context| context.run(count).await);
+        Ok(self.store.read_now(read).is_some_and(|read| read.is_ok_and(|ready| ready.count > 0)))
+    }
+
+    /// Claims the first ready job that can be decoded, or returns `None` if there is none.
+    async fn claim_first(&self, consumer: &Consumer) -> Result<Option<Job<T>>> {
+        loop {
+            let mut batch = consumer.claim(Vec::new(), 1).await?;
+            if let Some(job) = batch.jobs.pop().and_then(|job| job.decode(self, None)) {
+                job.claim.fence.monitor().inspect_err(|_| job.claim.release_in_background())?;
+                return Ok(Some(job));
+            }
+            if batch.ready == 0 {
+                return Ok(None);
+            }
+        }
     }
 }
 
@@ -174,7 +202,7 @@ impl Default for ClaimOptions {
 }
 
 impl ClaimOptions {
-    fn policy(&self) -> Result<RetryPolicy> {
+    pub(super) fn policy(&self) -> Result<RetryPolicy> {
         let Self { max_attempts, first_backoff: first, max_backoff: max, time_limit, .. } = *self;
         if max_attempts == 0 {
             return Err(Error::invalid("max_attempts is 0 (minimum 1)"));
@@ -192,188 +220,5 @@ impl ClaimOptions {
         let dead_letter_ttl =
             self.dead_letter_ttl.map_or(Ok(0), |ttl| ttl_millis("dead letters", ttl))?;
         Ok(RetryPolicy { max_attempts, first_backoff, max_backoff, dead_letter_ttl })
-    }
-}
-
-/// Claims jobs one at a time, and attaches each claim to a session's lease.
-pub(super) struct Consumer<T: ?Sized> {
-    queue: Queue<T>,
-    session_ref: SessionRef,
-    /// The template for every claim command. `PendingClaim` adds a unique tag to each copy.
-    command: ClaimCommand,
-    /// `None` unless this consumer belongs to a worker.
-    worker: Option<WorkerLink>,
-    /// Whether more jobs were ready after the last claim. If so, the next claim skips waiting for a
-    /// job.
-    expects_job: bool,
-}
-
-/// What a worker passes on to each of its jobs.
-#[derive(Clone)]
-pub(super) struct WorkerLink {
-    pub(super) stop: StopSignal,
-    pub(super) failure_log: Arc<FailureLog>,
-}
-
-impl<T: ?Sized> Consumer<T> {
-    /// Creates a consumer. Checks the options and the access rights at once, so that the caller
-    /// receives any error even if no job is ever ready.
-    pub(super) fn new(
-        queue: Queue<T>,
-        session_ref: SessionRef,
-        options: ClaimOptions,
-        worker: Option<WorkerLink>,
-    ) -> Result<Self> {
-        let command = ClaimCommand {
-            queue: queue.directory()?,
-            lease: session_ref.lease(),
-            tag: 0,
-            time_limit: options.time_limit.map_or(0, millis),
-            policy: options.policy()?,
-        };
-        command.check()?;
-        queue.store.scope().check_command(&Command::Claim(command.clone()))?;
-        Ok(Self { queue, session_ref, command, worker, expects_job: false })
-    }
-
-    /// Waits for a job, and claims it.
-    pub(super) async fn next(&mut self, context: &CallContext) -> Result<Job<T>> {
-        // Look at the local state only once. The ready jobs of a paused queue cannot be claimed.
-        self.expects_job = self.expects_job || self.has_local_job();
-        loop {
-            if !self.expects_job {
-                let wait = Request::lookup(Lookup::AwaitJob(self.command.queue.clone()));
-                context.store.start(wait, Duration::MAX)?.await?;
-            }
-            if let Some(job) = self.claim(context).await? {
-                return Ok(job);
-            }
-        }
-    }
-
-    fn count_ready(&self) -> RangeRead {
-        let store = &self.queue.store;
-        let ready = JobPart::State(JobState::Ready);
-        let ready = store.scope().strip_key(&ready.prefix(&self.command.queue));
-        store.range(KeyRange::prefix(ready)).count_only()
-    }
-
-    /// Returns whether this node's local state has a ready job. If so, the caller can skip the
-    /// `AwaitJob` request. On a client, this is always false.
-    fn has_local_job(&self) -> bool {
-        let store = &self.queue.store;
-        let count = self.count_ready().serializable();
-        let read = Call::new(store, async move |context| context.run(count).await);
-        store.read_now(read).is_some_and(|read| read.is_ok_and(|ready| ready.count > 0))
-    }
-
-    async fn try_next(&mut self, context: &CallContext) -> Result<Option<Job<T>>> {
-        self.expects_job = context.run(self.count_ready()).await?.count > 0
-            && !is_paused(context, &self.queue.scoped_directory()?).await?;
-        while self.expects_job {
-            if let Some(job) = self.claim(context).await? {
-                return Ok(Some(job));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Proposes one claim. Returns `None` if no job was ready, or if the job was undecodable.
-    async fn claim(&mut self, context: &CallContext) -> Result<Option<Job<T>>> {
-        self.expects_job = false;
-        let mut pending = PendingClaim::new(&context.store, &self.command)?;
-        let (token, claimed) = match pending.complete(context).await? {
-            CommandResponse::Claimed { job: None, .. } => return Ok(None),
-            CommandResponse::Claimed { revision, job: Some(job) } => (revision, job),
-            other => return Err(map_missing_lease(write_error("claim", other))),
-        };
-        let log = self.worker.as_ref().map(|worker| Arc::clone(&worker.failure_log));
-        let claim = HeldClaim::new(&context.store, self.session_ref.clone(), &claimed, token, log)?;
-        // Disarm `pending`. From here on, dropping the `HeldClaim` ends the claim.
-        pending.unclaim = None;
-        self.expects_job = claimed.has_more;
-
-        let decode = AssertUnwindSafe(|| -> Result<_> {
-            let (metadata, value) = metadata::split(claimed.value.value(), claimed.metadata_bytes)?;
-            Ok(((self.queue.decode)(value)?, metadata))
-        });
-        let reason = match catch_unwind(decode) {
-            Ok(Ok((value, metadata))) => {
-                let stop = self.worker.as_ref().map(|worker| worker.stop.clone());
-                return Ok(Some(Job::new(value, metadata, Arc::new(claim), &claimed, stop)));
-            }
-            Ok(Err(error)) => error.to_string(),
-            Err(panic) => panic_reason(&*panic),
-        };
-        claim.log_failure(&reason);
-        claim.fail_in_background(&reason);
-        Ok(None)
-    }
-}
-
-/// The write that claims a job. Dropping this value releases the job, unless the caller has cleared
-/// `unclaim`.
-struct PendingClaim {
-    call: MethodCall<PlainMethod<CommandResponse, true>>,
-    /// The command that releases the claim, or `None` if there is no claim to release.
-    unclaim: Option<Command>,
-    /// Whether the response has arrived, and contains a job.
-    has_claimed: bool,
-}
-
-impl PendingClaim {
-    fn new(store: &Store, command: &ClaimCommand) -> Result<Self> {
-        store.check_pending_deletions()?;
-        let queue = command.queue.clone();
-        let lease = command.lease;
-        let tag = store.unique_tag();
-        let payload =
-            encode_command(store, &Command::Claim(ClaimCommand { tag, ..command.clone() }))?;
-        let unclaim = Command::Job(JobCommand { queue, change: JobChange::Unclaim { lease, tag } });
-        let call = MethodCall::new(store, PlainMethod::new(Request::Write(payload)));
-        Ok(Self { call, unclaim: Some(unclaim), has_claimed: false })
-    }
-
-    async fn complete(&mut self, context: &CallContext) -> Result<CommandResponse> {
-        let result = self.call.complete(context).await;
-        self.has_claimed = has_claimed(&result);
-        if !self.has_claimed
-            && let Some(unclaim) = self.unclaim.take()
-        {
-            release(self.call.store(), unclaim, &result);
-        }
-        result
-    }
-}
-
-impl Drop for PendingClaim {
-    fn drop(&mut self) {
-        let Some(unclaim) = self.unclaim.take() else { return };
-        let store = self.call.store().clone();
-        if self.has_claimed {
-            store.write_in_background(unclaim);
-        } else if let Some(receiver) = self.call.take_receiver() {
-            on_response(self.call.store(), receiver, move |result| {
-                // A backend that has ended no longer renews the lease, so the claim expires.
-                let Ok(result) = result else { return };
-                release(&store, unclaim, &result.and_then(CommandResponse::from_response));
-            });
-        }
-    }
-}
-
-fn has_claimed(result: &Result<CommandResponse>) -> bool {
-    matches!(result, Ok(CommandResponse::Claimed { job: Some(_), .. }))
-}
-
-/// Releases the claim that a write has made, or may still make.
-fn release(store: &Store, unclaim: Command, result: &Result<CommandResponse>) {
-    match result {
-        _ if has_claimed(result) => store.write_in_background(unclaim),
-        Ok(CommandResponse::Claimed { .. }) => {}
-        Err(error) if !error.is_unknown() => {}
-        // The claim may still be applied, so submit the release only after the claim can no longer
-        // take effect.
-        _ => store.write_after_pending(unclaim),
     }
 }

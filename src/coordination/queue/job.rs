@@ -142,6 +142,9 @@ impl<T: ?Sized> Job<T> {
 
     /// Returns whether the claim has ended, as far as this process and its member know.
     pub fn is_lost(&self) -> bool {
+        // Work that never yields has no other way to learn of a loss. If the client has no room for
+        // the request now, the next call tries again.
+        let _ = self.claim.fence.monitor();
         self.claim.fence.is_lost()
     }
 
@@ -276,7 +279,7 @@ pub(super) struct HeldClaim {
     store: Store,
     /// The directory of the queue, with the prefix of the scope.
     queue: Bytes,
-    id: String,
+    pub(super) id: String,
     attempt: u32,
     /// The log of the worker, if a worker holds the claim.
     failure_log: Option<Arc<FailureLog>>,
@@ -289,7 +292,7 @@ pub(super) struct HeldClaim {
 }
 
 /// A guard that keeps `HeldClaim::ending` incremented while a request to end the claim is pending.
-struct PendingEnd(Arc<HeldClaim>);
+pub(super) struct PendingEnd(pub(super) Arc<HeldClaim>);
 
 impl HeldClaim {
     /// Takes ownership of the claim on `claimed`.
@@ -299,12 +302,11 @@ impl HeldClaim {
         store: &Store,
         session_ref: SessionRef,
         claimed: &ClaimedJob,
-        token: Revision,
         failure_log: Option<Arc<FailureLog>>,
     ) -> Result<Self> {
         let (job, _) = JobKey::parse(claimed.value.key()).ok_or_else(unexpected_response)?;
         let key = store.scope().strip_key(&job.of(JobPart::State(JobState::Claimed)));
-        let fence = Arc::new(Fence::new(store, session_ref, key, token)?);
+        let fence = Arc::new(Fence::unmonitored(store, session_ref, key, claimed.token)?);
         Ok(Self {
             store: fence.fenced_store(),
             fence,
@@ -356,6 +358,10 @@ impl HeldClaim {
         }
     }
 
+    pub(super) fn release_in_background(&self) {
+        self.end_in_background(|| JobChange::Release { claim: self.to_ref(), delay: 0 });
+    }
+
     /// Reports the job as failed, without waiting. Shortens `reason`, so that the write is accepted
     /// even if the store is full.
     pub(super) fn fail_in_background(&self, reason: &str) {
@@ -371,6 +377,10 @@ impl HeldClaim {
         }
     }
 
+    pub(super) fn log_loss(&self) {
+        self.log_failure(&self.fence.lost_error().to_string());
+    }
+
     /// Returns whether the claim has ended without a request of this process.
     pub(super) fn is_taken_away(&self) -> bool {
         // Check again at the end, because work on another thread can end the claim meanwhile.
@@ -378,7 +388,7 @@ impl HeldClaim {
     }
 
     /// Records that the claim has ended. Returns whether that was already recorded.
-    fn mark_ended(&self) -> bool {
+    pub(super) fn mark_ended(&self) -> bool {
         let had_ended = self.has_ended.swap(true, Ordering::SeqCst);
         self.fence.mark_removed();
         had_ended
@@ -416,7 +426,7 @@ impl Drop for HeldClaim {
 }
 
 impl PendingEnd {
-    fn new(claim: &Arc<HeldClaim>) -> Self {
+    pub(super) fn new(claim: &Arc<HeldClaim>) -> Self {
         claim.ending.fetch_add(1, Ordering::SeqCst);
         Self(Arc::clone(claim))
     }

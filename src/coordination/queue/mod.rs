@@ -20,6 +20,7 @@
 
 mod blocking;
 mod claim;
+mod consumer;
 mod enqueue;
 mod failure_log;
 mod job;
@@ -27,6 +28,7 @@ mod listing;
 mod metadata;
 mod outcome;
 mod registration;
+mod supply;
 mod template;
 #[cfg(test)]
 mod tests;

@@ -8,29 +8,31 @@ use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt, future};
 use tracing::Instrument;
 
 use super::Queue;
 use super::blocking::WorkThreads;
-use super::claim::{ClaimOptions, Consumer, WorkerLink, claim_options};
+use super::claim::{ClaimOptions, claim_options};
+use super::consumer::Consumer;
 use super::failure_log::FailureLog;
 use super::job::{HeldClaim, Job, panic_reason};
 use super::registration::register;
+use super::supply::{JobSupply, PendingAck};
 use crate::api::call::CallContext;
-use crate::api::retry::Retry;
 use crate::api::{SessionRef, run_fenced};
 use crate::base::sync::Mutex;
-use crate::coordination::role::{RoleLoop, Tenure, keep_role, run_unless};
+use crate::base::waker_set::WakerSlot;
+use crate::coordination::role::{RoleLoop, Tenure, keep_role};
 use crate::error::{Error, Result};
-use crate::state_machine::queue::JobChange;
 
-/// The maximum number of jobs that a worker runs at a time. Each idle slot keeps one request
-/// pending while it waits for a job. With this maximum, a client still has room for its other
-/// pending calls and its watchers.
+/// The maximum number of jobs that a worker runs at a time. On a client, each running job can
+/// keep a request pending. With this maximum, the client still has room for other calls.
 const MAX_CONCURRENCY: usize = 4_096;
+
+/// After running jobs for this long without a break, a worker sends their acks and yields.
+const TIME_SLICE: Duration = Duration::from_millis(1);
 
 impl<T: ?Sized + Send + Sync> Queue<T> {
     /// Claims one job after the other, and runs `work` for each one.
@@ -47,7 +49,8 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
     ///
     /// Each job runs a clone of `work`. All jobs run in the task of the worker, which needs no
     /// async runtime. So work that blocks its thread holds up the other jobs of this worker while
-    /// their time limits run, and cannot be dropped: use [`work_blocking`](Self::work_blocking).
+    /// their time limits run. That includes one batch that arrives for its idle slots meanwhile.
+    /// Such work also cannot be dropped: use [`work_blocking`](Self::work_blocking).
     ///
     /// Each attempt runs in the `tracing` span `job`, at the level `info`, with the fields `queue`,
     /// `id` and `attempt`. The worker logs one failed attempt a minute, and counts the others.
@@ -80,18 +83,18 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
         F: AsyncFnOnce(Job<T>) -> Result<(), E> + Clone,
         E: Display,
     {
-        self.worker(None, move |_| work.clone())
+        self.worker(None, move || work.clone())
     }
 
-    /// Creates a worker. `work_of_slot` returns the work for the slot with a given number.
+    /// Creates a worker. `new_work` returns the work for one job.
     pub(super) fn worker<S, F, E>(
         &self,
         threads: Option<Arc<WorkThreads>>,
-        work_of_slot: S,
+        new_work: S,
     ) -> RoleLoop<impl Future<Output = Result<()>> + use<T, S, F, E>, WorkerOptions>
     where
-        S: Fn(usize) -> F + Clone,
-        F: AsyncFnOnce(Job<T>) -> Result<(), E> + Clone,
+        S: Fn() -> F + Clone,
+        F: AsyncFnOnce(Job<T>) -> Result<(), E>,
         E: Display,
     {
         let queue = self.clone();
@@ -99,11 +102,13 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
         let log = Arc::new(FailureLog::new(self.name.clone()));
         keep_role(&self.store, "worker", &self.name, options.clone(), move |tenure| {
             let worker = Worker {
-                context: CallContext::new(queue.store.clone()),
-                link: WorkerLink { stop: tenure.stop.clone(), failure_log: Arc::clone(&log) },
+                queue: queue.clone(),
+                settings: *options.0.lock(),
+                tenure,
+                failure_log: Arc::clone(&log),
                 threads: threads.clone(),
             };
-            serve(queue.clone(), worker, *options.0.lock(), tenure, work_of_slot.clone())
+            worker.serve(new_work.clone())
         })
     }
 }
@@ -146,152 +151,153 @@ impl<F> RoleLoop<F, WorkerOptions> {
     }
 }
 
-/// Runs a worker for one tenure. Each of its `concurrency` slots runs one job at a time.
-async fn serve<T: ?Sized, F: AsyncFnOnce(Job<T>) -> Result<(), E> + Clone, E: Display>(
+/// A worker during one tenure.
+struct Worker<T: ?Sized> {
     queue: Queue<T>,
-    worker: Worker,
-    WorkerSettings { concurrency, claims }: WorkerSettings,
+    settings: WorkerSettings,
     tenure: Tenure,
-    work_of_slot: impl Fn(usize) -> F,
-) -> Result<()> {
-    if !(1..=MAX_CONCURRENCY).contains(&concurrency) {
-        let text = format!("the concurrency is {concurrency} (limit 1 to {MAX_CONCURRENCY})");
-        return Err(Error::invalid(text));
-    }
-
-    let session_ref = SessionRef::new(&queue.store, &tenure.session)?;
-    let mut slots = FuturesUnordered::new();
-    for slot in 0..concurrency {
-        let link = Some(worker.link.clone());
-        let consumer = Consumer::new(queue.clone(), session_ref.clone(), claims, link)?;
-        slots.push(worker.run_slot(slot, consumer, tenure.monitor().retry(), work_of_slot(slot)));
-    }
-
-    tenure.begin(None);
-    let run_slots = async {
-        while let Some(ended) = slots.next().await {
-            if let Err(error) = ended {
-                tenure.fail(error)?;
-            }
-        }
-        Ok(())
-    };
-    let reports = async {
-        let registration = register(queue.untyped(), session_ref.lease(), concurrency);
-        // The worker needs no registration. It meets every lasting error in its own calls too.
-        let _ = future::join(registration, worker.link.failure_log.summarize(&queue.store)).await;
-        future::pending().await
-    };
-    let run = async { future::select(pin!(reports), pin!(run_slots)).await.factor_first().0 };
-    run_fenced(&queue.store, run).await
-}
-
-/// What the slots of a worker share.
-struct Worker {
-    context: CallContext,
-    link: WorkerLink,
-    /// The threads of the slots, if the work blocks.
+    failure_log: Arc<FailureLog>,
+    /// The threads that run the jobs, if the work blocks.
     threads: Option<Arc<WorkThreads>>,
 }
 
-/// A job whose work has returned, and whose outcome is not reported yet.
-struct FinishedJob {
-    held: ReleaseOnDrop,
-    /// The result of the work. `Err` contains the reason why the job failed.
-    outcome: Result<(), String>,
+impl<T: ?Sized> Worker<T> {
+    async fn serve<F: AsyncFnOnce(Job<T>) -> Result<(), E>, E: Display>(
+        self,
+        new_work: impl Fn() -> F,
+    ) -> Result<()> {
+        let Self { queue, tenure, failure_log, .. } = &self;
+        let WorkerSettings { concurrency, claims } = self.settings;
+        if !(1..=MAX_CONCURRENCY).contains(&concurrency) {
+            let text = format!("the concurrency is {concurrency} (limit 1 to {MAX_CONCURRENCY})");
+            return Err(Error::invalid(text));
+        }
+        let context = CallContext::new(queue.store.clone());
+        let session_ref = SessionRef::new(&queue.store, &tenure.session)?;
+        let log = Some(Arc::clone(failure_log));
+        let consumer = Consumer::new(context, queue.directory()?, session_ref, claims, log)?;
+
+        tenure.begin(None);
+        let upkeep = async {
+            let registration = register(queue.untyped(), tenure.session.lease(), concurrency);
+            let summaries = failure_log.summarize(&queue.store);
+            // The worker meets every lasting error of these in its own calls too.
+            let _ = future::join3(registration, summaries, self.start_threads()).await;
+            future::pending().await
+        };
+        let jobs = self.run_jobs(&consumer, new_work);
+        let run = async { future::select(pin!(upkeep), pin!(jobs)).await.factor_first().0 };
+        run_fenced(&queue.store, run).await
+    }
+
+    async fn start_threads(&self) -> Result<()> {
+        let Some(threads) = &self.threads else { return Ok(()) };
+        let mut retry = self.tenure.monitor().retry();
+        while let Err(error) = threads.start(self.settings.concurrency) {
+            retry.pause_after(error).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs jobs until the worker has stopped, and has reported all their results.
+    async fn run_jobs<F: AsyncFnOnce(Job<T>) -> Result<(), E>, E: Display>(
+        &self,
+        consumer: &Consumer,
+        new_work: impl Fn() -> F,
+    ) -> Result<()> {
+        let Self { queue, tenure, .. } = self;
+        let mut supply = JobSupply::new(consumer, tenure.monitor().retry());
+        let mut running = FuturesUnordered::new();
+        let mut stopped = pin!(tenure.stop.raised().fuse());
+        let mut thread_waker = self.threads.as_ref().map(|threads| WakerSlot::new(&threads.wakers));
+        poll_fn(move |context| {
+            if stopped.as_mut().poll(context).is_ready() {
+                supply.stop();
+            }
+            while let Poll::Ready(received) = supply.poll_jobs(context) {
+                let received = received.or_else(|error| {
+                    supply.stop();
+                    tenure.fail(error).map(|()| Vec::new())
+                })?;
+                for job in received {
+                    let Some(job) = job.decode(queue, Some(tenure.stop.clone())) else { continue };
+                    running.push(self.run_job(UnstartedJob::new(job), new_work()));
+                }
+            }
+
+            let slice_end = queue.store.now().after(TIME_SLICE);
+            while let Poll::Ready(Some(ack)) = running.poll_next_unpin(context) {
+                if let Some(ack) = ack {
+                    supply.ack(ack);
+                }
+                if queue.store.now() >= slice_end {
+                    context.waker().wake_by_ref();
+                    break;
+                }
+            }
+
+            // Set the waker first. Otherwise a thread could become idle unnoticed after the count.
+            if let Some(waker) = &mut thread_waker {
+                waker.set(context.waker());
+            }
+            if supply.request(self.idle_slots(running.len())) {
+                context.waker().wake_by_ref();
+            }
+            let has_ended = tenure.stop.is_raised() && running.is_empty() && !supply.has_acks();
+            if has_ended { Poll::Ready(Ok(())) } else { Poll::Pending }
+        })
+        .await
+    }
+
+    /// Returns how many jobs the worker can start, besides those that are `running`.
+    fn idle_slots(&self, running: usize) -> usize {
+        if self.tenure.stop.is_raised() {
+            return 0;
+        }
+        let idle = self.settings.concurrency.saturating_sub(running);
+        self.threads.as_ref().map_or(idle, |threads| idle.min(threads.idle_count()))
+    }
+
+    /// Runs the work of a job. Returns the ack to send, or else ends the claim.
+    async fn run_job<E: Display>(
+        &self,
+        unstarted: UnstartedJob<T>,
+        work: impl AsyncFnOnce(Job<T>) -> Result<(), E>,
+    ) -> Option<PendingAck> {
+        if self.tenure.stop.is_raised() {
+            return None;
+        }
+        let UnstartedJob { mut held, job } = unstarted;
+        let queue = self.failure_log.queue.escape_ascii();
+        let span = tracing::info_span!("job", %queue, id = job.id(), attempt = job.attempt());
+        let work = async move { work(job).await.map_err(|error| format!("{error:#}")) };
+        let claim = &held.claim;
+        match run_unless_lost(claim, work.instrument(span)).await? {
+            Ok(()) if claim.has_ended() => None,
+            Ok(()) => {
+                held.is_armed = false;
+                Some(PendingAck::new(claim))
+            }
+            Err(reason) => {
+                claim.log_failure(&reason);
+                if !claim.has_ended() && claim.end(claim.failure(&reason, false)).await.is_err() {
+                    claim.fail_in_background(&reason);
+                }
+                None
+            }
+        }
+    }
 }
 
-impl Worker {
-    /// Runs one job after the other, until the worker stops.
-    async fn run_slot<T: ?Sized, E: Display>(
-        &self,
-        slot: usize,
-        mut consumer: Consumer<T>,
-        mut retry: Retry,
-        work: impl AsyncFnOnce(Job<T>) -> Result<(), E> + Clone,
-    ) -> Result<()> {
-        let mut finished = None;
-        loop {
-            // Report the previous job and claim the next one concurrently, so that both writes
-            // share a commit.
-            let next =
-                run_unless(self.link.stop.raised(), self.next_job(slot, &mut consumer, &mut retry));
-            let ((), next) = future::join(self.report(finished.take()), next).await;
-            let Ok(next) = next else { return Ok(()) };
-            let (held, job) = next?;
-            if self.link.stop.is_raised() {
-                // Drop `held` first, to release the job. Dropping `job` first would count as a
-                // failed attempt.
-                drop(held);
-                return Ok(());
-            }
+/// A job whose work has not started. Dropping it releases the job.
+struct UnstartedJob<T: ?Sized> {
+    held: ReleaseOnDrop,
+    job: Job<T>,
+}
 
-            let queue = self.link.failure_log.queue.escape_ascii();
-            let span = tracing::info_span!("job", %queue, id = job.id(), attempt = job.attempt());
-            let work = work.clone();
-            let work = async move { work(job).await.map_err(|error| format!("{error:#}")) };
-            let outcome = run_unless_lost(&held.0, work.instrument(span)).await;
-            finished = outcome.map(|outcome| FinishedJob { held, outcome });
-        }
-    }
-
-    /// Claims a job, and retries after errors. Returning an error would end the session,
-    /// and the worker's other slots still use that session.
-    ///
-    /// `ReleaseOnDrop` comes first in the returned tuple, so that it is dropped first and releases
-    /// the job. Dropping the `Job` first would count as a failure.
-    async fn next_job<T: ?Sized>(
-        &self,
-        slot: usize,
-        consumer: &mut Consumer<T>,
-        retry: &mut Retry,
-    ) -> Result<(ReleaseOnDrop, Job<T>)> {
-        if let Some(threads) = &self.threads {
-            threads.wait_until_free(slot, retry).await?;
-        }
-        loop {
-            match consumer.next(&self.context).await {
-                Ok(job) => {
-                    retry.reset();
-                    return Ok((ReleaseOnDrop(Arc::clone(&job.claim)), job));
-                }
-                Err(error) if error.is_lost() => return Err(error),
-                Err(error) => retry.pause_after(error).await?,
-            }
-            // Clear the error now, because on an empty queue the next attempt may never complete.
-            retry.clear_obstacle();
-        }
-    }
-
-    /// Acknowledges or fails a job, unless its work has done so.
-    ///
-    /// If the write fails, the backend repeats it in the background, so that the next job can
-    /// start.
-    async fn report(&self, finished: Option<FinishedJob>) {
-        let Some(FinishedJob { held: ReleaseOnDrop(claim), outcome }) = &finished else { return };
-        let store = &self.context.store;
-        if let Err(reason) = outcome {
-            claim.log_failure(reason);
-        }
-
-        let change = || match outcome {
-            Ok(()) => JobChange::Ack { claim: claim.to_ref(), result: Bytes::new() },
-            Err(reason) => claim.failure(reason, false),
-        };
-        if claim.has_ended() {
-            return;
-        }
-        let Err(error) = claim.end(change()).await else { return };
-        if error.is_lost() {
-            claim.log_failure(&error.to_string());
-        }
-        match outcome {
-            Err(reason) => claim.fail_in_background(reason),
-            // An acknowledgement in the background would bypass the handle's fence, so let
-            // `ReleaseOnDrop` release the job instead.
-            Ok(()) if store.is_fenced() => {}
-            Ok(()) => claim.end_in_background(change),
-        }
+impl<T: ?Sized> UnstartedJob<T> {
+    fn new(job: Job<T>) -> Self {
+        Self { held: ReleaseOnDrop { claim: Arc::clone(&job.claim), is_armed: true }, job }
     }
 }
 
@@ -313,7 +319,7 @@ async fn run_unless_lost(
         if claim.is_ending() {
             return Poll::Pending;
         }
-        // Create the `lost` future only after `work` has returned `Pending`. On a node it needs a
+        // Create the `lost` future only after `work` has returned `Pending`. It needs a
         // watcher, which would be wasted on a job that completes at its first poll.
         let lost = lost.get_or_insert_with(|| claim.fence.lost().fuse());
         ready!(Pin::new(lost).poll(context));
@@ -327,14 +333,20 @@ async fn run_unless_lost(
 
 /// Releases the claim on drop, unless the claim has ended. This works even if a spawned task still
 /// holds the `Job`.
-struct ReleaseOnDrop(Arc<HeldClaim>);
+struct ReleaseOnDrop {
+    claim: Arc<HeldClaim>,
+    is_armed: bool,
+}
 
 impl Drop for ReleaseOnDrop {
     fn drop(&mut self) {
-        // Log the loss here, because the end of a session drops all slots without polling them.
-        if self.0.is_taken_away() {
-            self.0.log_failure(&self.0.fence.lost_error().to_string());
+        if !self.is_armed {
+            return;
         }
-        self.0.end_in_background(|| JobChange::Release { claim: self.0.to_ref(), delay: 0 });
+        // Log the loss here, because the end of a session drops all jobs without polling them.
+        if self.claim.is_taken_away() {
+            self.claim.log_loss();
+        }
+        self.claim.release_in_background();
     }
 }

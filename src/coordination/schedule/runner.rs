@@ -1,4 +1,9 @@
 //! The loop that waits for the due times of all schedules.
+//!
+//! Runners do not elect a leader, because each may be able to run different schedules. They race
+//! for each record instead, and a lost write costs a log entry. Two rules keep such writes rare. A
+//! runner holds back after a due time, unless it has written the record last. If many schedules
+//! are due, they outlast that delay, so a runner that loses also slows down: see [`Pace`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -211,6 +216,7 @@ impl RunnerContext<'_> {
     async fn run_all(&self) -> Result<()> {
         let store = &self.context.store;
         let (mut reflector, mut schedules) = self.open().await?;
+        let mut pace = Pace::starting_at(store.now());
         loop {
             while let Some(update) = reflector.pull()? {
                 schedules.apply(update, self.monitor);
@@ -221,7 +227,11 @@ impl RunnerContext<'_> {
             let now = store.now();
             let wall_time = self.clock.now();
             for schedule in schedules.0.values_mut() {
-                match schedule.time_left(now, wall_time, self.rank) {
+                let mut left = schedule.time_left(now, wall_time, self.rank);
+                if !schedule.has_written_last {
+                    left = left.max(pace.not_before.since(now));
+                }
+                match left {
                     Duration::ZERO => due.push(schedule),
                     left => wait = wait.min(left),
                 }
@@ -239,10 +249,62 @@ impl RunnerContext<'_> {
             // Run the schedules that have waited longest first, so that frequent schedules cannot
             // starve the others.
             due.sort_by_key(|schedule| schedule.not_before);
-            let batch = due.into_iter().take(MAX_CONCURRENT_RUNS);
-            join_all(batch.map(|schedule| schedule.run(self))).await;
+            let batch = due.into_iter().take(pace.batch_size);
+            let outcomes = join_all(batch.map(|schedule| schedule.run(self))).await;
+            pace.adapt(store.now(), &outcomes);
         }
     }
+}
+
+/// Limits the writes of a runner while another runner handles the same schedules.
+///
+/// The runner that wins most of a collision continues with full batches. The others try one
+/// schedule after each delay. They never stop trying, so they take over the schedules that the
+/// winner leaves, without knowing whether it has died or cannot run them.
+struct Pace {
+    /// The size of the next batch, from 1 to [`MAX_CONCURRENT_RUNS`].
+    batch_size: usize,
+    /// Before this time, the runner only runs the schedules whose records it has written last.
+    not_before: Instant,
+}
+
+impl Pace {
+    fn starting_at(not_before: Instant) -> Self {
+        Self { batch_size: 1, not_before }
+    }
+
+    /// Starts again after a lost batch, and doubles the size after any other full batch.
+    fn adapt(&mut self, now: Instant, outcomes: &[RunOutcome]) {
+        let mut wins = 0;
+        let mut losses = 0;
+        let mut delay = MAX_HOLD_BACK;
+        for outcome in outcomes {
+            match outcome {
+                RunOutcome::Won => wins += 1,
+                RunOutcome::Lost { hold_back } => {
+                    losses += 1;
+                    delay = delay.min(*hold_back);
+                }
+                RunOutcome::StillDue => {}
+            }
+        }
+        // After a tie, both runners hold back, and their ranks decide which one starts first.
+        if losses > 0 && losses >= wins {
+            *self = Self::starting_at(now.after(delay));
+        } else if outcomes.len() == self.batch_size {
+            self.batch_size = (self.batch_size * 2).min(MAX_CONCURRENT_RUNS);
+        }
+    }
+}
+
+/// The result of an attempt to handle a due time.
+enum RunOutcome {
+    /// This runner has moved the cursor.
+    Won,
+    /// The record has changed first. `hold_back` is this runner's delay for the schedule.
+    Lost { hold_back: Duration },
+    /// The attempt has failed, or the run has to wait.
+    StillDue,
 }
 
 /// The schedules by their keys.
@@ -320,6 +382,12 @@ impl ParsedSchedule {
     fn next_due(&self) -> Option<u64> {
         if self.record.is_paused { None } else { self.timetable.next_after(self.record.cursor) }
     }
+
+    /// Returns the time for which a runner of this rank leaves the due time `due` to the others.
+    fn hold_back(&self, due: u64, rank: u32) -> Duration {
+        let gap = self.timetable.next_after(due).map_or(u64::MAX, |next| next - due);
+        Duration::from_millis(gap / 2).min(MAX_HOLD_BACK) * (rank + 64) / 320
+    }
 }
 
 impl WatchedSchedule {
@@ -344,13 +412,14 @@ impl WatchedSchedule {
 
     /// Returns the time until the next attempt, and logs a warning if the schedule cannot run.
     fn time_left(&mut self, now: Instant, wall_time: u64, rank: u32) -> Duration {
-        let ParsedSchedule { record, timetable } = match &self.parsed {
+        let parsed = match &self.parsed {
             Ok(parsed) => parsed,
             Err(error) => {
                 self.report(now, error);
                 return Duration::MAX;
             }
         };
+        let record = &parsed.record;
         if record.is_ahead(wall_time) && self.log.allows(now) {
             let schedule = &self.name;
             let ahead = Duration::from_millis(record.cursor - wall_time);
@@ -365,10 +434,7 @@ impl WatchedSchedule {
         // The runner that last wrote the record tries at once. The other runners wait for a time
         // that depends on their rank. Otherwise every runner would propose a transaction for every
         // due time.
-        let hold_back = || {
-            let gap = timetable.next_after(due).map_or(u64::MAX, |next| next - due);
-            Duration::from_millis(gap / 2).min(MAX_HOLD_BACK) * (rank + 64) / 320
-        };
+        let hold_back = || parsed.hold_back(due, rank);
         let first_attempt = || if self.has_written_last { now } else { now.after(hold_back()) };
         self.not_before.get_or_insert_with(first_attempt).since(now)
     }
@@ -376,15 +442,19 @@ impl WatchedSchedule {
     /// Handles the next due time. If that fails, the runner retries after a pause.
     ///
     /// No error here ends the runner, because even a missing right may concern only this schedule.
-    async fn run(&mut self, runner: &RunnerContext<'_>) {
+    async fn run(&mut self, runner: &RunnerContext<'_>) -> RunOutcome {
         let result = self.try_run(runner).await;
         let store = &runner.context.store;
         self.not_before = Some(store.now().after(self.retry.next_pause(Duration::ZERO)));
         match result {
-            Ok(()) => self.retry.clear_obstacle(),
+            Ok(outcome) => {
+                self.retry.clear_obstacle();
+                outcome
+            }
             Err(error) => {
                 self.retry.set_obstacle(&describe_failure(&self.name, &error));
                 self.report(store.now(), &error);
+                RunOutcome::StillDue
             }
         }
     }
@@ -395,15 +465,15 @@ impl WatchedSchedule {
         }
     }
 
-    async fn try_run(&mut self, runner: &RunnerContext<'_>) -> Result<()> {
-        let RunnerContext { context, clock, .. } = runner;
-        let ParsedSchedule { record: before, timetable } =
-            self.parsed.as_ref().map_err(Error::duplicate)?;
+    async fn try_run(&mut self, runner: &RunnerContext<'_>) -> Result<RunOutcome> {
+        let RunnerContext { context, clock, rank, .. } = runner;
+        let parsed = self.parsed.as_ref().map_err(Error::duplicate)?;
+        let ParsedSchedule { record: before, timetable } = parsed;
 
         let mut record = before.clone();
         let due = record.advance(timetable, clock.now());
         if record == *before {
-            return Ok(());
+            return Ok(RunOutcome::StillDue);
         }
         let name = &self.name;
         let coalesces = record.definition.coalesces();
@@ -418,7 +488,7 @@ impl WatchedSchedule {
                     record.write(context, name, self.revision, None).await?
                 }
                 // The cursor stays, so the runner tries again after its pause.
-                RunWrite::KeyBusy => return Ok(()),
+                RunWrite::KeyBusy => return Ok(RunOutcome::StillDue),
             }
         } else {
             record.write(context, name, self.revision, None).await?
@@ -426,7 +496,10 @@ impl WatchedSchedule {
         // Do nothing more with this version of the record. Either this runner or another runner has
         // just replaced it, so the watcher will deliver a newer version.
         self.next_due = None;
-        Ok(())
+        Ok(match self.replaced_at {
+            Some(_) => RunOutcome::Won,
+            None => RunOutcome::Lost { hold_back: parsed.hold_back(record.cursor, *rank) },
+        })
     }
 }
 

@@ -1,7 +1,7 @@
 //! The clock of a runner, which does not trust a jump of the wall clock at once.
 //!
 //! One reading that is far ahead would move all cursors into the future, and silence the schedules
-//! until that time. A clock that is behind only delays runs.
+//! until that time. A reading that is too early only delays runs.
 
 use std::time::Duration;
 

@@ -279,9 +279,11 @@ fn a_worker_that_must_end_gives_its_running_work_the_grace_period() {
     });
     assert!(settle(&node, &mut worker).is_none() && settle(&node, &mut shards).is_none());
 
-    queue.enqueue("").wait().unwrap();
+    // The delay makes the standing claim run only when requests fail.
+    queue.enqueue("").delay(Duration::from_millis(1)).wait().unwrap();
     store.delete(&b"\xffquorate/shards/s/owners/0"[..]).wait().unwrap();
     node.set_response(FakeResponse::Fail(ErrorKind::PermissionDenied));
+    node.tick(Duration::from_millis(2));
     assert!(settle(&node, &mut worker).is_none() && settle(&node, &mut shards).is_none());
     assert_eq!(signals.get(), 2);
     node.set_response(FakeResponse::Normal);

@@ -22,10 +22,11 @@ use crate::requests::{
 };
 use crate::state_machine::{
     Command, CommandResponse, KEYS_PER_CHANGE, LeaseKeys, MAX_CHANGES, MemberChange,
+    decode_standing_claim,
 };
 
 use super::job_reports::JobReports;
-use super::job_waiters::JobWaiters;
+use super::job_waiters::{JobWaiter, JobWaiters, StandingClaim};
 use super::mailbox::{Mailbox, MailboxBatch, PendingRequest};
 use super::slow_requests::SlowRequests;
 use super::write_queue::WriteQueue;
@@ -153,7 +154,7 @@ impl Driver {
         self.batch.envelopes.shrink_to(KEPT_ENVELOPES);
 
         self.write_queue.expire(now, &self.core);
-        while let Some(request) = self.next_request(now) {
+        while let Some(request) = self.next_request(now).or_else(|| self.next_claim(now, mailbox)) {
             if let Some(input) = self.register_request(request, mailbox) {
                 self.core.handle(now, input)?;
             }
@@ -194,7 +195,8 @@ impl Driver {
         {
             self.responses.push(PendingRequest::timer(timer), Response::Done);
         }
-        for waiter in self.job_waiters.take_woken(now, self.core.jobs_mut()) {
+        let arrivals = self.core.jobs_mut().take_arrivals();
+        for waiter in self.job_waiters.end_iteration(now, arrivals, self.core.machine()) {
             self.responses.push(PendingRequest::timer(waiter), Response::Done);
         }
     }
@@ -222,6 +224,28 @@ impl Driver {
         self.write_queue.pop(now, machine)
     }
 
+    /// Returns the next standing claim for the core, as a write of its worker.
+    fn next_claim(&mut self, now: Instant, mailbox: &Mailbox) -> Option<PendingRequest> {
+        loop {
+            let claim = self.job_waiters.next_claim(self.core.machine())?;
+            let payload = claim.payload();
+            let StandingClaim { share, timeout, response, .. } = claim;
+            let waiter = PendingRequest::timer(response);
+            let bytes = payload.len();
+            if !mailbox.try_reserve(bytes) {
+                // The worker then sends a claim itself, to which all the usual limits apply.
+                self.responses.push(waiter, Response::Done);
+                continue;
+            }
+            let request = Request::Write(payload);
+            let write =
+                PendingRequest { request, timeout, received_at: now, bytes, share, ..waiter };
+            if let Some(admitted) = self.write_queue.admit(write, self.core.machine()) {
+                return Some(admitted);
+            }
+        }
+    }
+
     /// Returns the core's status, with the writes of `write_queue` added to the counters.
     pub fn status(&self) -> Status {
         let mut status = self.core.status();
@@ -232,6 +256,9 @@ impl Driver {
 
     /// Returns the latest time at which the next iteration may start.
     pub fn wake_at(&self) -> Instant {
+        if self.job_waiters.has_claims() {
+            return Instant::default();
+        }
         let at = self.lookups.front().map_or(self.core.wake_at(), |next| next.received_at);
         let timers = self.timers.next_due().into_iter().chain(self.pauses.next_due());
         timers.fold(at.min(self.write_queue.wake_at()), Instant::min)
@@ -329,6 +356,7 @@ impl Driver {
         let request_id = RequestId(index as u64);
         let input = match &mut pending.request {
             Request::Write(payload) | Request::Compact(payload) => {
+                self.job_waiters.on_write(request_id, payload, self.core.machine());
                 Input::Request(RequestInput::Write {
                     request_id,
                     payload: std::mem::take(payload),
@@ -346,7 +374,7 @@ impl Driver {
             Request::Lookup(lookup) => match **lookup {
                 Lookup::Lease { .. } => Input::Request(RequestInput::Read { request_id, deadline }),
                 Lookup::Hash(_) => Input::Request(RequestInput::Pin { request_id }),
-                Lookup::AwaitJob(_) => {
+                Lookup::AwaitJob(..) | Lookup::StandingClaim(_) => {
                     self.add_job_waiter(pending, mailbox);
                     return None;
                 }
@@ -430,26 +458,38 @@ impl Driver {
     /// Like a timer, the wait no longer counts as a pending request, and has a separate limit.
     fn add_job_waiter(&mut self, pending: PendingRequest, mailbox: &Mailbox) {
         mailbox.mark_completed(1, pending.bytes);
-        let Request::Lookup(lookup) = pending.request else {
-            unreachable!("a waiter has a lookup")
+        let PendingRequest { request, response, share, timeout, .. } = pending;
+        let Request::Lookup(lookup) = request else { unreachable!("a waiter has a lookup") };
+        let (queue, waiter) = match *lookup {
+            Lookup::AwaitJob(queue, lease) => (queue, JobWaiter::Plain { lease, response }),
+            Lookup::StandingClaim(body) => match decode_standing_claim(body.clone()) {
+                Ok((command, _)) => {
+                    let claim = StandingClaim { command, body, share, timeout, response };
+                    (claim.command.queue.clone(), JobWaiter::Standing(Box::new(claim)))
+                }
+                Err(error) => {
+                    self.responses.push(PendingRequest::timer(response), Response::Failed(error));
+                    return;
+                }
+            },
+            other => unreachable!("not a waiter: {other:?}"),
         };
-        let Lookup::AwaitJob(queue) = *lookup else { unreachable!("not a waiter: {lookup:?}") };
-        let response = if self.core.machine().jobs().claimable_count(&queue) > 0 {
-            Response::Done
+        if self.job_waiters.has_job_for(&queue, &waiter, self.core.machine()) {
+            self.job_waiters.wake(waiter);
         } else if let Err(error) = self.job_waiters.check_room() {
-            Response::Failed(error)
+            let refused = PendingRequest::timer(waiter.into_response());
+            self.responses.push(refused, Response::Failed(error));
         } else {
-            self.job_waiters.add(&queue, pending.response);
-            return;
-        };
-        self.responses.push(PendingRequest::timer(pending.response), response);
+            self.job_waiters.add(&queue, waiter);
+        }
     }
 
     /// Handles the response of the core to a request.
-    fn finish(&mut self, request_id: RequestId, response: Response) {
+    fn finish(&mut self, request_id: RequestId, mut response: Response) {
         let index = usize::try_from(request_id.0).expect("a request id is the index of a slot");
         let pending = self.pending_requests[index].take().expect("a request has one response");
         self.free_slots.push(index);
+        self.job_waiters.on_response(request_id, &mut response, self.core.machine());
         self.write_queue.on_response(&pending, &response);
         // After a large batch, most of the core's remaining outputs are responses. Reserve room for
         // all of them now, so that the vector is not reallocated repeatedly.

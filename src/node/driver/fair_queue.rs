@@ -63,7 +63,7 @@ impl FairQueue {
         }
         let flow = self.flows.get_or_default(id.clone());
         let start = self.clock.max(flow.end);
-        flow.end = start.saturating_add(request.cost as u64);
+        flow.end = start.saturating_add(request.cost.bytes as u64);
         flow.backlog.count += 1;
         flow.backlog.bytes += request.bytes;
         self.bytes += request.bytes;

@@ -1,95 +1,271 @@
 //! Tracks the consumers, on this node or on its clients, that wait for a job to become ready.
 //!
-//! A new job wakes only the consumer that has waited longest. So each member sends one claim for
-//! the job, instead of one claim per consumer. The woken consumer may never claim the job, for
-//! example because its process is paused. Therefore, if the same job is at the front of a queue at
-//! two consecutive checks, all consumers of that queue are woken.
+//! New jobs wake only as many consumers as can take them, in the order of their waits. To wake a
+//! worker, the member proposes that worker's standing claim (`state_machine/queue/claim.rs`). If
+//! the enqueue passes through this member, the claim follows it directly, and both share a commit.
+//! A worker that is far ahead of others *yields* to them (`state_machine/queue/shares.rs`).
+//!
+//! A woken consumer may never claim the job, for example because its process is paused. So if a
+//! queue has ready jobs at consecutive checks, each check wakes twice as many
+//! consumers as the one before. It wakes none while this member has a claim of that queue in
+//! flight, because more claims do not make a slow link faster.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
+use crate::base::ids::LeaseId;
 use crate::base::time::Instant;
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::ResponseSender;
-use crate::state_machine::queue::JobIndex;
+use crate::requests::{RequestId, Response, ResponseSender};
+use crate::state_machine::queue::{ClaimCommand, MAX_BATCH_JOBS};
+use crate::state_machine::{
+    COMMAND_HEADER_BYTES, Command, CommandResponse, StateMachine, decode_unstamped,
+};
 
 /// The maximum total size of all waiters. The last waiter that is accepted may take the total above
 /// this limit.
 const MAX_BYTES: usize = 64 << 20;
 
-/// The bytes that each waiter counts toward `MAX_BYTES`, in addition to its queue's key prefix.
+/// The bytes that each waiter counts toward `MAX_BYTES`, in addition to its queue and its claim.
 const WAITER_BYTES: usize = 256;
 
 const CHECKS_PER_ELECTION_TIMEOUT: u32 = 10;
 
+/// After a job has stayed first for a whole check, no worker of its queue yields for this many
+/// checks. The lagging worker may be dead, and stays registered until its session expires.
+const CHECKS_WITHOUT_YIELDING: u32 = 30 * CHECKS_PER_ELECTION_TIMEOUT;
+
+/// The maximum number of workers that yield in one search for a waiter, which bounds its time.
+const MAX_YIELDS: usize = 64;
+
 /// The waiting consumers of all queues. See the module documentation.
 pub(super) struct JobWaiters {
     queues: BTreeMap<Bytes, WaitedQueue>,
+    /// The size of the waiters in `queues`.
     bytes: usize,
+    woken: WokenWaiters,
+    /// The claims that this member has proposed and not applied yet.
+    claims_in_flight: BTreeMap<RequestId, ClaimCommand>,
+    /// For each queue, the number of ready jobs that the current iteration enqueues.
+    enqueued: BTreeMap<Bytes, usize>,
     check_interval: Duration,
     next_check: Instant,
 }
 
 #[derive(Default)]
 struct WaitedQueue {
-    waiters: VecDeque<ResponseSender>,
+    waiters: VecDeque<JobWaiter>,
+    /// The number of consecutive checks that have found ready jobs, and no claim in flight.
+    stalls: u32,
     /// The id of the first ready job at the last check.
     first_ready: Option<Vec<u8>>,
+    /// The number of checks until the workers yield again.
+    checks_without_yielding: u32,
+}
+
+pub(super) enum JobWaiter {
+    /// A consumer that sends its claim after it is woken.
+    Plain {
+        lease: LeaseId,
+        response: ResponseSender,
+    },
+    Standing(Box<StandingClaim>),
+}
+
+pub(super) struct StandingClaim {
+    pub(super) command: ClaimCommand,
+    /// The encoded command, with its restriction.
+    pub(super) body: Bytes,
+    pub(super) share: Option<Bytes>,
+    /// The timeout of the write, which begins when the claim is proposed.
+    pub(super) timeout: Duration,
+    pub(super) response: ResponseSender,
+}
+
+/// A number of jobs for which consumers are woken.
+#[derive(Clone, Copy)]
+enum NewJobs {
+    Proposed(usize),
+    Ready(usize),
+}
+
+#[derive(Default)]
+struct WokenWaiters {
+    consumers: Vec<ResponseSender>,
+    claims: VecDeque<StandingClaim>,
 }
 
 impl JobWaiters {
     pub(super) fn new(election_timeout: Duration) -> Self {
-        let check_interval = election_timeout / CHECKS_PER_ELECTION_TIMEOUT;
-        Self { queues: BTreeMap::new(), bytes: 0, check_interval, next_check: Instant::default() }
+        Self {
+            queues: BTreeMap::new(),
+            bytes: 0,
+            woken: WokenWaiters::default(),
+            claims_in_flight: BTreeMap::new(),
+            enqueued: BTreeMap::new(),
+            check_interval: election_timeout / CHECKS_PER_ELECTION_TIMEOUT,
+            next_check: Instant::default(),
+        }
     }
 
-    pub(super) fn add(&mut self, queue: &[u8], waiter: ResponseSender) {
-        self.bytes += WAITER_BYTES + queue.len();
+    pub(super) fn add(&mut self, queue: &[u8], waiter: JobWaiter) {
+        self.bytes += waiter.bytes(queue);
         self.queues.entry(Bytes::copy_from_slice(queue)).or_default().waiters.push_back(waiter);
     }
 
-    /// Removes and returns the consumers that should claim a job now.
-    pub(super) fn take_woken(&mut self, now: Instant, jobs: &mut JobIndex) -> Vec<ResponseSender> {
-        let mut woken = Vec::new();
-        for (name, arrivals) in jobs.take_arrivals() {
-            let Some(queue) = self.queues.get_mut(&name) else { continue };
-            let before = queue.waiters.len();
-            let count = arrivals.min(jobs.claimable_count(&name));
-            let next = std::iter::from_fn(|| queue.waiters.pop_front());
-            woken.extend(next.filter(|waiter| !waiter.is_closed()).take(count));
-            self.bytes -= (before - queue.waiters.len()) * (WAITER_BYTES + name.len());
+    /// Returns whether a new waiter should be [woken](Self::wake) at once.
+    pub(super) fn has_job_for(
+        &self,
+        name: &[u8],
+        waiter: &JobWaiter,
+        machine: &StateMachine,
+    ) -> bool {
+        let ready = machine.jobs().claimable_count(name);
+        let new = WaitedQueue::default();
+        ready > self.queues.get(name).unwrap_or(&new).yielded_jobs(name, waiter, machine)
+    }
+
+    pub(super) fn wake(&mut self, waiter: JobWaiter) {
+        self.woken.push(waiter);
+    }
+
+    /// Notes a write that the core receives now.
+    pub(super) fn on_write(&mut self, id: RequestId, payload: &[u8], machine: &StateMachine) {
+        if Command::encoded_claim_source(payload).is_some()
+            && let Some(Command::Claim(claim)) = decode_unstamped(payload)
+        {
+            self.claims_in_flight.insert(id, ClaimCommand { acks: Vec::new(), ..claim });
+        }
+        let Some(queue) = Command::encoded_enqueue_target(payload) else { return };
+        // Only the first ready job is examined. If later ones are not ready, a claim finds no job.
+        if let Some(count) = self.enqueued.get_mut(queue) {
+            *count += 1;
+        } else if self.queues.get(queue).is_some_and(|queue| !queue.waiters.is_empty())
+            && let Some(Command::Job(command)) = decode_unstamped(payload)
+            && machine.adds_ready_job(&command)
+        {
+            self.enqueued.insert(Bytes::copy_from_slice(queue), 1);
+        }
+    }
+
+    /// Notes the response to a request, and slows down a worker that is far ahead in a backlog.
+    pub(super) fn on_response(
+        &mut self,
+        id: RequestId,
+        response: &mut Response,
+        machine: &StateMachine,
+    ) {
+        let Some(claim) = self.claims_in_flight.remove(&id) else { return };
+        if let Response::Applied(CommandResponse::Claimed(claimed)) = response
+            && machine.leads_large_worker(&claim.queue, claim.lease)
+        {
+            // The worker then has one batch in flight instead of several.
+            claimed.ready = claimed.ready.min(MAX_BATCH_JOBS);
+        }
+    }
+
+    /// Returns the next claim to propose. Call this after the other writes of the iteration.
+    pub(super) fn next_claim(&mut self, machine: &StateMachine) -> Option<StandingClaim> {
+        while let Some((name, jobs)) = self.enqueued.pop_first() {
+            self.wake_for(&name, NewJobs::Proposed(jobs), machine);
+        }
+        self.woken.claims.pop_front()
+    }
+
+    pub(super) fn has_claims(&self) -> bool {
+        !self.woken.claims.is_empty()
+    }
+
+    /// Wakes waiters for the jobs in `arrivals`, and returns the consumers that should claim now.
+    pub(super) fn end_iteration(
+        &mut self,
+        now: Instant,
+        arrivals: BTreeMap<Bytes, usize>,
+        machine: &StateMachine,
+    ) -> Vec<ResponseSender> {
+        for (name, jobs) in arrivals {
+            self.wake_for(&name, NewJobs::Ready(jobs), machine);
         }
         if now >= self.next_check {
             self.next_check = now.after(self.check_interval);
-            self.check(jobs, &mut woken);
+            self.check(machine);
         }
-        woken
+        std::mem::take(&mut self.woken.consumers)
     }
 
-    /// Wakes all consumers of each stalled queue, and forgets consumers that have stopped waiting.
-    ///
-    /// A queue is stalled if its first ready job is the same as at the previous check.
-    fn check(&mut self, jobs: &JobIndex, woken: &mut Vec<ResponseSender>) {
+    /// Wakes the first waiters of a queue until they can take the `new` jobs.
+    fn wake_for(&mut self, name: &[u8], new: NewJobs, machine: &StateMachine) {
+        let Some(queue) = self.queues.get_mut(name) else { return };
+        let ready = machine.jobs().claimable_count(name);
+        let (mut jobs, all_jobs) = match new {
+            NewJobs::Proposed(jobs) => (jobs, ready + jobs),
+            NewJobs::Ready(jobs) => (jobs.min(ready), ready),
+        };
+        let mut yields_left = queue.waiters.len().min(MAX_YIELDS);
+        while jobs > 0
+            && yields_left > 0
+            && let Some(first) = queue.waiters.front()
+        {
+            if all_jobs <= queue.yielded_jobs(name, first, machine) {
+                queue.waiters.rotate_left(1);
+                yields_left -= 1;
+                continue;
+            }
+            if matches!((new, first), (NewJobs::Proposed(_), JobWaiter::Plain { .. })) {
+                // This consumer keeps its turn, but can claim only when the job exists.
+                return;
+            }
+            let waiter = queue.waiters.pop_front().expect("the queue has a waiter");
+            self.bytes -= waiter.bytes(name);
+            if !waiter.is_closed() {
+                jobs = jobs.saturating_sub(waiter.max_jobs());
+                self.woken.push(waiter);
+            }
+        }
+    }
+
+    /// Wakes consumers of each stalled queue, and removes the waiters that need not wait any more.
+    fn check(&mut self, machine: &StateMachine) {
+        let claimed: BTreeSet<_> =
+            self.claims_in_flight.values().map(|claim| &claim.queue).collect();
         self.bytes = 0;
         self.queues.retain(|name, queue| {
-            let first = jobs.first_claimable(name);
-            if first.is_some() && first == queue.first_ready.as_deref() {
-                woken.extend(queue.waiters.drain(..));
+            let mut to_wake =
+                queue.observe(machine.jobs().first_claimable(name), claimed.contains(name));
+            for waiter in std::mem::take(&mut queue.waiters) {
+                if waiter.is_closed() {
+                    continue;
+                }
+                if waiter.is_spent(machine) {
+                    // The worker's previous member may have claimed jobs for it. When the worker
+                    // receives no jobs from here, it releases those.
+                    self.woken.consumers.push(waiter.into_response());
+                } else if to_wake > 0 {
+                    to_wake -= 1;
+                    self.woken.push(waiter);
+                } else {
+                    self.bytes += waiter.bytes(name);
+                    queue.waiters.push_back(waiter);
+                }
             }
-            queue.first_ready = first.map(Vec::from);
-            queue.waiters.retain(|waiter| !waiter.is_closed());
-            self.bytes += queue.waiters.len() * (WAITER_BYTES + name.len());
-            !queue.waiters.is_empty()
+            if queue.checks_without_yielding > 0 {
+                self.bytes += WAITER_BYTES + name.len();
+            }
+            !queue.waiters.is_empty() || queue.checks_without_yielding > 0
         });
     }
 
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = ResponseSender> + use<> {
         self.bytes = 0;
-        std::mem::take(&mut self.queues).into_values().flat_map(|queue| queue.waiters)
+        let WokenWaiters { consumers, claims } = std::mem::take(&mut self.woken);
+        let waiting =
+            std::mem::take(&mut self.queues).into_values().flat_map(|queue| queue.waiters);
+        let woken = claims.into_iter().map(|claim| claim.response).chain(consumers);
+        waiting.map(JobWaiter::into_response).chain(woken)
     }
 
     /// Fails if no further consumer can wait.
@@ -105,5 +281,90 @@ impl JobWaiters {
     #[cfg(any(test, feature = "internals"))]
     pub(super) fn size(&self) -> BoundedSize {
         BoundedSize::new("bytes of waiting consumers", self.bytes, 2 * MAX_BYTES)
+    }
+}
+
+impl WaitedQueue {
+    /// Returns up to how many jobs `waiter` leaves to other workers.
+    fn yielded_jobs(&self, name: &[u8], waiter: &JobWaiter, machine: &StateMachine) -> usize {
+        if self.checks_without_yielding > 0 {
+            return 0;
+        }
+        machine.slots_of_lagging_workers(name, waiter.lease())
+    }
+
+    /// Records a check that finds the job `first`. Returns the number of consumers to wake.
+    fn observe(&mut self, first: Option<&[u8]>, has_claim_in_flight: bool) -> usize {
+        // A job that no consumer waits for is not stalled.
+        let first = first.filter(|_| !self.waiters.is_empty());
+        let is_stuck = first.is_some() && first == self.first_ready.as_deref();
+        self.checks_without_yielding = if is_stuck {
+            CHECKS_WITHOUT_YIELDING
+        } else {
+            self.checks_without_yielding.saturating_sub(1)
+        };
+        self.first_ready = first.map(Vec::from);
+
+        let is_stalled = first.is_some() && !has_claim_in_flight;
+        self.stalls = if is_stalled { self.stalls.saturating_add(1) } else { 0 };
+        if self.stalls > 1 { 2_usize.saturating_pow(self.stalls - 1) } else { 0 }
+    }
+}
+
+impl WokenWaiters {
+    fn push(&mut self, waiter: JobWaiter) {
+        match waiter {
+            JobWaiter::Plain { response, .. } => self.consumers.push(response),
+            JobWaiter::Standing(claim) => self.claims.push_back(*claim),
+        }
+    }
+}
+
+impl JobWaiter {
+    fn claim(&self) -> Option<&StandingClaim> {
+        if let Self::Standing(claim) = self { Some(claim) } else { None }
+    }
+
+    fn lease(&self) -> LeaseId {
+        match self {
+            Self::Plain { lease, .. } => *lease,
+            Self::Standing(claim) => claim.command.lease,
+        }
+    }
+
+    fn max_jobs(&self) -> usize {
+        self.claim().map_or(1, |claim| claim.command.max_jobs)
+    }
+
+    fn bytes(&self, queue: &[u8]) -> usize {
+        WAITER_BYTES + queue.len() + self.claim().map_or(0, |claim| claim.body.len())
+    }
+
+    fn is_spent(&self, machine: &StateMachine) -> bool {
+        let Some(StandingClaim { command, .. }) = self.claim() else { return false };
+        machine.leases().is_claim_spent(command.lease, command.tag)
+    }
+
+    fn is_closed(&self) -> bool {
+        match self {
+            Self::Plain { response, .. } => response.is_closed(),
+            Self::Standing(claim) => claim.response.is_closed(),
+        }
+    }
+
+    pub(super) fn into_response(self) -> ResponseSender {
+        match self {
+            Self::Plain { response, .. } => response,
+            Self::Standing(claim) => claim.response,
+        }
+    }
+}
+
+impl StandingClaim {
+    /// Returns the claim as the payload of a write.
+    pub(super) fn payload(&self) -> BytesMut {
+        let mut payload = BytesMut::zeroed(COMMAND_HEADER_BYTES);
+        payload.extend_from_slice(&self.body);
+        payload
     }
 }

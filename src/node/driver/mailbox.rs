@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::write_queue::{SMALL_WRITE_BYTES, is_release};
+use super::write_queue::{WriteCost, is_release};
 use crate::base::entry::EntryPages;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
@@ -22,7 +22,7 @@ use crate::cluster::io::Input;
 use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{Lookup, Request, ResponseSender, StageMark, Submission};
-use crate::state_machine::Command;
+use crate::state_machine::{Command, SMALL_WRITE_BYTES};
 
 /// After a request, the node still counts as busy for this many calls of [`Mailbox::is_busy`].
 ///
@@ -34,7 +34,7 @@ const BUSY_CALLS: u32 = 32;
 pub struct PendingRequest {
     pub request: Request,
     pub response: ResponseSender,
-    timeout: Duration,
+    pub(super) timeout: Duration,
     /// The time of arrival, from which the timeout counts.
     pub received_at: Instant,
     /// The size of the request, which counts toward `max_request_bytes` until the response.
@@ -42,7 +42,7 @@ pub struct PendingRequest {
     /// The name under which the write queue groups this caller's writes, such as a client's name.
     pub share: Option<Bytes>,
     /// The cost of a write in the write queue (`write_queue.rs`), or 0 for other requests.
-    pub cost: usize,
+    pub(super) cost: WriteCost,
     /// When the request was passed to the core. `None` while it is still queued.
     pub admitted: Option<StageMark>,
 }
@@ -89,7 +89,7 @@ impl PendingRequest {
             received_at: Instant::default(),
             bytes: 0,
             share: None,
-            cost: 0,
+            cost: WriteCost::default(),
             admitted: None,
         }
     }
@@ -240,7 +240,7 @@ impl Mailbox {
             received_at,
             bytes,
             share,
-            cost: 0,
+            cost: WriteCost::default(),
             admitted: None,
         });
         self.has_input.store(true, Ordering::Release);
@@ -262,6 +262,22 @@ impl Mailbox {
     pub fn close(&self) {
         let _queues = self.queues.lock();
         self.closed.store(true, Ordering::Relaxed);
+    }
+
+    /// Counts a request that the event loop makes for a caller. Returns false if there is no room.
+    ///
+    /// Only a quarter of each limit applies, because the limits of a link do not cover the request.
+    pub(super) fn try_reserve(&self, bytes: usize) -> bool {
+        let _queues = self.queues.lock();
+        let has_room = !self.is_draining()
+            && self.pending.load(Ordering::Relaxed) <= self.limits.max_requests as u64 / 4
+            && self.pending_bytes.load(Ordering::Relaxed) + bytes
+                <= self.limits.max_request_bytes / 4;
+        if has_room {
+            self.pending.fetch_add(1, Ordering::Relaxed);
+            self.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+        has_room
     }
 
     /// Records that `count` requests of `bytes` bytes in total have received their responses.

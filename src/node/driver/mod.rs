@@ -26,6 +26,7 @@ mod directory;
 mod disk_io;
 mod event_loop;
 mod fair_queue;
+mod flood_pause;
 mod job_reports;
 mod job_waiters;
 mod mailbox;

@@ -5,7 +5,8 @@
 //! [`FairQueue`], which divides the [cost](write_cost) equally among the shares. A share is a named
 //! group of callers, such as the clients with one name. Renewals never wait in this queue.
 //!
-//! Small writes have a window of their own, so a slow or lost larger write does not stop them.
+//! Small writes have a window of their own, so a slow or lost larger write does not stop them. A
+//! flood of larger ones also pauses for them (`flood_pause.rs`).
 //!
 //! A write that costs at least [`STEP_COST`] is *large*: it can delay all other changes while the
 //! members apply it. A member has at most one large write in flight. After a large write, the next
@@ -22,6 +23,7 @@
 use std::time::Duration;
 
 use super::fair_queue::{FairQueue, FlowId, WriteBacklog};
+use super::flood_pause::{FloodPause, FloodState};
 use super::mailbox::PendingRequest;
 use crate::base::entry::EntryPages;
 use crate::base::send_window::SendWindow;
@@ -29,10 +31,10 @@ use crate::base::time::Instant;
 use crate::cluster::lifecycle::Core;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{Deadlines, Limits, Request, Response, quota};
-use crate::state_machine::{Command, STEP_COST, StateMachine, decode_unstamped, write_cost};
-
-/// A write that costs at most this much counts as small. The release of a lock is an example.
-pub(super) const SMALL_WRITE_BYTES: usize = 4 << 10;
+use crate::state_machine::queue::SMALL_CLAIM_BYTES;
+use crate::state_machine::{
+    Command, SMALL_WRITE_BYTES, STEP_COST, StateMachine, decode_unstamped, write_cost,
+};
 
 /// Renewals up to this size skip the queue. This size is enough to renew the maximum number of
 /// leases.
@@ -57,6 +59,8 @@ pub(super) struct WriteQueue {
     small: WindowedQueue,
     medium: WindowedQueue,
     large: FairQueue,
+    /// Holds back the writes of `medium`.
+    flood_pause: FloodPause,
     /// Whether a large write is in flight: the core has received it, and has not responded yet.
     has_sent_large: bool,
     /// The writes that were refused or have expired, with their errors.
@@ -69,6 +73,21 @@ pub(super) struct WriteQueue {
     busy_since: Option<Instant>,
     /// The earliest time at which the next large write may be passed to the core.
     large_at: Instant,
+}
+
+/// The [cost](write_cost) of a write, and the queue that it belongs to.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct WriteCost {
+    pub(super) bytes: usize,
+    class: WriteClass,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+enum WriteClass {
+    #[default]
+    Small,
+    Medium,
+    Large,
 }
 
 /// Writes that wait for room in a window.
@@ -102,6 +121,7 @@ impl WriteQueue {
             small: WindowedQueue::new(limits.quota_bytes),
             medium: WindowedQueue::new(limits.quota_bytes),
             large: FairQueue::default(),
+            flood_pause: FloodPause::default(),
             has_sent_large: false,
             failed: Vec::new(),
             expired: 0,
@@ -123,7 +143,7 @@ impl WriteQueue {
             && queue.has_room()
             && queue.waiting.len() == 0
         {
-            queue.window.on_sent(request.cost);
+            queue.window.on_sent(request.cost.bytes);
             return Some(request);
         }
 
@@ -143,19 +163,19 @@ impl WriteQueue {
     }
 
     /// Returns the queue and the window for a write of this cost, or `None` for a large write.
-    fn windowed(&mut self, cost: usize) -> Option<&mut WindowedQueue> {
-        match cost {
-            ..=SMALL_WRITE_BYTES => Some(&mut self.small),
-            STEP_COST.. => None,
-            _ => Some(&mut self.medium),
+    fn windowed(&mut self, cost: WriteCost) -> Option<&mut WindowedQueue> {
+        match cost.class {
+            WriteClass::Small => Some(&mut self.small),
+            WriteClass::Large => None,
+            WriteClass::Medium => Some(&mut self.medium),
         }
     }
 
-    fn waiting(&mut self, cost: usize) -> &mut FairQueue {
-        match cost {
-            ..=SMALL_WRITE_BYTES => &mut self.small.waiting,
-            STEP_COST.. => &mut self.large,
-            _ => &mut self.medium.waiting,
+    fn waiting(&mut self, cost: WriteCost) -> &mut FairQueue {
+        match cost.class {
+            WriteClass::Small => &mut self.small.waiting,
+            WriteClass::Large => &mut self.large,
+            WriteClass::Medium => &mut self.medium.waiting,
         }
     }
 
@@ -192,9 +212,12 @@ impl WriteQueue {
             let is_large = self.large_due().is_some_and(|at| at <= now);
             let (mut request, flow) = if is_large {
                 self.large.pop()?
+            } else if self.small.due().is_some() {
+                self.small.waiting.pop()?
+            } else if self.medium.due().is_some() && self.flood_pause.ends_at().is_none() {
+                self.medium.waiting.pop()?
             } else {
-                let mut queues = [&mut self.small, &mut self.medium].into_iter();
-                queues.find(|queue| queue.due().is_some())?.waiting.pop()?
+                return None;
             };
             // Estimate the cost again. It depends on the store's state, which may have changed
             // while the write was queued.
@@ -206,7 +229,7 @@ impl WriteQueue {
                 continue;
             }
             match self.windowed(request.cost) {
-                Some(queue) if queue.has_room() => queue.window.on_sent(request.cost),
+                Some(queue) if queue.has_room() => queue.window.on_sent(request.cost.bytes),
                 None if is_large => self.has_sent_large = true,
                 // The write's cost has changed, so it now belongs to another queue and must wait
                 // there.
@@ -226,7 +249,7 @@ impl WriteQueue {
         let mvcc = machine.mvcc();
         // If the store is far below its quota, the write fits in any case, so skip decoding it.
         let free = self.limits.quota_bytes.saturating_sub(mvcc.live_bytes() + mvcc.history_bytes());
-        if free > request.cost.saturating_add(STEP_COST) as u64 {
+        if free > request.cost.bytes.saturating_add(STEP_COST) as u64 {
             return Ok(());
         }
         let Some(command) = decode_unstamped(payload) else { return Ok(()) };
@@ -240,8 +263,8 @@ impl WriteQueue {
             return;
         };
         match response {
-            Response::Applied(_) => queue.window.on_delivered(request.cost),
-            _ => queue.window.on_failed(request.cost),
+            Response::Applied(_) => queue.window.on_delivered(request.cost.bytes),
+            _ => queue.window.on_failed(request.cost.bytes),
         }
     }
 
@@ -249,6 +272,14 @@ impl WriteQueue {
     ///
     /// Runs at the end of each iteration.
     pub(super) fn observe(&mut self, now: Instant, machine: &StateMachine) {
+        let waiting = &self.medium.waiting;
+        let flood = FloodState {
+            // Entries that are small themselves must not pause for each other.
+            is_flooded: waiting.bytes() >= STEP_COST.max(waiting.len() * 2 * SMALL_WRITE_BYTES),
+            is_window_empty: self.medium.window.is_empty(),
+            small_writes: machine.small_writes(),
+        };
+        self.flood_pause.observe(now, flood);
         if self.has_sent_large || machine.unfinished_since().is_some() {
             self.busy_since.get_or_insert(now);
         } else if let Some(since) = self.busy_since.take() {
@@ -293,7 +324,8 @@ impl WriteQueue {
     ///
     /// A response from the core can make room for a write earlier.
     pub(super) fn wake_at(&self) -> Instant {
-        let due = [self.small.due(), self.medium.due(), self.large_due()];
+        let medium_due = self.flood_pause.ends_at().or(self.medium.due());
+        let due = [self.small.due(), medium_due, self.large_due()];
         due.into_iter().flatten().fold(self.deadlines.earliest(), Instant::min)
     }
 
@@ -312,12 +344,20 @@ impl WriteQueue {
 }
 
 /// Returns the cost of a write, or `None` for a request that never waits.
-fn estimate_cost(request: &Request, machine: &StateMachine) -> Option<usize> {
+fn estimate_cost(request: &Request, machine: &StateMachine) -> Option<WriteCost> {
     let Request::Write(payload) = request else { return None };
     if Command::encoded_keeps_leases(payload) && payload.len() <= MAX_RENEWAL_BYTES {
         return None;
     }
-    Some(write_cost(payload, machine))
+    let bytes = write_cost(payload, machine);
+    let is_claim = || Command::encoded_claim_source(payload).is_some();
+    let class = match bytes {
+        ..=SMALL_WRITE_BYTES => WriteClass::Small,
+        _ if is_claim() && payload.len() <= SMALL_CLAIM_BYTES => WriteClass::Small,
+        STEP_COST.. => WriteClass::Large,
+        _ => WriteClass::Medium,
+    };
+    Some(WriteCost { bytes, class })
 }
 
 /// Returns whether a request only gives up a lease, a lock or a claim.

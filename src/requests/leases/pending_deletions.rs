@@ -156,6 +156,7 @@ pub fn must_repeat_cleanup(response: &Response) -> bool {
         | Rejection::TooManyCompared
         | Rejection::OwnerFull(_)
         | Rejection::QueueFull { .. }
+        | Rejection::ClaimSpent
         | Rejection::OrderingKeyBusy => false,
     }
 }

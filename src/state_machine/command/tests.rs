@@ -6,7 +6,7 @@ use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::mvcc::{KeyRange, Order, Query, RangeSet, RevisionBounds, SortBy};
 use crate::state_machine::KeyIdentity;
 use crate::state_machine::queue::{
-    ClaimRef, JobChange, KeyCondition, KeyTerms, NewJob, RetryPolicy, WorkerRecord,
+    ClaimRef, JobAck, JobChange, KeyCondition, KeyTerms, NewJob, RetryPolicy, WorkerRecord,
 };
 use crate::state_machine::reserved::ReservedKind;
 use crate::state_machine::txn::{CompareCondition, CompareOperator, CompareTarget};
@@ -103,7 +103,7 @@ fn queue_samples() -> Vec<Command> {
     let queue = ReservedKind::Queue.directory(b"q").unwrap();
     let id = Bytes::from_static(b"id");
     let lease = LeaseId::new(7);
-    let tag = u32::MAX;
+    let tag = u64::MAX;
     let policy = RetryPolicy::default();
     let claim = || ClaimRef { id: id.clone(), token: Revision::new(9), lease };
     let job = NewJob {
@@ -142,8 +142,21 @@ fn queue_samples() -> Vec<Command> {
         },
     ];
     let changes = changes.map(|change| Command::Job(JobCommand { queue: queue.clone(), change }));
-    [&changes[..], &[Command::Claim(ClaimCommand { queue, lease, tag, time_limit: 6, policy })]]
-        .concat()
+    let acks = vec![JobAck { id, token: Revision::new(9) }];
+    let batch = ClaimCommand {
+        queue,
+        lease,
+        tag,
+        time_limit: 6,
+        policy,
+        acks,
+        max_jobs: 2,
+        is_standing: false,
+    };
+    // The length of this directory takes two bytes.
+    let queue = ReservedKind::Queue.directory(&[b'q'; 130]).unwrap();
+    let standing = ClaimCommand { queue, acks: Vec::new(), is_standing: true, ..batch.clone() };
+    [&changes[..], &[batch, standing].map(Command::Claim)].concat()
 }
 
 /// Returns commands of each kind, with default values and with other values.
@@ -364,8 +377,14 @@ fn an_encoded_command_shows_whether_it_reads_the_clock() {
             );
         assert_eq!(command.reads_clock(), begins, "{command:?}");
         assert_eq!(Command::encoded_reads_clock(&payload(&command)), begins, "{command:?}");
-        let enqueues = matches!(&command, Command::Job(job) if job.new_job().is_some());
-        assert_eq!(Command::encoded_may_enqueue(&payload(&command)), enqueues, "{command:?}");
+        let target = match &command {
+            Command::Job(job) if job.new_job().is_some() => Some(&job.queue[..]),
+            _ => None,
+        };
+        assert_eq!(Command::encoded_enqueue_target(&payload(&command)), target, "{command:?}");
+        let source =
+            if let Command::Claim(claim) = &command { Some(&claim.queue[..]) } else { None };
+        assert_eq!(Command::encoded_claim_source(&payload(&command)), source, "{command:?}");
         let renews = matches!(command, Command::Renew { .. });
         assert_eq!(Command::encoded_is_renewal(&payload(&command)), renews, "{command:?}");
     }

@@ -122,7 +122,7 @@ fn recorded_responses_match_their_fixture() {
         RecordedResponse::Put { revision },
         RecordedResponse::Deleted { revision, count: 2 },
         RecordedResponse::Txn { revision, succeeded: true },
-        RecordedResponse::NoJob { revision },
+        RecordedResponse::NoJob { ready: 3 },
         RecordedResponse::Compacted { revision },
         RecordedResponse::Announced,
         RecordedResponse::Granted(Box::new(RecordedGrant { lease, ttl: 2, granted_at: index })),

@@ -11,7 +11,8 @@ use self::health::UnclaimedQueues;
 use super::allowance::ErrorAllowance;
 use super::attempts::AttemptLog;
 use super::ordering::OrderingIndex;
-use super::record::{JobKey, JobOrder, JobPart, JobRecord, JobState, OutcomeRecord};
+use super::record::{JobKey, JobOrder, JobPart, JobRecord, JobState, OutcomeRecord, WorkerRecord};
+use super::shares::WorkerShares;
 use crate::base::ids::LeaseId;
 use crate::mvcc::{KeyValue, Position};
 
@@ -28,8 +29,8 @@ pub struct JobIndex {
     with_dead_letters: BTreeSet<Bytes>,
     /// The keys of the records that have a deadline. Jobs with equal deadlines keep their order.
     deadlines: SortedBy<(u64, Position)>,
-    /// The keys of the claim records, sorted by the lease and the tag of the claim request.
-    claims: SortedBy<(LeaseId, u32)>,
+    /// The keys of the claim records.
+    claims: BTreeMap<ClaimOrder, Box<[u8]>>,
     allowance: ErrorAllowance,
     /// The number of jobs that have become claimable since [`take_arrivals`](Self::take_arrivals),
     /// for the queues that have ready jobs. It is local to this member, and affects no command.
@@ -37,7 +38,16 @@ pub struct JobIndex {
     /// The sums of the counts of all queues.
     totals: QueueCounts,
     unclaimed: UnclaimedQueues,
+    pub(super) shares: WorkerShares,
     pub attempts: AttemptLog,
+}
+
+/// Sorts claims by the request that has made them.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ClaimOrder {
+    lease: LeaseId,
+    tag: u64,
+    written_at: Position,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -64,7 +74,7 @@ pub(super) struct StoredRecord<'a> {
 }
 
 impl<'a> StoredRecord<'a> {
-    fn new(kv: &'a KeyValue, record: &'a JobRecord) -> Self {
+    pub(super) fn new(kv: &'a KeyValue, record: &'a JobRecord) -> Self {
         Self { key: kv.key(), record, lease: kv.lease(), written_at: kv.record().position() }
     }
 
@@ -72,9 +82,9 @@ impl<'a> StoredRecord<'a> {
         Some((self.record.deadline(state)?, self.record.order.position))
     }
 
-    fn claim(&self, state: JobState) -> Option<(LeaseId, u32)> {
+    fn claim(&self, state: JobState) -> Option<ClaimOrder> {
         let terms = self.record.claim.filter(|_| state == JobState::Claimed)?;
-        Some((self.lease, terms.tag))
+        Some(ClaimOrder { lease: self.lease, tag: terms.tag, written_at: self.written_at })
     }
 }
 
@@ -99,6 +109,7 @@ impl JobIndex {
             JobPart::Worker => {
                 entry(&mut self.queues, job.queue).counts.workers += 1;
                 self.totals.workers += 1;
+                self.shares.add(job.queue, kv.lease(), WorkerRecord::of(kv).concurrency.into());
             }
             JobPart::Value | JobPart::Error | JobPart::Result => {}
         }
@@ -120,7 +131,7 @@ impl JobIndex {
             self.deadlines.insert((deadline, stored.key.into()));
         }
         if let Some(claim) = stored.claim(state) {
-            self.claims.insert((claim, stored.key.into()));
+            self.claims.insert(claim, stored.key.into());
         }
         let queue = entry(&mut self.queues, job.queue);
         queue.counts.add(state, stored.record);
@@ -154,18 +165,24 @@ impl JobIndex {
                 }
             }
             JobPart::Pause => self.remove_pause(job.queue),
-            JobPart::Worker => self.remove_worker(job.queue),
+            JobPart::Worker => self.remove_worker(job.queue, kv.lease()),
             JobPart::Value | JobPart::Error | JobPart::Result => {}
         }
         None
     }
 
-    fn remove_record(&mut self, job: JobKey<'_>, state: JobState, stored: &StoredRecord<'_>) {
+    /// Reverses [`insert_record`](Self::insert_record).
+    pub(super) fn remove_record(
+        &mut self,
+        job: JobKey<'_>,
+        state: JobState,
+        stored: &StoredRecord<'_>,
+    ) {
         if let Some(deadline) = stored.deadline(state) {
             self.deadlines.remove(&(deadline, stored.key.into()));
         }
         if let Some(claim) = stored.claim(state) {
-            self.claims.remove(&(claim, stored.key.into()));
+            self.claims.remove(&claim);
         }
         let queue = self.queues.get_mut(job.queue).expect("the record is in the index");
         queue.counts.remove(state, stored.record);
@@ -186,7 +203,8 @@ impl JobIndex {
         }
     }
 
-    fn remove_worker(&mut self, directory: &[u8]) {
+    fn remove_worker(&mut self, directory: &[u8], lease: LeaseId) {
+        self.shares.remove(directory, lease);
         let queue = self.queues.get_mut(directory).expect("the worker is in the index");
         queue.counts.workers -= 1;
         self.totals.workers -= 1;
@@ -251,10 +269,11 @@ impl JobIndex {
         self.deadlines.first().map(|((deadline, _), key)| (*deadline, &**key))
     }
 
-    /// Returns the key of the claim record that was created by the request with `lease` and `tag`.
-    pub(super) fn find_claim(&self, lease: LeaseId, tag: u32) -> Option<&[u8]> {
-        let next = self.claims.range(((lease, tag), Box::default())..).next();
-        next.filter(|(found, _)| *found == (lease, tag)).map(|(_, key)| &**key)
+    /// Returns the key of a claim record that was created by the request with `lease` and `tag`.
+    pub(super) fn find_claim(&self, lease: LeaseId, tag: u64) -> Option<&[u8]> {
+        let first = ClaimOrder { lease, tag, written_at: Position::default() };
+        let (found, key) = self.claims.range(first..).next()?;
+        (found.lease == lease && found.tag == tag).then_some(key)
     }
 }
 
@@ -269,6 +288,7 @@ impl PartialEq for JobIndex {
             totals,
             arrivals: _,
             unclaimed: _,
+            shares: _,
             attempts: _,
         } = self;
         (queues, deadlines, claims) == (&other.queues, &other.deadlines, &other.claims)

@@ -14,9 +14,9 @@
 //! and hashes need to know nothing about them. The order of the ready jobs and the deadlines are in
 //! an index, which is derived from the records (`index.rs`, `ordering.rs`).
 //!
-//! A consumer does not choose its job. The state machine claims the first ready one, so claims
-//! never conflict. A claim's record is attached to the lease of the consumer's session. The
-//! record's create revision is the claim's fencing token.
+//! A consumer does not choose its jobs. The state machine claims the first ready ones (`claim.rs`),
+//! so claims never conflict. A claim's record is attached to the lease of the consumer's session.
+//! The record's create revision is the claim's fencing token.
 //!
 //! # Invariants
 //!
@@ -29,9 +29,11 @@
 
 mod allowance;
 mod attempts;
+mod claim;
 mod index;
 mod ordering;
 mod record;
+mod shares;
 mod step;
 #[cfg(test)]
 mod tests;
@@ -40,6 +42,9 @@ mod validator;
 use bytes::Bytes;
 
 pub use self::attempts::{AttemptResult, EndedAttempt};
+pub use self::claim::{
+    ClaimCommand, ClaimResponse, ClaimedJob, JobAck, MAX_BATCH_JOBS, SMALL_CLAIM_BYTES,
+};
 pub use self::index::JobIndex;
 #[cfg(feature = "metrics")]
 pub use self::index::QueueCounts;
@@ -54,7 +59,6 @@ use super::reserved::ReservedKind;
 use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
-use crate::mvcc::KeyValue;
 
 /// The maximum length of a queue's directory. The directory includes the queue's scope and name.
 const MAX_DIRECTORY_BYTES: usize = 4096;
@@ -107,8 +111,8 @@ pub enum JobChange {
     Extend { claim: ClaimRef, time_limit: u64 },
     /// Ends a claim without counting a failed attempt, if the claim still exists.
     Release { claim: ClaimRef, delay: u64 },
-    /// Releases the claim of a [`ClaimCommand`] whose response was lost.
-    Unclaim { lease: LeaseId, tag: u32 },
+    /// Releases the jobs of a [`ClaimCommand`] whose response was lost, and spends its tag.
+    Unclaim { lease: LeaseId, tag: u64 },
     /// Deletes a job that is not done.
     Cancel { id: Bytes },
     /// Makes a dead or delayed job ready. For a dead job, the count of attempts restarts.
@@ -172,19 +176,6 @@ pub struct ClaimRef {
     pub lease: LeaseId,
 }
 
-/// A request that claims the first ready job of a queue.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClaimCommand {
-    pub queue: Bytes,
-    /// Never 0.
-    pub lease: LeaseId,
-    /// Distinguishes this request from other claim requests with the same lease.
-    pub tag: u32,
-    /// In milliseconds, or 0 for no limit.
-    pub time_limit: u64,
-    pub policy: RetryPolicy,
-}
-
 /// The response to a [`JobCommand`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JobResponse {
@@ -210,21 +201,6 @@ pub enum JobEffect {
     },
 }
 
-/// The job in the response to a [`ClaimCommand`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClaimedJob {
-    /// The job's value, under a key that ends with the job's id.
-    pub value: KeyValue,
-    /// See [`NewJob::value`].
-    pub metadata_bytes: u16,
-    pub ordering_key: Option<Bytes>,
-    pub priority: i16,
-    /// The number of failed attempts before this one.
-    pub attempts: u16,
-    /// Whether the queue has further ready jobs.
-    pub has_more: bool,
-}
-
 impl_encode!(struct JobCommand { queue, change });
 impl_encode!(enum JobChange {
     1: Enqueue(job),
@@ -245,13 +221,9 @@ impl_encode!(struct NewJob {
 impl_encode!(struct KeyTerms { key, coalesces, condition });
 impl_encode!(enum KeyCondition { 1: Any, 2: Unclaimed, 3: Free });
 impl_encode!(struct ClaimRef { id, token, lease });
-impl_encode!(struct ClaimCommand { queue, lease, tag, time_limit, policy });
 impl_encode!(struct JobResponse { revision, position, effect });
 impl_encode!(enum JobEffect {
     1: Unchanged, 2: Changed, 3: Replaced, 4: Duplicate { state, kept_since }
-});
-impl_encode!(struct ClaimedJob {
-    value, metadata_bytes, ordering_key, priority, attempts, has_more
 });
 
 impl JobCommand {
@@ -352,23 +324,22 @@ impl JobResponse {
     }
 }
 
-impl ClaimCommand {
-    pub fn check(&self) -> Result<()> {
-        if self.lease == LeaseId::new(0) {
-            return Err(Error::invalid("a claim needs a lease"));
-        }
-        check_directory(&self.queue)?;
-        check_span("time limit", self.time_limit)
-    }
-}
-
 /// Generates the id for a job that was enqueued without an id. No id is ever generated twice.
 pub fn generated_id(revision: Revision, position: u16) -> String {
-    let prefix = char::from(GENERATED_ID_PREFIX);
-    let revision = revision.get();
-    match position {
-        0 => format!("{prefix}{revision:016x}"),
-        _ => format!("{prefix}{revision:016x}-{position:04x}"),
+    let mut id = String::with_capacity(24);
+    id.push(GENERATED_ID_PREFIX.into());
+    push_hex(&mut id, &revision.get().to_be_bytes());
+    if position > 0 {
+        id.push('-');
+        push_hex(&mut id, &position.to_be_bytes());
+    }
+    id
+}
+
+/// Appends two digits for each byte. With `format!`, an id takes a fifth of the time of an enqueue.
+fn push_hex(text: &mut String, bytes: &[u8]) {
+    for digit in bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]) {
+        text.push(b"0123456789abcdef"[usize::from(digit)].into());
     }
 }
 

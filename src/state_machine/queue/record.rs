@@ -12,7 +12,8 @@
 //!
 //! The keys that begin with "~" describe the queue, and not its jobs.
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
+use smallvec::SmallVec;
 use twox_hash::XxHash3_64;
 
 use super::MAX_ID_BYTES;
@@ -117,6 +118,9 @@ pub(super) fn all_jobs(queue: &[u8]) -> KeyRange {
     (queue..&[queue, b"~"].concat()[..]).into()
 }
 
+/// A key that needs no allocation, unless it is unusually long.
+pub(super) type KeyBuffer = SmallVec<[u8; 96]>;
+
 /// The directory of a queue and the id of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JobKey<'a> {
@@ -135,7 +139,17 @@ impl<'a> JobKey<'a> {
     }
 
     pub fn of(self, part: JobPart) -> Bytes {
-        [self.queue, part.name(), self.id].concat().into()
+        Bytes::copy_from_slice(&self.buffered(part))
+    }
+
+    pub(super) fn buffered(self, part: JobPart) -> KeyBuffer {
+        let name = part.name();
+        let mut key = KeyBuffer::from_elem(0, self.queue.len() + name.len() + self.id.len());
+        let mut rest = &mut key[..];
+        for piece in [self.queue, name, self.id] {
+            rest.put_slice(piece);
+        }
+        key
     }
 }
 
@@ -203,7 +217,7 @@ pub enum JobEnding {
     Cancelled,
 }
 
-/// What a worker says about itself. It is only shown, and affects no claim.
+/// What a worker says about itself. It affects only which workers the members wake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WorkerRecord {
     /// The member that runs the worker. It is ignored if a client owns the lease.
@@ -215,7 +229,7 @@ pub struct WorkerRecord {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClaimTerms {
     /// See [`ClaimCommand::tag`](super::ClaimCommand::tag).
-    pub tag: u32,
+    pub tag: u64,
     pub policy: RetryPolicy,
     /// For how many milliseconds the job had been ready.
     pub waited: u64,

@@ -6,11 +6,12 @@
 use bytes::{Bytes, BytesMut};
 
 use super::attempts::AttemptResult;
+use super::claim::max_claimed_jobs;
 use super::index::{JobIndex, StoredRecord};
 use super::ordering::{KeyState, KeyedJob};
 use super::record::{
-    ClaimTerms, JobEnding, JobKey, JobOptions, JobOrder, JobPart, JobRecord, JobState, KeyTurn,
-    OutcomeRecord, OutcomeTerms, WorkerRecord, all_jobs, receipt,
+    ClaimTerms, JobEnding, JobKey, JobOptions, JobOrder, JobPart, JobRecord, JobState, KeyBuffer,
+    KeyTurn, OutcomeRecord, OutcomeTerms, WorkerRecord, all_jobs, receipt,
 };
 use super::{
     CLEARED_KEYS, ClaimCommand, ClaimRef, ClaimedJob, JobChange, JobCommand, JobEffect,
@@ -19,7 +20,6 @@ use super::{
 use crate::base::codec::Encode;
 use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyRange, KeyValue, MvccView, Query};
-use crate::state_machine::Rejection;
 use crate::state_machine::unfinished::ChangeStep;
 
 const NO_LEASE: LeaseId = LeaseId::new(0);
@@ -85,34 +85,46 @@ impl<'s, 'a> JobStep<'s, 'a> {
         JobResponse { revision: self.step.revision(), position, effect }
     }
 
-    /// Claims the first ready job, if there is one.
-    pub(in crate::state_machine) fn claim(
+    /// Acknowledges a job. Returns false if its claim has ended.
+    pub(super) fn ack_if_held(&mut self, job: JobKey<'_>, token: Revision, lease: LeaseId) -> bool {
+        let is_held = |claim: &KeyValue| is_claim(claim, token, lease);
+        let Some(record) = self.take_if(job, JobState::Claimed, is_held) else { return false };
+        self.ack(job, record, b"");
+        true
+    }
+
+    /// Claims the first ready job, if `command` accepts it after `claimed_bytes` of other jobs.
+    pub(super) fn claim(
         &mut self,
         command: &ClaimCommand,
-    ) -> Result<Option<ClaimedJob>, Rejection> {
-        let ClaimCommand { ref queue, lease, tag, time_limit, policy } = *command;
-        self.step.check_lease(&JobPart::State(JobState::Claimed).prefix(queue), lease)?;
-        let Some(id) = self.index.first_claimable(queue).map(Vec::from) else { return Ok(None) };
+        claimed_bytes: usize,
+    ) -> Option<ClaimedJob> {
+        let ClaimCommand { ref queue, lease, tag, time_limit, policy, .. } = *command;
+        let id = KeyBuffer::from_slice(self.index.first_claimable(queue)?);
         let job = JobKey { queue, id: &id };
-        let record = self.take(job, JobState::Ready).expect("the index has only live records");
-        let Some(value) = self.step.view().get(&job.of(JobPart::Value)) else {
+        let Some(value) = self.step.view().get(&job.buffered(JobPart::Value)) else {
+            let record = self.take(job, JobState::Ready).expect("the index has only live records");
             self.fail(job, record, VALUE_MISSING, true);
-            return Ok(None);
+            return None;
         };
+        if !command.has_room_for(&value, claimed_bytes) {
+            return None;
+        }
+        let record = self.take_if(job, JobState::Ready, |ready| command.may_attempt(ready))?;
 
         let until = self.end_of(time_limit);
         let waited = self.now.saturating_sub(record.since);
         let claim = Some(ClaimTerms { tag, policy, waited });
         let record = JobRecord { since: self.now, until, claim, ..record };
         self.put_record(job, JobState::Claimed, &record, lease);
-        Ok(Some(ClaimedJob {
+        Some(ClaimedJob {
+            token: self.step.revision(),
             value,
             metadata_bytes: record.options.metadata_bytes,
             ordering_key: record.ordering_key().map(|key| Bytes::copy_from_slice(key)),
             priority: record.order.priority,
             attempts: record.attempts,
-            has_more: self.index.claimable_count(queue) > 0,
-        }))
+        })
     }
 
     /// Handles the records whose deadline has passed, until the step is full.
@@ -123,8 +135,8 @@ impl<'s, 'a> JobStep<'s, 'a> {
             let key = Vec::from(key);
             let (job, part) = JobKey::parse(&key).expect("the index has only the keys of jobs");
             let JobPart::State(state) = part else {
-                self.delete(job.of(JobPart::Outcome));
-                self.delete(job.of(JobPart::Result));
+                self.delete(&job.buffered(JobPart::Outcome));
+                self.delete(&job.buffered(JobPart::Result));
                 continue;
             };
             let record = self.take(job, state).expect("the index has only live records");
@@ -142,7 +154,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
     /// If the key is a job's claim, this releases the job, or records a failed attempt if
     /// `has_expired` is set.
     pub(in crate::state_machine) fn end_with_lease(&mut self, key: &[u8], has_expired: bool) {
-        let Some(record) = self.delete(Bytes::copy_from_slice(key)) else { return };
+        let Some(record) = self.delete(key) else { return };
         match JobKey::parse(key) {
             Some((job, _)) if has_expired => self.fail(job, record, SESSION_EXPIRED, false),
             Some((job, _)) => self.release(job, record, 0),
@@ -164,7 +176,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let (revision, _) = record.order.position;
         let generated = new.id.is_empty().then(|| generated_id(revision, position));
         let job = JobKey { queue, id: generated.as_ref().map_or(&new.id, String::as_bytes) };
-        self.put_data(JobPart::Value, &job.of(JobPart::Value), &new.value);
+        self.put_data(JobPart::Value, &job.buffered(JobPart::Value), &new.value);
         self.put_outcome(job, &record, None, b"");
 
         let Some(terms) = &new.ordering else {
@@ -223,7 +235,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         // Delete the old job last. A moment without a ready job would restart the time until the
         // alarm about unclaimed jobs.
         self.take(old, replaced.state);
-        self.delete(old.of(JobPart::Value));
+        self.delete(&old.buffered(JobPart::Value));
     }
 
     /// Prevents a retry of the key's coalescing dead letter, whose stale value would run last.
@@ -241,7 +253,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
 
     fn register(&mut self, queue: &[u8], lease: LeaseId, worker: WorkerRecord) -> bool {
         let name = format!("{:x}", lease.get());
-        let key = JobKey { queue, id: name.as_bytes() }.of(JobPart::Worker);
+        let key = JobKey { queue, id: name.as_bytes() }.buffered(JobPart::Worker);
         if self.step.check_lease(&key, lease).is_err() {
             return false;
         }
@@ -251,12 +263,20 @@ impl<'s, 'a> JobStep<'s, 'a> {
         true
     }
 
-    /// Releases the claim created by the request with `lease` and `tag`, if the claim still exists.
-    fn unclaim(&mut self, queue: &[u8], lease: LeaseId, tag: u32) -> bool {
-        let found = self.index.find_claim(lease, tag).filter(|key| key.starts_with(queue));
-        let Some(key) = found.map(Vec::from) else { return false };
-        self.end_with_lease(&key, false);
-        true
+    /// Releases the claims that the request with `lease` and `tag` has made, if they still exist.
+    fn unclaim(&mut self, queue: &[u8], lease: LeaseId, tag: u64) -> bool {
+        self.step.spend_claim(lease, tag);
+        // Only a faulty consumer uses a tag twice, and so has more claims than this limit.
+        let limit = max_claimed_jobs(self.step.changes_left());
+        let mut released = 0;
+        while released < limit
+            && let Some(key) = self.index.find_claim(lease, tag)
+            && key.starts_with(queue)
+        {
+            self.end_with_lease(&Vec::from(key), false);
+            released += 1;
+        }
+        released > 0
     }
 
     /// Acknowledges, fails, extends or releases a claim. `claim` is the claim's stored record.
@@ -331,7 +351,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let next = self.index.ordering(job.queue).first(key).filter(|next| next.coalesces)?.clone();
         let newer = self.take(JobKey { id: &next.id, ..job }, next.state);
         record.coalesce(&newer.expect("the index has only live records"));
-        self.delete(job.of(JobPart::Value));
+        self.delete(&job.buffered(JobPart::Value));
         Some(next.id)
     }
 
@@ -384,7 +404,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
 
     /// Gives a dead letter all its attempts again, at the end of its ordering key.
     fn revive(&mut self, job: JobKey<'_>, dead: JobRecord) {
-        self.delete(dead.error_key(job));
+        self.delete(&dead.error_key(job));
         self.put_outcome(job, &dead, None, b"");
         let mut record = JobRecord { attempts: 0, until: 0, ..dead };
         let mut key = KeyState::default();
@@ -419,14 +439,14 @@ impl<'s, 'a> JobStep<'s, 'a> {
     fn clear_key(&mut self, key: &[u8]) {
         match JobKey::parse(key) {
             Some((outcome, JobPart::Outcome)) => {
-                self.delete(outcome.of(JobPart::Result));
+                self.delete(&outcome.buffered(JobPart::Result));
             }
             Some((job, JobPart::State(_))) => {
                 self.cancel(job);
             }
             _ => {}
         }
-        self.delete(Bytes::copy_from_slice(key));
+        self.delete(key);
     }
 
     /// Pauses or resumes a queue. Returns false if that changes nothing.
@@ -438,7 +458,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         if is_paused {
             self.put_indexed(&key, b"", NO_LEASE);
         } else {
-            self.delete(key);
+            self.delete(&key);
         }
         true
     }
@@ -480,19 +500,19 @@ impl<'s, 'a> JobStep<'s, 'a> {
         let until = ending.map_or(0, |_| self.now + u64::from(ttl));
         let mut bytes = BytesMut::new();
         OutcomeRecord { ending, until }.encode_to(&mut bytes);
-        self.put_indexed(&outcome.of(JobPart::Outcome), &bytes, NO_LEASE);
+        self.put_indexed(&outcome.buffered(JobPart::Outcome), &bytes, NO_LEASE);
         if result.is_empty() {
-            self.delete(outcome.of(JobPart::Result));
+            self.delete(&outcome.buffered(JobPart::Result));
         } else {
-            self.put_data(JobPart::Result, &outcome.of(JobPart::Result), result);
+            self.put_data(JobPart::Result, &outcome.buffered(JobPart::Result), result);
         }
     }
 
     /// Deletes the value and the error of a job.
     fn delete_data(&mut self, job: JobKey<'_>, record: &JobRecord) {
-        self.delete(job.of(JobPart::Value));
+        self.delete(&job.buffered(JobPart::Value));
         if record.attempts > 0 {
-            self.delete(record.error_key(job));
+            self.delete(&record.error_key(job));
         }
     }
 
@@ -510,7 +530,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
     }
 
     fn put_record(&mut self, job: JobKey<'_>, state: JobState, record: &JobRecord, lease: LeaseId) {
-        let key = &job.of(JobPart::State(state));
+        let key = &job.buffered(JobPart::State(state));
         let written_at = self.step.next_position();
         self.put(key, &record.encode(), lease);
         self.index.insert_record(job, state, &StoredRecord { key, record, lease, written_at });
@@ -537,17 +557,30 @@ impl<'s, 'a> JobStep<'s, 'a> {
 
     /// Deletes and returns the record of a job, if the job is in this state.
     fn take(&mut self, job: JobKey<'_>, state: JobState) -> Option<JobRecord> {
-        self.delete(job.of(JobPart::State(state)))
+        self.take_if(job, state, |_| true)
+    }
+
+    /// Like [`take`](Self::take), if `accepts` returns true for the key of the record.
+    fn take_if(
+        &mut self,
+        job: JobKey<'_>,
+        state: JobState,
+        accepts: impl FnOnce(&KeyValue) -> bool,
+    ) -> Option<JobRecord> {
+        let before = self.step.delete_key_if(&job.buffered(JobPart::State(state)), accepts)?;
+        let record = JobRecord::of(&before);
+        self.index.remove_record(job, state, &StoredRecord::new(&before, &record));
+        Some(record)
     }
 
     /// Deletes a key. If the key held a job's state record, returns that record.
-    fn delete(&mut self, key: Bytes) -> Option<JobRecord> {
-        let before = self.step.delete(&KeyRange::key(key)).before.pop()?;
+    fn delete(&mut self, key: &[u8]) -> Option<JobRecord> {
+        let before = self.step.delete_key_if(key, |_| true)?;
         self.index.remove(&before)
     }
 
     fn get(&self, job: JobKey<'_>, state: JobState) -> Option<JobRecord> {
-        self.step.view().get(&job.of(JobPart::State(state))).as_ref().map(JobRecord::of)
+        self.step.view().get(&job.buffered(JobPart::State(state))).as_ref().map(JobRecord::of)
     }
 
     fn find(&self, job: JobKey<'_>) -> Option<(JobState, JobRecord)> {
@@ -562,22 +595,6 @@ impl NewJob {
     }
 }
 
-impl ClaimedJob {
-    /// Returns the command with which a member fails a job that it cannot pass to its consumer.
-    pub fn failure(
-        &self,
-        token: Revision,
-        reason: Bytes,
-        view: &MvccView<'_>,
-    ) -> Option<JobCommand> {
-        let (job, _) = JobKey::parse(self.value.key())?;
-        let lease = view.get(&job.of(JobPart::State(JobState::Claimed)))?.lease();
-        let claim = ClaimRef { id: Bytes::copy_from_slice(job.id), token, lease };
-        let change = JobChange::Fail { claim, reason, is_permanent: false };
-        Some(JobCommand { queue: Bytes::copy_from_slice(job.queue), change })
-    }
-}
-
 impl ClaimRef {
     fn job<'k>(&'k self, queue: &'k [u8]) -> JobKey<'k> {
         JobKey { queue, id: &self.id }
@@ -585,7 +602,11 @@ impl ClaimRef {
 
     /// Returns the key of the claim, unless the claim has ended.
     pub(super) fn find(&self, queue: &[u8], view: &MvccView<'_>) -> Option<KeyValue> {
-        let found = view.get(&self.job(queue).of(JobPart::State(JobState::Claimed)));
-        found.filter(|kv| (kv.create_revision(), kv.lease()) == (self.token, self.lease))
+        let found = view.get(&self.job(queue).buffered(JobPart::State(JobState::Claimed)));
+        found.filter(|kv| is_claim(kv, self.token, self.lease))
     }
+}
+
+fn is_claim(claimed: &KeyValue, token: Revision, lease: LeaseId) -> bool {
+    claimed.create_revision() == token && claimed.lease() == lease
 }

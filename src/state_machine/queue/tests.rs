@@ -1,5 +1,7 @@
 //! Tests of queues that scripts cannot express. The simulator has a reference model.
 
+mod batches;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::identity;
 
@@ -9,7 +11,7 @@ use super::record::{ClaimTerms, JobOptions, JobOrder, KeyTurn, OutcomeTerms};
 use super::*;
 use crate::base::entry::{Entry, EntryKind};
 use crate::base::ids::{BootId, Incarnation, NodeId};
-use crate::mvcc::{KeyRange, Query};
+use crate::mvcc::{KeyRange, KeyValue, Query};
 use crate::state_machine::clock::MAX_CLOCK_MS;
 use crate::state_machine::tests::genesis;
 use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand};
@@ -64,19 +66,18 @@ fn transaction(changes: impl IntoIterator<Item = JobChange>) -> Command {
 
 /// Returns random arguments for [`QueueTester::draw`].
 fn steps(max: usize) -> impl Strategy<Value = Vec<(u8, u16)>> {
-    proptest::collection::vec((0_u8..25, any::<u16>()), 1..max)
+    proptest::collection::vec((0_u8..27, any::<u16>()), 1..max)
+}
+
+fn batch(tag: u64, max_jobs: usize) -> ClaimCommand {
+    let policy =
+        RetryPolicy { max_attempts: 3, first_backoff: 4, max_backoff: 6, dead_letter_ttl: 20 };
+    let queue = directory("", "q");
+    ClaimCommand { queue, lease: LEASE, tag, policy, max_jobs, ..ClaimCommand::default() }
 }
 
 fn claim_command(time_limit: u64) -> Command {
-    let policy =
-        RetryPolicy { max_attempts: 3, first_backoff: 4, max_backoff: 6, dead_letter_ttl: 20 };
-    Command::Claim(ClaimCommand {
-        queue: directory("", "q"),
-        lease: LEASE,
-        tag: 1,
-        time_limit,
-        policy,
-    })
+    Command::Claim(ClaimCommand { time_limit, ..batch(1, 1) })
 }
 
 fn grant() -> Command {
@@ -162,6 +163,11 @@ impl QueueTester {
             20 => JobChange::SetPaused(number == 0),
             21 => JobChange::Register { lease: LEASE, worker: WorkerRecord::default() },
             22 if number < 4 => JobChange::Clear,
+            23 => {
+                let acks = vec![JobAck { id: claim.id, token: claim.token }; usize::from(bits % 3)];
+                return Command::Claim(ClaimCommand { acks, ..batch(1, number.into()) });
+            }
+            24 => return Command::Claim(ClaimCommand { is_standing: true, ..batch(span, 2) }),
             _ => return Command::Tick { advance: span },
         }))
     }
@@ -314,7 +320,7 @@ fn the_largest_record_stays_in_memory() {
         id_window: u32::MAX,
         since: MAX_CLOCK_MS,
         until: MAX_CLOCK_MS + MAX_TTL_MS,
-        claim: Some(ClaimTerms { tag: u32::MAX, policy, waited: MAX_CLOCK_MS }),
+        claim: Some(ClaimTerms { tag: u64::MAX, policy, waited: MAX_CLOCK_MS }),
         options: JobOptions {
             metadata_bytes: u16::MAX,
             turn: Some(KeyTurn { key, joined_at: position, ..KeyTurn::default() }),

@@ -425,11 +425,14 @@ fn format_response(response: &CommandResponse) -> String {
         }
         CommandResponse::Txn(response) => format_txn(response),
         CommandResponse::Job(outcome) => format_job(*outcome),
-        CommandResponse::Claimed { revision, job: None } => format!("no job, revision {revision}"),
-        CommandResponse::Claimed { revision, job: Some(job) } => {
-            let id = JobKey::parse(job.value.key()).expect("it is a job").0.id.escape_ascii();
-            format!("claimed {id} with token {revision}, after {} failures", job.attempts)
-        }
+        CommandResponse::Claimed(claimed) => match &claimed.jobs[..] {
+            [] => format!("no job, {} ready", claimed.ready),
+            [job] => {
+                let id = JobKey::parse(job.value.key()).expect("it is a job").0.id.escape_ascii();
+                format!("claimed {id} with token {}, after {} failures", job.token, job.attempts)
+            }
+            jobs => panic!("a script claims one job at a time: {jobs:?}"),
+        },
         CommandResponse::Compacted { revision } => format!("compacted, revision {revision}"),
         CommandResponse::AttributeSet { existed } => format!("set attribute, existed: {existed}"),
         CommandResponse::ExtendedPut { .. } => format!("{response:?}"),

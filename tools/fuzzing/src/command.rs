@@ -16,7 +16,7 @@ use super::members::{VOTERS, genesis};
 use super::store::{NESTED, RevisionWindow, StepDecoder};
 use quorate::internals::{
     Announcement, BootId, COMMAND_HEADER_BYTES, ClaimCommand, ClaimRef, ClientStamp, Command,
-    ConfState, Entry, EntryKind, ExtendedPutCommand, InviteCommand, JobChange, JobCommand,
+    ConfState, Entry, EntryKind, ExtendedPutCommand, InviteCommand, JobAck, JobChange, JobCommand,
     KeyCondition, KeyTerms, MAX_CHANGES, MAX_TTL_MS, MachineLimits, MemberChange, MemberRejection,
     NewJob, OpCommand, Origin, PutCommand, RangeSet, Restriction, RetryPolicy, StateMachine,
     WorkerRecord, decode_proposal, decode_request, set_origin,
@@ -315,23 +315,7 @@ pub(super) fn command(input: &mut CaseReader<'_>, step: u8) -> Command {
         }
         11 => Command::Tick { advance: draw.input.number() },
         12 => Command::Job(job_command(&mut draw)),
-        13 => {
-            let queue = queue(draw.input);
-            let lease = draw.lease().max(LeaseId::new(1));
-            let tag = u32::from(draw.input.byte() % 2);
-            let time_limit = span(draw.input);
-            let [max_attempts, first_backoff, max_backoff] = [(); 3].map(|()| draw.input.number());
-            let [first_backoff, max_backoff] = [first_backoff, max_backoff]
-                .map(|backoff| u32::try_from(backoff).unwrap_or(u32::MAX));
-            let max_attempts = u16::try_from(max_attempts).unwrap_or(u16::MAX);
-            let policy = RetryPolicy {
-                max_attempts,
-                first_backoff,
-                max_backoff,
-                dead_letter_ttl: draw.input.byte().into(),
-            };
-            Command::Claim(ClaimCommand { queue, lease, tag, time_limit, policy })
-        }
+        13 => Command::Claim(claim_command(&mut draw)),
         14 => {
             let mut txn = draw.txn(0);
             let jobs = (0..=draw.input.below(4)).map(|_| job_command(&mut draw));
@@ -400,7 +384,7 @@ fn member_command(input: &mut CaseReader<'_>) -> Command {
 fn job_command(draw: &mut StepDecoder<'_, '_>) -> JobCommand {
     let queue = queue(draw.input);
     let kind = draw.input.byte() % 14;
-    let id = ["", "a", "b"][draw.input.below(3)].into();
+    let id = job_id(draw.input);
     let change = match kind {
         0..4 => {
             let value = draw.value();
@@ -433,7 +417,7 @@ fn job_command(draw: &mut StepDecoder<'_, '_>) -> JobCommand {
             let lease = lease.unwrap_or(LeaseId::new(1));
             JobChange::Register { lease, worker: WorkerRecord::default() }
         }
-        7 => JobChange::Unclaim { lease: draw.lease(), tag: u32::from(draw.input.byte() % 2) },
+        7 => JobChange::Unclaim { lease: draw.lease(), tag: u64::from(draw.input.byte() % 4) },
         _ => {
             let token = Revision::new(draw.input.number());
             let lease = draw.lease();
@@ -447,6 +431,35 @@ fn job_command(draw: &mut StepDecoder<'_, '_>) -> JobCommand {
         }
     };
     JobCommand { queue, change }
+}
+
+pub(crate) fn claim_command(draw: &mut StepDecoder<'_, '_>) -> ClaimCommand {
+    let queue = queue(draw.input);
+    let lease = draw.lease().max(LeaseId::new(1));
+    let bits = draw.input.byte();
+    let tag = u64::from(bits % 4);
+    let time_limit = span(draw.input);
+    let [max_attempts, first_backoff, max_backoff] = [(); 3].map(|()| draw.input.number());
+    let [first_backoff, max_backoff] =
+        [first_backoff, max_backoff].map(|backoff| u32::try_from(backoff).unwrap_or(u32::MAX));
+    let max_attempts = u16::try_from(max_attempts).unwrap_or(u16::MAX);
+    let policy = RetryPolicy {
+        max_attempts,
+        first_backoff,
+        max_backoff,
+        dead_letter_ttl: draw.input.byte().into(),
+    };
+    let is_standing = bits & 4 != 0;
+    let max_jobs = [1, 2, 256, usize::from(is_standing)][usize::from(bits >> 3) % 4];
+    let ack_count = if is_standing { 0 } else { bits >> 6 };
+    let acks = (0..ack_count)
+        .map(|_| JobAck { id: job_id(draw.input), token: Revision::new(draw.input.number()) })
+        .collect();
+    ClaimCommand { queue, lease, tag, time_limit, policy, acks, max_jobs, is_standing }
+}
+
+fn job_id(input: &mut CaseReader<'_>) -> Bytes {
+    ["", "a", "b"][input.below(3)].into()
 }
 
 fn key_terms(input: &mut CaseReader<'_>) -> KeyTerms {

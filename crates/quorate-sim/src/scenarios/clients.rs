@@ -74,7 +74,7 @@ impl Scenario {
         self.wait(self.store(&self.leader).range(KeyRange::prefix(prefix))).unwrap().kvs.len()
     }
 
-    fn applied_entries(&self) -> u64 {
+    pub(super) fn applied_entries(&self) -> u64 {
         self.cluster.shared.world.lock().machines.newest().unwrap().machine().applied().0.get()
     }
 }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyValue, Record, RecordFields, RecordPages};
-use crate::state_machine::queue::ClaimedJob;
+use crate::state_machine::queue::{ClaimResponse, ClaimedJob};
 
 fn write(origin: u64, sequence: u64, watermark: u64) -> ClientWrite {
     ClientWrite { origin: Index::new(origin), sequence, watermark, returns_data: true }
@@ -21,14 +21,17 @@ fn claimed(value_bytes: usize) -> CommandResponse {
     };
     let value = KeyValue::new(Record::build(&mut RecordPages::default(), &fields));
     let job = ClaimedJob {
+        token: revision,
         value,
         metadata_bytes: 0,
         ordering_key: None,
         priority: 0,
         attempts: 0,
-        has_more: false,
     };
-    CommandResponse::Claimed { revision, job: Some(Box::new(job)) }
+    CommandResponse::Claimed(Box::new(ClaimResponse {
+        jobs: vec![job],
+        ..ClaimResponse::default()
+    }))
 }
 
 fn at(seconds: u64) -> Instant {
@@ -78,7 +81,7 @@ fn old_responses_expire() {
 #[test]
 fn the_oldest_responses_make_room() {
     let mut kept = ClientResponses::default();
-    let large = claimed(MAX_RESPONSE_BYTES - 100);
+    let large = claimed(MAX_RESPONSE_BYTES - claimed(0).data_bytes() - 8);
     for index in 1..=9 {
         apply(&mut kept, index, write(10 - index, 1, 1), &large);
     }

@@ -168,9 +168,9 @@ fn failed_requests_are_repeated_and_end_no_other_job() {
     assert_eq!((["long", "short"].map(|id| state(&queue, id)), runs.get()), (expected, 2));
 }
 
-/// JOB-8
+/// JOB-8, JOB-24
 #[test]
-fn the_ack_and_the_next_claim_are_in_flight_together() {
+fn the_ack_and_the_next_claim_share_a_write() {
     let (node, queue, _session) = open_queue();
     for id in ["a", "b"] {
         enqueue(&queue, id);
@@ -181,15 +181,17 @@ fn the_ack_and_the_next_claim_are_in_flight_together() {
     });
     let mut worker = worker.ttl(LONG_TTL);
     assert!(run(&node, &mut worker).is_none());
-    let mut held = node.take_held();
-    assert_eq!(held.iter().filter(|submission| submission.request.is_write()).count(), 2);
+    let held = node.take_held();
+    assert_eq!(held.iter().filter(|submission| submission.request.is_write()).count(), 1);
 
-    // Only the claim completes. The job has not started, so dropping the worker releases it.
-    node.hold(held.split_off(1));
+    // The next job has not started, so dropping the worker releases it.
+    node.hold(held);
     node.respond();
-    assert!(run(&node, &mut worker).is_none());
     node.set_mode(FakeMode::RespondAtOnce);
-    assert_eq!(state(&queue, "b"), (JobState::Claimed, 0));
+    assert_eq!(
+        ["a", "b"].map(|id| state(&queue, id)),
+        [(JobState::Done, 0), (JobState::Claimed, 0)]
+    );
     drop(worker);
     assert_eq!(state(&queue, "b"), (JobState::Ready, 0));
 }

@@ -33,7 +33,7 @@ pub(super) fn parse(
     let second = args.next_pos().map(bytes).unwrap_or_default();
     let id = args.take_key("id").map(bytes).unwrap_or_default();
     let mut option = |key| number(args, key);
-    let tag = option("tag")?.unwrap_or(0).try_into()?;
+    let tag = option("tag")?.unwrap_or(0);
     let span = option("ms")?.unwrap_or(0);
     let token = Revision::new(option("token")?.unwrap_or(0));
     let claim = ClaimRef { id: second.clone(), token, lease };
@@ -42,7 +42,15 @@ pub(super) fn parse(
             let max_attempts = option("attempts")?.unwrap_or(20).try_into()?;
             let policy = RetryPolicy { max_attempts, ..RetryPolicy::default() };
             let time_limit = option("limit")?.unwrap_or(0);
-            return Ok(Command::Claim(ClaimCommand { queue, lease, tag, time_limit, policy }));
+            return Ok(Command::Claim(ClaimCommand {
+                queue,
+                lease,
+                tag,
+                time_limit,
+                policy,
+                max_jobs: 1,
+                ..ClaimCommand::default()
+            }));
         }
         "enqueue" => JobChange::Enqueue(NewJob {
             id,

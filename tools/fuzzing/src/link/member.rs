@@ -14,15 +14,15 @@ use bytes::Bytes;
 use super::{
     MAX_REQUEST_BYTES, MAX_STEPS, ServingMember, check_and_frame, noop_context, poll_link,
 };
-use crate::command::{command, restriction};
+use crate::command::{claim_command, command, restriction};
 use crate::damage::damage;
 use crate::input::CaseReader;
 use crate::store::{RevisionWindow, StepDecoder};
 use quorate::client::Link;
 use quorate::internals::{
-    ACKNOWLEDGE_ALL, COMMAND_HEADER_BYTES, ChunkQuery, ClientFrame, CommandResponse, EventFilter,
-    Freshness, KeyIdentity, LeaseFilter, LinkIdentity, LinkStream, Lookup, MAX_WINDOW_BYTES,
-    MemberFrame, MemberMessage, OpCommand, RelayedWrite, Response, TxnCommand,
+    ACKNOWLEDGE_ALL, COMMAND_HEADER_BYTES, ChunkQuery, ClientFrame, Command, CommandResponse,
+    EventFilter, Freshness, KeyIdentity, LeaseFilter, LinkIdentity, LinkStream, Lookup,
+    MAX_WINDOW_BYTES, MemberFrame, MemberMessage, OpCommand, RelayedWrite, Response, TxnCommand,
 };
 use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, LeaseId, Revision};
 
@@ -310,7 +310,13 @@ fn lookup(input: &mut CaseReader<'_>) -> Option<Lookup> {
         }
         10 => {
             let name: &[u8] = if flag { b"/" } else { b"\xffquorate/queue/q/" };
-            Lookup::AwaitJob([&draw.key(), name].concat().into())
+            Lookup::AwaitJob([&draw.key(), name].concat().into(), LeaseId::default())
+        }
+        12 => {
+            let claim = Command::Claim(claim_command(&mut draw));
+            let mut payload = claim.encode();
+            restriction(draw.input, kind, &claim).append_to(&mut payload);
+            Lookup::StandingClaim(payload.freeze().slice(COMMAND_HEADER_BYTES..))
         }
         _ => {
             let success = vec![OpCommand::Range(draw.query())];

@@ -40,6 +40,18 @@ impl Bug {
         self.assert_detected(seeds, &texts, |run| run.profile(profile).calls(0).holders());
     }
 
+    /// Like [`Self::fails_holder_runs`], with most holders on clients that are no members.
+    pub fn fails_remote_holder_runs<const N: usize>(
+        &self,
+        seeds: u64,
+        profile: Profile,
+        texts: [&str; N],
+    ) {
+        self.assert_detected(seeds, &texts, |run| {
+            run.profile(profile).calls(0).holders().clients()
+        });
+    }
+
     /// Like [`Self::fails_runs`], with the real loops on members and on clients.
     pub fn fails_loop_runs<const N: usize>(&self, seeds: u64, profile: Profile, texts: [&str; N]) {
         self.assert_detected(seeds, &texts, |run| run.profile(profile).loops());

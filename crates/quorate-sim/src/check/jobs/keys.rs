@@ -46,7 +46,7 @@ impl JobName {
         Self::new(&self.queue, &[revision.as_bytes(), &self.id].concat())
     }
 
-    fn key(&self, part: &str) -> Vec<u8> {
+    pub(super) fn key(&self, part: &str) -> Vec<u8> {
         [&self.queue[..], part.as_bytes(), b"/", &self.id].concat()
     }
 }

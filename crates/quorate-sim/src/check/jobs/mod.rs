@@ -9,7 +9,8 @@
 //!    The writes of a consumer take effect only during its claim, and its result only with its ack.
 //! 5. No job is delivered before its delay or its backoff has passed in true time.
 //! 6. Only failures cost attempts: a dropped call and a stop of the worker do not.
-//! 7. Without faults, a waiting consumer soon receives a ready job.
+//! 7. Without faults, a waiting consumer soon receives a ready job. A living worker receives or
+//!    releases each claim that is made for it.
 //! 8. No two claims of an ordering key overlap.
 //! 9. The jobs of an ordering key are claimed in the order of their enqueues.
 //! 10. The last value of an ordering key is the last one that is claimed.
@@ -28,5 +29,5 @@ pub use self::calls::{
     UNDECODABLE,
 };
 pub use self::keys::{JobName, QueueChanges, StoredJobs, is_queue_key, reserved_prefix};
-pub use self::model::{ClaimEnding, ExpectedClaim, ReferenceJobs, is_enqueue};
+pub use self::model::{ClaimEnding, ReferenceJobs, is_enqueue};
 pub use self::turns::TurnChecker;

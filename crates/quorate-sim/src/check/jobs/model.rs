@@ -4,6 +4,7 @@
 //! cluster detects, and how many jobs one tick or one `Clear` handles. The model checks that the
 //! state machine chooses within the limits, and then adopts its choices.
 
+mod claims;
 mod ordering;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,8 +17,8 @@ use crate::check::model::Position;
 use crate::checker::CheckOutcome;
 use crate::coverage::RarePath;
 use quorate::internals::{
-    ClaimCommand, ClaimRef, JobChange, JobCommand, JobEffect, JobEnding, NewJob, Rejection,
-    RetryPolicy, VALUE_LOST, WorkerRecord,
+    ClaimRef, JobChange, JobCommand, JobEffect, JobEnding, NewJob, Rejection, RetryPolicy,
+    VALUE_LOST, WorkerRecord,
 };
 use quorate::queue::JobState;
 use quorate::{LeaseId, Revision, Term};
@@ -34,6 +35,8 @@ pub struct ReferenceJobs {
     paused: BTreeSet<Bytes>,
     /// The registered workers, by the directories of their queues.
     workers: BTreeMap<Bytes, BTreeMap<LeaseId, WorkerRecord>>,
+    /// For each lease, the highest tag with which no standing claim may run (`JOB-25`).
+    spent_tags: BTreeMap<LeaseId, u64>,
     /// The number of positions that the model has assigned.
     position_count: u32,
     /// The clock of the jobs: the total time that tick entries have added, in milliseconds.
@@ -105,19 +108,10 @@ pub struct ReferenceOutcome {
 pub struct ReferenceClaim {
     pub token: Revision,
     pub lease: LeaseId,
-    pub tag: u32,
+    pub tag: u64,
     pub policy: RetryPolicy,
     /// When the job had become ready.
     pub ready_since: u64,
-}
-
-/// The job that a claim must return.
-#[derive(Debug)]
-pub struct ExpectedClaim {
-    pub name: JobName,
-    pub job: ReferenceJob,
-    /// Whether another job is ready.
-    pub has_more: bool,
 }
 
 /// The ways in which a failed job in the state machine may differ from the job in the model.
@@ -237,6 +231,7 @@ impl ReferenceJobs {
     /// Ends all claims that use `lease`. This costs the jobs an attempt only if the lease has
     /// expired.
     pub fn end_lease(&mut self, lease: LeaseId, has_expired: bool, at: Revision) {
+        self.spent_tags.remove(&lease);
         for (queue, workers) in &mut self.workers {
             let removed = workers.remove(&lease);
             if removed.is_some() {
@@ -347,29 +342,6 @@ impl ReferenceJobs {
         }
         self.changed.queues.insert(queue.clone());
         JobEffect::Changed
-    }
-
-    /// Claims the first ready job, if there is one.
-    pub fn claim(&mut self, command: &ClaimCommand, token: Revision) -> Option<ExpectedClaim> {
-        let ClaimCommand { ref queue, lease, tag, time_limit, policy } = *command;
-        let mut ready: Vec<_> =
-            self.of_queue(queue).filter(|(_, job)| job.state == JobState::Ready).collect();
-        ready.sort_by_key(|(_, job)| (job.priority, job.positions.in_queue));
-        let name = ready.first()?.0.clone();
-        let has_more = ready.len() > 1;
-        if self.paused.contains(queue) {
-            return None;
-        }
-
-        let ready_since = self.jobs[&name].since;
-        let job = self.enter(&name, JobState::Claimed, time_limit);
-        job.claim = Some(ReferenceClaim { token, lease, tag, policy, ready_since });
-        let job = job.clone();
-        if let Some(history) = self.history(&name) {
-            let ReferenceJob { attempts, priority, .. } = job;
-            history.claims.push(ClaimHistory { token, lease, attempts, priority, end: None });
-        }
-        Some(ExpectedClaim { name, job, has_more })
     }
 
     fn enqueue(&mut self, queue: &[u8], new: &NewJob, enqueued: EnqueuePosition) -> JobEffect {

@@ -65,17 +65,12 @@ impl TurnChecker {
     }
 
     /// Checks a claim. `before` contains the jobs before its revision.
-    pub fn check_claim(
-        &mut self,
-        job: &ClaimedJob,
-        token: Revision,
-        before: &StoredJobs,
-    ) -> CheckOutcome {
+    pub fn check_claim(&mut self, job: &ClaimedJob, before: &StoredJobs) -> CheckOutcome {
         let (Some(name), Some(key)) = (JobName::of_key(job.value.key()), &job.ordering_key) else {
             return Ok(());
         };
         let history = self.history(&name.queue, key);
-        let claim = TurnClaim { name, value: job.value.value_bytes(), token };
+        let claim = TurnClaim { name, value: job.value.value_bytes(), token: job.token };
         history.check_claim(claim, |last| before.token(&last.name) == Some(last.token))
     }
 

@@ -7,20 +7,21 @@
 use bytes::Bytes;
 
 use super::Replay;
-use crate::check::jobs::{
-    ExpectedClaim, JobName, QueueChanges, ReferenceJobs, is_enqueue, is_queue_key,
-};
-use crate::check::model::Change;
+use crate::check::jobs::{QueueChanges, ReferenceJobs, is_enqueue, is_queue_key};
+use crate::check::model::{Change, Model};
 use crate::checker::CheckOutcome;
 use crate::history::{CallResponse, Operation};
 use quorate::internals::{
-    ClaimCommand, Command, CommandResponse, JobChange, JobCommand, JobResponse, OpCommand,
-    OpCommandResponse, Record, Rejection, StateMachine, TxnCommand, TxnCommandResponse,
+    ClaimCommand, ClaimResponse, Command, CommandResponse, JobChange, JobCommand, JobResponse,
+    OpCommand, OpCommandResponse, Record, Rejection, StateMachine, TxnCommand, TxnCommandResponse,
 };
 use quorate::{LeaseId, Revision, Term};
 
 /// The number of log entries between two checks that rebuild the job index from the keys.
 pub(super) const REBUILD_INTERVAL: u64 = 128;
+
+/// A batch claims only as many jobs as one entry can release, with this many changes for each.
+const RELEASE_CHANGES: usize = 4;
 
 impl Replay {
     /// Copies the jobs with which a cluster begins.
@@ -45,7 +46,7 @@ impl Replay {
         use CommandResponse::{Claimed, Job, Ticked, Txn, Unfinished};
         match (command, response) {
             (Command::Tick { advance }, Ticked { .. }) => self.jobs.advance(term, *advance),
-            (_, Job(_) | Claimed { .. } | Txn(_) | Unfinished)
+            (_, Job(_) | Claimed(_) | Txn(_) | Unfinished)
                 if changes_jobs(command) && !self.jobs.has_ticked_in(term) =>
             {
                 return Err(format!(
@@ -95,6 +96,7 @@ impl Replay {
     ) -> CheckOutcome {
         let at = self.model.revision().next();
         let commands = match command {
+            Command::Claim(claim) => return self.execute_claim(claim, response),
             Command::Job(job) => vec![job],
             Command::Txn(txn) => self.model.chosen_jobs(txn),
             _ => Vec::new(),
@@ -106,7 +108,6 @@ impl Replay {
                 !concerns_jobs(actual, &commands) || rejection.as_ref() == Some(actual)
             }
             _ if rejection.is_some() => false,
-            (Command::Claim(claim), _) => self.claim(claim, response, at),
             (_, CommandResponse::Job(response)) => self.change_jobs(&commands, &[*response], at),
             (Command::Txn(txn), CommandResponse::Txn(done)) => {
                 let op = Operation::Txn { txn: txn.clone(), serializable: false };
@@ -134,9 +135,6 @@ impl Replay {
         at: Revision,
     ) -> CheckOutcome {
         let responses = match response {
-            CommandResponse::Claimed { revision, job: Some(job) } => {
-                return self.turns.check_claim(job, *revision, &self.stored_jobs);
-            }
             CommandResponse::Job(response) => vec![*response],
             CommandResponse::Txn(done) => job_responses(done),
             _ => return Ok(()),
@@ -148,24 +146,69 @@ impl Replay {
         Ok(())
     }
 
-    /// Executes a claim, and returns whether the response is correct.
-    fn claim(&mut self, command: &ClaimCommand, response: &CommandResponse, at: Revision) -> bool {
-        let CommandResponse::Claimed { revision, job: actual } = response else { return false };
-        let has_lease = self.model.has_lease(command.lease);
-        match (actual, self.jobs.claim(command, at)) {
-            (None, None) => has_lease && revision.next() == at,
-            (Some(actual), Some(ExpectedClaim { name, job, has_more })) => {
-                (has_lease && *revision == at)
-                    && JobName::of_key(actual.value.key()) == Some(name)
-                    && Some(actual.value.value_bytes()) == job.value
-                    && actual.metadata_bytes == job.metadata_bytes
-                    && actual.ordering_key == job.ordering_key
-                    && actual.priority == job.priority
-                    && actual.attempts == job.attempts
-                    && actual.has_more == has_more
+    fn execute_claim(
+        &mut self,
+        command: &ClaimCommand,
+        response: &CommandResponse,
+    ) -> CheckOutcome {
+        let is_spent = self.jobs.is_spent(command);
+        let is_correct = match response {
+            CommandResponse::Rejected(Rejection::ClaimSpent) => is_spent,
+            CommandResponse::Rejected(other) => !concerns_jobs(other, &[]),
+            CommandResponse::Claimed(actual)
+                if !is_spent && self.model.has_lease(command.lease) =>
+            {
+                self.execute_batch(command, actual)?
             }
             _ => false,
+        };
+        if is_correct {
+            return Ok(());
         }
+        Err(format!("job invariant 1: wrong response to {command:?}: {response:?}"))
+    }
+
+    /// Executes each ack and then each claim at a revision of its own, until the entry is full.
+    /// Returns whether the response is correct.
+    fn execute_batch(
+        &mut self,
+        command: &ClaimCommand,
+        actual: &ClaimResponse,
+    ) -> Result<bool, String> {
+        if command.is_standing {
+            self.jobs.spend_tag(command.lease, command.tag);
+        }
+        let first = self.model.revision().next();
+        let max_changes = self.limits.max_changes;
+        let has_room = |model: &Model| model.between(first..=model.revision()).len() < max_changes;
+
+        let mut acks = Vec::new();
+        while let Some(ack) = command.acks.get(acks.len()).filter(|_| has_room(&self.model)) {
+            let at = self.model.revision().next();
+            let was_held = self.jobs.ack(command, ack, at);
+            if was_held {
+                self.adopt_revision(at)?;
+            }
+            acks.push(was_held);
+        }
+
+        let max_jobs = command.max_jobs.min((max_changes / RELEASE_CHANGES).max(1));
+        let mut jobs = Vec::new();
+        while jobs.len() < max_jobs && has_room(&self.model) {
+            let at = self.model.revision().next();
+            let claimed = actual.jobs.get(jobs.len());
+            if let Some(claimed) = claimed {
+                self.turns.check_claim(claimed, &self.stored_jobs)?;
+            }
+            let Some(expected) = self.jobs.claim(command, &jobs, at) else { break };
+            if !claimed.is_some_and(|claimed| expected.matches(claimed)) {
+                return Ok(false);
+            }
+            self.adopt_revision(at)?;
+            jobs.push(expected);
+        }
+        let ready = self.jobs.claimable(&command.queue).count();
+        Ok(actual.acks == acks && actual.jobs.len() == jobs.len() && actual.ready == ready)
     }
 
     /// Executes the commands of one write, and returns whether their responses are correct.
@@ -187,6 +230,11 @@ impl Replay {
                 && !(actual.has_changed() && self.model.has_lease(lease))
             {
                 return !actual.has_changed();
+            }
+            if let JobChange::Unclaim { lease, tag } = command.change
+                && self.model.has_lease(lease)
+            {
+                self.jobs.spend_tag(lease, tag);
             }
             let effect = self.jobs.execute(command, (at, position), &written);
             let is_correct = actual.position == position

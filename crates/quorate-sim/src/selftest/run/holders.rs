@@ -60,6 +60,7 @@ pub(super) fn check_after_faults(
         cluster.fail(format!("REC-25: no lease is left, but the key {key} still exists"));
     }
     jobs::drain_queues(endpoints, settings, checks)?;
+    jobs::check_hand_overs(endpoints, settings, checks)?;
     ScheduleWorkload::new(endpoints, checks).check_progress()?;
     check_sessions(endpoints, settings, checks)
 }

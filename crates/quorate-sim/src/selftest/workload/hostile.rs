@@ -16,9 +16,9 @@ use crate::coverage::RarePath;
 use crate::rng::SimRng;
 use quorate::client::Link;
 use quorate::internals::{
-    COMMAND_HEADER_BYTES, ClaimCommand, ClientFrame, Command, CommandResponse, EventFilter,
+    COMMAND_HEADER_BYTES, ClaimCommand, ClientFrame, Command, CommandResponse, EventFilter, JobAck,
     JobChange, JobCommand, LeaseFilter, LinkIdentity, LinkStream, Lookup, MAX_WINDOW_BYTES,
-    MemberFrame, MemberMessage, PutCommand, RelayedWrite, Response, RetryPolicy, whole_frame,
+    MemberFrame, MemberMessage, PutCommand, RelayedWrite, Response, whole_frame,
 };
 use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, Lane, LeaseId, Revision};
 
@@ -53,12 +53,12 @@ pub(crate) async fn stall(cluster: &Cluster, member: &str, queues: &[SimQueue]) 
     let mut raw = RawLink::open(cluster, member, "stalled", Access::all()).await?;
     raw.send(&watch_all(1));
     for (id, queue) in (2..).zip(queues) {
-        raw.send(&lookup(id, &Lookup::AwaitJob(queue.directory())));
+        raw.send(&lookup(id, &Lookup::AwaitJob(queue.directory(), LeaseId::default())));
     }
     // Poll the link's output only once, like a client that then stops reading.
     let _ = raw.link.poll_output(&mut Context::from_waker(Waker::noop()));
 
-    let flood = lookup(0, &Lookup::AwaitJob(vec![b'/'; 8 << 10].into()));
+    let flood = lookup(0, &Lookup::AwaitJob(vec![b'/'; 8 << 10].into(), LeaseId::default()));
     let mut bytes = 0;
     while raw.link.wants_input() {
         bytes += raw.send(&flood);
@@ -102,8 +102,18 @@ fn draw_forgery(endpoints: &Endpoints, rng: &mut SimRng, own: Index, id: u64) ->
     let queue = QUEUES[1].directory();
     let scope = Bytes::new();
     let any_grant = Index::default();
+    let claim = ClaimCommand {
+        queue: queue.clone(),
+        lease,
+        tag: u64::MAX,
+        max_jobs: 9,
+        ..ClaimCommand::default()
+    };
+    let standing = ClaimCommand { is_standing: true, ..claim.clone() };
+    let encode = |command: Command| command.encode().freeze().slice(COMMAND_HEADER_BYTES..);
+    let leave = |command| lookup(id, &Lookup::StandingClaim(encode(command)));
     let write = |origin, sequence, command: Command| {
-        let command = command.encode().freeze().slice(COMMAND_HEADER_BYTES..);
+        let command = encode(command);
         ClientFrame::Write(RelayedWrite {
             origin,
             sequence,
@@ -114,9 +124,9 @@ fn draw_forgery(endpoints: &Endpoints, rng: &mut SimRng, own: Index, id: u64) ->
         })
     };
 
-    let command = match rng.below(11) {
+    let command = match rng.below(16) {
         0 => return watch_all(id),
-        1 => return lookup(id, &Lookup::AwaitJob(queue)),
+        1 => return lookup(id, &Lookup::AwaitJob(queue, LeaseId::default())),
         2 => {
             let filter = LeaseFilter::default();
             return lookup(id, &Lookup::Lease { lease, filter, with_keys: true });
@@ -129,11 +139,20 @@ fn draw_forgery(endpoints: &Endpoints, rng: &mut SimRng, own: Index, id: u64) ->
         5 => Command::Put(PutCommand { key: "a".into(), ..allowed }),
         6 => Command::Revoke { lease, granted_at: any_grant, scope },
         7 => Command::Renew { leases: vec![(lease, any_grant)], scope },
-        8 => {
-            let policy = RetryPolicy::default();
-            Command::Claim(ClaimCommand { queue, lease, tag: 0, time_limit: 0, policy })
-        }
+        8 => Command::Claim(claim),
         9 => Command::Job(JobCommand { queue, change: JobChange::Clear }),
+        10 => {
+            let mut jobs = replay.jobs.of_queue(&queue);
+            let held = jobs.find_map(|(name, job)| Some((name.id.clone(), job.claim?)));
+            let lease = held.as_ref().map_or(lease, |(_, held)| held.lease);
+            let acks = Vec::from_iter(held.map(|(id, held)| JobAck { id, token: held.token }));
+            Command::Claim(ClaimCommand { lease, acks, max_jobs: 0, ..claim })
+        }
+        11 => Command::Claim(standing),
+        12 => return leave(Command::Claim(standing)),
+        13 => return leave(Command::Claim(ClaimCommand { max_jobs: usize::MAX, ..standing })),
+        // This write would bypass the dedup window.
+        14 => return leave(Command::Put(allowed)),
         _ => Command::Tick { advance: 1_000_000 },
     };
     write(own, id, command)

@@ -214,7 +214,7 @@ impl JobHandler {
         let held = self.receive(job);
         let mut rng = self.rng.lock().fork();
         self.make_progress(&held.0, &mut rng).await;
-        match rng.below(16) {
+        match rng.below(19) {
             0 => pending().await,
             1 => {
                 held.0.stopping().await;
@@ -222,7 +222,7 @@ impl JobHandler {
             }
             // Unlike `panic!`, `resume_unwind` does not print a message.
             2 => resume_unwind(Box::new(self.give_up(&held.0, "on purpose"))),
-            3 | 4 => {
+            3..8 => {
                 self.checks.record(|records| records.jobs.leave_ack_to_worker(held.token()));
                 Ok(())
             }

@@ -14,7 +14,7 @@ use crate::mvcc::{
 use crate::requests::{ChunkPage, ChunkQuery, Freshness, KeyHash, Limits, Lookup, Response};
 use crate::requests::{LeaseInfo, LeaseState};
 use crate::state_machine::lease::{LeaseFilter, LeasePage, LeaseTerms};
-use crate::state_machine::queue::{ClaimedJob, JobEffect, JobResponse, JobState};
+use crate::state_machine::queue::{ClaimResponse, ClaimedJob, JobEffect, JobResponse, JobState};
 use crate::state_machine::txn::{OpCommandResponse, TxnCommand, TxnCommandResponse};
 use crate::state_machine::{CommandResponse, KeyIdentity, LeaseKeys, MemberRejection, Rejection};
 use crate::transport::Lane;
@@ -65,9 +65,10 @@ fn lookups() -> Vec<Lookup> {
         Lookup::MemberNames,
         Lookup::AwaitRevision(REVISION),
         Lookup::AwaitKeyGone(key),
-        Lookup::AwaitJob("queue".into()),
+        Lookup::AwaitJob("queue".into(), LeaseId::default()),
         Lookup::Clock,
         Lookup::ClientNames(vec!["key".into()]),
+        Lookup::StandingClaim("claim".into()),
     ]
 }
 
@@ -189,6 +190,7 @@ fn rejections() -> Vec<Rejection> {
         Rejection::OriginUnknown,
         Rejection::ClientWindowFull,
         Rejection::OwnerFull(1),
+        Rejection::ClaimSpent,
     ];
     of_members.into_iter().map(Box::new).map(Rejection::Members).chain(others).collect()
 }
@@ -214,17 +216,18 @@ fn command_responses() -> Vec<CommandResponse> {
         CommandResponse::Put { revision, prev: Some(kv()) },
         CommandResponse::Deleted { revision, count: 2, prev: vec![kv()] },
         CommandResponse::Txn(txn_response()),
-        CommandResponse::Claimed {
-            revision,
-            job: Some(Box::new(ClaimedJob {
+        CommandResponse::Claimed(Box::new(ClaimResponse {
+            acks: vec![true, false],
+            jobs: vec![ClaimedJob {
+                token: revision,
                 value: kv(),
                 metadata_bytes: 3,
                 ordering_key: Some("key".into()),
                 priority: -1,
                 attempts: 2,
-                has_more: true,
-            })),
-        },
+            }],
+            ready: 4,
+        })),
         CommandResponse::Job(JobResponse { revision, position: 1, effect: JobEffect::Changed }),
         CommandResponse::Job(JobResponse {
             revision,

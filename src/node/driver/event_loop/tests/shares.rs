@@ -1,5 +1,6 @@
 //! The shares that callers get of the writes of a member.
 
+use super::jobs::batch;
 use super::scans::compare_all;
 use super::*;
 use crate::state_machine::txn::{CompareOperator, CompareTarget};
@@ -225,4 +226,30 @@ fn conditions_on_a_range_of_attributes_are_cheap() {
     let _writes = [(); 50].map(|()| member.start(&write));
     member.run_once(|_, _| ());
     assert_eq!(member.driver.write_queue.len(), 0);
+}
+
+/// JOB-24: the commands have about the same size, so the shares would otherwise alternate.
+#[test]
+fn each_job_of_a_batch_counts_towards_the_share_of_its_caller() {
+    let mut member = SingleMember::filled(0, b"").with_room();
+    for _ in 0..100 {
+        member.enqueue(b"q");
+    }
+    let _writes = [("greedy", 100), ("other", 1)].map(|(client, jobs)| {
+        [(); 40].map(|()| member.start_as(client, &Command::Claim(batch(jobs))))
+    });
+    let driver = &mut member.driver;
+    member.mailbox.take_all(&mut driver.batch);
+    let mut in_flight =
+        Vec::from_iter(std::iter::from_fn(|| driver.next_request(member.now.get())));
+    let mut waited = Vec::new();
+    while let Some(write) = in_flight.pop() {
+        driver.write_queue.on_response(&write, &Response::Done);
+        while let Some(next) = driver.next_request(member.now.get()) {
+            waited.push(next.share.clone().unwrap());
+            in_flight.push(next);
+        }
+    }
+    let last_of_other = waited.iter().rposition(|share| share == "other");
+    assert!(waited.len() > 60 && last_of_other < Some(42), "{waited:?}");
 }

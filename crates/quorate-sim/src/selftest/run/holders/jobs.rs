@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 
 use super::cleanup::Participant;
 use super::participants::ConcurrentCalls;
+use crate::check::jobs::ClaimEnding;
 use crate::cluster::Cluster;
 use crate::coverage::RarePath;
 use crate::failure::Failure;
@@ -17,8 +18,8 @@ use crate::selftest::workload::jobs::{
     ClaimSettings, JobHandler, MAX_SPAN, QUEUES, SimQueue, with_settings,
 };
 use crate::selftest::workload::{Endpoint, Endpoints, with_timeout};
-use quorate::Store;
 use quorate::queue::JobState;
+use quorate::{Op, Store};
 
 /// The settings of the workers that drain the queues. With them, an undecodable job becomes a dead
 /// letter at its next failure.
@@ -142,6 +143,68 @@ fn ids(checks: &HolderChecks, queue: SimQueue, state: JobState) -> Vec<String> {
         let jobs = replay.jobs.of_queue(&directory).filter(|(_, job)| job.state == state);
         Ok(jobs.map(|(name, _)| String::from_utf8_lossy(&name.id).into_owned()).collect())
     })
+}
+
+/// Checks that living workers receive or release all their claims, at the cost of no attempt,
+/// although clients lose their links while jobs arrive (`JOB-25`).
+pub(super) fn check_hand_overs(
+    endpoints: &Endpoints,
+    settings: &RunSettings,
+    checks: &HolderChecks,
+) -> Result<(), Failure> {
+    const QUEUE: SimQueue = SimQueue { scope: "", name: "handed" };
+    let cluster = &endpoints.cluster;
+    let mut rng = SimRng::for_component(cluster.seed(), "hand-overs");
+    let drawn: Vec<_> = (0..100).filter_map(|_| endpoints.draw(&mut rng)).take(3).collect();
+    let bound = settings.election * RECOVERY_ELECTIONS;
+    let stopped = ConcurrentCalls::new(cluster);
+    let mut workers = Vec::new();
+    for Endpoint { store, .. } in &drawn {
+        let worker = QUEUE.open(store).work(|_| std::future::ready(quorate::Result::<()>::Ok(())));
+        // The session must not end, because that would release a forgotten claim.
+        let worker = worker.concurrency(1 + rng.position(4)).ttl(bound * 10);
+        workers.push(worker.handle());
+        stopped.start(worker);
+    }
+
+    let directory = QUEUE.directory();
+    let has_jobs =
+        || checks.check_jobs(|_, replay| Ok(replay.jobs.of_queue(&directory).count() > 0));
+    for Endpoint { store, .. } in &drawn {
+        cluster.run_for(settings.heartbeat)?;
+        let jobs: Vec<_> =
+            (0..=rng.below(5)).map(|_| Op::from(QUEUE.open(store).enqueue("handed"))).collect();
+        let enqueue = store.txn().then(jobs);
+        // The model knows whether the jobs were added.
+        cluster.spawn(async move { drop(enqueue.await) });
+        // Mostly break the links between a claim and its response.
+        cluster.run_until(bound, |_| !ids(checks, QUEUE, JobState::Claimed).is_empty())?;
+        if rng.chance(300_000) {
+            cluster.run_for(rng.duration(Duration::ZERO, Duration::from_millis(5)))?;
+        }
+        for Endpoint { name, .. } in &drawn {
+            // This fails for a member, which has no link to lose.
+            let _ = cluster.reset_connection(name);
+        }
+        if !cluster.run_until(bound, |_| !has_jobs())? {
+            let jobs = STATES.map(|state| (state, ids(checks, QUEUE, state)));
+            cluster.fail(format!("job invariant 7: idle workers leave these jobs: {jobs:?}"));
+        }
+    }
+
+    checks.check_jobs(|_, replay| {
+        use ClaimEnding::{Expired, Failed};
+        let jobs = replay.jobs.histories().filter(|(_, job)| job.name.queue == directory);
+        let mut claims = jobs.flat_map(|(_, job)| &job.claims);
+        match claims.find(|claim| matches!(claim.end, Some((Expired | Failed, _)))) {
+            Some(claim) => Err(format!("job invariant 6: {claim:?} has cost an attempt")),
+            None => Ok(()),
+        }
+    });
+    for worker in &workers {
+        worker.stop();
+    }
+    stopped.expect_returned(settings, workers.len(), "job invariant 6: stopping idle workers")
 }
 
 /// Checks that each new job, delayed or not, goes to exactly one waiting consumer.

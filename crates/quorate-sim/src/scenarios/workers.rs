@@ -1,0 +1,367 @@
+//! Scenarios with the batches and the standing claims of workers.
+
+use std::future::{pending, ready};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::Scenario;
+use crate::selftest::workload::with_timeout;
+use crate::{Builder, Faults, Seed};
+use quorate::queue::{Job, JobState};
+use quorate::{Config, Op, Result, Store};
+
+const MILLISECOND: Duration = Duration::from_millis(1);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// With this TTL, no session ends or is renewed during a scenario.
+const HOUR: Duration = Duration::from_secs(3600);
+
+const SHARED_JOBS: usize = 10_000;
+
+/// The number of the attempt, for each job that a worker has run.
+type Attempts = Arc<Mutex<Vec<u32>>>;
+
+impl Scenario {
+    fn for_workers() -> Self {
+        Self::replayed(Builder::new(Seed::new(7)))
+    }
+
+    /// Returns the store of `member`, or that of a new client of it.
+    fn endpoint(&self, member: &str, client: Option<&str>) -> Store {
+        client.map_or_else(|| self.store(member), |name| self.client(name, member))
+    }
+
+    /// Starts a worker whose work succeeds at once.
+    fn spawn_worker(&self, store: &Store, slots: usize) -> Attempts {
+        let attempts = Attempts::default();
+        let recorded = Arc::clone(&attempts);
+        let worker = store.queue("q").work(move |job: Job| {
+            recorded.lock().push(job.attempt());
+            ready(Result::<()>::Ok(()))
+        });
+        let worker = worker.concurrency(slots).ttl(HOUR);
+        self.cluster.spawn(async move { worker.await.unwrap() });
+        attempts
+    }
+
+    fn add_jobs(&self, member: &str, count: usize) {
+        let store = self.store(member);
+        for first in (0..count).step_by(100) {
+            let jobs =
+                (first..count.min(first + 100)).map(|_| Op::from(store.queue("q").enqueue("")));
+            self.wait(store.txn().then(Vec::from_iter(jobs))).unwrap();
+        }
+    }
+
+    /// Enqueues the job "a" after `delay`, in the background.
+    fn enqueue_after(&self, member: &str, delay: Duration) {
+        let enqueue = self.store(member).queue("q").enqueue("").id("a");
+        let sleep = self.cluster.clock().sleep(delay);
+        self.cluster.spawn(async move {
+            sleep.await;
+            enqueue.await.unwrap();
+        });
+    }
+
+    fn job_state(&self, id: &str) -> (JobState, u16) {
+        let job = self.wait(self.store(&self.leader).queue("q").info(id)).unwrap().unwrap();
+        (job.state, job.failures)
+    }
+
+    fn set_delay(&self, delay: Duration) {
+        self.cluster.inject_faults(Faults::none().delay(delay..delay + Duration::from_nanos(1)));
+    }
+
+    /// Checks that the workers run all shared jobs, and that each worker runs at least a tenth.
+    fn assert_shared(&self, workers: &[Attempts]) {
+        let counts = || Vec::from_iter(workers.iter().map(|attempts| attempts.lock().len()));
+        let is_done =
+            self.cluster.run_until(SECOND * 60, |_| counts().iter().sum::<usize>() == SHARED_JOBS);
+        assert!(
+            is_done.unwrap() && counts().iter().all(|count| *count >= SHARED_JOBS / 10),
+            "{:?}",
+            counts()
+        );
+    }
+}
+
+/// JOB-9
+#[test]
+fn one_job_costs_few_entries_however_many_slots_wait_behind_a_slow_link() {
+    for (count, is_remote) in [(1, false), (1, true), (100, false), (100, true)] {
+        for is_handed_over in [false, true] {
+            let scenario = Scenario::new();
+            let follower = &scenario.others[0];
+            let workers = Vec::from_iter((0..count).map(|number| {
+                let client = is_remote.then(|| format!("worker{number}"));
+                scenario.spawn_worker(&scenario.endpoint(follower, client.as_deref()), 500 / count)
+            }));
+            // Run only briefly, because the clients soon spread over the members.
+            scenario.run(SECOND / 5);
+            scenario.set_delay(MILLISECOND * 60);
+            let before = scenario.applied_entries();
+            let producer = if is_handed_over { follower } else { &scenario.leader };
+            scenario.wait(scenario.store(producer).queue("q").enqueue("")).unwrap();
+            scenario.run(SECOND);
+            let entries = scenario.applied_entries() - before;
+            assert!(entries <= 6, "{entries} entries with {count} workers, remote: {is_remote}");
+            assert_eq!(workers.iter().map(|attempts| attempts.lock().len()).sum::<usize>(), 1);
+        }
+    }
+}
+
+/// The two round trips of each write take longer than a follower waits before it resends one.
+#[test]
+fn a_slow_link_repeats_no_write_that_has_reached_the_log() {
+    let scenario = Scenario::new();
+    scenario.run(SECOND);
+    scenario.set_delay(MILLISECOND * 70);
+    let before = scenario.applied_entries();
+    for _ in 0..10 {
+        scenario.wait(scenario.store(&scenario.others[0]).put("k", "")).unwrap();
+    }
+    assert_eq!(scenario.applied_entries() - before, 10);
+}
+
+/// JOB-26
+#[test]
+fn equal_workers_share_a_backlog() {
+    let spread = ["a", "b", "c", "a"];
+    for (members, slots) in [(["a"; 4], 256), (spread, 256), (spread, 1_024)] {
+        let scenario = Scenario::new();
+        scenario.add_jobs("a", SHARED_JOBS);
+        let workers = members.map(|member| scenario.spawn_worker(&scenario.store(member), slots));
+        scenario.assert_shared(&workers);
+    }
+}
+
+/// Runs a worker on each of `members`, while the `producers` take turns to add a few jobs.
+fn share_flow(members: [&str; 4], producers: &[&str]) {
+    let scenario = Scenario::new();
+    let workers = members.map(|member| scenario.spawn_worker(&scenario.store(member), 64));
+    scenario.run(SECOND);
+    for producer in producers.iter().cycle().take(SHARED_JOBS / 20) {
+        for _ in 0..20 {
+            let enqueue = scenario.store(producer).queue("q").enqueue("");
+            scenario.cluster.spawn(async move { assert!(enqueue.await.is_ok()) });
+        }
+        scenario.run(MILLISECOND * 20);
+    }
+    scenario.assert_shared(&workers);
+}
+
+/// JOB-26
+#[test]
+fn the_workers_of_a_member_share_a_steady_flow() {
+    share_flow(["a"; 4], &["a"]);
+}
+
+/// JOB-26
+#[test]
+fn workers_on_all_members_share_a_flow_through_all_members() {
+    share_flow(["a", "b", "c", "a"], &["a", "b", "c"]);
+}
+
+/// JOB-26
+#[test]
+fn workers_on_all_members_share_a_flow_through_one_member() {
+    share_flow(["a", "b", "c", "a"], &["b"]);
+}
+
+/// JOB-26
+#[test]
+fn a_lagging_worker_that_is_gone_or_busy_delays_at_most_one_job() {
+    for (is_gone, expected) in [(true, 1), (false, 0)] {
+        let scenario = Scenario::new();
+        let lagging = scenario.client("worker", "b").queue("q").work(|_| pending::<Result<()>>());
+        scenario.start(lagging.max_attempts(1).ttl(HOUR));
+        let attempts = scenario.spawn_worker(&scenario.store("a"), 1);
+        scenario.run(SECOND);
+        if is_gone {
+            scenario.cluster.pause_client("worker", HOUR).unwrap();
+        }
+        let queue = scenario.store("a").queue("q");
+        let mut delayed = 0;
+        for _ in 0..200 {
+            scenario.wait(queue.enqueue("")).unwrap();
+            scenario.run(MILLISECOND * 30);
+            if scenario.wait(queue.counts()).unwrap().ready > 0 {
+                delayed += 1;
+                scenario.run(SECOND / 4);
+            }
+        }
+        assert_eq!((delayed, attempts.lock().len()), (expected, 199 + expected));
+    }
+}
+
+/// JOB-25: the link breaks at each stage, from before the enqueue to after the ack.
+#[test]
+fn a_link_that_breaks_during_a_hand_over_costs_no_attempt() {
+    for stage in 0..16 {
+        let scenario = Scenario::for_workers();
+        let member = &scenario.others[0];
+        let attempts = scenario.spawn_worker(&scenario.client("worker", member), 2);
+        scenario.run(SECOND / 10);
+        scenario.set_delay(MILLISECOND * 10);
+        scenario.enqueue_after(member, MILLISECOND * 20);
+        scenario.run(MILLISECOND * 8 * stage);
+        scenario.cluster.reset_connection("worker").unwrap();
+        scenario.run(SECOND * 2);
+        assert_eq!(*attempts.lock(), [1], "stage {stage}");
+        assert_eq!(scenario.job_state("a"), (JobState::Done, 0), "stage {stage}");
+    }
+}
+
+/// JOB-25: the first member does not notice that the worker has moved to another one.
+#[test]
+fn a_job_that_was_sent_into_a_silent_link_costs_no_attempt() {
+    for seconds in [0, 2, 4] {
+        let scenario = Scenario::for_workers();
+        let attempts = scenario.spawn_worker(&scenario.client("worker", "a"), 2);
+        scenario.run(SECOND / 10);
+        scenario.cluster.hold_connection("worker", HOUR).unwrap();
+        scenario.enqueue_after("a", SECOND * seconds);
+        scenario.run(SECOND * 15);
+        assert_eq!(*attempts.lock(), [1], "after {seconds} s");
+    }
+}
+
+/// JOB-25
+#[test]
+fn a_silent_link_does_not_use_up_a_short_time_limit() {
+    let scenario = Scenario::for_workers();
+    let queue = scenario.client("worker", "a").queue("q");
+    scenario.start(queue.work(|_| ready(Result::<()>::Ok(()))).time_limit(SECOND / 2).ttl(HOUR));
+    scenario.cluster.hold_connection("worker", HOUR).unwrap();
+    scenario.enqueue_after("a", Duration::ZERO);
+    scenario.run(SECOND * 15);
+    assert_eq!(scenario.job_state("a"), (JobState::Done, 0));
+}
+
+/// JOB-25
+#[test]
+fn a_worker_that_ends_during_a_hand_over_costs_no_attempt() {
+    for (client, is_dropped) in [(None, false), (None, true), (Some("w"), false), (Some("w"), true)]
+    {
+        let scenario = Scenario::for_workers();
+        let member = &scenario.others[0];
+        let queue = scenario.endpoint(member, client).queue("q");
+        let clock = scenario.cluster.clock();
+        scenario.set_delay(MILLISECOND * 10);
+        for stage in 0..12 {
+            scenario.enqueue_after(member, SECOND / 2 + MILLISECOND * 20);
+            let lifetime = SECOND / 2 + MILLISECOND * 8 * stage;
+            let (stop, limit) = if is_dropped { (HOUR, lifetime) } else { (lifetime, HOUR) };
+            let worker = queue.work(|_| pending::<Result<()>>()).ttl(HOUR).grace(Duration::ZERO);
+            let ended = scenario.wait(with_timeout(&clock, limit, worker.until(clock.sleep(stop))));
+            assert_eq!(ended.transpose().unwrap().is_none(), is_dropped);
+            scenario.run(SECOND / 2);
+            let context = format!("{client:?} at stage {stage}, dropped: {is_dropped}");
+            assert_eq!(scenario.job_state("a"), (JobState::Ready, 0), "{context}");
+            scenario.wait(queue.cancel("a")).unwrap();
+        }
+    }
+}
+
+/// JOB-25
+#[test]
+fn only_a_worker_that_responds_receives_a_large_job_or_a_last_attempt() {
+    use JobState::{Claimed, Ready};
+    for (bytes, attempts, expected) in
+        [(1, 3, Claimed), (200_000, 3, Ready), (1, 2, Ready), (1, 1, Ready)]
+    {
+        let scenario = Scenario::for_workers();
+        let queue = scenario.store("a").queue("q");
+        let session = scenario.session("a");
+        scenario.wait(queue.enqueue(vec![7; bytes]).id("a")).unwrap();
+        let job =
+            scenario.wait(queue.claim(&session).backoff(Duration::ZERO, Duration::ZERO)).unwrap();
+        let worker = scenario.client("worker", "a").queue("q").work(|_| pending::<Result<()>>());
+        scenario.start(worker.max_attempts(attempts).ttl(HOUR));
+        scenario.cluster.pause_client("worker", SECOND).unwrap();
+        scenario.wait(job.fail("flaky")).unwrap();
+        scenario.run(SECOND / 2);
+        assert_eq!(scenario.job_state("a"), (expected, 1), "{bytes} bytes, {attempts} attempts");
+        scenario.run(SECOND * 2);
+        assert_eq!(scenario.job_state("a"), (Claimed, 1));
+    }
+}
+
+/// JOB-25: the worker is paused, so only the cluster can enforce its fence.
+#[test]
+fn a_standing_claim_has_the_fence_of_its_worker() {
+    for (is_lost, expected) in [(false, JobState::Claimed), (true, JobState::Ready)] {
+        let scenario = Scenario::for_workers();
+        let store = scenario.client("worker", "a");
+        let session = scenario.wait(store.session(HOUR)).unwrap();
+        let guard = scenario.wait(store.lock("l").acquire(&session)).unwrap();
+        scenario.start(guard.store().queue("q").work(|_| pending::<Result<()>>()).ttl(HOUR));
+        scenario.cluster.pause_client("worker", SECOND).unwrap();
+        if is_lost {
+            scenario.wait(scenario.store("a").revoke(session.lease())).unwrap();
+        }
+        scenario.enqueue_after("a", Duration::ZERO);
+        scenario.run(SECOND / 2);
+        assert_eq!(scenario.job_state("a"), (expected, 0));
+    }
+}
+
+/// JOB-24
+#[test]
+fn a_remote_worker_fills_all_its_slots_and_no_more() {
+    let scenario = Scenario::new();
+    let queue = scenario.client("worker", "a").queue("q");
+    let started = Arc::new(Mutex::new(0));
+    let counted = Arc::clone(&started);
+    let worker = queue.work(move |_| {
+        *counted.lock() += 1;
+        pending::<Result<()>>()
+    });
+    scenario.start(worker.concurrency(4_096).ttl(HOUR));
+    scenario.add_jobs("a", 4_100);
+    scenario.run(SECOND);
+    let counts = scenario.wait(queue.counts()).unwrap();
+    assert_eq!((*started.lock(), counts.claimed, counts.ready), (4_096, 4_096, 4));
+}
+
+/// JOB-25
+#[test]
+fn workers_beyond_the_standing_claims_of_a_link_are_only_woken() {
+    let scenario = Scenario::new();
+    let queue = scenario.client("worker", "a").queue("q");
+    for _ in 0..130 {
+        let worker = queue.work(|_| pending::<Result<()>>()).ttl(HOUR);
+        scenario.cluster.spawn(async move { worker.await.unwrap() });
+    }
+    scenario.run(SECOND / 2);
+    scenario.cluster.pause_client("worker", SECOND).unwrap();
+    scenario.add_jobs("a", 130);
+    for (span, claimed) in [(SECOND / 2, 128), (SECOND * 2, 130)] {
+        scenario.run(span);
+        assert_eq!(
+            scenario.wait(scenario.store("a").queue("q").counts()).unwrap().claimed,
+            claimed
+        );
+    }
+}
+
+/// JOB-24
+#[test]
+fn the_acks_of_a_worker_fit_into_the_smallest_requests() {
+    for client in [None, Some("worker")] {
+        let config = |config: Config| config.max_request_bytes(1 << 10);
+        let scenario = Scenario::replayed(Builder::new(Seed::new(7)).config(config));
+        let store = scenario.endpoint("a", client);
+        let queue = store.queue("q");
+        for number in 0..60 {
+            let id = format!("{number:0width$}", width = if number % 4 == 0 { 256 } else { 20 });
+            scenario.wait(queue.enqueue(vec![7; 400]).id(id)).unwrap();
+        }
+        let attempts = scenario.spawn_worker(&store, 40);
+        scenario.run(SECOND / 2);
+        assert_eq!(*attempts.lock(), [1; 60]);
+        assert!(scenario.wait(queue.counts()).unwrap().is_empty());
+    }
+}

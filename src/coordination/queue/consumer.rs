@@ -1,0 +1,254 @@
+//! The requests with which calls and workers claim jobs. A request that fails or is dropped
+//! releases the jobs that it may have claimed.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::claim::ClaimOptions;
+use super::failure_log::FailureLog;
+use super::job::{HeldClaim, Job, panic_reason};
+use super::{Queue, metadata, millis};
+use crate::api::call::{
+    CallContext, FromResponse, MethodCall, PlainMethod, on_response, unexpected_response,
+};
+use crate::api::kv::{encode_command, write_error};
+use crate::api::{SessionRef, Store, map_missing_lease};
+use crate::coordination::role::StopSignal;
+use crate::error::Result;
+use crate::requests::{Lookup, Request, Response};
+use crate::state_machine::queue::{ClaimCommand, ClaimResponse, ClaimedJob, JobAck};
+use crate::state_machine::{Command, CommandResponse, Rejection};
+
+/// Claims the jobs of one queue, and attaches each claim to a session's lease.
+pub(super) struct Consumer {
+    pub(super) context: CallContext,
+    session_ref: SessionRef,
+    /// The fields that all its commands share.
+    template: ClaimCommand,
+    /// `None` unless this consumer belongs to a worker.
+    failure_log: Option<Arc<FailureLog>>,
+}
+
+/// A [`ClaimResponse`] whose claims this process holds.
+#[derive(Default)]
+pub(super) struct ReceivedBatch {
+    pub(super) acks: Vec<bool>,
+    pub(super) jobs: Vec<ReceivedJob>,
+    pub(super) ready: usize,
+}
+
+/// A job that is not decoded yet. Dropping it counts as a failed attempt.
+pub(super) struct ReceivedJob {
+    pub(super) claim: Arc<HeldClaim>,
+    claimed: ClaimedJob,
+}
+
+impl Consumer {
+    /// Creates a consumer. Checks the options and the access rights at once, so that the caller
+    /// receives any error even if no job is ever ready.
+    pub(super) fn new(
+        context: CallContext,
+        directory: Bytes,
+        session_ref: SessionRef,
+        options: ClaimOptions,
+        failure_log: Option<Arc<FailureLog>>,
+    ) -> Result<Self> {
+        let template = ClaimCommand {
+            queue: directory,
+            lease: session_ref.lease(),
+            time_limit: options.time_limit.map_or(0, millis),
+            policy: options.policy()?,
+            ..ClaimCommand::default()
+        };
+        template.check()?;
+        context.store.scope().check_command(&Command::Claim(template.clone()))?;
+        Ok(Self { context, session_ref, template, failure_log })
+    }
+
+    /// Waits until it is this consumer's turn to claim a ready job.
+    pub(super) async fn wait_for_job(&self) -> Result<()> {
+        let wait =
+            Request::lookup(Lookup::AwaitJob(self.template.queue.clone(), self.template.lease));
+        self.context.store.start(wait, Duration::MAX)?.await?;
+        Ok(())
+    }
+
+    /// Acknowledges `acks`, and claims up to `max_jobs` of the jobs that are ready now.
+    pub(super) async fn claim(&self, acks: Vec<JobAck>, max_jobs: usize) -> Result<ReceivedBatch> {
+        let command = ClaimCommand { acks, ..self.new_command(max_jobs)? };
+        let mut pending = PendingClaim::new(&self.context.store, command)?;
+        let batch = self.receive(pending.complete(&self.context).await?, max_jobs)?;
+        pending.unclaim = None;
+        Ok(batch)
+    }
+
+    /// Waits until jobs arrive, and lets the member claim up to `max_jobs` of them.
+    ///
+    /// The batch can be without jobs. If its `ready` is above 0, call [`Self::claim`].
+    pub(super) async fn claim_on_arrival(&self, max_jobs: usize) -> Result<ReceivedBatch> {
+        let woken = ReceivedBatch { ready: 1, ..ReceivedBatch::default() };
+        if !self.allows_hand_over() {
+            self.wait_for_job().await?;
+            return Ok(woken);
+        }
+
+        let store = &self.context.store;
+        let command = ClaimCommand { is_standing: true, ..self.new_command(max_jobs)? };
+        let unclaim = Some(Command::Job(command.unclaim()));
+        let request = Request::standing_claim(encode_command(store, &Command::Claim(command))?);
+        // A client leaves the claim with each member that it uses, so only the response of a copy
+        // that has run shows that no other copy has claimed jobs.
+        let mut withdrawal = Withdrawal { store, unclaim };
+        match store.submit(request, store.limits().request_timeout).await? {
+            Response::Done
+            | Response::Applied(CommandResponse::Rejected(Rejection::ClaimSpent)) => Ok(woken),
+            response => {
+                let batch = self.receive(CommandResponse::from_response(response)?, max_jobs)?;
+                withdrawal.unclaim = None;
+                Ok(batch)
+            }
+        }
+    }
+
+    /// Returns whether a standing claim can take jobs, and costs none of them an attempt while this
+    /// consumer lives.
+    fn allows_hand_over(&self) -> bool {
+        let ClaimCommand { policy, time_limit, .. } = self.template;
+        // A response can be lost unnoticed for almost the TTL, and the time limit runs meanwhile.
+        let outlasts_silence = time_limit == 0 || time_limit >= millis(self.session_ref.ttl());
+        outlasts_silence && policy.max_attempts > 1
+    }
+
+    fn new_command(&self, max_jobs: usize) -> Result<ClaimCommand> {
+        let store = &self.context.store;
+        if max_jobs > 0 {
+            store.check_pending_deletions()?;
+        }
+        Ok(ClaimCommand { tag: store.unique_tag(), max_jobs, ..self.template.clone() })
+    }
+
+    /// Takes over the claims in a response. From then on, each `HeldClaim` ends its own claim.
+    fn receive(&self, response: CommandResponse, max_jobs: usize) -> Result<ReceivedBatch> {
+        let CommandResponse::Claimed(response) = response else {
+            return Err(map_missing_lease(write_error("claim", response)));
+        };
+        let ClaimResponse { acks, jobs: claimed_jobs, ready } = *response;
+        if claimed_jobs.len() > max_jobs {
+            return Err(unexpected_response());
+        }
+        let mut jobs = Vec::with_capacity(claimed_jobs.len());
+        for claimed in claimed_jobs {
+            let session_ref = self.session_ref.clone();
+            let log = self.failure_log.clone();
+            let claim = HeldClaim::new(&self.context.store, session_ref, &claimed, log)?;
+            jobs.push(ReceivedJob { claim: Arc::new(claim), claimed });
+        }
+        Ok(ReceivedBatch { acks, jobs, ready })
+    }
+}
+
+impl ReceivedJob {
+    /// Decodes the job. If that fails, counts a failed attempt and returns `None`.
+    pub(super) fn decode<T: ?Sized>(
+        self,
+        queue: &Queue<T>,
+        stop: Option<StopSignal>,
+    ) -> Option<Job<T>> {
+        let Self { claim, claimed } = self;
+        let decode = AssertUnwindSafe(|| -> Result<_> {
+            let (metadata, value) = metadata::split(claimed.value.value(), claimed.metadata_bytes)?;
+            Ok(((queue.decode)(value)?, metadata))
+        });
+        let reason = match catch_unwind(decode) {
+            Ok(Ok((value, metadata))) => {
+                return Some(Job::new(value, metadata, claim, &claimed, stop));
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(panic) => panic_reason(&*panic),
+        };
+        claim.log_failure(&reason);
+        claim.fail_in_background(&reason);
+        None
+    }
+}
+
+/// Gives up a standing claim when it is dropped, unless `unclaim` was cleared.
+///
+/// The release need not wait for the claim, because it also keeps the claim from running later.
+struct Withdrawal<'a> {
+    store: &'a Store,
+    unclaim: Option<Command>,
+}
+
+impl Drop for Withdrawal<'_> {
+    fn drop(&mut self) {
+        if let Some(unclaim) = self.unclaim.take() {
+            self.store.write_in_background(unclaim);
+        }
+    }
+}
+
+/// The write that claims jobs. Dropping this value releases them, unless the caller has cleared
+/// `unclaim`.
+struct PendingClaim {
+    call: MethodCall<PlainMethod<CommandResponse, true>>,
+    /// The command that releases the claim, or `None` if there is no claim to release.
+    unclaim: Option<Command>,
+    /// Whether the response has arrived, and contains a job.
+    has_claimed: bool,
+}
+
+impl PendingClaim {
+    fn new(store: &Store, command: ClaimCommand) -> Result<Self> {
+        let unclaim = (command.max_jobs > 0).then(|| Command::Job(command.unclaim()));
+        let payload = encode_command(store, &Command::Claim(command))?;
+        let call = MethodCall::new(store, PlainMethod::new(Request::Write(payload)));
+        Ok(Self { call, unclaim, has_claimed: false })
+    }
+
+    async fn complete(&mut self, context: &CallContext) -> Result<CommandResponse> {
+        let result = self.call.complete(context).await;
+        self.has_claimed = has_claimed(&result);
+        if !self.has_claimed
+            && let Some(unclaim) = self.unclaim.take()
+        {
+            release(self.call.store(), unclaim, &result);
+        }
+        result
+    }
+}
+
+impl Drop for PendingClaim {
+    fn drop(&mut self) {
+        let Some(unclaim) = self.unclaim.take() else { return };
+        let store = self.call.store().clone();
+        if self.has_claimed {
+            store.write_in_background(unclaim);
+        } else if let Some(receiver) = self.call.take_receiver() {
+            on_response(self.call.store(), receiver, move |result| {
+                // A backend that has ended no longer renews the lease, so the claim expires.
+                let Ok(result) = result else { return };
+                release(&store, unclaim, &result.and_then(CommandResponse::from_response));
+            });
+        }
+    }
+}
+
+fn has_claimed(result: &Result<CommandResponse>) -> bool {
+    matches!(result, Ok(CommandResponse::Claimed(claimed)) if !claimed.jobs.is_empty())
+}
+
+/// Releases the claim that a write has made, or may still make.
+fn release(store: &Store, unclaim: Command, result: &Result<CommandResponse>) {
+    match result {
+        _ if has_claimed(result) => store.write_in_background(unclaim),
+        Ok(CommandResponse::Claimed(_)) => {}
+        Err(error) if !error.is_unknown() => {}
+        // The claim may still be applied, so submit the release only after the claim can no longer
+        // take effect.
+        _ => store.write_after_pending(unclaim),
+    }
+}

@@ -1,0 +1,224 @@
+//! The command of a consumer: "acknowledge these jobs, and claim up to that many".
+//!
+//! Each ack and each claim has its own revision, as if it were a write of its own. So every claim
+//! has its own token, and an ack whose claim was lost affects no other.
+//!
+//! # Standing claims
+//!
+//! An idle worker leaves a *standing* claim with its member, which proposes it when a job arrives
+//! (`node/driver/job_waiters.rs`). Such a claim can wait for days, so it cannot occupy a slot in
+//! the dedup window of a client. Instead, its lease records the highest tag that is *spent*: that
+//! of a standing claim that has run, or of an [`Unclaim`](JobChange::Unclaim). A standing claim
+//! with a spent tag is rejected. It therefore runs at most once, whichever members have it, and
+//! never after its worker has given it up.
+
+use bytes::Bytes;
+
+use super::record::{JobKey, JobPart, JobRecord, JobState, RetryPolicy};
+use super::{
+    ClaimRef, JobChange, JobCommand, MAX_ID_BYTES, check_directory, check_len, check_span,
+};
+use crate::base::codec::impl_encode;
+use crate::base::ids::{LeaseId, Revision};
+use crate::error::{Error, Result};
+use crate::mvcc::{KeyValue, MvccView};
+use crate::state_machine::unfinished::LOOKUP_COST;
+use crate::state_machine::{Rejection, StateMachine};
+
+/// The maximum number of jobs that one command acknowledges, and that it claims.
+pub const MAX_BATCH_JOBS: usize = 256;
+
+/// A command of up to this size waits only for small writes, because it stands for many of them.
+pub const SMALL_CLAIM_BYTES: usize = 16 << 10;
+
+/// The maximum size of the keys and values that one command claims. Its first job may exceed it.
+const MAX_BATCH_BYTES: usize = 1 << 20;
+
+/// The same limit for a standing claim, without the exception. Its worker may have stopped reading.
+const MAX_STANDING_BYTES: usize = 128 << 10;
+
+/// The maximum number of keys that the release of one job changes.
+const RELEASE_CHANGES: usize = 4;
+
+/// A request that acknowledges jobs, and then claims the first ready jobs of a queue.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClaimCommand {
+    pub queue: Bytes,
+    /// Never 0.
+    pub lease: LeaseId,
+    /// Distinguishes this request from others with the same lease. Later requests have higher tags.
+    pub tag: u64,
+    /// In milliseconds, or 0 for no limit.
+    pub time_limit: u64,
+    pub policy: RetryPolicy,
+    /// The jobs that are done. They were claimed with `lease`.
+    pub acks: Vec<JobAck>,
+    pub max_jobs: usize,
+    /// See the module documentation.
+    pub is_standing: bool,
+}
+
+/// Names a claim whose job is done.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JobAck {
+    pub id: Bytes,
+    pub token: Revision,
+}
+
+/// The response to a [`ClaimCommand`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClaimResponse {
+    /// For each ack that has run, whether its claim still existed. If the entry has reached its
+    /// limit of changes, the last acks have not run, and are missing here.
+    pub acks: Vec<bool>,
+    pub jobs: Vec<ClaimedJob>,
+    /// The number of jobs that can still be claimed. A member can report fewer to its consumer.
+    pub ready: usize,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClaimedJob {
+    /// The revision of the claim.
+    pub token: Revision,
+    /// The job's value, under a key that ends with the job's id.
+    pub value: KeyValue,
+    /// See [`NewJob::value`](super::NewJob::value).
+    pub metadata_bytes: u16,
+    pub ordering_key: Option<Bytes>,
+    pub priority: i16,
+    /// The number of failed attempts before this one.
+    pub attempts: u16,
+}
+
+impl_encode!(struct ClaimCommand {
+    queue, lease, tag, time_limit, policy, acks, max_jobs, is_standing
+});
+impl_encode!(struct JobAck { id, token });
+impl_encode!(struct ClaimResponse { acks, jobs, ready });
+impl_encode!(struct ClaimedJob { token, value, metadata_bytes, ordering_key, priority, attempts });
+
+/// Returns how many jobs one command may claim, so that one entry can release all of them.
+pub(super) fn max_claimed_jobs(max_changes: usize) -> usize {
+    (max_changes / RELEASE_CHANGES).clamp(1, MAX_BATCH_JOBS)
+}
+
+impl StateMachine {
+    pub(in crate::state_machine) fn run_claim(
+        &mut self,
+        command: &ClaimCommand,
+    ) -> Result<ClaimResponse, Rejection> {
+        let ClaimCommand { ref queue, lease, tag, .. } = *command;
+        let leases = &mut self.state.leases;
+        leases.check_attachable(&JobPart::State(JobState::Claimed).prefix(queue), lease)?;
+        if command.is_standing {
+            if leases.is_claim_spent(lease, tag) {
+                return Err(Rejection::ClaimSpent);
+            }
+            leases.spend_claim(lease, tag);
+        }
+
+        let max_changes = self.limits.max_changes;
+        let max_written = self.mvcc.written() + max_changes;
+        let mut acks = Vec::with_capacity(command.acks.len());
+        while self.mvcc.written() < max_written
+            && let Some(JobAck { id, token }) = command.acks.get(acks.len())
+        {
+            let job = JobKey { queue, id };
+            acks.push(self.change_jobs(0, |step| step.ack_if_held(job, *token, lease)));
+            self.examined += LOOKUP_COST;
+        }
+
+        let max_jobs = command.max_jobs.min(max_claimed_jobs(max_changes));
+        let mut jobs = Vec::with_capacity(max_jobs.min(self.jobs.claimable_count(queue)));
+        let mut bytes = 0;
+        while jobs.len() < max_jobs
+            && self.mvcc.written() < max_written
+            && let Some(job) = self.change_jobs(0, |step| step.claim(command, bytes))
+        {
+            bytes += batch_bytes(&job.value);
+            jobs.push(job);
+        }
+        self.jobs.shares.count_claims(queue, lease, jobs.len());
+        Ok(ClaimResponse { acks, jobs, ready: self.jobs.claimable_count(queue) })
+    }
+
+    /// Returns whether `command` would add a job that can be claimed at once, if it ran now.
+    pub fn adds_ready_job(&self, command: &JobCommand) -> bool {
+        let Some(job) = command.new_job() else { return false };
+        let queue = &command.queue;
+        let ordering = self.jobs.ordering(queue);
+        job.delay == 0
+            && !self.jobs.is_paused(queue)
+            && job.max_len.is_none_or(|limit| self.jobs.len_of(queue) < limit)
+            && job.ordering.as_ref().is_none_or(|terms| ordering.first(&terms.key).is_none())
+            && !job.is_duplicate(queue, &self.mvcc.view())
+    }
+}
+
+fn batch_bytes(value: &KeyValue) -> usize {
+    value.key().len() + value.value_len()
+}
+
+impl ClaimCommand {
+    pub fn check(&self) -> Result<()> {
+        if self.lease == LeaseId::new(0) {
+            return Err(Error::invalid("a claim needs a lease"));
+        }
+        let jobs = self.acks.len().max(self.max_jobs);
+        if jobs > MAX_BATCH_JOBS {
+            let text = format!("too many jobs in one claim: {jobs} (limit {MAX_BATCH_JOBS})");
+            return Err(Error::invalid(text));
+        }
+        if self.is_standing && (self.max_jobs == 0 || !self.acks.is_empty()) {
+            return Err(Error::invalid("a standing claim needs room for a job, and has no acks"));
+        }
+        for ack in &self.acks {
+            check_len("id of a job", &ack.id, MAX_ID_BYTES)?;
+        }
+        check_directory(&self.queue)?;
+        check_span("time limit", self.time_limit)
+    }
+
+    /// Returns whether `value` fits into the response, after `claimed_bytes` of other jobs.
+    pub(super) fn has_room_for(&self, value: &KeyValue, claimed_bytes: usize) -> bool {
+        let bytes = claimed_bytes + batch_bytes(value);
+        if self.is_standing {
+            bytes <= MAX_STANDING_BYTES
+        } else {
+            bytes <= MAX_BATCH_BYTES || claimed_bytes == 0
+        }
+    }
+
+    /// Returns whether the command may begin the next attempt of the job with the record `ready`.
+    ///
+    /// The worker of a standing claim may have died unnoticed. That must not make a job dead
+    /// without its last attempt.
+    pub(super) fn may_attempt(&self, ready: &KeyValue) -> bool {
+        !self.is_standing
+            || JobRecord::of(ready).attempts.saturating_add(1) < self.policy.max_attempts
+    }
+
+    /// Returns the command that releases the jobs of this one.
+    pub fn unclaim(&self) -> JobCommand {
+        let change = JobChange::Unclaim { lease: self.lease, tag: self.tag };
+        JobCommand { queue: self.queue.clone(), change }
+    }
+}
+
+impl ClaimResponse {
+    /// Returns whether the response has neither acks nor jobs.
+    pub fn is_empty(&self) -> bool {
+        self.acks.is_empty() && self.jobs.is_empty()
+    }
+}
+
+impl ClaimedJob {
+    /// Returns the command with which a member fails a job that it cannot pass to its consumer.
+    pub fn failure(&self, reason: Bytes, view: &MvccView<'_>) -> Option<JobCommand> {
+        let (job, _) = JobKey::parse(self.value.key())?;
+        let lease = view.get(&job.of(JobPart::State(JobState::Claimed)))?.lease();
+        let claim = ClaimRef { id: Bytes::copy_from_slice(job.id), token: self.token, lease };
+        let change = JobChange::Fail { claim, reason, is_permanent: false };
+        Some(JobCommand { queue: Bytes::copy_from_slice(job.queue), change })
+    }
+}

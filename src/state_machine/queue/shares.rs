@@ -1,0 +1,96 @@
+//! How many jobs each registered worker has claimed lately.
+//!
+//! The workers of a producer's member would otherwise take every job, because their claims follow
+//! the enqueues. So a member leaves new jobs to workers that have fallen behind, if these have the
+//! slots for them (`node/driver/job_waiters.rs`). All members count the same claims, and so agree
+//! without a message. The counts are not part of the state, and affect no command.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::MAX_BATCH_JOBS;
+use crate::base::ids::LeaseId;
+use crate::state_machine::StateMachine;
+
+/// A worker leaves jobs to another one if it leads by more than this many claims.
+const MAX_LEAD: u64 = 64;
+
+/// A worker makes up for at most this many jobs, however long it has been busy.
+const MAX_LAG: u64 = 1_024;
+
+/// The number of workers whose free slots one decision counts.
+const MAX_EXAMINED: usize = 16;
+
+/// The workers of all queues, by the directories of the queues.
+#[derive(Debug, Default)]
+pub(super) struct WorkerShares(BTreeMap<Bytes, QueueShares>);
+
+#[derive(Debug, Default)]
+struct QueueShares {
+    workers: BTreeMap<LeaseId, WorkerShare>,
+    by_claimed: BTreeSet<(u64, LeaseId)>,
+    /// The highest count so far. A new worker starts with it.
+    most_claimed: u64,
+}
+
+#[derive(Debug)]
+struct WorkerShare {
+    slots: usize,
+    claimed: u64,
+}
+
+impl WorkerShares {
+    pub(super) fn add(&mut self, queue: &[u8], lease: LeaseId, slots: usize) {
+        // Only a converted backup can have two registrations with one lease.
+        self.remove(queue, lease);
+        let shares = self.0.entry(Bytes::copy_from_slice(queue)).or_default();
+        shares.workers.insert(lease, WorkerShare { slots, claimed: shares.most_claimed });
+        shares.by_claimed.insert((shares.most_claimed, lease));
+    }
+
+    pub(super) fn remove(&mut self, queue: &[u8], lease: LeaseId) {
+        let Some(shares) = self.0.get_mut(queue) else { return };
+        let Some(worker) = shares.workers.remove(&lease) else { return };
+        shares.by_claimed.remove(&(worker.claimed, lease));
+        if shares.workers.is_empty() {
+            self.0.remove(queue);
+        }
+    }
+
+    pub(super) fn count_claims(&mut self, queue: &[u8], lease: LeaseId, jobs: usize) {
+        let Some(shares) = self.0.get_mut(queue) else { return };
+        let Some(worker) = shares.workers.get_mut(&lease) else { return };
+        shares.by_claimed.remove(&(worker.claimed, lease));
+        let least = shares.most_claimed.saturating_sub(MAX_LAG);
+        worker.claimed = worker.claimed.max(least) + jobs as u64;
+        shares.by_claimed.insert((worker.claimed, lease));
+        shares.most_claimed = shares.most_claimed.max(worker.claimed);
+    }
+
+    /// Returns the leases and the slots of some workers that lag far behind the one with `lease`.
+    fn lagging(&self, queue: &[u8], lease: LeaseId) -> impl Iterator<Item = (LeaseId, usize)> {
+        self.0.get(queue).into_iter().flat_map(move |shares| {
+            let own = shares.workers.get(&lease).map_or(0, |worker| worker.claimed);
+            let lagging =
+                shares.by_claimed.iter().take_while(move |(claimed, _)| claimed + MAX_LEAD < own);
+            lagging.take(MAX_EXAMINED).map(|(_, other)| (*other, shares.workers[other].slots))
+        })
+    }
+}
+
+impl StateMachine {
+    /// Returns the free slots of the workers that lag far behind the worker with `lease`.
+    pub fn slots_of_lagging_workers(&self, queue: &[u8], lease: LeaseId) -> usize {
+        let free_slots = |(other, slots): (LeaseId, usize)| {
+            // The keys of a worker's lease are its registration and its claims.
+            (slots + 1).checked_sub(self.leases().get(other)?.keys().len())
+        };
+        self.jobs.shares.lagging(queue, lease).filter_map(free_slots).sum()
+    }
+
+    /// Returns whether a worker that can run several batches lags far behind the one with `lease`.
+    pub fn leads_large_worker(&self, queue: &[u8], lease: LeaseId) -> bool {
+        self.jobs.shares.lagging(queue, lease).any(|(_, slots)| slots > MAX_BATCH_JOBS)
+    }
+}

@@ -1,7 +1,7 @@
 //! How many jobs each registered worker has claimed lately.
 //!
 //! The workers of a producer's member would otherwise take every job, because their claims follow
-//! the enqueues. So a member leaves new jobs to workers that have fallen behind, if these have the
+//! the enqueues. So a member leaves new jobs to workers with fewer claims, if these have the
 //! slots for them (`node/driver/job_waiters.rs`). All members count the same claims, and so agree
 //! without a message. The counts are not part of the state, and affect no command.
 
@@ -68,7 +68,7 @@ impl WorkerShares {
         shares.most_claimed = shares.most_claimed.max(worker.claimed);
     }
 
-    /// Returns the leases and the slots of some workers that lag far behind the one with `lease`.
+    /// Returns the leases and slots of some workers that `lease` leads by more than `MAX_LEAD`.
     fn lagging(&self, queue: &[u8], lease: LeaseId) -> impl Iterator<Item = (LeaseId, usize)> {
         self.0.get(queue).into_iter().flat_map(move |shares| {
             let own = shares.workers.get(&lease).map_or(0, |worker| worker.claimed);
@@ -80,7 +80,7 @@ impl WorkerShares {
 }
 
 impl StateMachine {
-    /// Returns the free slots of the workers that lag far behind the worker with `lease`.
+    /// Returns the free slots of the workers that have claimed far fewer jobs than `lease`.
     pub fn slots_of_lagging_workers(&self, queue: &[u8], lease: LeaseId) -> usize {
         let free_slots = |(other, slots): (LeaseId, usize)| {
             // The keys of a worker's lease are its registration and its claims.
@@ -89,7 +89,7 @@ impl StateMachine {
         self.jobs.shares.lagging(queue, lease).filter_map(free_slots).sum()
     }
 
-    /// Returns whether a worker that can run several batches lags far behind the one with `lease`.
+    /// Returns whether a worker with slots for several batches has far fewer claims than `lease`.
     pub fn leads_large_worker(&self, queue: &[u8], lease: LeaseId) -> bool {
         self.jobs.shares.lagging(queue, lease).any(|(_, slots)| slots > MAX_BATCH_JOBS)
     }

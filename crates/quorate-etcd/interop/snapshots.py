@@ -39,6 +39,10 @@ class Release:
         response = json.loads(self.ctl(cluster, f"get a --from-key -w json {flags}"))
         return response["header"]["revision"], response["kvs"]
 
+    def hash(self, cluster, flags):
+        """Returns the hash of the keys."""
+        return json.loads(self.ctl(cluster, f"endpoint hashkv -w json {flags}"))[0]["HashKV"]["hash"]
+
     def leases(self, cluster):
         """Returns the granted TTL and the keys of each lease."""
         ids = self.ctl(cluster, "lease list").split()[3:]
@@ -103,6 +107,8 @@ def etcd_continues_our_snapshot_and_we_continue_its(server, release):
         etcd.start(FAST)
         for flags in "", "--rev=3", "--rev=4", "--rev=9":
             expect(release.read(etcd, flags), release.read(ours, flags))
+        for flags in "", "--rev=4", "--rev=9":
+            expect(release.hash(etcd, flags), release.hash(ours, flags))
         expect(release.events(etcd, 3), release.events(ours, 3))
         expect(release.leases(etcd), release.leases(ours))
         older = subprocess.run(release.command(etcd, "get a --rev=2"), capture_output=True)

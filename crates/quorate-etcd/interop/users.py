@@ -69,6 +69,10 @@ class Administration:
         self.check("app", "user get app", "User: app Roles: app")
         self.check("app", "role get app", "Role app KV Read: [app/, app0) (prefix app/) shared "
                                           "KV Write: [app/, app0) (prefix app/) [x, z)")
+        if not self.cluster.is_etcd and self.version != "3.4":
+            # etcd 3.7.1 answers these commands too, but 3.5.16 does not.
+            self.check("app", "endpoint status")
+            self.check("app", "auth status", "Authentication Status: true AuthRevision: 11")
         for line in "user get root", "user list", "role add other", "auth disable", "defrag":
             self.check_error("app", line, "permission denied")
 

@@ -25,6 +25,8 @@ use std::io;
 pub use self::bolt::{BoltLayout, is_database, meta_checksum};
 pub use self::load::DatabaseReader;
 pub use self::save::DatabaseContent;
+pub(crate) use self::save::encode_version;
+pub(crate) use self::schema::KEYS as KEY_BUCKET;
 pub use self::users::{
     AUTH_ATTRIBUTE, AuthMode, PASSWORD_ATTRIBUTES, ROLE_ATTRIBUTES, SECRET_ATTRIBUTE,
     USER_ATTRIBUTES,

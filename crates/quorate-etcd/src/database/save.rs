@@ -110,7 +110,8 @@ impl DatabaseContent<'_> {
     }
 }
 
-fn encode_version(version: BackupVersion) -> BoltPair {
+/// Returns the entry of a version in the bucket of the keys.
+pub(crate) fn encode_version(version: BackupVersion) -> BoltPair {
     let mut position = encode_position(version.mod_revision.get(), version.sub_revision);
     let stored = if version.is_deletion() {
         position.extend_from_slice(schema::DELETION_MARK);

@@ -19,7 +19,7 @@
 use bytes::{Buf, Bytes};
 use prost::Message;
 
-pub(super) const KEYS: &str = "key";
+pub(crate) const KEYS: &str = "key";
 pub(super) const LEASES: &str = "lease";
 pub(super) const META: &str = "meta";
 pub(super) const ALARMS: &str = "alarm";

@@ -81,8 +81,13 @@ impl Cluster for Services {
             _ => change_error(error, EtcdError::Unhealthy),
         })?;
         let header = self.current_header()?;
-        let members = self.local_members().await?;
-        let member = members.iter().find(|member| member.id == id.get()).cloned();
+        let mut members = self.local_members().await?;
+        let mut member = None;
+        if let Some(added) = members.iter_mut().find(|member| member.id == id.get()) {
+            // Report the requested role, because scripts match the text that etcdctl prints for it.
+            added.is_learner = is_learner;
+            member = Some(added.clone());
+        }
         Ok(Response::new(pb::MemberAddResponse { header, member, members }))
     }
 

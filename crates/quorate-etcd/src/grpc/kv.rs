@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use futures_util::stream::BoxStream;
+use futures_util::stream::{self, BoxStream, StreamExt};
 use metrics::counter;
 use quorate::kv::{DeleteResponse, PutResponse, RangeResponse};
 use quorate::{Op, Order, SortBy, Store};
@@ -50,31 +50,7 @@ macro_rules! with_range_options {
 #[tonic::async_trait]
 impl Kv for Services {
     async fn range(&self, request: Request<pb::RangeRequest>) -> RpcResult<pb::RangeResponse> {
-        let connection = ClientConnection::of(&request);
-        let mut caller = self.caller(&request);
-        let request = request.get_ref();
-        let read =
-            |rights: Arc<UserRights>| async move { read_range(&rights.store, request).await };
-        let response = caller.read(read).await?;
-        let bytes = size_of_keys(&response.kvs);
-        if let Some(reservation) = self.reserve(&connection, bytes).now_or_never() {
-            return convert_and_send(reservation, move || Ok(range_response(&response))).await;
-        }
-
-        // The memory budget for responses is used up, so this call must wait. If many calls kept
-        // their results while waiting, those would take much memory too. So discard the result, and
-        // read again after the wait.
-        drop(response);
-        let mut reservation = self.reserve(&connection, bytes).await;
-        let response = caller.read(read).await?;
-        let new_bytes = size_of_keys(&response.kvs);
-        if new_bytes > bytes + bytes / 8 {
-            // The result has grown, so reserve again. Release the old reservation first, or this
-            // call could wait for memory that it holds itself.
-            drop(reservation);
-            reservation = self.reserve(&connection, new_bytes).await;
-        }
-        convert_and_send(reservation, move || Ok(range_response(&response))).await
+        self.send_range(request, std::convert::identity).await
     }
 
     type RangeStreamStream = BoxStream<'static, Result<pb::RangeStreamResponse, Status>>;
@@ -83,6 +59,14 @@ impl Kv for Services {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> RpcResult<Self::RangeStreamStream> {
+        range_stream::check_supported(request.get_ref())?;
+        if request.get_ref().sort_target() != SortTarget::Key {
+            // Sorting needs the whole range at once, so pages would save no memory.
+            let wrap = |response| pb::RangeStreamResponse { range_response: Some(response) };
+            let response = self.send_range(request, wrap).await?;
+            return Ok(response.map(|message| stream::iter([Ok(message)]).boxed()));
+        }
+
         let connection = ClientConnection::of(&request);
         let mut caller = self.caller(&request);
         let request = request.get_ref();
@@ -155,6 +139,42 @@ impl Kv for Services {
         });
         let header = convert::header(compact.await?.header);
         Ok(Response::new(pb::CompactionResponse { header }))
+    }
+}
+
+impl Services {
+    /// Reads a whole range, and sends it within the memory budget as the message of `wrap`.
+    async fn send_range<T: prost::Message + Default + 'static>(
+        &self,
+        request: Request<pb::RangeRequest>,
+        wrap: fn(pb::RangeResponse) -> T,
+    ) -> RpcResult<T> {
+        let connection = ClientConnection::of(&request);
+        let mut caller = self.caller(&request);
+        let request = request.get_ref();
+        let read =
+            |rights: Arc<UserRights>| async move { read_range(&rights.store, request).await };
+        let response = caller.read(read).await?;
+        let bytes = size_of_keys(&response.kvs);
+        if let Some(reservation) = self.reserve(&connection, bytes).now_or_never() {
+            return convert_and_send(reservation, move || Ok(wrap(range_response(&response))))
+                .await;
+        }
+
+        // The memory budget for responses is used up, so this call must wait. If many calls kept
+        // their results while waiting, those would take much memory too. So discard the result, and
+        // read again after the wait.
+        drop(response);
+        let mut reservation = self.reserve(&connection, bytes).await;
+        let response = caller.read(read).await?;
+        let new_bytes = size_of_keys(&response.kvs);
+        if new_bytes > bytes + bytes / 8 {
+            // The result has grown, so reserve again. Release the old reservation first, or this
+            // call could wait for memory that it holds itself.
+            drop(reservation);
+            reservation = self.reserve(&connection, new_bytes).await;
+        }
+        convert_and_send(reservation, move || Ok(wrap(range_response(&response)))).await
     }
 }
 

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use futures_util::stream::BoxStream;
-use quorate::kv::HashResponse;
 use quorate::members::MemberRole;
 use quorate::{ErrorKind, NodeId, Revision};
 use tonic::{Request, Response, Status};
@@ -11,6 +10,7 @@ use tonic::{Request, Response, Status};
 use super::alarm::{disarm_alarm, raise_alarm, with_full_disks};
 use super::auth::{RpcCaller, UserRights};
 use super::error::{EtcdError, status};
+use super::hash::KeyHash;
 use super::{
     CLUSTER_VERSION, RpcResult, Services, VERSION, alarms, convert, snapshot, visible_leader,
 };
@@ -77,7 +77,7 @@ impl Maintenance for Services {
     }
 
     async fn status(&self, request: Request<pb::StatusRequest>) -> RpcResult<pb::StatusResponse> {
-        self.caller(&request).require(UserRights::check_root).await?;
+        self.caller(&request).require(|_| Ok(())).await?;
         let members = self.node.members().list_local().await.map_err(status)?;
         let node_status = self.node.status();
         let alarms = none_if_diverged(&node_status, alarms(&self.node).await).map_err(status)?;
@@ -93,14 +93,16 @@ impl Maintenance for Services {
             errors.push(format!("memberID:{} alarm:CORRUPT ", node_status.id.get()));
         }
 
+        // The size is never 0 in etcd, and JSON omits a field with that value.
+        let db_size = convert::signed(node_status.store.data_bytes.max(1));
         Ok(Response::new(pb::StatusResponse {
             header: self.current_header()?,
             version: VERSION.to_owned(),
             storage_version: CLUSTER_VERSION.to_owned(),
             downgrade_info: Some(pb::DowngradeInfo::default()),
             // Report the same value for both sizes, so that tools find nothing to defragment.
-            db_size: convert::signed(node_status.store.data_bytes),
-            db_size_in_use: convert::signed(node_status.store.data_bytes),
+            db_size,
+            db_size_in_use: db_size,
             db_size_quota: convert::signed(node_status.store.quota_bytes),
             leader: leader.map_or(0, NodeId::get),
             raft_index: node_status.raft.commit.get(),
@@ -123,18 +125,15 @@ impl Maintenance for Services {
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> RpcResult<pb::HashResponse> {
         let hash = self.hash_keys(self.caller(&request), Revision::default()).await?;
-        Ok(Response::new(pb::HashResponse {
-            header: convert::header(hash.header),
-            hash: hash.hash,
-        }))
+        Ok(Response::new(pb::HashResponse { header: self.current_header()?, hash: hash.value }))
     }
 
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> RpcResult<pb::HashKvResponse> {
         let revision = convert::revision(request.get_ref().revision);
         let hash = self.hash_keys(self.caller(&request), revision).await?;
         Ok(Response::new(pb::HashKvResponse {
-            header: convert::header(hash.header),
-            hash: hash.hash,
+            header: self.current_header()?,
+            hash: hash.value,
             compact_revision: hash.compacted.map_or(-1, |revision| convert::signed(revision.get())),
             hash_revision: convert::signed(hash.revision.get()),
         }))
@@ -184,12 +183,11 @@ impl Services {
         &self,
         mut caller: RpcCaller,
         revision: Revision,
-    ) -> Result<HashResponse, EtcdError> {
+    ) -> Result<KeyHash, EtcdError> {
         caller.require(UserRights::check_root).await?;
-        let _permit = self.hashing.acquire().await.expect("the semaphore is never closed");
-        let hash = self.store.hash().at(revision).await;
+        let hash = self.hasher.hash(&self.node, revision).await;
         caller.require(UserRights::check_root).await?;
-        Ok(hash?)
+        hash
     }
 }
 

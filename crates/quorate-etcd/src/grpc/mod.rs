@@ -1,7 +1,7 @@
 //! The gRPC services of etcd, on top of the public API of a [`Node`].
 //!
 //! Each service has a file that converts requests to calls of the library, and their results back.
-//! The services keep no state of their own: alarms, client URLs, users and roles are replicated
+//! The services store no data of their own: alarms, client URLs, users and roles are replicated
 //! [attributes](quorate::Store::attributes).
 
 mod alarm;
@@ -12,6 +12,7 @@ mod cluster;
 mod convert;
 mod election;
 mod error;
+mod hash;
 mod health;
 mod kv;
 mod leader;
@@ -53,6 +54,7 @@ use self::budget::ResponseBudget;
 pub use self::cluster::{advertised_peer_urls, is_learner, publish_client_urls};
 use self::error::EtcdError;
 pub(crate) use self::error::lacks_user;
+use self::hash::KeyHasher;
 pub use self::health::check_ready;
 pub use self::leader::visible_leader;
 pub(crate) use self::local_call::{LocalCall, MessageParts};
@@ -120,7 +122,7 @@ pub fn router(node: Arc<Node>, settings: ServiceSettings, auth: &AuthSettings) -
         auth: Arc::new(Authenticator::start(Arc::clone(&node), auth)),
         budget: ResponseBudget::default(),
         downloads: Arc::new(Semaphore::new(MAX_DOWNLOADS)),
-        hashing: Semaphore::new(1),
+        hasher: KeyHasher::default(),
     });
     let limit = settings.max_message_bytes();
     let mut routes = Routes::builder();
@@ -154,9 +156,7 @@ struct Services {
     budget: ResponseBudget,
     /// Limits the threads that write snapshots.
     downloads: Arc<Semaphore>,
-    /// Allows one hash call at a time, because each call occupies a runtime thread and keeps the
-    /// history from being freed.
-    hashing: Semaphore,
+    hasher: KeyHasher,
 }
 
 impl Services {

@@ -22,12 +22,11 @@ const PAGE_KEYS: i64 = 4_096;
 const MESSAGE_BYTES: usize = 1 << 20;
 
 /// Reads the first page, and returns the stream of messages. Only the last message has a header,
-/// `more` and `count`.
+/// `more` and `count`. The request must be in key order.
 pub(super) async fn start(
     store: Store,
     request: pb::RangeRequest,
 ) -> Result<BoxStream<'static, Result<pb::RangeStreamResponse, Status>>, EtcdError> {
-    check_supported(&request)?;
     let unread = if request.limit > 0 { request.limit } else { i64::MAX };
     let mut request = pb::RangeRequest { limit: unread.min(PAGE_KEYS), ..request };
     let first = kv::read_range(&store, &request).await?;
@@ -53,17 +52,20 @@ pub(super) async fn start(
     Ok(messages.boxed())
 }
 
-/// Fails for the options that need the whole range at once. etcd does not support them either.
-fn check_supported(request: &pb::RangeRequest) -> Result<(), EtcdError> {
+/// Fails for the options that etcd 3.7.1 does not support in a stream.
+pub(super) fn check_supported(request: &pb::RangeRequest) -> Result<(), EtcdError> {
     let filters = [
         request.min_mod_revision,
         request.max_mod_revision,
         request.min_create_revision,
         request.max_create_revision,
     ];
-    let is_in_key_order =
-        request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend;
-    if is_in_key_order && filters == [0; 4] {
+    let is_order_supported = match request.sort_order() {
+        SortOrder::None => true,
+        SortOrder::Ascend => request.sort_target() == SortTarget::Key,
+        SortOrder::Descend => false,
+    };
+    if is_order_supported && filters == [0; 4] {
         return Ok(());
     }
     let text = "RangeStream supports no sort order and no filter by revision: use Range";

@@ -67,6 +67,8 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
     let recorder = crate::prometheus::install()?;
     let tls = crate::tls::for_clients(&settings)?;
     let peer_tls = crate::tls::for_peers(&settings)?;
+    let client_urls = PortPurpose::of_urls(&settings).map(|(_, url)| url);
+    sockets::check_schemes(client_urls.chain(&settings.peer_urls))?;
     let binder = SocketBinder::new(settings.reuses_port);
     // Bind first, so that a port that is in use fails the start before the node opens.
     let listeners = PortPurpose::of_urls(&settings)

@@ -7,7 +7,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use quorate_tcp::internals::SocketListener;
 use socket2::{Domain, SockAddr, Socket, TcpKeepalive, Type};
@@ -103,6 +103,32 @@ impl Drop for SocketBinder {
             }
         }
     }
+}
+
+/// Fails if a URL with TLS and a URL without TLS have the same address.
+///
+/// Binding both would fail with "address already in use", which suggests another process. With
+/// `socket-reuse-port` it would succeed, and each connection would get a random protocol.
+pub(super) fn check_schemes<'a>(urls: impl Iterator<Item = &'a Url>) -> Result<()> {
+    let (secure_urls, plain_urls): (Vec<_>, Vec<_>) = urls.partition(|url| url.is_https);
+    for secure in secure_urls {
+        for plain in &plain_urls {
+            ensure!(
+                !is_same_address(plain, secure)?,
+                "cannot listen on both {plain} and {secure}: one address cannot serve connections \
+                 with and without TLS, so give each URL its own port or file"
+            );
+        }
+    }
+    Ok(())
+}
+
+fn is_same_address(url: &Url, other: &Url) -> Result<bool> {
+    if url.path.is_some() || other.path.is_some() {
+        return Ok(url.path == other.path);
+    }
+    // With port 0, the system chooses a different port for each listener.
+    Ok(url.port != 0 && url.port == other.port && url.resolve()? == other.resolve()?)
 }
 
 /// Removes the socket file of a process that has ended.

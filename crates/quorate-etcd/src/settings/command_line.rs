@@ -78,10 +78,18 @@ fn flag(setting: &Setting) -> Arg {
 
 /// Rewrites each flag to the form that `clap` expects: two dashes, and the name from the settings
 /// table. etcd, being a Go program, also accepts a single dash.
+///
+/// Also moves `start` directly after `gateway`, because etcd accepts flags between the two.
 fn normalize(args: impl IntoIterator<Item = String>) -> Result<Vec<String>> {
     let mut args = args.into_iter().peekable();
-    let mut result = Vec::new();
+    let mut result: Vec<String> = Vec::new();
     while let Some(arg) = args.next() {
+        let follows_flags = matches!(&result[..], [_, command, next, ..]
+            if command == "gateway" && next.starts_with('-'));
+        if arg == "start" && follows_flags {
+            result.insert(2, arg);
+            continue;
+        }
         let flag = arg.strip_prefix("--").or(arg.strip_prefix('-')).unwrap_or_default();
         let (name, value) = flag.split_at(flag.find('=').unwrap_or(flag.len()));
         let name = table::current_name(name);

@@ -62,6 +62,22 @@ fn no_command_has_a_setting_twice() {
 }
 
 #[test]
+fn the_flags_of_the_gateway_may_precede_its_command() {
+    for line in [
+        "etcd gateway start --endpoints=a:1,b:1",
+        "etcd gateway --endpoints=a:1,b:1 start",
+        "etcd gateway --endpoints a:1 --insecure-discovery start --endpoints b:1",
+        "etcd gateway --trusted-ca-file start --endpoints a:1,b:1 start",
+    ] {
+        let flags = command_line::parse(line.split(' ').map(Into::into)).unwrap();
+        let gateway = flags.subcommand_matches("gateway").unwrap();
+        let start = gateway.subcommand_matches("start").unwrap();
+        let values = SettingValues::of_command(GATEWAY, start).unwrap();
+        assert_eq!(values.text("endpoints"), "a:1,b:1", "{line}");
+    }
+}
+
+#[test]
 fn flags_have_the_forms_of_go() {
     let flags = "--name=a -data-dir d --auto-tls -debug=0 --quota-backend-bytes -1 --name b";
     let values = read(flags, &[]).unwrap();

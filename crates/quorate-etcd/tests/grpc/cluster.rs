@@ -75,6 +75,24 @@ async fn changes_of_the_members_have_the_errors_of_etcd() {
     );
 }
 
+/// MEM-11.
+#[tokio::test]
+async fn an_added_member_is_reported_as_requested_but_has_no_vote_yet() {
+    let member = TestMember::single().await;
+    for (url, is_learner) in [("http://b:1", false), ("http://c:1", true)] {
+        let request = pb::MemberAddRequest { peer_urls: vec![url.into()], is_learner };
+        let response = member.cluster().member_add(request).await.unwrap().into_inner();
+        let added = response.member.unwrap();
+        assert_eq!(added.is_learner, is_learner);
+        assert!(response.members.contains(&added));
+
+        let list = member.cluster().member_list(pb::MemberListRequest { linearizable: true }).await;
+        let learner = pb::Member { is_learner: true, ..added };
+        assert!(list.unwrap().into_inner().members.contains(&learner));
+        member.put("quorum", "").await;
+    }
+}
+
 /// MEM-9, MEM-22, MEM-24, MEM-25.
 #[tokio::test]
 async fn a_learner_moves_is_promoted_leads_and_the_founder_leaves() {

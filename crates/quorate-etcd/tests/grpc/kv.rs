@@ -276,6 +276,34 @@ async fn a_streamed_range_is_the_range_of_one_revision() {
 }
 
 #[tokio::test]
+async fn a_streamed_range_with_a_sort_target_and_no_order_equals_the_range() {
+    let member = TestMember::single().await;
+    let store = member.node.store();
+    // More than a page of keys, written against their order.
+    let puts = (0..4_200)
+        .map(|nth| store.put(format!("{:04}", 4_200 - nth), nth.to_string()).into_future());
+    futures_util::future::try_join_all(puts).await.unwrap();
+    member.put("0007", "again").await;
+    for target in [SortTarget::Version, SortTarget::Create, SortTarget::Mod, SortTarget::Value] {
+        let sorted = pb::RangeRequest { sort_target: target.into(), ..range("0", "z") };
+        for limit in [0, 10] {
+            let request = pb::RangeRequest { limit, ..sorted.clone() };
+            let range_response = Some(member.range(request.clone()).await);
+            let stream = member.kv().range_stream(request).await.unwrap().into_inner();
+            let messages: Vec<_> = stream.try_collect().await.unwrap();
+            assert!(messages == [pb::RangeStreamResponse { range_response }], "{target:?} {limit}");
+        }
+        for refused in [
+            pb::RangeRequest { sort_order: SortOrder::Ascend.into(), ..sorted.clone() },
+            pb::RangeRequest { min_mod_revision: 2, ..sorted },
+        ] {
+            let error = member.kv().range_stream(refused).await.unwrap_err();
+            assert_eq!(error.code(), Code::Unimplemented);
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_compaction_ends_a_streamed_range_that_is_behind() {
     let member = TestMember::single().await;
     let store = member.node.store();

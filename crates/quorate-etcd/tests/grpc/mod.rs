@@ -5,6 +5,7 @@ mod budget;
 mod cluster;
 mod coordination;
 mod harness;
+mod hashes;
 mod json;
 mod kv;
 mod maintenance;

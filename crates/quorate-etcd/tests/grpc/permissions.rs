@@ -123,6 +123,26 @@ async fn each_call_needs_its_permissions() {
 }
 
 #[tokio::test]
+async fn any_user_reads_the_status_of_a_member() {
+    let member = TestMember::single().await;
+    let (root, user) = root_and_user(&member).await;
+    user.ok("maintenance/status", json!({})).await;
+    for (token, text) in [("", NO_USER), ("forged", BAD_TOKEN)] {
+        assert_eq!(root.with_token(token).error("maintenance/status", json!({})).await, text);
+    }
+}
+
+#[tokio::test]
+async fn the_status_of_authentication_needs_no_login() {
+    let member = TestMember::single().await;
+    let (root, user) = root_and_user(&member).await;
+    for session in [root.with_token(""), user] {
+        assert_eq!(session.ok("auth/status", json!({})).await["enabled"], true);
+    }
+    assert_eq!(root.with_token("forged").error("auth/status", json!({})).await, BAD_TOKEN);
+}
+
+#[tokio::test]
 async fn only_root_administers_the_cluster() {
     let member = TestMember::single().await;
     let (root, user) = root_and_user(&member).await;
@@ -130,8 +150,8 @@ async fn only_root_administers_the_cluster() {
     let calls = [
         ("kv", "compaction"),
         ("cluster/member", "add remove update promote"),
-        ("maintenance", "alarm status defragment hash hashkv snapshot transfer-leadership"),
-        ("auth", "enable disable status"),
+        ("maintenance", "alarm defragment hash hashkv snapshot transfer-leadership"),
+        ("auth", "enable disable"),
         ("auth/user", "add get list delete changepw grant revoke"),
         ("auth/role", "add get list delete grant revoke"),
     ];

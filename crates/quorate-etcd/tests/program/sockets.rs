@@ -124,3 +124,21 @@ async fn two_members_share_their_ports_only_with_socket_reuse_port() {
     start_with_flags(&format!("{other_client} --data-dir second")).fails_with(&member.peer);
     start_with_flags("--socket-reuse-port --data-dir second").wait_for(READY);
 }
+
+#[test]
+fn one_address_with_and_without_tls_is_refused_with_the_cause() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::standalone("http");
+    let address = &member.client;
+    for flags in [
+        format!("--listen-client-urls http://{address},https://{address}"),
+        format!("--listen-client-urls https://{address},http://{address} --socket-reuse-port"),
+        format!("--listen-metrics-urls https://{address}"),
+        format!("--listen-peer-urls https://{address} --peer-auto-tls"),
+        "--listen-client-urls unix://a:1,unixs://a:1".to_owned(),
+    ] {
+        member.start(dir.path(), &format!("--auto-tls {flags}")).fails_with("with and without TLS");
+    }
+    let apart = format!("--auto-tls --listen-client-urls http://{address},unix://a:1,unixs://b:1");
+    member.start(dir.path(), &apart).wait_for(READY);
+}

@@ -49,7 +49,13 @@ impl Auth for Services {
         &self,
         request: Request<pb::AuthStatusRequest>,
     ) -> RpcResult<pb::AuthStatusResponse> {
-        let policy = self.read_policy(&request, |_| false).await?;
+        self.auth.catch_up().await?;
+        let policy = self.auth.policy().await?;
+        // As in etcd, the call needs no user, but an invalid token is an error.
+        match self.caller(&request).accepting_old_token().rights_under(&policy) {
+            Ok(_) | Err(EtcdError::UserEmpty) => {}
+            Err(error) => return Err(error.into()),
+        }
         let AuthMode { revision: auth_revision, is_enabled: enabled } = policy.mode;
         let header = self.current_header()?;
         Ok(Response::new(pb::AuthStatusResponse { header, enabled, auth_revision }))

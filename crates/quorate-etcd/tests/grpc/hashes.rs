@@ -1,0 +1,101 @@
+//! The hashes of the keys, which must be those of etcd.
+
+use futures_util::future::join_all;
+use quorate_etcd::proto::etcdserverpb as pb;
+use quorate_etcd::proto::etcdserverpb::request_op::Request::RequestPut;
+use serde_json::json;
+use tonic::{Code, Status};
+
+use super::harness::{AUTH, TestMember, assert_fails, delete, put, txn};
+use super::users::AuthSession;
+
+/// Writes the revisions 2 to 9. No key exists at revision 8.
+async fn write_history(member: &TestMember) {
+    let mut kv = member.kv();
+    member.grant(7, 600).await.unwrap();
+    member.put("a", "1").await;
+    member.put("a", "2").await;
+    kv.put(pb::PutRequest { lease: 7, ..put("b", "1") }).await.unwrap();
+    kv.txn(txn([RequestPut(put("d", "")), RequestPut(put("a", "3"))])).await.unwrap();
+    kv.delete_range(delete("b", "")).await.unwrap();
+    member.put("b", "2").await;
+    kv.delete_range(delete("a", "z")).await.unwrap();
+    member.put("a", "4").await;
+}
+
+/// Returns the response without its header.
+async fn hash(member: &TestMember, revision: i64) -> Result<pb::HashKvResponse, Status> {
+    let response = member.maintenance().hash_kv(pb::HashKvRequest { revision }).await?;
+    Ok(pb::HashKvResponse { header: None, ..response.into_inner() })
+}
+
+/// `etcdutl hashkv --rev` 3.7.1 has printed these hashes for snapshots of etcd with this history.
+/// Each row has a compacted revision, and the hashes from that revision to the newest.
+#[tokio::test]
+async fn each_member_reports_the_hashes_of_etcdutl() {
+    let rows: [(i64, &str); 4] = [
+        (-1, "40a4756d 9a396dd7 1fe6d6d6 8b746f56 0cf36fec 3750bc3b c77c08fd 688bbcd3 a966a586"),
+        (4, "3e2e9dd9 e5ceadb1 122faab4 bc6b33fc 2f8d26c9 bde131fc"),
+        (6, "ebfff558 14737864 3df239ce e0a5e492"),
+        (8, "40a4756d 6d448223"),
+    ];
+    join_all(rows.map(async |(compacted, expected)| {
+        let members = TestMember::found::<2>(|config| config).await;
+        write_history(&members[0]).await;
+        if compacted > 0 {
+            members[0].compact(compacted).await.unwrap();
+        }
+        for member in &members {
+            member.node.store().get("a").await.unwrap();
+            let mut hashes = Vec::new();
+            for revision in compacted.max(1)..=9 {
+                let response = hash(member, revision).await.unwrap();
+                assert_eq!(response.compact_revision, compacted);
+                assert_eq!(response.hash_revision, revision);
+                hashes.push(format!("{:08x}", response.hash));
+            }
+            assert_eq!(hashes.join(" "), expected, "compacted at {compacted}");
+        }
+    }))
+    .await;
+}
+
+#[tokio::test]
+async fn a_compaction_keeps_the_reported_hash_of_its_revision() {
+    let member = TestMember::single().await;
+    write_history(&member).await;
+    for revision in 3..=9 {
+        hash(&member, 9).await.unwrap();
+        let before = hash(&member, revision).await.unwrap();
+        member.compact(revision).await.unwrap();
+        assert_eq!(hash(&member, revision).await.unwrap(), before);
+        let text = "etcdserver: mvcc: required revision has been compacted";
+        assert_fails(hash(&member, revision - 1).await, Code::OutOfRange, text);
+        // A request without a revision describes the current data, as a snapshot does.
+        assert_eq!(hash(&member, 0).await.unwrap().compact_revision, revision);
+    }
+}
+
+#[tokio::test]
+async fn a_member_remembers_the_hashes_of_ten_revisions() {
+    let member = TestMember::single().await;
+    for _ in 0..11 {
+        hash(&member, member.put("a", "").await).await.unwrap();
+    }
+    for (revision, reported) in [(2, 2), (3, -1)] {
+        member.compact(revision).await.unwrap();
+        assert_eq!(hash(&member, revision).await.unwrap().compact_revision, reported);
+    }
+}
+
+#[tokio::test]
+async fn the_json_of_an_empty_store_has_sizes_and_hashes() {
+    let member = TestMember::single().await;
+    let session = AuthSession::of(&member, &AUTH);
+    let fields =
+        [("status", "dbSize"), ("status", "dbSizeInUse"), ("hash", "hash"), ("hashkv", "hash")];
+    for (call, field) in fields {
+        let response = session.ok(&format!("maintenance/{call}"), json!({})).await;
+        assert!(response.get(field).is_some(), "no {field} in {response}");
+    }
+}

@@ -74,7 +74,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let watcher = store.lock("watcher").hold(async |guard| follow(guard.store()).await);
     let worker = store.queue("sync").work(sync).concurrency(4).time_limit(Duration::from_secs(30));
     tokio::select! {
-        ended = watcher => ended?,
+        ended = watcher => ended?.unwrap_or_default(),
         ended = worker => ended?,
         done = scale_up(&store) => done?,
     }

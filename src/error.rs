@@ -33,6 +33,7 @@ struct Inner {
 
 /// The kind of an error: see [`Error::kind`](crate::Error::kind).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum ErrorKind {
     /// The caller passed a value that is never accepted.
@@ -102,6 +103,7 @@ pub enum ErrorKind {
 
 /// Whether a write that returned an error may have been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 pub enum WriteOutcome {
     /// The write was not applied and never will be.
     NotApplied,

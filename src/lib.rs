@@ -195,12 +195,13 @@
 //! # Features
 //!
 //! - `serde`: [`Config`] implements `Deserialize`. Ids such as [`Revision`] implement `Serialize`
-//!   and `Deserialize`. [`Status`] and the [list of members](members::MemberList) implement
-//!   `Serialize`. `Store::typed` stores Rust types as values.
+//!   and `Deserialize`. Responses, events and all descriptions of a state, such as [`Status`] and
+//!   [`JobInfo`](queue::JobInfo), implement `Serialize`. In JSON, a key or a value is a string if
+//!   it is UTF-8, and a list of bytes otherwise. `Store::typed` stores Rust types as values.
 //! - `cron`: [schedules](guides::schedules) can have a cron pattern and a time zone.
 //! - `metrics`: each node publishes [metrics](Node#metrics) for an operator.
 //! - `test-util`: `LocalCluster::open(3)` starts a throwaway cluster for a test, which can stop,
-//!   crash, restart, wipe and add members.
+//!   crash, restart, wipe and add members. `Queue::skip_delay` skips the backoff of a job.
 //!
 //! The crate `quorate-sim` simulates whole clusters with faults, also for your tests.
 //!
@@ -558,7 +559,7 @@ pub mod txn {
 /// ```no_run
 /// # fn example(store: quorate::Store) -> quorate::Result<()> {
 /// let ports = store.typed::<u16>();
-/// ports.put("ports/web", &8080).wait()?;
+/// ports.put("ports/web", 8080).wait()?;
 /// println!("{:?}", ports.get("ports/web").wait()?.map(|port| port.value));
 /// # Ok(())
 /// # }

@@ -26,6 +26,7 @@ pub enum Lane {
 
 /// A cluster member, as the transport sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Peer {
     /// The id that the node passes to [`Transport::send`].

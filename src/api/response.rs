@@ -11,6 +11,7 @@ use crate::state_machine::queue::{JobEffect, JobResponse, JobState, generated_id
 
 /// The member that has responded, and the revision and term of its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Header {
     /// The id of the cluster.
@@ -33,6 +34,7 @@ impl Header {
 
 /// The response to a [`Put`](crate::kv::Put).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct PutResponse {
     /// The member that has responded. The revision is that of the put, or the current one if
@@ -56,6 +58,7 @@ impl PutResponse {
 
 /// The response to a [`Get`](crate::kv::Get).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct GetResponse {
     /// The member that has responded, and its current revision.
@@ -64,8 +67,21 @@ pub struct GetResponse {
     pub kv: Option<KeyValue>,
 }
 
+impl GetResponse {
+    /// Returns whether the key exists.
+    pub fn is_some(&self) -> bool {
+        self.kv.is_some()
+    }
+
+    /// Returns whether the key does not exist.
+    pub fn is_none(&self) -> bool {
+        self.kv.is_none()
+    }
+}
+
 /// The response to a [`RangeRead`](crate::kv::RangeRead).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct RangeResponse {
     /// The member that has responded, and its current revision.
@@ -90,6 +106,7 @@ impl IntoIterator for RangeResponse {
 
 /// The response to a [`Delete`](crate::kv::Delete).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct DeleteResponse {
     /// The member that has responded. The revision is that of the deletion, or the current one if
@@ -116,6 +133,7 @@ impl DeleteResponse {
 
 /// The response to an [`Enqueue`](crate::queue::Enqueue).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct EnqueueResponse {
     /// The member that has responded. The revision is that of the new job. If the job is a
@@ -126,6 +144,7 @@ pub struct EnqueueResponse {
     /// What the request has done.
     pub status: EnqueueStatus,
     /// The revision in the name of the job's outcome.
+    #[cfg_attr(feature = "serde", serde(skip))]
     kept_since: Revision,
 }
 
@@ -143,6 +162,7 @@ pub struct EnqueueResponse {
 /// # }
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum EnqueueStatus {
     /// The queue has one job more.
@@ -187,6 +207,7 @@ impl EnqueueResponse {
 
 /// The response to a [`HashRead`](crate::kv::HashRead).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct HashResponse {
     /// The member that has responded, and its current revision.
@@ -202,6 +223,7 @@ pub struct HashResponse {
 
 /// The response to a [`Compact`](crate::kv::Compact).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct CompactResponse {
     /// The member that has responded, and the current revision. A compaction creates no revision.
@@ -210,6 +232,7 @@ pub struct CompactResponse {
 
 /// The response to a [`Grant`](crate::lease::Grant).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct GrantResponse {
     /// The member that has responded, and the current revision. A grant creates no revision.
@@ -222,6 +245,7 @@ pub struct GrantResponse {
 
 /// The response to [`Store::revoke`](crate::Store::revoke).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct RevokeResponse {
     /// The member that has responded. The revision is that of the deletion of the attached keys, or
@@ -231,6 +255,7 @@ pub struct RevokeResponse {
 
 /// The response to [`Store::keep_alive`](crate::Store::keep_alive).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct KeepAliveResponse {
     /// The member that has responded, and the current revision.
@@ -241,6 +266,7 @@ pub struct KeepAliveResponse {
 
 /// The response to a [`TimeToLive`](crate::lease::TimeToLive).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct TimeToLiveResponse {
     /// The member that has responded, and its current revision.
@@ -254,11 +280,13 @@ pub struct TimeToLiveResponse {
     pub remaining: Option<Duration>,
     /// The attached keys in ascending order. Empty unless
     /// [`TimeToLive::keys`](crate::lease::TimeToLive::keys) was set.
+    #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub keys: Vec<Bytes>,
 }
 
 /// The response to [`Store::leases`](crate::Store::leases).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct LeasesResponse {
     /// The member that has responded, and its current revision.

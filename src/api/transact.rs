@@ -133,6 +133,7 @@ struct TransactOptions {
 
 /// The response to a [`Transact`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct TransactResponse<T> {
     /// The member that has responded. The revision is that of the writes. If there were none, it is

@@ -11,6 +11,7 @@ mod tests;
 mod transaction;
 mod watch;
 
+use std::borrow::Borrow;
 use std::fmt;
 use std::marker::PhantomData;
 
@@ -56,7 +57,7 @@ pub type CodecError = Box<dyn std::error::Error + Send + Sync>;
 ///
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
 /// let counters = store.typed_with::<u64, BigEndian>();
-/// counters.put("visits", &1).await?;
+/// counters.put("visits", 1).await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -120,7 +121,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 ///
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
 /// let jobs = store.scoped("jobs/").typed::<Job>();
-/// jobs.put("7", &Job { command: "sweep the yard".into(), tries: 0 }).await?;
+/// jobs.put("7", Job { command: "sweep the yard".into(), tries: 0 }).await?;
 ///
 /// if let Some(job) = jobs.get("7").await? {
 ///     println!("{} since revision {}", job.value.command, job.kv.create_revision());
@@ -141,6 +142,7 @@ pub struct TypedStore<T, C = Json> {
 
 /// A key with its decoded value.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Typed<T> {
     /// The decoded value.
@@ -151,6 +153,7 @@ pub struct Typed<T> {
 
 /// The response to [`TypedStore::range`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct TypedRangeResponse<T> {
     /// The member that has responded, and its current revision.
@@ -181,12 +184,12 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
         Self { store, codec: PhantomData }
     }
 
-    /// Writes `value` under `key`: see [`Put`].
+    /// Writes an owned or borrowed `value` under `key`: see [`Put`].
     ///
     /// If the value cannot be encoded, the put fails with [`is_invalid`](crate::Error::is_invalid),
     /// and nothing is written.
-    pub fn put(&self, key: impl IntoBytes, value: &T) -> Put {
-        match self.encode(value) {
+    pub fn put(&self, key: impl IntoBytes, value: impl Borrow<T>) -> Put {
+        match self.encode(value.borrow()) {
             Ok(encoded) => self.store.put(key, encoded),
             Err(error) => self.store.put(key, "").with_encoding_error(error),
         }

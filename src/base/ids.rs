@@ -19,6 +19,14 @@ macro_rules! id {
             #[cfg_attr(feature = "serde", serde(transparent))]
             $name, Display
         }
+
+        impl FromStr for $name {
+            type Err = ParseIntError;
+
+            fn from_str(text: &str) -> Result<Self, ParseIntError> {
+                text.parse().map(Self)
+            }
+        }
     };
     ($(#[$doc:meta])* $name:ident in hexadecimal) => {
         id! {

@@ -19,6 +19,8 @@ pub mod schedule_cursor;
 pub mod send_window;
 pub mod status;
 pub mod sync;
+#[cfg(feature = "serde")]
+pub mod text_or_bytes;
 pub mod time;
 pub mod vec_map;
 pub mod vfs;

@@ -50,11 +50,13 @@ pub struct Group {
 
 /// A member of a [`Group`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct GroupMember {
     /// The name with which the member has joined.
     pub name: String,
     /// The value with which the member has joined.
+    #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub value: Bytes,
     /// The revision of the registration. It increases whenever the member registers again.
     pub joined_at: Revision,

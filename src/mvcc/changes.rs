@@ -21,6 +21,7 @@ const CHUNK_RECORDS: usize = 256;
 
 /// The kind of change that an [`Event`] reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 pub enum EventKind {
     /// The key was created or updated.
     Put,
@@ -158,6 +159,19 @@ impl Encode for Event {
         let is_valid =
             prev.as_ref().is_none_or(|prev| prev.key() == kv.key() && prev.version() > 0);
         if is_valid { Ok(Self { kv, prev }) } else { Err(Malformed { what }) }
+    }
+}
+
+#[cfg(feature = "serde")]
+impl serde::Serialize for Event {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        use serde::ser::SerializeStruct;
+
+        let mut fields = serializer.serialize_struct("Event", 3)?;
+        fields.serialize_field("kind", &self.kind())?;
+        fields.serialize_field("kv", &self.kv())?;
+        fields.serialize_field("prev", &self.prev())?;
+        fields.end()
     }
 }
 

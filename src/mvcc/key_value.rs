@@ -285,6 +285,24 @@ impl PartialEq for KeyValue {
 
 impl Eq for KeyValue {}
 
+#[cfg(feature = "serde")]
+impl serde::Serialize for KeyValue {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        use serde::ser::SerializeStruct;
+
+        use crate::base::text_or_bytes::TextOrBytes;
+
+        let mut fields = serializer.serialize_struct("KeyValue", 6)?;
+        fields.serialize_field("key", &TextOrBytes(self.key()))?;
+        fields.serialize_field("value", &TextOrBytes(self.value()))?;
+        fields.serialize_field("create_revision", &self.create_revision())?;
+        fields.serialize_field("mod_revision", &self.mod_revision())?;
+        fields.serialize_field("version", &self.version())?;
+        fields.serialize_field("lease", &self.lease())?;
+        fields.end()
+    }
+}
+
 impl fmt::Debug for KeyValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt_version(f, &self.record, self.key(), (!self.lacks_value()).then(|| self.value()))

@@ -229,6 +229,18 @@ impl<const N: usize> IntoBytes for &[u8; N] {
     }
 }
 
+impl<const N: usize> IntoBytes for [u8; N] {
+    fn into_bytes(self) -> Bytes {
+        Bytes::copy_from_slice(&self)
+    }
+}
+
+impl<const N: usize> From<[u8; N]> for KeyRange {
+    fn from(key: [u8; N]) -> Self {
+        Self::key(key)
+    }
+}
+
 impl<const N: usize> From<&[u8; N]> for KeyRange {
     fn from(key: &[u8; N]) -> Self {
         Self::key(key)

@@ -23,6 +23,7 @@ use crate::storage;
 /// [`Node::backup`](crate::Node::backup) creates a backup, and
 /// [`Node::found_from`](crate::Node::found_from) starts a new cluster from one.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Backup {
     /// The cluster that the backup was taken from, or 0 after [`write`](Self::write).

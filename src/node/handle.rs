@@ -38,6 +38,9 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 /// with [`is_closed`](Error::is_closed). A process can run several nodes, of one cluster or of
 /// several.
 ///
+/// A `Node` is cheap to clone, for example into the state of a web service. All clones refer to the
+/// same member, which runs until one of them [closes](Self::close) it, or all of them are dropped.
+///
 /// ```no_run
 /// use quorate::{Config, LocalNetwork, Node};
 /// use std::time::Duration;
@@ -63,8 +66,10 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 /// `metrics`, and for the last time when it ends. The application installs the recorder, before or
 /// after it opens the node. The recorder runs on a thread of the node, so it must not block.
 /// A [guide](crate::guides::metrics) lists all log events and metrics.
+#[derive(Clone)]
 pub struct Node {
     pub(super) shared: Arc<NodeShared>,
+    _owner: Arc<NodeOwner>,
 }
 
 impl Node {
@@ -98,7 +103,7 @@ impl Node {
 
     /// Starts the threads of an opened member.
     pub(super) fn start(shared: Arc<NodeShared>) -> Result<Self> {
-        let node = Self { shared };
+        let node = Self { _owner: Arc::new(NodeOwner { shared: Arc::clone(&shared) }), shared };
         let mut threads = node.shared.threads.lock();
         let started = threads.as_mut().expect("a new node is not closed").start(&node.shared);
         drop(threads);
@@ -408,8 +413,8 @@ impl Node {
     /// 4. All remaining calls fail, the log records what this member has applied, all threads are
     ///    joined, all files are closed, and the transport is dropped.
     ///
-    /// Dropping the node fails the pending requests at once, and does not transfer leadership. Its
-    /// sessions last until their leases expire.
+    /// Dropping the last clone fails the pending requests at once, and does not transfer
+    /// leadership. Its sessions last until their leases expire.
     ///
     /// After a timeout, the call can be repeated. On a closed node it returns at once.
     ///
@@ -457,10 +462,16 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+/// Ends the member when the last clone of its [`Node`] is dropped. The count of `NodeShared` cannot
+/// tell that, because threads and stores refer to it too.
+struct NodeOwner {
+    shared: Arc<NodeShared>,
+}
+
+impl Drop for NodeOwner {
     fn drop(&mut self) {
         // If `threads` is locked, a call to `close` is running. That call finishes the shutdown
-        // even after this `Node` is dropped.
+        // even after the `Node` is dropped.
         let Some(threads) = self.shared.threads.try_lock() else { return };
         // Do not wait for the threads again if a call to `close` has already timed out on them.
         let was_closed = threads.as_ref().is_none_or(Threads::are_joining);

@@ -126,6 +126,7 @@ pub struct LinkFaults {
 
 /// The numbers of envelopes sent and dropped on a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct LinkCounts {
     /// Envelopes delivered to the receiver's inbox. A duplicated envelope counts twice.

@@ -72,6 +72,7 @@ impl NodeShared {
 
 /// A hash of a member's whole state; see [`Node::hash`](crate::Node::hash).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct StateHash {
     /// The index of the last log entry that the state contains.

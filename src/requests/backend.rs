@@ -67,6 +67,7 @@ pub trait Backend: Scheduler {
 /// Whether a handle is in contact with its cluster: see
 /// [`Store::connection_state`](crate::Store::connection_state).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum ConnectionState {
     /// The node receives new writes. For a client, the member that serves it receives them.
@@ -74,6 +75,7 @@ pub enum ConnectionState {
     /// The node waits for a leader or for its disk. A client waits for a member that has a quorum.
     Reconnecting {
         /// When the contact ended.
+        #[cfg_attr(feature = "serde", serde(skip))]
         since: std::time::Instant,
         /// Why the last attempts have failed.
         reason: String,
@@ -85,6 +87,7 @@ pub enum ConnectionState {
     /// keeps trying, and is connected again when the cause is gone.
     Refused {
         /// When the contact ended.
+        #[cfg_attr(feature = "serde", serde(skip))]
         since: std::time::Instant,
         /// The last refusal.
         reason: String,

@@ -80,7 +80,7 @@ type LocalMembers = Mutex<VecMap<usize, LocalMember>>;
 
 /// A member and its most recently started node.
 struct LocalMember {
-    node: Arc<Node>,
+    node: Node,
     server: ClientServer,
     is_running: bool,
 }
@@ -369,7 +369,7 @@ impl LocalCluster {
     /// # Errors
     ///
     /// [`is_invalid`](Error::is_invalid) if the member was never started.
-    pub fn node(&self, member: usize) -> Result<Arc<Node>> {
+    pub fn node(&self, member: usize) -> Result<Node> {
         self.0.node(member)
     }
 
@@ -453,7 +453,6 @@ impl LocalClusterShared {
         let mut members = self.members.lock();
         check_stopped(&members, member)?;
         let server = node.client_server();
-        let node = Arc::new(node);
         members.insert(member, LocalMember { node, server, is_running: true });
         Ok(())
     }
@@ -471,11 +470,11 @@ impl LocalClusterShared {
     }
 
     /// Marks a member as stopped. Returns its node, and whether it was running.
-    fn mark_stopped(&self, member: usize) -> Result<(Arc<Node>, bool)> {
+    fn mark_stopped(&self, member: usize) -> Result<(Node, bool)> {
         let mut members = self.members.lock();
         let member = members.get_mut(&member).ok_or_else(|| never_started(member))?;
         let was_running = std::mem::take(&mut member.is_running);
-        Ok((Arc::clone(&member.node), was_running))
+        Ok((member.node.clone(), was_running))
     }
 
     fn wait_leader(&self, timeout: Duration) -> Result<usize> {
@@ -527,15 +526,15 @@ impl LocalClusterShared {
         })
     }
 
-    fn node(&self, member: usize) -> Result<Arc<Node>> {
-        let node = self.members.lock().get(&member).map(|member| Arc::clone(&member.node));
+    fn node(&self, member: usize) -> Result<Node> {
+        let node = self.members.lock().get(&member).map(|member| member.node.clone());
         node.ok_or_else(|| never_started(member))
     }
 
-    fn running(&self) -> Vec<(usize, Arc<Node>)> {
+    fn running(&self) -> Vec<(usize, Node)> {
         let members = self.members.lock();
         let running = members.iter().filter(|(_, member)| member.is_running);
-        running.map(|(number, member)| (*number, Arc::clone(&member.node))).collect()
+        running.map(|(number, member)| (*number, member.node.clone())).collect()
     }
 
     fn config(&self, member: usize) -> Config {
@@ -561,8 +560,7 @@ impl LocalClusterShared {
 /// Stops the nodes before their directories are deleted, even if the caller still holds a node.
 impl Drop for LocalClusterShared {
     fn drop(&mut self) {
-        let nodes =
-            Vec::from_iter(self.members.lock().values().map(|member| Arc::clone(&member.node)));
+        let nodes = Vec::from_iter(self.members.lock().values().map(|member| member.node.clone()));
         for node in nodes {
             // Ignore a timeout: the node's blocked thread ends by itself later.
             let _ = node.shut_down(TIMEOUT);

@@ -1,7 +1,6 @@
 //! The settings of the clusters in these tests, and waits and assertions for them.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -95,7 +94,7 @@ pub(crate) fn wait_for_founding(cluster: &LocalCluster) {
 
 /// Waits, assertions, and accessors that panic instead of returning an error.
 pub(crate) trait ClusterChecks {
-    fn at(&self, member: usize) -> Arc<Node>;
+    fn at(&self, member: usize) -> Node;
 
     fn store_at(&self, member: usize) -> Store;
 
@@ -134,7 +133,7 @@ pub(crate) trait ClusterChecks {
 
 impl ClusterChecks for LocalCluster {
     #[track_caller]
-    fn at(&self, member: usize) -> Arc<Node> {
+    fn at(&self, member: usize) -> Node {
         self.node(member).unwrap()
     }
 

@@ -170,7 +170,8 @@ impl LeadingService {
             guard.stopping().await;
             self.write(&guard, "stopped").await
         });
-        hold.grace(TTL).until(stop).await
+        hold.grace(TTL).until(stop).await?;
+        Ok(())
     }
 
     async fn write(&self, guard: &quorate::lock::LockGuard, key: &str) -> anyhow::Result<()> {

@@ -89,7 +89,7 @@ async fn undecodable_jobs_become_dead_letters_and_hold_up_no_other_job(via: Via)
     let (cluster, stores) = via.open(3);
     let jobs = stores[0].typed::<u32>().queue("jobs");
     for tens in 0..20 {
-        let good: Vec<_> = (0..10).map(|ones| jobs.enqueue(&(10 * tens + ones))).collect();
+        let good: Vec<_> = (0..10).map(|ones| jobs.enqueue(10 * tens + ones)).collect();
         stores[0].txn().then(jobs.untyped().enqueue("no number")).then(good).await?;
     }
     let workers = stores.iter().cycle().take(8).map(|store| {
@@ -138,7 +138,7 @@ async fn data_and_other_queues_can_have_the_name_of_a_queue(via: Via) -> Result<
     let (_cluster, store) = via.open_single();
     let jobs = store.queue("jobs");
     let records = store.typed::<u32>();
-    store.txn().then([records.put("jobs/p1", &1), records.put("jobs/p2", &2)]).await?;
+    store.txn().then([records.put("jobs/p1", 1), records.put("jobs/p2", 2)]).await?;
     store.queue("jobs/p1").enqueue("other").await?;
     assert!(jobs.counts().await?.is_empty());
     jobs.enqueue("job").await?;

@@ -23,14 +23,14 @@ fn a_lock_is_apart_from_the_data_below_its_name(via: Via) -> Result<()> {
     let guard = store.lock("users/7").acquire(&session).wait()?;
     let numbers = guard.store().typed::<u32>();
     let data = || KeyRange::prefix("users/7/");
-    numbers.put("users/7/age", &41).wait()?;
+    numbers.put("users/7/age", 41).wait()?;
     assert_eq!(numbers.range(data()).wait()?.kvs.len(), 1);
     assert_eq!(guard.store().delete(data()).wait()?.deleted, 1);
-    numbers.put("users/7/age", &42).wait()?;
+    numbers.put("users/7/age", 42).wait()?;
     assert!(store.lock("users/7").try_acquire(&session).wait()?.is_none());
 
     store.delete(guard.key().clone()).wait()?;
-    let error = numbers.put("users/7/age", &43).wait().unwrap_err().to_string();
+    let error = numbers.put("users/7/age", 43).wait().unwrap_err().to_string();
     assert!(error.starts_with("\"users/7\" is no longer held") && !error.contains("quorate"));
     Ok(())
 }

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use quorate::{Access, Compare, KeyRange, LeaseId, Op, Order, Store};
+use quorate::queue::{Job, JobState, Queue, Receipt};
+use quorate::{Access, Compare, KeyRange, LeaseId, LocalNetwork, Node, Op, Order, Store};
+use serde_json::{json, to_value};
 
 use super::cluster::{ClusterChecks, TIMEOUT};
 use super::via::{Via, test_both};
@@ -22,6 +24,10 @@ test_both! {
     a_put_with_options_needs_its_access_and_its_fence,
     a_typed_watcher_decodes_each_event,
     typed_reads_skip_reserved_keys,
+    values_can_be_owned,
+    an_ack_keeps_the_claim_of_a_job_whose_value_was_taken,
+    a_generic_worker_is_spawned_and_its_backoffs_are_skipped,
+    states_are_json_with_readable_keys,
 }
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -49,7 +55,7 @@ async fn a_list_mixes_puts_typed_puts_and_enqueues(via: Via) -> anyhow::Result<(
     let sizes = store.scoped("sizes/").typed::<u32>();
     let jobs = store.queue("jobs");
     let mut ops = vec![Op::put("color", "green"), Op::delete("draft")];
-    ops.push(sizes.put("door", &90).into());
+    ops.push(sizes.put("door", 90).into());
     ops.push(jobs.enqueue("paint").into());
     ops.push(sizes.range(..).into());
     let done = store.txn().then(ops).await?;
@@ -84,7 +90,7 @@ async fn an_ack_takes_conditions_and_several_operations(via: Via) -> anyhow::Res
     let results = || store.range(KeyRange::prefix("results/")).count_only();
     for (condition, holds) in [(Compare::exists("open"), false), (Compare::absent("open"), true)] {
         let ack = job.ack().when(condition).then(Op::put("results/1", "done"));
-        let done = ack.then(store.typed::<u32>().put("results/count", &1)).await?;
+        let done = ack.then(store.typed::<u32>().put("results/count", 1)).await?;
         let written = if holds { 2 } else { 0 };
         assert_eq!((done.succeeded(), results().await?.count), (holds, written));
     }
@@ -106,7 +112,7 @@ async fn a_put_with_a_ttl_expires(via: Via) -> anyhow::Result<()> {
     assert!(outside.is_lease_not_found(), "the lease has the scope of the put: {outside}");
 
     let started = std::time::Instant::now();
-    seen.typed::<u32>().put("short", &1).ttl(Duration::ZERO).await?;
+    seen.typed::<u32>().put("short", 1).ttl(Duration::ZERO).await?;
     let batch = tokio::time::timeout(TIMEOUT, deletions.next()).await?.unwrap()?;
     let lived = started.elapsed();
     assert_eq!(batch.events()[0].key(), b"short");
@@ -140,8 +146,8 @@ async fn a_put_if_absent_writes_once_and_leaves_no_lease(via: Via) -> anyhow::Re
 async fn a_put_if_absent_is_an_operation_of_transactions(via: Via) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
     let sizes = store.scoped("sizes/").typed::<u32>();
-    sizes.put("door", &90).await?;
-    let door = sizes.put("door", &80).if_absent().prev_value();
+    sizes.put("door", 90).await?;
+    let door = sizes.put("door", 80).if_absent().prev_value();
     let done = store.txn().then((door, Op::put("color", "green").if_absent())).await?;
     let door = done.put(0)?;
     let color = done.put(1)?;
@@ -199,7 +205,7 @@ async fn a_typed_watcher_decodes_each_event(via: Via) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
     let ports = store.typed::<u16>();
     let mut watcher = ports.watch(..).prev_values().start()?;
-    store.txn().then((Op::put("bad", "no number"), ports.put("web", &80))).await?;
+    store.txn().then((Op::put("bad", "no number"), ports.put("web", 80))).await?;
     ports.delete("web").await?;
 
     let mut changes = Vec::new();
@@ -213,7 +219,7 @@ async fn a_typed_watcher_decodes_each_event(via: Via) -> anyhow::Result<()> {
         [("bad", Err(true), None), ("web", Ok(Some(80)), None), ("web", Ok(None), Some(80))];
     assert_eq!(changes, expected.map(|(key, value, prev)| (key.to_owned(), value, prev)));
 
-    ports.put("mail", &25).await?;
+    ports.put("mail", 25).await?;
     let listed = ports.watch(..).list().await?.kvs;
     assert!(matches!(&listed[..], [Err(_), Ok(mail)] if mail.value == 25), "{listed:?}");
     Ok(())
@@ -230,7 +236,7 @@ async fn put_reserved_keys(store: &Store) -> quorate::Result<()> {
 async fn typed_reads_skip_reserved_keys(via: Via) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
     let sizes = store.typed::<u32>();
-    store.txn().then([sizes.put("a", &1), sizes.put("c", &3)]).await?;
+    store.txn().then([sizes.put("a", 1), sizes.put("c", 3)]).await?;
     put_reserved_keys(&store).await?;
     let reserved = store.range(..).await?.into_iter().map(|kv| kv.is_reserved());
     assert_eq!(Vec::from_iter(reserved), [false, true, false, true]);
@@ -268,10 +274,115 @@ async fn typed_reads_skip_reserved_keys(via: Via) -> anyhow::Result<()> {
     let mut listing = sizes.watch(..).list().await?;
     assert_eq!((cache.range(..)?.len(), listing.kvs.len()), (2, 2));
     put_reserved_keys(&store).await?;
-    let written = sizes.put("d", &4).await?.header.revision;
+    let written = sizes.put("d", 4).await?.header.revision;
     let events = listing.watcher.next().await.unwrap()?.events();
     assert_eq!((events.len(), events[0].value()?), (1, Some(4)));
     via.wait_for_cache(&cache, written).await;
     assert_eq!((cache.range(..)?.len(), cache.len()?), (3, 3));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_node_runs_until_its_last_clone_is_dropped_or_one_is_closed() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let config = quorate::Config::new("a", dir.path()).found_if_all_empty(true);
+    let open = || Node::open(config.clone(), LocalNetwork::new().endpoint());
+    let node = open().await?;
+    let store = node.store();
+    let clone = node.clone();
+    drop(node);
+    tokio::spawn(async move { clone.store().put("k", "").await }).await??;
+    assert!(store.get("k").await.unwrap_err().is_closed());
+
+    let node = open().await?;
+    node.clone().close(TIMEOUT).await?;
+    assert!(node.store().get("k").await.unwrap_err().is_closed());
+    Ok(())
+}
+
+async fn values_can_be_owned(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let names = store.typed::<String>();
+    let key = 7_u64.to_be_bytes();
+    let revision = names.put(key, "Ada".to_owned()).await?.header.revision;
+    assert_eq!(revision.to_string().parse(), Ok(revision));
+    assert!(store.get(key).await?.is_some() && !store.get(key).await?.is_none());
+
+    store.transact(async |tx| tx.typed::<String>().put(key, "Grace".to_owned())).await?;
+    let read = store.lock("l").hold(async |_| anyhow::Ok(names.get(key).await?.unwrap().value));
+    assert_eq!(read.await?.as_deref(), Some("Grace"));
+
+    store.delete(key).await?;
+    assert!(store.get(key).await?.is_none() && !store.get(key).await?.is_some());
+    Ok(())
+}
+
+async fn an_ack_keeps_the_claim_of_a_job_whose_value_was_taken(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let session = store.session(MINUTE).await?;
+    let jobs = store.typed::<String>().queue("jobs");
+    jobs.enqueue("paint".to_owned()).await?;
+    let job = jobs.claim(&session).await?;
+    let ack = job.ack();
+    assert_eq!(job.into_value(), "paint");
+    ack.await?;
+    assert!(jobs.counts().await?.is_empty());
+    Ok(())
+}
+
+fn spawn_worker<F, Fut>(jobs: &Queue, handler: F)
+where
+    F: Fn(Job) -> Fut + Clone + Send + Sync + 'static,
+    Fut: Future<Output = anyhow::Result<()>> + Send + 'static,
+{
+    let worker = jobs.work(async move |job| handler(job).await);
+    tokio::spawn(worker.backoff(MINUTE * 60, MINUTE * 60).max_attempts(3));
+}
+
+async fn a_generic_worker_is_spawned_and_its_backoffs_are_skipped(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let jobs = store.scoped("scope/").queue("jobs");
+    jobs.enqueue("").id("later").delay(MINUTE * 10).await?;
+    spawn_worker(&jobs, |job| async move {
+        let attempt = job.attempt();
+        anyhow::ensure!(job.into_value() == b"recovers" && attempt == 3, "no route");
+        Ok(())
+    });
+    for (id, state) in [("recovers", JobState::Done), ("fails", JobState::Dead)] {
+        jobs.enqueue(id).id(id).await?;
+        for failures in [1, 2] {
+            let job = jobs.skip_delay(id).timeout(TIMEOUT).await?.unwrap();
+            assert_eq!((job.failures, job.last_error.as_deref()), (failures, Some("no route")));
+            assert!(job.remaining > Some(MINUTE * 20), "{job:?}");
+        }
+        assert_eq!(jobs.skip_delay(id).timeout(TIMEOUT).await?, None);
+        assert_eq!(jobs.info(id).await?.unwrap().state, state);
+    }
+    assert_eq!(jobs.skip_delay("unknown").await?, None);
+    assert_eq!(jobs.skip_delay("later").await?.unwrap().failures, 0);
+    Ok(())
+}
+
+async fn states_are_json_with_readable_keys(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let mut watcher = store.watch("k").list().await?.watcher;
+    let revision = store.put("k", [0xff, 1]).await?.header.revision;
+    let kv = json!({
+        "key": "k", "value": [255, 1], "version": 1, "lease": "0",
+        "create_revision": revision, "mod_revision": revision,
+    });
+    assert_eq!(to_value(store.get("k").await?)?["kv"], kv);
+    let events = to_value(watcher.next().await.unwrap()?.events())?;
+    assert_eq!(events, json!([{ "kind": "put", "kv": kv, "prev": null }]));
+
+    let jobs = store.queue("jobs");
+    let job = jobs.enqueue("").ordering_key("tenant").keep_outcome(MINUTE).await?;
+    let listed = to_value(jobs.list(serde_json::from_value(json!("ready"))?).await?)?;
+    assert_eq!([&listed[0]["state"], &listed[0]["ordering_key"]], ["ready", "tenant"]);
+
+    let session = store.session(MINUTE).await?;
+    jobs.claim(&session).await?.ack_with("sent").await?;
+    let receipt: Receipt = serde_json::from_value(to_value(Receipt::from(&job))?)?;
+    assert_eq!(to_value(jobs.outcome(receipt).await?)?, json!({ "done": "sent" }));
     Ok(())
 }

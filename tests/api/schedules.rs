@@ -41,7 +41,7 @@ async fn several_runners_enqueue_each_due_time_once(via: Via) -> Result<()> {
     let mut runners = Vec::new();
     for store in &stores {
         let (stop, stopped) = oneshot::channel::<()>();
-        let tick = Schedule::every("tick", INTERVAL, store.typed::<u8>().queue("q").enqueue(&7));
+        let tick = Schedule::every("tick", INTERVAL, store.typed::<u8>().queue("q").enqueue(7));
         runners.push(tokio::spawn(store.schedules().run([tick]).until(stopped)));
         stops.push(stop);
     }

@@ -28,8 +28,8 @@ async fn a_typed_queue_delivers_values(via: Via) -> anyhow::Result<()> {
     let session = store.session(Duration::from_secs(60)).await?;
     let jobs = store.typed::<Resize>().queue("jobs");
     let done = store.typed::<u32>();
-    jobs.enqueue(&Resize { width: 2 }).priority(5).await?;
-    store.txn().then(jobs.enqueue(&Resize { width: 1 }).priority(1)).await?;
+    jobs.enqueue(Resize { width: 2 }).priority(5).await?;
+    store.txn().then(jobs.enqueue(Resize { width: 1 }).priority(1)).await?;
     assert_eq!(jobs.counts().await?.len(), 2);
     let first = tokio::spawn(jobs.claim(&session)).await??;
     assert_eq!(first.value().width, 1);
@@ -57,7 +57,7 @@ async fn a_job_that_cannot_be_decoded_is_not_lost(via: Via) -> anyhow::Result<()
 async fn a_typed_cache_decodes_reads_and_changes(via: Via) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
     let ports = store.scoped("ports/").typed::<u16>();
-    ports.put("web", &80).await?;
+    ports.put("web", 80).await?;
     let cache = ports.cache(..).serializable().await?;
     let (sender, changes) = mpsc::channel();
     cache.on_change(move |_, port| {

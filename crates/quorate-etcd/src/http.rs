@@ -20,13 +20,13 @@ const JSON: &str = "application/json";
 
 #[derive(Clone)]
 struct HttpState {
-    node: Arc<Node>,
+    node: Node,
     recorder: PrometheusHandle,
     availability: Arc<Availability>,
 }
 
 pub(crate) fn router(
-    node: Arc<Node>,
+    node: Node,
     recorder: PrometheusHandle,
     availability: Arc<Availability>,
 ) -> Router {

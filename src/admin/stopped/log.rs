@@ -14,6 +14,7 @@ use crate::storage::stopped::DamageSink;
 
 /// An entry of the log, in words.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct LogEntry {
     /// The position in the log.
@@ -26,6 +27,7 @@ pub struct LogEntry {
     /// The member that proposed the entry, if the entry contains a command.
     pub member: Option<NodeId>,
     /// The name of the client for which the member proposed the entry.
+    #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub client: Option<Bytes>,
     /// The size of its data.
     pub data_bytes: u64,

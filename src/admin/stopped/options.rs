@@ -38,6 +38,7 @@ pub struct InspectOptions {
 
 /// How much a call has read so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct InspectProgress {
     /// The bytes that the call has read from files.

@@ -13,6 +13,7 @@ use crate::storage::stopped::is_damage;
 
 /// The result of [`StoredState::write_backup`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Rescue {
     /// The backup that was written.

@@ -42,9 +42,11 @@ pub struct StoredState {
 
 /// A live key, with the size of its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct StoredKey {
     /// The key.
+    #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub key: Bytes,
     /// The revision of the put that created the key.
     pub create_revision: Revision,
@@ -60,6 +62,7 @@ pub struct StoredKey {
 
 /// A key that differs between two states: see [`StoredState::diff`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 pub enum KeyDifference {
     /// Only the first state has the key.
     Removed(StoredKey),
@@ -72,9 +75,11 @@ pub enum KeyDifference {
 
 /// A holder or a waiter of a lock, a semaphore or an election.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct LockEntry {
     /// The name of the lock, with the prefix of its scope.
+    #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub name: Bytes,
     /// What the caller holds or waits for.
     pub kind: ContenderKind,
@@ -105,9 +110,11 @@ pub struct HoldTime {
 
 /// The size of the keys with one prefix, as the quota counts it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct PrefixUsage {
     /// The prefix. It is empty, or ends with `/`.
+    #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub prefix: Bytes,
     /// The number of live keys.
     pub keys: u64,

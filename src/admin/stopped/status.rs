@@ -15,6 +15,7 @@ use crate::storage::stopped::{DamageSink, LogRun, StoppedDirs, file_bytes};
 
 /// What a directory or a backup contains: see [`Inspector::status`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct StoredStatus {
     /// The cluster, or 0 if it is unknown.
@@ -32,6 +33,7 @@ pub struct StoredStatus {
 
 /// The owner, the log and the marks of a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct DirectoryStatus {
     /// The id of the member, unless it is lost.

@@ -21,6 +21,7 @@ use crate::mvcc::KeyValue;
 /// # }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 pub enum CacheChange {
     /// A key was created or overwritten.
     Put {

@@ -25,6 +25,7 @@ use crate::state_machine::txn::{OpCommandResponse, TxnCommandResponse};
 /// # }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct TxnResponse {
     /// Identifies the member that responded. The header's revision is the revision of the
     /// transaction's changes, or the current revision if the transaction changed nothing.
@@ -36,6 +37,7 @@ pub struct TxnResponse {
 
 /// The response to an [`Op`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum OpResponse {
     /// The response to a put.

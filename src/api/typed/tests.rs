@@ -111,7 +111,7 @@ fn a_custom_codec_can_be_used() {
 
     let store = store();
     let counters = store.typed_with::<u32, BigEndian>();
-    counters.put("n", &258).wait().unwrap();
+    counters.put("n", 258).wait().unwrap();
     assert_eq!(store.get("n").wait().unwrap().kv.unwrap().value(), [0, 0, 1, 2]);
     assert_eq!(counters.clone().get("n").wait().unwrap().unwrap().value, 258);
     assert!(counters.store().typed::<TypedTestJob>().get("n").wait().unwrap_err().is_undecodable());

@@ -1,5 +1,6 @@
 //! Typed values in a function that runs as a transaction.
 
+use std::borrow::Borrow;
 use std::fmt;
 use std::marker::PhantomData;
 
@@ -20,7 +21,7 @@ use crate::mvcc::{IntoBytes, KeyRange};
 /// let counted = store.transact(async |tx| {
 ///     let mut counters = tx.typed::<u64>();
 ///     let visits = counters.get("visits").await?.unwrap_or(0);
-///     counters.put("visits", &(visits + 1))
+///     counters.put("visits", visits + 1)
 /// });
 /// counted.await?;
 /// # Ok(())
@@ -73,8 +74,8 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
     /// # Errors
     ///
     /// [`is_invalid`](crate::Error::is_invalid) for an empty key, or if the codec fails.
-    pub fn put(&mut self, key: impl IntoBytes, value: &T) -> Result<()> {
-        self.tx.put(key, encode::<T, C>(value)?)
+    pub fn put(&mut self, key: impl IntoBytes, value: impl Borrow<T>) -> Result<()> {
+        self.tx.put(key, encode::<T, C>(value.borrow())?)
     }
 
     /// Like [`put`](Self::put), but attaches the key to a lease.
@@ -82,8 +83,13 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
     /// # Errors
     ///
     /// The errors of [`put`](Self::put) and [`Transaction::put_leased`].
-    pub fn put_leased(&mut self, key: impl IntoBytes, value: &T, lease: LeaseId) -> Result<()> {
-        self.tx.put_leased(key, encode::<T, C>(value)?, lease)
+    pub fn put_leased(
+        &mut self,
+        key: impl IntoBytes,
+        value: impl Borrow<T>,
+        lease: LeaseId,
+    ) -> Result<()> {
+        self.tx.put_leased(key, encode::<T, C>(value.borrow())?, lease)
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<T> {

@@ -71,6 +71,7 @@ pub struct Election {
 ///
 /// Returned by [`Election::leader`] and in [`Observed::Elected`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Leader {
     /// The fencing token of the leadership. Later leaders have greater tokens.
@@ -78,8 +79,10 @@ pub struct Leader {
     /// The value with which the leader campaigned, or the last value that it proclaimed.
     ///
     /// Any client that can write to the store can change it.
+    #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub value: Bytes,
     /// The key of the leader, without the prefix of the store handle.
+    #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub key: Bytes,
 }
 

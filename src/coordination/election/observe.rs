@@ -15,6 +15,7 @@ use crate::coordination::wait_queue::is_wait_queue_entry;
 
 /// An item that an [`Observer`] returns.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum Observed {
     /// There is no leader.

@@ -56,7 +56,7 @@ impl Election {
     where
         E: WorkError<K>,
         V: IntoBytes,
-        F: AsyncFnOnce(Leadership) -> Result<(), E> + Clone,
+        F: AsyncFn(Leadership) -> Result<(), E> + Clone,
     {
         let election = self.clone();
         let value = value.into_bytes();

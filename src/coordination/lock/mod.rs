@@ -79,22 +79,31 @@ impl Lock {
     /// When `work` returns, the lock is released, and the loop ends. [`RoleLoop`] describes the
     /// options, the closure and the errors.
     ///
+    /// The loop returns `Some` with the value of `work`, also if `work` returns within the grace
+    /// period of a [stop](RoleLoop::until). It returns `None` only if it was stopped first: while
+    /// it waited for the lock, or before `work` returned a value. After a
+    /// [resignation](crate::role::RoleHandle::resign), the value is discarded, and `work` runs
+    /// again.
+    ///
     /// ```no_run
     /// # async fn example(store: quorate::Store) -> anyhow::Result<()> {
     /// let migrate = store.lock("migration").hold(async |guard| {
-    ///     guard.store().put("schema", "7").await?;
-    ///     anyhow::Ok(())
+    ///     let written = guard.store().put("schema", "7").await?;
+    ///     anyhow::Ok(written.header.revision)
     /// });
-    /// migrate.await
+    /// if let Some(revision) = migrate.await? {
+    ///     println!("migrated at revision {revision}");
+    /// }
+    /// # Ok(())
     /// # }
     /// ```
-    pub fn hold<E, K, F>(
+    pub fn hold<T, E, K, F>(
         &self,
         work: F,
-    ) -> RoleLoop<impl Future<Output = Result<(), E>> + use<E, K, F>>
+    ) -> RoleLoop<impl Future<Output = Result<Option<T>, E>> + use<T, E, K, F>>
     where
         E: WorkError<K>,
-        F: AsyncFnOnce(LockGuard) -> Result<(), E> + Clone,
+        F: AsyncFn(LockGuard) -> Result<T, E> + Clone,
     {
         let lock = self.clone();
         keep_role(&self.store, "lock", &self.name, (), move |tenure| {
@@ -102,14 +111,14 @@ impl Lock {
         })
     }
 
-    async fn hold_once<E: From<Error>>(
+    async fn hold_once<T, E: From<Error>>(
         self,
         tenure: Tenure,
-        work: impl AsyncFnOnce(LockGuard) -> Result<(), E>,
-    ) -> Result<(), E> {
+        work: impl AsyncFnOnce(LockGuard) -> Result<T, E>,
+    ) -> Result<Option<T>, E> {
         let guard = self.acquire(&tenure.session).await?;
         tenure.begin(Some(&guard));
-        guard.run_while_held(work(guard.share(&tenure.stop))).await?
+        guard.run_while_held(work(guard.share(&tenure.stop))).await?.map(Some)
     }
 
     /// Acquires the lock after all earlier callers have released it.

@@ -1,5 +1,6 @@
 //! Adding a job to a queue.
 
+use std::borrow::Borrow;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -26,9 +27,9 @@ impl Queue {
 }
 
 impl<T> Queue<T> {
-    /// Adds a job with a typed value: see [`Enqueue`].
-    pub fn enqueue(&self, value: &T) -> Enqueue {
-        self.enqueue_encoded((self.encode)(value))
+    /// Adds a job with a typed value, which is owned or borrowed: see [`Enqueue`].
+    pub fn enqueue(&self, value: impl Borrow<T>) -> Enqueue {
+        self.enqueue_encoded((self.encode)(value.borrow()))
     }
 }
 

@@ -55,6 +55,12 @@ use crate::state_machine::queue::{
 /// worker.await
 /// # }
 /// ```
+///
+/// # Taking the value
+///
+/// A worker keeps the claim until its work returns, so the work can call `into_value` at any time.
+/// After `claim`, dropping the job is a failure, unless an [`Ack`] keeps the claim. So call `ack`
+/// first, then take the value, and await the `Ack` when the job is done.
 #[must_use = "if unused, the job fails immediately"]
 pub struct Job<T: ?Sized = [u8]> {
     value: Box<T>,
@@ -73,6 +79,18 @@ impl Job {
     /// [`is_undecodable`](Error::is_undecodable) if the value is not valid UTF-8.
     pub fn value_str(&self) -> Result<&str> {
         decode_text(&self.value, format_args!("the job \"{}\"", self.id()))
+    }
+
+    /// Returns the bytes of the value, and [drops](Job#taking-the-value) the job.
+    pub fn into_value(self) -> Vec<u8> {
+        self.value.into_vec()
+    }
+}
+
+impl<T> Job<T> {
+    /// Returns the typed value, and [drops](Job#taking-the-value) the job.
+    pub fn into_value(self) -> T {
+        *self.value
     }
 }
 

@@ -26,6 +26,7 @@ const MAX_LIMIT: usize = 1000;
 /// # }
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct JobCounts {
     /// The jobs that wait for an earlier job with their ordering key.
@@ -59,6 +60,7 @@ impl JobCounts {
 /// The cluster's clock measures the durations. It can miss a part of an outage: see the
 /// [guide](crate::guides::jobs#time).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct JobInfo {
     /// The id that was chosen or generated.
@@ -68,6 +70,7 @@ pub struct JobInfo {
     /// The [priority](super::Enqueue::priority).
     pub priority: i16,
     /// The [ordering key](super::Enqueue::ordering_key).
+    #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub ordering_key: Option<Bytes>,
     /// Whether this is a [coalescing](super::Enqueue::coalesce) dead letter whose key has had a
     /// later job. It cannot be retried, because its stale value would run last.
@@ -166,7 +169,7 @@ impl<T: ?Sized> Queue<T> {
         })
     }
 
-    fn read<R, F: Future<Output = Result<R>> + Send + 'static>(
+    pub(super) fn read<R, F: Future<Output = Result<R>> + Send + 'static>(
         &self,
         steps: impl FnOnce(QueueReader) -> F + Send + 'static,
     ) -> Call<R> {
@@ -238,8 +241,8 @@ impl ListJobs {
 }
 
 /// Reads the keys of one queue.
-struct QueueReader {
-    context: CallContext,
+pub(super) struct QueueReader {
+    pub(super) context: CallContext,
     /// The queue's key prefix, without the prefix of the handle's scope.
     queue: Bytes,
 }
@@ -250,7 +253,7 @@ impl QueueReader {
     }
 
     /// Returns the record of a job in any state, and the revision of the read.
-    async fn find_record(&self, id: &str) -> Result<(Option<KeyValue>, Revision)> {
+    pub(super) async fn find_record(&self, id: &str) -> Result<(Option<KeyValue>, Revision)> {
         let job = JobKey { queue: &self.queue, id: id.as_bytes() };
         let ops = JobState::ALL.map(|state| Op::get(job.of(JobPart::State(state))));
         let read = self.context.run(self.context.store.txn().then(ops)).await?;
@@ -284,7 +287,11 @@ impl QueueReader {
     }
 
     /// Converts job records, which were read at `revision`, into `JobInfo` values.
-    async fn describe(&self, records: Vec<KeyValue>, revision: Revision) -> Result<Vec<JobInfo>> {
+    pub(super) async fn describe(
+        &self,
+        records: Vec<KeyValue>,
+        revision: Revision,
+    ) -> Result<Vec<JobInfo>> {
         let now: u64 = self.context.submit(Request::lookup(Lookup::Clock)).await?;
         let jobs = records.iter().map(|kv| self.describe_one(kv, revision, now));
         let mut jobs = try_join_all(jobs).await?;

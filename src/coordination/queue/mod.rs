@@ -28,6 +28,8 @@ mod listing;
 mod metadata;
 mod outcome;
 mod registration;
+#[cfg(feature = "test-util")]
+mod skip;
 mod supply;
 mod template;
 #[cfg(test)]
@@ -128,7 +130,7 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     ///
     /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
     /// let jobs = store.typed::<Resize>().queue("resize");
-    /// jobs.enqueue(&Resize { image: "cat.png".into(), width: 640 }).await?;
+    /// jobs.enqueue(Resize { image: "cat.png".into(), width: 640 }).await?;
     /// # Ok(())
     /// # }
     /// ```

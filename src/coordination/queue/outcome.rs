@@ -29,10 +29,11 @@ use crate::state_machine::queue::{JobEnding, JobKey, JobPart, OutcomeRecord};
 /// # }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 pub enum Outcome {
     /// The job is done, with the result of [`Job::ack_with`](super::Job::ack_with). After a plain
     /// ack, the result is empty.
-    Done(Bytes),
+    Done(#[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))] Bytes),
     /// The job has become a dead letter, with this reason for its last failure.
     Dead(String),
     /// The job was [cancelled](Queue::cancel) before it was done or dead.
@@ -54,6 +55,8 @@ pub enum Outcome {
 /// # }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
+#[cfg_attr(feature = "serde", serde(transparent))]
 pub struct Receipt(String);
 
 impl Receipt {

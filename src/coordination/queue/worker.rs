@@ -75,12 +75,27 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
     /// worker.concurrency(8).time_limit(Duration::from_secs(30)).until(shutdown).await
     /// # }
     /// ```
+    ///
+    /// The jobs share state through an atomic or a mutex. The work cannot change a captured
+    /// variable, because each job would change its own clone:
+    ///
+    /// ```compile_fail,E0594
+    /// # fn example(jobs: quorate::queue::Queue) {
+    /// let mut count = 0;
+    /// let worker = jobs.work(async move |_| {
+    ///     count += 1;
+    ///     anyhow::Ok(())
+    /// });
+    /// # }
+    /// ```
+    ///
+    /// The [guide](crate::guides::jobs) shows how a generic function spawns a worker.
     pub fn work<F, E>(
         &self,
         work: F,
     ) -> RoleLoop<impl Future<Output = Result<()>> + use<T, F, E>, WorkerOptions>
     where
-        F: AsyncFnOnce(Job<T>) -> Result<(), E> + Clone,
+        F: AsyncFn(Job<T>) -> Result<(), E> + Clone,
         E: Display,
     {
         self.worker(None, move || work.clone())

@@ -41,6 +41,7 @@ pub struct RoleHandle {
 /// A slow observer can miss statuses, but can tell from `gains` and `errors` what has happened
 /// meanwhile.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct RoleStatus {
     /// Whether the role is held, as far as this process knows.

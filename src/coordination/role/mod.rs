@@ -9,9 +9,6 @@
 //! role and runs the user's work. This module provides the rest: the session, the pauses, the
 //! orderly stop and the options.
 //!
-//! The work of a role returns `Result<(), E>`, because a loop that is stopped has no value to
-//! return, and an `Option` would burden every caller.
-//!
 //! If the work blocks the loop's task, the loop cannot react. So the node or the client notices the
 //! stall and stops renewing the session. Revoking the session would hand the role over sooner, but
 //! the blocked thread may still rely on `valid_until`.
@@ -78,8 +75,19 @@ pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 /// # The work
 ///
 /// The work is an async closure. It can borrow shared references, such as `&self`, also in a
-/// spawned task. Each run has its own clone of the closure. To keep state across a loss, put it in
-/// the store or in a mutex.
+/// spawned task. Each run has its own clone of the closure, so the closure cannot change or consume
+/// what it has captured. To keep state across a loss, put it in the store or in a mutex. This count
+/// would begin again after each loss, and does not compile:
+///
+/// ```compile_fail,E0594
+/// # fn example(store: quorate::Store) {
+/// let mut terms = 0;
+/// let lead = store.election("cron").lead("node 3", async move |_| {
+///     terms += 1;
+///     anyhow::Ok(())
+/// });
+/// # }
+/// ```
 ///
 /// The work owns the guard that it receives, and can pass it to other tasks. That guard does not
 /// keep the role, and dropping it does not release the role. Work that releases it, or resigns,
@@ -124,21 +132,23 @@ impl Default for RoleOptions {
 ///
 /// The future acquires the role, calls [`Tenure::begin`], and works. It is dropped when the session
 /// is lost. A stop request also drops it: at once if it has not called `begin`, and otherwise after
-/// the grace period. `kind` and `name` describe the role in the log.
+/// the grace period. `kind` and `name` describe the role in the log. A loop that is stopped before
+/// the future has completed returns the default of `T`.
 ///
-/// Pass a plain closure that calls an `async fn` with owned arguments, and give the user's work
-/// closure the bound `AsyncFnOnce + Clone`. With `AsyncFnMut`, the compiler cannot prove that the
-/// loop is `Send` if the work captures a reference.
-pub(super) fn keep_role<S, F, E, K, O>(
+/// Pass a plain closure that calls an `async fn` with owned arguments, and call a clone of the
+/// user's work through the bound `AsyncFnOnce`. With a borrowing call, the compiler cannot prove
+/// that the loop is `Send` if the work captures a reference.
+pub(super) fn keep_role<S, F, T, E, K, O>(
     store: &Store,
     kind: &str,
     name: &[u8],
     own_options: O,
     serve: S,
-) -> RoleLoop<impl Future<Output = Result<(), E>> + use<S, F, E, K, O>, O>
+) -> RoleLoop<impl Future<Output = Result<T, E>> + use<S, F, T, E, K, O>, O>
 where
     S: FnMut(Tenure) -> F,
-    F: Future<Output = Result<(), E>>,
+    F: Future<Output = Result<T, E>>,
+    T: Default,
     E: WorkError<K>,
 {
     let control = Arc::new(RoleControl::new(store, format!("{kind} {}", name.escape_ascii())));
@@ -146,9 +156,9 @@ where
     RoleLoop { control, tenures: Some(Box::pin(tenures)), own_options }
 }
 
-impl<F, O, E> RoleLoop<F, O>
+impl<F, O, T, E> RoleLoop<F, O>
 where
-    F: Future<Output = Result<(), E>>,
+    F: Future<Output = Result<T, E>>,
     E: From<Error>,
 {
     /// Sets the TTL of the sessions: how long others wait for the role after this process has died.
@@ -183,7 +193,7 @@ where
     pub fn until<S: Future>(
         self,
         stop: S,
-    ) -> RoleLoop<impl Future<Output = Result<(), E>> + use<F, O, E, S>, O> {
+    ) -> RoleLoop<impl Future<Output = Result<T, E>> + use<F, O, T, E, S>, O> {
         let Self { control, tenures, own_options } = self;
         let tenures =
             tenures.map(|tenures| Box::pin(run_and_stop(tenures, stop, Arc::clone(&control))));
@@ -241,7 +251,7 @@ where
     /// lead.wait()
     /// # }
     /// ```
-    pub fn wait(mut self) -> Result<(), E> {
+    pub fn wait(mut self) -> Result<T, E> {
         let store = self.control.store.clone();
         store
             .block_on(None, |context| Pin::new(&mut self).poll(context))
@@ -269,12 +279,12 @@ async fn run_and_stop<F: Future>(
 /// pinned.
 impl<F, O> Unpin for RoleLoop<F, O> {}
 
-impl<F, O, E> Future for RoleLoop<F, O>
+impl<F, O, T, E> Future for RoleLoop<F, O>
 where
-    F: Future<Output = Result<(), E>>,
+    F: Future<Output = Result<T, E>>,
     E: From<Error>,
 {
-    type Output = Result<(), E>;
+    type Output = Result<T, E>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(tenures) = &mut self.tenures else {

@@ -69,34 +69,36 @@ impl Tenure {
     }
 }
 
-/// How a tenure has ended. `E` is the error type of the work.
-enum TenureEnd<E> {
+/// How a tenure has ended. The work returns a `Result<T, E>`.
+enum TenureEnd<T, E> {
     /// The work has returned `Ok` without being asked to stop. This ends the loop.
-    Finished,
+    Finished(T),
     /// After a stop or a resignation, the work has returned `Ok` or was dropped.
-    Stopped,
+    Stopped(Option<T>),
     /// The attempt to acquire the role has returned an error, or the work has returned one.
     WorkFailed(E),
     /// The session could not be opened or was lost, or the backend has ended.
     SessionFailed(Error),
 }
 
-impl<E> TenureEnd<E> {
+impl<T, E> TenureEnd<T, E> {
     /// Classifies how the work has ended. `result` is `None` if the work was dropped after a stop.
-    fn of_work(result: Option<Result<(), E>>, is_stopping: bool) -> Self {
+    fn of_work(result: Option<Result<T, E>>, is_stopping: bool) -> Self {
         match result {
-            Some(Ok(())) if !is_stopping => Self::Finished,
-            Some(Ok(())) | None => Self::Stopped,
+            Some(Ok(value)) if !is_stopping => Self::Finished(value),
+            Some(Ok(value)) => Self::Stopped(Some(value)),
+            None => Self::Stopped(None),
             Some(Err(failure)) => Self::WorkFailed(failure),
         }
     }
 }
 
 /// Runs one tenure after the other.
-pub(super) async fn run_tenures<S, F, E, K>(running: EndOnDrop, mut serve: S) -> Result<(), E>
+pub(super) async fn run_tenures<S, F, T, E, K>(running: EndOnDrop, mut serve: S) -> Result<T, E>
 where
     S: FnMut(Tenure) -> F,
-    F: Future<Output = Result<(), E>>,
+    F: Future<Output = Result<T, E>>,
+    T: Default,
     E: WorkError<K>,
 {
     let control = &running.0;
@@ -154,31 +156,37 @@ where
         let pause = pause(&store, retry.next_pause(held_for));
         run_unless(control.loop_stop.raised(), pause).await.unwrap_or(Ok(()))?;
     }
-    Ok(())
+    Ok(T::default())
 }
 
 /// Returns the result of the loop if it must end after this tenure. Otherwise reports any error.
-fn decide_after<E: WorkError<K>, K>(
-    end: TenureEnd<E>,
+fn decide_after<T: Default, E: WorkError<K>, K>(
+    end: TenureEnd<T, E>,
     control: &RoleControl,
     retry: &mut Retry,
-) -> ControlFlow<Result<(), E>> {
+) -> ControlFlow<Result<T, E>> {
+    let mut returned = None;
     let error = match end {
-        TenureEnd::Finished => return ControlFlow::Break(Ok(())),
-        TenureEnd::Stopped => None,
+        TenureEnd::Finished(value) => return ControlFlow::Break(Ok(value)),
+        TenureEnd::Stopped(value) => {
+            returned = value;
+            None
+        }
         TenureEnd::WorkFailed(failure) => match find_store_error(failure.as_error()) {
             Some(error) if !ends_loops(error.kind()) => Some(error),
             _ => return ControlFlow::Break(Err(failure)),
         },
         TenureEnd::SessionFailed(error) => Some(error),
     };
-    let Some(error) = control.take_tenure_error().or(error) else {
+    let error = control.take_tenure_error().or(error);
+    if error.is_none() {
         retry.reset();
-        return ControlFlow::Continue(());
-    };
-    if control.loop_stop.is_raised() && !ends_loops(error.kind()) {
-        return ControlFlow::Break(Ok(()));
     }
+    let is_fatal = error.as_ref().is_some_and(|error| ends_loops(error.kind()));
+    if control.loop_stop.is_raised() && !is_fatal {
+        return ControlFlow::Break(Ok(returned.unwrap_or_default()));
+    }
+    let Some(error) = error else { return ControlFlow::Continue(()) };
     match retry.check(error) {
         Ok(()) => ControlFlow::Continue(()),
         Err(error) => ControlFlow::Break(Err(error.into())),

@@ -36,7 +36,7 @@ fn the_pause_grows_to_a_bound_and_is_short_again_after_a_success() {
     let mut role = store.lock("l").hold(async |_| {
         runs.set(runs.get() + 1);
         node.advance_clock(run_time.take());
-        Err(Error::new(ErrorKind::Timeout, "no majority"))
+        Err::<(), _>(Error::new(ErrorKind::Timeout, "no majority"))
     });
     assert!(poll_once(&mut role).is_none());
     for (run, pause) in (1..).zip([100, 200, 400, 800, 1600, 3200, 5000, 5000, 100, 200]) {
@@ -80,12 +80,12 @@ fn only_a_holder_has_a_grace_period() {
     let mut waiter = hold();
     assert!(poll_once(&mut holder).is_none() && poll_once(&mut waiter).is_none());
     waiter.handle().stop();
-    poll_once(&mut waiter).unwrap().unwrap();
+    assert_eq!(poll_once(&mut waiter).unwrap().unwrap(), None);
     holder.handle().stop();
     assert!(poll_once(&mut holder).is_none());
     assert!(advance(&node, GRACE - MS, &mut holder).is_none());
     assert_eq!(all_keys(&store).len(), 1);
-    advance(&node, MS, &mut holder).unwrap().unwrap();
+    assert_eq!(advance(&node, MS, &mut holder).unwrap().unwrap(), None);
     assert!(is_released(&store));
 }
 
@@ -96,11 +96,31 @@ fn a_stop_reports_only_errors_that_are_not_transient() {
     for (kind, is_ok) in [(ErrorKind::Timeout, true), (ErrorKind::Invalid, false)] {
         let mut role = store.lock("l").hold(async |guard| {
             guard.stopping().await;
-            Err(Error::new(kind, "an error of the work"))
+            Err::<(), _>(Error::new(kind, "an error of the work"))
         });
         assert!(poll_once(&mut role).is_none());
         role.handle().stop();
         assert_eq!(poll_once(&mut role).unwrap().is_ok(), is_ok);
+    }
+}
+
+/// REC-60
+#[test]
+fn a_value_outlasts_a_stop_but_not_a_resignation() {
+    let (node, store) = responding_node();
+    for (pause, expected) in [(MS * 99, None), (MS * 100, Some(2))] {
+        let runs = Cell::new(0);
+        let mut role = store.lock("l").hold(async |guard| -> Result<u32> {
+            runs.set(runs.get() + 1);
+            guard.stopping().await;
+            Ok(runs.get())
+        });
+        assert!(poll_once(&mut role).is_none());
+        role.handle().resign();
+        assert!(poll_once(&mut role).is_none());
+        assert!(advance(&node, pause, &mut role).is_none());
+        role.handle().stop();
+        assert_eq!(poll_once(&mut role).unwrap().unwrap(), expected);
     }
 }
 
@@ -215,7 +235,7 @@ fn the_status_shows_an_error_while_the_session_is_closing() {
     let (node, store) = responding_node();
     let mut role = store.lock("l").hold(async |_| {
         node.set_mode(FakeMode::Hold);
-        Err(Error::new(ErrorKind::Timeout, "no majority"))
+        Err::<(), _>(Error::new(ErrorKind::Timeout, "no majority"))
     });
     assert!(poll_once(&mut role).is_none());
     assert_eq!(role.handle().status().obstacle.as_deref(), Some("no majority"));

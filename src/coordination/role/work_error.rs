@@ -35,7 +35,8 @@ use crate::error::Error;
 ///         let count = store.range(..).count_only().wait()?.count;
 ///         Ok(std::fs::write("count.txt", count.to_string())?)
 ///     });
-///     back_up.wait()
+///     back_up.wait()?;
+///     Ok(())
 /// }
 /// ```
 #[diagnostic::on_unimplemented(

@@ -24,6 +24,7 @@ use crate::error::Error;
 /// # }
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct ScheduleInfo {
     /// The name with which the schedule was declared.
@@ -31,6 +32,7 @@ pub struct ScheduleInfo {
     /// The interval, or the pattern and its zone, as text for a person.
     pub timing: String,
     /// The name of the queue that receives the jobs.
+    #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub queue: Bytes,
     /// Whether the schedule is [paused](super::Schedules::pause).
     pub is_paused: bool,

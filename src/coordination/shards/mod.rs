@@ -108,6 +108,7 @@ impl Deref for Shard {
 
 /// The owner of a shard, returned by [`Shards::owner`] and by an [`OwnerWatcher`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct ShardOwner {
     /// The name with which the worker runs.
@@ -153,7 +154,7 @@ impl Shards {
         work: F,
     ) -> RoleLoop<impl Future<Output = Result<()>> + use<F, E>>
     where
-        F: AsyncFnOnce(Shard) -> Result<(), E> + Clone,
+        F: AsyncFn(Shard) -> Result<(), E> + Clone,
         E: fmt::Display,
     {
         let shards = self.clone();

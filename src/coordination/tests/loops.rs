@@ -42,7 +42,9 @@ struct RunningLoop {
     handle: RoleHandle,
 }
 
-fn role<F: Future<Output = Result<()>> + 'static, O: 'static>(role: RoleLoop<F, O>) -> RunningLoop {
+fn role<F: Future<Output = Result<T>> + 'static, T: 'static, O: 'static>(
+    role: RoleLoop<F, O>,
+) -> RunningLoop {
     RunningLoop { handle: role.handle(), future: any(role) }
 }
 
@@ -222,7 +224,7 @@ enum ServiceError {
 fn ends_roles<E: WorkError<K>, K>(fail: impl Fn() -> E) -> bool {
     let (node, store) = responding_node();
     let lead = settle(&node, &mut store.election("e").lead("", async |_| Err(fail())));
-    let hold = settle(&node, &mut store.lock("l").hold(async |_| Err(fail())));
+    let hold = settle(&node, &mut store.lock("l").hold(async |_| Err::<(), _>(fail())));
     assert_eq!(lead.is_some(), hold.is_some());
     lead.is_some()
 }

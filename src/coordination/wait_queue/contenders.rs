@@ -34,6 +34,7 @@ const MAX_NAMED_HOLDERS: usize = 3;
 /// # }
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Contenders {
     /// The holders, in the order of their requests.
@@ -44,6 +45,7 @@ pub struct Contenders {
 
 /// A holder or a waiter: see [`Contenders`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Contender {
     /// The member at which the caller has opened its session. `None` if the caller runs on a
@@ -58,8 +60,10 @@ pub struct Contender {
     /// The fencing token: the revision at which the caller entered the wait queue.
     pub token: Revision,
     /// The key in the wait queue, without the prefix of the store handle.
+    #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub key: Bytes,
     /// The value of a candidate in an election. Empty for a lock.
+    #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub value: Bytes,
 }
 

@@ -55,12 +55,14 @@ const MAX_OLDEST_KEYS: usize = 1024;
 /// # }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct LeasedKey {
     /// The member that has responded, and its revision at the time when the key was first in the
     /// queue.
     pub header: Header,
     /// The key. It ends with "/" and the lease in lower-case hexadecimal.
+    #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub key: Bytes,
     /// The create revision of the key, which is the fencing token.
     pub create_revision: Revision,

@@ -14,6 +14,7 @@ use crate::base::codec::impl_encode;
 /// With [etcd's layout](crate::lock::Lock::etcd_layout), an election whose candidates have neither
 /// a value nor a priority looks like a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum ContenderKind {
     /// A lock.

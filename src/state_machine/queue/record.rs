@@ -33,6 +33,8 @@ use crate::state_machine::reserved::ReservedKind;
 /// # }
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 pub enum JobState {
     /// The job waits for an earlier job with its [ordering
     /// key](crate::queue::Enqueue::ordering_key).

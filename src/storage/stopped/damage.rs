@@ -15,6 +15,7 @@ use crate::storage::identity::IDENTITY_FILE;
 
 /// A damaged place in a data directory or a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Damage {
     /// The damaged file, or the directory if the damage concerns several files.
@@ -26,6 +27,7 @@ pub struct Damage {
     /// The key and the revision of each version in a damaged block, compacted ones included.
     ///
     /// It is empty if the keys are unknown.
+    #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub keys: Vec<(Bytes, Revision)>,
 }
 

@@ -1,6 +1,5 @@
 //! The standard health service of gRPC, and the check that all readiness probes use.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, StreamExt};
@@ -49,7 +48,7 @@ impl Health for Services {
 
     async fn watch(&self, request: Request<HealthCheckRequest>) -> RpcResult<Self::WatchStream> {
         let statuses = if request.get_ref().service.is_empty() {
-            status_changes(Arc::clone(&self.node))
+            status_changes(self.node.clone())
         } else {
             // Keep the stream open until the node ends. An empty watch set yields an item only
             // then.
@@ -61,7 +60,7 @@ impl Health for Services {
 }
 
 /// Returns the current status and each change of it, until the node has ended.
-fn status_changes(node: Arc<Node>) -> BoxStream<'static, ServingStatus> {
+fn status_changes(node: Node) -> BoxStream<'static, ServingStatus> {
     let mut ticks = interval(WATCH_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let changes = stream::unfold((node, ticks, None), async |(node, mut ticks, last)| {

@@ -49,11 +49,7 @@ const METHODS: &[(&str, &str, &[&str])] = &[
 ];
 
 /// Adds the common behavior to the routes of the services.
-pub(super) fn wrap(
-    services: axum::Router,
-    node: Arc<Node>,
-    records_durations: bool,
-) -> axum::Router {
+pub(super) fn wrap(services: axum::Router, node: Node, records_durations: bool) -> axum::Router {
     let mut methods = HashMap::new();
     for &(service, call_type, names) in METHODS {
         for &name in names {
@@ -72,7 +68,7 @@ pub(super) fn wrap(
 }
 
 struct MiddlewareState {
-    node: Arc<Node>,
+    node: Node,
     /// The metrics of each method, by request path. They are registered in advance, except that
     /// each error code's counter is registered on first use.
     methods: HashMap<String, Arc<MethodMetrics>>,

@@ -114,12 +114,12 @@ impl ServiceSettings {
 /// Any other gRPC call fails with `Unimplemented`, and any other HTTP request with status 404.
 /// The responses share a memory budget: see [`ClientConnection`]. This starts a task of the
 /// runtime, which ends with the routes.
-pub fn router(node: Arc<Node>, settings: ServiceSettings, auth: &AuthSettings) -> axum::Router {
+pub fn router(node: Node, settings: ServiceSettings, auth: &AuthSettings) -> axum::Router {
     let services = Arc::new(Services {
         store: node.store(),
-        node: Arc::clone(&node),
+        node: node.clone(),
         settings,
-        auth: Arc::new(Authenticator::start(Arc::clone(&node), auth)),
+        auth: Arc::new(Authenticator::start(node.clone(), auth)),
         budget: ResponseBudget::default(),
         downloads: Arc::new(Semaphore::new(MAX_DOWNLOADS)),
         hasher: KeyHasher::default(),
@@ -148,7 +148,7 @@ pub fn router(node: Arc<Node>, settings: ServiceSettings, auth: &AuthSettings) -
 
 /// Implements all services.
 struct Services {
-    node: Arc<Node>,
+    node: Node,
     /// The unrestricted store. A call of a client uses the store in its `UserRights` instead.
     store: Store,
     settings: ServiceSettings,

@@ -69,7 +69,7 @@ enum ServicePhase {
 
 /// Whether the member accepts calls, and which calls are in progress.
 pub(crate) struct Availability {
-    node: Arc<Node>,
+    node: Node,
     phase: watch::Sender<ServicePhase>,
     /// Counts the calls in progress: each call holds a receiver of this channel until its response
     /// begins.
@@ -77,7 +77,7 @@ pub(crate) struct Availability {
 }
 
 impl Availability {
-    pub(super) fn new(node: Arc<Node>) -> Self {
+    pub(super) fn new(node: Node) -> Self {
         Self {
             node,
             phase: watch::Sender::new(ServicePhase::Starting),

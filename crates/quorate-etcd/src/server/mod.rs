@@ -75,14 +75,14 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
         .map(|(purpose, url)| Ok((purpose, url, binder.bind(url)?)))
         .collect::<Result<Vec<_>>>()?;
     let node = tokio::select! {
-        node = Box::pin(open::open_node(&settings, &binder, peer_tls.as_ref())) => Arc::new(node?),
+        node = Box::pin(open::open_node(&settings, &binder, peer_tls.as_ref())) => node?,
         () = &mut stop_signal => return Ok(()),
     };
     if let Some(tls) = tls.clone() {
         tokio::spawn(tls.monitor_with_alarms(node.alarm_source()));
     }
 
-    let availability = Arc::new(Availability::new(Arc::clone(&node)));
+    let availability = Arc::new(Availability::new(node.clone()));
     let stop = watch::Sender::new(());
     let election_timeout = settings.service.election_timeout;
     let routes = MemberRoutes::new(&node, &settings, recorder, &availability);

@@ -46,14 +46,14 @@ pub(super) struct MemberRoutes {
 
 impl MemberRoutes {
     pub(super) fn new(
-        node: &Arc<Node>,
+        node: &Node,
         settings: &ServerSettings,
         recorder: PrometheusHandle,
         availability: &Arc<Availability>,
     ) -> Self {
-        let calls = grpc::router(Arc::clone(node), settings.service, &settings.auth)
+        let calls = grpc::router(node.clone(), settings.service, &settings.auth)
             .layer(from_fn_with_state(Arc::clone(availability), filter_calls));
-        let monitoring = crate::http::router(Arc::clone(node), recorder, Arc::clone(availability));
+        let monitoring = crate::http::router(node.clone(), recorder, Arc::clone(availability));
         // HAProxy's default health check is `OPTIONS /`. The CORS middleware that `of_port` adds to
         // these routes answers `OPTIONS` with 200. But on a port that also serves gRPC, a path
         // without a route goes to the gRPC fallback instead. So add a route for `/`. Other methods
@@ -63,7 +63,7 @@ impl MemberRoutes {
             http = http.merge(json::router(calls.clone(), settings.service));
         }
         if let Some(settings) = &settings.v2 {
-            http = http.merge(v2::router(calls.clone(), Arc::clone(node), settings));
+            http = http.merge(v2::router(calls.clone(), node.clone(), settings));
         }
         Self { calls, monitoring, http, access: settings.browser_access.clone() }
     }

@@ -56,7 +56,7 @@ pub struct V2Settings {
 ///
 /// Also starts the task that deletes expired keys, which ends when the routes are dropped. `node`
 /// only provides its status.
-pub fn router(calls: Router, node: Arc<Node>, settings: &V2Settings) -> Router {
+pub fn router(calls: Router, node: Node, settings: &V2Settings) -> Router {
     let api = Arc::new(V2Api {
         calls,
         node,
@@ -77,7 +77,7 @@ pub fn router(calls: Router, node: Arc<Node>, settings: &V2Settings) -> Router {
 /// What all requests share.
 struct V2Api {
     calls: Router,
-    node: Arc<Node>,
+    node: Node,
     layout: KeyLayout,
     max_body_bytes: usize,
     budget: HttpBudget,

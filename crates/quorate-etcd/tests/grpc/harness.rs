@@ -29,7 +29,7 @@ pub const AUTH: AuthSettings =
     AuthSettings { jwt: None, token_ttl: Duration::from_secs(600), bcrypt_cost: 4 };
 
 pub struct TestMember {
-    pub node: Arc<Node>,
+    pub node: Node,
     pub channel: Channel,
     pub local: Arc<LocalCluster>,
 }
@@ -86,7 +86,7 @@ impl TestMember {
         let node = local.node(member).unwrap();
         let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let url = format!("http://{}", incoming.local_addr().unwrap());
-        let router = grpc::router(Arc::clone(&node), SETTINGS, &AUTH);
+        let router = grpc::router(node.clone(), SETTINGS, &AUTH);
         let incoming = incoming.with_nodelay(Some(true));
         tokio::spawn(Server::builder().add_routes(router.into()).serve_with_incoming(incoming));
         let endpoint = Endpoint::from_shared(url).unwrap().initial_stream_window_size(64 << 10);

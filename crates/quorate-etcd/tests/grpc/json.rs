@@ -1,7 +1,6 @@
 //! The JSON gateway. `interop/json_gateway.py` compares its calls with those of an etcd.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 
 use axum::body::{Body, BodyDataStream, to_bytes};
 use axum::http::Request;
@@ -24,7 +23,7 @@ struct JsonClient {
 impl JsonClient {
     async fn start() -> Self {
         let member = TestMember::single().await;
-        let calls = grpc::router(Arc::clone(&member.node), SETTINGS, &AUTH);
+        let calls = grpc::router(member.node.clone(), SETTINGS, &AUTH);
         let router = quorate_etcd::json::router(calls, SETTINGS);
         Self { member, router: router.layer(Extension(ClientConnection::default())) }
     }
@@ -224,7 +223,7 @@ async fn unread_json_holds_the_budget_of_its_connection() {
         unread.push(all().await);
     }
     let mut waiting = Box::pin(all());
-    let calls = grpc::router(Arc::clone(&client.member.node), SETTINGS, &AUTH);
+    let calls = grpc::router(client.member.node.clone(), SETTINGS, &AUTH);
     let other_connection = quorate_etcd::json::router(calls, SETTINGS);
     let others = async {
         for _ in 0..2 {

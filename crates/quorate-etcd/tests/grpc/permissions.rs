@@ -1,6 +1,5 @@
 //! What each call needs while authentication is on, and the end of a permission.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -303,7 +302,7 @@ async fn a_refused_watcher_leaves_its_stream_open_if_the_member_cannot_catch_up(
 async fn the_v2_api_does_not_take_an_error_for_authentication_being_off() {
     let member = TestMember::single().await;
     let settings = V2Settings { prefix: "/p".into(), max_request_bytes: 1_024 };
-    let api = v2::router(axum::Router::new(), Arc::clone(&member.node), &settings);
+    let api = v2::router(axum::Router::new(), member.node.clone(), &settings);
     for path in ["/v2/stats/self", "/v2/auth/enable"] {
         let response = api.clone().oneshot(Request::get(path).body(Body::empty()).unwrap()).await;
         assert_eq!(response.unwrap().status(), 500, "{path}");
@@ -316,7 +315,7 @@ async fn enabling_ends_the_v2_api_and_the_watchers_without_a_user() {
     let anyone = AuthSession::of(&member, &AUTH);
     let max_request_bytes = SETTINGS.max_request_bytes;
     let settings = V2Settings { prefix: "/p".into(), max_request_bytes };
-    let api = v2::router(anyone.calls.clone(), Arc::clone(&member.node), &settings);
+    let api = v2::router(anyone.calls.clone(), member.node.clone(), &settings);
     let send = async |method, path: &str| {
         let request = Request::builder().method(method).uri(format!("/v2/{path}"));
         let request = request.extension(quorate_etcd::grpc::CertificateUser("root".into()));

@@ -1,6 +1,5 @@
 //! The Auth service and its tokens, through the JSON gateway. `permissions.rs` has the other calls.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -34,7 +33,7 @@ pub struct AuthSession {
 impl AuthSession {
     /// Starts another instance of the services, which shares only the node with the others.
     pub fn of(member: &TestMember, settings: &AuthSettings) -> Self {
-        let calls = grpc::router(Arc::clone(&member.node), SETTINGS, settings);
+        let calls = grpc::router(member.node.clone(), SETTINGS, settings);
         let gateway = quorate_etcd::json::router(calls.clone(), SETTINGS);
         Self { calls, gateway, token: String::new(), certificate: None }
     }

@@ -1,7 +1,6 @@
 //! Tests of the v2 API. `interop/v2_differential.py` compares its ordinary responses with etcd's.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use axum::Router;
 use axum::body::{Body, BodyDataStream, to_bytes};
@@ -22,10 +21,10 @@ struct V2Client(Router);
 impl V2Client {
     /// Starts another instance of the API, which shares only the store with the others.
     fn of(member: &TestMember) -> Self {
-        let calls = grpc::router(Arc::clone(&member.node), SETTINGS, &AUTH);
+        let calls = grpc::router(member.node.clone(), SETTINGS, &AUTH);
         let settings =
             V2Settings { prefix: "/p/".into(), max_request_bytes: SETTINGS.max_request_bytes };
-        Self(v2::router(calls, Arc::clone(&member.node), &settings))
+        Self(v2::router(calls, member.node.clone(), &settings))
     }
 
     async fn send(&self, method: &str, uri: &str, content_type: &str, body: &str) -> Response {

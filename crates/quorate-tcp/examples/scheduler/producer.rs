@@ -53,7 +53,7 @@ impl JobProducer {
 fn change_object(store: &Store, number: usize) {
     // An object changes three times in a row, faster than a worker syncs it.
     let object = number / 3 % OBJECTS;
-    let sync = syncs(store).enqueue(&ObjectChange { object, number });
+    let sync = syncs(store).enqueue(ObjectChange { object, number });
     let sync = sync.ordering_key(object.to_string());
     let sync = if coalesces(object) { sync.coalesce() } else { sync };
     // The producer has no claim, so its token is 0.

@@ -49,7 +49,7 @@ pub(super) struct LoadedPolicy {
 }
 
 pub(in crate::grpc) struct Authenticator {
-    node: Arc<Node>,
+    node: Node,
     /// The latest policy, or `None` until the attributes have been read once. The channel closes
     /// when the node ends.
     pub(super) loaded: watch::Receiver<Option<LoadedPolicy>>,
@@ -64,9 +64,9 @@ pub(in crate::grpc) struct Authenticator {
 impl Authenticator {
     /// Creates an authenticator, and starts a task that reloads the policy whenever the attributes
     /// change. The task ends when the node ends or the authenticator is dropped.
-    pub(in crate::grpc) fn start(node: Arc<Node>, settings: &AuthSettings) -> Self {
+    pub(in crate::grpc) fn start(node: Node, settings: &AuthSettings) -> Self {
         let (sender, loaded) = watch::channel(None);
-        let followed = Arc::clone(&node);
+        let followed = node.clone();
         tokio::spawn(async move {
             tokio::select! {
                 () = follow(&followed, &sender) => {}

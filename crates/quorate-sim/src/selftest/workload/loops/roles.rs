@@ -64,7 +64,8 @@ impl HostedLoop {
         let lock = self.store.lock(NAME);
         let hold = lock.hold(async move |guard| turns.take_turn(&guard).await.map_err(E::from));
         handle.get_or_init(|| hold.handle());
-        hold.ttl(plan.ttl).grace(plan.grace).until(self.stopped()).await
+        hold.ttl(plan.ttl).grace(plan.grace).until(self.stopped()).await?;
+        Ok(())
     }
 
     pub(super) async fn work(self) -> Result<()> {

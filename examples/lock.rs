@@ -18,7 +18,7 @@
 use std::time::Duration;
 
 use quorate::lock::LockGuard;
-use quorate::{Config, LocalNetwork, Node, Revision, Store};
+use quorate::{Config, ErrorKind, LocalNetwork, Node, Revision, Store};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -78,7 +78,9 @@ fn demonstrate(store: &Store) -> Result<(), BoxError> {
         Err(refused) => println!("the first holder prints again: {refused}"),
     }
     match first.store().put("printed/last", "page 1 again").wait() {
-        Err(error) if error.is_lost() => println!("the first holder writes: {error}"),
+        Err(error) if error.kind() == ErrorKind::Lost => {
+            println!("the first holder writes: {error}")
+        }
         result => return Err(format!("a write of a lost guard committed: {result:?}").into()),
     }
 

@@ -31,7 +31,7 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
-use quorate::{Config, KeyRange, LocalNetwork, Node, Role, Store};
+use quorate::{Config, ErrorKind, KeyRange, LocalNetwork, Node, Role, Store};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -159,7 +159,9 @@ fn put(stores: &[Store], caller: usize, key: &[u8], value: &[u8]) -> quorate::Re
     let mut member = caller;
     loop {
         match stores[member % stores.len()].put(key, value).wait() {
-            Err(error) if error.is_invalid() || error.is_halted() => return Err(error),
+            Err(error) if error.is_invalid() || error.kind() == ErrorKind::Halted => {
+                return Err(error);
+            }
             Err(_) => member += 1,
             Ok(_) => return Ok(()),
         }

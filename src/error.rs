@@ -16,10 +16,11 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The error type of this crate.
 ///
-/// [`kind`](Self::kind) and the `is_*` methods classify it. Its text contains the invalid value,
+/// [`kind`](Self::kind) classifies it. Its text contains the invalid value,
 /// the limit that the value exceeds, and every underlying cause, such as "No space left on device".
 /// Therefore [`source`](std::error::Error::source) returns `None`. [`io_error`](Self::io_error) and
 /// [`codec_error`](Self::codec_error) return the underlying errors.
+#[derive(Clone)]
 pub struct Error(Box<Inner>);
 
 #[derive(Clone)]
@@ -32,7 +33,7 @@ struct Inner {
 }
 
 /// The kind of an error: see [`Error::kind`](crate::Error::kind).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum ErrorKind {
@@ -40,13 +41,13 @@ pub enum ErrorKind {
     Invalid,
     /// A value exceeds a configured limit.
     TooLarge,
-    /// A setting is invalid.
+    /// A setting of [`Config`](crate::Config) is invalid or contradicts another.
     Config,
     /// The requested revision has been compacted. Holds the oldest readable revision.
     Compacted(Revision),
     /// The requested revision does not exist yet. Holds the current revision.
     FutureRevision(Revision),
-    /// The lease does not exist.
+    /// The lease does not exist, or is outside this [scope](crate::Store::scoped).
     LeaseNotFound,
     /// A lease with this id already exists.
     LeaseExists,
@@ -55,21 +56,35 @@ pub enum ErrorKind {
     KeyNotFound,
     /// A transaction writes the same key twice.
     DuplicateKey,
-    /// Every attempt of a transaction conflicted with other writes.
+    /// Every attempt of a transaction conflicted with other writes, or a
+    /// [condition](crate::Access::only_while) of the access was false.
     Conflict,
-    /// A lock, a leadership or a session has been lost.
+    /// A lock, a leadership or a session has been lost. The call changed nothing.
     Lost,
-    /// The request is outside the [`Access`](crate::Access) of the handle or the client.
+    /// The request is outside the [`Access`](crate::Access) of the handle or the client. The call
+    /// changed nothing.
     PermissionDenied,
-    /// The members no longer accept this client.
+    /// The members [refuse](crate::client::ConnectionState::Refused) this client.
+    ///
+    /// The error's text names the cause. Calls work again once that cause is gone. If the cluster
+    /// was restored from a backup, only a new client can use the cluster.
     Refused,
-    /// The live data has reached the quota.
+    /// The live data has reached the [quota](crate::Config::quota_bytes), or disks are full.
+    ///
+    /// At the quota, reads, deletions and compactions still work. A deletion frees space at once.
+    /// With [`retain_all`](crate::Config::retain_all), the history counts too, and deleted data
+    /// frees space after it has been compacted.
+    ///
+    /// Writes also fail if the disk of this member is full, which
+    /// [`DiskStatus::is_full`](crate::DiskStatus::is_full) shows, or if no majority of the members
+    /// has room on its disk. On a node, such an error has an [`io_error`](Error::io_error).
+    /// Deletions, compactions and locks still work, unless other files have taken the last space.
     NoSpace,
-    /// A bounded queue is full.
+    /// A bounded queue is full. The call changed nothing: retry after a pause.
     Overloaded,
     /// The deadline has passed.
     Timeout,
-    /// No leader is known, or the leader has changed.
+    /// No leader is known, or the leader has changed. A later retry may succeed.
     Unavailable,
     /// No member has this id.
     MemberNotFound,
@@ -77,15 +92,20 @@ pub enum ErrorKind {
     MemberExists,
     /// This node or one of its seeds has the data of a cluster already.
     ClusterExists,
-    /// A change of the members would leave the cluster without a quorum.
+    /// A change of the members would leave the cluster without a quorum. The text names the missing
+    /// members.
     NoQuorum,
     /// The member was removed from its cluster.
     Removed,
     /// The data directory is an old copy, and the member cannot heal by itself.
     DataLost,
-    /// The node is closed or closing.
+    /// The node is closed or closing, or the client is disconnected.
     Closed,
     /// The node stopped itself after a failure.
+    ///
+    /// The text contains the cause. Close the node and open it again: this verifies the directory.
+    /// That does not help if [`is_removed`](Error::is_removed) or
+    /// [`is_data_lost`](Error::is_data_lost) is true as well.
     Halted,
     /// Another node has the directory open.
     Locked,
@@ -96,6 +116,9 @@ pub enum ErrorKind {
     /// Stored bytes are damaged.
     Corrupt,
     /// A stored value cannot be decoded as the requested type.
+    ///
+    /// The text names the key, unless the value belongs to a job. Reads of typed values (feature
+    /// `serde`) and methods such as [`value_str`](crate::KeyValue::value_str) return this error.
     Undecodable,
     /// The operating system returned an error.
     Io,
@@ -118,10 +141,10 @@ impl Error {
     /// Its [outcome](Self::outcome) is [`WriteOutcome::NotApplied`].
     ///
     /// ```
-    /// use quorate::{Error, ErrorKind};
+    /// use quorate::{Error, ErrorKind, WriteOutcome};
     ///
     /// fn may_repeat(error: &Error) -> bool {
-    ///     error.is_timeout() && !error.is_unknown()
+    ///     error.is_transient() && error.outcome() == WriteOutcome::NotApplied
     /// }
     ///
     /// let timeout = || Error::new(ErrorKind::Timeout, "the deadline has passed");
@@ -219,12 +242,9 @@ impl Error {
         self
     }
 
-    /// Copies the error, for another caller that waits for the same result.
-    pub(crate) fn duplicate(&self) -> Self {
-        Self(self.0.clone())
-    }
-
-    /// Returns the kind of the error, for a `match`. The `is_*` methods test single kinds.
+    /// Returns the kind of the error.
+    ///
+    /// The `is_*` methods test what `==` cannot: several kinds, a kind with a value, or a cause.
     ///
     /// ```no_run
     /// # fn example(store: quorate::Store) -> quorate::Result<()> {
@@ -265,17 +285,12 @@ impl Error {
         self.0.outcome
     }
 
-    /// Returns whether the write may have been applied ([`WriteOutcome::Unknown`]).
-    pub fn is_unknown(&self) -> bool {
-        self.0.outcome == WriteOutcome::Unknown
-    }
-
     /// Returns whether the error is temporary, so that the same work can succeed later.
     ///
-    /// This covers [`is_timeout`](Self::is_timeout), [`is_unavailable`](Self::is_unavailable),
-    /// [`is_overloaded`](Self::is_overloaded), [`is_no_space`](Self::is_no_space) and
-    /// [`is_lost`](Self::is_lost). After a loss, acquire the guard again first. Before you repeat a
-    /// write, check [`is_unknown`](Self::is_unknown).
+    /// This covers [`Timeout`](ErrorKind::Timeout), [`Unavailable`](ErrorKind::Unavailable),
+    /// [`Overloaded`](ErrorKind::Overloaded), [`NoSpace`](ErrorKind::NoSpace) and
+    /// [`Lost`](ErrorKind::Lost). After a loss, acquire the guard again first. Before you repeat a
+    /// write, check its [`outcome`](Self::outcome).
     ///
     /// ```no_run
     /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
@@ -298,27 +313,9 @@ impl Error {
         matches!(self.0.kind, ErrorKind::Invalid | ErrorKind::TooLarge)
     }
 
-    /// Returns whether a value exceeds a configured limit.
-    pub fn is_too_large(&self) -> bool {
-        self.0.kind == ErrorKind::TooLarge
-    }
-
-    /// Returns whether a setting of [`Config`](crate::Config) is invalid or contradicts another.
-    pub fn is_config(&self) -> bool {
-        self.0.kind == ErrorKind::Config
-    }
-
     /// Returns whether the requested revision has been compacted.
     pub fn is_compacted(&self) -> bool {
         matches!(self.0.kind, ErrorKind::Compacted(_))
-    }
-
-    /// Returns the oldest readable revision, if the requested one has been compacted.
-    pub fn compacted_revision(&self) -> Option<Revision> {
-        match self.0.kind {
-            ErrorKind::Compacted(revision) => Some(revision),
-            _ => None,
-        }
     }
 
     /// Returns whether the requested revision does not exist yet, or has not reached this member.
@@ -326,110 +323,11 @@ impl Error {
         matches!(self.0.kind, ErrorKind::FutureRevision(_))
     }
 
-    /// Returns whether the lease does not exist or is outside this [scope](crate::Store::scoped).
-    pub fn is_lease_not_found(&self) -> bool {
-        self.0.kind == ErrorKind::LeaseNotFound
-    }
-
-    /// Returns whether a lease with the requested id already exists.
-    pub fn is_lease_exists(&self) -> bool {
-        self.0.kind == ErrorKind::LeaseExists
-    }
-
-    /// Returns whether a put tried to keep the old value or lease of a key that does not exist.
-    pub fn is_key_not_found(&self) -> bool {
-        self.0.kind == ErrorKind::KeyNotFound
-    }
-
-    /// Returns whether a transaction writes the same key twice.
-    pub fn is_duplicate_key(&self) -> bool {
-        self.0.kind == ErrorKind::DuplicateKey
-    }
-
-    /// Returns whether every attempt of a [`transact`](crate::Store::transact) call conflicted with
-    /// other writes, or whether a [condition](crate::Access::only_while) of the access was false.
-    pub fn is_conflict(&self) -> bool {
-        self.0.kind == ErrorKind::Conflict
-    }
-
-    /// Returns whether a [lock](crate::lock::LockGuard), a
-    /// [leadership](crate::election::Leadership), or the session that held one of them has been
-    /// lost. The call changed nothing.
-    pub fn is_lost(&self) -> bool {
-        self.0.kind == ErrorKind::Lost
-    }
-
-    /// Returns whether a write failed because the data has reached the
-    /// [quota](crate::Config::quota_bytes) or because disks are full.
-    ///
-    /// At the quota, reads, deletions and compactions still work. A deletion frees space at once.
-    /// With [`retain_all`](crate::Config::retain_all), the history counts too, and deleted data
-    /// frees space after it has been compacted.
-    ///
-    /// Writes also fail if the disk of this member is full, which
-    /// [`DiskStatus::is_full`](crate::DiskStatus::is_full) shows, or if no majority of the members
-    /// has room on its disk. On a node, such an error has an [`io_error`](Self::io_error).
-    /// Deletions, compactions and locks still work, unless other files have taken the last space.
-    pub fn is_no_space(&self) -> bool {
-        self.0.kind == ErrorKind::NoSpace
-    }
-
-    /// Returns whether the request is outside the [`Access`](crate::Access) of the handle or the
-    /// client. The call changed nothing.
-    pub fn is_permission_denied(&self) -> bool {
-        self.0.kind == ErrorKind::PermissionDenied
-    }
-
-    /// Returns whether the members [refuse](crate::client::ConnectionState::Refused) this client.
-    ///
-    /// The error's text names the cause. Calls work again once that cause is gone. If the cluster
-    /// was restored from a backup, only a new client can use the cluster.
-    pub fn is_refused(&self) -> bool {
-        self.0.kind == ErrorKind::Refused
-    }
-
-    /// Returns whether a bounded queue is full. The call changed nothing: retry after a pause.
-    pub fn is_overloaded(&self) -> bool {
-        self.0.kind == ErrorKind::Overloaded
-    }
-
-    /// Returns whether the deadline passed before the call completed.
-    pub fn is_timeout(&self) -> bool {
-        self.0.kind == ErrorKind::Timeout
-    }
-
-    /// Returns whether no leader is known, or the leader has changed. A later retry may succeed.
-    pub fn is_unavailable(&self) -> bool {
-        self.0.kind == ErrorKind::Unavailable
-    }
-
-    /// Returns whether no member has the id that the caller has passed.
-    pub fn is_member_not_found(&self) -> bool {
-        self.0.kind == ErrorKind::MemberNotFound
-    }
-
-    /// Returns whether another member has the name or the address that the caller has passed.
-    pub fn is_member_exists(&self) -> bool {
-        self.0.kind == ErrorKind::MemberExists
-    }
-
-    /// Returns whether a membership change was refused because too few voters respond to form a
-    /// quorum after the change. The text names the missing members.
-    pub fn is_no_quorum(&self) -> bool {
-        self.0.kind == ErrorKind::NoQuorum
-    }
-
     /// Returns whether the node has halted because its member was removed from the cluster.
     ///
     /// Delete its data directory. With an empty one, the replica joins as a new member.
     pub fn is_removed(&self) -> bool {
         self.root_kind() == ErrorKind::Removed
-    }
-
-    /// Returns whether [`Node::found`](crate::Node::found) failed because the data of a cluster
-    /// already exists.
-    pub fn is_cluster_exists(&self) -> bool {
-        self.0.kind == ErrorKind::ClusterExists
     }
 
     /// Returns whether the data directory is an old copy, and the member cannot heal by itself.
@@ -466,40 +364,16 @@ impl Error {
     fn root_kind(&self) -> ErrorKind {
         let cause = self.0.cause.as_deref().and_then(|cause| cause.downcast_ref::<Arc<Self>>());
         match cause {
-            Some(cause) if self.is_halted() => cause.kind(),
+            Some(cause) if self.kind() == ErrorKind::Halted => cause.kind(),
             _ => self.0.kind,
         }
-    }
-
-    /// Returns whether the node is closed, or the client is disconnected.
-    pub fn is_closed(&self) -> bool {
-        self.0.kind == ErrorKind::Closed
-    }
-
-    /// Returns whether the node stopped itself after a disk error or an internal error.
-    ///
-    /// The text contains the cause. Close the node and open it again: this verifies the directory.
-    /// That does not help if [`is_removed`](Self::is_removed) or
-    /// [`is_data_lost`](Self::is_data_lost) is true as well.
-    pub fn is_halted(&self) -> bool {
-        self.0.kind == ErrorKind::Halted
-    }
-
-    /// Returns whether another process, or another node of this process, has the directory open.
-    pub fn is_locked(&self) -> bool {
-        self.0.kind == ErrorKind::Locked
-    }
-
-    /// Returns whether the directory belongs to another cluster or another member.
-    pub fn is_foreign(&self) -> bool {
-        self.0.kind == ErrorKind::Foreign
     }
 
     /// Returns whether this release does not support the [format](crate::Format) of a file, of the
     /// cluster or of a client.
     ///
     /// The text names that format and the supported formats. If a running node encountered the
-    /// format, [`is_halted`](Self::is_halted) is true as well.
+    /// format, the kind is [`Halted`](ErrorKind::Halted).
     pub fn is_unsupported_format(&self) -> bool {
         self.root_kind() == ErrorKind::UnsupportedFormat
     }
@@ -507,23 +381,11 @@ impl Error {
     /// Returns whether stored data is damaged.
     ///
     /// This includes an applied write whose response needs a damaged value. Such an error also
-    /// [has an unknown outcome](Self::is_unknown).
+    /// [has an unknown outcome](WriteOutcome::Unknown).
     pub fn is_corrupt(&self) -> bool {
         self.0.kind == ErrorKind::Corrupt
-            || (self.is_unavailable() && self.inner_error().is_some_and(Self::is_corrupt))
-    }
-
-    /// Returns whether a stored value cannot be decoded as the requested type.
-    ///
-    /// The text names the key, unless the value belongs to a job. Reads of typed values (feature
-    /// `serde`) and methods such as [`value_str`](crate::KeyValue::value_str) return this error.
-    pub fn is_undecodable(&self) -> bool {
-        self.0.kind == ErrorKind::Undecodable
-    }
-
-    /// Returns whether the operating system reported an error, such as a full disk.
-    pub fn is_io(&self) -> bool {
-        self.0.kind == ErrorKind::Io
+            || (self.kind() == ErrorKind::Unavailable
+                && self.inner_error().is_some_and(Self::is_corrupt))
     }
 
     /// Returns the error of the operating system that caused this one, if there is one.
@@ -596,11 +458,12 @@ impl std::error::Error for Error {}
 impl Encode for Error {
     fn encode_to(&self, out: &mut impl ByteWriter) {
         // Without the cause, a client would take a lack of file descriptors for a damaged value.
-        let lacks_descriptors = self.is_io() && self.is_exhausted() && !self.is_disk_full();
+        let lacks_descriptors =
+            self.kind() == ErrorKind::Io && self.is_exhausted() && !self.is_disk_full();
         let kind = if lacks_descriptors { ErrorKind::Overloaded } else { self.0.kind };
         kind.encode_to(out);
         self.0.message.encode_to(out);
-        self.is_unknown().encode_to(out);
+        (self.outcome() == WriteOutcome::Unknown).encode_to(out);
     }
 
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {

@@ -91,7 +91,7 @@
 //! - Add, replace or remove a member by hand: [`Members::invite`](members::Members::invite),
 //!   [`Members::replace`](members::Members::replace), [`Members::remove`](members::Members::remove)
 //! - Restart members without losing the quorum: [`Members::may_stop`](members::Members::may_stop)
-//! - Find out what is wrong: [`Status::obstacle`], [`Node::monitor`], [`admin`]
+//! - Find out what is wrong: [`Status::obstacle`], [`Node::alarms`], [`admin`]
 //!
 //! [Operations](guides::operations) has a recipe for each task.
 //!
@@ -175,22 +175,21 @@
 //!
 //! **Handle errors**
 //!
-//! All calls return the same error type, [`Error`].
+//! All calls return the same error type, [`Error`]. Its [`kind`](Error::kind) tells what to do.
 //!
-//! - Set a timeout: [`Put::timeout`](kv::Put::timeout),
-//!   [`Put::wait_timeout`](kv::Put::wait_timeout), [`Config::request_timeout`]
+//! - Set a timeout: [`Put::timeout`](kv::Put::timeout), [`Config::request_timeout`]
 //! - Find out whether a failed write may have been applied: [`Error::outcome`], [`WriteOutcome`]
-//! - Retry later: [`Error::is_overloaded`], [`Error::is_unavailable`], [`Error::is_timeout`]
-//! - Delete data to free space: [`Error::is_no_space`]
-//! - Close the node and open it again: [`Error::is_halted`]
-//! - Alert an operator: [`Error::is_corrupt`], [`Error::is_foreign`],
+//! - Retry later: [`Error::is_transient`]
+//! - Delete data to free space: [`ErrorKind::NoSpace`]
+//! - Close the node and open it again: [`ErrorKind::Halted`]
+//! - Alert an operator: [`Error::is_corrupt`], [`ErrorKind::Foreign`],
 //!   [`Error::is_unsupported_format`]
 //!
 //! # Terms
 //!
 //! A *revision* counts the changes of the whole store, a *version* counts the changes of one key,
 //! and an *index* is a position in the replicated log. Each kind of number has its own type:
-//! [`Revision`], [`Index`], [`Term`], [`NodeId`], [`ClusterId`], [`LeaseId`], [`Incarnation`].
+//! [`Revision`], [`Index`], [`Term`], [`NodeId`], [`ClusterId`], [`LeaseId`].
 //!
 //! # Features
 //!
@@ -204,6 +203,20 @@
 //!   crash, restart, wipe and add members. `Queue::skip_delay` skips the backoff of a job.
 //!
 //! The crate `quorate-sim` simulates whole clusters with faults, also for your tests.
+//!
+//! # Stability
+//!
+//! The API follows semantic versioning. The following items are *unstable*: they exist for the
+//! companion crates, and can change in any release. If you use them, require an exact version.
+//!
+//! - [`admin`] with [`Node::monitor`], except for [`Alarm`](admin::Alarm),
+//!   [`AlarmKind`](admin::AlarmKind) and [`AlarmSource`](admin::AlarmSource)
+//! - [`inspect`]
+//! - [`backup`] with [`Backup::write`] and [`Node::backup_reader`]
+//! - [`Attributes`](kv::Attributes), and the functions that return, compare or await them
+//! - everything that the feature `internals` adds
+//!
+//! The texts of errors, obstacles and alarms can change too, and serialized types can gain fields.
 //!
 //! # Building
 //!
@@ -269,7 +282,7 @@ mod transport;
 
 pub use api::{Access, Call, Compare, Header, Notice, Op, Session, Store};
 pub use base::format::{Format, FormatRange};
-pub use base::ids::{ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term, WatchId};
+pub use base::ids::{ClusterId, Index, LeaseId, NodeId, Revision, Term, WatchId};
 pub use base::status::{
     CheckStatus, DiskStatus, RaftStatus, Role, Status, StoreStatus, TrafficStatus,
 };
@@ -290,6 +303,8 @@ pub use testing::internals;
 pub use transport::{Inbox, Lane, Peer, Transport};
 
 /// The content of a [`Backup`], for programs that convert it from or to another format.
+///
+/// This module is [unstable](crate#stability).
 ///
 /// ```no_run
 /// # fn example(node: quorate::Node) -> quorate::Result<()> {
@@ -351,6 +366,8 @@ pub mod group {
 }
 
 /// Reads the directory of a stopped member, or a backup file, and changes neither.
+///
+/// This module is [unstable](crate#stability).
 ///
 /// An [`Inspector`](inspect::Inspector) describes and verifies the files, and lists the log. Its
 /// [`StoredState`](inspect::StoredState) has the keys, and rescues them into a backup. All calls

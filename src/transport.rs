@@ -334,11 +334,11 @@ impl Inbox {
     ///
     /// - [`is_unsupported_format`](Error::is_unsupported_format) if a newer version of this library
     ///   sent the envelope, [`is_corrupt`](Error::is_corrupt) if its bytes have changed,
-    ///   [`is_foreign`](Error::is_foreign) if it belongs to another cluster, and
+    ///   [`Foreign`](crate::ErrorKind::Foreign) if it belongs to another cluster, and
     ///   [`is_invalid`](Error::is_invalid) if it is invalid for another reason. The transport can
     ///   ignore these errors: the envelope was dropped and counted.
-    /// - [`is_closed`](Error::is_closed) or [`is_halted`](Error::is_halted) if the node accepts no
-    ///   more envelopes.
+    /// - [`Closed`](crate::ErrorKind::Closed) or [`Halted`](crate::ErrorKind::Halted) if the node
+    ///   accepts no more envelopes.
     pub fn deliver(&self, from: NodeId, envelope: impl Into<Bytes>) -> Result<()> {
         match self.receiver.upgrade() {
             Some(receiver) => receiver.deliver(from, envelope.into()),
@@ -395,7 +395,7 @@ impl Inbox {
     ///
     /// # Errors
     ///
-    /// The errors of [`deliver`](Self::deliver), except `is_foreign`.
+    /// The errors of [`deliver`](Self::deliver), except `Foreign`.
     pub fn deliver_from(&self, name: &str, address: &str, message: impl Into<Bytes>) -> Result<()> {
         match self.receiver.upgrade() {
             Some(receiver) => receiver.deliver_from(name, address, message.into()),

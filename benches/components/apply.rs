@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput};
 use quorate::internals::{
-    BootId, Command, Entry, EntryKind, Genesis, Member, Origin, PutCommand, StateMachine,
-    set_origin,
+    BootId, Command, Entry, EntryKind, Genesis, Incarnation, Member, Origin, PutCommand,
+    StateMachine, set_origin,
 };
-use quorate::{ClusterId, Incarnation, Index};
+use quorate::{ClusterId, Index};
 
 use crate::{MEMBER, VALUE, key, log_start};
 

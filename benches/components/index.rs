@@ -128,7 +128,7 @@ fn range(criterion: &mut Criterion, map: &Lazy<VersionedMap>, store: &Lazy<Mvcc>
     group.bench_function("mvcc", |bench| {
         let reader = store.borrow().reader();
         bench.iter_batched(
-            || Query { limit: 1000, ..Query::new(KeyRange::starting_at(nth_key(&mut nth))) },
+            || Query { limit: 1000, ..Query::new(KeyRange::from(nth_key(&mut nth)..)) },
             |query| black_box(reader.query(&query).unwrap()),
             BatchSize::SmallInput,
         );

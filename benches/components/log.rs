@@ -6,9 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use criterion::{Criterion, Throughput};
 use quorate::internals::{
-    Bootstrap, Entry, EntryKind, HardState, LogRoom, OpenedStorage, StorageOptions, open_storage,
+    Bootstrap, Entry, EntryKind, HardState, Incarnation, LogRoom, OpenedStorage, StorageOptions,
+    open_storage,
 };
-use quorate::{ClusterId, Disk, Incarnation};
+use quorate::{ClusterId, Disk};
 
 use crate::{MEMBER, VALUE, log_start};
 

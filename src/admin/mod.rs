@@ -1,5 +1,7 @@
 //! Shows and steers a running cluster, from its own process or over the port of its clients.
 //!
+//! This module is [unstable](crate#stability), except for the three types of alarms.
+//!
 //! A [`Monitor`] describes a node of this process. An [`Admin`] sends requests to one node of
 //! another process. Neither needs a quorum to read. The program `quorate` and the web page of
 //! `quorate-tcp` are built on them: see the [guide](crate::guides::administration).

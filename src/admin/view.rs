@@ -25,9 +25,6 @@ const CHUNK_KEYS: usize = 1024;
 
 /// A query as a value, for [`StoredState::query`](crate::inspect::StoredState::query) and
 /// [`Admin::query`](crate::admin::Admin::query).
-///
-/// Each variant does the same as the method of [`StoredState`](crate::inspect::StoredState) with
-/// the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StateQuery {
@@ -35,7 +32,7 @@ pub enum StateQuery {
     Keys(KeyRange, Option<Revision>),
     /// Returns a key with its value, at a revision or at the newest one.
     Get(Bytes, Option<Revision>),
-    /// Lists the versions of a key.
+    /// Lists the uncompacted versions and deletions of a key, the oldest first.
     History(Bytes),
     /// Lists all holders and waiters.
     Locks,
@@ -160,17 +157,14 @@ impl StateView {
         }))
     }
 
-    pub(super) fn get(&self, key: &[u8], at: Option<Revision>) -> Result<Option<BackupVersion>> {
+    fn get(&self, key: &[u8], at: Option<Revision>) -> Result<Option<BackupVersion>> {
         let found = self.live(KeyRange::key(key), at)?.next().transpose()?;
         let records = found.iter().map(|kv| kv.record().clone()).collect();
         let whole = self.with_values(records).next().transpose()?;
         Ok(whole.as_ref().map(BackupVersion::of_record))
     }
 
-    pub(super) fn history(
-        &self,
-        key: &[u8],
-    ) -> impl Iterator<Item = Result<BackupVersion>> + use<> {
+    fn history(&self, key: &[u8]) -> impl Iterator<Item = Result<BackupVersion>> + use<> {
         let records =
             self.history.records().filter(|record| record.key() == key).cloned().collect();
         self.with_values(records).map(|record| Ok(BackupVersion::of_record(&record?)))
@@ -205,7 +199,7 @@ impl StateView {
         Ok(())
     }
 
-    pub(super) fn usage(&self, range: &KeyRange, depth: usize) -> Result<Vec<PrefixUsage>> {
+    fn usage(&self, range: &KeyRange, depth: usize) -> Result<Vec<PrefixUsage>> {
         let prefix_len = |key: &[u8]| {
             let ends = key.iter().zip(1..).filter(|(byte, _)| **byte == b'/');
             ends.take(depth).last().map_or(0, |(_, end)| end)

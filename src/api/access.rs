@@ -17,8 +17,8 @@ use crate::state_machine::{Command, Restriction};
 /// The keys that a [restricted](crate::Store::restricted) handle or a [client](crate::client) may
 /// read and write.
 ///
-/// Any other request fails with [`is_permission_denied`](Error::is_permission_denied), and has no
-/// effect. The rules are those of etcd's roles:
+/// Any other request fails with [`PermissionDenied`](crate::ErrorKind::PermissionDenied), and has
+/// no effect. The rules are those of etcd's roles:
 ///
 /// | request | needs |
 /// |---|---|
@@ -208,10 +208,12 @@ impl Access {
 
     /// Applies writes only while an [attribute](crate::kv::Attributes) has `value`.
     ///
+    /// This function is [unstable](crate#stability).
+    ///
     /// `None` means that the attribute does not exist. The cluster checks the condition together
     /// with each write. If the condition is false, the write fails with
-    /// [`is_conflict`](Error::is_conflict). So if permissions are stored with a version, no write
-    /// uses them after they have changed. Every log entry contains the key and the value.
+    /// [`Conflict`](crate::ErrorKind::Conflict). So if permissions are stored with a version, no
+    /// write uses them after they have changed. Every log entry contains the key and the value.
     ///
     /// The condition does not apply to:
     /// - reads

@@ -134,7 +134,7 @@ impl<T> Call<T> {
         self
     }
 
-    /// Sets the time after which the call fails with [`is_timeout`](crate::Error::is_timeout).
+    /// Sets the time after which the call fails with [`Timeout`](ErrorKind::Timeout).
     ///
     /// The node runs the timer, so no async runtime is needed. Setting the timeout has no effect
     /// after the call was polled. The default depends on the call:
@@ -145,7 +145,7 @@ impl<T> Call<T> {
     ///   the write may have taken effect.
     /// - A call that waits for other clients has no timeout, but each of its requests has one. A
     ///   request that times out is repeated if that is safe. If it is not, for example in `try_`
-    ///   methods, barriers and queues, the call fails with `is_timeout` too.
+    ///   methods, barriers and queues, the call fails with `Timeout` too.
     ///
     /// A blocking call with a timeout returns at most 50 ms after the timeout, even if the disk
     /// hangs. A blocking call without a timeout may write the log on the caller's thread, and then
@@ -170,15 +170,6 @@ impl<T> Call<T> {
         store
             .block_on(limit, |context| Pin::new(&mut self).poll(context))
             .unwrap_or_else(|| Err(self.no_result_error()))
-    }
-
-    /// Sets the timeout and blocks: the same as `.timeout(timeout).wait()`.
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`wait`](Self::wait).
-    pub fn wait_timeout(self, timeout: Duration) -> Result<T> {
-        self.timeout(timeout).wait()
     }
 
     /// Creates the future that runs the call's steps, unless the call has started already.
@@ -361,15 +352,6 @@ macro_rules! impl_call {
             pub fn timeout(mut self, timeout: ::std::time::Duration) -> Self {
                 self.call.set_timeout(timeout);
                 self
-            }
-
-            /// Sets the timeout and blocks: the same as `.timeout(timeout).wait()`.
-            ///
-            /// # Errors
-            ///
-            /// The errors that are listed in the documentation of this type.
-            pub fn wait_timeout(self, timeout: ::std::time::Duration) -> crate::Result<$response> {
-                self.timeout(timeout).wait()
             }
 
             /// Blocks the thread until the request completes.

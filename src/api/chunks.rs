@@ -95,7 +95,7 @@ pub(crate) struct ChunksQuery {
 /// After a compaction, a node keeps the versions that the stream still needs. The stream fails with
 /// [`is_compacted`](crate::Error::is_compacted) if its revision is more than `max_pinned_revisions`
 /// behind the current one, or if the member installs a snapshot that does not contain the revision.
-/// It fails with [`is_closed`](crate::Error::is_closed) after the node was closed.
+/// It fails with [`Closed`](crate::ErrorKind::Closed) after the node was closed.
 ///
 /// On a client, each chunk is a request with the `request_timeout` and the errors of
 /// [`Get`](crate::kv::Get). It fails with `is_compacted` as soon as the revision is compacted.

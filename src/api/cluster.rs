@@ -63,7 +63,7 @@ async fn wait_for_final_role(store: &Store, deadline: Instant) -> Result<()> {
         // them.
         let interval = left.min(store.limits().election_timeout / 10);
         if let Err(error) = changes.next().timeout(interval).await
-            && !error.is_timeout()
+            && error.kind() != ErrorKind::Timeout
         {
             return Err(error);
         }

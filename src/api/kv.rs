@@ -39,17 +39,17 @@ pub(crate) const MIN_RELAYED_TXN_OPS: usize = 8;
 /// # Errors
 ///
 /// - [`is_invalid`](Error::is_invalid) for an empty key, or for options that contradict each other.
-/// - [`is_too_large`](Error::is_too_large) if the key and the value exceed `max_request_bytes`.
-/// - [`is_no_space`](Error::is_no_space) if the quota is reached or disks are full. The quota does
+/// - [`TooLarge`](ErrorKind::TooLarge) if the key and the value exceed `max_request_bytes`.
+/// - [`NoSpace`](ErrorKind::NoSpace) if the quota is reached or disks are full. The quota does
 ///   not apply to requests that add no data.
-/// - [`is_lease_not_found`](Error::is_lease_not_found) or
-///   [`is_key_not_found`](Error::is_key_not_found) if an option requires a lease or a key that does
+/// - [`LeaseNotFound`](ErrorKind::LeaseNotFound) or
+///   [`KeyNotFound`](ErrorKind::KeyNotFound) if an option requires a lease or a key that does
 ///   not exist.
-/// - [`is_lost`](Error::is_lost) if the handle is [fenced](crate::lock::LockGuard::store) by a
+/// - [`Lost`](ErrorKind::Lost) if the handle is [fenced](crate::lock::LockGuard::store) by a
 ///   guard that is lost.
-/// - [`is_overloaded`](Error::is_overloaded), [`is_timeout`](Error::is_timeout),
-///   [`is_unavailable`](Error::is_unavailable), [`is_closed`](Error::is_closed) or
-///   [`is_halted`](Error::is_halted) if the node cannot complete the request.
+/// - [`Overloaded`](ErrorKind::Overloaded), [`Timeout`](ErrorKind::Timeout),
+///   [`Unavailable`](ErrorKind::Unavailable), [`Closed`](ErrorKind::Closed) or
+///   [`Halted`](ErrorKind::Halted) if the node cannot complete the request.
 ///
 /// [`Error::outcome`] returns whether the put may have taken effect.
 ///
@@ -77,7 +77,7 @@ pub(crate) struct PutMethod {
     ttl: Option<Duration>,
     if_absent: bool,
     /// The codec's error, if the value could not be encoded. The put then fails with this error.
-    encoding_error: Option<Box<Error>>,
+    encoding_error: Option<Error>,
 }
 
 impl PutMethod {
@@ -97,7 +97,7 @@ impl Put {
     ///
     /// A put without a lease, or with lease 0, detaches the key from its previous lease.
     ///
-    /// The put fails with [`is_lease_not_found`](Error::is_lease_not_found) and changes nothing if
+    /// The put fails with [`LeaseNotFound`](ErrorKind::LeaseNotFound) and changes nothing if
     /// the lease does not exist when the put is applied. The same happens if the lease was granted
     /// in a [scope](Store::scoped) that does not contain the key.
     pub fn lease(mut self, lease: LeaseId) -> Self {
@@ -152,7 +152,7 @@ impl Put {
     ///
     /// The key still gets a new version. It is detached from its lease, unless
     /// [`ignore_lease`](Self::ignore_lease) is set too. If the key does not exist, the put fails
-    /// with [`is_key_not_found`](Error::is_key_not_found).
+    /// with [`KeyNotFound`](ErrorKind::KeyNotFound).
     pub fn ignore_value(mut self) -> Self {
         self.call.method_mut().put.ignore_value = true;
         self
@@ -160,7 +160,7 @@ impl Put {
 
     /// Keeps the current lease of the key, if it has one. No other lease may be set.
     ///
-    /// If the key does not exist, the put fails with [`is_key_not_found`](Error::is_key_not_found).
+    /// If the key does not exist, the put fails with [`KeyNotFound`](ErrorKind::KeyNotFound).
     pub fn ignore_lease(mut self) -> Self {
         self.call.method_mut().put.ignore_lease = true;
         self
@@ -168,7 +168,7 @@ impl Put {
 
     #[cfg(feature = "serde")]
     pub(super) fn with_encoding_error(mut self, error: Error) -> Self {
-        self.call.method_mut().encoding_error = Some(Box::new(error));
+        self.call.method_mut().encoding_error = Some(error);
         self
     }
 }
@@ -186,7 +186,7 @@ impl Method for PutMethod {
         put.key = context.store.scope().full_key(put.key)?;
         put.check()?;
         if let Some(error) = &self.encoding_error {
-            return Err(error.duplicate());
+            return Err(error.clone());
         }
         if self.ttl.is_none() && !self.if_absent {
             return context.write(&Command::Put(put));
@@ -216,7 +216,7 @@ impl Method for PutMethod {
 impl From<Put> for Op {
     fn from(put: Put) -> Self {
         Self::of_request(&put.call, |method| match &method.encoding_error {
-            Some(error) => Err(error.duplicate()),
+            Some(error) => Err(error.clone()),
             None => Ok(OpKind::Put(PutOp { put: method.put.clone(), if_absent: method.if_absent })),
         })
     }

@@ -58,7 +58,7 @@ impl Compact {
     ///
     /// This takes a few seconds for a million versions, and longer while a long read still needs
     /// some of them. After the timeout the request fails with
-    /// [`is_timeout`](crate::Error::is_timeout), and the member continues to free the memory.
+    /// [`Timeout`](crate::ErrorKind::Timeout), and the member continues to free the memory.
     ///
     /// The request never waits for a watcher. Versions that slow watchers still need stay in
     /// memory, up to [`max_watch_history_bytes`](crate::Config::max_watch_history_bytes).
@@ -115,8 +115,8 @@ impl Method for CompactMethod {
 /// - [`is_compacted`](crate::Error::is_compacted) or
 ///   [`is_future_revision`](crate::Error::is_future_revision) if *this member* has compacted the
 ///   revision that was set with [`at`](HashRead::at), or has not reached it yet.
-/// - [`is_overloaded`](crate::Error::is_overloaded), [`is_closed`](crate::Error::is_closed) or
-///   [`is_halted`](crate::Error::is_halted) if the node cannot complete the request.
+/// - [`Overloaded`](crate::ErrorKind::Overloaded), [`Closed`](crate::ErrorKind::Closed) or
+///   [`Halted`](crate::ErrorKind::Halted) if the node cannot complete the request.
 ///
 /// ```no_run
 /// # async fn example(here: quorate::Store, there: quorate::Store) -> quorate::Result<()> {

@@ -11,7 +11,7 @@ use crate::base::ids::{Index, NodeId};
 use crate::base::members::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES, MemberList};
 use crate::base::sync::atomic::{AtomicU64, Ordering};
 use crate::config::check_text;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::requests::Request;
 use crate::state_machine::{Command, CommandResponse, InviteCommand, MemberChange};
 
@@ -49,9 +49,9 @@ use crate::state_machine::{Command, CommandResponse, InviteCommand, MemberChange
 /// A change fails like a [write](crate::kv::Put), and [`Error::outcome`] tells whether it may still
 /// happen. Every call is safe to repeat. With these errors, nothing has changed:
 ///
-/// - [`is_member_not_found`](Error::is_member_not_found) if no member has the id.
-/// - [`is_member_exists`](Error::is_member_exists) if another member has the name or the address.
-/// - [`is_no_quorum`](Error::is_no_quorum) if the member is the last voter, or if the voters that
+/// - [`MemberNotFound`](ErrorKind::MemberNotFound) if no member has the id.
+/// - [`MemberExists`](ErrorKind::MemberExists) if another member has the name or the address.
+/// - [`NoQuorum`](ErrorKind::NoQuorum) if the member is the last voter, or if the voters that
 ///   respond within two election timeouts would have no quorum after the change.
 /// - [`is_invalid`](Error::is_invalid) if a name does not have 1 to 255 bytes, or an address 1 to
 ///   1,024 bytes, or if the cluster has 32 members already.
@@ -106,7 +106,7 @@ impl Members {
     ///
     /// Until the member has started, repeating the call returns the same id and restarts the
     /// invitation's expiry timer. At most two members can join at the same time: the call for a
-    /// third one fails with [`is_overloaded`](Error::is_overloaded).
+    /// third one fails with [`Overloaded`](ErrorKind::Overloaded).
     pub fn invite(&self, name: impl Into<String>, address: impl Into<String>) -> Call<NodeId> {
         self.add(InviteCommand {
             name: name.into(),
@@ -184,7 +184,7 @@ impl Members {
 
     /// Promotes a learner to a voter now. Does nothing if the member is already a voter.
     ///
-    /// Fails with [`is_unavailable`](Error::is_unavailable) if the learner does not catch up within
+    /// Fails with [`Unavailable`](ErrorKind::Unavailable) if the learner does not catch up within
     /// two election timeouts. Fails with [`is_invalid`](Error::is_invalid) if the learner is
     /// configured [never to vote](crate::Config::may_vote).
     ///
@@ -198,7 +198,7 @@ impl Members {
     /// new address.
     ///
     /// The leader tries the address first. If the member does not respond there within two election
-    /// timeouts, the call fails with [`is_unavailable`](Error::is_unavailable). The other voters
+    /// timeouts, the call fails with [`Unavailable`](ErrorKind::Unavailable). The other voters
     /// must have a quorum meanwhile, so you can change a voter's address only if there are at least
     /// three voters.
     ///
@@ -279,7 +279,7 @@ impl Members {
         Call::new(&self.store, async move |context| {
             match change(&context, MemberChange::CheckStop { id }).await {
                 Ok(_) => Ok(true),
-                Err(error) if error.is_no_quorum() => Ok(false),
+                Err(error) if error.kind() == ErrorKind::NoQuorum => Ok(false),
                 Err(error) => Err(error),
             }
         })

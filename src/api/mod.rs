@@ -14,7 +14,7 @@
 //!
 //! - A builder does nothing before it is polled or `wait` is called. It submits at most one
 //!   request, or one for each of its steps.
-//! - Every request completes: with a response, with an error after its timeout, or with `is_closed`
+//! - Every request completes: with a response, with an error after its timeout, or with `Closed`
 //!   after the node has shut down. The node runs the timers.
 //! - A failed write has the outcome [`NotApplied`](crate::WriteOutcome::NotApplied) only if that is
 //!   certain: the request was rejected before it was submitted, or the node reported that it was

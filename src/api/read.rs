@@ -32,12 +32,12 @@ use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCom
 /// - [`is_compacted`](crate::Error::is_compacted) or
 ///   [`is_future_revision`](crate::Error::is_future_revision) if the requested revision cannot be
 ///   read.
-/// - [`is_overloaded`](crate::Error::is_overloaded) if too many requests are pending, or
-///   [`is_timeout`](crate::Error::is_timeout) if the leader does not respond in time. Reads that
+/// - [`Overloaded`](crate::ErrorKind::Overloaded) if too many requests are pending, or
+///   [`Timeout`](crate::ErrorKind::Timeout) if the leader does not respond in time. Reads that
 ///   need neither the leader nor a value from the disk do not fail with these errors.
-/// - [`is_corrupt`](crate::Error::is_corrupt) or [`is_io`](crate::Error::is_io) if a value cannot
+/// - [`is_corrupt`](crate::Error::is_corrupt) or [`Io`](crate::ErrorKind::Io) if a value cannot
 ///   be read from the disk, and no other member supplies it. The error names the key.
-/// - [`is_closed`](crate::Error::is_closed) or [`is_halted`](crate::Error::is_halted) if the node
+/// - [`Closed`](crate::ErrorKind::Closed) or [`Halted`](crate::ErrorKind::Halted) if the node
 ///   has shut down.
 ///
 /// ```no_run
@@ -193,7 +193,7 @@ impl From<Get> for Op {
 ///
 /// # Errors
 ///
-/// The errors of [`Get`], and [`is_too_large`](crate::Error::is_too_large) if the response needs
+/// The errors of [`Get`], and [`TooLarge`](crate::ErrorKind::TooLarge) if the response needs
 /// more than 1 GiB of values from the disk.
 ///
 /// ```no_run

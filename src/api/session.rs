@@ -44,7 +44,7 @@ use crate::state_machine::{Command, CommandResponse, Rejection};
 ///
 /// The errors of [`Grant`](crate::lease::Grant), or those of
 /// [`Store::keep_alive`](crate::Store::keep_alive) if the session [adopts](OpenSession::lease) a
-/// lease. Also [`is_overloaded`](crate::Error::is_overloaded) if this node already keeps 131,072
+/// lease. Also [`Overloaded`](ErrorKind::Overloaded) if this node already keeps 131,072
 /// leases alive.
 ///
 /// ```no_run
@@ -317,9 +317,9 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// [`is_overloaded`](crate::Error::is_overloaded), [`is_timeout`](crate::Error::is_timeout),
-    /// [`is_unavailable`](crate::Error::is_unavailable), [`is_closed`](crate::Error::is_closed) or
-    /// [`is_halted`](crate::Error::is_halted) if the node cannot complete the request. The session
+    /// [`Overloaded`](ErrorKind::Overloaded), [`Timeout`](ErrorKind::Timeout),
+    /// [`Unavailable`](ErrorKind::Unavailable), [`Closed`](ErrorKind::Closed) or
+    /// [`Halted`](ErrorKind::Halted) if the node cannot complete the request. The session
     /// is closed nevertheless, and its lease expires unless the node can revoke it earlier.
     pub fn close(self) -> Call<()> {
         let store = self.session_ref.store.clone();
@@ -458,7 +458,7 @@ impl SessionRef {
         self.store.system_time(until)
     }
 
-    /// Runs `steps` until they complete. Fails with `is_lost` if the session ends first.
+    /// Runs `steps` until they complete. Fails with `Lost` if the session ends first.
     pub(crate) async fn run<T>(&self, steps: impl Future<Output = Result<T>>) -> Result<T> {
         let mut steps = pin!(steps);
         let mut waker = WakerSlot::new(&self.managed_lease.wakers);
@@ -499,7 +499,7 @@ pub(crate) fn session_lease(store: &Store, session: &Session) -> Result<LeaseId>
 /// Either this member or the cluster can detect that the session has ended. The caller receives the
 /// same error in both cases.
 pub(crate) fn map_missing_lease(error: Error) -> Error {
-    if error.is_lease_not_found() { ended_session_error() } else { error }
+    if error.kind() == ErrorKind::LeaseNotFound { ended_session_error() } else { error }
 }
 
 fn ended_session_error() -> Error {

@@ -14,7 +14,7 @@ use crate::api::{
     WatchSet, keep_alive, leases, revoke,
 };
 use crate::base::ids::{LeaseId, Revision};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{IntoBytes, KeyRange, Query};
 use crate::requests::{Backend, ConnectionState, Request};
 
@@ -23,7 +23,7 @@ use crate::requests::{Backend, ConnectionState, Request};
 ///
 /// The handle reads and writes through one member. It is cheap to clone, and any thread can use it.
 /// A request does nothing until it is awaited, on any async runtime, or until its `wait` method is
-/// called. After the node is closed, requests fail with [`is_closed`](crate::Error::is_closed).
+/// called. After the node is closed, requests fail with [`Closed`](ErrorKind::Closed).
 ///
 /// Keys and values are bytes. Text and bytes can be passed borrowed or owned: see [`IntoBytes`].
 ///
@@ -97,7 +97,8 @@ impl Store {
     /// use quorate::{Access, KeyRange};
     ///
     /// let plugin = store.restricted(Access::none().read(KeyRange::prefix("config/")));
-    /// assert!(plugin.put("config/color", "red").wait().unwrap_err().is_permission_denied());
+    /// let error = plugin.put("config/color", "red").wait().unwrap_err();
+    /// assert_eq!(error.kind(), quorate::ErrorKind::PermissionDenied);
     /// # }
     /// ```
     #[must_use]
@@ -199,7 +200,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`is_lease_not_found`](crate::Error::is_lease_not_found) if the lease does not exist or does
+    /// [`LeaseNotFound`](ErrorKind::LeaseNotFound) if the lease does not exist or does
     /// not belong to the [scope](Self::scoped) of the handle, and the errors of [`Put`] that do not
     /// concern keys.
     pub fn revoke(&self, lease: LeaseId) -> Call<RevokeResponse> {
@@ -215,7 +216,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`is_lease_not_found`](crate::Error::is_lease_not_found) if the lease does not exist, if its
+    /// [`LeaseNotFound`](ErrorKind::LeaseNotFound) if the lease does not exist, if its
     /// TTL has passed, or if it does not belong to the scope of the handle. Otherwise the errors of
     /// [`Put`] that do not concern keys.
     pub fn keep_alive(&self, lease: LeaseId) -> Call<KeepAliveResponse> {
@@ -234,8 +235,8 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`is_overloaded`](crate::Error::is_overloaded), [`is_closed`](crate::Error::is_closed) and
-    /// [`is_halted`](crate::Error::is_halted).
+    /// [`Overloaded`](ErrorKind::Overloaded), [`Closed`](ErrorKind::Closed) and
+    /// [`Halted`](ErrorKind::Halted).
     pub fn leases(&self) -> Call<LeasesResponse> {
         leases(self)
     }
@@ -280,6 +281,8 @@ impl Store {
     }
 
     /// Returns a handle to the replicated data that is not part of the keys: see [`Attributes`].
+    ///
+    /// This function is [unstable](crate#stability).
     #[must_use]
     pub fn attributes(&self) -> Attributes {
         Attributes::new(self)
@@ -299,7 +302,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`is_closed`](crate::Error::is_closed) and [`is_halted`](crate::Error::is_halted).
+    /// [`Closed`](ErrorKind::Closed) and [`Halted`](ErrorKind::Halted).
     pub fn header(&self) -> Result<Header> {
         self.backend.check_readable()?;
         Ok(Header::new(self, self.info().revision))
@@ -326,12 +329,12 @@ impl Store {
     /// Ends the sessions of a [client](crate::client), and closes it for all its handles.
     ///
     /// Call this before the process exits, so that other clients can acquire its locks at once.
-    /// New requests fail with [`is_closed`](Error::is_closed). The call waits for pending writes
+    /// New requests fail with [`Closed`](ErrorKind::Closed). The call waits for pending writes
     /// and for the revocations. Dropping the last handle does the same in the background.
     ///
     /// # Errors
     ///
-    /// - [`is_timeout`](Error::is_timeout) if this takes too long. The client is closed
+    /// - [`Timeout`](ErrorKind::Timeout) if this takes too long. The client is closed
     ///   nevertheless, and its sessions expire.
     /// - [`is_invalid`](Error::is_invalid) on the handle of a node, which
     ///   [`Node::close`](crate::Node::close) closes, and on a scoped, restricted or fenced handle.
@@ -342,7 +345,7 @@ impl Store {
                 return Err(Error::invalid(text));
             }
             match context.submit(Request::EndSessions).await {
-                Err(error) if error.is_closed() => Ok(()),
+                Err(error) if error.kind() == ErrorKind::Closed => Ok(()),
                 result => result,
             }
         })

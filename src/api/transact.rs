@@ -88,7 +88,7 @@ pub enum Isolation {
 /// # Errors
 ///
 /// - The error of the function.
-/// - [`is_conflict`](Error::is_conflict) if every attempt had a conflict.
+/// - [`Conflict`](ErrorKind::Conflict) if every attempt had a conflict.
 /// - The error of a read that has failed, even if the function ignores it.
 /// - The errors of [`Txn`](crate::txn::Txn).
 ///
@@ -234,15 +234,6 @@ where
     pub fn timeout(self, timeout: Duration) -> Self {
         self.options.lock().timeout = Some(timeout);
         self
-    }
-
-    /// Sets the timeout and blocks: the same as `.timeout(timeout).wait()`.
-    ///
-    /// # Errors
-    ///
-    /// The errors that are listed in the documentation of this type.
-    pub fn wait_timeout(self, timeout: Duration) -> Result<TransactResponse<T>, E> {
-        self.timeout(timeout).wait()
     }
 
     /// Blocks the thread until the request completes.

@@ -75,7 +75,7 @@ pub trait Codec<T> {
     /// # Errors
     ///
     /// Returns an error if the bytes are not a valid value. The read then fails with
-    /// [`is_undecodable`](crate::Error::is_undecodable).
+    /// [`Undecodable`](ErrorKind::Undecodable).
     fn decode(bytes: &[u8]) -> Result<T, CodecError>;
 }
 
@@ -239,7 +239,7 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     ///
     /// # Errors
     ///
-    /// [`is_undecodable`](crate::Error::is_undecodable) if the codec cannot decode the value. The
+    /// [`Undecodable`](ErrorKind::Undecodable) if the codec cannot decode the value. The
     /// error text contains the key and the revision of the value.
     /// [`codec_error`](crate::Error::codec_error) returns the error of the codec.
     ///

@@ -6,13 +6,13 @@ use std::sync::{Arc, Weak};
 use super::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use super::sync::Mutex;
 
-/// A condition that needs an operator: see [`Status::alarms`](crate::Status::alarms).
+/// A condition that needs an operator: see [`Node::alarms`](crate::Node::alarms).
 ///
 /// The texts are for people, and can change in any release.
 ///
 /// ```no_run
 /// # fn example(node: quorate::Node) {
-/// for alarm in node.status().alarms {
+/// for alarm in node.alarms() {
 ///     println!("{}: {}: {}", alarm.kind, alarm.problem, alarm.remedy);
 /// }
 /// # }

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use super::alarm::Alarm;
 use super::format::Format;
 use super::ids::{ClusterId, Index, NodeId, Revision, Term};
 use super::members::MemberState;
@@ -69,11 +68,6 @@ pub struct Status {
     pub is_ready: bool,
     /// The reason why the node has halted, if it has.
     pub halted: Option<String>,
-    /// What needs the attention of an operator, the most urgent first.
-    ///
-    /// The metrics, the overview and the program `quorate` show this list. It names at most five
-    /// queues and five schedules. A node can be ready although it has alarms.
-    pub alarms: Vec<Alarm>,
     /// The leader and the log, as the member knows them.
     pub raft: RaftStatus,
     /// The revisions, keys and leases on the member.
@@ -148,7 +142,7 @@ pub struct StoreStatus {
     /// Whether this member has reached its quota, and so rejects even the smallest put without a
     /// lease.
     ///
-    /// A larger put can fail with [`is_no_space`](crate::Error::is_no_space) while this is still
+    /// A larger put can fail with [`NoSpace`](crate::ErrorKind::NoSpace) while this is still
     /// false.
     pub is_at_quota: bool,
     /// The number of leases in the cluster.
@@ -166,7 +160,7 @@ pub struct DiskStatus {
     ///
     /// A member reserves room for its next snapshot, plus [a margin](crate::Config::segment_bytes).
     /// While the disk is full, writes that add data fail with
-    /// [`is_no_space`](crate::Error::is_no_space). They succeed again after a deletion, a
+    /// [`NoSpace`](crate::ErrorKind::NoSpace). They succeed again after a deletion, a
     /// compaction or the operator has freed space.
     ///
     /// This field is also true while too many new values wait for a snapshot that fails or is slow.
@@ -204,7 +198,7 @@ pub struct CheckStatus {
     /// member's state.
     ///
     /// If a majority agrees on another state, this member rejects reads with
-    /// [`is_unavailable`](crate::Error::is_unavailable) until it has healed. Otherwise it continues
+    /// [`Unavailable`](crate::ErrorKind::Unavailable) until it has healed. Otherwise it continues
     /// to serve but sends no snapshots, and an operator must decide which state is right. The alarm
     /// ends when a [check](crate::Config::state_check_interval) finds that a majority agrees with
     /// this member.
@@ -237,7 +231,7 @@ pub struct TrafficStatus {
     /// ([`max_pending_bytes`](crate::Config::max_pending_bytes)).
     pub dropped_overload: u64,
     /// The number of envelopes dropped because of an unexpected sender or
-    /// [incarnation](crate::Incarnation).
+    /// incarnation, which is the random id of a data directory.
     ///
     /// This happens if the sender or this member has lost its disk, and shortly after a change of
     /// the members.

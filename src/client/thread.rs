@@ -31,12 +31,12 @@ struct ClientThread {
 ///
 /// # Errors
 ///
-/// - [`is_timeout`](Error::is_timeout) if no member serves the client in time. The message says why
-///   the last link has ended.
-/// - [`is_permission_denied`](Error::is_permission_denied) if a member refuses the client.
+/// - [`Timeout`](crate::ErrorKind::Timeout) if no member serves the client in time. The message
+///   says why the last link has ended.
+/// - [`PermissionDenied`](crate::ErrorKind::PermissionDenied) if a member refuses the client.
 /// - [`is_unsupported_format`](Error::is_unsupported_format) if the client does not support the
 ///   format of the cluster.
-/// - [`is_io`](Error::is_io) if the operating system refuses the thread.
+/// - [`Io`](crate::ErrorKind::Io) if the operating system refuses the thread.
 pub fn connect(connector: impl Connector) -> Call<Store> {
     let parker = Parker::new();
     let id = random_number();

@@ -131,7 +131,7 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// Fails with [`is_config`](crate::Error::is_config) if a setting is invalid. The text contains
+    /// Fails with [`Config`](crate::ErrorKind::Config) if a setting is invalid. The text contains
     /// the first invalid setting, its value and the limit.
     pub fn validate(&self) -> Result<()> {
         self.check_settings()

@@ -357,7 +357,7 @@ define_config! {
 
     /// Sets the maximum encoded size of a write through this member, including keys and values.
     ///
-    /// Larger writes fail with [`is_too_large`](crate::Error::is_too_large). The limits of the
+    /// Larger writes fail with [`TooLarge`](crate::ErrorKind::TooLarge). The limits of the
     /// other members do not apply to writes through this one. Default: 960 KiB. Minimum: 1 KiB.
     /// Maximum: 64 MiB.
     max_request_bytes(usize): usize = 960 << 10, range (1 << 10, MAX_REQUEST_BYTES);
@@ -375,14 +375,14 @@ define_config! {
 
     /// Sets the maximum number of pending requests.
     ///
-    /// Further requests fail with [`is_overloaded`](crate::Error::is_overloaded).
+    /// Further requests fail with [`Overloaded`](crate::ErrorKind::Overloaded).
     /// Default: 16,384. Minimum: 1. Maximum: 65,536, which is the number of responses that the
     /// state machine records for each member.
     max_pending_requests(usize): usize = 16_384, range (1, 65_536);
 
     /// Sets the maximum total size of the pending requests.
     ///
-    /// Further requests fail with [`is_overloaded`](crate::Error::is_overloaded). Received
+    /// Further requests fail with [`Overloaded`](crate::ErrorKind::Overloaded). Received
     /// envelopes that are not processed yet have a separate limit of the same size, but at least 64
     /// MiB. Further envelopes are dropped.
     /// Default: 64 MiB. Minimum: [`max_request_bytes`](Self::max_request_bytes). Maximum: 2 GiB.
@@ -438,7 +438,7 @@ define_config! {
 
     /// Sets the quota: the size of the live data at which writes that add data are rejected.
     ///
-    /// Such writes fail with [`is_no_space`](crate::Error::is_no_space). Reads, deletions and
+    /// Such writes fail with [`NoSpace`](crate::ErrorKind::NoSpace). Reads, deletions and
     /// compactions still work, and a deletion frees space at once. A write that replaces or
     /// deletes as much as it adds may exceed the quota by a sixteenth. Locks, candidates, members
     /// of groups and owners of shards may exceed it by an eighth, so that a process can keep its

@@ -1,6 +1,7 @@
 //! Tests that break each rule for the settings, one at a time.
 
 use super::*;
+use crate::error::ErrorKind;
 
 fn valid_config() -> Config {
     Config::new("n1", "data").seeds(["http://n1:1", "http://n2:1"]).cluster_token("tok")
@@ -10,7 +11,7 @@ fn valid_config() -> Config {
 #[track_caller]
 fn assert_invalid(change: impl FnOnce(Config) -> Config, text: &str) {
     let error = change(valid_config()).validate().unwrap_err();
-    assert!(error.is_config());
+    assert_eq!(error.kind(), ErrorKind::Config);
     assert_eq!(error.to_string(), text);
 }
 

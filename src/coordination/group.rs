@@ -67,7 +67,7 @@ impl GroupMember {
     ///
     /// # Errors
     ///
-    /// [`is_undecodable`](crate::Error::is_undecodable) if the value is not valid UTF-8.
+    /// [`Undecodable`](crate::ErrorKind::Undecodable) if the value is not valid UTF-8.
     pub fn value_str(&self) -> Result<&str> {
         decode_text(&self.value, format_args!("the value of the member {:?}", self.name))
     }

@@ -137,7 +137,7 @@ impl LockGuard {
     ///
     /// The cluster checks the fence when it applies a write. So if a process loses the lock while
     /// it is suspended, its write changes nothing and fails with
-    /// [`is_lost`](crate::Error::is_lost). A transaction then runs neither branch.
+    /// [`Lost`](crate::ErrorKind::Lost). A transaction then runs neither branch.
     ///
     /// The handle has the scope and the access of the handle through which the lock was created.
     /// Its clones have the fence too, and so do its scoped and typed handles, queues and locks.
@@ -162,7 +162,8 @@ impl LockGuard {
     ///
     /// let orders = guard.store().queue("orders");
     /// guard.release().await?;
-    /// assert!(orders.enqueue("more shoes").await.unwrap_err().is_lost());
+    /// let error = orders.enqueue("more shoes").await.unwrap_err();
+    /// assert_eq!(error.kind(), quorate::ErrorKind::Lost);
     /// # Ok(())
     /// # }
     /// ```

@@ -113,7 +113,7 @@ impl KeyValue {
     ///
     /// # Errors
     ///
-    /// [`is_undecodable`](crate::Error::is_undecodable) if the key is not valid UTF-8.
+    /// [`Undecodable`](ErrorKind::Undecodable) if the key is not valid UTF-8.
     pub fn key_str(&self) -> Result<&str> {
         decode_text(self.key(), format_args!("the key \"{}\"", self.key().escape_ascii()))
     }
@@ -122,7 +122,7 @@ impl KeyValue {
     ///
     /// # Errors
     ///
-    /// [`is_undecodable`](crate::Error::is_undecodable) if the value is not valid UTF-8.
+    /// [`Undecodable`](ErrorKind::Undecodable) if the value is not valid UTF-8.
     ///
     /// ```no_run
     /// # fn example(store: quorate::Store) -> anyhow::Result<()> {

@@ -73,12 +73,7 @@ impl KeyRange {
 
     /// Returns the range of all keys.
     pub fn all() -> Self {
-        Self::starting_at(Bytes::from_static(MIN_KEY))
-    }
-
-    /// Returns the range of all keys from `start` on, like `start..`.
-    pub fn starting_at(start: impl IntoBytes) -> Self {
-        Self { start: start.into_bytes(), end: Bytes::from_static(MIN_KEY) }
+        Self::from(Bytes::from_static(MIN_KEY)..)
     }
 
     /// Returns the range that the fields `key` and `range_end` of etcd's requests describe.
@@ -255,7 +250,7 @@ impl<K: IntoBytes> From<Range<K>> for KeyRange {
 
 impl<K: IntoBytes> From<RangeFrom<K>> for KeyRange {
     fn from(range: RangeFrom<K>) -> Self {
-        Self::starting_at(range.start)
+        Self { start: range.start.into_bytes(), end: Bytes::from_static(MIN_KEY) }
     }
 }
 

@@ -13,6 +13,7 @@ use self::model::{KEY_COUNT, MvccHarness, MvccOp, MvccRead, key};
 use super::record::RecordFields;
 use super::*;
 use crate::base::ids::LeaseId;
+use crate::error::ErrorKind;
 use crate::mvcc::KeyRange;
 use crate::testing::effort::proptest_cases;
 
@@ -350,7 +351,7 @@ fn read_all_keys(
             // garbage collection, or the store was replaced by content that never had the revision
             // (DUR-20).
             Err(error) => {
-                assert!(error.compacted_revision().is_some_and(|compacted| compacted > at));
+                assert!(matches!(error.kind(), ErrorKind::Compacted(compacted) if compacted > at));
                 let is_far_behind = reader.revision().get() > at.get() + 10;
                 assert!(is_far_behind || replaced.load(Ordering::SeqCst) >= at.get());
                 return at;

@@ -1,4 +1,4 @@
-//! Computes `Status::alarms`, the one list that the metrics, the page and the program show.
+//! Computes `Node::alarms`, the one list that the metrics, the page and the program show.
 //!
 //! Each status computes the list anew, so a condition must be cheap: it uses counters and indexes,
 //! and reads no keys. A new kind needs an entry in `base/alarm.rs`, a condition here, and a rule in

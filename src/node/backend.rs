@@ -10,7 +10,7 @@ use crate::base::sync::atomic::Ordering;
 use crate::base::sync::thread;
 use crate::base::time::Instant;
 use crate::cluster::lifecycle::Core;
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 use crate::mvcc::MvccReader;
 use crate::mvcc::watch::WatchSource;
 use crate::requests::{
@@ -29,7 +29,11 @@ impl Backend for NodeShared {
             return Err(self.shutdown_error());
         }
         if let Err(error) = self.mailbox.push_request(submission, received_at) {
-            return Err(if error.is_closed() { self.shutdown_error() } else { error });
+            return Err(if error.kind() == ErrorKind::Closed {
+                self.shutdown_error()
+            } else {
+                error
+            });
         }
         match mode {
             SubmitMode::Batched => {}
@@ -146,7 +150,7 @@ impl LocalData for NodeShared {
         self.watch_hub.check_not_diverged()?;
         // If a disk failure halted the node, its state stays readable until the node closes. After
         // a halt for any other cause, such as a panic, the state may be inconsistent.
-        let is_intact = self.halted.get().is_some_and(|cause| cause.is_io());
+        let is_intact = self.halted.get().is_some_and(|cause| cause.kind() == ErrorKind::Io);
         if is_intact && !self.is_closing.load(Ordering::Acquire) {
             return Ok(&self.reader);
         }

@@ -5,7 +5,6 @@
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use super::blocking_call::BlockingCall;
 use crate::base::entry::Section;
@@ -49,7 +48,7 @@ impl Backup {
     /// versions, but not for their values.
     ///
     /// The file must be in the file system of the operating system. For any other file system use
-    /// [`read_in`](Self::read_in).
+    /// [`InspectOptions::vfs`](crate::inspect::InspectOptions::vfs).
     ///
     /// ```
     /// use quorate::{Backup, Config, LocalNetwork, Node};
@@ -74,25 +73,15 @@ impl Backup {
     ///   backup.
     /// - [`is_unsupported_format`](crate::Error::is_unsupported_format) if a newer version of this
     ///   library wrote the file.
-    /// - [`is_io`](crate::Error::is_io) if the operating system returns an error.
+    /// - [`Io`](ErrorKind::Io) if the operating system returns an error.
     pub fn read(path: impl AsRef<Path>) -> BlockingCall<Self> {
-        Self::read_in(Arc::new(Disk::new()), path)
-    }
-
-    /// Reads a backup file from a custom file system.
-    ///
-    /// Members that use [`Config::vfs`](crate::Config::vfs) write their backups to that file
-    /// system. Otherwise this is the same as [`read`](Self::read).
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`read`](Self::read).
-    pub fn read_in(files: Arc<dyn Vfs>, path: impl AsRef<Path>) -> BlockingCall<Self> {
         let path = absolute(path.as_ref());
-        BlockingCall::new(move || Self::verify(&*files, &path?))
+        BlockingCall::new(move || Self::verify(&Disk::new(), &path?))
     }
 
     /// Writes a backup file with the given content, for example with the data of another store.
+    ///
+    /// This function is [unstable](crate#stability).
     ///
     /// The versions must ascend by `mod_revision` and `sub_revision`, and be a history that a store
     /// can have: see [`BackupVersion`]. To write only live keys, set `head.compacted` to
@@ -129,8 +118,8 @@ impl Backup {
     ///
     /// - The first error among `versions`.
     /// - [`is_invalid`](Error::is_invalid) if no store can have this content.
-    /// - [`is_too_large`](Error::is_too_large) if a version or the attributes exceed their limits.
-    /// - [`is_io`](Error::is_io) if the operating system returns an error.
+    /// - [`TooLarge`](ErrorKind::TooLarge) if a version or the attributes exceed their limits.
+    /// - [`Io`](ErrorKind::Io) if the operating system returns an error.
     pub fn write(
         path: impl AsRef<Path>,
         head: &BackupHead,

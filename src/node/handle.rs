@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::{Call, Members, Store, attributes_changed, found, transfer_leader, wait_ready};
-use crate::base::alarm::AlarmSource;
+use crate::base::alarm::{Alarm, AlarmSource};
 use crate::base::application_code::panic_text;
 use crate::base::ids::NodeId;
 use crate::base::status::Status;
@@ -35,7 +35,7 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// The node owns the member: it opens the data directory, takes part in the cluster, and closes the
 /// directory again. [`Store`] handles are cheap and may outlive the node; their calls then fail
-/// with [`is_closed`](Error::is_closed). A process can run several nodes, of one cluster or of
+/// with [`Closed`](ErrorKind::Closed). A process can run several nodes, of one cluster or of
 /// several.
 ///
 /// A `Node` is cheap to clone, for example into the state of a web service. All clones refer to the
@@ -88,14 +88,14 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// - [`is_config`](Error::is_config) if a setting is invalid. No file is touched in this case.
-    /// - [`is_locked`](Error::is_locked) if another process or node uses the directory.
-    /// - [`is_foreign`](Error::is_foreign),
+    /// - [`Config`](ErrorKind::Config) if a setting is invalid. No file is touched in this case.
+    /// - [`Locked`](ErrorKind::Locked) if another process or node uses the directory.
+    /// - [`Foreign`](ErrorKind::Foreign),
     ///   [`is_unsupported_format`](Error::is_unsupported_format), [`is_corrupt`](Error::is_corrupt)
     ///   or [`is_data_lost`](Error::is_data_lost) if the data in the directory cannot be used. A
     ///   node heals the last two, unless it has done so within the last hour that it has run. To
     ///   heal damage, it needs seeds.
-    /// - [`is_io`](Error::is_io) if the operating system returns an error.
+    /// - [`Io`](ErrorKind::Io) if the operating system returns an error.
     pub fn open(config: Config, transport: impl Transport) -> BlockingCall<Self> {
         let transport = Box::new(transport);
         BlockingCall::new(move || Self::start(NodeShared::open(config, transport)?))
@@ -134,17 +134,17 @@ impl Node {
     /// let node = Node::open(Config::new("a", dir.path()), LocalNetwork::new().endpoint()).wait()?;
     /// node.found().wait()?;
     /// node.store().put("color", "green").wait()?;
-    /// assert!(node.found().wait().unwrap_err().is_cluster_exists());
+    /// assert_eq!(node.found().wait().unwrap_err().kind(), quorate::ErrorKind::ClusterExists);
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
     ///
-    /// - [`is_cluster_exists`](Error::is_cluster_exists) if this node has data, or another node
+    /// - [`ClusterExists`](ErrorKind::ClusterExists) if this node has data, or another node
     ///   that it hears from. Nothing has changed.
-    /// - [`is_config`](Error::is_config) if this node is set [never to vote](Config::may_vote).
-    /// - [`is_halted`](Error::is_halted) if the directory cannot be written.
+    /// - [`Config`](ErrorKind::Config) if this node is set [never to vote](Config::may_vote).
+    /// - [`Halted`](ErrorKind::Halted) if the directory cannot be written.
     pub fn found(&self) -> Call<()> {
         found(&self.store(), Ok(None))
     }
@@ -184,6 +184,8 @@ impl Node {
 
     /// Returns a number that increases when the [attributes](Store::attributes) change here.
     ///
+    /// This function is [unstable](crate#stability).
+    ///
     /// It increases before a read or a watcher sees a revision that follows the change, and costs
     /// one atomic load. So a copy of the attributes that was listed after this call is valid for
     /// all data that was read while the number stayed the same. The number can also increase
@@ -204,6 +206,8 @@ impl Node {
 
     /// Waits until [`attributes_version`](Self::attributes_version) is higher than `version`.
     ///
+    /// This function is [unstable](crate#stability).
+    ///
     /// The call has no timeout unless you set one. It fails if the node stops or is overloaded.
     pub fn attributes_changed(&self, version: u64) -> Call<()> {
         attributes_changed(&self.store(), version)
@@ -216,9 +220,9 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// - [`is_unavailable`](Error::is_unavailable) if this member is not the leader.
+    /// - [`Unavailable`](ErrorKind::Unavailable) if this member is not the leader.
     /// - [`is_invalid`](Error::is_invalid) if the other member is not a voter.
-    /// - [`is_timeout`](Error::is_timeout) if the other member has not become the leader in time.
+    /// - [`Timeout`](ErrorKind::Timeout) if the other member has not become the leader in time.
     ///   This member then remains the leader.
     pub fn transfer_leader(&self, to: NodeId) -> Call<()> {
         transfer_leader(&self.store(), to)
@@ -237,11 +241,11 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// - [`is_timeout`](Error::is_timeout) if the member is not ready in time. The message contains
+    /// - [`Timeout`](ErrorKind::Timeout) if the member is not ready in time. The message contains
     ///   what is missing: a leader, its confirmation by a quorum, entries that this member has
     ///   yet to apply, or its promotion. It also contains the [obstacle](Status::obstacle).
-    /// - [`is_overloaded`](Error::is_overloaded), [`is_closed`](Error::is_closed) or
-    ///   [`is_halted`](Error::is_halted) if the node cannot complete the request.
+    /// - [`Overloaded`](ErrorKind::Overloaded), [`Closed`](ErrorKind::Closed) or
+    ///   [`Halted`](ErrorKind::Halted) if the node cannot complete the request.
     pub fn wait_ready(&self, timeout: Duration) -> Call<()> {
         wait_ready(&self.store(), timeout)
     }
@@ -251,12 +255,12 @@ impl Node {
         self.shared.status()
     }
 
-    /// Returns the [`status`](Self::status) with an empty list of [alarms](Status::alarms).
+    /// Returns what needs the attention of an operator, the most urgent first. It needs no quorum.
     ///
-    /// The alarms need the list of members and many texts. Use this call in code that runs for each
-    /// request of your service.
-    pub fn status_without_alarms(&self) -> Status {
-        self.shared.status_without_alarms()
+    /// The metrics, the overview and the program `quorate` show this list. It names at most five
+    /// queues and five schedules. A node can be ready although it has alarms.
+    pub fn alarms(&self) -> Vec<Alarm> {
+        self.shared.alarms()
     }
 
     /// Returns a new source of alarms, for example about the certificates of a port for clients.
@@ -268,9 +272,9 @@ impl Node {
     ///
     /// A node halts after a failure from which it cannot continue, such as a failed sync of its
     /// log, or after its member was removed. The error is then the one that all calls return
-    /// ([`is_halted`](Error::is_halted)). Most services should exit, so that their supervisor
+    /// ([`Halted`](ErrorKind::Halted)). Most services should exit, so that their supervisor
     /// restarts them. If the node is closed or dropped instead, the error is
-    /// [`is_closed`](Error::is_closed).
+    /// [`Closed`](ErrorKind::Closed).
     ///
     /// ```no_run
     /// # async fn serve(_: quorate::Store) -> quorate::Result<()> { Ok(()) }
@@ -335,12 +339,12 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// - [`is_io`](Error::is_io) if the operating system returns an error. The file at `path` is
+    /// - [`Io`](ErrorKind::Io) if the operating system returns an error. The file at `path` is
     ///   then either the complete new backup or the previous file.
     /// - [`is_corrupt`](Error::is_corrupt) if a value is damaged on the disk of the member. The
     ///   error names the key. Try again after the repair, or back up another member.
-    /// - [`is_unavailable`](Error::is_unavailable) if the node has no data yet.
-    /// - [`is_halted`](Error::is_halted) if the node has halted, unless a disk failure is the
+    /// - [`Unavailable`](ErrorKind::Unavailable) if the node has no data yet.
+    /// - [`Halted`](ErrorKind::Halted) if the node has halted, unless a disk failure is the
     ///   cause. In that case, a backup to another disk works if all values can still be read.
     pub fn backup(&self, path: impl AsRef<Path>) -> BlockingCall<Backup> {
         let shared = Arc::clone(&self.shared);
@@ -365,11 +369,11 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// - [`is_io`](Error::is_io) if the writer returns an error or panics. The backup is then
+    /// - [`Io`](ErrorKind::Io) if the writer returns an error or panics. The backup is then
     ///   incomplete.
     /// - [`is_corrupt`](Error::is_corrupt) if a value is damaged on the disk of the member.
-    /// - [`is_unavailable`](Error::is_unavailable) if the node has no data yet.
-    /// - [`is_halted`](Error::is_halted) if the node has halted, unless a disk failure is the
+    /// - [`Unavailable`](ErrorKind::Unavailable) if the node has no data yet.
+    /// - [`Halted`](ErrorKind::Halted) if the node has halted, unless a disk failure is the
     ///   cause.
     pub fn backup_to(&self, writer: impl Write + Send + 'static) -> BlockingCall<Backup> {
         let node = NodeRef::new(self);
@@ -384,12 +388,14 @@ impl Node {
 
     /// Returns a reader of the data that a [`backup`](Self::backup) would contain now.
     ///
+    /// This function is [unstable](crate#stability).
+    ///
     /// The node continues, but keeps these versions and their files until the reader is dropped.
     ///
     /// # Errors
     ///
-    /// - [`is_unavailable`](Error::is_unavailable) if the node has no data yet.
-    /// - [`is_halted`](Error::is_halted) if the node has halted, unless a disk failure is the
+    /// - [`Unavailable`](ErrorKind::Unavailable) if the node has no data yet.
+    /// - [`Halted`](ErrorKind::Halted) if the node has halted, unless a disk failure is the
     ///   cause.
     pub fn backup_reader(&self) -> BlockingCall<BackupReader> {
         let shared = Arc::clone(&self.shared);
@@ -398,7 +404,7 @@ impl Node {
 
     /// Closes the member and releases its data directory, which can be opened again at once.
     ///
-    /// 1. New writes and linearizable reads fail with [`is_closed`](Error::is_closed), and have no
+    /// 1. New writes and linearizable reads fail with [`Closed`](ErrorKind::Closed), and have no
     ///    effect. This includes the next request of a call with several, such as a transaction
     ///    function.
     /// 2. A leader transfers its leadership to another voter, within a quarter of the timeout.
@@ -420,11 +426,11 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// - [`is_timeout`](Error::is_timeout) if the disk or the transport still blocked a thread at
+    /// - [`Timeout`](ErrorKind::Timeout) if the disk or the transport still blocked a thread at
     ///   the deadline. The directory stays locked until that thread ends.
-    /// - [`is_halted`](Error::is_halted) if the node had halted before, for another reason than the
+    /// - [`Halted`](ErrorKind::Halted) if the node had halted before, for another reason than the
     ///   removal of the member. It is closed nevertheless.
-    /// - [`is_unavailable`](Error::is_unavailable) if the member has kept its vote although a
+    /// - [`Unavailable`](ErrorKind::Unavailable) if the member has kept its vote although a
     ///   standby was there to take it, or if the votes were still moving. The node is closed
     ///   nevertheless. The quorum may need it again, so keep its data directory.
     pub fn close(&self, timeout: Duration) -> BlockingCall<()> {
@@ -519,7 +525,7 @@ impl NodeShared {
             return Err(Error::new(ErrorKind::Unavailable, text));
         }
         // After a panic an entry may be partly applied, so the state must not be saved.
-        if self.halted.get().is_some_and(|cause| !cause.is_io()) {
+        if self.halted.get().is_some_and(|cause| cause.kind() != ErrorKind::Io) {
             return Err(self.shutdown_error());
         }
         Ok(snapshot)

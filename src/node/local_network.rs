@@ -109,6 +109,7 @@ pub enum Outage {
 /// every n-th envelope, counted from the call of [`LocalNetwork::set_faults`]. 1 selects all
 /// envelopes, 0 selects none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LinkFaults {
     /// Whether all envelopes are dropped, including delayed ones that are on their way.
     pub is_cut: bool,

@@ -26,6 +26,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The data from which the values of the metrics are computed.
 struct MetricsInput {
     status: Status,
+    alarms: Vec<Alarm>,
     /// Whether the node processes requests.
     is_running: bool,
 }
@@ -185,7 +186,11 @@ impl<'a> MetricsPublisher<'a> {
         let write_durations = shared.driver.lock().core.take_write_durations();
         let histograms = [write_durations, shared.log.take_sync_durations()];
         let queues = shared.driver.lock().sample_queues();
-        let input = MetricsInput { status: shared.status(), is_running: !shared.has_ended() };
+        let input = MetricsInput {
+            status: shared.status(),
+            alarms: shared.alarms(),
+            is_running: !shared.has_ended(),
+        };
 
         let publish = || {
             metrics::with_recorder(|recorder| {
@@ -233,7 +238,7 @@ impl<'a> MetricsPublisher<'a> {
             let key = Key::from_parts(*name, self.labels.clone());
             recorder.register_gauge(&key, &METADATA).set(to_f64(value(input)));
         }
-        publish_alarms(recorder, &self.labels, &input.status.alarms);
+        publish_alarms(recorder, &self.labels, &input.alarms);
 
         for ((name, reason, description, value), published) in
             COUNTERS.iter().zip(&mut self.published)

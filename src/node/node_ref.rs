@@ -10,6 +10,7 @@ use super::handle::Node;
 use super::shared::NodeShared;
 use super::snapshot_pace::SnapshotPace;
 use crate::api::Store;
+use crate::base::alarm::Alarm;
 use crate::base::status::Status;
 use crate::base::sync::MutexGuard;
 use crate::base::sync::atomic::Ordering;
@@ -46,15 +47,15 @@ impl NodeRef {
         self.0.status()
     }
 
-    /// Returns the status, whose alarms name only the queues and schedules in `readable`.
-    pub(crate) fn status_for(&self, readable: &RangeSet) -> Status {
-        self.0.status_for(readable)
+    /// Returns the status and its alarms, which name only the queues and schedules in `readable`.
+    pub(crate) fn status_and_alarms(&self, readable: &RangeSet) -> (Status, Vec<Alarm>) {
+        self.0.status_and_alarms(readable)
     }
 
     /// Calls `read` under the driver lock, unless the state may be inconsistent after a panic.
     pub(crate) fn with_state<T>(&self, read: impl FnOnce(&Core) -> T) -> Result<T> {
         self.0.with_core(|core| {
-            if !self.0.halted.get().is_some_and(|cause| cause.is_io()) {
+            if !self.0.halted.get().is_some_and(|cause| cause.kind() == ErrorKind::Io) {
                 self.0.check_open()?;
             }
             Ok(read(core))

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::base::alarm::Alarm;
 use crate::base::ids::{Index, Revision};
 use crate::base::status::{DiskStatus, Status, StoreStatus, TrafficStatus};
 use crate::base::sync::atomic::Ordering;
@@ -12,22 +13,24 @@ use super::alarms::AlarmInput;
 use super::shared::NodeShared;
 
 impl NodeShared {
-    pub(super) fn status(&self) -> Status {
-        self.status_for(&RangeSet::of(&KeyRange::all()))
+    pub(super) fn alarms(&self) -> Vec<Alarm> {
+        let (_, alarms) = self.status_and_alarms(&RangeSet::of(&KeyRange::all()));
+        alarms
     }
 
-    /// Returns the status, without the alarms about objects outside the `readable` keys.
-    pub(super) fn status_for(&self, readable: &RangeSet) -> Status {
+    /// Returns the status and its alarms, except those about objects outside the `readable` keys.
+    pub(super) fn status_and_alarms(&self, readable: &RangeSet) -> (Status, Vec<Alarm>) {
         let driver = self.driver.lock();
         let status = driver.status();
         let input = AlarmInput::new(self, &driver, readable);
         drop(driver);
 
         let status = self.complete_status(status);
-        Status { alarms: input.alarms(self, self.clock.now(), &status), ..status }
+        let alarms = input.alarms(self, self.clock.now(), &status);
+        (status, alarms)
     }
 
-    pub(super) fn status_without_alarms(&self) -> Status {
+    pub(super) fn status(&self) -> Status {
         let status = self.driver.lock().status();
         self.complete_status(status)
     }

@@ -73,6 +73,7 @@ pub enum ConnectionState {
     /// The node receives new writes. For a client, the member that serves it receives them.
     Connected,
     /// The node waits for a leader or for its disk. A client waits for a member that has a quorum.
+    #[non_exhaustive]
     Reconnecting {
         /// When the contact ended.
         #[cfg_attr(feature = "serde", serde(skip))]
@@ -83,8 +84,9 @@ pub enum ConnectionState {
     /// Most members have refused the client for several election timeouts, and none accepts it.
     ///
     /// Its name or its certificate is no longer allowed, its format is unsupported, or the cluster
-    /// was replaced. All calls and watchers fail with [`is_refused`](Error::is_refused). The client
+    /// was replaced. All calls and watchers fail with [`Refused`](ErrorKind::Refused). The client
     /// keeps trying, and is connected again when the cause is gone.
+    #[non_exhaustive]
     Refused {
         /// When the contact ended.
         #[cfg_attr(feature = "serde", serde(skip))]
@@ -163,7 +165,7 @@ pub trait LocalData {
     fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String>;
 }
 
-/// The sender of a response. If it is dropped unused, the call fails with `is_closed`.
+/// The sender of a response. If it is dropped unused, the call fails with `Closed`.
 #[derive(Debug)]
 pub struct ResponseSender {
     sender: oneshot::Sender<Result<Response>>,

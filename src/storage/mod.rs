@@ -165,7 +165,7 @@ pub fn has_data(vfs: &dyn Vfs, options: &StorageOptions) -> Result<bool> {
         Ok(None) => Ok(first_data_file(vfs, options)?.is_some()),
         // The path is a file. Treat it as empty here, and let `open` report the mistake.
         Err(error) if error.io_error().is_some_and(is_not_a_directory) => Ok(false),
-        Err(error) if error.is_io() => Err(error),
+        Err(error) if error.kind() == ErrorKind::Io => Err(error),
         // Data exists but cannot be used. `open` returns an error with the reason.
         Err(_) => Ok(true),
     }
@@ -280,9 +280,9 @@ impl LockedDirs {
     ///
     /// # Errors
     ///
-    /// - `is_config`: a path names a file, or a directory that contains only other files.
-    /// - `is_locked`: another node has one of the directories open.
-    /// - `is_io`: a call to the file system failed.
+    /// - `Config`: a path names a file, or a directory that contains only other files.
+    /// - `Locked`: another node has one of the directories open.
+    /// - `Io`: a call to the file system failed.
     pub fn lock(vfs: Arc<dyn Vfs>, options: StorageOptions) -> Result<Self> {
         let snapshot_dir = options.data_dir.join(SNAPSHOT_DIR);
         create_dir(&*vfs, "data_dir", &options.data_dir)?;
@@ -320,10 +320,10 @@ impl LockedDirs {
     ///
     /// # Errors
     ///
-    /// - `is_foreign`: the data belongs to another member.
+    /// - `Foreign`: the data belongs to another member.
     /// - `is_unsupported_format`: the program does not support the format of the data.
     /// - `is_corrupt`: a file is damaged or missing. The error names it.
-    /// - `is_io`: a call to the file system failed.
+    /// - `Io`: a call to the file system failed.
     pub fn open(
         &self,
         name: &str,

@@ -12,6 +12,7 @@ use crate::base::entry::{ConfState, EntryKind, Section};
 use crate::base::format::Format;
 use crate::base::ids::{Revision, Term};
 use crate::base::vfs::Disk;
+use crate::error::ErrorKind;
 use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::testing::simulated_disk::MemoryDisk;
 
@@ -116,10 +117,16 @@ fn a_second_node_cannot_open_the_same_directories() {
     let dir = tempfile::tempdir().unwrap();
     let (vfs, options) = real_disk(dir.path());
     let first = open(Arc::clone(&vfs), options.clone(), test_bootstrap()).unwrap();
-    assert!(open(Arc::clone(&vfs), options.clone(), test_bootstrap()).err().unwrap().is_locked());
+    assert_eq!(
+        open(Arc::clone(&vfs), options.clone(), test_bootstrap()).err().unwrap().kind(),
+        ErrorKind::Locked
+    );
     // A node with another data directory cannot open a log directory that is in use.
     let other = StorageOptions { data_dir: dir.path().join("other"), ..options.clone() };
-    assert!(open(Arc::clone(&vfs), other, test_bootstrap()).err().unwrap().is_locked());
+    assert_eq!(
+        open(Arc::clone(&vfs), other, test_bootstrap()).err().unwrap().kind(),
+        ErrorKind::Locked
+    );
     drop(first);
     assert!(open(vfs, options, test_bootstrap()).is_ok());
 }
@@ -160,7 +167,7 @@ fn a_file_in_place_of_the_directory_is_a_config_error() {
     let dir = tempfile::tempdir().unwrap();
     let (vfs, options) = real_disk(dir.path());
     std::fs::write(dir.path().join("data"), b"a file where a directory should be").unwrap();
-    assert!(open(vfs, options, test_bootstrap()).err().unwrap().is_config());
+    assert_eq!(open(vfs, options, test_bootstrap()).err().unwrap().kind(), ErrorKind::Config);
 }
 
 #[cfg(unix)]
@@ -176,7 +183,7 @@ fn a_missing_permission_is_an_io_error() {
         return; // Permissions do not restrict root.
     }
     let error = open(vfs, options.clone(), test_bootstrap()).err().unwrap();
-    assert!(error.is_io(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Io, "{error}");
     assert_eq!(error.io_error().unwrap().kind(), std::io::ErrorKind::PermissionDenied);
     std::fs::set_permissions(&options.data_dir, std::fs::Permissions::from_mode(0o700)).unwrap();
 }
@@ -223,7 +230,7 @@ fn another_incarnation_of_a_member_is_foreign() {
     let identity = other.look(path, <[u8]>::to_vec).unwrap();
     memory.edit(path, |bytes| *bytes = identity).unwrap();
     let error = open_in(&memory).err().unwrap();
-    assert!(error.is_foreign(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Foreign, "{error}");
 }
 
 /// Returns the name and the content of each file in a directory and below it.

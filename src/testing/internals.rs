@@ -16,7 +16,7 @@ pub use crate::base::entry::{
     ConfState, ConfStep, Entry, EntryKind, HardState, LogPosition, Section, SnapshotMetadata,
 };
 pub use crate::base::format::trial::{NEXT_RELEASE, RELEASE_AFTER_NEXT, TRIAL_FORMAT};
-pub use crate::base::ids::BootId;
+pub use crate::base::ids::{BootId, Incarnation};
 pub use crate::base::members::{ClusterView, ViewMember};
 pub use crate::base::time::{Instant, nanos};
 pub use crate::client::backend::{Client, ClientHost, ClientTick};
@@ -94,8 +94,7 @@ use bytes::Bytes;
 
 use crate::queue::{Enqueue, Queue};
 use crate::{
-    Backup, Call, Config, Error, Incarnation, KeyRange, KeyValue, NodeId, Result, Revision,
-    Session, Store, Vfs,
+    Backup, Call, Config, Error, KeyRange, KeyValue, NodeId, Result, Revision, Session, Store, Vfs,
 };
 
 /// Private methods of public types. Import the traits to call them.

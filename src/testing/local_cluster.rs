@@ -90,9 +90,9 @@ impl LocalCluster {
     ///
     /// # Errors
     ///
-    /// - [`is_config`](Error::is_config) for another number of members.
-    /// - [`is_io`](Error::is_io) if the temporary directory cannot be written.
-    /// - [`is_timeout`](Error::is_timeout) if there is no leader after a minute.
+    /// - [`Config`](ErrorKind::Config) for another number of members.
+    /// - [`Io`](ErrorKind::Io) if the temporary directory cannot be written.
+    /// - [`Timeout`](ErrorKind::Timeout) if there is no leader after a minute.
     pub fn open(members: usize) -> BlockingCall<Self> {
         Self::open_with(members, |config| config)
     }
@@ -146,8 +146,8 @@ impl LocalCluster {
     ///
     /// # Errors
     ///
-    /// - [`is_config`](Error::is_config) unless the number of members is 1 to 32.
-    /// - [`is_io`](Error::is_io) if the temporary directory cannot be created.
+    /// - [`Config`](ErrorKind::Config) unless the number of members is 1 to 32.
+    /// - [`Io`](ErrorKind::Io) if the temporary directory cannot be created.
     pub fn new(
         members: usize,
         configure: impl Fn(usize, Config) -> Config + Send + 'static,
@@ -173,7 +173,8 @@ impl LocalCluster {
     /// let cluster = quorate::LocalCluster::open(1).wait()?;
     /// cluster.stop(0).wait()?;
     /// cluster.start_with(0, cluster.config(0).max_request_bytes(1024)).wait()?;
-    /// assert!(cluster.store(0)?.put("k", vec![0; 2000]).wait().unwrap_err().is_too_large());
+    /// let error = cluster.store(0)?.put("k", vec![0; 2000]).wait().unwrap_err();
+    /// assert_eq!(error.kind(), quorate::ErrorKind::TooLarge);
     /// # Ok::<(), quorate::Error>(())
     /// ```
     ///
@@ -208,8 +209,8 @@ impl LocalCluster {
     ///
     /// # Errors
     ///
-    /// - [`is_config`](Error::is_config) if 32 members have been started before.
-    /// - [`is_timeout`](Error::is_timeout) if the member is not ready after a minute. It keeps
+    /// - [`Config`](ErrorKind::Config) if 32 members have been started before.
+    /// - [`Timeout`](ErrorKind::Timeout) if the member is not ready after a minute. It keeps
     ///   running.
     /// - The other errors of [`Node::open`] and of [`Node::wait_ready`].
     pub fn add(&self) -> BlockingCall<usize> {
@@ -245,7 +246,7 @@ impl LocalCluster {
     /// # Errors
     ///
     /// - [`is_invalid`](Error::is_invalid) if the member was never started.
-    /// - [`is_timeout`](Error::is_timeout) if its disk or its transport blocks for a minute.
+    /// - [`Timeout`](ErrorKind::Timeout) if its disk or its transport blocks for a minute.
     pub fn crash(&self, member: usize) -> BlockingCall<()> {
         self.call(move |shared| shared.crash(member))
     }
@@ -259,7 +260,9 @@ impl LocalCluster {
     /// The errors of `stop` and of `start`, except that a member may have halted or kept its vote.
     pub fn restart(&self, member: usize) -> BlockingCall<()> {
         self.call(move |shared| match shared.stop(member) {
-            Err(error) if !(error.is_halted() || error.is_unavailable()) => Err(error),
+            Err(error) if !matches!(error.kind(), ErrorKind::Halted | ErrorKind::Unavailable) => {
+                Err(error)
+            }
             _ => shared.start(member, shared.config(member)),
         })
     }
@@ -281,7 +284,7 @@ impl LocalCluster {
     ///
     /// # Errors
     ///
-    /// The errors of `crash`, and [`is_io`](Error::is_io) if a file cannot be deleted.
+    /// The errors of `crash`, and [`Io`](ErrorKind::Io) if a file cannot be deleted.
     pub fn wipe(&self, member: usize) -> BlockingCall<()> {
         self.call(move |shared| {
             shared.crash(member)?;
@@ -317,7 +320,7 @@ impl LocalCluster {
     ///
     /// # Errors
     ///
-    /// [`is_timeout`](Error::is_timeout) if there is no such member in time.
+    /// [`Timeout`](ErrorKind::Timeout) if there is no such member in time.
     pub fn wait_leader(&self, timeout: Duration) -> BlockingCall<usize> {
         self.call(move |shared| shared.wait_leader(timeout))
     }
@@ -334,7 +337,8 @@ impl LocalCluster {
     /// let access = Access::none().queue("jobs");
     /// let worker = cluster.client("worker", access).wait()?;
     /// worker.queue("jobs").enqueue("resize").wait()?;
-    /// assert!(worker.get("secret").wait().unwrap_err().is_permission_denied());
+    /// let error = worker.get("secret").wait().unwrap_err();
+    /// assert_eq!(error.kind(), quorate::ErrorKind::PermissionDenied);
     /// # Ok::<(), quorate::Error>(())
     /// ```
     ///

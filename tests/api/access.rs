@@ -8,7 +8,8 @@ use quorate::client::{LocalConnector, connect};
 use quorate::queue::JobState;
 use quorate::watch::WatchUpdate;
 use quorate::{
-    Access, Bytes, Compare, KeyRange, LeaseId, LocalCluster, Op, Result, Revision, Session, Store,
+    Access, Bytes, Compare, ErrorKind, KeyRange, LeaseId, LocalCluster, Op, Result, Revision,
+    Session, Store, WriteOutcome,
 };
 
 use super::cluster::{ClusterChecks, TIMEOUT, open, value};
@@ -62,7 +63,8 @@ fn open_restricted(via: Via) -> (LocalCluster, Store) {
 fn assert_denied(attempts: Attempts, context: &str) {
     for (call, result) in attempts {
         let Err(error) = result else { panic!("{call} has succeeded {context}") };
-        assert!(error.is_permission_denied() && !error.is_unknown(), "{call} {context}: {error:?}");
+        assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{call} {context}: {error:?}");
+        assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{call} {context}: {error:?}");
         assert!(!format!("{error:?}").contains("secret"), "{call} {context}: {error:?}");
     }
 }
@@ -261,7 +263,7 @@ fn a_lease_gives_no_access_to_other_keys(via: Via) {
     } else {
         // The leases of other names are invisible to a client.
         for (call, result) in attempts {
-            assert!(result.is_err_and(|error| error.is_lease_not_found()), "{call}");
+            assert!(result.is_err_and(|error| error.kind() == ErrorKind::LeaseNotFound), "{call}");
         }
         assert!(keys.is_ok_and(|state| state.granted.is_none() && state.keys.is_empty()));
     }
@@ -300,7 +302,7 @@ fn a_write_depends_on_an_attribute(via: Via) {
     let restricted = store.restricted(Access::all().only_while("roles", Some(Bytes::from("1"))));
     restricted.put("k", "old").wait().unwrap();
     store.attributes().put("roles", "2").wait().unwrap();
-    assert!(restricted.put("k", "new").wait().unwrap_err().is_conflict());
+    assert_eq!(restricted.put("k", "new").wait().unwrap_err().kind(), ErrorKind::Conflict);
     assert_eq!(value(&restricted, "k").unwrap(), b"old");
 }
 
@@ -310,7 +312,7 @@ fn client_with_changing_access(cluster: &LocalCluster) -> (Store, impl Fn(Access
     let server = cluster.at(0).client_server();
     let current = Arc::clone(&access);
     let connector = LocalConnector::new(move || server.accept("worker", current.lock().clone()));
-    let client = connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
+    let client = connect(connector.clone()).timeout(TIMEOUT).wait().unwrap();
     (client, move |changed| {
         *access.lock() = changed;
         connector.cut();
@@ -367,8 +369,8 @@ fn a_client_neither_releases_nor_takes_over_the_lease_of_another_party() {
         let txn = txn.when(Compare::create_revision(held.key.clone()).equals(held.create_revision));
         txn.then(Op::delete(held.key.clone())).wait().unwrap_err()
     };
-    assert!(release(lease).is_lease_not_found());
-    assert!(release(client.grant(TTL).wait().unwrap().id).is_permission_denied());
+    assert_eq!(release(lease).kind(), ErrorKind::LeaseNotFound);
+    assert_eq!(release(client.grant(TTL).wait().unwrap().id).kind(), ErrorKind::PermissionDenied);
     assert!(whole.get(held.key.clone()).wait().unwrap().kv.is_some());
     whole.revoke(lease).wait().unwrap();
     assert_denied(attempts![client.grant(TTL).id(lease)], "a chosen id");

@@ -9,7 +9,7 @@ use quorate::client::{LocalConnector, connect};
 use quorate::inspect::{StateQuery, StateRow};
 use quorate::members::MemberState;
 use quorate::schedule::Schedule;
-use quorate::{Access, Config, KeyRange, LocalNetwork, Node, Op, Result};
+use quorate::{Access, Config, ErrorKind, KeyRange, LocalNetwork, Node, Op, Result, WriteOutcome};
 
 use super::cluster::TIMEOUT;
 
@@ -69,7 +69,8 @@ fn each_administrative_request_needs_the_right() {
             admin.transfer_leader(node.id()),
         ];
         for error in results.map(Result::unwrap_err) {
-            assert!(error.is_permission_denied() && !error.is_unknown(), "{error}");
+            assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
+            assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error}");
         }
         let after = admin.summary().unwrap();
         assert!(backup.is_empty());
@@ -87,9 +88,10 @@ fn only_an_administrator_revokes_the_sessions_of_others() -> Result<()> {
     for owner in [&worker, &node.store()] {
         let lease = owner.grant(TIMEOUT * 9).wait()?.id;
         let error = other.revoke(lease).wait().unwrap_err();
-        assert!(error.is_permission_denied() && !error.is_unknown(), "{error}");
+        assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
+        assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error}");
         operator.revoke(lease).wait()?;
-        assert!(other.revoke(lease).wait().unwrap_err().is_lease_not_found());
+        assert_eq!(other.revoke(lease).wait().unwrap_err().kind(), ErrorKind::LeaseNotFound);
     }
     worker.revoke(worker.grant(TIMEOUT * 9).wait()?.id).wait()?;
     Ok(())
@@ -109,15 +111,21 @@ fn a_broken_upload_changes_nothing_and_an_intact_one_founds_a_cluster() -> Resul
     let bytes = backup.len() as u64;
     let mut damaged = backup.clone();
     damaged[2_000_000] ^= 1;
-    assert!(old_admin.found_from(UnreadBackup, bytes).unwrap_err().is_cluster_exists());
-    assert!(new_admin.found_from(UnreadBackup, u64::MAX).unwrap_err().is_no_space());
+    assert_eq!(
+        old_admin.found_from(UnreadBackup, bytes).unwrap_err().kind(),
+        ErrorKind::ClusterExists
+    );
+    assert_eq!(
+        new_admin.found_from(UnreadBackup, u64::MAX).unwrap_err().kind(),
+        ErrorKind::NoSpace
+    );
     assert!(new_admin.found_from(&damaged[..], bytes).unwrap_err().is_corrupt());
-    assert!(new_admin.found_from(&backup[..100_000], bytes).unwrap_err().is_io());
+    assert_eq!(new_admin.found_from(&backup[..100_000], bytes).unwrap_err().kind(), ErrorKind::Io);
     assert_eq!(new_admin.summary()?.state, MemberState::Searching);
     // The node notices the end of the last link a moment later.
     let attempt = || new_admin.found_from(&backup[..], bytes);
     std::iter::repeat_with(attempt)
-        .find(|result| !result.as_ref().is_err_and(quorate::Error::is_overloaded))
+        .find(|result| !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Overloaded))
         .unwrap()?;
     assert_eq!(new.store().get([3].to_vec()).wait()?.kv.unwrap().value(), vec![3; 900_000]);
     assert!(!dir.path().join("upload").exists());
@@ -146,7 +154,11 @@ fn a_client_sees_only_the_keys_that_it_may_read() -> Result<()> {
         StateQuery::History("other/key".into()),
         StateQuery::Usage(KeyRange::all(), 1),
     ] {
-        assert!(rows(&admin, &query).unwrap_err().is_permission_denied(), "{query:?}");
+        assert_eq!(
+            rows(&admin, &query).unwrap_err().kind(),
+            ErrorKind::PermissionDenied,
+            "{query:?}"
+        );
     }
     Ok(())
 }
@@ -269,9 +281,9 @@ fn clients_without_the_right_leave_calls_for_each_other_and_for_administrators()
         ["first", "second", "third"].map(|name| admin(name, Access::all()));
     let operator = admin("first", Access::all().administration());
     nest(&first, 2, &|| {
-        assert!(first.summary().unwrap_err().is_overloaded());
+        assert_eq!(first.summary().unwrap_err().kind(), ErrorKind::Overloaded);
         nest(&second, 2, &|| {
-            assert!(third.summary().unwrap_err().is_overloaded());
+            assert_eq!(third.summary().unwrap_err().kind(), ErrorKind::Overloaded);
             operator.summary().unwrap();
         });
     });

@@ -17,7 +17,7 @@ use super::values_on_disk::{evict, on_disk};
 const DAY: Duration = Duration::from_secs(86_400);
 
 fn problems(cluster: &LocalCluster, member: usize, kind: AlarmKind) -> Vec<String> {
-    let alarms = cluster.at(member).status().alarms.into_iter();
+    let alarms = cluster.at(member).alarms().into_iter();
     alarms.filter(|alarm| alarm.kind == kind).map(|alarm| alarm.problem).collect()
 }
 
@@ -30,8 +30,8 @@ pub(crate) fn wait_for_alarm(cluster: &LocalCluster, member: usize, kind: AlarmK
 pub(crate) fn wait_for_no_alarm(cluster: &LocalCluster, member: usize, kind: AlarmKind) {
     cluster.wait_until(&format!("the end of {kind}"), || {
         // A node that is not ready lacks some alarms only because it knows too little.
-        let status = cluster.at(member).status();
-        status.is_ready && status.alarms.iter().all(|alarm| alarm.kind != kind)
+        let kinds = [AlarmKind::Halted, AlarmKind::NotReady, kind];
+        cluster.at(member).alarms().iter().all(|alarm| !kinds.contains(&alarm.kind))
     });
 }
 
@@ -102,7 +102,8 @@ fn a_missing_confirmation_is_an_alarm_until_the_next_one() {
     let cluster = open_with(3, |_, config| config.slow_call_threshold(TIMEOUT));
     let [leader, follower, other] = cluster.roles();
     for to in [leader, other] {
-        let faults = LinkFaults { is_cut: true, ..LinkFaults::default() };
+        let mut faults = LinkFaults::default();
+        faults.is_cut = true;
         cluster.network().set_faults(cluster.id(follower), cluster.id(to), faults);
     }
     cluster.at(follower).monitor().overview().wait().unwrap();
@@ -122,7 +123,8 @@ fn a_stalled_a_full_and_a_failed_disk_are_alarms() -> Result<()> {
     let write_until = |kind: AlarmKind| {
         cluster.wait_until(kind.name(), || {
             // A write can fail if the faulty member leads.
-            let _ = cluster.store_at(0).put("k", vec![1; 16 << 10]).wait_timeout(ELECTION_TIMEOUT);
+            let _ =
+                cluster.store_at(0).put("k", vec![1; 16 << 10]).timeout(ELECTION_TIMEOUT).wait();
             !problems(&cluster, 2, kind).is_empty()
         });
     };
@@ -199,7 +201,6 @@ fn dead_jobs_are_an_alarm_until_the_last_one_is_gone() -> Result<()> {
     }
     let found = problems(&cluster, 0, AlarmKind::DeadJobs);
     assert_eq!(found, ["the queue \"eu/mail\" has dead jobs: 2"]);
-    assert_eq!(cluster.at(0).status_without_alarms().alarms, []);
     for id in ["1", "2"] {
         wait_for_alarm(&cluster, 0, AlarmKind::DeadJobs);
         queue.cancel(id).wait()?;

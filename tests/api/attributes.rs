@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::watch::WatchUpdate;
-use quorate::{Compare, KeyRange, Op, WatchId};
+use quorate::{Compare, ErrorKind, KeyRange, Op, WatchId, WriteOutcome};
 
 use super::cluster::{ClusterChecks, TIMEOUT, assert_says, open, open_restored, value};
 use super::via::{Via, test_both};
@@ -66,7 +66,7 @@ fn attributes_have_limits(via: Via) {
     let largest = vec![0; 64 << 10];
     let fails = |key: &str, value: &[u8], text| {
         let error = attributes.put(key, value).wait().unwrap_err();
-        assert!(error.is_invalid() && !error.is_unknown(), "{error}");
+        assert!(error.is_invalid() && error.outcome() == WriteOutcome::NotApplied, "{error}");
         assert_says(&error, text);
     };
     fails("", b"", "the key is empty");
@@ -110,7 +110,7 @@ fn the_version_increases_before_later_revisions_are_visible() {
     let cluster = open(3);
     let before = cluster.at(1).attributes_version();
     let early = cluster.at(1).attributes_changed(before).timeout(Duration::from_millis(1));
-    assert!(early.wait().unwrap_err().is_timeout());
+    assert_eq!(early.wait().unwrap_err().kind(), ErrorKind::Timeout);
     let mut watcher = cluster.store_at(1).watch("key").start().unwrap();
     let waiting = cluster.at(1).attributes_changed(before);
     let waiting = std::thread::spawn(move || waiting.timeout(TIMEOUT).wait());
@@ -123,7 +123,7 @@ fn the_version_increases_before_later_revisions_are_visible() {
     let endless = cluster.at(1).attributes_changed(u64::MAX);
     let endless = std::thread::spawn(move || endless.wait());
     cluster.stop(1).wait().unwrap();
-    assert!(endless.join().unwrap().unwrap_err().is_closed());
+    assert_eq!(endless.join().unwrap().unwrap_err().kind(), ErrorKind::Closed);
 }
 
 /// TXN-21
@@ -188,5 +188,5 @@ fn a_watcher_of_a_set_has_the_revision_of_its_creation(via: Via) {
     assert_eq!(set.created_revision(id), Some(before.revision));
     assert_eq!(set.created_revision(WatchId::new(7)), None);
     via.stop(&cluster, &store);
-    assert!(store.header().unwrap_err().is_closed());
+    assert_eq!(store.header().unwrap_err().kind(), ErrorKind::Closed);
 }

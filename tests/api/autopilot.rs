@@ -1,7 +1,7 @@
 //! Replicas that come, go and move without a call.
 
 use quorate::members::{MemberList, MemberRole};
-use quorate::{Config, LocalCluster};
+use quorate::{Config, ErrorKind, LocalCluster};
 
 use super::cluster::{
     ClusterChecks, ELECTION_TIMEOUT, TIMEOUT, assert_says, quick, succeed, value, wait_for_list,
@@ -155,9 +155,9 @@ fn close_fails_if_no_standby_has_taken_the_vote() {
     let cluster = with_standby_but_no_quorum();
     let node = cluster.at(0);
     let error = node.close(TIMEOUT).wait().unwrap_err();
-    assert!(error.is_unavailable(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert_says(&error, "no standby has taken its vote (it has no leader)");
-    assert!(node.store().get("k").wait().unwrap_err().is_closed());
+    assert_eq!(node.store().get("k").wait().unwrap_err().kind(), ErrorKind::Closed);
     node.close(TIMEOUT).wait().unwrap();
 }
 

@@ -129,11 +129,11 @@ fn content_that_no_store_can_have_is_rejected_and_changes_no_file() {
         let (mut head, mut versions) = valid_content();
         change(&mut head, &mut versions);
         let error = Backup::write(&path, &head, versions.map(Ok)).unwrap_err();
-        assert!(error.is_invalid() || error.is_too_large(), "{number}: {error}");
+        assert!(error.is_invalid() || error.kind() == ErrorKind::TooLarge, "{number}: {error}");
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "{number}");
     }
     let failing = [Ok(versions[0].clone()), Err(Error::new(ErrorKind::Timeout, "the source"))];
-    assert!(Backup::write(&path, &head, failing).unwrap_err().is_timeout());
+    assert_eq!(Backup::write(&path, &head, failing).unwrap_err().kind(), ErrorKind::Timeout);
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
     assert_eq!(Backup::read(&path).wait().unwrap(), valid);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate::members::MemberState;
 use quorate::watch::WatchEnd;
-use quorate::{Backup, Config, Store};
+use quorate::{Backup, Config, ErrorKind, Store};
 
 use super::cluster::{
     ClusterChecks, assert_says, open, open_restored, prepare, value, wait_for_founding,
@@ -86,7 +86,7 @@ fn only_an_empty_directory_uses_the_backup() {
     new.store_at(0).put("a", "new").wait().unwrap();
     let cluster = new.at(0).status().cluster;
     assert_ne!(cluster, old.at(0).status().cluster, "the new cluster has the old id");
-    assert!(new.at(0).found_from(&path).wait().unwrap_err().is_cluster_exists());
+    assert_eq!(new.at(0).found_from(&path).wait().unwrap_err().kind(), ErrorKind::ClusterExists);
     new.stop(0).wait().unwrap();
     assert_eq!(fs::read(&path).unwrap(), content);
     // `SNP-6`: a snapshot in a data directory has no records.
@@ -113,7 +113,7 @@ fn a_second_backup_changes_nothing() {
     }
     new.at(0).found_from(old.path("first")).wait().unwrap();
     let error = new.at(2).found_from(old.path("second")).wait().unwrap_err();
-    assert!(error.is_cluster_exists(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::ClusterExists, "{error}");
     wait_for_founding(&new);
     assert_eq!(value(&new.store_at(2), "a").unwrap(), b"first");
     new.assert_equal_hashes();
@@ -137,8 +137,8 @@ fn an_unreadable_backup_founds_nothing() {
         assert_no_data(&new.dir(0));
         error
     });
-    assert!(errors[0].is_io() && errors[1].is_corrupt(), "{errors:?}");
-    assert!(node.backup(new.path("backup")).wait().unwrap_err().is_unavailable());
+    assert!(errors[0].kind() == ErrorKind::Io && errors[1].is_corrupt(), "{errors:?}");
+    assert_eq!(node.backup(new.path("backup")).wait().unwrap_err().kind(), ErrorKind::Unavailable);
     node.found().wait().unwrap();
     node.store().put("k", "v").wait().unwrap();
 }
@@ -173,9 +173,12 @@ fn a_file_is_checked_as_a_whole() {
         fs::write(&damaged, &content[..at]).unwrap();
         assert!(Backup::read(&damaged).wait().unwrap_err().is_corrupt(), "{at} bytes");
     }
-    assert!(node.backup(cluster.path("no/such/folder")).wait().unwrap_err().is_io());
+    assert_eq!(
+        node.backup(cluster.path("no/such/folder")).wait().unwrap_err().kind(),
+        ErrorKind::Io
+    );
     let directory = node.backup(cluster.dir(0)).wait().unwrap_err();
-    assert!(directory.is_io(), "{directory}");
+    assert_eq!(directory.kind(), ErrorKind::Io, "{directory}");
     let beside = fs::read_dir(cluster.path("")).unwrap();
     let parts = beside.filter(|entry| entry.as_ref().unwrap().path().extension().is_some());
     assert_eq!(parts.count(), 0, "a temporary file was left");
@@ -209,7 +212,7 @@ fn a_writer_receives_the_bytes_of_the_file() {
     assert_eq!((made.keys, made.file_bytes), (1, fs::metadata(&path).unwrap().len()));
 
     let too_short = std::io::Cursor::new([0; 100]);
-    assert!(node.backup_to(too_short).wait().unwrap_err().is_io());
+    assert_eq!(node.backup_to(too_short).wait().unwrap_err().kind(), ErrorKind::Io);
     cluster.store_at(0).put("after", "the error").wait().unwrap();
 }
 
@@ -239,7 +242,7 @@ fn a_writer_that_blocks_or_panics_does_not_stop_the_node() {
     assert_eq!(node.backup_to(blocking).wait().unwrap().keys, 0);
 
     let error = node.backup_to(WriterWithHook(|| panic!("a bug"))).wait().unwrap_err();
-    assert!(error.is_io() && error.to_string().contains("a bug"), "{error}");
+    assert!(error.kind() == ErrorKind::Io && error.to_string().contains("a bug"), "{error}");
     assert_eq!(value(&cluster.store_at(0), "during").unwrap(), b"backup");
 }
 

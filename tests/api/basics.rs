@@ -1,7 +1,7 @@
 //! Put, get, range, delete and compact through each of three members.
 
 use quorate::kv::RangeResponse;
-use quorate::{KeyRange, KeyValue, Order, Revision, SortBy, Store};
+use quorate::{ErrorKind, KeyRange, KeyValue, Order, Revision, SortBy, Store};
 
 use super::cluster::{ClusterChecks, value};
 use super::via::{Via, test_both};
@@ -129,5 +129,5 @@ fn history(store: &Store) {
     assert_eq!(at(second), Some(b"two".to_vec()));
     let error = store.get("h").at(first).wait().unwrap_err();
     assert!(error.is_compacted(), "{error}");
-    assert_eq!(error.compacted_revision(), Some(second));
+    assert_eq!(error.kind(), ErrorKind::Compacted(second));
 }

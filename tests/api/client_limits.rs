@@ -6,7 +6,7 @@ use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use quorate::queue::JobState;
-use quorate::{Access, KeyRange};
+use quorate::{Access, ErrorKind, KeyRange};
 
 use super::clients::Started;
 use super::cluster::{ClusterChecks, TIMEOUT, open, open_with};
@@ -29,7 +29,7 @@ impl Wake for WakeSender {
 fn the_job_of_a_dropped_claim_returns_after_its_response_is_lost() {
     let cluster = open(1);
     let connector = cluster.connector(&[0], "worker", jobs());
-    let worker = quorate::client::connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
+    let worker = quorate::client::connect(connector.clone()).timeout(TIMEOUT).wait().unwrap();
     let session = worker.session(TTL).wait().unwrap();
     let store = cluster.store_at(0);
     let queue = store.scoped("jobs/").queue("q");
@@ -60,7 +60,7 @@ fn the_leases_of_one_name_have_a_limit() {
     let grants = (0..100).map_while(|_| greedy.grant(TTL).wait().ok());
     let granted: Vec<_> = grants.map(|granted| granted.id).collect();
     assert_eq!(granted.len(), (32 << 20) / 900_257);
-    assert!(greedy.grant(TTL).wait().unwrap_err().is_no_space());
+    assert_eq!(greedy.grant(TTL).wait().unwrap_err().kind(), ErrorKind::NoSpace);
     other.grant(TTL).wait().unwrap();
     greedy.revoke(granted[0]).wait().unwrap();
     greedy.grant(TTL).wait().unwrap();
@@ -76,14 +76,14 @@ fn a_client_repeats_a_cleanup_that_the_cluster_has_rejected() {
     let session = worker.session(TTL).lease(lease).wait().unwrap();
     let guard = worker.lock("jobs").acquire(&session).wait().unwrap();
     store.attributes().put("frozen", "").wait().unwrap();
-    assert!(guard.release().wait().unwrap_err().is_conflict());
+    assert_eq!(guard.release().wait().unwrap_err().kind(), ErrorKind::Conflict);
     // The first of these writes lets the client propose the deletion again, if it has not yet.
     for _ in 0..2 {
-        assert!(worker.put("jobs/k", "").wait().unwrap_err().is_conflict());
+        assert_eq!(worker.put("jobs/k", "").wait().unwrap_err().kind(), ErrorKind::Conflict);
     }
     store.attributes().delete("frozen").wait().unwrap();
     let own = store.session(TTL).wait().unwrap();
-    drop(store.lock("jobs").acquire(&own).wait_timeout(TIMEOUT).unwrap());
+    drop(store.lock("jobs").acquire(&own).timeout(TIMEOUT).wait().unwrap());
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn concurrent_writes_leave_the_reserve_of_the_quota() {
     let context = &mut Context::from_waker(Waker::noop());
     puts.retain_mut(|put| std::pin::Pin::new(put).poll(context).is_pending());
     let errors: Vec<_> = puts.into_iter().filter_map(|put| put.wait().err()).collect();
-    assert!(errors.iter().all(quorate::Error::is_no_space), "{errors:?}");
+    assert!(errors.iter().all(|error| error.kind() == ErrorKind::NoSpace), "{errors:?}");
     let session = store.session(TIMEOUT).wait().unwrap();
     let _guard = store.lock("cleanup").acquire(&session).wait().unwrap();
 }

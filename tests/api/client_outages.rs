@@ -10,7 +10,7 @@ use futures_executor::block_on;
 use parking_lot::Mutex;
 use quorate::client::{ClientServer, ConnectionState, Connector, Link, LocalConnector, connect};
 use quorate::internals::disk::MemoryDisk;
-use quorate::{Access, Error, LocalCluster, Store};
+use quorate::{Access, Error, ErrorKind, LocalCluster, Store, WriteOutcome};
 
 use super::closing::begin;
 use super::cluster::{ClusterChecks, TIMEOUT, assert_says, hasty, open_with, value};
@@ -29,7 +29,7 @@ fn switchable_client(cluster: &LocalCluster) -> (Store, impl Fn(Accept) + use<>)
     let current = Arc::new(Mutex::new(accept_at(cluster)));
     let used = Arc::clone(&current);
     let connector = LocalConnector::new(move || used.lock()());
-    let client = connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
+    let client = connect(connector.clone()).timeout(TIMEOUT).wait().unwrap();
     (client, move |accept| {
         *current.lock() = accept;
         connector.cut();
@@ -60,7 +60,8 @@ fn a_refused_client_fails_its_waiting_calls_and_works_again_later() {
             cache.get("k").unwrap_err(),
         ];
         for error in errors {
-            assert!(error.is_refused() && !error.is_unknown(), "{error:?}");
+            assert_eq!(error.kind(), ErrorKind::Refused, "{error:?}");
+            assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error:?}");
             assert_says(&error, reason);
         }
         assert!(matches!(client.connection_state(), ConnectionState::Refused { .. }));

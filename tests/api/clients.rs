@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_executor::block_on;
 use quorate::client::{ClientServer, Connector, Link, LocalConnector, connect};
 use quorate::watch::WatchEnd;
-use quorate::{Access, Event, KeyRange, LocalCluster, Op, Store, WriteOutcome};
+use quorate::{Access, ErrorKind, Event, KeyRange, LocalCluster, Op, Store, WriteOutcome};
 
 use super::closing::begin;
 use super::cluster::{
@@ -20,7 +20,7 @@ const TTL: Duration = Duration::from_secs(600);
 /// Connects a client that moves through all three members, and has an origin for its writes.
 fn moving_client(cluster: &LocalCluster) -> (Store, LocalConnector) {
     let connector = cluster.connector(&[0, 1, 2], "worker", Access::all());
-    let client = connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
+    let client = connect(connector.clone()).timeout(TIMEOUT).wait().unwrap();
     client.delete("none").wait().unwrap();
     (client, connector)
 }
@@ -107,7 +107,7 @@ fn a_client_leaves_an_isolated_member_and_never_reads_an_older_revision() {
     let cluster = open(3);
     let [leader, follower, _] = cluster.roles();
     let connector = cluster.connector(&[follower, leader], "worker", Access::all());
-    let client = connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
+    let client = connect(connector.clone()).timeout(TIMEOUT).wait().unwrap();
     cluster.network().isolate(cluster.id(follower));
     let written = client.put("k", "v").wait().unwrap().header;
     assert_eq!(written.member, cluster.id(leader));
@@ -164,10 +164,11 @@ fn disconnecting_ends_the_sessions_and_all_calls() {
     put.finish().unwrap();
     assert!(guard.is_lost() && session.is_lost());
     let error = claim.wait().unwrap_err();
-    assert!(error.is_closed() || error.is_lost(), "{error}");
+    assert!(matches!(error.kind(), ErrorKind::Closed | ErrorKind::Lost), "{error}");
     assert!(matches!(watcher.next_timeout(TIMEOUT), Err(WatchEnd::Closed)));
     let error = client.put("k", "v").wait().unwrap_err();
-    assert!(error.is_closed() && error.outcome() == WriteOutcome::NotApplied, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Closed, "{error}");
+    assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error}");
     assert_eq!(
         cluster
             .store_at(0)
@@ -221,11 +222,11 @@ fn a_client_cleans_up_and_ends_with_its_last_handle() {
 fn connecting_fails_with_the_reason() {
     let refusing = LocalConnector::new(|| ClientServer::refuse("its name is unknown"));
     let error = connect(refusing).wait().unwrap_err();
-    assert!(error.is_permission_denied(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
     assert_says(&error, "its name is unknown");
     let cluster = open_without_quorum(|_, config| config);
     let connector = cluster.connector(&[0], "worker", Access::all());
-    assert!(connect(connector).wait_timeout(SOON).unwrap_err().is_timeout());
+    assert_eq!(connect(connector).timeout(SOON).wait().unwrap_err().kind(), ErrorKind::Timeout);
 }
 
 #[test]
@@ -255,13 +256,16 @@ fn a_large_range_is_too_large_to_read_but_can_be_listed_and_cached() {
     }
     let client = cluster.connect(&[0], "worker", Access::all());
     let error = client.range(..).wait().unwrap_err();
-    assert!(error.is_too_large(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::TooLarge, "{error}");
     assert_says(&error, "read the range in chunks");
     let ignoring = client.transact(async |tx| {
         let keys = tx.range(..).await.unwrap_or_default().len();
         tx.put("count", keys.to_string())
     });
-    assert!(ignoring.wait().unwrap_err().is_too_large() && value(&client, "count").is_none());
+    assert!(
+        ignoring.wait().unwrap_err().kind() == ErrorKind::TooLarge
+            && value(&client, "count").is_none()
+    );
 
     let chunks = client.chunks(..).chunk_bytes(usize::MAX).wait().unwrap();
     assert_eq!(chunks.into_iter().map(|chunk| chunk.unwrap().len()).sum::<usize>(), KEYS);
@@ -291,7 +295,7 @@ fn a_cache_of_a_client_lists_its_range_again_after_a_compaction() {
         cluster.catch_up(member);
     }
     connector.cut();
-    cache.wait_for(last).wait_timeout(TIMEOUT).unwrap();
+    cache.wait_for(last).timeout(TIMEOUT).wait().unwrap();
     assert_eq!(cache.range(..).unwrap(), store.range(..).wait().unwrap().kvs);
 }
 
@@ -389,6 +393,6 @@ fn a_session_has_a_minimum_ttl_and_clients_share_the_leases_of_their_name() {
     assert_eq!(session.ttl(), 6 * ELECTION_TIMEOUT);
     let lease = a.grant(TTL).wait().unwrap().id;
     assert!(other.leases().wait().unwrap().leases.is_empty());
-    assert!(other.revoke(lease).wait().unwrap_err().is_lease_not_found());
+    assert_eq!(other.revoke(lease).wait().unwrap_err().kind(), ErrorKind::LeaseNotFound);
     same.revoke(lease).wait().unwrap();
 }

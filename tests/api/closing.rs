@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_executor::block_on;
-use quorate::{LocalCluster, Node, Outage, WriteOutcome};
+use quorate::{ErrorKind, LocalCluster, Node, Outage, WriteOutcome};
 
 use super::cluster::{ClusterChecks, TIMEOUT, hasty, open, open_with, value};
 use super::replicas::{address, found_with};
@@ -19,10 +19,11 @@ pub(crate) fn begin<F: Future + Unpin>(mut call: F) -> F {
 fn close(node: &Node, meanwhile: impl FnOnce()) {
     std::thread::scope(|scope| {
         let closed = scope.spawn(|| node.close(TIMEOUT).wait());
-        let read = || node.store().get("k").wait_timeout(Duration::from_millis(1));
-        while !read().is_err_and(|error| error.is_closed()) {}
+        let read = || node.store().get("k").timeout(Duration::from_millis(1)).wait();
+        while !read().is_err_and(|error| error.kind() == ErrorKind::Closed) {}
         let error = node.store().put("late", "v").wait().unwrap_err();
-        assert!(error.is_closed() && error.outcome() == WriteOutcome::NotApplied, "{error:?}");
+        assert_eq!(error.kind(), ErrorKind::Closed, "{error:?}");
+        assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error:?}");
         assert!(!node.status().is_ready);
         meanwhile();
         closed.join().unwrap().unwrap();
@@ -75,7 +76,7 @@ fn a_node_without_a_leader_does_not_wait_for_its_sessions_and_writes() {
     cluster.stop(1).wait().unwrap();
     let put = begin(store.put("k", "v").timeout(TIMEOUT * 1000));
     cluster.at(0).close(TIMEOUT * 1000).wait().unwrap();
-    assert!(block_on(put).unwrap_err().is_closed());
+    assert_eq!(block_on(put).unwrap_err().kind(), ErrorKind::Closed);
 }
 
 /// MEM-45.

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use quorate::client::connect;
 use quorate::members::{MemberInfo, MemberList, MemberRole};
-use quorate::{Access, Call, Config, Error, LocalCluster, Node, NodeId, StateHash, Store};
+use quorate::{
+    Access, Call, Config, Error, ErrorKind, LocalCluster, Node, NodeId, StateHash, Store,
+};
 
 use super::faults::FaultyDisk;
 
@@ -153,7 +155,7 @@ impl ClusterChecks for LocalCluster {
 
     #[track_caller]
     fn connect(&self, members: &[usize], name: &str, access: Access) -> Store {
-        connect(self.connector(members, name, access)).wait_timeout(TIMEOUT).unwrap()
+        connect(self.connector(members, name, access)).timeout(TIMEOUT).wait().unwrap()
     }
 
     #[track_caller]
@@ -234,7 +236,7 @@ fn poll_until(cluster: &LocalCluster, goal: &str, is_reached: &mut dyn FnMut() -
 pub(crate) fn succeed<T>(call: impl Fn() -> Call<T>) -> T {
     for _ in 0..2 {
         match call().wait() {
-            Err(error) if error.is_unavailable() || error.is_no_quorum() => {}
+            Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::NoQuorum) => {}
             result => return result.unwrap(),
         }
     }
@@ -247,7 +249,7 @@ pub(crate) fn wait_for_list(node: &Node, is_wanted: impl Fn(&MemberList) -> bool
     let changes = node.members().watch();
     let mut last = None;
     loop {
-        match changes.next().wait_timeout(TIMEOUT) {
+        match changes.next().timeout(TIMEOUT).wait() {
             Ok(list) if is_wanted(&list) => return list,
             Ok(list) => last = Some(list),
             Err(error) => panic!("{error}: {last:#?} {:#?}", node.status()),

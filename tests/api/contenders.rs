@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate::lock::{Contender, Contenders};
-use quorate::{Call, KeyRange, LeaseId, LocalCluster, NodeId};
+use quorate::{Call, ErrorKind, KeyRange, LeaseId, LocalCluster, NodeId};
 
 use super::cluster::{ClusterChecks, TIMEOUT};
 use super::via::{Via, test_both};
@@ -89,14 +89,15 @@ async fn a_timeout_names_the_holder(via: Via) -> anyhow::Result<()> {
         a.lock("l").acquire_with_lease(at_a.lease()).timeout(short).await.unwrap_err(),
         a.election("l").campaign(&at_a, "").timeout(short).await.unwrap_err(),
         a.rw_lock("rw").read(&at_a).timeout(short).await.unwrap_err(),
-        a.semaphore("s", 1).acquire(&at_a).wait_timeout(short).unwrap_err(),
+        a.semaphore("s", 1).acquire(&at_a).timeout(short).wait().unwrap_err(),
     ];
     for error in errors {
         let holder = match via {
             Via::Node => format!("is held by member \"m1\" (lease {}, token ", at_b.lease()),
             Via::Client => "call `contenders` to list the holders".to_owned(),
         };
-        assert!(error.is_timeout() && error.to_string().contains(&holder), "{error}");
+        assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
+        assert!(error.to_string().contains(&holder), "{error}");
     }
     Ok(())
 }

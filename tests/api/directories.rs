@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{env, fs, thread};
 
-use quorate::{Config, Error, LocalCluster, LocalNetwork, Node};
+use quorate::{Config, Error, ErrorKind, LocalCluster, LocalNetwork, Node};
 
 use super::cluster::{ClusterChecks, TIMEOUT, hasty, open, open_with, prepare, value};
 use super::faults::FaultyDisk;
@@ -81,7 +81,7 @@ fn directory_of_another_member() {
     let config = Config::new("b", cluster.dir(0));
     let names = ["another member", "data of \"m0\"", "node is \"b\"", "correct name or data_dir"];
     for config in [config.clone(), config.clone().address("m0"), config.seeds(["m0", "b"])] {
-        assert!(assert_rejected(&cluster, &config, &names).is_foreign());
+        assert_eq!(assert_rejected(&cluster, &config, &names).kind(), ErrorKind::Foreign);
     }
 }
 
@@ -95,11 +95,11 @@ fn directory_with_other_files() {
     fs::write(dir.join(".hidden"), "").unwrap();
     fs::write(dir.join("letter"), "").unwrap();
     let names = [&*dir.display().to_string(), "letter", "use an empty directory"];
-    assert!(assert_rejected(&cluster, &config, &names).is_config());
+    assert_eq!(assert_rejected(&cluster, &config, &names).kind(), ErrorKind::Config);
     assert!(!dir.join("wal").exists());
     let file = Config::new("a", dir.join("letter"));
     let names = ["data_dir is", "letter: it is a file, not a directory"];
-    assert!(assert_rejected(&cluster, &file, &names).is_config());
+    assert_eq!(assert_rejected(&cluster, &file, &names).kind(), ErrorKind::Config);
     // The log directory may be inside, and the file system may have its own files.
     fs::rename(dir.join("letter"), dir.with_file_name("letter")).unwrap();
     fs::create_dir(dir.join("log")).unwrap();
@@ -122,7 +122,7 @@ fn log_of_another_member() {
     let name = log.display().to_string();
     let config = cluster.config(0).wal_dir(log);
     let names = [&name, "another member of this cluster", "correct wal_dir"];
-    assert!(assert_rejected(&cluster, &config, &names).is_foreign());
+    assert_eq!(assert_rejected(&cluster, &config, &names).kind(), ErrorKind::Foreign);
 }
 
 /// `BST-12`
@@ -176,7 +176,7 @@ fn directory_that_is_already_open() {
     cluster.start(0).wait().unwrap();
     let name = cluster.dir(0).display().to_string();
     let error = open_node(&cluster.config(0)).unwrap_err();
-    assert!(error.is_locked() && error.to_string().contains(&name), "{error}");
+    assert!(error.kind() == ErrorKind::Locked && error.to_string().contains(&name), "{error}");
     cluster.store_at(0).put("k", "w").wait().unwrap();
     cluster.stop(0).wait().unwrap();
     open_node(&cluster.config(0)).unwrap().close(TIMEOUT).wait().unwrap();
@@ -210,7 +210,7 @@ fn directory_without_permission() {
     let name = cluster.dir(0).display().to_string();
     let error =
         assert_rejected(&cluster, &cluster.config(0).vfs(disk), &[&name, "injected denial"]);
-    assert!(error.is_io(), "{error:?}");
+    assert_eq!(error.kind(), ErrorKind::Io, "{error:?}");
 }
 
 /// `CFG-2`, `CFG-3`: only the owner has access, and the log can be in another directory.

@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use quorate::Store;
 use quorate::queue::JobState;
+use quorate::{ErrorKind, Store};
 
 use super::cluster::TIMEOUT;
 use super::via::{Via, test_both};
@@ -127,7 +127,7 @@ async fn a_node_that_closes_returns_its_undelivered_jobs(via: Via) {
         via.stop(&cluster, &store);
         if let Some(kept) = kept {
             let error = kept.await.unwrap_err();
-            assert!(error.is_closed() || error.is_lost(), "{error}");
+            assert!(matches!(error.kind(), ErrorKind::Closed | ErrorKind::Lost), "{error}");
         }
         cluster.start(0).wait().unwrap();
         let ready = via.store(&cluster, 0).queue("q").list(JobState::Ready).await.unwrap();

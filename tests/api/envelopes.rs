@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate::{Inbox, Lane, LocalCluster, LocalEndpoint, Node, NodeId, Peer, Transport};
+use quorate::{ErrorKind, Inbox, Lane, LocalCluster, LocalEndpoint, Node, NodeId, Peer, Transport};
 
 use super::cluster::{ClusterChecks, prepare, wait_for_founding};
 
@@ -95,7 +95,10 @@ fn a_damaged_envelope_is_rejected() {
     let mut refused = 0;
     let mut refuse = |bytes: Vec<u8>, what: String| {
         let error = inboxes[0].deliver(from, bytes).expect_err(&what);
-        assert!(!error.to_string().is_empty() && !error.is_halted(), "{what}: {error:?}");
+        assert!(
+            !error.to_string().is_empty() && error.kind() != ErrorKind::Halted,
+            "{what}: {error:?}"
+        );
         refused += 1;
     };
     for envelope in &envelopes {
@@ -130,7 +133,7 @@ fn an_envelope_of_another_member_is_rejected() {
     }
     for envelope in &foreign {
         let error = inboxes[0].deliver(cluster.id(2), envelope.clone()).unwrap_err();
-        assert!(error.is_foreign(), "{error:?}");
+        assert_eq!(error.kind(), ErrorKind::Foreign, "{error:?}");
     }
     assert_eq!(cluster.hashes(), before);
 }
@@ -148,7 +151,7 @@ fn an_old_envelope_changes_nothing() {
     cluster.assert_equal_hashes();
     cluster.stop(0).wait().unwrap();
     let error = inboxes[0].deliver(cluster.id(2), envelopes[0].clone()).unwrap_err();
-    assert!(error.is_closed(), "{error:?}");
+    assert_eq!(error.kind(), ErrorKind::Closed, "{error:?}");
 }
 
 /// A member that lost its disk does not know its earlier votes. It therefore rejects and counts the
@@ -167,7 +170,7 @@ fn a_member_that_lost_its_disk_rejects_envelopes() {
     let before = cluster.at(0).status();
     for envelope in envelopes {
         let error = recording.inbox.get().unwrap().deliver(cluster.id(2), envelope).unwrap_err();
-        assert!(error.is_foreign(), "{error:?}");
+        assert_eq!(error.kind(), ErrorKind::Foreign, "{error:?}");
     }
     // The node responds to this call after it has handled the envelopes.
     cluster.at(0).members().list_local().wait().unwrap();

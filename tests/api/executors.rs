@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::thread;
 
-use quorate::{Config, LocalNetwork, Node, Store};
+use quorate::{Config, ErrorKind, LocalNetwork, Node, Store};
 
 use super::cluster::TIMEOUT;
 use super::via::{Via, test_both};
@@ -123,7 +123,7 @@ fn blocking_calls_are_awaited() {
     let hash = runtime.block_on(async {
         let node = open().await.unwrap();
         node.store().put("k", "v").await.unwrap();
-        assert!(open().await.unwrap_err().is_locked());
+        assert_eq!(open().await.unwrap_err().kind(), ErrorKind::Locked);
         let hash = node.hash().await.unwrap();
         let closed = node.close(TIMEOUT).await;
         closed.unwrap();

@@ -4,7 +4,7 @@ use std::future::pending;
 use std::thread;
 use std::time::Duration;
 
-use quorate::LinkFaults;
+use quorate::{ErrorKind, LinkFaults};
 
 use super::cluster::{ClusterChecks, hasty, open, open_with, value};
 
@@ -33,7 +33,8 @@ fn a_role_that_ends_on_a_crash_is_free_at_once() {
         let (sender, held) = std::sync::mpsc::channel();
         let others = [(leader + 1) % 3, (leader + 2) % 3];
         for to in others {
-            let faults = LinkFaults { delay, ..LinkFaults::default() };
+            let mut faults = LinkFaults::default();
+            faults.delay = delay;
             cluster.network().set_faults(cluster.id(leader), cluster.id(to), faults);
         }
         let store = cluster.store_at(leader);
@@ -50,7 +51,7 @@ fn a_role_that_ends_on_a_crash_is_free_at_once() {
         let store = cluster.store_at(others[0]);
         let session = store.session(Duration::from_secs(60)).wait().unwrap();
         drop(store.lock("l").acquire(&session).timeout(Duration::from_secs(60)).wait().unwrap());
-        assert!(holder.join().unwrap().unwrap_err().is_closed());
+        assert_eq!(holder.join().unwrap().unwrap_err().kind(), ErrorKind::Closed);
     }
 }
 
@@ -76,7 +77,11 @@ fn leadership_can_be_transferred() {
     cluster.store_at(leader).put("k", "v").wait().unwrap();
 
     let error = cluster.at(leader).transfer_leader(cluster.id(leader)).wait().unwrap_err();
-    assert!(error.is_unavailable(), "only the leader can transfer the leadership: {error:?}");
+    assert_eq!(
+        error.kind(),
+        ErrorKind::Unavailable,
+        "only the leader can transfer the leadership: {error:?}"
+    );
     let stranger = quorate::NodeId::new(7);
     let error = cluster.at(to).transfer_leader(stranger).wait().unwrap_err();
     assert!(error.is_invalid(), "{error:?}");
@@ -151,7 +156,9 @@ fn a_member_far_behind_receives_a_snapshot() {
 fn lost_and_repeated_envelopes_do_not_affect_writes() {
     let cluster = open(3);
     cluster.leader();
-    let faults = LinkFaults { drop_every: 7, duplicate_every: 3, ..LinkFaults::default() };
+    let mut faults = LinkFaults::default();
+    faults.drop_every = 7;
+    faults.duplicate_every = 3;
     for from in 0..3 {
         for to in (0..3).filter(|to| *to != from) {
             cluster.network().set_faults(cluster.id(from), cluster.id(to), faults);

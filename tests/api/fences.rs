@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use quorate::Op;
+use quorate::{ErrorKind, Op};
 
 use super::cluster::{TIMEOUT, value};
 use super::via::{Via, test_both};
@@ -28,7 +28,10 @@ async fn only_the_handle_of_the_current_leadership_writes(via: Via) -> Result<()
         queues.push(leadership.store().typed::<usize>().queue("jobs"));
         for (owner, queue) in queues.iter().enumerate() {
             let result = tokio::spawn(queue.enqueue(&term)).await?;
-            assert_eq!(result.err().map(|error| error.is_lost()), (owner < term).then_some(true));
+            assert_eq!(
+                result.err().map(|error| error.kind() == ErrorKind::Lost),
+                (owner < term).then_some(true)
+            );
         }
     }
     assert_eq!(store.queue("jobs").counts().await?.len(), 3);
@@ -50,7 +53,7 @@ async fn a_nested_guard_is_lost_with_the_outer_one_and_can_be_released(via: Via)
     store.delete(outer.key().clone()).await?;
     tokio::time::timeout(TIMEOUT, lost).await??;
     let error = inner.store().put("k", "2").await.unwrap_err();
-    assert!(error.is_lost() && error.to_string().contains("\"outer\""), "{error}");
+    assert!(error.kind() == ErrorKind::Lost && error.to_string().contains("\"outer\""), "{error}");
 
     assert_eq!(value(fenced, "k").unwrap(), b"1");
     fenced.keep_alive(session.lease()).await?;
@@ -77,10 +80,10 @@ async fn a_waiting_caller_fails_when_its_fence_is_lost(via: Via) -> Result<()> {
         tokio::task::yield_now().await;
     }
     outer.release().await?;
-    assert!(acquire.await?.unwrap_err().is_lost());
-    assert!(claim.await?.unwrap_err().is_lost());
-    assert!(leased.await?.unwrap_err().is_lost());
-    assert!(lead.await??.unwrap_err().is_lost());
+    assert_eq!(acquire.await?.unwrap_err().kind(), ErrorKind::Lost);
+    assert_eq!(claim.await?.unwrap_err().kind(), ErrorKind::Lost);
+    assert_eq!(leased.await?.unwrap_err().kind(), ErrorKind::Lost);
+    assert_eq!(lead.await??.unwrap_err().kind(), ErrorKind::Lost);
     Ok(())
 }
 

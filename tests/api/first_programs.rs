@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use anyhow::Context;
 use quorate::schedule::Schedule;
-use quorate::{Compare, Op};
+use quorate::{Compare, ErrorKind, Op};
 use tokio::sync::{Mutex, mpsc, oneshot};
 
 use super::cluster::{ClusterChecks, TIMEOUT, value};
@@ -240,9 +240,12 @@ async fn a_scheduler_enqueues_only_while_it_leads(via: Via) -> anyhow::Result<()
 
     // Another member deposes the leader, whose own member may not know that yet.
     stores[1].delete(leadership.key().clone()).await?;
-    assert!(leadership.store().txn().then(queue.enqueue("x")).await.unwrap_err().is_lost());
+    assert_eq!(
+        leadership.store().txn().then(queue.enqueue("x")).await.unwrap_err().kind(),
+        ErrorKind::Lost
+    );
     let late = leadership.store().transact(async |tx| tx.enqueue(queue.enqueue("x")));
-    assert!(late.await.unwrap_err().is_lost());
+    assert_eq!(late.await.unwrap_err().kind(), ErrorKind::Lost);
     let foreign = stores[1].txn().then(queue.enqueue("x"));
     assert!(foreign.await.unwrap_err().is_invalid());
 
@@ -271,7 +274,7 @@ async fn a_function_commits_only_while_its_lock_is_held(via: Via) -> anyhow::Res
         store.delete(guard.key().clone()).await?;
         tx.put("shoes", "39")
     });
-    assert!(late.await.unwrap_err().is_lost());
+    assert_eq!(late.await.unwrap_err().kind(), ErrorKind::Lost);
     assert_eq!(value(&store, "shoes").unwrap(), b"40");
     Ok(())
 }
@@ -301,7 +304,8 @@ async fn a_value_is_available_as_text(via: Via) -> anyhow::Result<()> {
     let kvs = store.range(..).await?.kvs;
     assert_eq!(kvs[0].value_str()?.parse::<u16>()?, 80);
     let error = kvs[1].value_str().unwrap_err();
-    assert!(error.is_undecodable() && error.to_string().contains("\"raw\""), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Undecodable, "{error}");
+    assert!(error.to_string().contains("\"raw\""), "{error}");
     Ok(())
 }
 

@@ -14,7 +14,9 @@ use quorate::internals::{
     MAX_WINDOW_BYTES, MemberChange, MemberFrame, MemberMessage, OpCommand, PutCommand, Query,
     Rejection, RelayedWrite, Response, Restriction, TxnCommand, whole_frame,
 };
-use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, Lane, LeaseId, Revision};
+use quorate::{
+    Access, ClusterId, ErrorKind, FormatRange, Index, KeyRange, Lane, LeaseId, Revision,
+};
 
 use super::cluster::{ClusterChecks, TIMEOUT, open, value};
 use super::jobs::take;
@@ -146,7 +148,10 @@ fn a_client_cannot_act_as_a_member() {
         Command::SetAttributes([("own/k".into(), None)].into()),
     ] {
         let error = response(forger.write(origin, &command, &Restriction::default())).unwrap_err();
-        assert!(error.is_permission_denied() || error.is_invalid(), "{command:?}: {error}");
+        assert!(
+            error.kind() == ErrorKind::PermissionDenied || error.is_invalid(),
+            "{command:?}: {error}"
+        );
     }
     assert_eq!(cluster.at(0).status().raft.last_index, before);
 }
@@ -181,7 +186,7 @@ fn a_client_cannot_use_the_origin_or_the_leases_of_another_name() {
 
     let guess = Restriction { attributes: vec![("roles".into(), None)], ..Restriction::default() };
     let error = response(forger.write(own, &Command::Put(put("own/k")), &guess)).unwrap_err();
-    assert!(error.is_permission_denied(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
     assert_eq!(value(&cluster.store_at(0), "own/k"), None);
 }
 
@@ -210,7 +215,7 @@ fn a_standing_claim_has_only_the_rights_of_its_client() {
     let plain = Restriction::default();
 
     let elsewhere = forger.request(&leave(standing_claim("other/", own, 1), &plain));
-    assert!(response(elsewhere).unwrap_err().is_permission_denied());
+    assert_eq!(response(elsewhere).unwrap_err().kind(), ErrorKind::PermissionDenied);
     let repeatable = ClaimCommand { is_standing: false, ..standing_claim("own/", own, 2) };
     assert!(response(forger.request(&leave(repeatable, &plain))).unwrap_err().is_invalid());
     let stolen = forger.request(&leave(standing_claim("own/", foreign, 3), &plain));
@@ -225,7 +230,7 @@ fn a_standing_claim_has_only_the_rights_of_its_client() {
     let fence = KeyIdentity { key: "secret".into(), create_revision: Revision::new(2), lease: own };
     let fenced = Restriction { fences: vec![fence], ..Restriction::default() };
     let guess = forger.request(&leave(standing_claim("own/", own, 4), &fenced));
-    assert!(response(guess).unwrap_err().is_permission_denied());
+    assert_eq!(response(guess).unwrap_err().kind(), ErrorKind::PermissionDenied);
     assert_eq!(queue.counts().wait().unwrap().ready, 1);
 }
 
@@ -261,7 +266,7 @@ fn fences_are_limited_and_reveal_no_other_keys() {
         let fenced = Restriction { fences, ..Restriction::default() };
         forger.write(origin, &Command::Put(put("own/k")), &fenced)
     };
-    assert!(response(write("secret", 1)).unwrap_err().is_permission_denied());
+    assert_eq!(response(write("secret", 1)).unwrap_err().kind(), ErrorKind::PermissionDenied);
     assert!(response(write("own/l", 17)).unwrap_err().is_invalid());
     assert_eq!(rejection(write("own/l", 16)), Rejection::FenceLost(Revision::new(2)));
 }
@@ -282,7 +287,11 @@ fn a_lookup_neither_writes_nor_reveals_other_keys() {
         lookup(3, &Lookup::AwaitJob(queue_directory("other/"), LeaseId::default())),
         ClientFrame::Watch { id: 4, range, from, filter, include_prev: true },
     ] {
-        assert!(response(forger.request(&frame)).unwrap_err().is_permission_denied(), "{frame:?}");
+        assert_eq!(
+            response(forger.request(&frame)).unwrap_err().kind(),
+            ErrorKind::PermissionDenied,
+            "{frame:?}"
+        );
     }
     assert_eq!(cluster.store_at(0).header().unwrap().revision, create_revision);
 }
@@ -331,7 +340,7 @@ fn a_link_that_never_reads_takes_bounded_input_and_delays_no_other_client() {
         assert!(stalled.link.poll_closed(context).is_pending());
     }
     let other = LocalConnector::new(move || server.accept("b", Access::all()));
-    let other = connect(other).wait_timeout(TIMEOUT).unwrap();
+    let other = connect(other).timeout(TIMEOUT).wait().unwrap();
     std::thread::scope(|scope| {
         let job = scope.spawn(|| block_on(take(&other.scoped("own/").queue("q"))));
         store.scoped("own/").queue("q").enqueue("job").wait().unwrap();
@@ -370,7 +379,7 @@ fn a_client_learns_only_the_clients_of_the_keys_that_it_may_read() {
         response(forger.request(&lookup(1, &Lookup::ClientNames(vec![key.into()]))))
     };
     assert!(matches!(names("own/k"), Ok(Response::ClientNames(listed)) if listed[0].1 == "other"));
-    assert!(names("other/k").unwrap_err().is_permission_denied());
+    assert_eq!(names("other/k").unwrap_err().kind(), ErrorKind::PermissionDenied);
 }
 
 fn tagged(tag: u8, field: &impl Encode) -> Vec<u8> {

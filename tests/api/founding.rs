@@ -4,7 +4,7 @@ use std::thread;
 
 use futures_executor::block_on;
 use quorate::members::MemberState;
-use quorate::{LocalCluster, Outage};
+use quorate::{ErrorKind, LocalCluster, Outage, WriteOutcome};
 
 use super::closing::begin;
 use super::cluster::{ClusterChecks, SOON, assert_says, start_all, value};
@@ -21,7 +21,8 @@ pub(crate) fn assert_unavailable(cluster: &LocalCluster, member: usize, reason: 
     let put = begin(cluster.store_at(member).put("refused", "v").timeout(SOON));
     let ready = block_on(cluster.at(member).wait_ready(SOON));
     for error in [ready.unwrap_err(), block_on(put).unwrap_err()] {
-        assert!(error.is_timeout() && !error.is_unknown(), "{error:?}");
+        assert_eq!(error.kind(), ErrorKind::Timeout, "{error:?}");
+        assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error:?}");
         assert_says(&error, reason);
     }
     assert!(!cluster.at(member).status().is_ready);
@@ -46,7 +47,8 @@ fn empty_replicas_wait_for_one_call_of_found() {
     assert_eq!(value(&cluster.store_at(0), "refused"), None);
     for member in 0..3 {
         let error = cluster.at(member).found().wait().unwrap_err();
-        assert!(error.is_cluster_exists() && !error.is_unknown(), "{error:?}");
+        assert_eq!(error.kind(), ErrorKind::ClusterExists, "{error:?}");
+        assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error:?}");
         let status = cluster.at(member).status();
         assert_says(&error, &format!("this node has the data of cluster {}", status.cluster));
         assert_eq!(
@@ -65,7 +67,7 @@ fn found_fails_if_a_seed_has_data() {
     cluster.wipe(0).wait().unwrap();
     cluster.start(0).wait().unwrap();
     let error = cluster.at(0).found().wait().unwrap_err();
-    assert!(error.is_cluster_exists(), "{error:?}");
+    assert_eq!(error.kind(), ErrorKind::ClusterExists, "{error:?}");
     assert_says(&error, &format!("\"m1\" at \"m1:1\" has the data of cluster {id}"));
     assert_eq!(cluster.at(0).status().state, MemberState::Searching);
     assert_no_data(&cluster.dir(0));
@@ -106,7 +108,10 @@ fn a_cluster_opens_with_a_majority() {
     cluster.at(0).found().wait().unwrap();
     assert_unavailable(&cluster, 0, "has 1 of 3 voters, and opens with 2");
     assert_eq!(cluster.at(0).status().state, MemberState::Founding);
-    assert!(cluster.store_at(0).get("k").wait_timeout(SOON).unwrap_err().is_timeout());
+    assert_eq!(
+        cluster.store_at(0).get("k").timeout(SOON).wait().unwrap_err().kind(),
+        ErrorKind::Timeout
+    );
 
     // The founder keeps waiting after a restart.
     cluster.crash(0).wait().unwrap();
@@ -217,12 +222,17 @@ fn two_wiped_members_leave_no_quorum_until_an_operator_founds_anew() {
 
     let backup = cluster.path("backup");
     cluster.at(2).backup(&backup).wait().unwrap();
-    assert!(cluster.at(0).found_from(&backup).wait().unwrap_err().is_cluster_exists());
+    assert_eq!(
+        cluster.at(0).found_from(&backup).wait().unwrap_err().kind(),
+        ErrorKind::ClusterExists
+    );
     cluster.wipe(2).wait().unwrap();
     cluster.start(2).wait().unwrap();
     cluster.wait_until("member 0 has heard that member 2 is empty", || {
         let result = cluster.at(0).found_from(&backup).wait();
-        result.inspect_err(|error| assert!(error.is_cluster_exists(), "{error:?}")).is_ok()
+        result
+            .inspect_err(|error| assert_eq!(error.kind(), ErrorKind::ClusterExists, "{error:?}"))
+            .is_ok()
     });
     cluster.settle(3);
     assert_eq!(value(&cluster.store_at(1), "k").unwrap(), b"v");

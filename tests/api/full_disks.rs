@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use quorate::{LocalCluster, Store};
+use quorate::{ErrorKind, LocalCluster, Store};
 
 use super::cluster::{ClusterChecks, TIMEOUT, open_with, prepare, value, wait_for_founding};
 use super::faults::FaultyDisk;
@@ -76,7 +76,7 @@ fn put_until(store: &Store, is_done: impl Fn() -> bool) -> Vec<quorate::Result<(
 }
 
 fn is_ok_or_full(result: &quorate::Result<()>) -> bool {
-    result.as_ref().err().is_none_or(quorate::Error::is_no_space)
+    result.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::NoSpace)
 }
 
 /// `DUR-23`: members without room wait, and the cluster continues as long as a majority has room.
@@ -119,7 +119,7 @@ fn a_full_disk_halts_nothing() {
     disks.fill(second);
     let results = put_until(&store, || {
         let error = store.put("l", "v").wait().err();
-        error.is_some_and(|error| error.is_no_space())
+        error.is_some_and(|error| error.kind() == ErrorKind::NoSpace)
     });
     assert!(results.iter().all(is_ok_or_full), "{results:?}");
     cluster.wait_until("the third member lists the full ones", || {

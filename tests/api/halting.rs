@@ -9,7 +9,10 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use quorate::kv::{Put, PutResponse};
-use quorate::{Error, Inbox, Lane, LocalCluster, LocalEndpoint, Node, NodeId, Peer, Transport};
+use quorate::{
+    Error, ErrorKind, Inbox, Lane, LocalCluster, LocalEndpoint, Node, NodeId, Peer, Transport,
+    WriteOutcome,
+};
 
 use super::cluster::{ClusterChecks, SOON, TIMEOUT, open_with, prepare, value, wait_for_founding};
 use super::faults::{DiskFaults, FaultyDisk};
@@ -66,10 +69,10 @@ fn a_failed_sync_halts_the_node_with_its_cause() {
 
     switch.fail_syncs("injected failure of the disk");
     let error = store.put("lost", "v").wait().unwrap_err();
-    assert!(error.is_halted(), "{error:?}");
-    assert!(error.is_unknown(), "the write may be on the disk: {error:?}");
+    assert_eq!(error.kind(), ErrorKind::Halted, "{error:?}");
+    assert_eq!(error.outcome(), WriteOutcome::Unknown, "the write may be on the disk: {error:?}");
     for error in [error, store.put("next", "v").wait().unwrap_err()] {
-        assert!(error.is_halted(), "{error:?}");
+        assert_eq!(error.kind(), ErrorKind::Halted, "{error:?}");
         assert!(error.to_string().contains("injected failure of the disk"), "{error}");
     }
     let halted = cluster.at(0).status().halted.expect("the status contains no cause");
@@ -77,14 +80,14 @@ fn a_failed_sync_halts_the_node_with_its_cause() {
     // The state in memory is intact, so reads without a leader still work.
     assert!(store.get("k").serializable().wait().unwrap().kv.is_some());
     assert_eq!(store.range(..).serializable().wait().unwrap().kvs.len(), 1);
-    assert!(store.get("k").wait().unwrap_err().is_halted());
+    assert_eq!(store.get("k").wait().unwrap_err().kind(), ErrorKind::Halted);
 
     // The data in memory can still be backed up to a disk that works.
     let backup = cluster.path("backup");
-    assert!(cluster.at(0).backup(&backup).wait().unwrap_err().is_io());
+    assert_eq!(cluster.at(0).backup(&backup).wait().unwrap_err().kind(), ErrorKind::Io);
     switch.stop_failing();
     assert_eq!(cluster.at(0).backup(&backup).wait().unwrap().keys, 1);
-    assert!(cluster.stop(0).wait().unwrap_err().is_halted());
+    assert_eq!(cluster.stop(0).wait().unwrap_err().kind(), ErrorKind::Halted);
 
     // Open the same directory with a disk that works.
     let config = cluster.config(0).vfs(FaultyDisk::new().0);
@@ -105,7 +108,7 @@ fn the_others_continue_without_a_halted_member() {
     store.put("k", "w").wait().unwrap();
     assert_eq!(value(&store, "k").as_deref(), Some(&b"w"[..]));
     assert!(cluster.at(leader).status().halted.is_some());
-    assert!(cluster.store_at(leader).get("k").wait().unwrap_err().is_halted());
+    assert_eq!(cluster.store_at(leader).get("k").wait().unwrap_err().kind(), ErrorKind::Halted);
 }
 
 /// A transport that panics when `armed` is set.
@@ -149,8 +152,8 @@ fn a_panic_in_the_transport_loses_only_messages() {
 
     armed.store(true, Ordering::SeqCst);
     // A linearizable read sends a message, which causes the panic.
-    let error = store.get("k").wait_timeout(SOON * 2).unwrap_err();
-    assert!(error.is_timeout(), "{error:?}");
+    let error = store.get("k").timeout(SOON * 2).wait().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Timeout, "{error:?}");
     assert_eq!(cluster.at(2).status().halted, None);
     assert!(store.get("k").serializable().wait().unwrap().kv.is_some());
     cluster.store_at(0).put("k", "w").wait().unwrap();

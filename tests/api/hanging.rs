@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
-use quorate::{Error, Inbox, Lane, LocalEndpoint, Node, NodeId, Peer, Transport};
+use quorate::{Error, ErrorKind, Inbox, Lane, LocalEndpoint, Node, NodeId, Peer, Transport};
 
 use super::cluster::{ClusterChecks, TIMEOUT, open_with, prepare, value, wait_for_founding};
 use super::faults::FaultyDisk;
@@ -37,7 +37,7 @@ fn assert_returns(unblock: impl FnOnce(), calls: impl FnOnce() + Send) {
 fn assert_times_out<T>(call: impl FnOnce() -> Result<T, Error>) {
     let start = Instant::now();
     let error = call().err().expect("the call cannot succeed");
-    assert!(error.is_timeout(), "{error:?}");
+    assert_eq!(error.kind(), ErrorKind::Timeout, "{error:?}");
     assert!(start.elapsed() >= SHORT_TIMEOUT);
 }
 
@@ -56,15 +56,15 @@ fn a_call_returns_by_its_timeout_while_the_disk_hangs() {
         || {
             // No other thread writes the log now, so a call without a timeout would write it on
             // this thread, and wait for the disk.
-            assert_times_out(|| store.put("k", "v").wait_timeout(SHORT_TIMEOUT));
+            assert_times_out(|| store.put("k", "v").timeout(SHORT_TIMEOUT).wait());
             faults.wait_for_a_sync();
-            assert_times_out(|| store.session(TIMEOUT).wait_timeout(SHORT_TIMEOUT));
+            assert_times_out(|| store.session(TIMEOUT).timeout(SHORT_TIMEOUT).wait());
             assert_times_out(|| {
-                store.transact(async |tx| tx.put("k", "w")).wait_timeout(SHORT_TIMEOUT)
+                store.transact(async |tx| tx.put("k", "w")).timeout(SHORT_TIMEOUT).wait()
             });
-            assert_times_out(|| guard.release().wait_timeout(SHORT_TIMEOUT));
+            assert_times_out(|| guard.release().timeout(SHORT_TIMEOUT).wait());
             assert_times_out(|| store.lock("l").acquire(&session).timeout(SHORT_TIMEOUT).wait());
-            assert_times_out(|| store.queue("q").claim(&session).wait_timeout(SHORT_TIMEOUT));
+            assert_times_out(|| store.queue("q").claim(&session).timeout(SHORT_TIMEOUT).wait());
             assert_eq!(cluster.at(0).status().halted, None);
             assert_times_out(|| cluster.at(0).close(SHORT_TIMEOUT).wait());
         },
@@ -161,7 +161,7 @@ fn only_messages_wait_for_a_transport_that_blocks() {
                 assert_eq!(node.hash().wait().unwrap().revision, node.status().store.revision);
                 assert_eq!(node.backup(cluster.path("backup")).wait().unwrap().keys, 1);
                 assert!(store.get("k").serializable().wait().unwrap().kv.is_some());
-                assert_times_out(|| store.put("k", "w").wait_timeout(SHORT_TIMEOUT));
+                assert_times_out(|| store.put("k", "w").timeout(SHORT_TIMEOUT).wait());
             },
         );
         gate.open();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use quorate::internals::disk::MemoryDisk;
 use quorate::members::MemberState;
-use quorate::{Config, Error, LocalCluster, Node, Outage};
+use quorate::{Config, Error, ErrorKind, LocalCluster, Node, Outage};
 
 use super::autopilot::remove_soon;
 use super::cluster::{
@@ -118,7 +118,7 @@ fn damaged_files_stay_until_a_quorum_has_agreed() {
     let obstacle = wait_for_obstacle(&cluster, member, "has no leader: start the missing members");
     assert!(obstacle.contains(".wal is damaged"), "{obstacle}");
     // `BST-19`
-    assert!(cluster.at(member).found().wait().unwrap_err().is_cluster_exists());
+    assert_eq!(cluster.at(member).found().wait().unwrap_err().kind(), ErrorKind::ClusterExists);
     let status = cluster.at(member).status();
     assert_eq!((status.state, status.healings), (MemberState::Healing, 0));
     assert!(files(&cluster, member) == before, "a file was changed");

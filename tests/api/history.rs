@@ -1,7 +1,7 @@
 //! Compaction and hashes with real members.
 
 use quorate::watch::WatchEnd;
-use quorate::{KeyRange, LocalCluster, Revision, Store};
+use quorate::{ErrorKind, KeyRange, LocalCluster, Revision, Store, WriteOutcome};
 
 use super::cluster::{ClusterChecks, open_with};
 use super::via::{Via, test_both};
@@ -98,7 +98,8 @@ fn a_full_store_accepts_writes_after_a_delete(via: Via) {
     let store = stores[0].clone();
     let put = |store: &Store, number: u64| store.put(format!("{number}"), vec![7; 10_000]).wait();
     let error = (0..=QUOTA / 10_000).find_map(|number| put(&store, number).err()).unwrap();
-    assert!(error.is_no_space() && !error.is_unknown(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::NoSpace, "{error}");
+    assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error}");
     let full = cluster.at(0).status().store.live_bytes;
     assert!((QUOTA - 10_300..QUOTA).contains(&full), "{full}");
     via.stop(&cluster, &store);
@@ -106,7 +107,7 @@ fn a_full_store_accepts_writes_after_a_delete(via: Via) {
     let store = via.store(&cluster, 0);
     // The node knows its size after it has applied its log. A linearizable read waits for that.
     store.get("0").wait().unwrap();
-    assert!(put(&store, QUOTA).unwrap_err().is_no_space());
+    assert_eq!(put(&store, QUOTA).unwrap_err().kind(), ErrorKind::NoSpace);
     store.delete("1").wait().unwrap();
     put(&store, QUOTA).unwrap();
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_executor::block_on;
 use quorate::admin::AlarmKind;
 use quorate::inspect::{Damage, InspectOptions, Inspector, StoredState};
-use quorate::{LocalCluster, Op, Store, WriteOutcome};
+use quorate::{ErrorKind, LocalCluster, Op, Store, WriteOutcome};
 
 use super::alarms::{wait_for_alarm, wait_for_no_alarm};
 use super::closing::begin;
@@ -305,7 +305,7 @@ fn a_salvage_gives_up_no_value_after_a_temporary_error() {
     let inspector = InspectOptions::new().vfs(disk).salvage(true).open(cluster.dir(0)).unwrap();
     let state = inspector.state().unwrap();
     faults.exhaust_files(true);
-    assert!(state.write_backup(std::io::sink()).unwrap_err().is_io());
+    assert_eq!(state.write_backup(std::io::sink()).unwrap_err().kind(), ErrorKind::Io);
     faults.exhaust_files(false);
     let rescue = state.write_backup(std::io::sink()).unwrap();
     assert_eq!((rescue.lost_keys, rescue.backup.compacted), (Vec::new(), None));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::{Config, Error, KeyRange, LocalNetwork, Node, Revision, WriteOutcome};
+use quorate::{Config, Error, ErrorKind, KeyRange, LocalNetwork, Node, Revision, WriteOutcome};
 
 use super::cluster::ClusterChecks;
 use super::via::{Via, test_both};
@@ -39,7 +39,7 @@ fn a_wrong_request_changes_nothing(via: Via) {
         assert_message(&error, &["empty"]);
     }
     let error = store.put("k", vec![0; 2_048]).wait().unwrap_err();
-    assert!(error.is_invalid() && error.is_too_large(), "{error}");
+    assert!(error.is_invalid() && error.kind() == ErrorKind::TooLarge, "{error}");
     assert_message(&error, &["max_request_bytes", "2048"]);
 
     let future = Revision::new(now.get() + 1);
@@ -70,7 +70,7 @@ fn compacted_revisions_cannot_be_read(via: Via) {
         store.compact(second).wait().unwrap_err(),
     ] {
         assert!(error.is_compacted(), "{error}");
-        assert_eq!(error.compacted_revision(), Some(second));
+        assert_eq!(error.kind(), ErrorKind::Compacted(second));
         assert_message(&error, &["compacted", &second.to_string()]);
     }
 }
@@ -85,7 +85,7 @@ fn a_wrong_setting_leaves_nothing_on_disk() {
         .heartbeat_interval(Duration::from_millis(100))
         .election_timeout(Duration::from_millis(499));
     let error = Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap_err();
-    assert!(error.is_config(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Config, "{error}");
     assert_message(&error, &["election_timeout", "499ms", "500ms"]);
     assert!(!dir.exists());
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use quorate::client::{ClientServer, LocalConnector, connect};
 use quorate::queue::{Job, JobCounts, JobState, Outcome, Queue};
-use quorate::{Access, KeyRange, LocalCluster, Op, Store};
+use quorate::{Access, ErrorKind, KeyRange, LocalCluster, Op, Store};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -170,7 +170,7 @@ async fn the_task_of_a_deposed_leader_enqueues_nothing(via: Via) -> Result<()> {
     stores[1].revoke(session.lease()).await?;
     let before = jobs.counts().await?.len();
     let (added, error) = timeout(TIMEOUT, task).await??;
-    assert!(error.is_lost(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
     assert_eq!((added, jobs.counts().await?.len()), (before, before));
     Ok(())
 }
@@ -244,7 +244,7 @@ async fn scoped_and_restricted_handles_produce_and_work(via: Via) -> Result<()> 
     producer.scoped("a/").queue("jobs").enqueue("own").id("1").await?;
     for denied in [producer.scoped("a/"), consumer.scoped("b/")] {
         let ended = timeout(TIMEOUT, denied.queue("jobs").work(finish)).await?;
-        assert!(ended.unwrap_err().is_permission_denied());
+        assert_eq!(ended.unwrap_err().kind(), ErrorKind::PermissionDenied);
     }
     let jobs = consumer.scoped("a/").queue("jobs");
     jobs.work(finish).until(drained(&jobs)).await?;
@@ -268,7 +268,7 @@ async fn a_cancellation_drops_the_running_work(via: Via) -> Result<()> {
             let (fenced, dropped) = timeout(TIMEOUT, starts.recv()).await.unwrap().unwrap();
             assert!(jobs.cancel("1").await.unwrap());
             timeout(TIMEOUT, dropped).await.unwrap().unwrap_err();
-            assert!(fenced.put("late", "").await.unwrap_err().is_lost());
+            assert_eq!(fenced.put("late", "").await.unwrap_err().kind(), ErrorKind::Lost);
         }
     };
     worker.until(cancel).await?;
@@ -310,13 +310,13 @@ fn mortal_store(cluster: &LocalCluster, via: Via) -> (Store, Box<dyn FnOnce() + 
         }
         server.accept("worker", Access::all())
     });
-    let client = connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
+    let client = connect(connector.clone()).timeout(TIMEOUT).wait().unwrap();
     let store = client.clone();
     let crash = move || {
         is_dead.store(true, Ordering::SeqCst);
         connector.cut();
         cluster.wait_until("the end", || {
-            client.get("any").wait().is_err_and(|error| error.is_refused())
+            client.get("any").wait().is_err_and(|error| error.kind() == ErrorKind::Refused)
         });
     };
     (store, Box::new(crash))
@@ -366,7 +366,7 @@ async fn workers_drain_a_queue_at_the_quota(via: Via) -> Result<()> {
     let jobs = stores[0].queue("jobs");
     for bytes in [20_000, 0] {
         let error = (0..1000).find_map(|_| jobs.enqueue(vec![7; bytes]).wait().err()).unwrap();
-        assert!(error.is_no_space(), "{error}");
+        assert_eq!(error.kind(), ErrorKind::NoSpace, "{error}");
     }
     // Each job fails once, with a reason for which the store has no space.
     let worker = jobs.work(async |job| match job.attempt() {
@@ -447,9 +447,9 @@ async fn a_handler_awaits_the_result_of_its_job(via: Via) -> Result<()> {
     let producer = access(Access::none().write(KeyRange::all()));
     let reader = access(Access::none().queue("pdf").read_only());
     let job = producer.enqueue("text").metadata("trace", "7").keep_outcome(TTL).await?;
-    assert!(producer.outcome(&job).await.unwrap_err().is_permission_denied());
-    assert!(producer.pause().await.unwrap_err().is_permission_denied());
-    assert!(reader.outcome(&job).timeout(BRIEF).await.unwrap_err().is_timeout());
+    assert_eq!(producer.outcome(&job).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    assert_eq!(producer.pause().await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    assert_eq!(reader.outcome(&job).timeout(BRIEF).await.unwrap_err().kind(), ErrorKind::Timeout);
 
     let handler = tokio::spawn(reader.outcome(&job).timeout(TIMEOUT));
     let jobs = stores[1].scoped("a/").queue("pdf");
@@ -475,12 +475,12 @@ async fn a_full_store_pauses_resumes_and_records_outcomes(via: Via) -> Result<()
     assert!(jobs.resume().await?);
 
     let job = claim.await?;
-    assert!(job.ack_with(vec![7; 20_000]).await.unwrap_err().is_no_space());
+    assert_eq!(job.ack_with(vec![7; 20_000]).await.unwrap_err().kind(), ErrorKind::NoSpace);
     job.ack_with(vec![7; 128]).await?;
     assert_eq!(jobs.outcome(&first).await?, Outcome::Done(vec![7; 128].into()));
 
     let pause = |number| stores[0].queue(format!("{number:3000}")).pause().wait();
-    assert!((0..100).find_map(|number| pause(number).err()).unwrap().is_no_space());
+    assert_eq!((0..100).find_map(|number| pause(number).err()).unwrap().kind(), ErrorKind::NoSpace);
     assert!(stores[0].lock("l".repeat(3_500)).try_acquire(&session).await?.is_some());
     Ok(())
 }

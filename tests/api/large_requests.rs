@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_executor::block_on;
-use quorate::{Access, Compare, KeyRange, LeaseId, LocalCluster, Op, SortBy, Store};
+use quorate::{Access, Compare, ErrorKind, KeyRange, LeaseId, LocalCluster, Op, SortBy, Store};
 
 use super::cluster::{ClusterChecks, TIMEOUT, open, open_with};
 
@@ -122,12 +122,13 @@ fn a_transaction_compares_and_returns_at_most_ten_million_keys() {
     let (cluster, _) = filled(1);
     let store = cluster.store_at(0);
     let minute = Duration::from_secs(60);
-    let error = compare_all(&store, 101).then(Op::put("k", "")).wait_timeout(minute).unwrap_err();
-    assert!(error.is_too_large() && error.to_string().contains("10000000"), "{error}");
+    let error = compare_all(&store, 101).then(Op::put("k", "")).timeout(minute).wait().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::TooLarge, "{error}");
+    assert!(error.to_string().contains("10000000"), "{error}");
     assert!(store.get("k").wait().unwrap().kv.is_none());
-    assert!(compare_all(&store, 101).wait().unwrap_err().is_too_large());
+    assert_eq!(compare_all(&store, 101).wait().unwrap_err().kind(), ErrorKind::TooLarge);
     let reads: Vec<Op> = (0..101).map(|_| Op::range(jobs())).collect();
-    assert!(store.txn().then(reads.clone()).wait().unwrap_err().is_too_large());
+    assert_eq!(store.txn().then(reads.clone()).wait().unwrap_err().kind(), ErrorKind::TooLarge);
     let error = store.txn().then((Op::put("k", ""), reads)).wait().unwrap_err();
     assert!(error.to_string().contains("was applied at revision"), "{error}");
     assert_eq!(error.outcome(), quorate::WriteOutcome::Unknown);
@@ -154,9 +155,13 @@ fn a_lock_in_etcds_layout_refuses_a_name_with_too_many_keys_below_it() {
     for store in [cluster.store_at(0), cluster.connect(&[0], "worker", Access::all())] {
         let session = store.session(Duration::from_secs(3600)).wait().unwrap();
         let error = store.lock("jobs").etcd_layout().acquire(&session).wait().unwrap_err();
-        assert!(error.is_too_large() && error.to_string().contains("65536"), "{error}");
+        assert_eq!(error.kind(), ErrorKind::TooLarge, "{error}");
+        assert!(error.to_string().contains("65536"), "{error}");
         let election = store.election("jobs").etcd_layout();
-        assert!(election.campaign(&session, "a").wait().unwrap_err().is_too_large());
+        assert_eq!(
+            election.campaign(&session, "a").wait().unwrap_err().kind(),
+            ErrorKind::TooLarge
+        );
         drop(store.lock("jobs").acquire(&session).wait().unwrap());
     }
 }

@@ -5,7 +5,7 @@ use std::task::{Context, Waker};
 use std::thread;
 use std::time::Duration;
 
-use quorate::{KeyRange, LeaseId, Store};
+use quorate::{ErrorKind, KeyRange, LeaseId, Store};
 
 use super::cluster::{TIMEOUT, value};
 use super::via::{Via, test_both};
@@ -39,7 +39,7 @@ fn leases_and_sessions_wait_in_one_queue(via: Via) {
     let guard = a.lock("l").etcd_layout().acquire(&session).wait().unwrap();
     let held = thread::scope(|scope| {
         let waiter = scope
-            .spawn(|| b.lock("l").etcd_layout().acquire_with_lease(lease).wait_timeout(TIMEOUT));
+            .spawn(|| b.lock("l").etcd_layout().acquire_with_lease(lease).timeout(TIMEOUT).wait());
         wait_for_key(&a, "l/ab", true);
         let before_release = a.put("data", "1").wait().unwrap().header.revision;
         guard.release().wait().unwrap();
@@ -67,7 +67,7 @@ fn a_repeated_campaign_replaces_the_value(via: Via) {
     assert_eq!((leader.token, leader.value), (first.create_revision, "b".into()));
     assert_eq!((other.key, other.create_revision), (leader.key, leader.token));
     let fails = |id| election.campaign_with_lease(LeaseId::new(id), "").wait().unwrap_err();
-    assert!(fails(2).is_lease_not_found() && fails(0).is_invalid());
+    assert!(fails(2).kind() == ErrorKind::LeaseNotFound && fails(0).is_invalid());
 }
 
 /// REC-46
@@ -89,14 +89,17 @@ fn a_waiter_leaves_or_loses_its_key(via: Via) {
     }
 
     thread::scope(|scope| {
-        let waiting = scope.spawn(|| lock.acquire_with_lease(waiter).wait_timeout(TIMEOUT));
+        let waiting = scope.spawn(|| lock.acquire_with_lease(waiter).timeout(TIMEOUT).wait());
         wait_for_key(&store, "l/2", true);
         store.revoke(waiter).wait().unwrap();
-        assert!(waiting.join().unwrap().unwrap_err().is_lost());
+        assert_eq!(waiting.join().unwrap().unwrap_err().kind(), ErrorKind::Lost);
     });
 
     // An older key of this name must not overtake the holder.
     store.put("l/3", "data").wait().unwrap();
-    assert!(lock.acquire_with_lease(grant(&store, 3)).wait().unwrap_err().is_lost());
+    assert_eq!(
+        lock.acquire_with_lease(grant(&store, 3)).wait().unwrap_err().kind(),
+        ErrorKind::Lost
+    );
     assert_eq!(store.range(KeyRange::prefix("l/")).wait().unwrap().count, 2);
 }

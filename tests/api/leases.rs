@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate::EventKind;
+use quorate::{ErrorKind, EventKind};
 
 use super::cluster::{ClusterChecks, ELECTION_TIMEOUT};
 use super::via::{Via, test_both};
@@ -26,7 +26,9 @@ fn a_lease_ends_by_itself_and_not_early(via: Via) {
         assert_eq!(lease.ttl, ELECTION_TIMEOUT * 3 / 2);
         match watching.put("k", "here").lease(lease.id).wait() {
             // A busy machine can delay the put beyond the TTL.
-            Err(error) if error.is_lease_not_found() => assert!(begun.elapsed() >= lease.ttl),
+            Err(error) if error.kind() == ErrorKind::LeaseNotFound => {
+                assert!(begun.elapsed() >= lease.ttl)
+            }
             put => break (begun, lease, put.unwrap().header.revision),
         }
     };
@@ -36,7 +38,7 @@ fn a_lease_ends_by_itself_and_not_early(via: Via) {
     let batch = watcher.next().wait().unwrap().unwrap();
     assert_eq!(batch.events()[0].kind(), EventKind::Delete);
     assert!(begun.elapsed() >= lease.ttl, "{:?}", begun.elapsed());
-    assert!(granting.keep_alive(lease.id).wait().unwrap_err().is_lease_not_found());
+    assert_eq!(granting.keep_alive(lease.id).wait().unwrap_err().kind(), ErrorKind::LeaseNotFound);
     assert_eq!(granting.time_to_live(lease.id).wait().unwrap().granted, None);
     cluster.assert_equal_hashes();
 }

@@ -1,5 +1,7 @@
 //! The planned departure of a member.
 
+use quorate::{ErrorKind, WriteOutcome};
+
 use super::cluster::{ClusterChecks, SOON, TIMEOUT, assert_says, value};
 use super::directories::assert_no_data;
 use super::log_events::logged;
@@ -40,9 +42,10 @@ fn the_last_voter_closes_and_stays_a_member() {
     let cluster = found(1);
     let id = cluster.store_at(0).put("k", "v").wait().unwrap().header.member;
     let error = cluster.at(0).leave(TIMEOUT).wait().unwrap_err();
-    assert!(error.is_no_quorum() && !error.is_unknown(), "{error:?}");
+    assert_eq!(error.kind(), ErrorKind::NoQuorum, "{error:?}");
+    assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error:?}");
     assert_says(&error, "\"m0\" is the last voter");
-    assert!(cluster.store_at(0).get("k").wait().unwrap_err().is_closed());
+    assert_eq!(cluster.store_at(0).get("k").wait().unwrap_err().kind(), ErrorKind::Closed);
     cluster.crash(0).wait().unwrap();
     cluster.start(0).wait().unwrap();
     assert_eq!((cluster.id(0), value(&cluster.store_at(0), "k").unwrap()), (id, b"v".into()));
@@ -58,8 +61,9 @@ fn a_member_without_a_quorum_closes_and_stays_a_member() {
     }
     cluster.start(1).wait().unwrap();
     let error = cluster.at(1).leave(SOON * 8).wait().unwrap_err();
-    assert!(error.is_timeout() && !error.is_unknown(), "{error:?}");
-    assert!(cluster.store_at(1).get("k").wait().unwrap_err().is_closed());
+    assert_eq!(error.kind(), ErrorKind::Timeout, "{error:?}");
+    assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error:?}");
+    assert_eq!(cluster.store_at(1).get("k").wait().unwrap_err().kind(), ErrorKind::Closed);
     cluster.crash(1).wait().unwrap();
     for member in 0..2 {
         cluster.start(member).wait().unwrap();
@@ -73,6 +77,6 @@ fn a_node_that_searches_only_closes() {
     let cluster = unfounded(2);
     cluster.start(0).wait().unwrap();
     cluster.at(0).leave(TIMEOUT).wait().unwrap();
-    assert!(cluster.at(0).found().wait().unwrap_err().is_closed());
+    assert_eq!(cluster.at(0).found().wait().unwrap_err().kind(), ErrorKind::Closed);
     assert_no_data(&cluster.dir(0));
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate::internals::repetitions;
-use quorate::{Inbox, Lane, Node, NodeId, Peer, Transport, WriteOutcome};
+use quorate::{ErrorKind, Inbox, Lane, Node, NodeId, Peer, Transport, WriteOutcome};
 
 use super::cluster::{ClusterChecks, SOON, TIMEOUT, open, open_without_quorum, prepare, value};
 use super::halting::{open_with_faulty_disks, poll};
@@ -53,8 +53,9 @@ fn calls_fail_after_the_node_is_closed() {
     store.put("k", "v").wait().unwrap();
     cluster.stop(0).wait().unwrap();
     let error = store.put("k", "w").wait().unwrap_err();
-    assert!(error.is_closed() && error.outcome() == WriteOutcome::NotApplied, "{error:?}");
-    assert!(store.get("k").wait().unwrap_err().is_closed());
+    assert_eq!(error.kind(), ErrorKind::Closed, "{error:?}");
+    assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error:?}");
+    assert_eq!(store.get("k").wait().unwrap_err().kind(), ErrorKind::Closed);
     cluster.start(0).wait().unwrap();
     assert_eq!(value(&cluster.store_at(0), "k").as_deref(), Some(&b"v"[..]));
 }
@@ -131,21 +132,24 @@ fn close_ends_every_pending_call() {
     cluster.stop(0).wait().unwrap();
     for put in &mut puts {
         let Poll::Ready(Err(error)) = poll(put) else { panic!("the call is still pending") };
-        assert!(error.is_closed(), "{error:?}");
+        assert_eq!(error.kind(), ErrorKind::Closed, "{error:?}");
     }
-    assert!(blocked.join().unwrap().unwrap_err().is_closed());
+    assert_eq!(blocked.join().unwrap().unwrap_err().kind(), ErrorKind::Closed);
 }
 
 #[test]
 fn the_status_counts_writes_that_time_out_and_not_those_that_the_store_rejects() {
     let cluster = open(2);
     let store = cluster.store_at(0);
-    assert!(store.put("k", "v").ignore_lease().wait().unwrap_err().is_key_not_found());
+    assert_eq!(
+        store.put("k", "v").ignore_lease().wait().unwrap_err().kind(),
+        ErrorKind::KeyNotFound
+    );
     assert_eq!(cluster.at(0).status().traffic.failed_writes, 0);
     cluster.stop(1).wait().unwrap();
     // A blocking call could give up before the node does.
     let put = store.put("k", "v").timeout(SOON);
-    assert!(futures_executor::block_on(put).unwrap_err().is_timeout());
+    assert_eq!(futures_executor::block_on(put).unwrap_err().kind(), ErrorKind::Timeout);
     assert_eq!(cluster.at(0).status().traffic.failed_writes, 1);
 }
 
@@ -157,8 +161,9 @@ fn a_full_mailbox_rejects_new_requests() {
     let mut puts: Vec<_> = (0..8).map(|call| store.put(format!("k/{call}"), "v")).collect();
     assert!(puts.iter_mut().all(|put| poll(put).is_pending()));
     let error = store.put("one more", "v").wait().unwrap_err();
-    assert!(error.is_overloaded() && error.outcome() == WriteOutcome::NotApplied, "{error:?}");
-    assert!(store.get("k").wait().unwrap_err().is_overloaded());
+    assert_eq!(error.kind(), ErrorKind::Overloaded, "{error:?}");
+    assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error:?}");
+    assert_eq!(store.get("k").wait().unwrap_err().kind(), ErrorKind::Overloaded);
 
     // With a quorum, the pending calls complete, and new ones are accepted.
     cluster.start(1).wait().unwrap();
@@ -167,7 +172,7 @@ fn a_full_mailbox_rejects_new_requests() {
         futures_executor::block_on(put).unwrap();
     }
     assert_eq!(value(&store, "one more"), None);
-    store.put("one more", "v").wait_timeout(TIMEOUT).unwrap();
+    store.put("one more", "v").timeout(TIMEOUT).wait().unwrap();
     assert_eq!(store.range(..).count_only().wait().unwrap().count, 9);
 }
 
@@ -215,8 +220,8 @@ fn the_node_starts_and_drops_its_transport() {
             )
             .unwrap();
         while !calls.lock().contains(&"send") {
-            let read = cluster.store_at(member).get("k").wait_timeout(Duration::from_millis(10));
-            assert!(read.unwrap_err().is_timeout());
+            let read = cluster.store_at(member).get("k").timeout(Duration::from_millis(10)).wait();
+            assert_eq!(read.unwrap_err().kind(), ErrorKind::Timeout);
         }
         cluster.stop(member).wait().unwrap();
         let mut calls = std::mem::take(&mut *calls.lock());

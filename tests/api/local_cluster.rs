@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate::client::connect;
 use quorate::internals::disk::MemoryDisk;
-use quorate::{Access, LinkFaults, LocalCluster, Node};
+use quorate::{Access, ErrorKind, LinkFaults, LocalCluster, Node};
 
 use super::closing::begin;
 use super::cluster::{ClusterChecks, SOON, TIMEOUT, open_with, value};
@@ -25,7 +25,7 @@ fn clusters_are_independent_and_end_when_they_are_dropped() -> anyhow::Result<()
     let dir = one.dir(0);
     let _connector = one.connector(&[0], "w", Access::all());
     drop(one);
-    assert!(node.store().get("k").wait().unwrap_err().is_closed() && !dir.exists());
+    assert!(node.store().get("k").wait().unwrap_err().kind() == ErrorKind::Closed && !dir.exists());
     Ok(())
 }
 
@@ -35,7 +35,7 @@ async fn a_stop_ends_the_sessions_of_a_member_and_a_crash_does_not() -> anyhow::
     let session = cluster.store(0)?.session(TIMEOUT * 10).await?;
     cluster.crash(0).await?;
     assert!(cluster.running().is_empty());
-    assert!(cluster.store(0)?.get("k").await.unwrap_err().is_closed());
+    assert_eq!(cluster.store(0)?.get("k").await.unwrap_err().kind(), ErrorKind::Closed);
     cluster.start(0).await?;
     let _ended = cluster.store(0)?.session(TIMEOUT * 10).await?;
     cluster.restart(0).await?;
@@ -59,7 +59,7 @@ fn a_crash_ends_a_member_that_is_still_closing() {
         faults.unblock_syncs();
         result
     });
-    assert!(result.unwrap_err().is_closed());
+    assert_eq!(result.unwrap_err().kind(), ErrorKind::Closed);
 }
 
 #[tokio::test]
@@ -102,15 +102,15 @@ fn an_isolated_member_does_not_count_as_the_leader() -> anyhow::Result<()> {
     let new = cluster.wait_leader(TIMEOUT).wait()?;
     assert_ne!(new, old);
     cluster.crash(new).wait()?;
-    assert!(cluster.wait_leader(SOON).wait().unwrap_err().is_timeout());
-    assert!(cluster.wait_ready(SOON).wait().unwrap_err().is_timeout());
+    assert_eq!(cluster.wait_leader(SOON).wait().unwrap_err().kind(), ErrorKind::Timeout);
+    assert_eq!(cluster.wait_ready(SOON).wait().unwrap_err().kind(), ErrorKind::Timeout);
     Ok(())
 }
 
 #[test]
 fn misuse_is_an_error() -> anyhow::Result<()> {
     for members in [0, 33, usize::MAX] {
-        assert!(LocalCluster::open(members).wait().unwrap_err().is_config());
+        assert_eq!(LocalCluster::open(members).wait().unwrap_err().kind(), ErrorKind::Config);
     }
     let cluster = LocalCluster::new(1, |_, config| config)?;
     for member in [0, usize::MAX] {
@@ -119,9 +119,15 @@ fn misuse_is_an_error() -> anyhow::Result<()> {
         assert!(calls.iter().all(|call| call(&cluster, member).wait().unwrap_err().is_invalid()));
         assert!(cluster.store(member).unwrap_err().is_invalid());
     }
-    assert!(cluster.wait_leader(Duration::ZERO).wait().unwrap_err().is_timeout());
-    assert!(cluster.client("w", Access::all()).wait().unwrap_err().is_permission_denied());
-    assert!(cluster.start_with(0, cluster.config(0).voters(0)).wait().unwrap_err().is_config());
+    assert_eq!(cluster.wait_leader(Duration::ZERO).wait().unwrap_err().kind(), ErrorKind::Timeout);
+    assert_eq!(
+        cluster.client("w", Access::all()).wait().unwrap_err().kind(),
+        ErrorKind::PermissionDenied
+    );
+    assert_eq!(
+        cluster.start_with(0, cluster.config(0).voters(0)).wait().unwrap_err().kind(),
+        ErrorKind::Config
+    );
 
     cluster.start(0).wait()?;
     assert!(cluster.start(0).wait().unwrap_err().is_invalid());
@@ -129,7 +135,7 @@ fn misuse_is_an_error() -> anyhow::Result<()> {
     assert!(cluster.insert(0, other.wait()?).unwrap_err().is_invalid());
     for members in [&[][..], &[1]] {
         let refused = connect(cluster.connector(members, "w", Access::all())).wait();
-        assert!(refused.unwrap_err().is_permission_denied());
+        assert_eq!(refused.unwrap_err().kind(), ErrorKind::PermissionDenied);
     }
     for call in [cluster.stop(0), cluster.stop(0), cluster.crash(0)] {
         call.wait()?;
@@ -143,7 +149,8 @@ fn a_leader_with_slow_links_is_found() -> anyhow::Result<()> {
     let cluster = LocalCluster::open_with(2, slow).wait()?;
     let a = cluster.node(0)?.id();
     let b = cluster.node(1)?.id();
-    let faults = LinkFaults { delay: Duration::from_millis(160), ..LinkFaults::default() };
+    let mut faults = LinkFaults::default();
+    faults.delay = Duration::from_millis(160);
     cluster.network().set_faults(a, b, faults);
     cluster.network().set_faults(b, a, faults);
     cluster.wait_leader(TIMEOUT).wait()?;

@@ -11,7 +11,7 @@ use quorate::queue::{Job, JobState};
 use quorate::role::{RoleHandle, RoleLoop};
 use quorate::schedule::Schedule;
 use quorate::shards::Shards;
-use quorate::{Access, Error, KeyRange, LocalCluster, Op, Result, Store};
+use quorate::{Access, Error, ErrorKind, KeyRange, LocalCluster, Op, Result, Store};
 
 use super::cluster::{ClusterChecks, SOON, TIMEOUT, assert_says, open_with};
 use super::faults::FaultyDisk;
@@ -172,7 +172,7 @@ fn a_cache_fails_only_the_reads_of_a_damaged_value(via: Via) {
 
     let caches = [earlier, open_cache(&store)];
     for cache in &caches {
-        cache.wait_for(written).wait_timeout(TIMEOUT).unwrap();
+        cache.wait_for(written).timeout(TIMEOUT).wait().unwrap();
         assert!(cache.get("key/damaged").unwrap_err().is_corrupt());
         assert!(cache.range(..).unwrap_err().is_corrupt());
         assert_eq!(cache.get("key/intact").unwrap().unwrap().value(), long("intact").as_bytes());
@@ -180,7 +180,7 @@ fn a_cache_fails_only_the_reads_of_a_damaged_value(via: Via) {
     }
     let written = store.put("key/damaged", "new").wait().unwrap().header.revision;
     for cache in &caches {
-        cache.wait_for(written).wait_timeout(TIMEOUT).unwrap();
+        cache.wait_for(written).timeout(TIMEOUT).wait().unwrap();
         assert_eq!(cache.range(..).unwrap().len(), 2);
     }
 }
@@ -195,7 +195,7 @@ fn a_failed_read_that_is_no_damage_replaces_no_schedule() {
     store.schedules().declare(schedule()).wait().unwrap();
     evict(&cluster, &[0]);
     faults.exhaust_files(true);
-    assert!(store.schedules().declare(schedule()).wait().unwrap_err().is_io());
+    assert_eq!(store.schedules().declare(schedule()).wait().unwrap_err().kind(), ErrorKind::Io);
     faults.exhaust_files(false);
 }
 
@@ -209,7 +209,7 @@ fn loops_outlast_a_changed_condition_of_their_access() {
     let connector = LocalConnector::new(move || {
         server.accept("worker", Access::all().only_while("policy", accepted.lock().clone()))
     });
-    let client = connect(connector.clone()).wait_timeout(TIMEOUT).unwrap();
+    let client = connect(connector.clone()).timeout(TIMEOUT).wait().unwrap();
 
     // The job changes the policy, so the cluster rejects its ack.
     let admin = store.clone();
@@ -260,7 +260,7 @@ fn blocking_work_hands_over_when_it_is_outranked(via: Via) {
 
     let session = store.session(TIMEOUT * 2).wait().unwrap();
     let campaign = store.election("e").priority(1).campaign(&session, "high");
-    let high = campaign.wait_timeout(TIMEOUT).unwrap();
+    let high = campaign.timeout(TIMEOUT).wait().unwrap();
     assert_eq!(store.get("state").wait().unwrap().kv.unwrap().value(), b"saved");
 
     let highest = store.election("e").priority(2).lead("highest", async |_| Ok::<_, Error>(()));

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use quorate::members::MemberState;
-use quorate::{Config, LocalCluster, Node, Outage};
+use quorate::{Config, ErrorKind, LocalCluster, Node, Outage, WriteOutcome};
 use tracing::Level;
 
 use super::cluster::{ClusterChecks, TIMEOUT, assert_says, quick, value};
@@ -94,7 +94,8 @@ fn a_copy_from_the_latest_boot_heals_once_and_then_halts() {
         node.backup(cluster.path("backup")).wait().unwrap_err(),
         node.close(TIMEOUT).wait().unwrap_err(),
     ] {
-        assert!(error.is_halted() && error.is_data_lost() && !error.is_unknown(), "{error:?}");
+        assert_eq!(error.kind(), ErrorKind::Halted, "{error:?}");
+        assert!(error.is_data_lost() && error.outcome() == WriteOutcome::NotApplied, "{error:?}");
         assert_says(&error, "is an old copy, and it has already healed within the last hour");
     }
     let status = node.status();

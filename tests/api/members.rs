@@ -3,7 +3,7 @@
 use std::thread;
 
 use quorate::members::{MemberList, MemberRole, MemberState, Members, PromotionDelay};
-use quorate::{Call, Config, LocalCluster, NodeId, Outage};
+use quorate::{Call, Config, ErrorKind, LocalCluster, NodeId, Outage, WriteOutcome};
 use tracing::Level;
 
 use super::cluster::{ClusterChecks, SOON, TIMEOUT, assert_says, succeed, value, wait_for_list};
@@ -87,10 +87,10 @@ fn repeat_after_unknown<T>(
     // On a busy machine, the member may lose its leader before it has sent the request.
     cluster.wait_until("the change is applied", || {
         cluster.network().set_outage(&address(caller), Outage::Incoming);
-        let error = change().wait_timeout(SOON).map(drop).unwrap_err();
+        let error = change().timeout(SOON).wait().map(drop).unwrap_err();
         cluster.network().end_outage(&address(caller));
-        assert!(error.is_timeout(), "{error}");
-        is_unknown |= error.is_unknown();
+        assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
+        is_unknown |= error.outcome() == WriteOutcome::Unknown;
         is_done(&cluster.at(caller).members().list().wait().unwrap())
     });
     assert!(is_unknown, "the change was applied, but all errors have denied this");
@@ -139,7 +139,7 @@ fn concurrent_changes_are_made_one_after_the_other() {
     let (invited, refused): (Vec<_>, Vec<_>) = results.into_iter().partition(Result::is_ok);
     let [Ok(id)] = &invited[..] else { panic!("{invited:?} {refused:?}") };
     for error in refused.into_iter().map(Result::unwrap_err) {
-        assert!(error.is_member_exists() || error.is_no_quorum(), "{error}");
+        assert!(matches!(error.kind(), ErrorKind::MemberExists | ErrorKind::NoQuorum), "{error}");
     }
     for member in 0..3 {
         let list = cluster.at(member).members().list().wait().unwrap();
@@ -200,7 +200,7 @@ fn a_watcher_returns_each_newer_list() {
     let first = changes.next().wait().unwrap();
     assert_eq!(summary(&first), summary(&cluster.list()));
     store.put("k", "v").wait().unwrap();
-    assert!(changes.next().wait_timeout(SOON).unwrap_err().is_timeout());
+    assert_eq!(changes.next().timeout(SOON).wait().unwrap_err().kind(), ErrorKind::Timeout);
 
     // The call that has timed out has not consumed the next list.
     let second = thread::scope(|scope| {
@@ -216,7 +216,7 @@ fn a_watcher_returns_each_newer_list() {
     thread::scope(|scope| {
         let waiting = scope.spawn(|| changes.next().wait());
         cluster.crash(0).wait().unwrap();
-        assert!(waiting.join().unwrap().unwrap_err().is_closed());
+        assert_eq!(waiting.join().unwrap().unwrap_err().kind(), ErrorKind::Closed);
     });
 }
 
@@ -307,7 +307,7 @@ fn a_member_moves_with_the_setting_address() {
     // The cluster does not record an address at which the member is not reachable.
     cluster.network().set_outage("typo:2", Outage::Incoming);
     cluster.start_with(2, cluster.config(2).address("typo:2")).wait().unwrap();
-    assert!(cluster.at(2).wait_ready(SOON * 4).wait().unwrap_err().is_timeout());
+    assert_eq!(cluster.at(2).wait_ready(SOON * 4).wait().unwrap_err().kind(), ErrorKind::Timeout);
     assert_eq!(cluster.at(2).status().state, MemberState::Starting);
     assert_eq!(cluster.list().get(id).unwrap().address, "m2:1");
     cluster.crash(2).wait().unwrap();
@@ -322,7 +322,7 @@ fn a_member_moves_with_the_setting_address() {
     }
     cluster.start(0).wait().unwrap();
     cluster.start_with(2, bare_config(&cluster, 2)).wait().unwrap();
-    cluster.store_at(2).put("k", "v").wait_timeout(TIMEOUT).unwrap();
+    cluster.store_at(2).put("k", "v").timeout(TIMEOUT).wait().unwrap();
     assert_eq!(cluster.id(2), id);
 }
 
@@ -353,7 +353,7 @@ fn compare_and_set_address_moves_one_of_two_voters_only_from_the_expected_addres
     let id = cluster.id(1);
     let swap = |old, new| members.compare_and_set_address(id, old, new);
     assert!(!succeed(|| swap("m1:3", "m1:2")));
-    assert!(swap("m1:1", "m0:1").wait().unwrap_err().is_member_exists());
+    assert_eq!(swap("m1:1", "m0:1").wait().unwrap_err().kind(), ErrorKind::MemberExists);
     assert_eq!(members.list().wait().unwrap().get(id).unwrap().address, "m1:1");
 
     cluster.network().add_address("m1:1", "m1:2");
@@ -381,7 +381,7 @@ fn a_joined_member_needs_only_its_name_and_directory() {
     for config in [bare_config(&cluster, 1), bare_config(&cluster, 1).seeds(["nowhere:1"])] {
         cluster.crash(1).wait().unwrap();
         cluster.start_with(1, config).wait().unwrap();
-        cluster.store_at(1).put("l", "v").wait_timeout(TIMEOUT).unwrap();
+        cluster.store_at(1).put("l", "v").timeout(TIMEOUT).wait().unwrap();
         assert_eq!(value(&cluster.store_at(1), "k").unwrap(), b"v");
         assert_eq!((cluster.id(1), summary(&cluster.list())), (id, before.clone()));
     }

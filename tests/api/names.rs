@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::{Access, KeyRange, Result, Session, Store};
+use quorate::{Access, ErrorKind, KeyRange, Result, Session, Store};
 
 use super::cluster::TIMEOUT;
 use super::via::{Via, test_both};
@@ -41,7 +41,7 @@ type GrantByName = fn(Access, &'static str) -> Access;
 type KeepByName = fn(&Store, &Session, &'static str) -> Result<Box<dyn Send>>;
 
 fn keep<T: Send + 'static>(call: quorate::Call<T>) -> Result<Box<dyn Send>> {
-    Ok(Box::new(call.wait_timeout(TIMEOUT)?))
+    Ok(Box::new(call.timeout(TIMEOUT).wait()?))
 }
 
 const KINDS: [(&str, GrantByName, KeepByName); 7] = [
@@ -83,7 +83,8 @@ fn each_kind_and_name_has_its_own_keys_and_its_own_grant(via: Via) -> Result<()>
                 let error = acquire(&restricted, &session, other_name).err().expect("denied");
                 let text = format!("the keys of the {other} \"{other_name}\" in the scope \"t/\"");
                 assert!(
-                    error.is_permission_denied() && error.to_string().contains(&text),
+                    error.kind() == ErrorKind::PermissionDenied
+                        && error.to_string().contains(&text),
                     "{error}"
                 );
             }
@@ -99,7 +100,7 @@ fn an_observer_cannot_campaign(via: Via) -> Result<()> {
     let election = store.restricted(Access::none().election("e").read_only()).election("e");
     assert_eq!(election.leader().wait()?, None);
     let refused = election.campaign(&store.session(TTL).wait()?, "").wait();
-    assert!(refused.unwrap_err().is_permission_denied());
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::PermissionDenied);
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use quorate::members::Members;
-use quorate::{Backup, Config, LocalCluster, Node, Outage, Transport};
+use quorate::{Backup, Config, ErrorKind, LocalCluster, Node, Outage, Transport};
 
 use super::cluster::{ClusterChecks, SOON, TIMEOUT, hasty, quick, succeed, value, wait_for_list};
 use super::faults::FaultyDisk;
@@ -255,7 +255,10 @@ fn the_data_is_rescued_after_the_loss_of_the_quorum() {
         old.wipe(member).wait().unwrap();
     }
     // No change of the members helps now.
-    assert!(old.at(leader).members().remove(id).wait_timeout(SOON).unwrap_err().is_timeout());
+    assert_eq!(
+        old.at(leader).members().remove(id).timeout(SOON).wait().unwrap_err().kind(),
+        ErrorKind::Timeout
+    );
 
     let file = old.path("rescued");
     assert_eq!(rescue(&[&old.at(leader), &old.at(lagging)], &file).unwrap().keys, 1);

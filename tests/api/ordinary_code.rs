@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use quorate::queue::{Job, JobState, Queue, Receipt};
-use quorate::{Access, Compare, KeyRange, LeaseId, LocalNetwork, Node, Op, Order, Store};
+use quorate::{
+    Access, Compare, ErrorKind, KeyRange, LeaseId, LocalNetwork, Node, Op, Order, Store,
+};
 use serde_json::{json, to_value};
 
 use super::cluster::{ClusterChecks, TIMEOUT};
@@ -109,7 +111,11 @@ async fn a_put_with_a_ttl_expires(via: Via) -> anyhow::Result<()> {
     let found = seen.time_to_live(lease).keys().await?;
     assert_eq!((found.granted, found.keys), (Some(MINUTE), vec!["long".into()]));
     let outside = store.put("outside", "1").lease(lease).await.unwrap_err();
-    assert!(outside.is_lease_not_found(), "the lease has the scope of the put: {outside}");
+    assert_eq!(
+        outside.kind(),
+        ErrorKind::LeaseNotFound,
+        "the lease has the scope of the put: {outside}"
+    );
 
     let started = std::time::Instant::now();
     seen.typed::<u32>().put("short", 1).ttl(Duration::ZERO).await?;
@@ -138,7 +144,7 @@ async fn a_put_if_absent_writes_once_and_leaves_no_lease(via: Via) -> anyhow::Re
     assert_eq!((ignored.written, ignored.prev_kv), (false, None));
     assert_eq!(store.get("k").await?.kv.unwrap().value(), b"third");
     let missing = store.put("new", "").if_absent().lease(LeaseId::new(7)).await.unwrap_err();
-    assert!(missing.is_lease_not_found(), "{missing}");
+    assert_eq!(missing.kind(), ErrorKind::LeaseNotFound, "{missing}");
     Ok(())
 }
 
@@ -186,16 +192,25 @@ async fn a_put_with_options_needs_its_access_and_its_fence(via: Via) -> anyhow::
     let lease = writer.put("own/k", "1").ttl(MINUTE).await?.lease.unwrap();
     writer.keep_alive(lease).await?;
     if via == Via::Client {
-        assert!(restricted("other").keep_alive(lease).await.unwrap_err().is_lease_not_found());
+        assert_eq!(
+            restricted("other").keep_alive(lease).await.unwrap_err().kind(),
+            ErrorKind::LeaseNotFound
+        );
     }
-    assert!(writer.put("k", "1").ttl(MINUTE).await.unwrap_err().is_permission_denied());
-    assert!(writer.put("own/k", "2").if_absent().await.unwrap_err().is_permission_denied());
+    assert_eq!(
+        writer.put("k", "1").ttl(MINUTE).await.unwrap_err().kind(),
+        ErrorKind::PermissionDenied
+    );
+    assert_eq!(
+        writer.put("own/k", "2").if_absent().await.unwrap_err().kind(),
+        ErrorKind::PermissionDenied
+    );
 
     let session = store.session(MINUTE).await?;
     let guard = store.lock("l").acquire(&session).await?;
     let fenced = guard.store().clone();
     guard.release().await?;
-    assert!(fenced.put("k", "1").ttl(MINUTE).await.unwrap_err().is_lost());
+    assert_eq!(fenced.put("k", "1").ttl(MINUTE).await.unwrap_err().kind(), ErrorKind::Lost);
     assert_eq!(store.leases().await?.leases.len(), 2, "those of the writer and of the session");
     Ok(())
 }
@@ -211,7 +226,7 @@ async fn a_typed_watcher_decodes_each_event(via: Via) -> anyhow::Result<()> {
     let mut changes = Vec::new();
     while changes.len() < 3 {
         for event in watcher.next().await.unwrap()? {
-            let value = event.value().map_err(|error| error.is_undecodable());
+            let value = event.value().map_err(|error| error.kind() == ErrorKind::Undecodable);
             changes.push((event.kv().key_str()?.to_owned(), value, event.prev_value()?));
         }
     }
@@ -268,7 +283,7 @@ async fn typed_reads_skip_reserved_keys(via: Via) -> anyhow::Result<()> {
     store.delete(&b"\xffz"[..]).await?;
     put_reserved_keys(&store).await?;
     let inside = sizes.range(KeyRange::prefix(&b"\xffquorate/"[..])).await.unwrap_err();
-    assert!(inside.is_undecodable(), "{inside}");
+    assert_eq!(inside.kind(), ErrorKind::Undecodable, "{inside}");
 
     let cache = sizes.cache(..).await?;
     let mut listing = sizes.watch(..).list().await?;
@@ -292,11 +307,11 @@ async fn a_node_runs_until_its_last_clone_is_dropped_or_one_is_closed() -> anyho
     let clone = node.clone();
     drop(node);
     tokio::spawn(async move { clone.store().put("k", "").await }).await??;
-    assert!(store.get("k").await.unwrap_err().is_closed());
+    assert_eq!(store.get("k").await.unwrap_err().kind(), ErrorKind::Closed);
 
     let node = open().await?;
     node.clone().close(TIMEOUT).await?;
-    assert!(node.store().get("k").await.unwrap_err().is_closed());
+    assert_eq!(node.store().get("k").await.unwrap_err().kind(), ErrorKind::Closed);
     Ok(())
 }
 

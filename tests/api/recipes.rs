@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use quorate::election::Observed;
-use quorate::{Call, KeyRange, LeaseId, Op, Store};
+use quorate::{Call, ErrorKind, KeyRange, LeaseId, Op, Store};
 use tokio::task::JoinHandle;
 
 use super::cluster::{ClusterChecks, TIMEOUT, hasty, value};
@@ -38,7 +38,7 @@ async fn a_lease_is_granted_renewed_listed_and_revoked(via: Via) -> anyhow::Resu
     let store = stores[0].clone();
     let id = LeaseId::new(7);
     assert_eq!(store.grant(TTL).id(id).await?.ttl, TTL);
-    assert!(store.grant(TTL).id(id).await.unwrap_err().is_lease_exists());
+    assert_eq!(store.grant(TTL).id(id).await.unwrap_err().kind(), ErrorKind::LeaseExists);
     store.put("k", "v").lease(id).await?;
     assert_eq!(store.keep_alive(id).await?.ttl, TTL);
     let state = store.time_to_live(id).keys().await?;
@@ -47,10 +47,10 @@ async fn a_lease_is_granted_renewed_listed_and_revoked(via: Via) -> anyhow::Resu
     assert_eq!(store.leases().await?.leases, [id]);
     let scoped = store.scoped("s/");
     assert!(scoped.leases().await?.leases.is_empty());
-    assert!(scoped.keep_alive(id).await.unwrap_err().is_lease_not_found());
+    assert_eq!(scoped.keep_alive(id).await.unwrap_err().kind(), ErrorKind::LeaseNotFound);
     store.revoke(id).await?;
     assert_eq!(value(&store, "k"), None);
-    assert!(store.put("k", "v").lease(id).await.unwrap_err().is_lease_not_found());
+    assert_eq!(store.put("k", "v").lease(id).await.unwrap_err().kind(), ErrorKind::LeaseNotFound);
     Ok(())
 }
 
@@ -69,7 +69,7 @@ async fn a_session_is_orphaned_adopted_and_closed(via: Via) -> anyhow::Result<()
     assert!(value(&there, "k").is_some());
     adopted.close().await?;
     assert_eq!(value(&here, "k"), None);
-    assert!(here.session(TTL).lease(lease).await.unwrap_err().is_lease_not_found());
+    assert_eq!(here.session(TTL).lease(lease).await.unwrap_err().kind(), ErrorKind::LeaseNotFound);
     Ok(())
 }
 
@@ -88,7 +88,7 @@ async fn a_session_outlives_its_ttl_and_ends_with_its_lease(via: Via) -> anyhow:
     let revoked = cluster.store_at(0).revoke(session.lease()).await;
     assert!(revoked.is_ok() || session.is_lost(), "{revoked:?}");
     tokio::time::timeout(TIMEOUT, session.lost()).await?;
-    assert!(store.lock("l").acquire(&session).await.unwrap_err().is_lost());
+    assert_eq!(store.lock("l").acquire(&session).await.unwrap_err().kind(), ErrorKind::Lost);
     Ok(())
 }
 
@@ -162,7 +162,7 @@ async fn barriers_block_until_they_are_released_or_full(via: Via) -> anyhow::Res
     let at_b = b.session(TTL).await?;
     assert!(a.barrier("b").hold().await? && !b.barrier("b").hold_with(&at_b).await?);
     let short = Duration::from_millis(20);
-    assert!(b.barrier("b").pass().timeout(short).await.unwrap_err().is_timeout());
+    assert_eq!(b.barrier("b").pass().timeout(short).await.unwrap_err().kind(), ErrorKind::Timeout);
     let passed = tokio::spawn(b.barrier("b").pass().timeout(TIMEOUT));
     assert!(a.barrier("b").release().await?);
     passed.await??;
@@ -204,10 +204,13 @@ async fn a_waiting_consumer_receives_the_job_of_an_ended_session(via: Via) -> an
     let claimed = claim.await??;
     let other = b.session(TTL).await?;
     let short = Duration::from_millis(20);
-    assert!(b.queue("q").claim(&other).timeout(short).await.unwrap_err().is_timeout());
+    assert_eq!(
+        b.queue("q").claim(&other).timeout(short).await.unwrap_err().kind(),
+        ErrorKind::Timeout
+    );
     let waiting = tokio::spawn(b.queue("q").claim(&other).timeout(TIMEOUT));
     b.revoke(session.lease()).await?;
     assert_eq!(waiting.await??.value(), b"job");
-    assert!(claimed.ack().await.unwrap_err().is_lost());
+    assert_eq!(claimed.ack().await.unwrap_err().kind(), ErrorKind::Lost);
     Ok(())
 }

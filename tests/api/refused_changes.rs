@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use quorate::{Call, Config, Error, LocalCluster, Node, NodeId, WriteOutcome};
+use quorate::{Call, Config, ErrorKind, LocalCluster, Node, NodeId, WriteOutcome};
 
 use super::cluster::{ClusterChecks, assert_says, succeed};
 use super::directories::assert_no_data;
@@ -12,15 +12,10 @@ use super::replicas::{
 };
 
 #[track_caller]
-fn assert_refused<T: Debug>(
-    cluster: &LocalCluster,
-    change: Call<T>,
-    is_expected: fn(&Error) -> bool,
-    text: &str,
-) {
+fn assert_refused<T: Debug>(cluster: &LocalCluster, change: Call<T>, kind: ErrorKind, text: &str) {
     let before = summary(&cluster.list());
     let error = change.wait().unwrap_err();
-    assert!(is_expected(&error) && error.outcome() == WriteOutcome::NotApplied, "{error:?}");
+    assert!(error.kind() == kind && error.outcome() == WriteOutcome::NotApplied, "{error:?}");
     assert_says(&error, text);
     assert_eq!(summary(&cluster.list()), before);
 }
@@ -30,19 +25,19 @@ fn assert_refused<T: Debug>(
 fn an_id_that_is_not_there() {
     let cluster = found(1);
     let members = cluster.at(0).members();
-    let is_missing = Error::is_member_not_found;
+    let missing = ErrorKind::MemberNotFound;
     let unknown = NodeId::new(7);
     let removed = succeed(|| members.invite("m1", "m1:1"));
     succeed(|| members.remove(removed));
     for id in [unknown, NodeId::new(0), removed] {
         let text = format!("no member has the id {id}");
-        assert_refused(&cluster, members.promote(id), is_missing, &text);
-        assert_refused(&cluster, members.demote(id), is_missing, &text);
-        assert_refused(&cluster, members.set_address(id, "x:1"), is_missing, &text);
-        assert_refused(&cluster, members.replace(id, "x", "x:1"), is_missing, &text);
-        assert_refused(&cluster, members.may_stop(id), is_missing, &text);
+        assert_refused(&cluster, members.promote(id), missing, &text);
+        assert_refused(&cluster, members.demote(id), missing, &text);
+        assert_refused(&cluster, members.set_address(id, "x:1"), missing, &text);
+        assert_refused(&cluster, members.replace(id, "x", "x:1"), missing, &text);
+        assert_refused(&cluster, members.may_stop(id), missing, &text);
     }
-    assert_refused(&cluster, members.remove(unknown), is_missing, "no member has the id");
+    assert_refused(&cluster, members.remove(unknown), missing, "no member has the id");
 }
 
 /// `MEM-6`, `ERR-17`
@@ -51,7 +46,7 @@ fn a_name_or_an_address_twice() {
     let cluster = found(1);
     let b = add_voter(&cluster);
     let members = cluster.at(1).members();
-    let exists = Error::is_member_exists;
+    let exists = ErrorKind::MemberExists;
     let name = "has the name \"m0\" already";
     let address = "\"m0\" has the address \"m0:1\" already";
     assert_refused(&cluster, members.invite("m0", "x:1"), exists, name);
@@ -69,7 +64,7 @@ fn an_invalid_argument_or_too_many_invitations() {
     let cluster = found(1);
     let members = cluster.at(0).members();
     let id = cluster.id(0);
-    let invalid = Error::is_invalid;
+    let invalid = ErrorKind::Invalid;
     let index = cluster.at(0).status().raft.last_index;
     assert_refused(&cluster, members.replace(id, "", "x:1"), invalid, "the name is empty");
     assert_refused(&cluster, members.invite("x".repeat(256), "x:1"), invalid, "255");
@@ -82,7 +77,7 @@ fn an_invalid_argument_or_too_many_invitations() {
         succeed(|| members.invite(name(member), address(member)));
     }
     let text = "too many members are joining";
-    assert_refused(&cluster, members.invite("m3", "m3:1"), Error::is_overloaded, text);
+    assert_refused(&cluster, members.invite("m3", "m3:1"), ErrorKind::Overloaded, text);
 }
 
 /// `MEM-13`, `MEM-16`, `ERR-19`
@@ -93,10 +88,10 @@ fn the_last_voter_or_a_lagging_learner() {
     let id = cluster.id(0);
     let learner = succeed(|| members.invite("m1", "m1:1"));
     for change in [members.remove(id), members.demote(id)] {
-        assert_refused(&cluster, change, Error::is_no_quorum, "\"m0\" is the last voter");
+        assert_refused(&cluster, change, ErrorKind::NoQuorum, "\"m0\" is the last voter");
     }
     let text = "learner \"m1\" has not caught up";
-    assert_refused(&cluster, members.promote(learner), Error::is_unavailable, text);
+    assert_refused(&cluster, members.promote(learner), ErrorKind::Unavailable, text);
     // `MEM-11`: the member that never starts does not count.
     cluster.store_at(0).put("k", "v").wait().unwrap();
 }
@@ -112,7 +107,7 @@ fn a_change_that_leaves_no_quorum() {
     let text = format!("would have no quorum, because it would lack m{down}:");
     for id in [cluster.id(follower), cluster.id(leader)] {
         for change in [members.remove(id), members.demote(id), members.set_address(id, "x:1")] {
-            assert_refused(&cluster, change, Error::is_no_quorum, &text);
+            assert_refused(&cluster, change, ErrorKind::NoQuorum, &text);
         }
         assert!(!members.may_stop(id).wait().unwrap());
     }
@@ -136,7 +131,7 @@ fn the_address_of_a_stranger() {
 
     for address in ["stranger:1", "copy:1"] {
         let text = format!("\"m{moved}\" has not responded at the address {address:?}");
-        assert_refused(&cluster, members.set_address(id, address), Error::is_unavailable, &text);
+        assert_refused(&cluster, members.set_address(id, address), ErrorKind::Unavailable, &text);
         cluster.store_at(moved).put("k", "v").wait().unwrap();
     }
     assert_eq!(stranger.store().range(..).wait().unwrap().count, 0);

@@ -3,7 +3,7 @@
 //! Their addresses differ from their names, and only a call founds them.
 
 use quorate::members::{MemberInfo, MemberList};
-use quorate::{Config, Error, LocalCluster, Node, NodeId};
+use quorate::{Config, Error, ErrorKind, LocalCluster, Node, NodeId};
 use tracing::Level;
 
 use super::cluster::{ClusterChecks, TIMEOUT, prepare, quick, start_all, succeed};
@@ -90,8 +90,8 @@ pub(crate) fn warnings(cluster: &LocalCluster, member: usize, text: &str) -> usi
 pub(crate) fn wait_for_halt(node: &Node) -> Error {
     let changes = node.members().watch();
     loop {
-        if let Err(error) = changes.next().wait_timeout(TIMEOUT) {
-            assert!(error.is_halted(), "{error}: {:#?}", node.status());
+        if let Err(error) = changes.next().timeout(TIMEOUT).wait() {
+            assert_eq!(error.kind(), ErrorKind::Halted, "{error}: {:#?}", node.status());
             return error;
         }
     }

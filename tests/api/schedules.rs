@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use quorate::queue::Job;
 use quorate::schedule::Schedule;
-use quorate::{Access, Result, Store};
+use quorate::{Access, ErrorKind, Result, Store};
 use tokio::sync::oneshot;
 
 use super::cluster::TIMEOUT;
@@ -96,7 +96,7 @@ async fn a_restricted_runner_in_a_scope_skips_what_it_may_not_enqueue(via: Via) 
     let (_cluster, root) = via.open_single();
     let store = root.scoped("tenant/");
     let refused = store.restricted(Access::none()).schedules().run([]).await;
-    assert!(refused.unwrap_err().is_permission_denied());
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::PermissionDenied);
 
     let narrow = store.restricted(Access::none().schedules().queue("mine"));
     let every = |name| Schedule::every(name, INTERVAL, store.queue(name).enqueue("v"));
@@ -123,7 +123,7 @@ async fn a_runner_ends_with_the_guard_of_its_store(via: Via) -> Result<()> {
     let runner = tokio::spawn(guard.store().schedules().run([tick]));
     next_job(&store, "q").await?;
     guard.release().await?;
-    assert!(runner.await.unwrap().unwrap_err().is_lost());
+    assert_eq!(runner.await.unwrap().unwrap_err().kind(), ErrorKind::Lost);
     Ok(())
 }
 
@@ -140,10 +140,10 @@ fn a_blocking_runner_ends_with_its_store(via: Via) {
     let runner = std::thread::spawn(move || schedules.run([]).wait());
     *time.lock() += step;
     let session = store.session(TTL).wait().unwrap();
-    let job = store.queue("q").claim(&session).wait_timeout(TIMEOUT).unwrap();
+    let job = store.queue("q").claim(&session).timeout(TIMEOUT).wait().unwrap();
     assert_eq!(job.due_time(), Some(SystemTime::UNIX_EPOCH + day));
     via.stop(&cluster, &store);
-    assert!(runner.join().unwrap().unwrap_err().is_closed());
+    assert_eq!(runner.join().unwrap().unwrap_err().kind(), ErrorKind::Closed);
 }
 
 /// SCH-7
@@ -153,5 +153,8 @@ fn a_trigger_without_access_does_not_look_like_an_overlap() {
     let daily = Schedule::every("s", Duration::from_secs(86_400), store.queue("q").enqueue(""));
     store.schedules().declare(daily).wait().unwrap();
     let access = quorate::Access::all().only_while("role", Some("admin".into()));
-    assert!(store.restricted(access).schedules().trigger("s").wait().unwrap_err().is_conflict());
+    assert_eq!(
+        store.restricted(access).schedules().trigger("s").wait().unwrap_err().kind(),
+        ErrorKind::Conflict
+    );
 }

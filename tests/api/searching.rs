@@ -1,8 +1,8 @@
 //! Nodes that look for their cluster at their seeds.
 
 use futures_executor::block_on;
-use quorate::Outage;
 use quorate::members::MemberState;
+use quorate::{ErrorKind, Outage};
 
 use super::closing::begin;
 use super::cluster::{ClusterChecks, TIMEOUT, value};
@@ -72,7 +72,7 @@ fn an_empty_node_does_not_join_a_cluster_with_another_token() {
     let reason = "the seeds lead to another cluster: \"m0\" at \"m0:1\" has the cluster_token \
                   \"quorate\", and this node has \"other\": correct seeds, cluster_token";
     assert_unavailable(&cluster, 1, reason);
-    assert!(cluster.at(1).found().wait().unwrap_err().is_cluster_exists());
+    assert_eq!(cluster.at(1).found().wait().unwrap_err().kind(), ErrorKind::ClusterExists);
     assert_no_data(&cluster.dir(1));
     assert_eq!(summary(&cluster.list()), before);
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate::group::GroupWatcher;
 use quorate::shards::{OwnerWatcher, Shard, ShardOwner};
-use quorate::{Access, KeyRange, Result, Store};
+use quorate::{Access, ErrorKind, KeyRange, Result, Store};
 use tokio::sync::oneshot;
 
 use super::cluster::{TIMEOUT, assert_says};
@@ -176,7 +176,9 @@ fn a_worker_runs_without_a_runtime(via: Via) -> Result<()> {
     shard.store().put("k", "").wait()?;
     handle.stop();
     running.join().unwrap()?;
-    assert!(shard.is_lost() && shard.store().put("k", "").wait().unwrap_err().is_lost());
+    assert!(
+        shard.is_lost() && shard.store().put("k", "").wait().unwrap_err().kind() == ErrorKind::Lost
+    );
     Ok(())
 }
 

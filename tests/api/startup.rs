@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::{LocalCluster, Role};
+use quorate::{ErrorKind, LocalCluster, Role, WriteOutcome};
 
 use super::cluster::{ClusterChecks, TIMEOUT, hasty, open, open_with, open_without_quorum};
 
@@ -85,7 +85,8 @@ fn a_member_becomes_ready_with_a_leader() {
     let soon = Duration::from_millis(20);
     // A blocking call returns a less precise error if the node is slow to respond.
     let error = futures_executor::block_on(cluster.at(away).wait_ready(soon)).unwrap_err();
-    assert!(error.is_timeout() && error.to_string().contains("no leader"), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
+    assert!(error.to_string().contains("no leader"), "{error}");
     let ready = cluster.at(away).wait_ready(TIMEOUT);
     for member in &others {
         cluster.start(*member).wait().unwrap();
@@ -110,7 +111,8 @@ fn a_member_without_a_quorum_returns_its_own_state() {
     assert_eq!(store.get("a").serializable().wait().unwrap().header.revision.get(), 1);
     let soon = Duration::from_millis(20);
     let error = futures_executor::block_on(store.put("a", "1").timeout(soon)).unwrap_err();
-    assert!(error.is_timeout() && !error.is_unknown(), "{error}");
-    assert!(store.get("a").wait_timeout(soon).unwrap_err().is_timeout());
-    assert!(node.transfer_leader(node.id()).wait().unwrap_err().is_unavailable());
+    assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
+    assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error}");
+    assert_eq!(store.get("a").timeout(soon).wait().unwrap_err().kind(), ErrorKind::Timeout);
+    assert_eq!(node.transfer_leader(node.id()).wait().unwrap_err().kind(), ErrorKind::Unavailable);
 }

@@ -84,7 +84,7 @@ fn a_restore_keeps_the_jobs_in_all_states_with_their_delays(via: Via) {
         assert!(jobs.enqueue("again").id("done").wait().unwrap().is_duplicate());
         assert_eq!(block_on(take(&soon)).unwrap(), b"second");
 
-        store.revoke(session.lease()).wait_timeout(TIMEOUT).unwrap();
+        store.revoke(session.lease()).timeout(TIMEOUT).wait().unwrap();
         assert!(jobs.retry("dead").wait().unwrap());
         for id in ["claimed", "dead", "ready"] {
             assert_eq!(block_on(take(&jobs)).unwrap(), id.as_bytes());
@@ -106,7 +106,7 @@ fn a_large_value_on_disk_is_claimed(via: Via) {
     for store in &stores {
         evict(&cluster, &[0, 1, 2]);
         let session = store.session(HOUR).wait().unwrap();
-        let job = store.queue("jobs").claim(&session).wait_timeout(TIMEOUT).unwrap();
+        let job = store.queue("jobs").claim(&session).timeout(TIMEOUT).wait().unwrap();
         assert!(job.value() == large);
         job.release().wait().unwrap();
     }
@@ -121,7 +121,7 @@ fn long_ordering_keys_errors_and_results_outlast_evictions_and_restarts(via: Via
     let long = "x".repeat(256);
     let request = |value: &str| jobs.enqueue(value.repeat(99)).ordering_key(long.clone());
     let session = stores[0].session(HOUR).wait().unwrap();
-    let claim = || jobs.claim(&session).backoff(HOUR, HOUR).wait_timeout(TIMEOUT).unwrap();
+    let claim = || jobs.claim(&session).backoff(HOUR, HOUR).timeout(TIMEOUT).wait().unwrap();
     let kept = request("a").keep_outcome(HOUR).wait().unwrap();
     request("b").coalesce().wait().unwrap();
     claim().ack_with(long.clone()).wait().unwrap();
@@ -131,7 +131,7 @@ fn long_ordering_keys_errors_and_results_outlast_evictions_and_restarts(via: Via
     cluster.restart(2).wait().unwrap();
     let last = request("c").coalesce().wait().unwrap();
     let restarted = via.store(&cluster, 2).queue("jobs");
-    let info = restarted.info(&last.id).wait_timeout(TIMEOUT).unwrap().unwrap();
+    let info = restarted.info(&last.id).timeout(TIMEOUT).wait().unwrap().unwrap();
     assert_eq!((info.state, info.last_error), (JobState::Delayed, Some(long.clone())));
     assert_eq!(restarted.outcome(&kept).wait().unwrap(), Outcome::Done(long.into()));
     cluster.assert_equal_hashes();

@@ -6,7 +6,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use quorate::{Config, LocalNetwork, Node, Transport};
+use quorate::{Config, ErrorKind, LocalNetwork, Node, Transport};
 
 use super::cluster::{ClusterChecks, TIMEOUT, open, open_with};
 use super::faults::FaultyDisk;
@@ -33,7 +33,8 @@ fn halted_wakes_its_task_and_returns_the_cause() {
     cluster.store_at(0).put("k", "v").wait().unwrap_err();
     woken.recv_timeout(TIMEOUT).unwrap();
     for error in [futures_executor::block_on(halted), cluster.at(0).halted().wait()] {
-        assert!(error.is_halted() && error.to_string().contains("injected failure"), "{error}");
+        assert_eq!(error.kind(), ErrorKind::Halted, "{error}");
+        assert!(error.to_string().contains("injected failure"), "{error}");
     }
 }
 
@@ -47,7 +48,7 @@ fn halted_also_ends_with_a_dropped_node() {
     let halted = node.halted();
     drop(node);
     Node::open(config, LocalNetwork::new().endpoint()).wait().expect("the directory is free");
-    assert!(halted.wait().is_closed());
+    assert_eq!(halted.wait().kind(), ErrorKind::Closed);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use quorate::{Compare, Order};
+use quorate::{Compare, ErrorKind, Order};
 use serde::{Deserialize, Serialize};
 
 use super::cluster::TIMEOUT;
@@ -50,7 +50,7 @@ async fn a_job_that_cannot_be_decoded_is_not_lost(via: Via) -> anyhow::Result<()
     assert!(jobs.try_claim(&session).await?.is_none());
     let job = jobs.untyped().claim(&session).timeout(TIMEOUT).await?;
     assert_eq!((job.value_str()?, job.attempt()), ("crop", 2));
-    assert!(jobs.value(job.id()).await.unwrap_err().is_undecodable());
+    assert_eq!(jobs.value(job.id()).await.unwrap_err().kind(), ErrorKind::Undecodable);
     Ok(())
 }
 
@@ -66,7 +66,7 @@ async fn a_typed_cache_decodes_reads_and_changes(via: Via) -> anyhow::Result<()>
     let written = ports.store().put("ssh", "twenty-two").await?.header.revision;
     via.wait_for_cache(&cache, written).await;
     assert_eq!(cache.get("web")?.unwrap().value, 80);
-    assert!(cache.get("ssh").unwrap_err().is_undecodable());
+    assert_eq!(cache.get("ssh").unwrap_err().kind(), ErrorKind::Undecodable);
     via.wait_for_cache(&cache, ports.delete("ssh").await?.header.revision).await;
     assert_eq!((cache.range(..)?.len(), cache.len()?), (1, 1));
     assert_eq!(changes.try_iter().collect::<Vec<_>>(), [Some(Some(80)), None, Some(None)]);

@@ -8,7 +8,8 @@ use std::time::Duration;
 use futures_executor::block_on;
 use quorate::internals::repetitions;
 use quorate::{
-    Access, Compare, Config, KeyRange, KeyValue, LocalCluster, Op, Order, Revision, SortBy, Store,
+    Access, Compare, Config, ErrorKind, KeyRange, KeyValue, LocalCluster, Op, Order, Revision,
+    SortBy, Store, WriteOutcome,
 };
 
 use super::cluster::{ClusterChecks, TIMEOUT, hasty, open_with, prepare, value};
@@ -201,7 +202,7 @@ fn keys_counts_hashes_and_compactions_read_no_file() {
     store.compact(revision).physical().wait().unwrap();
     store.hash().wait().unwrap();
     // A lack of file descriptors fails a read, but is no damage.
-    assert!(store.get(key(150)).wait().unwrap_err().is_io());
+    assert_eq!(store.get(key(150)).wait().unwrap_err().kind(), ErrorKind::Io);
     faults.exhaust_files(false);
     assert_eq!(value(&store, key(150)).unwrap(), value_of(150));
     assert_eq!(cluster.at(0).status().disk.damages, 0);
@@ -232,7 +233,7 @@ fn on_a_single_member_only_the_damaged_key_fails() {
     }
     let error = cluster.store_at(0).put(key(50), "new").prev_value().wait().unwrap_err();
     assert!(error.to_string().starts_with("the write was applied: cannot read"), "{error}");
-    assert!(error.is_corrupt() && error.is_unknown(), "{error}");
+    assert!(error.is_corrupt() && error.outcome() == WriteOutcome::Unknown, "{error}");
     assert_eq!(value(&cluster.store_at(0), key(50)).unwrap(), b"new");
 }
 
@@ -456,7 +457,10 @@ fn a_job_whose_value_is_lost_fails_and_does_not_block_its_queue() {
             evict(&cluster, &[0]);
         }
         damage_value(&cluster.dir(0), 0);
-        assert!(queue.claim(&session).max_attempts(1).wait().unwrap_err().is_unknown());
+        assert_eq!(
+            queue.claim(&session).max_attempts(1).wait().unwrap_err().outcome(),
+            WriteOutcome::Unknown
+        );
         assert_eq!(block_on(take(&queue)).unwrap(), value_of(1));
         assert_eq!(queue.counts().wait().unwrap().dead, 1);
     }

@@ -4,7 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use quorate::watch::{WatchEnd, Watcher};
-use quorate::{Event, KeyRange, Revision, Store};
+use quorate::{ErrorKind, Event, KeyRange, Revision, Store};
 
 use super::cluster::{ClusterChecks, TIMEOUT, open};
 use super::via::{Via, test_both};
@@ -77,7 +77,7 @@ fn cancelling_ends_a_blocked_watcher(via: Via) {
     canceller.cancel();
     let said = blocked.join().unwrap();
     let [Err(end @ WatchEnd::Cancelled)] = said.as_slice() else { panic!("{said:?}") };
-    assert!(quorate::Error::from(end.clone()).is_closed());
+    assert_eq!(quorate::Error::from(end.clone()).kind(), ErrorKind::Closed);
 }
 
 /// `WAT-5`, `ERR-61`

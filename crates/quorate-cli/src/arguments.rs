@@ -142,7 +142,7 @@ fn queues() -> Command {
         Command::new(name).about(about).args([queue, scope].map(|arg| arg.value_parser(parse_key)))
     };
     let state = option("state", "STATE", "Only the jobs in this state")
-        .value_parser(crate::queues::STATES.map(crate::rows::job_state));
+        .value_parser(crate::queues::STATES.map(quorate::queue::JobState::name));
     let of_jobs = |name, about| {
         let ids = Arg::new("ids").value_name("ID").num_args(1..).required_unless_present("all");
         let all = flag("all", "All dead jobs, or all jobs in `--state`").conflicts_with("ids");

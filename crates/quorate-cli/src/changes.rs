@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use anyhow::Result;
 use clap::ArgMatches;
 use quorate::inspect::{StateQuery, StateRow};
-use quorate::{Bytes, Error, KeyRange, LeaseId, Revision};
+use quorate::{Bytes, Error, ErrorKind, KeyRange, LeaseId, Revision};
 
 use crate::cluster::Cluster;
 use crate::commands::range;
@@ -68,7 +68,7 @@ pub(crate) fn delete(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
             let kept = if is_reserved(range.start()) { "" } else { ", but no locks or jobs" };
             out.confirm(format_args!("delete up to {count} keys in {place}{kept}"))?;
         }
-        Err(error) if !error.is_permission_denied() => return Err(error.into()),
+        Err(error) if error.kind() != ErrorKind::PermissionDenied => return Err(error.into()),
         _ => out.confirm(format_args!("delete {range:?}"))?,
     }
     let done = store.delete(range).timeout(cluster.timeout).wait()?;

@@ -166,7 +166,9 @@ impl Cluster {
 /// Returns an error that lists why each address failed. If any node denied permission, the error
 /// has that kind.
 fn no_answer(mut failures: Vec<FailedEndpoint>) -> anyhow::Error {
-    failures.sort_by_key(|failure| (!failure.error.is_permission_denied(), failure.address));
+    failures.sort_by_key(|failure| {
+        (failure.error.kind() != ErrorKind::PermissionDenied, failure.address)
+    });
     let Some(kind) = failures.first().map(|failure| failure.error.kind()) else {
         return anyhow!("no node has answered");
     };

@@ -18,6 +18,8 @@ mod text;
 
 use std::process::ExitCode;
 
+use quorate::{ErrorKind, WriteOutcome};
+
 use self::output::Output;
 
 /// The exit code for damage, an alarm, a difference or something missing.
@@ -44,11 +46,14 @@ fn main() -> ExitCode {
         Err(error) => {
             out.note(format_args!("error: {}", describe(&error)));
             ExitCode::from(match error.downcast_ref::<quorate::Error>() {
-                Some(error) if error.is_unknown() => UNKNOWN_OUTCOME,
+                Some(error) if error.outcome() == WriteOutcome::Unknown => UNKNOWN_OUTCOME,
                 Some(error) if error.is_corrupt() => FINDING,
-                Some(error) if error.is_permission_denied() => DENIED,
+                Some(error) if error.kind() == ErrorKind::PermissionDenied => DENIED,
                 Some(error)
-                    if error.is_unavailable() || error.is_timeout() || error.is_overloaded() =>
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::Overloaded
+                    ) =>
                 {
                     UNAVAILABLE
                 }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ArgMatches;
+use quorate::WriteOutcome;
 use quorate::admin::{Alarm, MemberSummary, NodeSummary};
 use quorate::members::MemberRole;
 
@@ -78,7 +79,7 @@ pub(crate) fn found(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output)
         None => node.admin.found(),
     };
     result.map_err(|error| {
-        let text = if error.is_unknown() {
+        let text = if error.outcome() == WriteOutcome::Unknown {
             format!("{name} may have founded a cluster: check `quorate status` before a retry")
         } else if let Some(path) = path.filter(|_| error.is_corrupt()) {
             format!("{name} did not found a cluster, because {} is damaged", path.display())

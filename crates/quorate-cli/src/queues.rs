@@ -51,7 +51,7 @@ fn open(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<Q
 
 fn chosen_state(arguments: &ArgMatches) -> Option<JobState> {
     let name = arguments.get_one::<String>("state")?;
-    STATES.into_iter().find(|state| name == rows::job_state(*state))
+    STATES.into_iter().find(|state| name == state.name())
 }
 
 fn clear(queue: &Queue, out: &mut Output) -> Result<()> {
@@ -101,7 +101,7 @@ fn change_jobs(
     }
     if command == "cancel" {
         let count = ids.len();
-        let state = wanted.map_or("waiting, running or dead", rows::job_state);
+        let state = wanted.map_or("waiting, running or dead", JobState::name);
         let name = escape(queue.name());
         out.confirm(format_args!(
             "delete {count} {state} jobs of the queue {name}, with their values"
@@ -116,8 +116,8 @@ fn change_jobs(
             return Ok(());
         };
         if let Some(wanted) = wanted.filter(|wanted| *wanted != job.state) {
-            let state = rows::job_state(job.state);
-            out.note(format_args!("{id} is {state}, and not {}", rows::job_state(wanted)));
+            let state = job.state.name();
+            out.note(format_args!("{id} is {state}, and not {}", wanted.name()));
             return Ok(());
         }
         let is_retry = command == "retry";
@@ -147,7 +147,7 @@ fn retry_obstacle(job: &JobInfo) -> &'static str {
         JobState::Dead if job.is_superseded => {
             "is superseded by a later job of its ordering key, so its value is stale: cancel it"
         }
-        JobState::Dead | JobState::Delayed => "has changed its state meanwhile",
+        _ => "has changed its state meanwhile",
     }
 }
 

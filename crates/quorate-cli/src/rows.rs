@@ -11,7 +11,7 @@ use quorate::inspect::{
     ContenderKind, Damage, KeyDifference, LockEntry, LogEntry, PrefixUsage, Rescue, StateStatus,
     StoredKey, StoredMember, StoredStatus,
 };
-use quorate::queue::{JobInfo, JobState};
+use quorate::queue::JobInfo;
 use quorate::{Backup, Bytes, Event, EventKind, LeaseId, Revision};
 
 use crate::cluster::{FailedEndpoint, NodeAnswer};
@@ -162,21 +162,10 @@ pub(crate) fn workers(queue: &QueueSummary) -> Vec<Row> {
     queue.workers.iter().map(row).collect()
 }
 
-pub(crate) fn job_state(state: JobState) -> &'static str {
-    match state {
-        JobState::Delayed => "delayed",
-        JobState::Ready => "ready",
-        JobState::Claimed => "claimed",
-        JobState::Blocked => "blocked",
-        JobState::Dead => "dead",
-        JobState::Done => "done",
-    }
-}
-
 pub(crate) fn job(job: &JobInfo) -> Row {
     vec![
         ("id", text(&job.id)),
-        ("state", text(&job_state(job.state))),
+        ("state", text(&job.state)),
         ("priority", Field::Signed(job.priority.into())),
         ("ordering_key", optional(job.ordering_key.as_ref(), |key| Field::Bytes(key.to_vec()))),
         ("superseded", Flag(job.is_superseded)),

@@ -121,7 +121,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// [`is_closed`](Error::is_closed) while the member is down; [`is_invalid`](Error::is_invalid)
+    /// [`Closed`](ErrorKind::Closed) while the member is down; [`is_invalid`](Error::is_invalid)
     /// if no member has this name.
     pub fn store(&self, member: &str) -> Result<Store> {
         Ok(Store::new(self.backend(member)?))

@@ -16,7 +16,7 @@ use quorate::internals::{
     Settings, SnapshotWorker, stuck_worker_error,
 };
 use quorate::members::MemberState;
-use quorate::{Config, Error, Format, Index, Lane, NodeId, Result};
+use quorate::{Config, Error, ErrorKind, Format, Index, Lane, NodeId, Result};
 
 /// The address that resolves to all machines in use, like a headless service in Kubernetes.
 pub(super) const SEED_NAME: &str = "cluster";
@@ -200,7 +200,8 @@ impl SimNode {
     /// Returns whether an injected fault explains the error: an I/O error on a disk that was made
     /// to fail, or a report of corruption on a disk that was damaged.
     pub(super) fn is_explained_by_fault(&self, error: &Error) -> bool {
-        (self.has_io_faults && error.is_io()) || (self.is_damaged && error.is_corrupt())
+        (self.has_io_faults && error.kind() == ErrorKind::Io)
+            || (self.is_damaged && error.is_corrupt())
     }
 
     pub(super) fn has_address(&self, address: &str) -> bool {

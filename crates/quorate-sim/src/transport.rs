@@ -14,6 +14,7 @@ use crate::simulation::Simulation;
 use crate::trace::TraceEvent;
 use crate::world::World;
 use crate::world::connections::SocketRead;
+use quorate::ErrorKind;
 use quorate::client::{ClientServer, Link};
 use quorate::internals::{Client, LinkStream, nanos};
 
@@ -62,7 +63,8 @@ fn poll_host(
         alarm.set(&mut world, at, waker);
         return Poll::Pending;
     }
-    if let Some(error) = client.check_open().err().filter(quorate::Error::is_halted) {
+    if let Some(error) = client.check_open().err().filter(|error| error.kind() == ErrorKind::Halted)
+    {
         let name = world.clients.name(position);
         world.cx.fail(format!("{name} halts: {error}"));
     }

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use quorate::election::Leadership;
 use quorate::members::MemberInfo;
-use quorate::{Access, Config, KeyRange, KeyValue, Node};
+use quorate::{Access, Config, KeyRange, KeyValue, Node, WriteOutcome};
 use quorate_tcp::http::{self, HttpListener};
 use quorate_tcp::{ClientListener, ClientPortTls, TcpTransport, Tls, serve_clients};
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
@@ -129,7 +129,9 @@ async fn read_commands(node: &Arc<Node>) -> Fallible<()> {
         tokio::spawn(async move {
             let words: Vec<&str> = line.splitn(3, ' ').collect();
             let result = execute(&node, &words).await.unwrap_or_else(|error| {
-                let is_unknown = error.downcast_ref().is_some_and(quorate::Error::is_unknown);
+                let is_unknown = error
+                    .downcast_ref()
+                    .is_some_and(|error: &quorate::Error| error.outcome() == WriteOutcome::Unknown);
                 format!("{}: {error}", if is_unknown { "unknown" } else { "failed" })
             });
             println!("{}: {result}", words[..words.len().min(2)].join(" "));

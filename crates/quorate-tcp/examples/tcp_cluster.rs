@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::members::MemberInfo;
-use quorate::{KeyRange, KeyValue, Node, NodeId};
+use quorate::{KeyRange, KeyValue, Node, NodeId, WriteOutcome};
 use quorate_tcp::{TcpTransport, Tls};
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
@@ -83,7 +83,9 @@ pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
         tokio::spawn(async move {
             let words: Vec<&str> = line.splitn(3, ' ').collect();
             let result = execute(&node, &words).await.unwrap_or_else(|error| {
-                let is_unknown = error.downcast_ref().is_some_and(quorate::Error::is_unknown);
+                let is_unknown = error
+                    .downcast_ref()
+                    .is_some_and(|error: &quorate::Error| error.outcome() == WriteOutcome::Unknown);
                 format!("{}: {error}", if is_unknown { "unknown" } else { "failed" })
             });
             println!("{}: {result}", words[..words.len().min(2)].join(" "));

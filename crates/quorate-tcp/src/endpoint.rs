@@ -8,7 +8,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate::admin::AlarmSource;
-use quorate::{ClusterId, Inbox, Lane, NodeId, Peer};
+use quorate::{ClusterId, ErrorKind, Inbox, Lane, NodeId, Peer};
 use tokio::sync::{oneshot, watch};
 
 use crate::address::{AddressPart, parts};
@@ -64,7 +64,7 @@ impl NodeInbox for Inbox {
     fn deliver(&self, from: NodeId, envelope: Bytes) -> bool {
         // Only a halt matters here. If the node rejects an envelope for another reason, it counts
         // that itself.
-        !Self::deliver(self, from, envelope).is_err_and(|error| error.is_halted())
+        !Self::deliver(self, from, envelope).is_err_and(|error| error.kind() == ErrorKind::Halted)
     }
 
     fn report_unreachable(&self, peer: NodeId) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate::{Lane, NodeId, Peer};
+use quorate::{ErrorKind, Lane, NodeId, Peer};
 use tokio::io::{AsyncWriteExt, copy, sink, split};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
@@ -437,10 +437,10 @@ impl Incoming {
     ) -> io::Result<()> {
         match self.endpoint.inbox.deliver_from(sender, reader.next().await?) {
             Ok(()) => write_frame(writer, &[]).await?,
-            Err(error) if error.is_halted() => {
+            Err(error) if error.kind() == ErrorKind::Halted => {
                 self.has_halted.send_replace(true);
             }
-            Err(error) if error.is_closed() => {}
+            Err(error) if error.kind() == ErrorKind::Closed => {}
             Err(error) => return Err(invalid_data(error.to_string())),
         }
         writer.flush().await

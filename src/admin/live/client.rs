@@ -24,6 +24,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends the requests of an operator to one node, over its port for [clients](crate::client).
 ///
+/// This type is [unstable](crate#stability).
+///
 /// All calls block. Each has a link of its own, and is never repeated. A call that only reads
 /// needs no quorum, and shows only the keys that the client may read. The other calls need the
 /// right to [administer](crate::Access::administration), and the node logs them with the name of
@@ -31,11 +33,11 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 ///
-/// - [`is_permission_denied`](Error::is_permission_denied) if the node refuses the client or the
+/// - [`PermissionDenied`](ErrorKind::PermissionDenied) if the node refuses the client or the
 ///   request. Nothing has changed.
-/// - [`is_unavailable`](Error::is_unavailable) or [`is_timeout`](Error::is_timeout) if the link
-///   fails. [`is_unknown`](Error::is_unknown) tells whether a change may still take effect.
-/// - [`is_overloaded`](Error::is_overloaded) if the node runs 4 such calls already, or 2 for this
+/// - [`Unavailable`](ErrorKind::Unavailable) or [`Timeout`](ErrorKind::Timeout) if the link
+///   fails. [`Unknown`](crate::WriteOutcome::Unknown) tells whether a change may still take effect.
+/// - [`Overloaded`](ErrorKind::Overloaded) if the node runs 4 such calls already, or 2 for this
 ///   client's name. For a client with the right to administer, the only limit is 8 calls.
 ///
 /// ```no_run
@@ -98,7 +100,7 @@ impl Admin {
     /// # Errors
     ///
     /// The errors of [`Admin`] and of [`StoredState::query`](crate::inspect::StoredState::query),
-    /// and [`is_too_large`](Error::is_too_large) if the locks or the prefixes exceed 32 MiB.
+    /// and [`TooLarge`](ErrorKind::TooLarge) if the locks or the prefixes exceed 32 MiB.
     pub fn query(
         &self,
         query: &StateQuery,
@@ -150,8 +152,8 @@ impl Admin {
     /// # Errors
     ///
     /// - The errors of [`Admin`] and of [`Node::found_from`](crate::Node::found_from).
-    /// - [`is_io`](Error::is_io) if `backup` fails or is too short. Nothing has changed.
-    /// - [`is_no_space`](Error::is_no_space) unless the node has room for three times the backup.
+    /// - [`Io`](ErrorKind::Io) if `backup` fails or is too short. Nothing has changed.
+    /// - [`NoSpace`](ErrorKind::NoSpace) unless the node has room for three times the backup.
     pub fn found_from(&self, mut backup: impl Read, bytes: u64) -> Result<()> {
         let pipe = self.start(&AdminRequest::Found(Some(bytes)))?;
         let AdminReply::Ready = receive(&pipe)? else { return Err(unexpected_response()) };

@@ -38,7 +38,9 @@ const MAX_RESULT_BYTES: usize = 32 << 20;
 
 /// Describes a node of this process. Created by [`Node::monitor`].
 ///
-/// It is cheap to clone, and can outlive the node.
+/// This type is [unstable](crate#stability).
+///
+/// It is cheap to clone. Unlike a clone of the node, it does not keep the member running.
 ///
 /// ```no_run
 /// # async fn example(node: quorate::Node) -> quorate::Result<()> {
@@ -72,7 +74,7 @@ impl Monitor {
     ///
     /// # Errors
     ///
-    /// [`is_closed`](crate::Error::is_closed) or [`is_halted`](crate::Error::is_halted) if the
+    /// [`Closed`](crate::ErrorKind::Closed) or [`Halted`](crate::ErrorKind::Halted) if the
     /// node has ended, unless a disk failure is the cause.
     pub fn overview(&self) -> BlockingCall<Overview> {
         let monitor = self.clone();
@@ -106,6 +108,8 @@ impl fmt::Debug for Monitor {
 
 impl Node {
     /// Returns a handle that describes this node and its cluster to an operator.
+    ///
+    /// This function is [unstable](crate#stability).
     pub fn monitor(&self) -> Monitor {
         Monitor { node: NodeRef::new(self) }
     }

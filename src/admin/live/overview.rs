@@ -30,6 +30,8 @@ const QUEUE_KEYS: usize = 25;
 
 /// What runs in a cluster: see [`Monitor::overview`].
 ///
+/// This type is [unstable](crate#stability).
+///
 /// It contains no values, and no error texts of jobs. Invalid UTF-8 in a name is replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
@@ -126,7 +128,7 @@ pub(super) fn scan(monitor: &Monitor, limits: ScanLimits, store: &Store) -> Resu
     let mut scan =
         KeyScan { view: &view, limits, items: Vec::new(), queues: Vec::new(), omitted: Vec::new() };
     let unscoped = KeyRange::prefix(RESERVED_MARKER);
-    let after = KeyRange::starting_at(unscoped.end().expect("the marker ends with a slash"));
+    let after = KeyRange::from(unscoped.end().expect("the marker ends with a slash")..);
     for part in [unscoped, (..RESERVED_MARKER).into(), after] {
         let readable = RangeSet::of(&part).intersection(&view.readable);
         for range in readable.ranges() {

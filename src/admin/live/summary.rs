@@ -40,7 +40,7 @@ pub struct NodeSummary {
     pub target_voters: usize,
     /// The members, in the order of their names.
     pub members: Vec<MemberSummary>,
-    /// The [alarms](crate::Status::alarms), without the names that the client may not read.
+    /// The [alarms](crate::Node::alarms), without the names that the client may not read.
     pub alarms: Vec<Alarm>,
 }
 
@@ -86,7 +86,7 @@ impl NodeSummary {
 
         let (store, list) =
             node.with_state(|core| (StateStatus::new(core.machine()), core.member_list()))?;
-        let status = node.status_for(&caller.scope().readable());
+        let (status, alarms) = node.status_and_alarms(&caller.scope().readable());
         let describe = |member: &MemberInfo| MemberSummary {
             id: member.id,
             name: member.name.clone(),
@@ -112,7 +112,7 @@ impl NodeSummary {
             quota_bytes: status.store.quota_bytes,
             target_voters: list.target_voters,
             members,
-            alarms: status.alarms,
+            alarms,
         })
     }
 }

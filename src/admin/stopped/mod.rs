@@ -27,6 +27,8 @@ use crate::storage::stopped::{DamageSink, ReadOnlyVfs, StoppedDirs, file_bytes};
 
 /// The directory of a stopped member, or a backup file, open for reading.
 ///
+/// This type is [unstable](crate#stability).
+///
 /// No node can open the directory until this value and its states are dropped.
 ///
 /// ```no_run

@@ -17,6 +17,8 @@ type ProgressCallback = Arc<dyn Fn(InspectProgress) + Send + Sync>;
 
 /// The options with which an [`Inspector`] reads. Only `vfs` and `progress` concern a backup.
 ///
+/// This type is [unstable](crate#stability).
+///
 /// ```no_run
 /// # fn example() -> quorate::Result<()> {
 /// use quorate::inspect::InspectOptions;
@@ -96,10 +98,10 @@ impl InspectOptions {
     ///
     /// # Errors
     ///
-    /// - [`is_locked`](crate::Error::is_locked) if a node has the directory open.
+    /// - [`Locked`](crate::ErrorKind::Locked) if a node has the directory open.
     /// - [`is_invalid`](crate::Error::is_invalid) if the directory has no data of a member, or the
     ///   file is of another kind.
-    /// - [`is_io`](crate::Error::is_io) if the path does not exist, or may not be read.
+    /// - [`Io`](crate::ErrorKind::Io) if the path does not exist, or may not be read.
     pub fn open(self, path: impl AsRef<Path>) -> Result<Inspector> {
         let path = absolute(path.as_ref())?;
         let meter =

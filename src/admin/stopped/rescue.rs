@@ -45,7 +45,7 @@ impl StoredState {
     ///
     /// - [`is_corrupt`](Error::is_corrupt) with the first keys whose values are lost.
     /// - [`is_invalid`](Error::is_invalid) if the state is that of a backup, or is empty.
-    /// - [`is_io`](Error::is_io) if `writer` fails.
+    /// - [`Io`](crate::ErrorKind::Io) if `writer` fails.
     pub fn write_backup(&self, writer: impl Write) -> Result<Rescue> {
         self.files.directories("it is a backup already, so copy it")?;
         if self.machine.applied().0.get() == 0 {

@@ -16,7 +16,7 @@ use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::Contender;
 use crate::error::Result;
 use crate::mvcc::{KeyRange, KeyValue, Record};
-use crate::state_machine::{BackupVersion, StateMachine};
+use crate::state_machine::StateMachine;
 
 /// The keys and the history of a stopped member or a backup: see [`super::Inspector::state`].
 ///
@@ -150,24 +150,6 @@ impl StoredState {
         Ok(self.live(range.into(), at)?.map(|kv| StoredKey::new(&kv)))
     }
 
-    /// Returns a key with its value, if it is live at a revision, by default the newest.
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`keys`](Self::keys), and [`is_corrupt`](crate::Error::is_corrupt) if the
-    /// value is lost.
-    pub fn get(&self, key: &[u8], at: Option<Revision>) -> Result<Option<BackupVersion>> {
-        self.view.get(key, at)
-    }
-
-    /// Returns a key's uncompacted versions and deletions, the oldest first.
-    ///
-    /// If a version's value is lost, the iterator yields an error in its place and continues with
-    /// the later versions.
-    pub fn history(&self, key: &[u8]) -> impl Iterator<Item = Result<BackupVersion>> {
-        self.view.history(key)
-    }
-
     /// Returns the holders and waiters of all locks, semaphores and elections, by name and token.
     ///
     /// # Errors
@@ -177,22 +159,15 @@ impl StoredState {
         self.view.locks(&|entries| describe_owners(&self.machine, None, entries))
     }
 
-    /// Returns the sizes of the keys in a range, grouped by prefix and in order.
-    ///
-    /// A key's prefix ends with its `depth`-th `/`. If the key has fewer slashes, the prefix ends
-    /// with the last `/`.
-    pub fn usage(&self, range: impl Into<KeyRange>, depth: usize) -> Vec<PrefixUsage> {
-        // The query fails only if the range starts at an empty key. Return no rows in that case.
-        self.view.usage(&range.into(), depth).unwrap_or_default()
-    }
-
     /// Calls `visit` with each result of a query, until it breaks.
     ///
     /// [`Admin::query`](crate::admin::Admin::query) has the same results for a running node.
     ///
     /// # Errors
     ///
-    /// The errors of the method with the name of the query.
+    /// The errors of [`keys`](Self::keys) and [`locks`](Self::locks), and
+    /// [`is_corrupt`](crate::Error::is_corrupt) if the value for a [`Get`](StateQuery::Get) is
+    /// lost.
     pub fn query(
         &self,
         query: &StateQuery,

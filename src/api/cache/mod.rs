@@ -94,9 +94,9 @@ impl_freshness_options!(CacheBuilder);
 ///
 /// # Errors
 ///
-/// After the node has shut down, calls fail with [`is_closed`](crate::Error::is_closed) or
-/// [`is_halted`](crate::Error::is_halted). While the members refuse a client, they fail with
-/// [`is_refused`](crate::Error::is_refused).
+/// After the node has shut down, calls fail with [`Closed`](crate::ErrorKind::Closed) or
+/// [`Halted`](crate::ErrorKind::Halted). While the members refuse a client, they fail with
+/// [`Refused`](crate::ErrorKind::Refused).
 ///
 /// The cache outlasts [other errors](crate::role#errors): it is [stale](Self::stale_since) until it
 /// has read its range again. Reads fail in two such cases, but [`run`](Self::run) continues:
@@ -105,7 +105,7 @@ impl_freshness_options!(CacheBuilder);
 ///   [`is_corrupt`](crate::Error::is_corrupt), and the callbacks receive that value only after its
 ///   repair. A repair creates no revision, so [`changed`](Self::changed) can miss it.
 /// - If the state of the member has [diverged](crate::CheckStatus::divergence_alarm), all reads
-///   fail with [`is_unavailable`](crate::Error::is_unavailable) until the member has healed.
+///   fail with [`Unavailable`](crate::ErrorKind::Unavailable) until the member has healed.
 ///
 /// ```no_run
 /// # fn example(store: quorate::Store) -> quorate::Result<()> {
@@ -226,7 +226,7 @@ impl Cache {
     ///
     /// # Errors
     ///
-    /// [`is_timeout`](crate::Error::is_timeout) after a [`timeout`](Call::timeout), and the errors
+    /// [`Timeout`](crate::ErrorKind::Timeout) after a [`timeout`](Call::timeout), and the errors
     /// of [`Cache`].
     pub fn wait_for(&self, revision: Revision) -> Call<Revision> {
         wait::reached(self, revision)

@@ -12,7 +12,7 @@ use crate::api::call::yield_now;
 use crate::api::watch::{Pull, PullResult, RangeContents, RangeUpdate, Reflector, UnreadableKey};
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{Event, EventKind, KeyRange, KeyValue, STEP_KEYS};
 
 /// The part of a cache that its lock protects.
@@ -93,7 +93,7 @@ impl CacheState {
     /// Fails if the content may be wrong, because the state of the member had diverged.
     pub(super) fn check_not_diverged(&self) -> Result<()> {
         match self.reflector.failure() {
-            Some(error) if error.is_unavailable() => Err(error.duplicate()),
+            Some(error) if error.kind() == ErrorKind::Unavailable => Err(error.clone()),
             _ => Ok(()),
         }
     }
@@ -105,14 +105,14 @@ impl CacheState {
 
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<KeyValue>> {
         if let Some(error) = self.unreadable.get(key) {
-            return Err(error.duplicate());
+            return Err(error.clone());
         }
         Ok(self.kvs.get(key).map(|entry| entry.0.clone()))
     }
 
     pub(super) fn range(&self, bounds: KeyBounds<'_>) -> Result<Vec<KeyValue>> {
         if let Some((_, error)) = self.unreadable.range::<[u8], _>(bounds).next() {
-            return Err(error.duplicate());
+            return Err(error.clone());
         }
         Ok(self.kvs.range::<[u8], _>(bounds).map(|entry| entry.0.clone()).collect())
     }

@@ -12,7 +12,7 @@ use crate::api::Store;
 use crate::api::tests::fake::{FakeMode, FakeNode, fake_node, filled_node};
 use crate::base::sync::wake_signal::WakeSignal;
 use crate::mvcc::KeyRange;
-use crate::{KeyValue, Revision};
+use crate::{ErrorKind, KeyValue, Revision};
 
 fn rev(revision: u64) -> Revision {
     Revision::new(revision)
@@ -248,8 +248,8 @@ fn a_change_wakes_all_waiting_tasks() {
     assert_eq!(first_signal.poll(&mut first).unwrap().unwrap(), rev(5));
     assert_eq!(second_signal.poll(&mut second).unwrap().unwrap(), rev(5));
     assert_eq!(cache.changed(rev(4)).wait().unwrap(), rev(5), "an earlier change counts");
-    let timeout = cache.changed(rev(5)).wait_timeout(Duration::ZERO).unwrap_err();
-    assert!(timeout.is_timeout());
+    let timeout = cache.changed(rev(5)).timeout(Duration::ZERO).wait().unwrap_err();
+    assert_eq!(timeout.kind(), ErrorKind::Timeout);
     drop((first, second));
     assert!(cache.shared.wakers.is_empty());
 }
@@ -285,7 +285,10 @@ fn wait_for_completes_when_the_revision_is_reached() {
     put(&store, "b", "x");
     assert!(task.take_count() > 0, "any write to any key counts");
     assert_eq!(task.poll(&mut wait).unwrap().unwrap(), rev(5));
-    assert!(cache.wait_for(rev(6)).wait_timeout(Duration::ZERO).unwrap_err().is_timeout());
+    assert_eq!(
+        cache.wait_for(rev(6)).timeout(Duration::ZERO).wait().unwrap_err().kind(),
+        ErrorKind::Timeout
+    );
     let mut late = cache.wait_for(rev(6));
     assert!(task.poll(&mut late).is_none());
     for value in ["1", "2", "3"] {
@@ -312,8 +315,8 @@ fn a_cache_and_its_futures_end_with_the_node() {
     assert_eq!(recorded.take(), ["a: x was 1"], "`run` runs the callbacks");
     node.watch_hub().shut_down();
     assert!(runner.take_count() > 0 && waiter.take_count() > 0);
-    assert!(runner.poll(&mut run).unwrap().unwrap_err().is_closed());
-    assert!(waiter.poll(&mut wait).unwrap().unwrap_err().is_closed());
-    assert!(cache.run().wait().unwrap_err().is_closed());
-    assert!(cache.changed(rev(0)).wait().unwrap_err().is_closed());
+    assert_eq!(runner.poll(&mut run).unwrap().unwrap_err().kind(), ErrorKind::Closed);
+    assert_eq!(waiter.poll(&mut wait).unwrap().unwrap_err().kind(), ErrorKind::Closed);
+    assert_eq!(cache.run().wait().unwrap_err().kind(), ErrorKind::Closed);
+    assert_eq!(cache.changed(rev(0)).wait().unwrap_err().kind(), ErrorKind::Closed);
 }

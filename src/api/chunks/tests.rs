@@ -79,11 +79,11 @@ fn a_chunked_read_fails_like_other_reads() {
     assert!(error(store.chunks(..).at(Revision::new(99))).is_future_revision());
     assert!(error(store.chunks("")).is_invalid());
     node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
-    assert!(error(store.chunks(..)).is_overloaded());
+    assert_eq!(error(store.chunks(..)).kind(), ErrorKind::Overloaded);
     assert_eq!(chunk_sizes(store.chunks(..).serializable()), [10, 10], "KV-16");
     node.set_mode(FakeMode::RespondAtOnce);
     node.set_response(FakeResponse::Fail(ErrorKind::Timeout));
-    assert!(error(store.chunks(..)).is_timeout());
+    assert_eq!(error(store.chunks(..)).kind(), ErrorKind::Timeout);
 }
 
 /// KV-19
@@ -97,7 +97,7 @@ fn a_compaction_waits_for_chunks_until_they_are_too_far_behind() {
     node.collect_garbage(1);
     assert_eq!(chunks.next().unwrap().unwrap().len(), 20, "the pinned revision is still readable");
     node.collect_garbage(0);
-    assert_eq!(chunks.next().unwrap().unwrap_err().compacted_revision(), Some(Revision::new(42)));
+    assert_eq!(chunks.next().unwrap().unwrap_err().kind(), ErrorKind::Compacted(Revision::new(42)));
     assert!(chunks.next().is_none(), "an error ends the iterator");
 }
 

@@ -13,7 +13,7 @@ use crate::api::tests::fake::{
 use crate::api::{Header, Store, transfer_leader};
 use crate::base::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
 use crate::base::sync::wake_signal::WakeSignal;
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, WriteOutcome};
 use crate::mvcc::KeyRange;
 use crate::state_machine::{COMMAND_HEADER_BYTES, CommandResponse, Rejection};
 
@@ -118,12 +118,13 @@ fn a_call_with_its_own_timeout_runs_no_log_io() {
     let (node, store) = fake_node(FakeMode::RespondAtOnce);
     let second = Duration::from_secs(1);
     store.put("a", "1").timeout(second).wait().unwrap();
-    store.get("a").wait_timeout(second).unwrap();
+    store.get("a").timeout(second).wait().unwrap();
     assert_eq!(node.take_log(), ["write, 1s, Async", "read, 1s, Async"]);
     // No thread of this node responds, and its clock has already passed the deadline.
     node.set_mode(FakeMode::Hold);
-    let error = store.put("a", "1").wait_timeout(second).unwrap_err();
-    assert!(error.is_timeout() && error.is_unknown(), "{error:?}");
+    let error = store.put("a", "1").timeout(second).wait().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Timeout, "{error:?}");
+    assert_eq!(error.outcome(), WriteOutcome::Unknown, "{error:?}");
 }
 
 /// KV-16
@@ -135,7 +136,11 @@ fn a_serializable_read_sends_no_request() {
     let mut range = store.range(..).serializable();
     assert_eq!(values(&ready(&mut range).unwrap().kvs), [b"3", b"2"]);
     assert_eq!(node.take_log(), [""; 0]);
-    assert!(store.get("a").wait().unwrap_err().is_unavailable(), "a linearizable read fails");
+    assert_eq!(
+        store.get("a").wait().unwrap_err().kind(),
+        ErrorKind::Unavailable,
+        "a linearizable read fails"
+    );
 }
 
 /// LIN-1
@@ -193,7 +198,7 @@ fn revision_0_is_the_newest_and_others_must_be_readable() {
             if serializable { get.serializable().wait() } else { get.wait() }
         };
         assert!(get(5).unwrap_err().is_future_revision(), "KV-17");
-        assert_eq!(get(2).unwrap_err().compacted_revision(), Some(rev(3)));
+        assert_eq!(get(2).unwrap_err().kind(), ErrorKind::Compacted(rev(3)));
         assert_eq!(get(3).unwrap().kv.unwrap().value(), b"1");
         assert_eq!(get(4).unwrap().kv.unwrap().value(), b"3");
     }
@@ -231,7 +236,12 @@ fn an_empty_key_is_rejected_before_the_submission() {
         ready(&mut store.put("", "")).unwrap_err(),
     ];
     for error in errors {
-        assert!(error.is_invalid() && !error.is_too_large() && !error.is_unknown(), "{error}");
+        assert!(
+            error.is_invalid()
+                && error.kind() != ErrorKind::TooLarge
+                && error.outcome() == WriteOutcome::NotApplied,
+            "{error}"
+        );
         assert_eq!(error.to_string(), "the key is empty: a key has at least one byte");
     }
     assert_eq!(node.take_log(), [""; 0]);
@@ -254,11 +264,12 @@ fn a_large_request_is_rejected_before_the_submission() {
     // SEL-9: the size is checked before the quota, because free space would not help.
     node.set_quota(0);
     let error = store.put("k", vec![0; fits + 1]).wait().unwrap_err();
-    assert!(error.is_too_large() && error.is_invalid() && !error.is_unknown());
+    assert_eq!(error.kind(), ErrorKind::TooLarge);
+    assert!(error.is_invalid() && error.outcome() == WriteOutcome::NotApplied);
     let message = "request too large: 513 bytes when encoded (max_request_bytes is 512)";
     assert_eq!(error.to_string(), message);
     let error = store.delete(vec![b'k'; MAX_REQUEST_BYTES]).wait().unwrap_err();
-    assert!(error.is_too_large());
+    assert_eq!(error.kind(), ErrorKind::TooLarge);
     assert_eq!(node.take_log(), [""; 0]);
 }
 
@@ -284,18 +295,26 @@ fn write_errors(set: impl Fn(&FakeNode)) -> Vec<Error> {
 fn a_failed_write_reports_whether_it_may_have_been_applied() {
     type Case = (FakeResponse, fn(&Error) -> bool, bool);
     let cases: [Case; 4] = [
-        (FakeResponse::Fail(ErrorKind::Timeout), Error::is_timeout, false),
-        (FakeResponse::Dropped, Error::is_closed, true),
-        (FakeResponse::Command(CommandResponse::Superseded), Error::is_unavailable, true),
+        (FakeResponse::Fail(ErrorKind::Timeout), |error| error.kind() == ErrorKind::Timeout, false),
+        (FakeResponse::Dropped, |error| error.kind() == ErrorKind::Closed, true),
+        (
+            FakeResponse::Command(CommandResponse::Superseded),
+            |error| error.kind() == ErrorKind::Unavailable,
+            true,
+        ),
         (FakeResponse::Command(CommandResponse::Announced), Error::is_corrupt, true),
     ];
     for (response, has_kind, is_unknown) in cases {
         for error in write_errors(|node| node.set_response(response.clone())) {
-            assert!(has_kind(&error) && error.is_unknown() == is_unknown, "{response:?}: {error}");
+            assert!(
+                has_kind(&error) && (error.outcome() == WriteOutcome::Unknown) == is_unknown,
+                "{response:?}: {error}"
+            );
         }
     }
     for error in write_errors(|node| node.set_mode(FakeMode::Reject(ErrorKind::Overloaded))) {
-        assert!(error.is_overloaded() && !error.is_unknown(), "{error}");
+        assert_eq!(error.kind(), ErrorKind::Overloaded, "{error}");
+        assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error}");
     }
 }
 
@@ -305,12 +324,13 @@ fn a_write_rejected_by_the_state_machine_is_not_applied() {
     let rejected = |rejection| FakeResponse::Command(CommandResponse::Rejected(rejection));
     let lease = Rejection::LeaseNotFound(LeaseId::new(5));
     for error in write_errors(|node| node.set_response(rejected(lease.clone()))) {
-        assert!(error.is_lease_not_found() && !error.is_unknown(), "KV-31: {error}");
+        assert_eq!(error.kind(), ErrorKind::LeaseNotFound);
+        assert_eq!(error.outcome(), WriteOutcome::NotApplied, "KV-31: {error}");
     }
     let compacted = Rejection::Compacted { requested: rev(1), compacted: rev(4) };
     for error in write_errors(|node| node.set_response(rejected(compacted.clone()))) {
-        assert_eq!(error.compacted_revision(), Some(rev(4)));
-        assert!(!error.is_unknown(), "{error}");
+        assert_eq!(error.kind(), ErrorKind::Compacted(rev(4)));
+        assert_ne!(error.outcome(), WriteOutcome::Unknown, "{error}");
     }
     let (_, store) = filled();
     assert!(store.compact(rev(5)).wait().unwrap_err().is_future_revision(), "CMP-1");
@@ -343,7 +363,7 @@ fn a_hash_covers_the_data_of_this_member() {
     assert!(store.hash().at(rev(3)).wait().unwrap_err().is_compacted());
     let (node, store) = fake_node(FakeMode::RespondAtOnce);
     node.set_response(FakeResponse::Dropped);
-    assert!(store.hash().wait().unwrap_err().is_closed());
+    assert_eq!(store.hash().wait().unwrap_err().kind(), ErrorKind::Closed);
 }
 
 #[test]
@@ -359,10 +379,11 @@ fn a_read_without_a_response_has_no_unknown_outcome() {
         block_on(store.range(..)).unwrap_err(),
         block_on(transfer()).unwrap_err(),
     ] {
-        assert!(error.is_closed() && !error.is_unknown(), "{error}");
+        assert_eq!(error.kind(), ErrorKind::Closed, "{error}");
+        assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error}");
     }
     node.set_response(FakeResponse::Fail(ErrorKind::Unavailable));
-    assert!(store.range(..).wait().unwrap_err().is_unavailable());
+    assert_eq!(store.range(..).wait().unwrap_err().kind(), ErrorKind::Unavailable);
 }
 
 #[test]
@@ -403,12 +424,15 @@ fn polling_after_completion_is_an_error() {
     let mut put = store.put("a", "1");
     ready(&mut put).unwrap();
     let error = ready(&mut put).unwrap_err();
-    assert!(error.is_invalid() && error.is_unknown(), "the write was applied: {error}");
+    assert!(
+        error.is_invalid() && error.outcome() == WriteOutcome::Unknown,
+        "the write was applied: {error}"
+    );
     assert!(put.wait().unwrap_err().is_invalid());
     let mut get = store.get("a").serializable();
     ready(&mut get).unwrap();
     let error = ready(&mut get).unwrap_err();
-    assert!(error.is_invalid() && !error.is_unknown());
+    assert!(error.is_invalid() && error.outcome() == WriteOutcome::NotApplied);
     let mut rejected = store.put("", "");
     ready(&mut rejected).unwrap_err();
     assert!(ready(&mut rejected).unwrap_err().is_invalid());

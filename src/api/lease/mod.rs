@@ -50,7 +50,7 @@ use crate::state_machine::{Command, CommandResponse, Rejection};
 /// # Errors
 ///
 /// [`is_invalid`](Error::is_invalid) for a TTL of more than 9,000,000,000 seconds,
-/// [`is_lease_exists`](Error::is_lease_exists) if there is a lease with the given
+/// [`LeaseExists`](crate::ErrorKind::LeaseExists) if there is a lease with the given
 /// [`id`](Grant::id), and the errors of [`Put`](crate::kv::Put) that do not concern keys.
 ///
 /// ```no_run

@@ -6,7 +6,7 @@ use futures_executor::block_on;
 use crate::api::Store;
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse, MIN_TTL, fake_node};
 use crate::base::ids::{LeaseId, Revision};
-use crate::error::ErrorKind;
+use crate::error::{ErrorKind, WriteOutcome};
 use crate::mvcc::KeyRange;
 use crate::state_machine::lease::MAX_TTL_MS;
 use crate::state_machine::{Command, CommandResponse};
@@ -33,7 +33,8 @@ fn an_id_is_chosen_or_given() {
     assert_eq!(chosen.header.revision, Revision::new(1), "LSE-5");
     assert_eq!(store.grant(secs(10)).id(id(u64::MAX)).wait().unwrap().id, id(u64::MAX));
     let taken = store.grant(secs(10)).id(chosen.id).wait().unwrap_err();
-    assert!(taken.is_lease_exists() && !taken.is_unknown(), "{taken}");
+    assert_eq!(taken.kind(), ErrorKind::LeaseExists, "{taken}");
+    assert_eq!(taken.outcome(), WriteOutcome::NotApplied, "{taken}");
     store.revoke(chosen.id).wait().unwrap();
     store.grant(secs(10)).id(chosen.id).wait().unwrap();
 }
@@ -72,10 +73,10 @@ fn a_revocation_deletes_the_keys() {
         store.put(key, "1").lease(lease).wait().unwrap();
     }
     let refused = store.put("c", "1").lease(id(99)).wait().unwrap_err();
-    assert!(refused.is_lease_not_found(), "KV-31");
+    assert_eq!(refused.kind(), ErrorKind::LeaseNotFound, "KV-31");
     assert_eq!(store.revoke(lease).wait().unwrap().header.revision, Revision::new(4));
     assert_eq!(store.range(..).serializable().wait().unwrap().count, 0);
-    assert!(store.revoke(lease).wait().unwrap_err().is_lease_not_found());
+    assert_eq!(store.revoke(lease).wait().unwrap_err().kind(), ErrorKind::LeaseNotFound);
 }
 
 /// KV-55
@@ -98,9 +99,9 @@ fn a_keep_alive_of_an_unknown_lease_fails() {
     let lease = store.grant(secs(10)).wait().unwrap().id;
     assert_eq!(store.keep_alive(lease).wait().unwrap().ttl, secs(10));
     assert_eq!(block_on_async(&node, store.keep_alive(lease)).unwrap().ttl, secs(10));
-    assert!(store.keep_alive(id(99)).wait().unwrap_err().is_lease_not_found());
+    assert_eq!(store.keep_alive(id(99)).wait().unwrap_err().kind(), ErrorKind::LeaseNotFound);
     node.set_response(FakeResponse::Command(CommandResponse::Superseded));
-    assert!(store.keep_alive(lease).wait().unwrap_err().is_unknown());
+    assert_eq!(store.keep_alive(lease).wait().unwrap_err().outcome(), WriteOutcome::Unknown);
 }
 
 /// Awaits a future. Meanwhile the node responds at once, because no blocking call runs its log I/O.
@@ -135,7 +136,7 @@ fn time_to_live_is_empty_for_an_unknown_lease() {
     assert_eq!((nothing.id, nothing.granted, nothing.remaining), (id(99), None, None));
     assert!(nothing.keys.is_empty());
     node.set_response(FakeResponse::Fail(ErrorKind::Timeout));
-    assert!(store.time_to_live(lease).wait().unwrap_err().is_timeout());
+    assert_eq!(store.time_to_live(lease).wait().unwrap_err().kind(), ErrorKind::Timeout);
 }
 
 /// LSE-21
@@ -158,7 +159,11 @@ fn a_lease_belongs_to_the_scope_of_its_grant() {
     let own = inside.grant(secs(10)).wait().unwrap().id;
     inside.put("k", "1").lease(own).wait().unwrap();
     for key in ["b", "a/"] {
-        assert!(store.put(key, "1").lease(own).wait().unwrap_err().is_lease_not_found(), "{key}");
+        assert_eq!(
+            store.put(key, "1").lease(own).wait().unwrap_err().kind(),
+            ErrorKind::LeaseNotFound,
+            "{key}"
+        );
     }
     // A lease of the whole store can have keys in any scope, but does not belong to that scope.
     inside.put("l", "1").lease(all).wait().unwrap();
@@ -171,9 +176,12 @@ fn a_lease_belongs_to_the_scope_of_its_grant() {
     assert_eq!(inside.keep_alive(nested).wait().unwrap().ttl, secs(20));
     for (store, lease) in [(&inside, all), (&store.scoped("b/"), own)] {
         assert_eq!(store.time_to_live(lease).wait().unwrap().granted, None);
-        assert!(store.keep_alive(lease).wait().unwrap_err().is_lease_not_found());
-        assert!(store.session(secs(10)).lease(lease).wait().unwrap_err().is_lease_not_found());
-        assert!(store.revoke(lease).wait().unwrap_err().is_lease_not_found());
+        assert_eq!(store.keep_alive(lease).wait().unwrap_err().kind(), ErrorKind::LeaseNotFound);
+        assert_eq!(
+            store.session(secs(10)).lease(lease).wait().unwrap_err().kind(),
+            ErrorKind::LeaseNotFound
+        );
+        assert_eq!(store.revoke(lease).wait().unwrap_err().kind(), ErrorKind::LeaseNotFound);
     }
     store.revoke(own).wait().unwrap();
     inside.revoke(nested).wait().unwrap();

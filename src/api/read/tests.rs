@@ -65,11 +65,15 @@ fn an_at_least_read_is_local_if_the_revision_is_applied() {
     assert_eq!(store.range(..).at_least(rev(1)).wait().unwrap().count, 1);
     assert_eq!(store.chunks(..).at_least(rev(2)).wait().unwrap().into_iter().count(), 1);
     assert_eq!(node.take_log(), [""; 0]);
-    assert!(store.get("a").at_least(rev(3)).wait().unwrap_err().is_unavailable());
+    assert_eq!(store.get("a").at_least(rev(3)).wait().unwrap_err().kind(), ErrorKind::Unavailable);
     let error = store.get("a").serializable().at_least(rev(3)).wait().unwrap_err();
-    assert!(error.is_unavailable(), "the bound also applies to serializable reads");
+    assert_eq!(
+        error.kind(),
+        ErrorKind::Unavailable,
+        "the bound also applies to serializable reads"
+    );
     let error = store.get("a").at_least(rev(0)).wait().unwrap_err();
-    assert!(error.is_unavailable(), "0 is no bound, so the read is linearizable");
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "0 is no bound, so the read is linearizable");
 }
 
 #[test]
@@ -102,16 +106,20 @@ fn a_max_staleness_read_is_local_if_the_state_is_recent_enough() {
     let old = Duration::from_secs(3);
     let recent = Duration::from_secs(2);
     let read = |age| store.get("a").max_staleness(age).wait();
-    assert!(read(Duration::MAX).unwrap_err().is_unavailable(), "the age is unknown");
+    assert_eq!(
+        read(Duration::MAX).unwrap_err().kind(),
+        ErrorKind::Unavailable,
+        "the age is unknown"
+    );
     node.set_staleness(old);
-    assert!(read(recent).unwrap_err().is_unavailable());
+    assert_eq!(read(recent).unwrap_err().kind(), ErrorKind::Unavailable);
     assert!(read(old).unwrap().kv.is_some());
     assert_eq!(store.range(..).max_staleness(old).wait().unwrap().count, 1);
     // If two bounds are set, both must hold.
     let read = |age, least| store.get("a").max_staleness(age).at_least(rev(least)).wait();
     assert!(read(old, 2).unwrap().kv.is_some());
-    assert!(read(old, 3).unwrap_err().is_unavailable());
-    assert!(read(recent, 2).unwrap_err().is_unavailable());
+    assert_eq!(read(old, 3).unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!(read(recent, 2).unwrap_err().kind(), ErrorKind::Unavailable);
     node.set_leads_alone(true);
     assert!(read(Duration::ZERO, 2).unwrap().kv.is_some(), "there is no newer state");
 }

@@ -9,6 +9,7 @@ use crate::api::tests::fake::{FakeMode, MAX_REQUEST_BYTES, fake_node};
 use crate::api::{Cache, Compare, Store, Transaction, Watcher};
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::{Leadership, LockGuard};
+use crate::error::{ErrorKind, WriteOutcome};
 use crate::mvcc::{Order, SortBy};
 use crate::state_machine::COMMAND_HEADER_BYTES;
 use crate::testing::effort::proptest_cases;
@@ -61,7 +62,7 @@ fn operations_on_the_whole_store_fail_on_a_scoped_handle() {
     store.put("a/k", "v").wait().unwrap();
     node.take_log();
     let error = store.scoped("a/").compact(Revision::new(2)).wait().unwrap_err();
-    assert!(error.is_invalid() && !error.is_unknown());
+    assert!(error.is_invalid() && error.outcome() == WriteOutcome::NotApplied);
     let text = "a compaction covers the whole store: not available on a scoped handle";
     assert_eq!(error.to_string(), text);
     assert_eq!(node.take_log(), [""; 0]);
@@ -74,7 +75,10 @@ fn a_prefix_counts_for_the_size_of_a_request() {
     let store = store();
     let value = vec![0; MAX_REQUEST_BYTES - COMMAND_HEADER_BYTES - 24];
     store.put("k", value.clone()).wait().unwrap();
-    assert!(store.scoped([b'p'; 24].to_vec()).put("k", value).wait().unwrap_err().is_too_large());
+    assert_eq!(
+        store.scoped([b'p'; 24].to_vec()).put("k", value).wait().unwrap_err().kind(),
+        ErrorKind::TooLarge
+    );
 }
 
 #[test]
@@ -152,7 +156,7 @@ impl RangeChoice {
         match self.clone() {
             Self::Key(key) => KeyRange::key(key),
             Self::Between(start, end) => KeyRange::from(start..end),
-            Self::From(start) => KeyRange::starting_at(start),
+            Self::From(start) => KeyRange::from(start..),
             Self::Prefix(prefix) => KeyRange::prefix(prefix),
             Self::All => KeyRange::all(),
         }

@@ -10,7 +10,7 @@ use crate::api::tests::fake::{
 use crate::api::{Session, Store};
 use crate::base::ids::LeaseId;
 use crate::base::sync::wake_signal::WakeSignal;
-use crate::error::ErrorKind;
+use crate::error::{ErrorKind, WriteOutcome};
 use crate::requests::Scheduler;
 
 fn secs(seconds: u64) -> Duration {
@@ -41,7 +41,7 @@ fn a_session_has_a_longer_minimum_ttl() {
     assert_eq!(store.session(secs(10)).lease(lease).wait().unwrap().ttl(), MIN_TTL);
 }
 
-/// HLP-1: Without the check of the scope, the lock would fail with `is_lost`, and its caller would
+/// HLP-1: Without the check of the scope, the lock would fail with `Lost`, and its caller would
 /// open new sessions forever.
 #[test]
 fn a_session_holds_locks_in_its_scope_only() {
@@ -178,7 +178,7 @@ fn a_session_may_adopt_a_lease() {
     let session = store.session(Duration::ZERO).lease(lease).wait().unwrap();
     assert_eq!((session.lease(), session.ttl()), (lease, secs(30)), "as it was granted");
     let refused = store.session(secs(10)).lease(id(0x63)).wait().unwrap_err();
-    assert!(refused.is_lease_not_found());
+    assert_eq!(refused.kind(), ErrorKind::LeaseNotFound);
     let log = node.take_log();
     assert!(log.iter().any(|line| line.starts_with("adopt 63")), "{log:?}");
 }
@@ -235,10 +235,11 @@ fn dropping_revokes_in_the_background_and_orphaning_does_not() {
 fn a_failed_request_for_a_session_returns_the_reason() {
     let (node, store) = node();
     node.set_response(FakeResponse::Fail(ErrorKind::Overloaded));
-    assert!(store.session(secs(10)).wait().unwrap_err().is_overloaded());
+    assert_eq!(store.session(secs(10)).wait().unwrap_err().kind(), ErrorKind::Overloaded);
     node.set_response(FakeResponse::Dropped);
     let error = store.session(secs(10)).wait().unwrap_err();
-    assert!(error.is_closed() && error.is_unknown(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Closed, "{error}");
+    assert_eq!(error.outcome(), WriteOutcome::Unknown, "{error}");
 }
 
 /// REC-5
@@ -260,6 +261,6 @@ fn the_node_revokes_after_a_rejected_close() {
     let session = store.session(secs(10)).wait().unwrap();
     let lease = session.lease();
     node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
-    assert!(session.close().wait().unwrap_err().is_overloaded());
+    assert_eq!(session.close().wait().unwrap_err().kind(), ErrorKind::Overloaded);
     assert_eq!(node.take_leases_to_revoke(), [lease]);
 }

@@ -8,7 +8,7 @@ use crate::api::Store;
 use crate::api::tests::fake::stepping::poll_once;
 use crate::api::tests::fake::{FakeMode, FakeNode, fake_node};
 use crate::base::ids::LeaseId;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result, WriteOutcome};
 use crate::{KeyRange, Op, Session};
 
 const TTL: Duration = Duration::from_secs(10);
@@ -32,14 +32,16 @@ fn node() -> (Arc<FakeNode>, Store, Session) {
 #[track_caller]
 fn assert_cost<T: Debug>(node: &FakeNode, cost: u64, write: impl Fn() -> Result<T>) {
     node.set_quota(node.live_bytes() + cost);
-    assert!(write().unwrap_err().is_no_space());
+    assert_eq!(write().unwrap_err().kind(), ErrorKind::NoSpace);
     node.set_quota(node.live_bytes() + cost + 1);
     write().unwrap();
 }
 
 #[track_caller]
 fn assert_no_space(errors: &[Option<Error>]) {
-    let is_rejected = |error: &Option<Error>| error.as_ref().is_some_and(Error::is_no_space);
+    let is_rejected = |error: &Option<Error>| {
+        error.as_ref().is_some_and(|error| error.kind() == ErrorKind::NoSpace)
+    };
     assert!(errors.iter().all(is_rejected), "{errors:?}");
 }
 
@@ -50,7 +52,8 @@ fn a_write_must_fit_below_the_quota() {
     let bytes = node.live_bytes();
     node.set_quota(bytes + COST);
     let error = store.put("key", "value").wait().unwrap_err();
-    assert!(error.is_no_space() && !error.is_unknown(), "ERR-11: {error}");
+    assert_eq!(error.kind(), ErrorKind::NoSpace);
+    assert_eq!(error.outcome(), WriteOutcome::NotApplied, "ERR-11: {error}");
     let text = format!(
         "no space for {COST} more bytes: the live data has {bytes} bytes (quota_bytes is {}); \
          delete keys",
@@ -88,7 +91,7 @@ fn history_counts_if_all_of_it_is_retained() {
     node.set_quota(2 * node.live_bytes());
     let put = || store.put("key", "value").wait();
     let error = (0..100).find_map(|_| put().err()).unwrap();
-    assert!(error.is_no_space(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::NoSpace, "{error}");
     assert!(error.to_string().ends_with("delete keys, then compact"), "{error}");
     // The compaction suffices: the quota does not wait for garbage collection.
     store.compact(node.revision()).wait().unwrap();
@@ -115,7 +118,7 @@ fn an_accepted_write_is_applied() {
     assert!(accepted.iter_mut().all(|put| poll_once(put).is_none()), "each put alone fits");
     node.respond();
     assert!(accepted.iter_mut().all(|put| poll_once(put).unwrap().is_ok()));
-    assert!(store.put("new", "value").wait().unwrap_err().is_no_space());
+    assert_eq!(store.put("new", "value").wait().unwrap_err().kind(), ErrorKind::NoSpace);
 }
 
 /// ALM-7
@@ -158,7 +161,7 @@ fn a_full_store_accepts_a_write_that_frees_space() {
     assert_no_space(&[exchange("a0", 101).wait().err(), exchange("none", 0).wait().err()]);
     let twice = (Op::delete("a0"), Op::delete("a0"), Op::put("b0", vec![0; 101]));
     assert_no_space(&[store.txn().then(twice).wait().err()]);
-    let skipped = (Op::delete(KeyRange::starting_at("z")), Op::put("b0", ""));
+    let skipped = (Op::delete(KeyRange::from("z"..)), Op::put("b0", ""));
     assert_no_space(&[store.txn().then(skipped).wait().err()]);
     exchange("a0", 100).wait().unwrap();
     store.put("a1", "shorter").wait().unwrap();

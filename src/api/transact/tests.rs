@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::*;
 use crate::api::Store;
 use crate::api::tests::fake::{FakeMode, fake_node, filled_node};
+use crate::error::{ErrorKind, WriteOutcome};
 
 fn value(store: &Store, key: &'static str) -> Option<Vec<u8>> {
     store.get(key).wait().unwrap().kv.map(|kv| kv.value().to_vec())
@@ -226,7 +227,8 @@ fn attempts_are_bounded() {
         tx.put("x", "1")
     });
     let error = always.max_attempts(3).wait().unwrap_err();
-    assert!(error.is_conflict() && !error.is_unknown() && error.to_string().contains('3'));
+    assert_eq!(error.kind(), ErrorKind::Conflict);
+    assert!(error.outcome() == WriteOutcome::NotApplied && error.to_string().contains('3'));
     assert_eq!((ran.get(), value(&store, "x")), (3, None));
 }
 
@@ -366,7 +368,7 @@ fn a_completed_call_never_starts_again() {
     while poll().is_pending() {}
     for _ in 0..3 {
         let Poll::Ready(Err(error)) = poll() else { panic!("the request has started again") };
-        assert!(error.is_invalid() && error.is_unknown());
+        assert!(error.is_invalid() && error.outcome() == WriteOutcome::Unknown);
     }
     assert_eq!(ran.get(), 1);
 }

@@ -186,7 +186,7 @@ impl Transaction {
     /// # Errors
     ///
     /// [`is_invalid`](crate::Error::is_invalid) for an empty key. If the lease does not exist, the
-    /// commit fails with [`is_lease_not_found`](crate::Error::is_lease_not_found).
+    /// commit fails with [`LeaseNotFound`](crate::ErrorKind::LeaseNotFound).
     pub fn put_leased(
         &mut self,
         key: impl IntoBytes,
@@ -252,7 +252,7 @@ impl Transaction {
         };
         let result = request.await;
         if let Err(error) = &result {
-            self.failed_read.get_or_insert_with(|| error.duplicate());
+            self.failed_read.get_or_insert_with(|| error.clone());
         }
         result
     }

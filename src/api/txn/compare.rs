@@ -84,6 +84,8 @@ impl Compare {
 
     /// Checks that an [attribute](crate::kv::Attributes) exists and has this value.
     ///
+    /// This function is [unstable](crate#stability).
+    ///
     /// A transaction with a condition on attributes counts as a write, even if it only reads.
     ///
     /// ```
@@ -95,6 +97,8 @@ impl Compare {
     }
 
     /// Checks that an attribute does not exist, or that no attribute of a range exists.
+    ///
+    /// This function is [unstable](crate#stability).
     ///
     /// See [`attribute`](Self::attribute).
     pub fn no_attribute(keys: impl Into<KeyRange>) -> Self {

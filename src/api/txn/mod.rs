@@ -53,15 +53,15 @@ use crate::state_machine::txn::TxnCommand;
 ///
 /// - [`is_invalid`](crate::Error::is_invalid) for an empty key, for options that contradict each
 ///   other, for a read option on a write, and for an operation whose fence the transaction lacks.
-/// - [`is_too_large`](crate::Error::is_too_large) if there are more than `max_txn_ops` conditions
+/// - [`TooLarge`](crate::ErrorKind::TooLarge) if there are more than `max_txn_ops` conditions
 ///   or operations in a branch, more than 16 levels of nesting, or too many bytes. A nested
 ///   transaction shares the limit with the transaction around it.
-/// - [`is_duplicate_key`](crate::Error::is_duplicate_key) if a branch writes a key twice.
+/// - [`DuplicateKey`](crate::ErrorKind::DuplicateKey) if a branch writes a key twice.
 ///
 /// Errors that are detected when the transaction is executed. Only the branch that is taken can
 /// cause them, and the transaction then changes nothing:
-/// [`is_lease_not_found`](crate::Error::is_lease_not_found),
-/// [`is_key_not_found`](crate::Error::is_key_not_found),
+/// [`LeaseNotFound`](crate::ErrorKind::LeaseNotFound),
+/// [`KeyNotFound`](crate::ErrorKind::KeyNotFound),
 /// [`is_compacted`](crate::Error::is_compacted) and
 /// [`is_future_revision`](crate::Error::is_future_revision).
 ///

@@ -202,7 +202,7 @@ impl Op {
             }
             OpKind::Txn(txn) => OpCommand::Txn(txn.to_command(txn_store)?),
             OpKind::Job(job) => OpCommand::Job(job.clone()),
-            OpKind::Failed(error) => return Err(error.duplicate()),
+            OpKind::Failed(error) => return Err(Error::clone(error)),
         })
     }
 }

@@ -3,6 +3,7 @@ use std::time::Duration;
 use super::*;
 use crate::api::tests::fake::{FakeMode, FakeResponse, MAX_TXN_OPS, fake_node, filled_node};
 use crate::base::ids::{LeaseId, Revision};
+use crate::error::{ErrorKind, WriteOutcome};
 use crate::mvcc::KeyRange;
 use crate::state_machine::txn::TxnCommandResponse;
 use crate::state_machine::{CommandResponse, Rejection};
@@ -222,13 +223,13 @@ fn an_invalid_transaction_is_rejected_before_it_is_submitted() {
     let empty = store.txn().or_else(Op::get("")).wait();
     assert!(rejected(empty.err()).is_invalid(), "SEL-4, TXN-7");
     let twice = store.txn().or_else((Op::put("a", "1"), Op::delete("a".."c"))).wait();
-    assert!(rejected(twice.err()).is_duplicate_key(), "TXN-9, ERR-6");
+    assert_eq!(rejected(twice.err()).kind(), ErrorKind::DuplicateKey, "TXN-9, ERR-6");
     let many = store.txn().then(vec![Op::get("a"); MAX_TXN_OPS + 1]).wait();
-    assert!(rejected(many.err()).is_too_large(), "TXN-6, ERR-5");
+    assert_eq!(rejected(many.err()).kind(), ErrorKind::TooLarge, "TXN-6, ERR-5");
     let both = store.txn().then(Op::put("a", "1").ignore_value()).wait();
     assert!(rejected(both.err()).is_invalid(), "KV-34");
     let large = store.txn().then(Op::put("a", vec![0; 600])).wait();
-    assert!(rejected(large.err()).is_too_large(), "SEL-10");
+    assert_eq!(rejected(large.err()).kind(), ErrorKind::TooLarge, "SEL-10");
 }
 
 #[test]
@@ -236,20 +237,27 @@ fn a_transaction_that_fails_when_applied_changes_nothing() {
     let (node, store) = filled_node();
     let result = store.txn().then((Op::put("c", "3"), Op::put("z", "").ignore_value())).wait();
     let error = result.unwrap_err();
-    assert!(error.is_key_not_found() && !error.is_unknown(), "TXN-8, ERR-2: {error}");
+    assert_eq!(error.kind(), ErrorKind::KeyNotFound);
+    assert_eq!(error.outcome(), WriteOutcome::NotApplied, "TXN-8, ERR-2: {error}");
     assert_eq!(store.range(..).wait().unwrap().count, 2);
     node.set_response(FakeResponse::Command(CommandResponse::Rejected(Rejection::LeaseNotFound(
         LeaseId::new(5),
     ))));
     let leased = store.txn().then(Op::put("c", "3").lease(LeaseId::new(5))).wait();
-    assert!(leased.unwrap_err().is_lease_not_found(), "KV-31");
+    assert_eq!(leased.unwrap_err().kind(), ErrorKind::LeaseNotFound, "KV-31");
     node.set_response(FakeResponse::Command(CommandResponse::Superseded));
-    assert!(store.txn().then(Op::put("c", "3")).wait().unwrap_err().is_unknown());
+    assert_eq!(
+        store.txn().then(Op::put("c", "3")).wait().unwrap_err().outcome(),
+        WriteOutcome::Unknown
+    );
     // A response without the results of the operations is an error.
     let incomplete =
         TxnCommandResponse { revision: rev(3), succeeded: true, responses: Vec::new() };
     node.set_response(FakeResponse::Command(CommandResponse::Txn(incomplete)));
-    assert!(store.txn().then(Op::put("c", "3")).wait().unwrap_err().is_unknown());
+    assert_eq!(
+        store.txn().then(Op::put("c", "3")).wait().unwrap_err().outcome(),
+        WriteOutcome::Unknown
+    );
 }
 
 /// HLP-1

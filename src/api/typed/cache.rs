@@ -37,7 +37,7 @@ impl<T, C: Codec<T>> TypedCache<T, C> {
     ///
     /// # Errors
     ///
-    /// [`is_undecodable`](crate::Error::is_undecodable), and the errors of [`Cache::get`].
+    /// [`Undecodable`](crate::ErrorKind::Undecodable), and the errors of [`Cache::get`].
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Typed<T>>> {
         self.cache.get(key)?.map(decode::<T, C>).transpose()
     }
@@ -46,7 +46,7 @@ impl<T, C: Codec<T>> TypedCache<T, C> {
     ///
     /// # Errors
     ///
-    /// [`is_undecodable`](crate::Error::is_undecodable), and the errors of [`Cache::range`].
+    /// [`Undecodable`](crate::ErrorKind::Undecodable), and the errors of [`Cache::range`].
     pub fn range(&self, range: impl Into<KeyRange>) -> Result<Vec<Typed<T>>> {
         self.cache.range(range)?.into_iter().map(decode::<T, C>).collect()
     }

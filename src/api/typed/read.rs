@@ -22,7 +22,7 @@ use crate::mvcc::{Order, SortBy};
 ///
 /// # Errors
 ///
-/// The errors of the untyped read, and [`is_undecodable`](crate::Error::is_undecodable) if a value
+/// The errors of the untyped read, and [`Undecodable`](crate::ErrorKind::Undecodable) if a value
 /// cannot be decoded.
 ///
 /// ```no_run
@@ -77,15 +77,6 @@ macro_rules! impl_typed_read {
             /// See [`TypedRead`].
             pub fn wait(self) -> Result<V> {
                 (self.decode)(self.read.wait())
-            }
-
-            /// Sets the timeout and blocks: the same as `.timeout(timeout).wait()`.
-            ///
-            /// # Errors
-            ///
-            /// See [`TypedRead`].
-            pub fn wait_timeout(self, timeout: Duration) -> Result<V> {
-                self.timeout(timeout).wait()
             }
         }
     )+};

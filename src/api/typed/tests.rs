@@ -6,6 +6,7 @@ use serde::Deserialize;
 use super::*;
 use crate::api::tests::fake::{FakeMode, fake_node};
 use crate::base::ids::Revision;
+use crate::error::{ErrorKind, WriteOutcome};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct TypedTestJob {
@@ -68,7 +69,8 @@ fn a_decoding_error_names_the_key_and_the_revision() {
         jobs.range(..).wait().unwrap_err(),
         block_on(jobs.get("2")).unwrap_err(),
     ] {
-        assert!(error.is_undecodable() && !error.is_unknown() && !error.is_corrupt());
+        assert_eq!(error.kind(), ErrorKind::Undecodable);
+        assert!(error.outcome() == WriteOutcome::NotApplied && !error.is_corrupt());
         let text = error.to_string();
         assert!(
             text.starts_with(r#"cannot decode the value of "2" at revision 3: invalid type"#),
@@ -77,7 +79,7 @@ fn a_decoding_error_names_the_key_and_the_revision() {
         assert!(error.codec_error().unwrap().is::<serde_json::Error>());
     }
     let without_value = jobs.store().range("1").keys_only().wait().unwrap().kvs.remove(0);
-    assert!(jobs.decode(without_value).unwrap_err().is_undecodable());
+    assert_eq!(jobs.decode(without_value).unwrap_err().kind(), ErrorKind::Undecodable);
     assert!(jobs.get("1").wait().unwrap().is_some(), "other keys are readable");
 }
 
@@ -87,7 +89,7 @@ fn an_encoding_error_is_returned_before_a_request_is_sent() {
     // Only strings can be keys of a JSON object.
     let maps = store.typed::<BTreeMap<Vec<u8>, u8>>();
     let error = maps.put("k", &BTreeMap::from([(vec![1], 2)])).wait().unwrap_err();
-    assert!(error.is_invalid() && !error.is_unknown(), "{error}");
+    assert!(error.is_invalid() && error.outcome() == WriteOutcome::NotApplied, "{error}");
     assert!(error.to_string().starts_with("cannot encode the value: "), "{error}");
     assert!(error.codec_error().is_some());
     let error = maps.put("", &BTreeMap::from([(vec![1], 2)])).wait().unwrap_err();
@@ -114,7 +116,10 @@ fn a_custom_codec_can_be_used() {
     counters.put("n", 258).wait().unwrap();
     assert_eq!(store.get("n").wait().unwrap().kv.unwrap().value(), [0, 0, 1, 2]);
     assert_eq!(counters.clone().get("n").wait().unwrap().unwrap().value, 258);
-    assert!(counters.store().typed::<TypedTestJob>().get("n").wait().unwrap_err().is_undecodable());
+    assert_eq!(
+        counters.store().typed::<TypedTestJob>().get("n").wait().unwrap_err().kind(),
+        ErrorKind::Undecodable
+    );
 }
 
 #[test]

@@ -52,7 +52,7 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
     ///
     /// # Errors
     ///
-    /// [`is_undecodable`](crate::Error::is_undecodable), and the errors of [`Transaction::get`].
+    /// [`Undecodable`](crate::ErrorKind::Undecodable), and the errors of [`Transaction::get`].
     pub async fn get(&mut self, key: impl IntoBytes) -> Result<Option<T>> {
         let key = key.into_bytes();
         self.tx.get(key.clone()).await?.map(|value| Self::decode(&key, &value)).transpose()
@@ -63,7 +63,7 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
     ///
     /// # Errors
     ///
-    /// [`is_undecodable`](crate::Error::is_undecodable), and the errors of [`Transaction::range`].
+    /// [`Undecodable`](crate::ErrorKind::Undecodable), and the errors of [`Transaction::range`].
     pub async fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, T)>> {
         let pairs = self.tx.read_range(range.into(), true).await?.into_iter();
         pairs.map(|(key, value)| Self::decode(&key, &value).map(|value| (key, value))).collect()

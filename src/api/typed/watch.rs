@@ -95,8 +95,7 @@ pub struct TypedListing<T> {
     /// The member that has responded, and the revision of the listing.
     pub header: Header,
     /// The keys of the range with their decoded values, in ascending order. If a value cannot be
-    /// decoded, its item is an error for which [`is_undecodable`](crate::Error::is_undecodable) is
-    /// true.
+    /// decoded, its item is an error of the kind [`Undecodable`](crate::ErrorKind::Undecodable).
     pub kvs: Vec<Result<Typed<T>>>,
     /// A watcher that delivers every event after the revision in `header`.
     pub watcher: TypedWatcher<T>,
@@ -202,7 +201,7 @@ impl<T> TypedEvent<T> {
     ///
     /// # Errors
     ///
-    /// [`is_undecodable`](crate::Error::is_undecodable) if the codec cannot decode the value.
+    /// [`Undecodable`](crate::ErrorKind::Undecodable) if the codec cannot decode the value.
     pub fn value(&self) -> Result<Option<T>> {
         match self.kind() {
             EventKind::Put => (self.decode)(self.kv()).map(Some),
@@ -214,7 +213,7 @@ impl<T> TypedEvent<T> {
     ///
     /// # Errors
     ///
-    /// [`is_undecodable`](crate::Error::is_undecodable) if the codec cannot decode the value.
+    /// [`Undecodable`](crate::ErrorKind::Undecodable) if the codec cannot decode the value.
     pub fn prev_value(&self) -> Result<Option<T>> {
         self.prev().map(self.decode).transpose()
     }

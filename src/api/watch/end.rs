@@ -52,7 +52,7 @@ pub enum WatchEnd {
     /// The watcher has failed with this error:
     ///
     /// - The member has refused the watcher of a client, for example because it lacks the access.
-    /// - The members [refuse](Error::is_refused) the client itself.
+    /// - The members [refuse](ErrorKind::Refused) the client itself.
     /// - The value of an event is damaged on the disk, and no other member has supplied it.
     /// - The state of the node has [diverged](crate::CheckStatus::divergence_alarm), so the last
     ///   events may have been wrong.
@@ -115,7 +115,7 @@ impl From<WatchEnd> for Error {
             }
             WatchEnd::NoLeader => Self::new(ErrorKind::Unavailable, text),
             WatchEnd::Closed => Self::new(ErrorKind::Closed, text),
-            WatchEnd::Halted(error) | WatchEnd::Failed(error) => error.duplicate(),
+            WatchEnd::Halted(error) | WatchEnd::Failed(error) => Self::clone(&error),
         }
     }
 }

@@ -191,9 +191,9 @@ impl Watch {
     /// # Errors
     ///
     /// - [`is_invalid`](crate::Error::is_invalid) if the key is empty or the range contains no key.
-    /// - [`is_unavailable`](crate::Error::is_unavailable) if a leader is required and this member
+    /// - [`Unavailable`](ErrorKind::Unavailable) if a leader is required and this member
     ///   knows none.
-    /// - [`is_closed`](crate::Error::is_closed) or [`is_halted`](crate::Error::is_halted) if the
+    /// - [`Closed`](ErrorKind::Closed) or [`Halted`](ErrorKind::Halted) if the
     ///   node has shut down.
     ///
     /// If the first revision is compacted, the call succeeds, and the watcher ends with

@@ -27,7 +27,7 @@ use crate::api::call::{CallContext, StepsLeft, unexpected_response};
 use crate::api::retry::{LoopMonitor, Retry, pause};
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyValue;
 
 /// The number of values that a listing reads concurrently if it must read them separately.
@@ -158,13 +158,15 @@ impl Reflector {
                     PullResult::End(WatchEnd::Compacted(_)) => self.phase = Phase::Outdated,
                     // The members may have accepted the client again since the watcher failed. If
                     // they have not, the listing fails at once with the same error.
-                    PullResult::End(WatchEnd::Failed(error)) if error.is_refused() => {
+                    PullResult::End(WatchEnd::Failed(error))
+                        if error.kind() == ErrorKind::Refused =>
+                    {
                         self.phase = Phase::Outdated;
                     }
                     PullResult::End(WatchEnd::Failed(error)) => {
                         self.failure = Some(Arc::clone(&error));
                         let ran_for = self.store().now().since(self.listed_at);
-                        self.start_pause(error.duplicate(), ran_for)?;
+                        self.start_pause(Error::clone(&error), ran_for)?;
                     }
                     PullResult::End(end) => return Ok(PullResult::End(end)),
                 },
@@ -222,7 +224,7 @@ impl Reflector {
     fn await_repair(&mut self, contents: &RangeContents) {
         self.repaired = contents.unreadable.first().map(|first| {
             let keys = contents.unreadable.iter().map(|key| key.kv.detached()).collect();
-            let error = first.error.duplicate();
+            let error = first.error.clone();
             let retry = self.monitor.retry();
             StepsLeft::new(wait_until_readable(self.store().clone(), keys, error, retry))
         });
@@ -274,7 +276,9 @@ impl WatchedRange {
 
 /// Returns whether a read has failed because of one of its values.
 fn is_caused_by_value(error: &Error) -> bool {
-    error.is_corrupt() || (error.is_io() && !error.is_exhausted()) || error.is_too_large()
+    error.is_corrupt()
+        || (error.kind() == ErrorKind::Io && !error.is_exhausted())
+        || error.kind() == ErrorKind::TooLarge
 }
 
 /// Returns the result of a listing. If one of the values has made it fail, lists the others.

@@ -15,7 +15,7 @@ use crate::base::sync::wake_signal::WakeSignal;
 use crate::base::time::Instant;
 use crate::mvcc::KeyRange;
 use crate::watch::{WatchBatch, WatchEnd, Watcher};
-use crate::{EventKind, Revision, WatchId};
+use crate::{ErrorKind, EventKind, Revision, WatchId};
 
 fn rev(revision: u64) -> Revision {
     Revision::new(revision)
@@ -263,7 +263,7 @@ fn a_watcher_that_requires_a_leader_ends_without_one() {
     let mut other = store.watch("a").start().unwrap();
     node.set_leader(false, false);
     let error = store.watch("a").require_leader().start().unwrap_err();
-    assert!(error.is_unavailable(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert_eq!(drain(&mut requiring), [""; 0], "a short time without a leader does not end it");
     node.set_leader(false, true);
     assert!(matches!(requiring.next().wait(), Some(Err(WatchEnd::NoLeader))));

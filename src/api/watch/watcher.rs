@@ -9,6 +9,7 @@ use super::pull::{Next, Pull, PullResult, WatchEndState, WatchIter, impl_stream}
 use super::{Watch, WatchBatch, WatchCompacted, WatchEnd};
 use crate::api::{Scope, Store};
 use crate::base::ids::{Revision, WatchId};
+use crate::error::ErrorKind;
 use crate::mvcc::watch::{CursorOutput, EventCursor, WatchCanceller};
 use crate::mvcc::{Event, KeyValue, Query, RangePage};
 
@@ -220,7 +221,11 @@ pub(super) fn convert_output(
 /// Returns the `WatchEnd` that a watcher reports after its backend has shut down.
 pub(super) fn end_after_shutdown(store: &Store) -> WatchEnd {
     let error = store.shutdown_error();
-    if error.is_halted() { WatchEnd::Halted(Arc::new(error)) } else { WatchEnd::Closed }
+    if error.kind() == ErrorKind::Halted {
+        WatchEnd::Halted(Arc::new(error))
+    } else {
+        WatchEnd::Closed
+    }
 }
 
 impl fmt::Debug for Watcher {

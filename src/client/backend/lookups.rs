@@ -119,7 +119,9 @@ impl ClientLookups {
     pub(super) fn on_reply(&mut self, cx: &mut ClientContext, id: u64, response: Response) {
         let Some(pending) = self.pending.get(&id) else { return };
         let has_time = pending.deadline.is_some_and(|deadline| cx.now < deadline);
-        if has_time && matches!(&response, Response::Failed(error) if error.is_timeout()) {
+        if has_time
+            && matches!(&response, Response::Failed(error) if error.kind() == ErrorKind::Timeout)
+        {
             // The member's own request timeout has expired, but the caller's deadline has not. So
             // send the read again.
             if self.unsent_reads.insert(id) {
@@ -157,7 +159,7 @@ impl ClientLookups {
 
     pub(super) fn fail_all(&mut self, cx: &mut ClientContext, error: &Error) {
         for pending in std::mem::take(self).pending.into_values() {
-            cx.fail(pending.response, error.duplicate());
+            cx.fail(pending.response, error.clone());
         }
     }
 

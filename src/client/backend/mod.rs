@@ -167,7 +167,7 @@ impl Client {
 
     /// Fails with the reason if the client has ended.
     pub fn check_open(&self) -> Result<()> {
-        self.end.get().map_or(Ok(()), |end| Err(end.duplicate()))
+        self.end.get().map_or(Ok(()), |end| Err(end.clone()))
     }
 
     pub fn connection_state(&self) -> ConnectionState {

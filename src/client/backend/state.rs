@@ -368,9 +368,9 @@ impl ClientState {
             MemberMessage::Refused(error) => {
                 // A refusal before any member has served the client means that the client is
                 // misconfigured. End the client at once, so that `connect` fails with the reason.
-                let is_refusal = error.is_permission_denied()
+                let is_refusal = error.kind() == ErrorKind::PermissionDenied
                     || error.is_unsupported_format()
-                    || error.is_foreign();
+                    || error.kind() == ErrorKind::Foreign;
                 if is_refusal && !cx.was_served() {
                     cx.end = Some(error);
                 } else {
@@ -504,7 +504,7 @@ impl ClientState {
         self.watchers.shut_down(cx);
         let closers = self.closing.take().into_iter().flat_map(|closing| closing.responses);
         for response in self.timers.take_all().chain(self.pauses.take_all()).chain(closers) {
-            cx.fail(response, end.duplicate());
+            cx.fail(response, end.clone());
         }
         cx.wakeups.wakers.extend(self.connection.close());
         self.balancer.end_probe(cx);

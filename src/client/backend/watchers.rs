@@ -10,7 +10,7 @@ use super::state::ClientContext;
 use crate::base::ids::Revision;
 use crate::client::frame::{ClientFrame, WAIT_OVERHEAD_BYTES};
 use crate::client::stream::LinkStream;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::mvcc::watch::{NotifierQueue, RemoteEnd, RemoteWatcher, WatchSpec};
 use crate::mvcc::{Event, Position};
 use crate::transport::Lane;
@@ -200,9 +200,9 @@ impl ClientWatchers {
     }
 
     pub(super) fn on_failed(&mut self, cx: &mut ClientContext, id: u64, error: Error) {
-        let end = match error.compacted_revision() {
-            Some(compacted) => RemoteEnd::Compacted(compacted),
-            None => RemoteEnd::Failed(Arc::new(error)),
+        let end = match error.kind() {
+            ErrorKind::Compacted(compacted) => RemoteEnd::Compacted(compacted),
+            _ => RemoteEnd::Failed(Arc::new(error)),
         };
         let waker = self.change(cx, id, |watcher| watcher.end(end));
         cx.wakeups.wakers.extend(waker);

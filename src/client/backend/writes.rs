@@ -22,7 +22,7 @@ use crate::base::ids::{ClusterId, Index};
 use crate::base::time::Instant;
 use crate::client::frame::{ClientFrame, MAX_FLIGHT_BYTES, RelayedWrite};
 use crate::client::stream::{LinkStream, MAX_UNSENT_BYTES};
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, WriteOutcome};
 use crate::requests::{
     AgentContext, LeaseAgent, LeaseWrite, PendingWrite, PendingWrites, Request, RequestId,
     Response, ResponseSender, WriteOwner, must_repeat_cleanup,
@@ -221,7 +221,9 @@ impl ClientWrites {
             }
             // The member has refused to open an origin. Fail the callers' waiting writes too,
             // because it would refuse them for the same reason.
-            Response::Failed(error) if error.is_no_space() || error.is_overloaded() => {
+            Response::Failed(error)
+                if matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::Overloaded) =>
+            {
                 let refusal = || Error::new(error.kind(), error.to_string());
                 self.fail_where(cx, |write| {
                     (write.owner.is_caller() && !is_renewal(write)).then(refusal)
@@ -254,8 +256,10 @@ impl ClientWrites {
             }
             // The member's own request timeout has expired, but the write's deadline has not. So
             // send the write again.
-            Response::Failed(error) if error.is_timeout() && cx.now < write.deadline => {
-                self.pending.retry(sequence, error.is_unknown());
+            Response::Failed(error)
+                if error.kind() == ErrorKind::Timeout && cx.now < write.deadline =>
+            {
+                self.pending.retry(sequence, error.outcome() == WriteOutcome::Unknown);
             }
             Response::Failed(error) => self.on_refused(cx, sequence, error),
             _ => self.on_refused(cx, sequence, unexpected_response().with_unknown_outcome()),
@@ -269,7 +273,7 @@ impl ClientWrites {
             && is_cleanup(&owner)
             && !must_repeat_cleanup(&response)
         {
-            let error = error.duplicate();
+            let error = error.clone();
             cx.log(move |cluster| report_lost_cleanup(cluster, &error));
         }
         self.complete(cx, owner, response);
@@ -301,10 +305,10 @@ impl ClientWrites {
 
     /// Fails all callers' writes. Internal writes, such as cleanup, stay pending for the next link.
     pub(super) fn fail_callers(&mut self, cx: &mut ClientContext, error: &Error) {
-        self.fail_where(cx, |write| write.owner.is_caller().then(|| error.duplicate()));
+        self.fail_where(cx, |write| write.owner.is_caller().then(|| error.clone()));
         self.backlog_bytes = 0;
         for BacklogWrite { id, .. } in self.backlog.drain(..) {
-            cx.respond(id, Response::Failed(error.duplicate()));
+            cx.respond(id, Response::Failed(error.clone()));
         }
     }
 
@@ -354,11 +358,11 @@ impl ClientWrites {
         self.leases.end_where(cx, |_| true);
         for BacklogWrite { id, .. } in self.backlog.drain(..) {
             if let Some(caller) = self.callers.remove(&id) {
-                cx.fail(caller.response, end.duplicate());
+                cx.fail(caller.response, end.clone());
             }
         }
         for caller in std::mem::take(&mut self.callers).into_values() {
-            cx.fail(caller.response, end.duplicate().with_unknown_outcome());
+            cx.fail(caller.response, end.clone().with_unknown_outcome());
         }
     }
 

@@ -520,7 +520,7 @@ fn reports_shutdown(message: &MemberMessage) -> bool {
     else {
         return false;
     };
-    error.is_closed() || error.is_halted()
+    matches!(error.kind(), ErrorKind::Closed | ErrorKind::Halted)
 }
 
 impl LinkEnd for MemberLink {

@@ -140,7 +140,7 @@ impl ClientServer {
     /// Returns a link that only tells the client why it is not served.
     ///
     /// If this is the client's first link, [`connect`](crate::client::connect) fails with
-    /// [`is_permission_denied`](Error::is_permission_denied). Otherwise the client tries other
+    /// [`PermissionDenied`](crate::ErrorKind::PermissionDenied). Otherwise the client tries other
     /// members.
     pub fn refuse(reason: &str) -> Link {
         Link::new(RefusedLink::new(Error::denied(format!(

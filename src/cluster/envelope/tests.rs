@@ -5,6 +5,7 @@ use crate::base::format::FormatRange;
 use crate::base::ids::{BootId, Revision};
 use crate::base::members::{ClusterView, ViewMember};
 use crate::cluster::members::{HelloReply, Verdict};
+use crate::error::ErrorKind;
 use crate::mvcc::tests::fixtures::{assert_fixture, decoded};
 
 const FROM: NodeId = NodeId::new(7);
@@ -156,7 +157,7 @@ fn an_envelope_for_another_node_is_rejected() {
     let open = |to, from| Envelope::open(&to, NodeId::new(from), bytes.clone());
     assert!(open(address(1, 8), 7).is_ok());
     let foreign = open(address(2, 8), 7).unwrap_err();
-    assert!(foreign.is_foreign(), "{foreign}");
+    assert_eq!(foreign.kind(), ErrorKind::Foreign, "{foreign}");
     assert_eq!(foreign.to_string(), "envelope rejected: it is from cluster 1, this node is in 2");
     let rejected = [(address(1, 9), 7, "another receiver"), (address(1, 8), 9, "another sender")];
     for (to, from, what) in rejected {

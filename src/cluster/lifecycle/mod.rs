@@ -286,7 +286,7 @@ impl Core {
     /// Fails once the node has halted and has recorded the reason on its disk.
     fn check_running(&self) -> Result<()> {
         match &self.stage {
-            Stage::Halted(_, error) if !self.healing.is_marking => Err(error.duplicate()),
+            Stage::Halted(_, error) if !self.healing.is_marking => Err(error.clone()),
             _ => Ok(()),
         }
     }

@@ -36,7 +36,6 @@ impl Core {
                 && raft.leader.is_some()
                 && own.is_some_and(|own| members.has_final_role(own)),
             halted: None,
-            alarms: Vec::new(),
             raft,
             store: self.store_status(),
             disk: self.disk_status(),

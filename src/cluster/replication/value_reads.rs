@@ -328,7 +328,7 @@ impl<'a> ValueHandler<'a> {
         self.values.running -= 1;
         let pending = self.values.waiters.get_mut(&read.id)?;
         if let Some(repair) = repair
-            && result.as_ref().is_err_and(|error| !error.is_too_large())
+            && result.as_ref().is_err_and(|error| error.kind() != ErrorKind::TooLarge)
         {
             let may_wait = matches!(pending.waiter, ValueWaiter::Entry) && !repair.is_hopeless;
             let is_first_failure = !pending.has_failed;

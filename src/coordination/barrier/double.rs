@@ -66,14 +66,14 @@ impl DoubleBarrier {
     ///
     /// # Errors
     ///
-    /// - [`is_conflict`](crate::Error::is_conflict) if the barrier is full. It stays full until all
+    /// - [`Conflict`](ErrorKind::Conflict) if the barrier is full. It stays full until all
     ///   its participants have left.
     /// - [`is_invalid`](crate::Error::is_invalid) if the count is 0, or if the participants in the
     ///   barrier have specified a different count.
-    /// - [`is_too_large`](crate::Error::is_too_large) if the count is above `max_txn_ops`, because
+    /// - [`TooLarge`](ErrorKind::TooLarge) if the count is above `max_txn_ops`, because
     ///   one transaction checks that all participants are there.
-    /// - [`is_lost`](crate::Error::is_lost) if the session ends.
-    /// - [`is_timeout`](crate::Error::is_timeout) after a [`timeout`](Call::timeout).
+    /// - [`Lost`](ErrorKind::Lost) if the session ends.
+    /// - [`Timeout`](ErrorKind::Timeout) after a [`timeout`](Call::timeout).
     /// - The errors of [`Txn`](crate::txn::Txn).
     pub fn enter(&self, session: &Session) -> Call<BarrierGuard> {
         let prepared =
@@ -123,7 +123,7 @@ impl DoubleBarrierKeys {
         let guard = loop {
             match self.queue.enter(session_ref, &options, context).await {
                 // The ready key exists. Delete it if it is left over from an earlier round.
-                Err(error) if error.is_conflict() => {
+                Err(error) if error.kind() == ErrorKind::Conflict => {
                     if !self.delete_ready_key().await? {
                         return Err(self.full_error());
                     }
@@ -302,7 +302,7 @@ impl BarrierGuard {
     ///
     /// # Errors
     ///
-    /// [`is_timeout`](crate::Error::is_timeout) after a [`timeout`](Call::timeout). Otherwise the
+    /// [`Timeout`](ErrorKind::Timeout) after a [`timeout`](Call::timeout). Otherwise the
     /// errors of [`Delete`](crate::kv::Delete).
     pub fn leave(self) -> Call<bool> {
         let Self { guard, keys, opened_at } = self;

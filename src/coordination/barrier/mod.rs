@@ -88,8 +88,8 @@ impl Barrier {
     /// # Errors
     ///
     /// The errors of [`Put`](crate::kv::Put). After an error that
-    /// [`is_unknown`](crate::Error::is_unknown), the barrier may be held. Another call then returns
-    /// `false`, even if this caller holds the barrier.
+    /// [`Unknown`](crate::WriteOutcome::Unknown), the barrier may be held. Another call then
+    /// returns `false`, even if this caller holds the barrier.
     pub fn hold(&self) -> Call<bool> {
         self.hold_with_lease(Ok(LeaseId::default()))
     }
@@ -100,7 +100,7 @@ impl Barrier {
     ///
     /// # Errors
     ///
-    /// [`is_lost`](crate::Error::is_lost) if the session has ended, and
+    /// [`Lost`](crate::ErrorKind::Lost) if the session has ended, and
     /// [`is_invalid`](crate::Error::is_invalid) if it belongs to another node or scope. Otherwise
     /// the errors of [`hold`](Self::hold).
     pub fn hold_with(&self, session: &Session) -> Call<bool> {
@@ -134,7 +134,7 @@ impl Barrier {
     ///
     /// # Errors
     ///
-    /// [`is_timeout`](crate::Error::is_timeout) after a [`timeout`](Call::timeout). Otherwise the
+    /// [`Timeout`](crate::ErrorKind::Timeout) after a [`timeout`](Call::timeout). Otherwise the
     /// errors of [`Get`](crate::kv::Get).
     pub fn pass(&self) -> Call<()> {
         let store = self.store.clone();

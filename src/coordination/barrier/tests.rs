@@ -10,6 +10,7 @@ use crate::api::tests::fake::stepping::{
 };
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse, fake_node};
 use crate::coordination::{BarrierGuard, DoubleBarrier};
+use crate::error::{ErrorKind, WriteOutcome};
 
 /// REC-37
 #[test]
@@ -31,7 +32,7 @@ fn a_release_lets_all_waiting_callers_pass() {
     let mut other = store.barrier("b2").pass().timeout(Duration::from_secs(1));
     assert!(notify_and_poll(&node, &mut other).is_none());
     node.advance_clock(Duration::from_secs(1));
-    assert!(notify_and_poll(&node, &mut other).unwrap().unwrap_err().is_timeout());
+    assert_eq!(notify_and_poll(&node, &mut other).unwrap().unwrap_err().kind(), ErrorKind::Timeout);
     assert!(block_on(store.barrier("").hold()).unwrap_err().is_invalid());
 }
 
@@ -93,7 +94,7 @@ fn a_hold_checks_its_session() {
     node.advance_clock(Duration::from_secs(5));
     for session in [&revoked, &session] {
         let error = barrier.hold_with(session).wait().unwrap_err();
-        assert!(error.is_lost(), "{error}");
+        assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
         node.advance_clock(Duration::from_secs(5));
     }
     assert!(all_keys(&store).is_empty());
@@ -101,7 +102,7 @@ fn a_hold_checks_its_session() {
     let late = open_session(&store);
     // After an unknown outcome, the barrier may be held. A retry cannot tell which caller holds it.
     node.set_response(FakeResponse::UnknownOutcome);
-    assert!(block_on(barrier.hold_with(&late)).unwrap_err().is_unknown());
+    assert_eq!(block_on(barrier.hold_with(&late)).unwrap_err().outcome(), WriteOutcome::Unknown);
     node.set_response(FakeResponse::Normal);
     assert!(!block_on(barrier.hold()).unwrap());
 }
@@ -119,14 +120,14 @@ fn all_enter_together_and_leave_together() {
         let third = notify_and_poll(&node, &mut entering[2]).unwrap().unwrap();
         // A fourth participant is rejected, and leaves no key.
         let full = block_on(barrier.enter(&session)).unwrap_err();
-        assert!(full.is_conflict(), "REC-43: {full}");
+        assert_eq!(full.kind(), ErrorKind::Conflict, "REC-43: {full}");
         let first = notify_and_poll(&node, &mut entering[0]).unwrap().unwrap();
         let second = notify_and_poll(&node, &mut entering[1]).unwrap().unwrap();
         assert!(!first.is_lost());
         let mut leaving = [second, first].map(BarrierGuard::leave);
         assert!(leaving.iter_mut().all(|call| notify_and_poll(&node, call).is_none()));
         // No participant enters while another one is still in the barrier.
-        assert!(block_on(barrier.enter(&session)).unwrap_err().is_conflict());
+        assert_eq!(block_on(barrier.enter(&session)).unwrap_err().kind(), ErrorKind::Conflict);
         assert_eq!(all_keys(&store).len(), 2);
         assert!(block_on(third.leave()).unwrap());
         for call in &mut leaving {
@@ -153,7 +154,10 @@ fn a_surplus_participant_is_rejected_before_the_barrier_opens() {
     assert!(notify_and_poll(&node, &mut third).is_none());
     node.respond();
     node.set_mode(FakeMode::RespondAtOnce);
-    assert!(notify_and_poll(&node, &mut third).unwrap().unwrap_err().is_conflict());
+    assert_eq!(
+        notify_and_poll(&node, &mut third).unwrap().unwrap_err().kind(),
+        ErrorKind::Conflict
+    );
     let second = notify_and_poll(&node, &mut second).unwrap().unwrap();
     let first = notify_and_poll(&node, &mut first).unwrap().unwrap();
     assert_eq!(all_keys(&store).len(), 3);
@@ -193,7 +197,7 @@ fn a_surplus_participant_stays_rejected() {
     let second = notify_and_poll(&node, &mut second).unwrap().unwrap();
     drop(notify_and_poll(&node, &mut first).unwrap().unwrap());
     let error = notify_and_poll(&node, &mut third).unwrap().unwrap_err();
-    assert!(error.is_conflict(), "the two others have entered: {error}");
+    assert_eq!(error.kind(), ErrorKind::Conflict, "the two others have entered: {error}");
     drop(second);
 }
 
@@ -263,7 +267,10 @@ fn after_a_compaction_the_current_entries_decide() {
     block_on(store.compact(node.revision())).unwrap();
     node.collect_garbage(0);
     // The entries of the two other participants still exist, so only the third one is rejected.
-    assert!(notify_and_poll(&node, &mut third).unwrap().unwrap_err().is_conflict());
+    assert_eq!(
+        notify_and_poll(&node, &mut third).unwrap().unwrap_err().kind(),
+        ErrorKind::Conflict
+    );
     let second = notify_and_poll(&node, &mut second).unwrap().unwrap();
     let first = notify_and_poll(&node, &mut first).unwrap().unwrap();
     assert!(!first.is_lost() && !second.is_lost());
@@ -279,7 +286,10 @@ fn a_rejected_participant_does_not_count() {
     drop((first, second));
     let mut fourth = barrier.enter(&session);
     assert!(notify_and_poll(&node, &mut fourth).is_none(), "the third does not count");
-    assert!(notify_and_poll(&node, &mut third).unwrap().unwrap_err().is_conflict());
+    assert_eq!(
+        notify_and_poll(&node, &mut third).unwrap().unwrap_err().kind(),
+        ErrorKind::Conflict
+    );
     let fifth = block_on(barrier.enter(&session)).unwrap();
     drop((fifth, notify_and_poll(&node, &mut fourth).unwrap().unwrap()));
     assert_eq!(all_keys(&store), ["#double-barrier/d/ready"]);
@@ -293,7 +303,7 @@ fn a_different_count_is_rejected() {
     let mut first = store.double_barrier("d", 2).enter(&session);
     assert!(notify_and_poll(&node, &mut first).is_none());
     let large = block_on(store.double_barrier("d", 7).enter(&session)).unwrap_err();
-    assert!(large.is_too_large(), "{large}");
+    assert_eq!(large.kind(), ErrorKind::TooLarge, "{large}");
     for count in [0, 1, 3] {
         let error = block_on(store.double_barrier("d", count).enter(&session)).unwrap_err();
         assert!(error.is_invalid(), "{error}");
@@ -314,7 +324,7 @@ fn participants_do_not_wait_for_a_dead_one() {
     let mut dead = barrier.enter(&other);
     assert!(notify_and_poll(&node, &mut dead).is_none());
     block_on(other.close()).unwrap();
-    assert!(notify_and_poll(&node, &mut dead).unwrap().unwrap_err().is_lost());
+    assert_eq!(notify_and_poll(&node, &mut dead).unwrap().unwrap_err().kind(), ErrorKind::Lost);
     let mut first = barrier.enter(&mine);
     assert!(notify_and_poll(&node, &mut first).is_none());
 

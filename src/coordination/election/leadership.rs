@@ -12,7 +12,7 @@ use crate::api::{IntoBytes, Session};
 use crate::coordination::guard::LockGuard;
 use crate::coordination::role::run_unless;
 use crate::coordination::wait_queue::{ReadMode, Selection, WaitQueue, WaitQueueEntry, leave};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 
 /// The leadership of an elected candidate.
 ///
@@ -72,7 +72,7 @@ impl Leadership {
     ///
     /// # Errors
     ///
-    /// [`is_lost`](crate::Error::is_lost) if the candidate no longer leads. The value is then
+    /// [`Lost`](ErrorKind::Lost) if the candidate no longer leads. The value is then
     /// unchanged. Otherwise the errors of [`Put`](crate::kv::Put).
     pub fn proclaim(&self, value: impl IntoBytes) -> Call<PutResponse> {
         let entry = Arc::clone(self.guard.entry());
@@ -80,7 +80,7 @@ impl Leadership {
         Call::new(&self.queue.store, async move |context| {
             match context.run(put).await {
                 // A lease that has expired ends the leadership, even if its keys still exist.
-                Err(error) if error.is_lease_not_found() => {
+                Err(error) if error.kind() == ErrorKind::LeaseNotFound => {
                     entry.mark_removed();
                     Err(entry.lost_error())
                 }

@@ -44,7 +44,7 @@ use crate::api::{
 };
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result, WriteOutcome};
 
 /// An election, in which one candidate leads at a time.
 ///
@@ -91,7 +91,7 @@ impl Leader {
     ///
     /// # Errors
     ///
-    /// [`is_undecodable`](crate::Error::is_undecodable) if the value is not valid UTF-8.
+    /// [`Undecodable`](ErrorKind::Undecodable) if the value is not valid UTF-8.
     pub fn value_str(&self) -> Result<&str> {
         decode_text(&self.value, format_args!("the value of the leader with token {}", self.token))
     }
@@ -225,7 +225,7 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// [`is_lost`](crate::Error::is_lost) if the key no longer leads, or if it has another lease or
+    /// [`Lost`](ErrorKind::Lost) if the key no longer leads, or if it has another lease or
     /// create revision. The key is then left unchanged. Otherwise the errors of
     /// [`Get`](crate::kv::Get).
     ///
@@ -329,7 +329,10 @@ async fn campaign(
         let moved = queue.enter(session_ref, &options, context).await;
         options.replaces = None;
         guard = match moved {
-            Err(error) if error.is_timeout() || error.is_unknown() => {
+            Err(error)
+                if error.kind() == ErrorKind::Timeout
+                    || error.outcome() == WriteOutcome::Unknown =>
+            {
                 // The outcome is unknown, so either the old or the new entry exists. The node
                 // deletes the new entry in the background. Drop `guard` to delete the old entry,
                 // and enter the queue again.

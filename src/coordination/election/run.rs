@@ -100,12 +100,12 @@ impl Leadership {
     ///
     /// # Errors
     ///
-    /// [`is_lost`](crate::Error::is_lost) if the future of `work` was dropped, or if the leadership
+    /// [`Lost`](ErrorKind::Lost) if the future of `work` was dropped, or if the leadership
     /// was lost by the time `work` completed. The result of `work` is then discarded, even if it is
     /// an error that the loss caused.
     ///
     /// If the leadership was lost because the node has ended, the error is
-    /// [`is_closed`](crate::Error::is_closed) or [`is_halted`](crate::Error::is_halted) instead.
+    /// [`Closed`](ErrorKind::Closed) or [`Halted`](ErrorKind::Halted) instead.
     ///
     /// ```no_run
     /// # async fn example(leadership: quorate::election::Leadership) -> quorate::Result<()> {
@@ -145,7 +145,7 @@ impl Leadership {
     ///
     /// # Errors
     ///
-    /// [`is_lost`](crate::Error::is_lost) if the leadership was lost before `work` ended. Another
+    /// [`Lost`](ErrorKind::Lost) if the leadership was lost before `work` ended. Another
     /// leader may then have done the same work, except for writes through the fenced store.
     pub fn run_blocking<T>(self, work: impl FnOnce(&Self) -> T) -> Result<T> {
         let store = self.queue.store.clone();

@@ -17,6 +17,7 @@ use crate::api::{Op, Store, WatchEnd};
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::time::Instant;
 use crate::coordination::{Leadership, Observed, Observer};
+use crate::error::ErrorKind;
 use crate::mvcc::KeyRange;
 use crate::requests::Scheduler;
 use crate::state_machine::Command;
@@ -77,7 +78,7 @@ fn a_candidate_leads_when_all_before_it_have_gone() {
     store.revoke(sessions[0].lease()).wait().unwrap();
     let third = notify_and_poll(&node, &mut third).unwrap().unwrap();
     assert!(first.is_lost() && !third.is_lost() && third.token() > first.token(), "REC-25");
-    let other = store.election("ee").campaign(&sessions[1], "").wait_timeout(Duration::ZERO);
+    let other = store.election("ee").campaign(&sessions[1], "").timeout(Duration::ZERO).wait();
     assert!(!other.unwrap().is_lost(), "REC-26");
 }
 
@@ -95,7 +96,7 @@ fn proclaim_changes_only_the_value() {
     // Another client deletes the key and creates it again.
     store.delete(lead.key().clone()).wait().unwrap();
     store.put(lead.key().clone(), "other").wait().unwrap();
-    assert!(lead.proclaim("four").wait().unwrap_err().is_lost());
+    assert_eq!(lead.proclaim("four").wait().unwrap_err().kind(), ErrorKind::Lost);
     assert_eq!(store.get(lead.key().clone()).wait().unwrap().kv.unwrap().value(), b"other");
 }
 
@@ -113,7 +114,10 @@ fn resign_deletes_only_the_leaders_own_key() {
     node.take_log();
     assert!(!lead.resign().wait().unwrap());
     assert!(!node.take_log().iter().any(|line| line.starts_with("write")));
-    assert!(lead.store().txn().then(Op::put("k", "1")).wait().unwrap_err().is_lost());
+    assert_eq!(
+        lead.store().txn().then(Op::put("k", "1")).wait().unwrap_err().kind(),
+        ErrorKind::Lost
+    );
 
     // A key that another client has created stays.
     let lead = elect(&store, &session, "two");
@@ -209,11 +213,14 @@ fn a_leadership_is_resumed_with_its_lease() {
         election.resume(&new_session, "e/x", token),
         election.resume(&other, key.clone(), token),
     ] {
-        assert!(refused.wait().unwrap_err().is_lost());
+        assert_eq!(refused.wait().unwrap_err().kind(), ErrorKind::Lost);
     }
     assert_eq!(count_candidates(&store), 1, "a failed attempt to resume leaves the key unchanged");
     assert!(resumed.resign().wait().unwrap());
-    assert!(election.resume(&new_session, key, token).wait().unwrap_err().is_lost());
+    assert_eq!(
+        election.resume(&new_session, key, token).wait().unwrap_err().kind(),
+        ErrorKind::Lost
+    );
 }
 
 /// REC-16: Keys that are not attached to the lease in their name are not candidates.
@@ -228,7 +235,7 @@ fn data_in_the_directory_is_no_candidate() {
     assert_eq!(election.leader().wait().unwrap(), None);
     let mut observer = election.observe().wait().unwrap();
     for round in 0..2_u8 {
-        let lead = election.campaign(&session, "one").wait_timeout(Duration::ZERO).unwrap();
+        let lead = election.campaign(&session, "one").timeout(Duration::ZERO).wait().unwrap();
         lead.store().txn().then(Op::put("e/last", vec![round])).wait().unwrap();
         assert_eq!(election.leader().wait().unwrap().unwrap().token, lead.token());
         assert!(!lead.outranked().wait_timeout(Duration::ZERO));
@@ -304,7 +311,7 @@ fn a_candidate_without_its_key_cannot_move_back() {
     node.apply_write(&Command::Delete(DeleteCommand { range, prev: false }));
     node.set_mode(FakeMode::RespondAtOnce);
     node.respond();
-    assert!(notify_and_poll(&node, &mut second).unwrap().unwrap_err().is_lost());
+    assert_eq!(notify_and_poll(&node, &mut second).unwrap().unwrap_err().kind(), ErrorKind::Lost);
     assert_eq!(count_candidates(&store), 2);
 }
 
@@ -343,7 +350,7 @@ fn the_work_of_a_leader_is_dropped_with_the_leadership() {
     assert!(poll_once(&mut run).is_none());
     assert_eq!(Arc::strong_count(&dropped), 2);
     store.delete(key).wait().unwrap();
-    assert!(notify_and_poll(&node, &mut run).unwrap().unwrap_err().is_lost());
+    assert_eq!(notify_and_poll(&node, &mut run).unwrap().unwrap_err().kind(), ErrorKind::Lost);
     assert_eq!(Arc::strong_count(&dropped), 1);
 
     // An outranked leader resigns.
@@ -355,11 +362,11 @@ fn the_work_of_a_leader_is_dropped_with_the_leadership() {
     assert!(poll_once(&mut better).is_none());
     assert!(notify_and_poll(&node, &mut run).is_none(), "the work has a grace period");
     node.advance_clock(secs(5));
-    assert!(notify_and_poll(&node, &mut run).unwrap().unwrap_err().is_lost());
+    assert_eq!(notify_and_poll(&node, &mut run).unwrap().unwrap_err().kind(), ErrorKind::Lost);
     let better = notify_and_poll(&node, &mut better).unwrap().unwrap();
 
     let lost = better.run_blocking(|lead| store.delete(lead.key().clone()).wait());
-    assert!(lost.unwrap_err().is_lost());
+    assert_eq!(lost.unwrap_err().kind(), ErrorKind::Lost);
     assert_eq!(elect(&store, &session, "x").run_blocking(|lead| !lead.is_lost()).ok(), Some(true));
 }
 
@@ -374,7 +381,7 @@ fn a_disconnected_leader_stops_its_work_at_the_deadline() {
     assert!(poll_once(&mut run).is_none());
     node.set_mode(FakeMode::Hold);
     node.advance_clock(secs(10));
-    assert!(notify_and_poll(&node, &mut run).unwrap().unwrap_err().is_lost());
+    assert_eq!(notify_and_poll(&node, &mut run).unwrap().unwrap_err().kind(), ErrorKind::Lost);
     assert_eq!(node.take_held().len(), 1, "the deletion of the key, in the background");
 
     node.set_mode(FakeMode::RespondAtOnce);
@@ -385,7 +392,7 @@ fn a_disconnected_leader_stops_its_work_at_the_deadline() {
         node.advance_clock(secs(10));
         node.set_mode(FakeMode::Hold);
     });
-    assert!(lost.unwrap_err().is_lost());
+    assert_eq!(lost.unwrap_err().kind(), ErrorKind::Lost);
     let log = node.take_log();
     let waited = log.iter().any(|line| line.starts_with("write") && !line.contains("Async"));
     assert!(!waited, "{log:?}");
@@ -401,7 +408,7 @@ fn run_reports_a_loss_that_the_work_detects_first() {
         store.delete(lead.key().clone()).await.unwrap();
         lead.store().txn().then(Op::put("k", "1")).await
     });
-    assert!(block_on(run).unwrap_err().is_lost());
+    assert_eq!(block_on(run).unwrap_err().kind(), ErrorKind::Lost);
 }
 
 /// REC-24: The priority of the handle through which the leadership is resumed does not matter.

@@ -130,9 +130,9 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// - [`is_lost`](crate::Error::is_lost) if the session ends, or if another client deletes the
+    /// - [`Lost`](crate::ErrorKind::Lost) if the session ends, or if another client deletes the
     ///   key of the caller in the wait queue.
-    /// - [`is_timeout`](crate::Error::is_timeout) after a [`timeout`](Call::timeout).
+    /// - [`Timeout`](crate::ErrorKind::Timeout) after a [`timeout`](Call::timeout).
     /// - [`is_invalid`](crate::Error::is_invalid) if the name is empty, or if the session belongs
     ///   to another node or scope.
     /// - The errors of [`Put`](crate::kv::Put) that do not concern keys.
@@ -174,8 +174,8 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// - [`is_lease_not_found`](crate::Error::is_lease_not_found) if the lease does not exist.
-    /// - [`is_lost`](crate::Error::is_lost) if the lease ends or the key is deleted meanwhile, or
+    /// - [`LeaseNotFound`](crate::ErrorKind::LeaseNotFound) if the lease does not exist.
+    /// - [`Lost`](crate::ErrorKind::Lost) if the lease ends or the key is deleted meanwhile, or
     ///   if the key exists without the lease.
     /// - [`is_invalid`](crate::Error::is_invalid) if the name is empty or the lease is 0.
     /// - The errors of [`Put`](crate::kv::Put). If the outcome is unknown, the key may exist:

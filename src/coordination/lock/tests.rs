@@ -12,7 +12,7 @@ use crate::base::ids::{LeaseId, Revision};
 use crate::base::sync::wake_signal::WakeSignal;
 use crate::base::time::Instant;
 use crate::coordination::{Leadership, LockGuard};
-use crate::error::ErrorKind;
+use crate::error::{ErrorKind, WriteOutcome};
 use crate::mvcc::KeyRange;
 use crate::requests::Scheduler;
 
@@ -94,13 +94,16 @@ fn a_waiter_fails_when_its_entry_is_lost() {
     assert!(poll_once(&mut second).is_none() && poll_once(&mut third).is_none());
     // Another client revokes the lease of the second waiter.
     store.revoke(sessions[1].lease()).wait().unwrap();
-    assert!(notify_and_poll(&node, &mut second).unwrap().unwrap_err().is_lost());
+    assert_eq!(notify_and_poll(&node, &mut second).unwrap().unwrap_err().kind(), ErrorKind::Lost);
     // The session of the third waiter expires.
     node.advance_clock(secs(10));
-    assert!(notify_and_poll(&node, &mut third).unwrap().unwrap_err().is_lost());
+    assert_eq!(notify_and_poll(&node, &mut third).unwrap().unwrap_err().kind(), ErrorKind::Lost);
     node.take_log();
     let late = store.lock("l").acquire(&sessions[2]).wait().unwrap_err();
-    assert!(late.is_lost() && node.take_log().is_empty(), "there is no request: {late}");
+    assert!(
+        late.kind() == ErrorKind::Lost && node.take_log().is_empty(),
+        "there is no request: {late}"
+    );
 }
 
 /// REC-9: The key may outlive its session, so only the end of the session can wake the waiter.
@@ -117,7 +120,7 @@ fn the_end_of_a_session_wakes_its_waiters() {
     managed_lease.wakers.wake();
     assert_eq!(signal.take_count(), 1);
     let Some(Err(error)) = poll_once(&mut second) else { panic!("it still waits") };
-    assert!(error.is_lost(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
 }
 
 /// REC-9
@@ -126,7 +129,7 @@ fn no_entry_is_created_without_a_lease() {
     let (_, store) = responding_node();
     let session = open_session(&store);
     store.revoke(session.lease()).wait().unwrap();
-    assert!(store.lock("l").acquire(&session).wait().unwrap_err().is_lost());
+    assert_eq!(store.lock("l").acquire(&session).wait().unwrap_err().kind(), ErrorKind::Lost);
 }
 
 /// REC-12: The node retries the deletion of the key until it is applied. Until then, the lock is
@@ -141,7 +144,9 @@ fn the_node_repeats_a_failed_release() {
         assert!(poll_once(&mut lost).is_none());
         node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
         match way {
-            "refused" => assert!(guard.release().wait().unwrap_err().is_overloaded()),
+            "refused" => {
+                assert_eq!(guard.release().wait().unwrap_err().kind(), ErrorKind::Overloaded)
+            }
             "dropped, refused" => drop(guard),
             _ => {
                 node.set_mode(FakeMode::Hold);
@@ -220,7 +225,7 @@ fn release_returns_whether_the_lock_was_held() {
     // After a timeout, the release continues in the background.
     let guard = acquired(&store, &session);
     node.set_response(FakeResponse::Fail(ErrorKind::Timeout));
-    assert!(guard.release().wait().unwrap_err().is_timeout());
+    assert_eq!(guard.release().wait().unwrap_err().kind(), ErrorKind::Timeout);
     let log = node.take_log();
     assert_eq!(log.iter().filter(|line| line.starts_with("write")).count(), 7, "{log:?}");
     node.set_response(FakeResponse::Normal);
@@ -271,10 +276,11 @@ fn a_transaction_commits_only_while_the_lock_is_held() {
     node.hold(requests);
     node.respond();
     let error = notify_and_poll(&node, &mut late).unwrap().unwrap_err();
-    assert!(error.is_lost() && !error.is_unknown(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
+    assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error}");
     assert!(guard.is_lost());
     node.take_log();
-    assert!(put(&guard, "3").unwrap_err().is_lost());
+    assert_eq!(put(&guard, "3").unwrap_err().kind(), ErrorKind::Lost);
     assert!(node.take_log().is_empty(), "no request after the loss is known");
     assert_eq!(store.get("k").wait().unwrap().kv.unwrap().value(), b"1");
 }
@@ -286,7 +292,7 @@ fn a_failed_request_to_leave_can_be_repeated() {
     let session = open_session(&store);
     let leadership = store.election("e").campaign(&session, "").wait().unwrap();
     node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
-    assert!(leadership.resign().wait().unwrap_err().is_overloaded());
+    assert_eq!(leadership.resign().wait().unwrap_err().kind(), ErrorKind::Overloaded);
     node.set_mode(FakeMode::RespondAtOnce);
     assert!(leadership.resign().wait().unwrap(), "the key existed until now");
     assert!(!leadership.resign().wait().unwrap());
@@ -304,7 +310,10 @@ fn a_key_that_was_created_again_is_not_held() {
     store.put(guard.key().clone(), "").wait().unwrap();
     assert!(guard.is_lost());
     notify_and_poll(&node, &mut lost).unwrap();
-    assert!(guard.store().txn().then(Op::put("k", "1")).wait().unwrap_err().is_lost());
+    assert_eq!(
+        guard.store().txn().then(Op::put("k", "1")).wait().unwrap_err().kind(),
+        ErrorKind::Lost
+    );
     assert!(!guard.release().wait().unwrap());
     assert_eq!(keys(&store).len(), 1, "the release does not delete the new key");
 }
@@ -339,7 +348,7 @@ fn errors_name_the_lock_and_the_cause() {
     let guard = acquired(&store, &sessions[0]);
     let acquire = |session| {
         let acquire = store.lock("l").acquire(session);
-        acquire.wait_timeout(Duration::ZERO).unwrap_err().to_string()
+        acquire.timeout(Duration::ZERO).wait().unwrap_err().to_string()
     };
     assert!(acquire(&sessions[0]).contains("this session already holds \"l\""));
     let lease = sessions[0].lease();
@@ -357,7 +366,7 @@ fn names_that_begin_alike_do_not_interfere() {
     let (_, store) = responding_node();
     let session = open_session(&store);
     let acquire = |store: &Store, name: &'static str| {
-        store.lock(name).acquire(&session).wait_timeout(Duration::ZERO).unwrap()
+        store.lock(name).acquire(&session).timeout(Duration::ZERO).wait().unwrap()
     };
     let _test = acquire(&store, "test");
     let _testa = acquire(&store, "testa");
@@ -365,7 +374,7 @@ fn names_that_begin_alike_do_not_interfere() {
     let _scoped = acquire(&store.scoped("test/"), "x");
     assert!(store.lock("test/a").try_acquire(&session).wait().unwrap().is_none());
     let lock = store.rw_lock("test");
-    let _reader = lock.read(&session).wait_timeout(Duration::ZERO).unwrap();
+    let _reader = lock.read(&session).timeout(Duration::ZERO).wait().unwrap();
     assert!(lock.try_write(&session).wait().unwrap().is_none());
     assert!(store.semaphore("a", 3).try_acquire(&session).wait().unwrap().is_some());
 }
@@ -377,7 +386,7 @@ fn data_in_the_directory_blocks_no_entry() {
     let session = open_session(&store);
     for _ in 0..2 {
         let lock = store.lock("l").etcd_layout();
-        let guard = lock.acquire(&session).wait_timeout(Duration::ZERO).unwrap();
+        let guard = lock.acquire(&session).timeout(Duration::ZERO).wait().unwrap();
         let data = ["l/shoes", "l/41", "l/2024-10-15", "l/read/5", "l/"];
         for key in data {
             guard.store().txn().then(Op::put(key, "41")).wait().unwrap();
@@ -385,11 +394,11 @@ fn data_in_the_directory_blocks_no_entry() {
         assert!(guard.release().wait().unwrap());
         assert!(lock.try_acquire(&session).wait().unwrap().is_some());
         for lock in [store.rw_lock("l"), store.rw_lock("l/read")] {
-            drop(lock.write(&session).wait_timeout(Duration::ZERO).unwrap());
+            drop(lock.write(&session).timeout(Duration::ZERO).wait().unwrap());
             assert!(lock.try_write(&session).wait().unwrap().is_some());
         }
         let semaphore = store.semaphore("l", 3);
-        assert!(semaphore.acquire(&session).wait_timeout(Duration::ZERO).is_ok());
+        assert!(semaphore.acquire(&session).timeout(Duration::ZERO).wait().is_ok());
     }
 }
 
@@ -429,8 +438,8 @@ fn a_key_without_its_lease_holds_nothing() {
     store.put(first.key().clone(), "").wait().unwrap();
     node.hold(requests);
     node.respond();
-    assert!(notify_and_poll(&node, &mut late).unwrap().unwrap_err().is_lost());
-    let second = store.lock("l").acquire(&sessions[1]).wait_timeout(Duration::ZERO).unwrap();
+    assert_eq!(notify_and_poll(&node, &mut late).unwrap().unwrap_err().kind(), ErrorKind::Lost);
+    let second = store.lock("l").acquire(&sessions[1]).timeout(Duration::ZERO).wait().unwrap();
     assert!(first.is_lost() && !second.is_lost());
     assert!(!first.release().wait().unwrap(), "the key belongs to its last writer");
 }
@@ -495,8 +504,8 @@ fn an_adopted_lease_with_old_keys_finds_a_free_name() {
     for name in ["5-7-4", "5-7-5", "5-7-6"] {
         store.put(reserved(&format!("#lock/l/{name}")), "").lease(lease).wait().unwrap();
     }
-    let waits = store.lock("l").acquire(&session).wait_timeout(Duration::ZERO);
-    assert!(waits.unwrap_err().is_timeout(), "it waits after those entries");
+    let waits = store.lock("l").acquire(&session).timeout(Duration::ZERO).wait();
+    assert_eq!(waits.unwrap_err().kind(), ErrorKind::Timeout, "it waits after those entries");
 }
 
 #[test]

@@ -102,9 +102,9 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
 ///
 /// # Errors
 ///
-/// - [`is_lost`](Error::is_lost) if the session ends
-/// - [`is_timeout`](Error::is_timeout) after a [`timeout`](Self::timeout), which applies to the
-///   whole wait
+/// - [`Lost`](crate::ErrorKind::Lost) if the session ends
+/// - [`Timeout`](crate::ErrorKind::Timeout) after a [`timeout`](Self::timeout), which applies to
+///   the whole wait
 /// - [`is_invalid`](Error::is_invalid) if an option is out of range, or if the session belongs to
 ///   another node or scope
 /// - the errors of [`Delete`](crate::kv::Delete)

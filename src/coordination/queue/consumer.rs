@@ -17,7 +17,7 @@ use crate::api::call::{
 use crate::api::kv::{encode_command, write_error};
 use crate::api::{SessionRef, Store, map_missing_lease};
 use crate::coordination::role::StopSignal;
-use crate::error::Result;
+use crate::error::{Result, WriteOutcome};
 use crate::requests::{Lookup, Request, Response};
 use crate::state_machine::queue::{ClaimCommand, ClaimResponse, ClaimedJob, JobAck};
 use crate::state_machine::{Command, CommandResponse, Rejection};
@@ -246,7 +246,7 @@ fn release(store: &Store, unclaim: Command, result: &Result<CommandResponse>) {
     match result {
         _ if has_claimed(result) => store.write_in_background(unclaim),
         Ok(CommandResponse::Claimed(_)) => {}
-        Err(error) if !error.is_unknown() => {}
+        Err(error) if error.outcome() == WriteOutcome::NotApplied => {}
         // The claim may still be applied, so submit the release only after the claim can no longer
         // take effect.
         _ => store.write_after_pending(unclaim),

@@ -62,12 +62,12 @@ impl<T: ?Sized> Queue<T> {
 ///
 /// # Errors
 ///
-/// - [`is_overloaded`](Error::is_overloaded) if the queue has its [`max_len`](Self::max_len)
+/// - [`Overloaded`](crate::ErrorKind::Overloaded) if the queue has its [`max_len`](Self::max_len)
 /// - [`is_invalid`](Error::is_invalid) if the value cannot be encoded, or an option is out of range
 /// - the errors of [`Put`](crate::kv::Put)
 ///
-/// After an error that [`is_unknown`](Error::is_unknown), the job may have been added. With an
-/// [`id`](Self::id), it is safe to repeat the request.
+/// After an error whose outcome is [`Unknown`](crate::WriteOutcome::Unknown), the job may have been
+/// added. With an [`id`](Self::id), it is safe to repeat the request.
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
@@ -255,7 +255,7 @@ impl Enqueue {
         if store.queue(&queue).directory()? != directory {
             return Err(Error::invalid("the queue is not in the scope of the schedules"));
         }
-        let value = method.value.as_ref().map_err(Error::duplicate)?.clone();
+        let value = method.value.as_ref().map_err(Error::clone)?.clone();
         let NewJob { priority, delay, max_len, .. } = method.job;
         Ok(JobTemplate {
             queue,
@@ -270,8 +270,8 @@ impl Enqueue {
 
 impl EnqueueMethod {
     fn command(&self) -> Result<JobCommand> {
-        let queue = self.queue.as_ref().map_err(Error::duplicate)?.clone();
-        let value = self.value.as_ref().map_err(Error::duplicate)?;
+        let queue = self.queue.as_ref().map_err(Error::clone)?.clone();
+        let value = self.value.as_ref().map_err(Error::clone)?;
         let (value, metadata_bytes) = metadata::join(&self.metadata, value)?;
         if self.id.as_ref().is_some_and(Bytes::is_empty) {
             return Err(Error::invalid("the id of a job is empty: an id has at least one byte"));

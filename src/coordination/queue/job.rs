@@ -20,7 +20,7 @@ use crate::base::application_code::panic_text;
 use crate::base::ids::Revision;
 use crate::base::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::coordination::role::{StopSignal, run_unless};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::state_machine::Command;
 use crate::state_machine::queue::{
     ClaimRef, ClaimedJob, JobChange, JobCommand, JobKey, JobPart, JobState, MAX_REASON_BYTES,
@@ -42,7 +42,7 @@ use crate::state_machine::queue::{
 ///
 /// The claim is *lost* if its time limit passes, its session ends or the job is cancelled. Another
 /// worker may then have the job. These calls and all writes through [`store`](Self::store) then
-/// change nothing, and fail with [`is_lost`](Error::is_lost).
+/// change nothing, and fail with [`Lost`](ErrorKind::Lost).
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
@@ -76,7 +76,7 @@ impl Job {
     ///
     /// # Errors
     ///
-    /// [`is_undecodable`](Error::is_undecodable) if the value is not valid UTF-8.
+    /// [`Undecodable`](ErrorKind::Undecodable) if the value is not valid UTF-8.
     pub fn value_str(&self) -> Result<&str> {
         decode_text(&self.value, format_args!("the job \"{}\"", self.id()))
     }
@@ -206,7 +206,7 @@ impl<T: ?Sized> Job<T> {
     /// Like [`ack`](Self::ack), and stores `result` in the [outcome](super::Queue::outcome).
     ///
     /// The result is discarded if the producer has not asked for the outcome. It can be as large as
-    /// a value. If the store is full, the ack fails with [`is_no_space`](Error::is_no_space) unless
+    /// a value. If the store is full, the ack fails with [`NoSpace`](ErrorKind::NoSpace) unless
     /// the result has at most 128 bytes, or is no larger than the job.
     pub fn ack_with(&self, result: impl IntoBytes) -> Ack {
         let claim = Arc::clone(&self.claim);
@@ -222,7 +222,7 @@ impl<T: ?Sized> Job<T> {
     ///
     /// # Errors
     ///
-    /// [`is_lost`](Error::is_lost) if the claim has ended, and the errors of
+    /// [`Lost`](ErrorKind::Lost) if the claim has ended, and the errors of
     /// [`Put`](crate::kv::Put).
     pub fn fail(&self, reason: impl fmt::Display) -> Call<()> {
         self.end(self.claim.failure(&reason.to_string(), false))
@@ -354,7 +354,7 @@ impl HeldClaim {
             let shortened = with_short_reason(&change);
             let mut result = change_jobs(&context, claim.queue.clone(), change).await;
             if let Some(change) = shortened
-                && result.as_ref().is_err_and(Error::is_no_space)
+                && result.as_ref().is_err_and(|error| error.kind() == ErrorKind::NoSpace)
             {
                 result = change_jobs(&context, claim.queue.clone(), change).await;
             }
@@ -484,7 +484,7 @@ pub(super) fn panic_reason(panic: &(dyn Any + Send)) -> String {
 ///
 /// # Errors
 ///
-/// [`is_lost`](Error::is_lost) if the claim has ended. Another worker may then have the job, and
+/// [`Lost`](ErrorKind::Lost) if the claim has ended. Another worker may then have the job, and
 /// the added operations had no effect. Otherwise the errors of [`Txn`], after which the claim
 /// continues.
 ///

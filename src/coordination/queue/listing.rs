@@ -152,7 +152,7 @@ impl<T: ?Sized> Queue<T> {
     ///
     /// # Errors
     ///
-    /// [`is_undecodable`](Error::is_undecodable), and the errors of [`Get`](crate::kv::Get).
+    /// [`Undecodable`](crate::ErrorKind::Undecodable), and the errors of [`Get`](crate::kv::Get).
     pub fn value(&self, id: impl Into<String>) -> Call<Option<Box<T>>>
     where
         T: 'static,

@@ -23,13 +23,14 @@ use crate::state_machine::queue::{JobEnding, JobKey, JobPart, OutcomeRecord};
 /// match jobs.outcome(&job).timeout(Duration::from_secs(30)).await? {
 ///     Outcome::Done(pdf) => println!("the report has {} bytes", pdf.len()),
 ///     Outcome::Dead(error) => println!("the report has failed: {error}"),
-///     Outcome::Cancelled => println!("the report was cancelled"),
+///     other => println!("there is no report: {other:?}"),
 /// }
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
+#[non_exhaustive]
 pub enum Outcome {
     /// The job is done, with the result of [`Job::ack_with`](super::Job::ack_with). After a plain
     /// ack, the result is empty.
@@ -89,9 +90,9 @@ impl<T: ?Sized> Queue<T> {
     ///
     /// # Errors
     ///
-    /// - [`is_key_not_found`](Error::is_key_not_found) if the outcome has expired or was never
+    /// - [`KeyNotFound`](ErrorKind::KeyNotFound) if the outcome has expired or was never
     ///   kept, or if the queue was [cleared](Self::clear)
-    /// - [`is_timeout`](Error::is_timeout) after a [`timeout`](Call::timeout), which applies to the
+    /// - [`Timeout`](ErrorKind::Timeout) after a [`timeout`](Call::timeout), which applies to the
     ///   whole wait
     /// - the errors of [`Get`](crate::kv::Get)
     pub fn outcome(&self, job: impl Into<Receipt>) -> Call<Outcome> {

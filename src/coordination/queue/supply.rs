@@ -21,7 +21,7 @@ use futures_util::future::BoxFuture;
 use super::consumer::{Consumer, ReceivedBatch, ReceivedJob};
 use super::job::{HeldClaim, PendingEnd};
 use crate::api::retry::{Retry, pause};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::state_machine::queue::{ClaimRef, JobAck, JobChange, MAX_BATCH_JOBS, SMALL_CLAIM_BYTES};
 
 /// The maximum number of commands in flight, besides a standing claim. Several keep the worker, the
@@ -129,7 +129,7 @@ impl<'a> JobSupply<'a> {
     fn on_error(&mut self, error: Error) -> Result<()> {
         match self.state {
             SupplyState::Stopping => {}
-            _ if error.is_lost() => return Err(error),
+            _ if error.kind() == ErrorKind::Lost => return Err(error),
             SupplyState::Pausing(_) => self.retry.check(error)?,
             SupplyState::Claiming => {
                 self.retry.check(error)?;

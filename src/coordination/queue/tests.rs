@@ -10,7 +10,7 @@ use super::*;
 use crate::api::tests::fake::stepping::{all_keys, notify_and_poll, poll_once, responding_node};
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse};
 use crate::api::{Compare, EnqueueStatus, Op, Session};
-use crate::error::ErrorKind;
+use crate::error::{ErrorKind, WriteOutcome};
 use crate::queue::JobState;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -134,7 +134,8 @@ fn a_consumer_writes_only_if_a_job_is_ready() {
     assert!(queue.try_claim(&session).wait().unwrap().is_none());
     node.tick(SECOND);
     let error = poll_once(&mut limited).unwrap().unwrap_err();
-    assert!(error.is_timeout() && !error.is_unknown(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
+    assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error}");
     assert!(poll_once(&mut waiting).is_none() && writes(&node) == 0);
     node.tick(Duration::from_millis(1));
     assert_eq!(poll_once(&mut waiting).unwrap().unwrap().value(), b"later");
@@ -160,9 +161,13 @@ fn an_older_claim_of_the_same_session_changes_nothing() {
     let new = queue.claim(&session).wait().unwrap();
     node.hold(late);
     node.respond();
-    assert!(poll_once(&mut ack).unwrap().unwrap_err().is_lost());
-    assert!(others.iter_mut().all(|call| poll_once(call).unwrap().unwrap_err().is_lost()));
-    assert!(old.store().put("result", "old").wait().unwrap_err().is_lost());
+    assert_eq!(poll_once(&mut ack).unwrap().unwrap_err().kind(), ErrorKind::Lost);
+    assert!(
+        others
+            .iter_mut()
+            .all(|call| poll_once(call).unwrap().unwrap_err().kind() == ErrorKind::Lost)
+    );
+    assert_eq!(old.store().put("result", "old").wait().unwrap_err().kind(), ErrorKind::Lost);
     drop((ack, others, old));
     assert_eq!((node.revision(), new.attempt(), new.is_lost()), (new.token(), 2, false));
 }
@@ -179,7 +184,7 @@ fn an_ack_has_conditions_and_operations() {
     job.store().put("open", "").wait().unwrap();
     let done = ack().wait().unwrap();
     assert_eq!(done.put(0).unwrap().header.revision, done.enqueue(1).unwrap().header.revision);
-    assert!(job.is_lost() && job.ack().wait().unwrap_err().is_lost());
+    assert!(job.is_lost() && job.ack().wait().unwrap_err().kind() == ErrorKind::Lost);
     assert_eq!(state(&queue, "a"), (JobState::Done, 0));
 }
 
@@ -241,7 +246,8 @@ fn a_full_queue_refuses_the_producer_until_a_job_ends() {
     add().unwrap();
     let job = queue.claim(&session).wait().unwrap();
     let error = add().unwrap_err();
-    assert!(error.is_overloaded() && !error.is_unknown(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Overloaded, "{error}");
+    assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error}");
     assert_eq!(error.to_string(), "the queue is full: 1 jobs (max_len is 1): retry later");
     job.reject("no").wait().unwrap();
     add().unwrap();
@@ -294,7 +300,7 @@ fn the_backend_repeats_the_failure_of_a_dropped_job() {
     enqueue(&queue, "a");
     let job = queue.claim(&session).wait().unwrap();
     node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
-    assert!(job.ack().wait().unwrap_err().is_overloaded() && !job.is_lost());
+    assert!(job.ack().wait().unwrap_err().kind() == ErrorKind::Overloaded && !job.is_lost());
     drop(job);
     node.set_mode(FakeMode::RespondAtOnce);
     node.clean_up();
@@ -310,7 +316,7 @@ fn too_many_pending_deletions_reject_new_claims() {
         let change = JobChange::Unclaim { lease: session.lease(), tag };
         queue.store.write_after_pending(Command::Job(JobCommand { queue: Bytes::new(), change }));
     }
-    assert!(queue.claim(&session).wait().unwrap_err().is_overloaded());
+    assert_eq!(queue.claim(&session).wait().unwrap_err().kind(), ErrorKind::Overloaded);
 }
 
 #[test]
@@ -329,7 +335,7 @@ fn an_ack_makes_room_for_the_enqueues_of_its_transaction() {
     request("first").wait().unwrap();
     let job = claim(&queue, &session);
     let too_many = [request("second"), queue.enqueue("third").max_len(1)];
-    assert!(job.ack().then(too_many).wait().unwrap_err().is_overloaded());
+    assert_eq!(job.ack().then(too_many).wait().unwrap_err().kind(), ErrorKind::Overloaded);
     job.ack().then(request("second")).wait().unwrap();
     assert_eq!(drain(&queue, &session), "second");
 }

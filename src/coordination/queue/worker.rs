@@ -62,7 +62,7 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
     /// # Errors
     ///
     /// No result of `work` ends the worker. It ends with the errors of [`RoleLoop`], and with
-    /// [`is_permission_denied`](Error::is_permission_denied) if it may not use the queue.
+    /// [`PermissionDenied`](crate::ErrorKind::PermissionDenied) if it may not use the queue.
     ///
     /// ```no_run
     /// # async fn send(address: &str) -> anyhow::Result<()> { Ok(()) }
@@ -113,7 +113,7 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
         E: Display,
     {
         let queue = self.clone();
-        let options = WorkerOptions::default();
+        let options = WorkerOptions::new();
         let log = Arc::new(FailureLog::new(self.name.clone()));
         keep_role(&self.store, "worker", &self.name, options.clone(), move |tenure| {
             let worker = Worker {
@@ -141,8 +141,8 @@ struct WorkerSettings {
     claims: ClaimOptions,
 }
 
-impl Default for WorkerOptions {
-    fn default() -> Self {
+impl WorkerOptions {
+    fn new() -> Self {
         let settings = WorkerSettings { concurrency: 1, claims: ClaimOptions::default() };
         Self(Arc::new(Mutex::new(settings)))
     }

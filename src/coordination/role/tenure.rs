@@ -11,7 +11,7 @@ use super::{RoleOptions, StopSignal, WorkError, run_unless};
 use crate::api::retry::{LoopMonitor, Retry, ends_loops, pause};
 use crate::api::{Session, SessionRef, Store};
 use crate::coordination::guard::LockGuard;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 
 /// The lowest allowed stall timeout. With a shorter timeout, ordinary scheduling delays would count
 /// as stalls.
@@ -42,7 +42,7 @@ impl Tenure {
     /// If the role is lost, this returns `error`, and the caller must drop its work. Otherwise the
     /// work is asked to stop, and the tenure ends with `error` after the work or the grace period.
     pub(in crate::coordination) fn fail(&self, error: Error) -> Result<()> {
-        if error.is_lost() {
+        if error.kind() == ErrorKind::Lost {
             return Err(error);
         }
         self.control.set_tenure_error(error);
@@ -114,7 +114,7 @@ where
 
         let mut held_for = Duration::ZERO;
         let end = match &opened {
-            Err(error) => TenureEnd::SessionFailed(error.duplicate()),
+            Err(error) => TenureEnd::SessionFailed(error.clone()),
             Ok(session) => {
                 retry.clear_obstacle();
                 let session_ref = SessionRef::new(&store, session)?;

@@ -181,7 +181,10 @@ fn keeping_or_dropping_the_guard_of_the_work_has_no_effect() {
     };
     store.lock("l").hold(keep).wait().unwrap();
     assert!(is_released(&store));
-    assert!(kept.take().unwrap().store().put("k", "").wait().unwrap_err().is_lost());
+    assert_eq!(
+        kept.take().unwrap().store().put("k", "").wait().unwrap_err().kind(),
+        ErrorKind::Lost
+    );
 }
 
 /// REC-44

@@ -2,6 +2,7 @@ use futures_executor::block_on;
 
 use crate::api::Op;
 use crate::api::tests::fake::stepping::{open_session, reserved, responding_node};
+use crate::error::{ErrorKind, WriteOutcome};
 use crate::mvcc::KeyRange;
 
 /// REC-36
@@ -29,7 +30,7 @@ fn readers_and_writers_have_separate_directories() {
     block_on(session.close()).unwrap();
     assert!(writer.is_lost());
     let lost = block_on(writer.store().txn().then(Op::put("k", "v"))).unwrap_err();
-    assert!(lost.is_lost() && !lost.is_unknown(), "{lost}");
+    assert!(lost.kind() == ErrorKind::Lost && lost.outcome() == WriteOutcome::NotApplied, "{lost}");
     let new_session = open_session(&store);
     assert!(block_on(store.rw_lock("").read(&new_session)).unwrap_err().is_invalid());
 }

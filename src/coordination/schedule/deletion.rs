@@ -10,7 +10,7 @@ use super::end_of_records;
 use crate::api::call::CallContext;
 use crate::api::{Compare, KeyRange, Op};
 use crate::base::codec::checksum;
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 
 /// The maximum number of markers in a scope.
 const MAX_MARKERS: u32 = 1024;
@@ -21,7 +21,7 @@ pub(super) async fn delete_record(context: &CallContext, key: &Bytes) -> Result<
     let delete = || context.store.txn().when(Compare::exists(key)).then(Op::delete(record()));
     let response = match context.run(delete().then(Op::put(marker_key(key), key))).await {
         // A full store must still let its users free space.
-        Err(error) if error.is_no_space() => context.run(delete()).await?,
+        Err(error) if error.kind() == ErrorKind::NoSpace => context.run(delete()).await?,
         result => result?,
     };
     Ok(response.succeeded())

@@ -88,8 +88,8 @@ const MAX_NAME_BYTES: usize = 200;
 ///
 /// All calls fail with [`is_invalid`](Error::is_invalid) unless the name has 1 to 200 bytes, and
 /// with the errors of [`Txn`](crate::txn::Txn). Calls that change an existing schedule fail with
-/// [`is_key_not_found`](Error::is_key_not_found) if there is none, and with
-/// [`is_undecodable`](Error::is_undecodable) if this build cannot read its record.
+/// [`KeyNotFound`](ErrorKind::KeyNotFound) if there is none, and with
+/// [`Undecodable`](ErrorKind::Undecodable) if this build cannot read its record.
 #[derive(Clone)]
 pub struct Schedules {
     store: Store,

@@ -61,7 +61,7 @@ const MAX_CONCURRENT_RUNS: usize = 32;
 ///
 /// - the errors of [`Schedule`](super::Schedule), at once, if a given schedule is invalid
 /// - [`is_invalid`](Error::is_invalid) if two given schedules have the same name
-/// - [`is_permission_denied`](Error::is_permission_denied) without the
+/// - [`PermissionDenied`](crate::ErrorKind::PermissionDenied) without the
 ///   [access](crate::Access::schedules) to the schedules
 /// - the other [errors that end loops](crate::role#errors)
 ///
@@ -467,7 +467,7 @@ impl WatchedSchedule {
 
     async fn try_run(&mut self, runner: &RunnerContext<'_>) -> Result<RunOutcome> {
         let RunnerContext { context, clock, rank, .. } = runner;
-        let parsed = self.parsed.as_ref().map_err(Error::duplicate)?;
+        let parsed = self.parsed.as_ref().map_err(Error::clone)?;
         let ParsedSchedule { record: before, timetable } = parsed;
 
         let mut record = before.clone();

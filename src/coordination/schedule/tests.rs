@@ -13,6 +13,7 @@ use crate::api::tests::fake::{FakeNode, FakeResponse};
 use crate::base::sync::Mutex;
 use crate::base::wall_clock::{MAX_TIME, to_system_time};
 use crate::coordination::Enqueue;
+use crate::error::ErrorKind;
 use crate::state_machine::queue::{JobKey, JobPart};
 
 const HOUR: u64 = 3_600_000;
@@ -386,7 +387,7 @@ fn a_schedule_is_paused_triggered_resumed_and_deleted() {
     assert!(schedules.delete("a").wait().unwrap() && !schedules.delete("a").wait().unwrap());
     bench.run_at(14 * HOUR, &mut runner);
     assert_eq!((bench.jobs(), schedules.get("a").wait().unwrap()), (ids("a", [13]), None));
-    assert!(schedules.pause("a").wait().unwrap_err().is_key_not_found());
+    assert_eq!(schedules.pause("a").wait().unwrap_err().kind(), ErrorKind::KeyNotFound);
 }
 
 /// SCH-9
@@ -474,7 +475,7 @@ fn a_full_queue_and_bad_records_hold_up_no_other_schedule() {
     let reason = if cfg!(feature = "cron") { "is unknown" } else { "with the feature \"cron\"" };
     assert!(bench.info("mars").error.unwrap().contains(reason));
     bench.schedules.pause("mars").wait().unwrap();
-    assert!(bench.schedules.pause("garbage").wait().unwrap_err().is_undecodable());
+    assert_eq!(bench.schedules.pause("garbage").wait().unwrap_err().kind(), ErrorKind::Undecodable);
     assert!(bench.schedules.declare(bench.hourly("garbage")).wait().unwrap());
 
     bench.cancel_last_job("good");

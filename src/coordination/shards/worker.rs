@@ -32,7 +32,7 @@ use crate::coordination::guard::LockGuard;
 use crate::coordination::mirror::DirectoryMirror;
 use crate::coordination::role::Tenure;
 use crate::coordination::wait_queue::EnterOptions;
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 
 /// An upper bound for the bytes that one shard adds to a transaction, apart from its keys and
 /// value.
@@ -205,7 +205,7 @@ impl ShardWorker {
                         if done.succeeded() { done.header.revision } else { derived_at.next() };
                     self.write_retry.reset();
                 }
-                Err(error) if error.is_lost() => return Err(error),
+                Err(error) if error.kind() == ErrorKind::Lost => return Err(error),
                 Err(error) => {
                     let pause = self.write_retry.next_pause(Duration::ZERO);
                     self.retry_at = Some(self.store.now().after(pause));

@@ -174,7 +174,10 @@ fn a_turn_is_not_granted_to_an_entry_that_is_gone() {
         assert!(poll_once(&mut second).is_none());
         // The member has not reported the loss yet.
         member.delete(KeyRange::prefix(reserved("#"))).wait().unwrap();
-        assert!(client.notify_and_poll(&mut second).unwrap().unwrap_err().is_lost());
+        assert_eq!(
+            client.notify_and_poll(&mut second).unwrap().unwrap_err().kind(),
+            ErrorKind::Lost
+        );
     }
 }
 
@@ -219,8 +222,11 @@ fn a_key_whose_loss_cannot_be_detected_is_deleted() {
     store.queue("q").enqueue("a").wait().unwrap();
     let job_keys = all_keys(&member);
     client.state.lock().is_overloaded = true;
-    assert!(store.lock("l").acquire(&session).wait().unwrap_err().is_overloaded());
-    assert!(store.queue("q").try_claim(&session).wait().unwrap_err().is_overloaded());
+    assert_eq!(store.lock("l").acquire(&session).wait().unwrap_err().kind(), ErrorKind::Overloaded);
+    assert_eq!(
+        store.queue("q").try_claim(&session).wait().unwrap_err().kind(),
+        ErrorKind::Overloaded
+    );
     assert_eq!(all_keys(&member), job_keys, "the job is ready again, and has no error");
 }
 

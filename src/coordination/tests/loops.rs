@@ -257,7 +257,11 @@ fn a_loop_ends_with_the_fence_of_its_handle() {
         let mut running = start(guard.store());
         assert!(settle(&node, &mut running.future).is_none(), "{name}");
         drop(guard);
-        assert!(settle(&node, &mut running.future).unwrap().unwrap_err().is_lost(), "{name}");
+        assert_eq!(
+            settle(&node, &mut running.future).unwrap().unwrap_err().kind(),
+            ErrorKind::Lost,
+            "{name}"
+        );
     }
 }
 
@@ -290,6 +294,12 @@ fn a_worker_that_must_end_gives_its_running_work_the_grace_period() {
     assert_eq!(signals.get(), 2);
     node.set_response(FakeResponse::Normal);
     node.advance_clock(PAUSE * 5);
-    assert!(settle(&node, &mut worker).unwrap().unwrap_err().is_permission_denied());
-    assert!(settle(&node, &mut shards).unwrap().unwrap_err().is_permission_denied());
+    assert_eq!(
+        settle(&node, &mut worker).unwrap().unwrap_err().kind(),
+        ErrorKind::PermissionDenied
+    );
+    assert_eq!(
+        settle(&node, &mut shards).unwrap().unwrap_err().kind(),
+        ErrorKind::PermissionDenied
+    );
 }

@@ -11,7 +11,7 @@ use crate::api::{
 };
 use crate::base::ids::LeaseId;
 use crate::coordination::guard::LockGuard;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result, WriteOutcome};
 
 /// The maximum number of key names to try for an entry.
 ///
@@ -26,7 +26,7 @@ pub(in crate::coordination) struct EnterOptions {
     pub(in crate::coordination) value: Bytes,
     /// The last part of the key's name.
     pub(in crate::coordination) suffix: String,
-    /// A key that must not exist. If it exists, `enter` fails with `is_conflict`.
+    /// A key that must not exist. If it exists, `enter` fails with `Conflict`.
     pub(in crate::coordination) require_absent: Option<Bytes>,
     /// An older entry to replace with the new entry. If the older entry's key is gone, no entry is
     /// created.
@@ -65,7 +65,7 @@ impl WaitQueue {
                     return Err(Error::new(ErrorKind::Conflict, "the wait queue is closed"));
                 }
                 Ok(None) => names_taken += 1,
-                Err(error) if error.is_timeout() && options.can_repeat() => {}
+                Err(error) if error.kind() == ErrorKind::Timeout && options.can_repeat() => {}
                 Err(error) => return Err(map_missing_lease(error)),
             }
             if let Some(entry) = &options.replaces {
@@ -103,7 +103,7 @@ impl WaitQueue {
             }
             // The write may have created the key, or may still create it. Delete the key later, but
             // only if it was created after `seen_revision`. An older key is not from this write.
-            Err(error) if error.is_unknown() => {
+            Err(error) if error.outcome() == WriteOutcome::Unknown => {
                 KeyDeletion::new(&store, created, lease, KeyAge::CreatedAfter(seen_revision))
                     .run_later();
             }

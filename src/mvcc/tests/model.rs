@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::base::ids::{LeaseId, Revision};
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 use crate::mvcc::KeyRange;
 use crate::mvcc::record::{RecordFields, RecordPages};
 use crate::mvcc::{
@@ -356,7 +356,7 @@ impl MvccHarness {
                         "the pin at {} was ignored",
                         pin.revision()
                     );
-                    assert_eq!(error.compacted_revision(), self.mvcc.compacted());
+                    assert_eq!(Some(error.kind()), self.mvcc.compacted().map(ErrorKind::Compacted));
                 }
             }
         }

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use super::group::WatcherSlot;
 use super::{ChangesQuery, WatchHub};
 use crate::base::ids::Revision;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{ChangesPage, Event, KeyValue, KeyValues, MissingValues, Position};
 
 /// Asks the node for values, and returns the future of its response.
@@ -72,7 +72,7 @@ impl WatchHub {
                 loading.page.events.replace_stubs(whole);
                 Ok(loading.page)
             }
-            Poll::Ready(Err(error)) if error.is_timeout() => Err(NoPage::Again),
+            Poll::Ready(Err(error)) if error.kind() == ErrorKind::Timeout => Err(NoPage::Again),
             Poll::Ready(Err(error)) => Err(NoPage::Failed(error)),
             Poll::Pending => {
                 self.loading.lock().insert(slot.id, loading);

@@ -6,6 +6,7 @@ use super::mailbox::{PendingRequest, needs_quorum};
 use crate::base::application_code::log_event;
 use crate::base::time::Instant;
 use crate::cluster::lifecycle::Core;
+use crate::error::ErrorKind;
 use crate::requests::{Lookup, Request, Response, SlowCallLog, StageClock, StageTimes, WaitStage};
 
 /// Measures how long requests wait in each stage, and logs the slow requests.
@@ -41,7 +42,7 @@ impl SlowRequests {
             let received_at = pending.received_at;
             let times = || self.clock.times(received_at, admitted.unwrap_or(self.clock.mark()));
             if let Response::Failed(error) = response
-                && error.is_timeout()
+                && error.kind() == ErrorKind::Timeout
                 && admitted.is_some()
                 && matches!(
                     pending.request,

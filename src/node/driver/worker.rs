@@ -222,7 +222,7 @@ impl SnapshotWorker {
                 }
                 .into(),
             ),
-            Err(error) if error.is_closed() => None,
+            Err(error) if error.kind() == ErrorKind::Closed => None,
             Err(error) => {
                 Some(SnapshotInput::Failed { received: None, reason: error.to_string() }.into())
             }
@@ -333,7 +333,7 @@ impl SnapshotWorker {
                 stage.discard();
             }
             self.snapshots.remove_unused(u64::MAX);
-            if error.is_io() || error.is_disk_full() {
+            if error.kind() == ErrorKind::Io || error.is_disk_full() {
                 return self.receive_failed(&error, hash);
             }
             SnapshotInput::StageFailed { hash, reason: error.to_string() }.into()

@@ -196,7 +196,7 @@ fn ready_jobs_are_an_alarm_after_a_minute_without_a_claim_or_a_pause() -> crate:
         driver.core.jobs_mut().find_unclaimed(now);
         driver.core.jobs_mut().find_unclaimed(now + seconds * 1000);
         drop(driver);
-        node.shared.status().alarms.iter().any(|alarm| alarm.kind == AlarmKind::UnclaimedJobs)
+        node.shared.alarms().iter().any(|alarm| alarm.kind == AlarmKind::UnclaimedJobs)
     };
     for _ in 0..3 {
         queue.enqueue("").wait()?;
@@ -238,7 +238,7 @@ fn the_metrics_have_the_label_of_the_cluster_after_a_join() {
 
     let founder = Node::open(config("a").found_if_all_empty(true), network.endpoint());
     let nodes = [founder.wait().unwrap(), Node::start(Arc::clone(&shared)).unwrap()];
-    nodes[1].store().put("color", "green").wait_timeout(Duration::from_secs(60)).unwrap();
+    nodes[1].store().put("color", "green").timeout(Duration::from_secs(60)).wait().unwrap();
     let text = publish();
     let cluster = nodes[0].status().cluster;
     assert_eq!(value(&text, &series(UP, ClusterId::default())), "0");

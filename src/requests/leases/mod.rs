@@ -407,7 +407,7 @@ impl LeaseAgent {
                     })
                 }
                 Response::Applied(other) => Response::Applied(other.clone()),
-                Response::Failed(error) => Response::Failed(error.duplicate()),
+                Response::Failed(error) => Response::Failed(error.clone()),
                 other => unreachable!("a write is applied or fails: {other:?}"),
             };
             match renewal.owner {

@@ -34,6 +34,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::error::ErrorKind;
 use crate::requests::{LeaseReleases, Response};
 use crate::state_machine::{CommandResponse, Rejection};
 
@@ -128,7 +129,9 @@ impl PendingDeletions {
 /// Members and clients decide alike, both for the first attempt and for the retries.
 pub fn must_repeat_cleanup(response: &Response) -> bool {
     let rejection = match response {
-        Response::Failed(error) => return !error.is_permission_denied() && !error.is_invalid(),
+        Response::Failed(error) => {
+            return error.kind() != ErrorKind::PermissionDenied && !error.is_invalid();
+        }
         Response::Applied(CommandResponse::Superseded) => return true,
         Response::Applied(CommandResponse::Rejected(rejection)) => rejection,
         _ => return false,

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::base::ids::Revision;
+use crate::error::{ErrorKind, WriteOutcome};
 use crate::mvcc::KeyRange;
 use crate::requests::PendingDeletion;
 use crate::requests::leases::managed::MAX_PENDING_DELETION_BYTES;
@@ -95,7 +96,7 @@ fn a_renewal_expires_in_every_state_and_the_others_keep_their_positions() {
     assert!(cx.start_expiry());
     leases.expire(&mut cx);
     let unknown = cx.responses.drain(..).map(|(_, response)| match response {
-        Response::Failed(error) => error.is_unknown(),
+        Response::Failed(error) => error.outcome() == WriteOutcome::Unknown,
         other => panic!("{other:?}"),
     });
     assert_eq!(unknown.collect::<Vec<_>>(), [true, false], "the second one was not sent");
@@ -267,7 +268,7 @@ fn the_size_of_pending_deletions_is_limited() {
     }
     let error = deletions.holder.releases.check_pending_deletions().unwrap_err();
     let text = format!("{} bytes (limit 67108864)", most * bytes);
-    assert!(error.is_overloaded() && error.to_string().ends_with(&text), "{error}");
+    assert!(error.kind() == ErrorKind::Overloaded && error.to_string().ends_with(&text), "{error}");
     // A duplicate takes space only until `add_reported` discards it.
     let mut proposed = deletions.add([]);
     deletions.add([key(7)]);

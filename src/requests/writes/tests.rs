@@ -1,5 +1,6 @@
 use super::*;
 use crate::base::ids::{NodeId, Revision};
+use crate::error::{ErrorKind, WriteOutcome};
 use crate::requests::tests::{AgentTestContext, context};
 
 fn at(ms: u64) -> Instant {
@@ -50,7 +51,7 @@ fn a_rejected_batch_is_sent_again_and_counts_as_unsent() {
     cx.now = at(1000);
     let expired = writes.expire(&mut cx);
     let is_unknown = |(_, response): &(WriteOwner, Response)| match response {
-        Response::Failed(error) => error.is_unknown(),
+        Response::Failed(error) => error.outcome() == WriteOutcome::Unknown,
         other => panic!("{other:?}"),
     };
     let unknown: Vec<bool> = expired.iter().map(is_unknown).collect();
@@ -115,7 +116,8 @@ fn every_write_ends_after_the_maximum_wait() {
     let [(WriteOwner::Caller(RequestId(1)), Response::Failed(error))] = &expired[..] else {
         panic!("{expired:?}")
     };
-    assert!(error.is_timeout() && error.is_unknown(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
+    assert_eq!(error.outcome(), WriteOutcome::Unknown, "{error}");
     assert_eq!((writes.oldest_sequence(), writes.next_sequence()), (3, 3));
 }
 
@@ -129,7 +131,7 @@ fn a_refusal_is_unknown_after_an_attempt_that_may_be_applied() {
         assert_eq!(next_sequences(&mut writes, &mut cx), [1]);
         let refused = writes.on_refused(1, Error::invalid("refused"));
         let Some((_, Response::Failed(error))) = refused else { panic!("{refused:?}") };
-        assert_eq!((error.is_unknown(), writes.len()), (is_unknown, 0));
+        assert_eq!((error.outcome() == WriteOutcome::Unknown, writes.len()), (is_unknown, 0));
     }
 }
 
@@ -153,8 +155,9 @@ fn a_new_member_sends_only_the_writes_of_callers_that_were_never_sent() {
     else {
         panic!("{failed:?}")
     };
-    assert!(sent.is_unavailable() && sent.is_unknown(), "{sent}");
-    assert!(!internal.is_unknown(), "{internal}");
+    assert_eq!(sent.kind(), ErrorKind::Unavailable, "{sent}");
+    assert_eq!(sent.outcome(), WriteOutcome::Unknown, "{sent}");
+    assert_ne!(internal.outcome(), WriteOutcome::Unknown, "{internal}");
     let batch = writes.next_batch(&mut cx, usize::MAX, |_, _| true);
     let batch: Vec<_> = batch.into_iter().map(|payload| decode_command(payload).unwrap()).collect();
     let compact = Command::Compact { revision: Revision::new(1) };

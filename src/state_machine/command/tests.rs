@@ -2,6 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::base::format::{Format, FormatRange};
+use crate::error::ErrorKind;
 use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::mvcc::{KeyRange, Order, Query, RangeSet, RevisionBounds, SortBy};
 use crate::state_machine::KeyIdentity;
@@ -418,7 +419,7 @@ fn too_many_operations_are_rejected() {
     let command = Command::Txn(most);
     assert_eq!(decode_command(payload(&command)), Ok((origin(), command)));
     let more = empty(MAX_ITEMS + 1);
-    assert!(more.check(MAX_ITEMS + 1, 0).unwrap_err().is_too_large());
+    assert_eq!(more.check(MAX_ITEMS + 1, 0).unwrap_err().kind(), ErrorKind::TooLarge);
     let refused = Malformed { what: "operations of a transaction" };
     assert_eq!(decode_command(payload(&Command::Txn(more))), Err(refused));
     // Nested operations count too.
@@ -439,7 +440,7 @@ fn the_nesting_depth_is_limited() {
     let command = Command::Txn(deepest.clone());
     assert_eq!(decode_command(payload(&command)), Ok((origin(), command)));
     let deeper = nest(deepest);
-    assert!(deeper.check(100, 0).unwrap_err().is_too_large());
+    assert_eq!(deeper.check(100, 0).unwrap_err().kind(), ErrorKind::TooLarge);
     let refused = Malformed { what: "nesting depth of a transaction" };
     assert_eq!(decode_command(payload(&Command::Txn(deeper))), Err(refused));
 }

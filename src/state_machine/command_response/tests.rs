@@ -1,27 +1,35 @@
 //! Unit tests of `command_response.rs`.
 
 use super::*;
+use crate::error::{ErrorKind, WriteOutcome};
 
 #[test]
 fn a_rejection_reports_whether_the_write_may_still_happen() {
     let requested = Revision::new(4);
     let other = Revision::new(7);
     let compacted = Error::from(Rejection::Compacted { requested, compacted: other });
-    assert_eq!(compacted.compacted_revision(), Some(other));
-    assert!(!compacted.is_unknown());
+    assert_eq!(compacted.kind(), ErrorKind::Compacted(other));
+    assert_ne!(compacted.outcome(), WriteOutcome::Unknown);
     let future = Error::from(Rejection::FutureRevision { requested: other, current: requested });
-    assert!(future.is_future_revision() && !future.is_unknown());
-    assert!(Error::from(Rejection::KeyNotFound).is_key_not_found());
-    assert!(Error::from(Rejection::LeaseNotFound(LeaseId::new(5))).is_lease_not_found());
+    assert!(future.is_future_revision() && future.outcome() == WriteOutcome::NotApplied);
+    assert_eq!(Error::from(Rejection::KeyNotFound).kind(), ErrorKind::KeyNotFound);
+    assert_eq!(
+        Error::from(Rejection::LeaseNotFound(LeaseId::new(5))).kind(),
+        ErrorKind::LeaseNotFound
+    );
     let node = NodeId::new(1);
     let bound = Incarnation::new(2);
-    assert!(!Error::from(Rejection::IncarnationMismatch { node, bound }).is_unknown());
-    assert!(Error::from(Rejection::WindowFull(node)).is_unknown());
-    assert!(Error::from(Rejection::NotMember(node)).is_unknown());
-    assert!(Error::from(Rejection::ClientWindowFull).is_unknown());
-    assert!(Error::from(Rejection::OriginUnknown).is_unknown());
+    assert_ne!(
+        Error::from(Rejection::IncarnationMismatch { node, bound }).outcome(),
+        WriteOutcome::Unknown
+    );
+    assert_eq!(Error::from(Rejection::WindowFull(node)).outcome(), WriteOutcome::Unknown);
+    assert_eq!(Error::from(Rejection::NotMember(node)).outcome(), WriteOutcome::Unknown);
+    assert_eq!(Error::from(Rejection::ClientWindowFull).outcome(), WriteOutcome::Unknown);
+    assert_eq!(Error::from(Rejection::OriginUnknown).outcome(), WriteOutcome::Unknown);
     let changed = Error::from(Rejection::AttributeChanged);
-    assert!(changed.is_conflict() && !changed.is_unknown());
+    assert!(changed.kind() == ErrorKind::Conflict && changed.outcome() == WriteOutcome::NotApplied);
     let denied = Error::from(Rejection::LeaseDenied(LeaseId::new(5)));
-    assert!(denied.kind() == ErrorKind::PermissionDenied && !denied.is_unknown());
+    assert_eq!(denied.kind(), ErrorKind::PermissionDenied);
+    assert_eq!(denied.outcome(), WriteOutcome::NotApplied);
 }

@@ -12,6 +12,8 @@
 //!
 //! The keys that begin with "~" describe the queue, and not its jobs.
 
+use std::fmt;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 use twox_hash::XxHash3_64;
@@ -35,6 +37,7 @@ use crate::state_machine::reserved::ReservedKind;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Deserialize, serde::Serialize))]
 #[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
+#[non_exhaustive]
 pub enum JobState {
     /// The job waits for an earlier job with its [ordering
     /// key](crate::queue::Enqueue::ordering_key).
@@ -55,9 +58,27 @@ impl JobState {
     pub(crate) const ALL: [Self; 6] =
         [Self::Blocked, Self::Delayed, Self::Ready, Self::Claimed, Self::Dead, Self::Done];
 
+    /// Returns the name in lower case, as it is displayed and serialized.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Blocked => "blocked",
+            Self::Delayed => "delayed",
+            Self::Ready => "ready",
+            Self::Claimed => "claimed",
+            Self::Dead => "dead",
+            Self::Done => "done",
+        }
+    }
+
     /// Returns whether the job counts toward the length of its queue.
     pub(super) fn is_unfinished(self) -> bool {
         !matches!(self, Self::Dead | Self::Done)
+    }
+}
+
+impl fmt::Display for JobState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
     }
 }
 

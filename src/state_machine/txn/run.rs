@@ -107,7 +107,7 @@ impl DeleteCommand {
             progress.rest = Some(match self.range.end() {
                 Some(end) if end <= &next[..] => return true,
                 Some(end) => (&next[..]..end).into(),
-                None => KeyRange::starting_at(next),
+                None => KeyRange::from(next..),
             });
             step.count_examined(2 * LOOKUP_COST);
             if step.is_full() {

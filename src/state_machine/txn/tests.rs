@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::base::ids::{Index, Term};
+use crate::error::ErrorKind;
 use crate::mvcc::Mvcc;
 use crate::state_machine::lease::LeaseTable;
 use crate::state_machine::queue::{JobContext, JobIndex};
@@ -26,7 +27,7 @@ fn op() -> impl Strategy<Value = OpCommand> {
         })),
         1 => range.prop_map(|range| OpCommand::Delete(DeleteCommand { range, prev: false })),
         1 => key().prop_map(|key| {
-            OpCommand::Delete(DeleteCommand { range: KeyRange::starting_at(key), prev: true })
+            OpCommand::Delete(DeleteCommand { range: KeyRange::from(key..), prev: true })
         }),
         1 => key().prop_map(|key| OpCommand::Range(Query::new(KeyRange::key(key)))),
     ];
@@ -82,7 +83,7 @@ proptest! {
         let txn = TxnCommand { compares: Vec::new(), success, failure };
         let checked = txn.check(1000, 0);
         prop_assert_eq!(checked.is_err(), twice, "{:?}", checked);
-        prop_assert!(checked.err().is_none_or(|error| error.is_duplicate_key()));
+        prop_assert!(checked.err().is_none_or(|error| error.kind() == ErrorKind::DuplicateKey));
     }
 }
 
@@ -100,14 +101,15 @@ fn of_size(compares: usize, success: Vec<OpCommand>) -> TxnCommand {
 fn the_longest_list_counts_and_nested_transactions_share_the_limit() {
     let read = || OpCommand::Range(Query::new(KeyRange::key("k")));
     of_size(3, vec![read(), read()]).check(3, 0).unwrap();
-    assert!(of_size(4, vec![]).check(3, 0).unwrap_err().is_too_large());
-    assert!(
-        of_size(0, vec![read(), read(), read(), read()]).check(3, 0).unwrap_err().is_too_large()
+    assert_eq!(of_size(4, vec![]).check(3, 0).unwrap_err().kind(), ErrorKind::TooLarge);
+    assert_eq!(
+        of_size(0, vec![read(), read(), read(), read()]).check(3, 0).unwrap_err().kind(),
+        ErrorKind::TooLarge
     );
     let nested = |inner: usize| of_size(1, vec![read(), OpCommand::Txn(of_size(inner, vec![]))]);
     nested(3).check(5, 0).unwrap();
     let error = nested(4).check(5, 0).unwrap_err();
-    assert!(error.is_too_large() && error.to_string().contains('5'), "{error}");
+    assert!(error.kind() == ErrorKind::TooLarge && error.to_string().contains('5'), "{error}");
 }
 
 /// TXN-16

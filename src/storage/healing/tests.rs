@@ -11,6 +11,7 @@ use super::super::{
 };
 use super::*;
 use crate::base::ids::{Incarnation, Index};
+use crate::error::ErrorKind;
 use crate::testing::rng::{Seed, SimRng};
 use crate::testing::simulated_disk::{MemoryDisk, Plan};
 
@@ -232,7 +233,7 @@ fn a_directory_with_missing_or_damaged_files_is_set_aside() {
 fn a_new_member_is_not_created_beside_data() {
     let dirs = TestDirs::old_member("data/wal");
     let files = dirs.files(|_| true);
-    assert!(dirs.replace(|_| Ok(())).unwrap_err().is_foreign());
+    assert_eq!(dirs.replace(|_| Ok(())).unwrap_err().kind(), ErrorKind::Foreign);
     assert!(dirs.files(|_| true) == files);
 }
 

@@ -114,7 +114,7 @@ impl CatchUp {
     ///
     /// - `is_invalid` if the sender lacks a record, or has sent another one. The records before it
     ///   are stored.
-    /// - `is_io` if the disk fails. The catch-up must then be dropped.
+    /// - `Io` if the disk fails. The catch-up must then be dropped.
     pub fn add(&mut self, records: &[u8]) -> Result<()> {
         for item in byte_strings(records) {
             let record = Record::from_stored(&mut self.pages, item).ok();

@@ -133,7 +133,7 @@ impl HistoryFile {
             let Some(block) = in_block[0] else { continue };
             let span = self.span(block);
             let bytes = window.get(self, &*file, &span, || self.read_end(&span, &blocks[next..]));
-            let checked = bytes.as_deref().map_err(Error::duplicate);
+            let checked = bytes.as_deref().map_err(Error::clone);
             let checked = checked.and_then(|bytes| self.check_block(bytes, block));
             let is_intact = checked.is_ok();
             result = result.and(checked);

@@ -134,7 +134,7 @@ impl FileLoader {
             Ok(stubs) => self.load_stubs(span, &stubs, sink),
             Err(error) if span.blocks.end > self.file_bytes => Err(error),
             Err(error) => {
-                self.load_blocks(span, sink).map_err(|cause| error.duplicate().because(cause))?;
+                self.load_blocks(span, sink).map_err(|cause| error.clone().because(cause))?;
                 self.damage.push((span.stubs.start, error));
                 Ok(())
             }

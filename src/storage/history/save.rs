@@ -16,7 +16,7 @@ use super::directory::HistoryDir;
 use super::file::HistoryFile;
 use super::format::FILE_BYTES;
 use super::writer::HistoryWriter;
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 use crate::mvcc::{HistoryPart, PinnedHistory, Position, Record};
 
 /// Limits how much old data a snapshot rewrites. The budget is this factor times the bytes that the
@@ -93,7 +93,7 @@ pub(super) fn save(
                     files.extend(rewritten);
                     continue;
                 }
-                Err(error) if error.is_closed() => return Err(error),
+                Err(error) if error.kind() == ErrorKind::Closed => return Err(error),
                 Err(error) => {
                     tracing::debug!(%error, "a history file is rewritten later");
                     is_rewrite_overdue |= run.iter().any(|old| old.file.is_damaged());

@@ -8,7 +8,7 @@ use super::{SnapshotDigest, SnapshotDir, SnapshotHeader, SnapshotInfo, SnapshotR
 use crate::base::entry::{LogPosition, Section};
 use crate::base::ids::{Index, Term};
 use crate::base::vfs::{OpenMode, VfsFile};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 
 /// Identifies the file to receive, as the sender announced it. `finish` checks the received content
 /// against these values.
@@ -120,7 +120,7 @@ impl IncomingSnapshot {
                 Ok((header, sections))
             }
             Err(error) => {
-                if error.is_corrupt() || error.is_foreign() {
+                if error.is_corrupt() || error.kind() == ErrorKind::Foreign {
                     self.remove();
                 }
                 Err(error)

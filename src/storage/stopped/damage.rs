@@ -10,7 +10,7 @@ use super::super::{corrupt_error, io_error, is_data_file};
 use super::ReadOnlyVfs;
 use crate::base::ids::Revision;
 use crate::base::vfs::VfsFile;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::storage::identity::IDENTITY_FILE;
 
 /// A damaged place in a data directory or a backup.
@@ -106,5 +106,5 @@ impl DamageSink<'_> {
 pub fn is_damage(error: &Error) -> bool {
     let is_denied = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
     let is_own_fault = error.is_exhausted() || error.find_cause().is_some_and(is_denied);
-    (error.is_corrupt() || error.is_io()) && !is_own_fault
+    (error.is_corrupt() || error.kind() == ErrorKind::Io) && !is_own_fault
 }

@@ -140,7 +140,7 @@ impl StoppedDirs {
 
     pub fn check_identity(&self, sink: &mut DamageSink<'_>) -> Result<()> {
         let Some(error) = &self.identity_error else { return Ok(()) };
-        sink.report(&self.data_dir.join(IDENTITY_FILE), error.duplicate())
+        sink.report(&self.data_dir.join(IDENTITY_FILE), error.clone())
     }
 
     /// Reads the whole log without keeping entries, and reports the damage between its runs.

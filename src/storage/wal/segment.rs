@@ -200,7 +200,7 @@ impl SpareFile {
         drop(file);
         match header {
             Ok(header) => Ok(Some(Self { path, file_id: header.file_id })),
-            Err(error) if error.is_io() => Err(error),
+            Err(error) if error.kind() == ErrorKind::Io => Err(error),
             Err(_) => {
                 vfs.remove(&path).map_err(io_context("remove", &path))?;
                 Ok(None)

@@ -85,7 +85,7 @@ use names::{FileId, Namespace};
 /// node.store().put("color", "green").wait()?;
 /// disk.power_failure(Seed::new(7));
 /// let halted = node.store().put("color", "blue").wait();
-/// assert!(halted.is_err_and(|error| error.is_halted()));
+/// assert!(halted.is_err_and(|error| error.kind() == quorate::ErrorKind::Halted));
 /// drop(node);
 ///
 /// let node = open()?;

@@ -16,12 +16,12 @@ use super::members::{VOTERS, genesis};
 use super::store::{NESTED, RevisionWindow, StepDecoder};
 use quorate::internals::{
     Announcement, BootId, COMMAND_HEADER_BYTES, ClaimCommand, ClaimRef, ClientStamp, Command,
-    ConfState, Entry, EntryKind, ExtendedPutCommand, InviteCommand, JobAck, JobChange, JobCommand,
-    KeyCondition, KeyTerms, MAX_CHANGES, MAX_TTL_MS, MachineLimits, MemberChange, MemberRejection,
-    NewJob, OpCommand, Origin, PutCommand, RangeSet, Restriction, RetryPolicy, StateMachine,
-    WorkerRecord, decode_proposal, decode_request, set_origin,
+    ConfState, Entry, EntryKind, ExtendedPutCommand, Incarnation, InviteCommand, JobAck, JobChange,
+    JobCommand, KeyCondition, KeyTerms, MAX_CHANGES, MAX_TTL_MS, MachineLimits, MemberChange,
+    MemberRejection, NewJob, OpCommand, Origin, PutCommand, RangeSet, Restriction, RetryPolicy,
+    StateMachine, WorkerRecord, decode_proposal, decode_request, set_origin,
 };
-use quorate::{FormatRange, Incarnation, Index, LeaseId, NodeId, Revision};
+use quorate::{FormatRange, Index, LeaseId, NodeId, Revision};
 
 /// The maximum number of entries in a case. Each entry can add a dedup window to the snapshots.
 const MAX_ENTRIES: usize = 100;

@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::input::CaseReader;
-use quorate::Config;
 use quorate::internals::{
     Instant, MAX_CHANGES, SecretSeed, Settings, TICKS_PER_HEARTBEAT, open, with_data_dir, with_name,
 };
+use quorate::{Config, ErrorKind};
 use quorate_sim::MemoryDisk;
 
 /// A case that starts with this byte is parsed as a JSON file.
@@ -110,7 +110,10 @@ fn read_duration(input: &mut CaseReader<'_>) -> Duration {
 
 fn check(config: &Config) {
     if let Err(error) = config.validate() {
-        return assert!(error.is_config() && !error.to_string().is_empty(), "{error:?}");
+        return assert!(
+            error.kind() == ErrorKind::Config && !error.to_string().is_empty(),
+            "{error:?}"
+        );
     }
     check_limits(config);
     check_opens(config);

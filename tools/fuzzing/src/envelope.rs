@@ -18,9 +18,9 @@ use super::input::CaseReader;
 use super::members::{VOTERS, address, frame};
 use super::search;
 use quorate::internals::{
-    Core, Envelope, EnvelopeAddress, EnvelopeBody, ErrorKind, HEADER_BYTES, RaftRole,
+    Core, Envelope, EnvelopeAddress, EnvelopeBody, ErrorKind, HEADER_BYTES, Incarnation, RaftRole,
 };
-use quorate::{Error, Incarnation, NodeId, Term};
+use quorate::{Error, NodeId, Term};
 
 /// The offset of the sender in a frame.
 const SENDER_OFFSET: usize = 16;

@@ -4,7 +4,8 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate::inspect::InspectOptions;
+use quorate::KeyRange;
+use quorate::inspect::{InspectOptions, StateQuery};
 use quorate_sim::MemoryDisk;
 
 use super::disk;
@@ -26,12 +27,13 @@ pub(super) fn inspect_all(original: &MemoryDisk) {
         let _ = inspector.status();
         let _ = inspector.log(.., |_| ControlFlow::Continue(()));
         let Ok(state) = inspector.state() else { continue };
+        let run = |query| state.query(&query, |_| ControlFlow::Continue(()));
         for key in state.keys(.., None).unwrap().take(4) {
-            let _ = state.get(&key.key, None);
-            let _ = state.history(&key.key).count();
+            let _ = run(StateQuery::Get(key.key.clone(), None));
+            let _ = run(StateQuery::History(key.key));
         }
         let _ = state.locks();
-        let _ = state.usage(.., 1);
+        let _ = run(StateQuery::Usage(KeyRange::all(), 1));
         let _ = state.write_backup(std::io::sink());
         assert_eq!(state.diff(&state, .., None).unwrap().count(), 0);
     }

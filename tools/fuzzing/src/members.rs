@@ -3,10 +3,10 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use quorate::internals::{
-    ConfState, EnvelopeAddress, Genesis, HEADER_BYTES, MIN_MESSAGE_BYTES, Member, SnapshotMetadata,
-    checksum,
+    ConfState, EnvelopeAddress, Genesis, HEADER_BYTES, Incarnation, MIN_MESSAGE_BYTES, Member,
+    SnapshotMetadata, checksum,
 };
-use quorate::{ClusterId, Format, Incarnation, Index, NodeId, Term};
+use quorate::{ClusterId, Format, Index, NodeId, Term};
 
 /// The members that vote.
 pub(super) const VOTERS: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];

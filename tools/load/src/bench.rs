@@ -539,7 +539,7 @@ impl Bench {
 /// Compacts the store at the current revision, and waits until garbage collection is complete.
 pub(crate) fn compact(store: &Store) -> quorate::Result<Revision> {
     let revision = store.get(key(0)).wait()?.header.revision;
-    match store.compact(revision).physical().wait_timeout(COMPACTION_TIMEOUT) {
+    match store.compact(revision).physical().timeout(COMPACTION_TIMEOUT).wait() {
         // Ignore a "compacted" error: after a large delete, automatic compaction may run first.
         Err(error) if !error.is_compacted() => Err(error),
         _ => Ok(revision),

@@ -111,7 +111,7 @@ impl LoadCluster {
         };
         for node in &self.nodes {
             let changes = node.members().watch();
-            let next = || changes.next().wait_timeout(ELECTION_TIMEOUT);
+            let next = || changes.next().timeout(ELECTION_TIMEOUT).wait();
             while next()?.members.iter().filter(has_joined).count() < self.members() {}
             node.wait_ready(ELECTION_TIMEOUT).wait()?;
         }

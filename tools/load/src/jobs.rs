@@ -118,7 +118,7 @@ impl Bench {
         }
         self.compact()?;
         measure()?;
-        Ok(queue.clear().wait_timeout(NO_LIMIT)?)
+        Ok(queue.clear().timeout(NO_LIMIT).wait()?)
     }
 
     fn enqueue_all(&self, count: u64, request: impl Fn() -> Enqueue) -> BoxResult<()> {

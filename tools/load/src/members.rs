@@ -81,7 +81,7 @@ impl Bench {
             let mut extra_fields = ResultRecord::new();
             let added = self.cluster.add_member(None)?;
             let store = self.cluster.store(added)?;
-            let last = store.get(key(self.options.keys - 1)).wait_timeout(JOIN_TIMEOUT)?;
+            let last = store.get(key(self.options.keys - 1)).timeout(JOIN_TIMEOUT).wait()?;
             last.kv.ok_or("the new member lacks a key")?;
             extra_fields.seconds("first_read_s", begun.elapsed());
             wait_for_voter(&self.cluster, added)?;

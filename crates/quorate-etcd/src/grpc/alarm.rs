@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use quorate::members::MemberList;
 use quorate::txn::TxnResponse;
-use quorate::{Compare, KeyRange, Node, NodeId, Op, Store};
+use quorate::{Compare, ErrorKind, KeyRange, Node, NodeId, Op, Store};
 
 use super::Services;
 use super::error::EtcdError;
@@ -79,7 +79,7 @@ impl Services {
         // Store no alarm for a full disk. A stored alarm lasts until an operator disarms it, but a
         // disk alarm must end automatically.
         let is_disk = error.io_error().is_some();
-        if error.is_no_space()
+        if error.kind() == ErrorKind::NoSpace
             && !is_disk
             && alarms(&self.node).await.is_ok_and(|alarmed| !alarmed.contains(&id))
         {

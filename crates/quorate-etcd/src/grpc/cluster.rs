@@ -10,7 +10,7 @@
 
 use axum::http::Uri;
 use quorate::members::{MemberInfo, MemberList, MemberRole};
-use quorate::{ErrorKind, Node, NodeId};
+use quorate::{ErrorKind, Node, NodeId, WriteOutcome};
 use tonic::{Request, Response};
 
 use super::error::{EtcdError, status};
@@ -77,7 +77,9 @@ impl Cluster for Services {
             members.invite("", address)
         };
         let id = invite.await.map_err(|error| match error.kind() {
-            ErrorKind::Overloaded if !error.is_unknown() => EtcdError::TooManyLearners,
+            ErrorKind::Overloaded if error.outcome() == WriteOutcome::NotApplied => {
+                EtcdError::TooManyLearners
+            }
             _ => change_error(error, EtcdError::Unhealthy),
         })?;
         let header = self.current_header()?;
@@ -216,7 +218,7 @@ fn change_error(error: quorate::Error, unresponsive: EtcdError) -> EtcdError {
     // Log the reason for the operator, because the client gets only the fixed text of etcd.
     tracing::warn!(%error, "a change of the members has failed");
     match error.kind() {
-        ErrorKind::Unavailable if !error.is_unknown() => unresponsive,
+        ErrorKind::Unavailable if error.outcome() == WriteOutcome::NotApplied => unresponsive,
         ErrorKind::Invalid => EtcdError::BadMemberUrls,
         _ => error.into(),
     }

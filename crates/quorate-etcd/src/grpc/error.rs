@@ -1,7 +1,7 @@
 //! The errors of etcd. Clients recognize them by their texts, so these must not change.
 
-use quorate::ErrorKind;
 use quorate::watch::WatchEnd;
+use quorate::{ErrorKind, WriteOutcome};
 use tonic::{Code, Status};
 
 macro_rules! etcd_errors {
@@ -145,7 +145,7 @@ impl From<quorate::Error> for EtcdError {
             _ if error.is_corrupt() => Self::Other(Code::DataLoss, error.to_string()),
             // The arms after this one tell a client that its write has had no effect, so a write
             // with an unknown outcome must not reach them.
-            _ if error.is_unknown() => Self::LeaderFailed,
+            _ if error.outcome() == WriteOutcome::Unknown => Self::LeaderFailed,
             ErrorKind::PermissionDenied => Self::PermissionDenied,
             ErrorKind::Conflict => Self::PolicyChanged,
             ErrorKind::NoSpace => Self::NoSpace,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::stream::{BoxStream, TryStreamExt};
 use quorate::lease::GrantResponse;
-use quorate::{LeaseId, Store};
+use quorate::{ErrorKind, LeaseId, Store};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::auth::RpcCaller;
@@ -136,7 +136,7 @@ async fn renew(
         let store = if rights.check_root().is_ok() { shared } else { &rights.store };
         match store.keep_alive(convert::lease(id)).await {
             Ok(renewed) => Ok((renewed.header, seconds(renewed.ttl))),
-            Err(error) if error.is_lease_not_found() => Ok((store.header()?, 0)),
+            Err(error) if error.kind() == ErrorKind::LeaseNotFound => Ok((store.header()?, 0)),
             Err(error) => Err(error.into()),
         }
     });

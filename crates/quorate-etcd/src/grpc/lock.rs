@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate::lock::LeasedKey;
-use quorate::{Call, KeyRange, LeaseId, Store};
+use quorate::{Call, ErrorKind, KeyRange, LeaseId, Store};
 use tonic::{Request, Response};
 
 use super::auth::{RpcCaller, UserRights};
@@ -69,7 +69,7 @@ impl Services {
         let wait = writer.write(|rights| async move {
             match enter(&rights.store, lease).await {
                 Ok(key) => Ok(Some(key)),
-                Err(error) if error.is_lost() => Ok(None),
+                Err(error) if error.kind() == ErrorKind::Lost => Ok(None),
                 Err(error) => Err(self.raise_if_no_space(error).await),
             }
         });

@@ -90,8 +90,7 @@ async fn handle(
         CallInProgress { metrics: Arc::clone(metrics), started_at, code: Code::Cancelled };
 
     let requires_leader = leader::is_required(request.headers());
-    let mut response = if requires_leader
-        && leader::visible_leader(&state.node.status_without_alarms()).is_none()
+    let mut response = if requires_leader && leader::visible_leader(&state.node.status()).is_none()
     {
         Status::from(EtcdError::NoLeader).into_http()
     } else {

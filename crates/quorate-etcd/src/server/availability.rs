@@ -100,7 +100,7 @@ impl Availability {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let status = self.node.status_without_alarms();
+            let status = self.node.status();
             if status.id != id || status.state == MemberState::Healing {
                 self.phase.send_replace(ServicePhase::Starting);
                 return;
@@ -146,8 +146,7 @@ impl Availability {
             ServicePhase::Serving => true,
             ServicePhase::Starting | ServicePhase::Stopping => {
                 path.starts_with("/grpc.health.")
-                    || (BACKUP_CALLS.contains(&path)
-                        && self.node.status_without_alarms().store.keys > 0)
+                    || (BACKUP_CALLS.contains(&path) && self.node.status().store.keys > 0)
             }
             ServicePhase::CutOff => {
                 // Refuse the calls that need a quorum. Let a call with `hasleader` through, because
@@ -155,7 +154,7 @@ impl Availability {
                 if QUORUM_SERVICES.iter().any(|service| path.starts_with(service))
                     && !BACKUP_CALLS.contains(&path)
                     && request.headers().get("hasleader").is_none_or(|value| value != "true")
-                    && !self.node.status_without_alarms().is_ready
+                    && !self.node.status().is_ready
                 {
                     return Box::pin(keep_if_serializable(request)).await;
                 }

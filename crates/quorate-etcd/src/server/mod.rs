@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use quorate::{Node, NodeId};
+use quorate::{ErrorKind, Node, NodeId};
 use quorate_etcd::grpc;
 use tokio::sync::watch;
 use tokio::time::{interval, timeout};
@@ -162,7 +162,7 @@ async fn announce(node: &Node, settings: &ServerSettings) -> NodeId {
         match attempt.await {
             Ok(id) => return id,
             // The store is full. Admit clients anyway, because only they can free space.
-            Err(error) if error.is_no_space() => {
+            Err(error) if error.kind() == ErrorKind::NoSpace => {
                 tracing::warn!(%error, "cannot publish advertise-client-urls");
                 return node.id();
             }

@@ -141,7 +141,7 @@ async fn found_alone(node: &Node, settings: &ServerSettings) -> Result<()> {
     let listen_time = settings.service.election_timeout * LISTEN_TIMEOUTS;
     tokio::time::sleep(listen_time.max(MIN_LISTEN_TIME)).await;
     match node.found().await {
-        Err(error) if error.is_cluster_exists() => bail!(
+        Err(error) if error.kind() == quorate::ErrorKind::ClusterExists => bail!(
             "{} has no data, but its cluster exists ({error}): check data-dir, or set \
              initial-cluster-state to existing and list the running members in initial-cluster",
             settings.member.data_dir.display()

@@ -2,8 +2,8 @@
 //! hints, founds the cluster, or gives up.
 
 use anyhow::{Result, bail};
-use quorate::Node;
 use quorate::members::MemberState;
+use quorate::{ErrorKind, Node};
 use tokio::time::interval;
 
 use crate::settings::ServerSettings;
@@ -46,7 +46,7 @@ pub(super) async fn wait_for_cluster(node: &Node, settings: &ServerSettings) -> 
                 member.listed_address()?
             ),
             (false, true) if timeouts == turn => match node.found().await {
-                Err(error) if !error.is_cluster_exists() => return Err(error.into()),
+                Err(error) if error.kind() != ErrorKind::ClusterExists => return Err(error.into()),
                 _ => {}
             },
             (false, false) if timeouts == HINT_TIMEOUTS && may_begin => {

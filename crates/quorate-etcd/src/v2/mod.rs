@@ -163,7 +163,7 @@ impl V2Api {
     }
 
     fn with_status_headers(&self, mut response: Response) -> Response {
-        let status = self.node.status_without_alarms();
+        let status = self.node.status();
         let headers = response.headers_mut();
         let cluster = HeaderValue::try_from(format!("{:x}", status.cluster.get()));
         headers.insert("x-etcd-cluster-id", cluster.expect("digits are a valid header"));

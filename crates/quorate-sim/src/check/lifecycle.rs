@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use crate::node::SimNode;
-use quorate::internals::{Core, MemberPlan, OldFiles};
+use quorate::internals::{Core, Incarnation, MemberPlan, OldFiles};
 use quorate::members::MemberState;
-use quorate::{ClusterId, Error, Incarnation, Index, NodeId, Revision};
+use quorate::{ClusterId, Error, Index, NodeId, Revision};
 
 /// Checks how clusters and data directories are created. See the module documentation.
 #[derive(Debug, Default)]

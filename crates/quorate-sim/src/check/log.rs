@@ -46,8 +46,10 @@ use std::collections::{BTreeMap, VecDeque};
 use super::term_log::{EntryRegistry, TermLog};
 use super::vote::TermAndVote;
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
-use quorate::internals::{ConfState, Core, LogPosition, LogWrite, RaftRole, ReplicaView};
-use quorate::{Incarnation, Index, NodeId, Term};
+use quorate::internals::{
+    ConfState, Core, Incarnation, LogPosition, LogWrite, RaftRole, ReplicaView,
+};
+use quorate::{Index, NodeId, Term};
 
 /// Checks logs, terms, votes and disks. See the module documentation.
 #[derive(Debug, Default)]

@@ -46,10 +46,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::check::voters::is_voter;
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_active};
 use quorate::internals::{
-    ClusterView, Command, ConfState, Core, Entry, EntryKind, LogPosition, LogWrite, Membership,
-    decode_command,
+    ClusterView, Command, ConfState, Core, Entry, EntryKind, Incarnation, LogPosition, LogWrite,
+    Membership, decode_command,
 };
-use quorate::{Error, Incarnation, Index, NodeId};
+use quorate::{Error, Index, NodeId};
 
 /// Checks the lists of members and their changes. See the module documentation.
 #[derive(Debug, Default)]

@@ -39,10 +39,10 @@ use super::model::{Change, Model};
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use crate::history::{CallError, CallResponse, Operation, StateVersion};
 use quorate::internals::{
-    BootId, Command, CommandResponse, ConfState, Core, Entry, EntryKind, MachineLimits, Origin,
-    Record, Rejection, StateMachine, decode_proposal,
+    BootId, Command, CommandResponse, ConfState, Core, Entry, EntryKind, Incarnation,
+    MachineLimits, Origin, Record, Rejection, StateMachine, decode_proposal,
 };
-use quorate::{ClusterId, Incarnation, Index, NodeId, Revision, Term};
+use quorate::{ClusterId, Index, NodeId, Revision, Term};
 
 /// The replay of a cluster, which its checkers and clients share.
 pub type SharedReplay = Arc<Mutex<Replay>>;

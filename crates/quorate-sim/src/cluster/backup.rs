@@ -7,8 +7,8 @@ use super::Cluster;
 use super::builder::Builder;
 use crate::disk::MemoryDisk;
 use crate::node::SimNode;
-use quorate::internals::{ErrorInternals, ErrorKind, save_backup};
-use quorate::{Error, Incarnation, OpenMode, Result, Vfs};
+use quorate::internals::{ErrorInternals, ErrorKind, Incarnation, save_backup};
+use quorate::{Error, OpenMode, Result, Vfs};
 
 /// The path of the initial backup on the simulated disk of each member.
 pub(crate) const PATH: &str = "/backup";
@@ -56,7 +56,7 @@ impl Cluster {
     /// # Errors
     ///
     /// [`is_invalid`](Error::is_invalid) if there is no such member,
-    /// [`is_closed`](Error::is_closed) if it is not running.
+    /// [`Closed`](ErrorKind::Closed) if it is not running.
     pub fn backup(&self, member: &str) -> Result<Vec<u8>> {
         let position = self.position(member)?;
         let world = self.shared.world.lock();

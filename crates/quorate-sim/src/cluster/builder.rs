@@ -144,7 +144,7 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// [`is_config`](Error::is_config) if the number of members or a setting is invalid.
+    /// [`Config`](quorate::ErrorKind::Config) if the number of members or a setting is invalid.
     pub fn build(self) -> Result<Cluster> {
         let Self { seed, members, faults, replay, config, limits, is_founded, backup } = self;
         if !(1..=MAX_MEMBERS).contains(&members) {

@@ -30,7 +30,8 @@ impl Cluster {
     /// let cluster = Cluster::new(Seed::new(7))?;
     /// let access = Access::none().read_write(KeyRange::prefix("jobs/"));
     /// let store = cluster.connect("worker", access).wait()?;
-    /// assert!(store.put("config", "1").wait().unwrap_err().is_permission_denied());
+    /// let error = store.put("config", "1").wait().unwrap_err();
+    /// assert_eq!(error.kind(), quorate::ErrorKind::PermissionDenied);
     ///
     /// // The client moves to another member by itself.
     /// cluster.crash(&cluster.member_of("worker").unwrap())?;

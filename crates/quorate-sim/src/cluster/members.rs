@@ -40,14 +40,14 @@ use quorate::{Call, Config, Error, Result};
 impl Cluster {
     /// Returns a handle for listing and changing the members through a running member.
     ///
-    /// Fails with [`is_closed`](Error::is_closed) while the member is down.
+    /// Fails with [`Closed`](ErrorKind::Closed) while the member is down.
     pub fn members(&self, member: &str) -> Result<Members> {
         Ok(quorate::internals::members(&self.backend(member)?))
     }
 
     /// Returns whether a member takes part in the cluster, or why it has halted permanently.
     ///
-    /// Fails with [`is_closed`](Error::is_closed) while the member is down for another reason.
+    /// Fails with [`Closed`](ErrorKind::Closed) while the member is down for another reason.
     pub fn state(&self, member: &str) -> Result<MemberState> {
         self.with_machine(member, |node| match &node.state {
             ProcessState::Up(running) => Ok(running.driver.core.status().state),
@@ -61,7 +61,7 @@ impl Cluster {
     /// The call behaves like [`Node::found`](quorate::Node::found), or like `found_from` if the
     /// builder was given a [backup](crate::Builder::backup).
     ///
-    /// Fails with [`is_closed`](Error::is_closed) while the replica is down.
+    /// Fails with [`Closed`](ErrorKind::Closed) while the replica is down.
     pub fn found(&self, member: &str) -> Result<Call<()>> {
         let backend = self.backend(member)?;
         let has_backup = self.shared.world.lock().machines.has_backup;

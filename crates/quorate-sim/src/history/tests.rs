@@ -88,7 +88,7 @@ fn every_kind() -> History {
     builder.call(1, compact, CallResponse::Compacted { revision: rev(4) });
     let compacted = failed(WriteOutcome::NotApplied, CallError::Compacted(rev(4)));
     builder.call(1, get("a", Some(2), false), compacted);
-    let query = Query { limit: 2, count_only: true, ..Query::new(KeyRange::starting_at("a")) };
+    let query = Query { limit: 2, count_only: true, ..Query::new(KeyRange::from("a"..)) };
     let count = builder.begin(1, 2, range(query));
     let none = CallResponse::Range { revision: rev(4), kvs: Vec::new(), more: false, count: 0 };
     builder.end(count, none);

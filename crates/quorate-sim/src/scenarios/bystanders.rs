@@ -12,7 +12,7 @@ use crate::rng::SimRng;
 use crate::{Builder, Cluster, Faults, Seed};
 use quorate::internals::repetitions;
 use quorate::lock::LockGuard;
-use quorate::{Access, Compare, Config, KeyRange, Op, Result, Session, Store};
+use quorate::{Access, Compare, Config, ErrorKind, KeyRange, Op, Result, Session, Store};
 
 const SECOND: Duration = Duration::from_secs(1);
 const TWO_MEGABITS: NonZeroU32 = NonZeroU32::new(250_000).unwrap();
@@ -120,7 +120,7 @@ impl Neighborhood {
 }
 
 fn is_overload(error: &quorate::Error) -> bool {
-    error.is_timeout() || error.is_overloaded()
+    matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Overloaded)
 }
 
 /// SEL-19
@@ -262,14 +262,14 @@ fn nearly_full_disks_recover_after_a_deletion() {
             disk.set_capacity(Some(disk.used() + (2 << 20) + neighborhood.rng.below(50_000)));
         }
 
-        neighborhood.add_bystanders(Duration::ZERO, quorate::Error::is_no_space);
+        neighborhood.add_bystanders(Duration::ZERO, |error| error.kind() == ErrorKind::NoSpace);
         let store = neighborhood.client("filler");
         let value = Bytes::from(vec![7; 10_000]);
         let put = |key: String| {
             let fits = |_: &_| {
                 let result = store.put(key.clone(), value.clone()).wait();
                 assert!(
-                    result.as_ref().err().is_none_or(quorate::Error::is_no_space),
+                    result.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::NoSpace),
                     "{result:?}"
                 );
                 neighborhood.run(if result.is_ok() { SECOND / 100 } else { SECOND });
@@ -291,7 +291,7 @@ fn nearly_full_disks_recover_after_a_deletion() {
         let lease = session.lease();
         let entry = |at| Op::put(format!("{at}/{lease}"), "").lease(lease);
         let entries = store.txn().then((0..99).map(entry).collect::<Vec<_>>()).wait();
-        assert!(entries.unwrap_err().is_no_space(), "seed {seed}");
+        assert_eq!(entries.unwrap_err().kind(), ErrorKind::NoSpace, "seed {seed}");
 
         let job = store.queue("jobs").claim(&session).wait().unwrap();
         job.ack().then(Op::put("result", "ok")).wait().unwrap();
@@ -318,10 +318,13 @@ fn a_member_with_a_smaller_disk_returns_after_a_deletion() {
         neighborhood.hold(&store, SECOND * 10);
         for at in 0..160 + neighborhood.rng.below(50) {
             let put = store.put(format!("data/{at:03}"), vec![7; 20_000]).wait();
-            assert!(put.as_ref().err().is_none_or(quorate::Error::is_no_space), "{put:?}");
+            assert!(
+                put.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::NoSpace),
+                "{put:?}"
+            );
             neighborhood.run(SECOND / 10);
         }
-        assert!(full.put("k", "").wait().unwrap_err().is_no_space(), "seed {seed}");
+        assert_eq!(full.put("k", "").wait().unwrap_err().kind(), ErrorKind::NoSpace, "seed {seed}");
 
         let deleted = store.delete("data/020".."data0").wait().unwrap();
         store.compact(deleted.header.revision).wait().unwrap();

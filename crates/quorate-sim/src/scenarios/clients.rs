@@ -10,7 +10,7 @@ use crate::{Builder, Seed};
 use quorate::internals::Settings;
 use quorate::queue::JobState;
 use quorate::watch::WatchUpdate;
-use quorate::{Access, Config, KeyRange, LeaseId, Op, Revision, Store};
+use quorate::{Access, Config, ErrorKind, KeyRange, LeaseId, Op, Revision, Store, WriteOutcome};
 
 const LOCK_KEYS: &[u8] = b"\xffquorate/lock/l/";
 const SECOND: Duration = Duration::from_secs(1);
@@ -115,7 +115,7 @@ fn a_lost_response_is_an_error_and_not_a_missing_key() {
         scenario.cluster.crash("b").unwrap();
         scenario.cluster.start("b").unwrap();
     });
-    assert!(put.unwrap_err().is_unknown());
+    assert_eq!(put.unwrap_err().outcome(), WriteOutcome::Unknown);
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn a_repeat_with_an_evicted_origin_is_not_applied() {
     let store = scenario.client("worker", "a");
     let evict = || drop([scenario.client("one", "a"), scenario.client("other", "a")]);
     let put = scenario.lose_response("worker", store.put("k", "1"), evict);
-    assert!(put.unwrap_err().is_unknown());
+    assert_eq!(put.unwrap_err().outcome(), WriteOutcome::Unknown);
     scenario.wait(store.put("k", "2")).unwrap();
 
     // A write that no other member has seen is sent again with a new origin.
@@ -141,7 +141,7 @@ fn the_refusal_of_a_repeat_has_an_unknown_outcome() {
     let scenario = Scenario::replayed(Builder::new(Seed::new(7)).config(config));
     let store = scenario.client("worker", "a");
     let put = scenario.lose_response("worker", store.put("k", vec![0; 8 << 10]), || ());
-    assert!(put.unwrap_err().is_unknown());
+    assert_eq!(put.unwrap_err().outcome(), WriteOutcome::Unknown);
 }
 
 #[test]
@@ -239,7 +239,7 @@ fn the_entry_of_a_dropped_call_is_deleted_although_it_arrives_late() {
     let session = scenario.wait(store.session(TTL * 10)).unwrap();
     scenario.cluster.hold_connection("worker", SECOND * 4).unwrap();
     let acquire = store.lock("l").acquire(&session).timeout(SECOND / 2);
-    assert!(scenario.wait(acquire).unwrap_err().is_timeout());
+    assert_eq!(scenario.wait(acquire).unwrap_err().kind(), ErrorKind::Timeout);
     scenario.run(SECOND * 6);
     assert_eq!((scenario.count(LOCK_KEYS), session.is_lost()), (0, false));
 }

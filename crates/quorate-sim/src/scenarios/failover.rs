@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use crate::{Builder, Cluster, Faults, Seed};
 use quorate::election::Leadership;
 use quorate::internals::repetitions;
-use quorate::{Config, Op, Revision, Session};
+use quorate::{Config, ErrorKind, Op, Revision, Session};
 
 /// The number of sessions at each member. Their renewals are spread over time.
 const SESSIONS_PER_MEMBER: u32 = 14;
@@ -73,7 +73,7 @@ impl OpenSessions {
                 // Retry once. After each quorum check, a leader treats every member as unreachable
                 // until it hears from that member again.
                 if let Err(error) = transfer() {
-                    assert!(error.is_unavailable(), "{error}");
+                    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
                     cluster.run_for(*ttl / 20).unwrap();
                     transfer().unwrap();
                 }
@@ -247,5 +247,5 @@ fn a_candidate_ends_with_its_node() {
     cluster.run_for(Duration::from_secs(1)).unwrap();
     cluster.crash(&leader).unwrap();
     cluster.run_for(Duration::from_secs(1)).unwrap();
-    assert!(ended.lock().take().unwrap().unwrap_err().is_closed());
+    assert_eq!(ended.lock().take().unwrap().unwrap_err().kind(), ErrorKind::Closed);
 }

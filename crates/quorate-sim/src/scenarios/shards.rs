@@ -48,7 +48,7 @@ impl ShardScenario {
         let worker = name.to_owned();
         let run = store.shards("s", self.count).run(name, async move |shard: Shard| {
             activity.lock().starts += 1;
-            if let Some(other) = activity.lock().running.insert(shard.index(), worker) {
+            if let Some(other) = activity.lock().running.insert(shard.index(), worker.clone()) {
                 cluster.fail(format!("{other} still works on the shard {}", shard.index()));
             }
             let _running = RunningWork { activity: Arc::clone(&activity), index: shard.index() };

@@ -11,7 +11,7 @@ use quorate::internals::{
     PendingDeletion, SessionInternals, TxnCommand, end_sessions,
 };
 use quorate::kv::{GetResponse, RangeRead, RangeResponse};
-use quorate::{Compare, KeyRange, LeaseId, Op, Revision, Store};
+use quorate::{Compare, KeyRange, LeaseId, Op, Revision, Store, WriteOutcome};
 
 /// A timeout that is longer than any script takes.
 const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -71,7 +71,9 @@ impl ClusterScript {
         self.cluster()?.spawn(async move {
             let line = match call.await {
                 Ok(result) => format!("#{number} {text}: {result}"),
-                Err(error) if error.is_unknown() => format!("#{number} {text}: unknown: {error}"),
+                Err(error) if error.outcome() == WriteOutcome::Unknown => {
+                    format!("#{number} {text}: unknown: {error}")
+                }
                 Err(error) => format!("#{number} {text}: failed: {error}"),
             };
             results.lock().push(line);

@@ -25,7 +25,7 @@ use crate::rng::SimRng;
 use crate::world::World;
 use crate::world::stranger::{ATTACK_RATE, Stranger};
 use quorate::members::{MemberInfo, MemberList, MemberRole, Members};
-use quorate::{Call, Config, Error, NodeId, WriteOutcome};
+use quorate::{Call, Config, Error, ErrorKind, NodeId, WriteOutcome};
 
 /// The operator invites a member only while the cluster has fewer members than this limit.
 const MAX_MEMBERS: usize = 6;
@@ -382,7 +382,11 @@ impl Operator {
 }
 
 fn is_refusal(error: &Error) -> bool {
-    let is_invalid_target = error.is_member_not_found() || error.is_member_exists();
-    let is_temporary = error.is_no_quorum() || error.is_overloaded() || error.is_unavailable();
+    let is_invalid_target =
+        matches!(error.kind(), ErrorKind::MemberNotFound | ErrorKind::MemberExists);
+    let is_temporary = matches!(
+        error.kind(),
+        ErrorKind::NoQuorum | ErrorKind::Overloaded | ErrorKind::Unavailable
+    );
     (is_invalid_target || is_temporary) && error.outcome() == WriteOutcome::NotApplied
 }

@@ -14,7 +14,7 @@ use crate::check::watch::{
 use crate::cluster::Cluster;
 use crate::coverage::RarePath;
 use quorate::watch::{WatchBatch, WatchEnd};
-use quorate::{KeyRange, KeyValue, NodeId, Revision};
+use quorate::{ErrorKind, KeyRange, KeyValue, NodeId, Revision};
 
 /// The records of all watchers of a cluster. Cheap to clone.
 #[derive(Clone)]
@@ -333,7 +333,9 @@ impl WatchChecks {
 fn end_reason(cluster: &Cluster, end: &WatchEnd) -> EndReason {
     let may_fail = || cluster.shared.world.lock().machines.may_fail_reads();
     match end {
-        WatchEnd::Failed(error) if (error.is_corrupt() || error.is_io()) && may_fail() => {
+        WatchEnd::Failed(error)
+            if (error.is_corrupt() || error.kind() == ErrorKind::Io) && may_fail() =>
+        {
             EndReason::Unreadable
         }
         WatchEnd::Cancelled => EndReason::Cancelled,

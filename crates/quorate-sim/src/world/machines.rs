@@ -13,9 +13,11 @@ use crate::check::voters::is_quorum;
 use crate::checker::{has_final_role, is_open};
 use crate::node::{RunningProcess, SEED_NAME, SimNode};
 use quorate::client::ClientServer;
-use quorate::internals::{Backend, Core, EnvelopeAddress, ErrorInternals, RaftRole, client_server};
+use quorate::internals::{
+    Backend, Core, EnvelopeAddress, ErrorInternals, Incarnation, RaftRole, client_server,
+};
 use quorate::members::MemberState;
-use quorate::{ClusterId, Config, Error, Format, Incarnation, NodeId, Result};
+use quorate::{ClusterId, Config, Error, Format, NodeId, Result};
 
 /// The maximum number of machines, including those whose members have left.
 pub(crate) const MAX_MACHINES: usize = 32;

@@ -17,9 +17,9 @@ use crate::network::Network;
 use crate::node::{ProcessState, RunningProcess};
 use crate::rng::SimRng;
 use crate::trace::TraceEvent;
-use quorate::Error;
 use quorate::internals::{Core, LogRoom, LogWrite};
 use quorate::members::MemberState;
+use quorate::{Error, ErrorKind};
 
 /// The maximum number of disk operations that a write completes before a crash.
 const MAX_OPS_BEFORE_CRASH: u64 = 12;
@@ -65,7 +65,7 @@ impl StopHandler<'_> {
         }
 
         let is_after_forgery =
-            self.checkers.is_byzantine && (error.is_halted() || error.is_corrupt());
+            self.checkers.is_byzantine && (error.kind() == ErrorKind::Halted || error.is_corrupt());
         // A full disk must not halt a member. It may only halt a node that is still creating its
         // new directory.
         let is_member = node.core().is_some_and(|core| core.inspector().is_member());

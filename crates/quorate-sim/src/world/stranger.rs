@@ -22,10 +22,10 @@ use crate::node::SimNode;
 use crate::rng::SimRng;
 use quorate::internals::{
     Answer, BootId, ClusterView, Contact, Core, Envelope, EnvelopeAddress, EnvelopeBody, Hello,
-    HelloReply, JoinRequest, MemberIdentity, NEXT_RELEASE, NodeReport, Probe, SearchMessage,
-    TRIAL_FORMAT, Verdict, ViewMember, checksum,
+    HelloReply, Incarnation, JoinRequest, MemberIdentity, NEXT_RELEASE, NodeReport, Probe,
+    SearchMessage, TRIAL_FORMAT, Verdict, ViewMember, checksum,
 };
-use quorate::{Incarnation, Index, NodeId, Term};
+use quorate::{Index, NodeId, Term};
 
 /// The name and the address of the stranger. Its certificate is valid only for these.
 pub(crate) const STRANGER_NAME: &str = "stranger";

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use quorate::{Header, KeyValue, Revision};
+use quorate::{Header, KeyValue, Revision, WriteOutcome};
 
 use crate::ordering::check_syncs;
 use crate::service::{ATTEMPTS, Chore};
@@ -44,7 +44,7 @@ impl ReportedOutcome {
     pub(crate) fn of(result: &quorate::Result<Header>) -> Self {
         match result {
             Ok(header) => Self::Committed { revision: header.revision.get() },
-            Err(error) if error.is_unknown() => Self::Unknown,
+            Err(error) if error.outcome() == WriteOutcome::Unknown => Self::Unknown,
             Err(_) => Self::NotApplied,
         }
     }

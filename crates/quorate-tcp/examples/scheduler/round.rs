@@ -121,7 +121,7 @@ impl SchedulerRound {
     pub(crate) fn end(mut self) -> String {
         self.ledger.added.extend(self.producer.take().expect("the round has started").stop());
         let store = self.store();
-        store.schedules().pause("tick").wait_timeout(TIMEOUT).expect("cannot pause the schedule");
+        store.schedules().pause("tick").timeout(TIMEOUT).wait().expect("cannot pause the schedule");
         for queue in [jobs(&store).untyped(), syncs(&store).untyped()] {
             self.run_until("an empty queue", |_| {
                 queue.counts().wait().is_ok_and(|counts| counts.is_empty())
@@ -319,7 +319,7 @@ fn name_of(slot: usize) -> String {
 
 fn read_final_data(store: &Store) -> quorate::Result<FinalData> {
     let read = |prefix| -> quorate::Result<Vec<StoredWrite>> {
-        let chunks = store.chunks(KeyRange::prefix(prefix)).wait_timeout(TIMEOUT)?;
+        let chunks = store.chunks(KeyRange::prefix(prefix)).timeout(TIMEOUT).wait()?;
         let mut kvs = chunks.into_iter().collect::<quorate::Result<Vec<_>>>()?.concat();
         kvs.sort_by_key(quorate::KeyValue::mod_revision);
         Ok(kvs.iter().map(StoredWrite::parse).collect())

@@ -53,14 +53,14 @@ use crate::tls::{PeerCertificate, Tls, wait_for_distrust};
 ///
 /// # Errors
 ///
-/// - [`is_config`](Error::is_config) if there is no seed, if a seed has no port, or if the
+/// - [`Config`](ErrorKind::Config) if there is no seed, if a seed has no port, or if the
 ///   authorities of `tls` have signed its own certificate. Such a certificate may belong to a
 ///   member. If it belongs to a client, other clients could pose as members.
-/// - [`is_permission_denied`](Error::is_permission_denied) if a member gives this client no access.
-/// - [`is_timeout`](Error::is_timeout) if no member accepts the connection in time. The message
+/// - [`PermissionDenied`](ErrorKind::PermissionDenied) if a member gives this client no access.
+/// - [`Timeout`](ErrorKind::Timeout) if no member accepts the connection in time. The message
 ///   contains the last reason, such as a rejected certificate, or a cluster that has no leader or
 ///   is not founded yet.
-/// - [`is_io`](Error::is_io) if the threads cannot be started, or if the process is a fork of one
+/// - [`Io`](ErrorKind::Io) if the threads cannot be started, or if the process is a fork of one
 ///   that had clients.
 pub fn connect(seeds: impl IntoIterator<Item: AsRef<str>>, tls: Tls) -> Connect {
     Connect(TcpConnector::new(seeds, Some(tls)).map(quorate::client::connect))
@@ -97,8 +97,8 @@ pub fn connect_without_tls(seeds: impl IntoIterator<Item: AsRef<str>>) -> Connec
 ///
 /// # Errors
 ///
-/// - [`is_config`](Error::is_config) if an endpoint is invalid, or there is none.
-/// - [`is_unavailable`](Error::is_unavailable) if no name has an address.
+/// - [`Config`](ErrorKind::Config) if an endpoint is invalid, or there is none.
+/// - [`Unavailable`](ErrorKind::Unavailable) if no name has an address.
 pub fn administer(
     endpoints: impl IntoIterator<Item: AsRef<str>>,
     tls: Option<&Tls>,

@@ -3,8 +3,8 @@
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use quorate::Access;
 use quorate::admin::AlarmKind;
+use quorate::{Access, ErrorKind};
 
 use super::clients::{ServingMember, seed, wait_until};
 use super::{TIMEOUT, tls};
@@ -42,7 +42,8 @@ fn a_client_cannot_pose_as_a_member() {
     });
 
     let error = connect(seed(&listener), tls(&member.clients, "trusting")).wait().unwrap_err();
-    assert!(error.is_config() && error.to_string().contains("can pose as a member"), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Config, "{error}");
+    assert!(error.to_string().contains("can pose as a member"), "{error}");
 }
 
 #[test]
@@ -143,7 +144,7 @@ fn the_name_is_the_common_name_or_else_the_first_alternative_name() {
         member.clients.issue_with("w", common_name, 2090);
         let tls = member.clients.read("w", &member.members);
         let error = connect(seed(&listener), tls).timeout(TIMEOUT).wait().unwrap_err();
-        assert!(error.is_permission_denied(), "{error}");
+        assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
         assert_eq!(names.try_iter().last().as_deref(), expected);
     }
 }
@@ -160,7 +161,7 @@ fn a_revoked_certificate_loses_its_open_connection() {
     wait_until(|| listener.connections() == 1);
     kept.put("key", "value").wait().unwrap();
     let error = revoked.queue("jobs").counts().timeout(super::TIMEOUT).wait().unwrap_err();
-    assert!(error.is_refused(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
 }
 
 /// LSE-31
@@ -230,7 +231,7 @@ fn an_expired_certificate_of_either_port_is_an_alarm_until_it_is_replaced() {
     let member = ServingMember::start();
     let wait_for = |files: &[&str]| {
         wait_until(|| {
-            let mut alarms = member.node.status().alarms;
+            let mut alarms = member.node.alarms();
             alarms.retain(|alarm| alarm.kind == AlarmKind::CertificateExpired);
             alarms.len() == files.len()
                 && alarms.iter().zip(files).all(|(alarm, file)| alarm.problem.contains(file))

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use quorate::client::{Connector, Link};
-use quorate::{Access, Config, KeyRange, Node, Store};
+use quorate::{Access, Config, ErrorKind, KeyRange, Node, Store};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
@@ -139,11 +139,12 @@ fn a_client_has_the_access_of_its_name_and_another_name_is_refused() {
     let value = vec![7; 900_000];
     store.put("jobs/a", value.clone()).wait().unwrap();
     assert!(store.get("jobs/a").wait().unwrap().kv.unwrap().value() == value);
-    assert!(store.put("other", "1").wait().unwrap_err().is_permission_denied());
+    assert_eq!(store.put("other", "1").wait().unwrap_err().kind(), ErrorKind::PermissionDenied);
 
     let error = member.connect(&listener, "stranger").unwrap_err();
     let reason = "the client \"stranger\" has no access";
-    assert!(error.is_permission_denied() && error.to_string().contains(reason), "{error}");
+    assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
+    assert!(error.to_string().contains(reason), "{error}");
     member.wait_for_event(&["WARN rejected a client", reason]);
 
     assert_eq!(listener.connections(), 1);
@@ -176,12 +177,12 @@ fn invalid_seeds_are_reported_at_once_and_a_closed_port_after_the_timeout() {
     ];
     for (seeds, reason) in cases {
         let error = connect_without_tls(seeds).wait().unwrap_err();
-        assert!(error.is_config() && error.to_string().contains(reason), "{error}");
+        assert!(error.kind() == ErrorKind::Config && error.to_string().contains(reason), "{error}");
     }
     wait_until(|| {
         let attempt = connect_without_tls([CLOSED_PORT]).timeout(Duration::from_millis(100));
         let error = attempt.wait().unwrap_err();
-        assert!(error.is_timeout(), "{error}");
+        assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
         error.to_string().contains("connecting to 127.0.0.1:1")
     });
 }
@@ -217,8 +218,10 @@ fn a_closed_connection_returns_with_the_new_access() {
     let [closed, kept] = ["closed", "kept"].map(|name| member.connect(&listener, name).unwrap());
     may_write.store(false, Ordering::SeqCst);
     listener.close_connections(|name| name == "closed");
-    wait_until(|| closed.get("other").wait().is_err_and(|error| error.is_permission_denied()));
-    assert!(closed.put("key", "1").wait().unwrap_err().is_permission_denied());
+    wait_until(|| {
+        closed.get("other").wait().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+    });
+    assert_eq!(closed.put("key", "1").wait().unwrap_err().kind(), ErrorKind::PermissionDenied);
     kept.put("key", "2").wait().unwrap();
     assert_eq!(closed.get("key").wait().unwrap().kv.unwrap().value(), b"2");
 }

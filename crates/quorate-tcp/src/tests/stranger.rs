@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate::internals::{Envelope, EnvelopeAddress, EnvelopeBody, Hello, HelloReply, Verdict};
+use quorate::internals::{
+    Envelope, EnvelopeAddress, EnvelopeBody, Hello, HelloReply, Incarnation, Verdict,
+};
 use quorate::members::MemberState;
-use quorate::{ClusterId, Format, Inbox, Incarnation, Lane, Node, NodeId, Peer, Transport};
+use quorate::{ClusterId, Format, Inbox, Lane, Node, NodeId, Peer, Transport};
 
 use super::seeds::wait_for_obstacle;
 use super::{MAX_MESSAGE_BYTES, TIMEOUT, TestMember, bind, config, endpoint, tls};

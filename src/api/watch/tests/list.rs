@@ -5,9 +5,9 @@ use std::pin::pin;
 use std::task::{Context, Poll};
 
 use super::*;
-use crate::Result;
 use crate::api::tests::fake::FakeResponse;
 use crate::watch::Listing;
+use crate::{ErrorKind, Result};
 
 fn keys(listing: &Listing) -> Vec<String> {
     listing.kvs.iter().map(|kv| format!("{kv:?}")).collect()
@@ -104,8 +104,8 @@ fn the_freshness_of_the_listing_can_be_set() {
     assert!(store.watch("b".."a").list().wait().unwrap_err().is_invalid(), "WAT-5");
     assert_eq!(node.take_log(), [""; 0]);
     node.set_response(FakeResponse::Fail(crate::error::ErrorKind::Timeout));
-    let timeout = store.watch("a").list().wait_timeout(second).unwrap_err();
-    assert!(timeout.is_timeout());
+    let timeout = store.watch("a").list().timeout(second).wait().unwrap_err();
+    assert_eq!(timeout.kind(), ErrorKind::Timeout);
     assert!(node.take_log().iter().any(|line| line.starts_with("read, 1s")));
     assert_eq!(node.watch_hub().oldest_unread(rev(0)), None, "a failed call leaves no watcher");
 }

@@ -1,5 +1,6 @@
 use super::check_proposer;
 use crate::base::ids::{Incarnation, LeaseId, NodeId};
+use crate::error::ErrorKind;
 use crate::state_machine::{CommandResponse, Rejection};
 
 #[test]
@@ -12,8 +13,8 @@ fn a_rejection_of_the_member_is_no_response_to_the_write_of_its_client() {
         Rejection::IncarnationMismatch { node, bound },
         Rejection::BootRepeated(node),
     ] {
-        assert!(check(rejection).unwrap_err().is_closed());
+        assert_eq!(check(rejection).unwrap_err().kind(), ErrorKind::Closed);
     }
-    assert!(check(Rejection::WindowFull(node)).unwrap_err().is_overloaded());
+    assert_eq!(check(Rejection::WindowFull(node)).unwrap_err().kind(), ErrorKind::Overloaded);
     assert!(check(Rejection::LeaseNotFound(LeaseId::new(1))).is_ok());
 }

@@ -70,7 +70,7 @@ fn a_rejected_participant_receives_the_reason() {
     let [first, second, mut third] = enter_three(&node, &barrier, &session);
     node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
     let error = notify_and_poll(&node, &mut third).unwrap().unwrap_err();
-    assert!(error.is_conflict(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
     let deletions: Vec<PendingDeletion> = node.take_keys_to_delete();
     assert_eq!(deletions.len(), 1, "the node deletes the entry later");
     node.set_mode(FakeMode::RespondAtOnce);

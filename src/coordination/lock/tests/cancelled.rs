@@ -1,6 +1,7 @@
 //! Acquisitions that are dropped, time out or fail, and the deletion of their keys.
 
 use super::*;
+use crate::error::{ErrorKind, WriteOutcome};
 use crate::requests::{MAX_PENDING_DELETIONS, PendingDeletion};
 use crate::state_machine::Command;
 use crate::state_machine::txn::DeleteCommand;
@@ -23,9 +24,9 @@ fn a_cancelled_acquire_leaves_the_queue() {
     node.advance_clock(Duration::from_millis(999));
     assert!(poll_once(&mut third).is_none());
     node.advance_clock(Duration::from_millis(1));
-    assert!(notify_and_poll(&node, &mut third).unwrap().unwrap_err().is_timeout());
-    let late = store.lock("l").acquire(&sessions[1]).wait_timeout(Duration::ZERO);
-    assert!(late.unwrap_err().is_timeout());
+    assert_eq!(notify_and_poll(&node, &mut third).unwrap().unwrap_err().kind(), ErrorKind::Timeout);
+    let late = store.lock("l").acquire(&sessions[1]).timeout(Duration::ZERO).wait();
+    assert_eq!(late.unwrap_err().kind(), ErrorKind::Timeout);
     assert_eq!(keys(&store).len(), 1);
     drop(first);
     assert!(keys(&store).is_empty());
@@ -61,7 +62,7 @@ fn a_key_that_may_have_been_created_is_deleted() {
     node.set_response(FakeResponse::UnknownOutcome);
     node.respond();
     let error = notify_and_poll(&node, &mut acquire).unwrap().unwrap_err();
-    assert!(error.is_unknown(), "{error}");
+    assert_eq!(error.outcome(), WriteOutcome::Unknown, "{error}");
     assert_eq!(keys(&store).len(), 1);
     assert!(node.take_held().is_empty(), "the node decides when to delete it");
     let deletions = node.take_keys_to_delete();
@@ -106,7 +107,7 @@ fn too_many_pending_deletions_reject_new_entries() {
     let guard = acquired(&store, &session);
     add_pending_deletion(0);
     let refused = store.lock("other").acquire(&session).wait().unwrap_err();
-    assert!(refused.is_overloaded(), "{refused}");
+    assert_eq!(refused.kind(), ErrorKind::Overloaded, "{refused}");
     assert!(!guard.is_lost(), "existing guards stay valid");
     assert_eq!(keys(&store).len(), 1);
 }
@@ -136,7 +137,10 @@ fn a_write_that_times_out_is_repeated() {
     node.set_mode(FakeMode::RespondAtOnce);
     drop(guard);
     node.set_response(FakeResponse::Fail(ErrorKind::Timeout));
-    assert!(store.lock("l").try_acquire(&session).wait().unwrap_err().is_timeout());
+    assert_eq!(
+        store.lock("l").try_acquire(&session).wait().unwrap_err().kind(),
+        ErrorKind::Timeout
+    );
 }
 
 /// REC-10: If an earlier run of this member has created a key with the same name, that key must
@@ -149,7 +153,10 @@ fn a_key_that_existed_before_stays() {
     let name = reserved(&format!("#lock/l/{:x}-7-{number:x}", session.lease().get()));
     store.put(name.clone(), "").lease(session.lease()).wait().unwrap();
     node.set_response(FakeResponse::UnknownOutcome);
-    assert!(store.lock("l").acquire(&session).wait().unwrap_err().is_unknown());
+    assert_eq!(
+        store.lock("l").acquire(&session).wait().unwrap_err().outcome(),
+        WriteOutcome::Unknown
+    );
     node.set_response(FakeResponse::Normal);
     assert_eq!(keys(&store), [String::from_utf8_lossy(&name)], "the attempt used the same name");
     // The next attempt uses another name.
@@ -194,7 +201,7 @@ fn a_late_deletion_does_not_remove_a_returned_key() {
         }
         let result = notify_and_poll(&node, &mut earlier).unwrap();
         node.apply_write(&deletion.command);
-        assert_eq!(result.is_err_and(|error| error.is_lost()), is_deleted_first);
+        assert_eq!(result.is_err_and(|error| error.kind() == ErrorKind::Lost), is_deleted_first);
         assert_eq!(keys(&store).is_empty(), is_deleted_first);
     }
 }

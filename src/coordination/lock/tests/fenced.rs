@@ -4,7 +4,7 @@ use std::pin::Pin;
 
 use super::*;
 use crate::api::Access;
-use crate::error::Result;
+use crate::error::{ErrorKind, Result, WriteOutcome};
 
 type FencedWrite = fn(&Store, &Session) -> Pin<Box<dyn Future<Output = Result<()>>>>;
 
@@ -51,7 +51,8 @@ fn the_cluster_checks_every_fence_of_every_write() {
             node.respond();
 
             let error = notify_and_poll(&node, &mut late).unwrap().unwrap_err();
-            assert!(error.is_lost() && !error.is_unknown(), "write {number}: {error}");
+            assert_eq!(error.kind(), ErrorKind::Lost);
+            assert_eq!(error.outcome(), WriteOutcome::NotApplied, "write {number}: {error}");
             assert_eq!(store.header().unwrap().revision, deleted.header.revision);
             assert_eq!(guards[1].is_lost(), lost == 1);
         }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::base::wall_clock::wall_time;
+use crate::error::ErrorKind;
 
 fn keyed(queue: &Queue, value: &str) -> Enqueue {
     queue.enqueue(value.to_owned()).ordering_key("k")
@@ -64,7 +65,7 @@ fn a_key_runs_in_the_order_of_its_enqueues() {
     let counts = queue.counts().wait().unwrap();
     assert_eq!((counts.blocked, counts.delayed, counts.len()), (2, 1, 3));
     assert_eq!(queue.list(JobState::Blocked).wait().unwrap()[0].ordering_key, Some("k".into()));
-    assert!(queue.enqueue("").max_len(3).wait().unwrap_err().is_overloaded());
+    assert_eq!(queue.enqueue("").max_len(3).wait().unwrap_err().kind(), ErrorKind::Overloaded);
     node.tick(SECOND * 2);
     assert_eq!(drain(&queue, &session), "z a m");
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::api::EnqueueResponse;
+use crate::error::ErrorKind;
 
 const OUTCOME_TTL: Duration = Duration::from_secs(60);
 
@@ -63,8 +64,8 @@ fn a_cancelled_job_stays_cancelled_whatever_its_worker_reports() {
     let enqueued = request(&queue).wait().unwrap();
     let job = claim(&queue, &session);
     queue.cancel("a").wait().unwrap();
-    assert!(job.ack_with("late").wait().unwrap_err().is_lost());
-    assert!(job.fail("late").wait().unwrap_err().is_lost());
+    assert_eq!(job.ack_with("late").wait().unwrap_err().kind(), ErrorKind::Lost);
+    assert_eq!(job.fail("late").wait().unwrap_err().kind(), ErrorKind::Lost);
     assert_eq!(outcome(&queue, &enqueued), Some(Outcome::Cancelled));
 }
 
@@ -87,7 +88,8 @@ fn a_cancellation_starts_no_job_and_ends_no_later_one() {
 #[test]
 fn no_call_waits_for_an_outcome_that_cannot_come() {
     let (node, queue, session) = open_queue();
-    let is_missing = |job| queue.outcome(job).wait().is_err_and(|error| error.is_key_not_found());
+    let is_missing =
+        |job| queue.outcome(job).wait().is_err_and(|error| error.kind() == ErrorKind::KeyNotFound);
     let expired = request(&queue).wait().unwrap();
     claim(&queue, &session).ack_with("result").wait().unwrap();
     let not_kept = queue.enqueue("").id("a").id_window(Duration::ZERO).wait().unwrap();
@@ -103,6 +105,9 @@ fn no_call_waits_for_an_outcome_that_cannot_come() {
     let mut waiting = queue.outcome(&request(&queue).wait().unwrap());
     assert!(poll_once(&mut waiting).is_none());
     queue.clear().wait().unwrap();
-    assert!(notify_and_poll(&node, &mut waiting).unwrap().unwrap_err().is_key_not_found());
+    assert_eq!(
+        notify_and_poll(&node, &mut waiting).unwrap().unwrap_err().kind(),
+        ErrorKind::KeyNotFound
+    );
     assert_eq!(all_keys(&queue.store), [""; 0]);
 }

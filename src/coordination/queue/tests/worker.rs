@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::future::{Future, pending};
 
 use super::*;
+use crate::error::ErrorKind;
 
 /// Polls a worker until it has nothing left to do. Returns its result if it has ended.
 fn run<F: Future + Unpin>(node: &FakeNode, worker: &mut F) -> Option<F::Output> {
@@ -221,10 +222,10 @@ fn a_worker_that_cannot_work_ends_with_the_reason() {
     let work = |store: &Store| store.queue("q").work(async |_| anyhow::Ok(()));
     assert!(work(&queue.store).concurrency(0).wait().unwrap_err().is_invalid());
     let denied = queue.store.restricted(crate::Access::none());
-    assert!(work(&denied).wait().unwrap_err().is_permission_denied());
+    assert_eq!(work(&denied).wait().unwrap_err().kind(), ErrorKind::PermissionDenied);
     let guard = queue.store.lock("l").acquire(&session).wait().unwrap();
     let mut fenced = work(guard.store());
     assert!(poll_once(&mut fenced).is_none());
     drop(guard);
-    assert!(poll_once(&mut fenced).unwrap().unwrap_err().is_lost());
+    assert_eq!(poll_once(&mut fenced).unwrap().unwrap_err().kind(), ErrorKind::Lost);
 }

@@ -52,7 +52,7 @@ fn a_key_that_loses_its_lease_is_lost() {
         "with its lease the entry keeps its position"
     );
     store.put(of_second.key().to_vec(), "").wait().unwrap();
-    assert!(notify_and_poll(&node, &mut second).unwrap().unwrap_err().is_lost());
+    assert_eq!(notify_and_poll(&node, &mut second).unwrap().unwrap_err().kind(), ErrorKind::Lost);
     let mut third = store.lock("l").acquire(&session);
     assert!(notify_and_poll(&node, &mut third).is_none());
     store.put(guard.key().clone(), "").wait().unwrap();
@@ -76,7 +76,7 @@ fn a_proclamation_with_a_lease_that_is_due_fails() {
     node.apply_write(&Command::Tick { advance: 10_001 });
     assert!(!leadership.is_lost(), "as far as this member knows");
     let error = leadership.proclaim("you").wait().unwrap_err();
-    assert!(error.is_lost() && leadership.is_lost(), "{error}");
+    assert!(error.kind() == ErrorKind::Lost && leadership.is_lost(), "{error}");
 }
 
 /// REC-17: A waiting candidate moves to the end of the queue when one with a higher priority

@@ -19,7 +19,7 @@ fn range() -> impl Strategy<Value = KeyRange> {
         2 => key().prop_map(KeyRange::key),
         4 => (key(), key()).prop_map(|(start, end)| KeyRange::from(start..end)),
         1 => key().prop_map(KeyRange::prefix),
-        1 => key().prop_map(KeyRange::starting_at),
+        1 => key().prop_map(|start| KeyRange::from(start..)),
         1 => Just(KeyRange::all()),
     ]
 }
@@ -190,7 +190,7 @@ fn other_ranges_cost_nothing() {
     assert_eq!(matcher.ranges.count_visited(b"/k"), 0, "every range ends before the key");
     // An entry for a wide range must not cause visits to the ranges within it.
     matcher.entry(&KeyRange::all(), || RANGE_COUNT);
-    matcher.entry(&KeyRange::starting_at(numbered_key(10)), || RANGE_COUNT + 1);
+    matcher.entry(&KeyRange::from(numbered_key(10)..), || RANGE_COUNT + 1);
     matcher.entry(&KeyRange::prefix("/jobs/"), || RANGE_COUNT + 2);
     for number in [5, RANGE_COUNT / 2, RANGE_COUNT - 1] {
         let (visited, found) = visited(&matcher, number);

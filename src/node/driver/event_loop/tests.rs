@@ -19,6 +19,7 @@ use crate::cluster::io::DiskInput;
 use crate::cluster::lifecycle::{DirectoryState, RecoveredMember};
 use crate::cluster::members::SecretSeed;
 use crate::cluster::replication::{MemberIdentity, ReplicaSettings, StoredLog};
+use crate::error::ErrorKind;
 use crate::mvcc::KeyRange;
 use crate::mvcc::watch::{CursorOutput, EventCursor, Notifier, WatchSpec};
 use crate::node::driver::mailbox::MailboxLimits;
@@ -264,7 +265,9 @@ fn timers_do_not_block_requests() {
         receivers.push(receiver);
     }
     let rejected = |receiver: &mut oneshot::Receiver<Result<Response>>| {
-        receiver.try_recv().is_ok_and(|response| response.unwrap_err().is_overloaded())
+        receiver
+            .try_recv()
+            .is_ok_and(|response| response.unwrap_err().kind() == ErrorKind::Overloaded)
     };
     let rejected = receivers.iter_mut().map(rejected).filter(|rejected| *rejected).count();
     assert_eq!(rejected, 10, "timers have the same limit as requests");

@@ -159,7 +159,7 @@ fn bytes(text: &str) -> Bytes {
 
 fn range(text: &str) -> KeyRange {
     match text.split_once("..") {
-        Some((start, "")) => KeyRange::starting_at(bytes(start)),
+        Some((start, "")) => KeyRange::from(bytes(start)..),
         Some((start, end)) => KeyRange::from(bytes(start)..bytes(end)),
         None => KeyRange::key(bytes(text)),
     }

@@ -7,9 +7,9 @@ use super::super::members::{frame, parts};
 use super::MEMBERS;
 use quorate::internals::{
     Announcement, BootId, Command, Core, DeleteCommand, EnvelopeAddress, EnvelopeBody, Hello,
-    HelloReply, Origin, PutCommand, Verdict, ViewMember, put_bytes, set_origin,
+    HelloReply, Incarnation, Origin, PutCommand, Verdict, ViewMember, put_bytes, set_origin,
 };
-use quorate::{Format, FormatRange, Incarnation, Index, KeyRange, LeaseId, NodeId, Revision, Term};
+use quorate::{Format, FormatRange, Index, KeyRange, LeaseId, NodeId, Revision, Term};
 use quorate_sim::ControlledCluster;
 
 pub(super) const RAFT: u8 = 1;
@@ -306,7 +306,7 @@ fn command(input: &mut CaseReader<'_>, from: &EnvelopeAddress) -> Bytes {
             let value = vec![what; usize::from(input.byte()) * 4].into();
             Command::Put(PutCommand { lease, prev, ..PutCommand::new(key, value) })
         }
-        5 => Command::Delete(DeleteCommand { range: KeyRange::starting_at(key), prev }),
+        5 => Command::Delete(DeleteCommand { range: KeyRange::from(key..), prev }),
         6 => Command::Compact { revision: Revision::new(input.number()) },
         _ => Command::Announce(Box::new(Announcement {
             formats: FormatRange::SUPPORTED,

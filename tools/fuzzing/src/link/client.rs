@@ -21,7 +21,7 @@ use quorate::internals::{
     ACKNOWLEDGE_ALL, Client, ClientFrame, ClientHost, Instant, Limits, LinkStream, MemberFrame,
     MemberMessage, Response, Scheduler,
 };
-use quorate::{Access, Revision, Store};
+use quorate::{Access, ErrorKind, Revision, Store};
 
 /// The maximum number of pending calls, and of frames on their way to the client.
 const MAX_CALLS: usize = 16;
@@ -187,7 +187,7 @@ impl DeceivedClient {
                 assert!(header.revision >= self.revision);
                 self.revision = header.revision;
             }
-            Err(error) => assert!(!error.is_halted(), "{error}"),
+            Err(error) => assert_ne!(error.kind(), ErrorKind::Halted, "{error}"),
         }
     }
 

@@ -5,10 +5,10 @@
 use super::super::input::CaseReader;
 use super::super::members::CLUSTER;
 use quorate::internals::{
-    Answer, BootId, ClusterView, Contact, Core, Input, JoinRequest, MemberIdentity, MemberInput,
-    NodeReport, Probe, SearchInput, SearchMessage, ViewMember,
+    Answer, BootId, ClusterView, Contact, Core, Incarnation, Input, JoinRequest, MemberIdentity,
+    MemberInput, NodeReport, Probe, SearchInput, SearchMessage, ViewMember,
 };
-use quorate::{ClusterId, FormatRange, Incarnation, Index, NodeId};
+use quorate::{ClusterId, FormatRange, Index, NodeId};
 
 /// The strings used as names and addresses. The first is a stranger's, the others are the members'.
 const TEXTS: [&str; 4] = ["d", "a", "b", "c"];

@@ -41,10 +41,11 @@ pub(super) use self::step::{NESTED, RevisionWindow, StepDecoder};
 use super::input::CaseReader;
 use super::members::{VOTERS, genesis};
 use quorate::internals::{
-    BootId, Command, CommandResponse, Entry, EntryKind, GcLimits, Lease, LongRead, MvccReader,
-    Origin, Query, Record, RevisionPin, StateMachine, TxnCommandResponse, checksum, set_origin,
+    BootId, Command, CommandResponse, Entry, EntryKind, GcLimits, Incarnation, Lease, LongRead,
+    MvccReader, Origin, Query, Record, RevisionPin, StateMachine, TxnCommandResponse, checksum,
+    set_origin,
 };
-use quorate::{Error, Incarnation, Index, KeyRange, KeyValue, LeaseId, Result, Revision};
+use quorate::{Error, ErrorKind, Index, KeyRange, KeyValue, LeaseId, Result, Revision};
 use quorate_sim::check::model::{Change, Model};
 use quorate_sim::history::{CallResponse, Kv, Operation, requested};
 
@@ -365,7 +366,7 @@ impl ModelledStores {
                         "garbage collection ignored the pin at {}",
                         pin.revision()
                     );
-                    assert_eq!(error.compacted_revision(), model.compacted());
+                    assert_eq!(Some(error.kind()), model.compacted().map(ErrorKind::Compacted));
                 }
             }
         }

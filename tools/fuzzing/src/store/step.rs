@@ -219,7 +219,7 @@ impl StepDecoder<'_, '_> {
         match self.input.byte() % 8 {
             4 => KeyRange::all(),
             5 => KeyRange::prefix(self.key()),
-            6 => KeyRange::starting_at(self.key()),
+            6 => KeyRange::from(self.key()..),
             7 => KeyRange::from(self.key()..self.key()),
             _ => KeyRange::key(self.key()),
         }

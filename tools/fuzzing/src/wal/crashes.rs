@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use super::history::{LogHistory, header, operation, sections};
 use super::*;
-use quorate::ClusterId;
 use quorate::internals::repetitions;
 use quorate::internals::{
     Bootstrap, InitialSnapshot, SnapshotHeader, StorageOptions, has_data, open_storage,
 };
+use quorate::{ClusterId, ErrorKind};
 use quorate_sim::rng::SimRng;
 use quorate_sim::{Plan, Seed};
 
@@ -79,18 +79,19 @@ fn check_recovery(seed: u64, first: Plan, rng: &mut SimRng) {
         && log.is_open()
     {
         // DUR-21: the log accepts nothing after a failure.
-        assert!(error.is_io(), "{error}");
+        assert_eq!(error.kind(), ErrorKind::Io, "{error}");
         let wal = &mut log.node().wal;
-        assert!(wal.append(&[], Some(&hard_state())).unwrap_err().is_halted());
-        assert!(wal.sync().unwrap_err().is_halted());
-        assert!(wal.release(Index::new(1)).unwrap_err().is_halted());
+        assert_eq!(wal.append(&[], Some(&hard_state())).unwrap_err().kind(), ErrorKind::Halted);
+        assert_eq!(wal.sync().unwrap_err().kind(), ErrorKind::Halted);
+        assert_eq!(wal.release(Index::new(1)).unwrap_err().kind(), ErrorKind::Halted);
     }
     crash(&mut log, rng);
     for _ in 0..rng.below(4) {
         let at = rng.below(50);
         log.disk.plan(if rng.below(2) == 0 { Plan::StopAt(at) } else { Plan::FailAt(at) });
         let steps = rng.position(10);
-        let unexpected = run(&mut log, rng, steps).err().filter(|error| !error.is_io());
+        let unexpected =
+            run(&mut log, rng, steps).err().filter(|error| error.kind() != ErrorKind::Io);
         assert!(unexpected.is_none(), "{unexpected:?}");
         crash(&mut log, rng);
     }

@@ -115,7 +115,7 @@ fn check_log_invariants(node: &OpenedStorage) {
     };
     // Consensus may reject the log for other reasons, but must not panic.
     if let Err(error) = Consensus::new(start) {
-        assert!(error.is_corrupt() || error.is_config(), "{error:?}");
+        assert!(error.is_corrupt() || error.kind() == ErrorKind::Config, "{error:?}");
     }
 }
 

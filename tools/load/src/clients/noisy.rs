@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate::{Bytes, Compare, KeyRange, Op, Store};
+use quorate::{Bytes, Compare, ErrorKind, KeyRange, Op, Store};
 use quorate_tcp::Tls;
 use serde_json::{Value, json};
 
@@ -252,7 +252,8 @@ impl Offenders {
                     // The queue of the client has refused the call, and stays full. A retry at once
                     // would not reach the members, and only take their processors.
                     if let Some(error) = error {
-                        let millis = if error.is_overloaded() { 5_000 } else { 100 };
+                        let millis =
+                            if error.kind() == ErrorKind::Overloaded { 5_000 } else { 100 };
                         tokio::time::sleep(Duration::from_millis(millis)).await;
                     }
                 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate::watch::Watcher;
-use quorate::{KeyRange, Session, Store};
+use quorate::{ErrorKind, KeyRange, Session, Store};
 use quorate_tcp::Tls;
 
 use super::generator::{ClientResult, LoadClient};
@@ -36,7 +36,7 @@ impl LoadClient for Store {
 
     async fn is_alive(&self, session: &Session) -> ClientResult<bool> {
         match self.keep_alive(session.lease()).await {
-            Err(error) if error.is_lease_not_found() => Ok(false),
+            Err(error) if error.kind() == ErrorKind::LeaseNotFound => Ok(false),
             result => Ok(result.map(|_| !session.is_lost())?),
         }
     }

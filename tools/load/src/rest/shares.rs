@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use quorate::kv::{Put, PutResponse};
-use quorate::{Compare, Config, LocalNetwork, Node, Op};
+use quorate::{Compare, Config, ErrorKind, LocalNetwork, Node, Op};
 
 use super::counting::{ByteCounter, CountingDisk, CountingTransport};
 use super::{CLOSE_TIMEOUT, directory, wait_until};
@@ -100,7 +100,7 @@ pub(super) fn save_snapshot(node: &Node, log_bytes: usize) -> BoxResult<()> {
         let mut result = Ok(());
         wait_until("the member accepts a write", || {
             result = txn().wait().map(drop);
-            !result.as_ref().is_err_and(quorate::Error::is_overloaded)
+            !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Overloaded)
         })?;
         BoxResult::Ok(result?)
     };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use quorate::Node;
+use quorate::{ErrorKind, Node};
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::interval;
 
@@ -121,7 +121,7 @@ impl Authenticator {
     ///
     /// Without a leader, the local policy applies, so that root can still save a snapshot.
     pub(super) async fn catch_up_if_possible(&self) -> Result<(), EtcdError> {
-        if visible_leader(&self.node.status_without_alarms()).is_none() {
+        if visible_leader(&self.node.status()).is_none() {
             return Ok(());
         }
         Box::pin(self.catch_up()).await
@@ -203,7 +203,7 @@ async fn follow(node: &Node, sender: &watch::Sender<Option<LoadedPolicy>>) {
         };
         match step.await {
             Ok(()) => {}
-            Err(error) if error.is_closed() || error.is_halted() => return,
+            Err(error) if matches!(error.kind(), ErrorKind::Closed | ErrorKind::Halted) => return,
             Err(_) => {
                 retries.reset();
                 retries.tick().await;

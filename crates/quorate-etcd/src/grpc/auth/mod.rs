@@ -15,6 +15,7 @@ pub(super) mod simple_token;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate::ErrorKind;
 use tonic::{Code, Request, Response};
 
 pub use self::authenticator::AuthSettings;
@@ -273,8 +274,8 @@ impl Services {
             }
             match rights.store.attributes().write(changes).await {
                 Ok(()) => return self.current_header(),
-                Err(error) if error.is_conflict() => {}
-                Err(error) if error.is_too_large() => {
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                Err(error) if error.kind() == ErrorKind::TooLarge => {
                     let text = format!("{error}: revoke the role from some of its users first");
                     return Err(EtcdError::Other(Code::InvalidArgument, text));
                 }

@@ -16,7 +16,7 @@ use crate::checker::CheckOutcome;
 use crate::coverage::RarePath;
 use quorate::internals::JobEnding;
 use quorate::queue::Outcome;
-use quorate::{LeaseId, Revision};
+use quorate::{ErrorKind, LeaseId, Revision};
 
 /// The keys to which a consumer writes its fencing token, relative to the queue's scope. The
 /// consumer writes `RESULT_KEY` together with its ack, and `PROGRESS_KEY` through its fenced
@@ -277,7 +277,7 @@ impl OutcomeRead {
         let versions = &jobs.outcome_history(&self.receipt)[self.first_version..];
         let is_correct = match result {
             Ok(actual) => versions.iter().flatten().any(|version| version.to_public() == *actual),
-            Err(error) => !error.is_key_not_found() || versions.contains(&None),
+            Err(error) => error.kind() != ErrorKind::KeyNotFound || versions.contains(&None),
         };
         if is_correct {
             return Ok(());

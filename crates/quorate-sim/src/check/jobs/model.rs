@@ -222,7 +222,7 @@ impl ReferenceJobs {
                     self.remove(&name);
                 }
                 JobState::Done => self.remove(&name),
-                JobState::Blocked | JobState::Ready => unreachable!("{job:?} has no deadline"),
+                _ => unreachable!("{job:?} has no deadline"),
             }
         }
         left.into_iter().next()

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::{ELECTION, HEARTBEAT, MemberScenario, without_autopilot};
 use crate::{Builder, Seed};
-use quorate::Config;
 use quorate::internals::with_name;
 use quorate::members::MemberState;
+use quorate::{Config, ErrorKind};
 
 const REMOVE_AFTER: Duration = Duration::from_secs(10);
 
@@ -76,7 +76,10 @@ fn without_the_autopilot_a_probe_by_name_only_prevents_a_second_cluster() {
         scenario.restart("a");
         scenario.advance(ELECTION * 10);
         scenario.assert_obstacle("b", "add that address to the seeds");
-        assert!(scenario.finish(scenario.found("b").unwrap()).unwrap_err().is_cluster_exists());
+        assert_eq!(
+            scenario.finish(scenario.found("b").unwrap()).unwrap_err().kind(),
+            ErrorKind::ClusterExists
+        );
     }
 }
 

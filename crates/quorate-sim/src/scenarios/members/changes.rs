@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::{ELECTION, HEARTBEAT, MemberScenario, has_uncommitted_change, without_autopilot};
+use quorate::ErrorKind;
 use quorate::internals::Core;
 use quorate::members::MemberState;
 
@@ -109,7 +110,7 @@ fn changes_that_would_lose_the_quorum_are_refused() {
     assert!(!scenario.finish(scenario.at("a").may_stop(scenario.id_of("b"))).unwrap());
     assert!(scenario.finish(scenario.at("a").may_stop(scenario.id_of("c"))).unwrap());
     let error = scenario.finish(scenario.at("a").remove(scenario.id_of("b"))).unwrap_err();
-    assert!(error.is_no_quorum() && error.to_string().contains("lack c"), "{error}");
+    assert!(error.kind() == ErrorKind::NoQuorum && error.to_string().contains("lack c"), "{error}");
     scenario.settle_with_voters("a b c");
 }
 
@@ -119,7 +120,8 @@ fn a_learner_that_lags_is_not_promoted() {
     scenario.add_learner("a", "d");
     scenario.crash("d").unwrap();
     let error = scenario.finish(scenario.at("a").promote(scenario.id_of("d"))).unwrap_err();
-    assert!(error.is_unavailable() && error.to_string().contains("not caught up"), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    assert!(error.to_string().contains("not caught up"), "{error}");
     scenario.settle_with_voters("a b c");
 }
 

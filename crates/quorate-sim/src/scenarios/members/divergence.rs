@@ -3,7 +3,7 @@
 use super::{ELECTION, HEARTBEAT, MemberScenario, leads, with_snapshots};
 use quorate::members::MemberState;
 use quorate::watch::WatchEnd;
-use quorate::{Config, KeyRange, NodeId};
+use quorate::{Config, ErrorKind, KeyRange, NodeId};
 
 fn with_checks(config: Config) -> Config {
     config.state_check_interval(ELECTION * 20)
@@ -55,8 +55,12 @@ impl MemberScenario {
     fn assert_serves_nothing(&self, name: &str) {
         let store = self.store(name).unwrap();
         let error = self.block_on(store.get("wrong").serializable()).unwrap().unwrap_err();
-        assert!(error.is_unavailable() && error.to_string().contains("majority"), "{error}");
-        assert!(store.watch(KeyRange::key("wrong")).start().unwrap_err().is_unavailable());
+        assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+        assert!(error.to_string().contains("majority"), "{error}");
+        assert_eq!(
+            store.watch(KeyRange::key("wrong")).start().unwrap_err().kind(),
+            ErrorKind::Unavailable
+        );
         assert!(self.has_alarm(name));
     }
 }

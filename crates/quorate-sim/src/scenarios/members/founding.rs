@@ -5,7 +5,7 @@ use crate::Seed;
 use crate::rng::SimRng;
 use crate::world::stop::PowerFailure;
 use quorate::members::MemberState;
-use quorate::{ClusterId, Config};
+use quorate::{ClusterId, Config, ErrorKind};
 
 fn if_all_empty(config: Config) -> Config {
     config.found_if_all_empty(true)
@@ -37,7 +37,7 @@ fn empty_replicas_wait_for_the_call_and_a_second_call_is_refused() {
     scenario.assert_obstacle("a", "call found");
     scenario.found_at("b").unwrap();
     scenario.settle_with_voters("a b c");
-    assert!(scenario.found_at("b").unwrap_err().is_cluster_exists());
+    assert_eq!(scenario.found_at("b").unwrap_err().kind(), ErrorKind::ClusterExists);
 
     // An empty replica learns from its seeds that a cluster exists, even while there is no leader
     // that could add the replica.
@@ -45,7 +45,8 @@ fn empty_replicas_wait_for_the_call_and_a_second_call_is_refused() {
     scenario.wipe("c").unwrap();
     scenario.start_and_wait("c");
     let error = scenario.found_at("c").unwrap_err();
-    assert!(error.is_cluster_exists() && error.to_string().contains("\"b\""), "{error}");
+    assert_eq!(error.kind(), ErrorKind::ClusterExists, "{error}");
+    assert!(error.to_string().contains("\"b\""), "{error}");
     scenario.settle_with_voters("a b c");
 }
 
@@ -198,7 +199,7 @@ fn a_damaged_replica_does_not_count_as_empty() {
     scenario.advance(ELECTION * 10);
     scenario.assert_states(&["a", "b"], MemberState::Searching);
     scenario.assert_states(&["c"], MemberState::Healing);
-    assert!(scenario.found_at("c").unwrap_err().is_cluster_exists());
+    assert_eq!(scenario.found_at("c").unwrap_err().kind(), ErrorKind::ClusterExists);
 }
 
 /// BST-24

@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate::internals::{Core, Output, Record};
 use quorate::members::MemberState;
-use quorate::{Compare, Config, Op, Result};
+use quorate::{Compare, Config, ErrorKind, Op, Result, WriteOutcome};
 
 use super::{ELECTION, HEARTBEAT, MemberScenario, with_snapshots};
 use crate::coverage::RarePath;
@@ -216,7 +216,7 @@ fn a_write_that_needs_a_value_that_all_members_have_lost_is_refused() {
     for name in scenario.names() {
         let put = scenario.store(&name).unwrap().put("lost", "").ignore_value();
         let error = scenario.block_on(put).unwrap().unwrap_err();
-        assert!(error.is_corrupt() && !error.is_unknown(), "{error}");
+        assert!(error.is_corrupt() && error.outcome() == WriteOutcome::NotApplied, "{error}");
     }
     scenario.put_value("lost", b'y');
     scenario.settle_with_voters("a b c");
@@ -234,7 +234,8 @@ fn a_transaction_has_the_same_effect_if_its_read_fails() {
     }
     let txn = scenario.store("b").unwrap().txn().then((Op::get("lost"), Op::put("new", "1")));
     let error = scenario.block_on(txn).unwrap().unwrap_err();
-    assert!(error.is_unknown() && error.to_string().contains("the write was applied"), "{error}");
+    assert_eq!(error.outcome(), WriteOutcome::Unknown, "{error}");
+    assert!(error.to_string().contains("the write was applied"), "{error}");
     scenario.settle_with_voters("a b c");
     for name in scenario.names() {
         assert_eq!(scenario.get_value(&name, "new").unwrap(), b"1");
@@ -273,7 +274,8 @@ fn a_call_does_not_wait_for_values_beyond_its_timeout() {
     let started = scenario.clock().now();
     let error = scenario.block_on(store.get("k").timeout(timeout)).unwrap().unwrap_err();
     assert!(
-        error.is_timeout() && scenario.clock().now() - started < timeout + timeout / 10,
+        error.kind() == ErrorKind::Timeout
+            && scenario.clock().now() - started < timeout + timeout / 10,
         "{error}"
     );
     // The log of the member takes half an election timeout too.

@@ -5,6 +5,7 @@ use super::{
     without_autopilot,
 };
 use crate::{Builder, Seed};
+use quorate::ErrorKind;
 use quorate::internals::{Core, RaftRole};
 use quorate::members::{MemberRole, MemberState};
 
@@ -143,12 +144,13 @@ fn the_address_of_a_stranger_creates_no_second_quorum() {
     let scenario = MemberScenario::new(3);
     let error =
         scenario.finish(scenario.at("a").set_address(scenario.id_of("b"), "c")).unwrap_err();
-    assert!(error.is_member_exists(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::MemberExists, "{error}");
     // The member list does not show that `c` is reachable at this additional address.
     scenario.add_address("c", "other").unwrap();
     let error =
         scenario.finish(scenario.at("a").set_address(scenario.id_of("b"), "other")).unwrap_err();
-    assert!(error.is_unavailable() && error.to_string().contains("has not responded"), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    assert!(error.to_string().contains("has not responded"), "{error}");
     assert_eq!(scenario.list("a").named("b").unwrap().address, "b");
     scenario.crash("c").unwrap();
     scenario.put("b", 1);

@@ -6,9 +6,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::{ELECTION, HEARTBEAT, MemberScenario, is_joint};
-use quorate::Config;
 use quorate::internals::{Core, with_name};
 use quorate::members::{MemberRole, MemberState};
+use quorate::{Config, ErrorKind};
 
 impl MemberScenario {
     /// Creates the voters `a`, `b` and `c`, and standbys.
@@ -124,7 +124,7 @@ fn a_close_fails_if_its_successor_may_still_need_it() {
     scenario.wait_until(|| scenario.role("a") == MemberRole::Standby);
     scenario.cut_and_drop("a", "b");
     scenario.wait_until(|| closed.lock().is_some());
-    assert!(closed.lock().take().unwrap().unwrap_err().is_unavailable());
+    assert_eq!(closed.lock().take().unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
     scenario.heal();
     scenario.start("a").unwrap();
     scenario.await_ready("a b");
@@ -448,7 +448,10 @@ fn a_replica_that_never_votes_founds_no_cluster_and_delays_none() {
         let may_vote = quorate::internals::Settings::new(&config).name != "a";
         config.voters(3).found_if_all_empty(true).may_vote(may_vote)
     });
-    assert!(scenario.finish(scenario.found("a").unwrap()).unwrap_err().is_config());
+    assert_eq!(
+        scenario.finish(scenario.found("a").unwrap()).unwrap_err().kind(),
+        ErrorKind::Config
+    );
     scenario.await_ready("a b c d");
     scenario.settle_with_voters("b c d");
 }

@@ -147,7 +147,7 @@ impl KvClient {
         let prev = self.rng.chance(500_000);
         let range = match self.rng.below(10) {
             0..8 => KeyRange::key(self.key()),
-            8 => KeyRange::starting_at("k"),
+            8 => KeyRange::from("k"..),
             _ => KeyRange::prefix(self.key().slice(..4)),
         };
         DeleteCommand { range, prev }
@@ -201,7 +201,7 @@ impl KvClient {
     fn draw_range(&mut self) -> KeyRange {
         match self.rng.below(4) {
             0 => KeyRange::all(),
-            1 => KeyRange::starting_at(self.key()),
+            1 => KeyRange::from(self.key()..),
             2 => KeyRange::prefix(self.key().slice(..4)),
             _ => {
                 let one = self.key();

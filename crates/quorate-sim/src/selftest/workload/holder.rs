@@ -43,7 +43,7 @@ use crate::rng::{Seed, SimRng};
 use crate::selftest::holder_checks::{Guard, HolderChecks, LeaseHolder};
 use quorate::internals::{Instant, SessionInternals, deadline};
 use quorate::lease::OpenSession;
-use quorate::{LeaseId, Result, Session};
+use quorate::{ErrorKind, LeaseId, Result, Session};
 
 /// The id of the client that enqueues jobs.
 const PRODUCER: u64 = 1;
@@ -323,7 +323,9 @@ impl Holder {
         let kept = match call.await {
             Ok(kept) => kept,
             Err(error) => {
-                if error.is_lease_not_found() && !self.checks.leases.lock().has_ended(lease) {
+                if error.kind() == ErrorKind::LeaseNotFound
+                    && !self.checks.leases.lock().has_ended(lease)
+                {
                     let text = format!("LSE-15: {} does not find the lease {lease}", member.name);
                     self.cluster.fail(text);
                 }

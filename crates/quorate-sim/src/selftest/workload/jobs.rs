@@ -18,7 +18,7 @@ use crate::rng::SimRng;
 use crate::selftest::holder_checks::{Guard, HolderChecks, ProcessId};
 use quorate::internals::{ErrorInternals, KeyCondition, KeyTerms, with_decoder, with_key_terms};
 use quorate::queue::{Enqueue, Job, Queue};
-use quorate::{Compare, Error, Op, Result, Revision, Store};
+use quorate::{Compare, Error, ErrorKind, Op, Result, Revision, Store, WriteOutcome};
 
 /// The upper limit for a job's delay, backoff and time limit, and for the time that a queue
 /// keeps an id, an outcome or a dead letter with a lifetime.
@@ -320,10 +320,10 @@ impl JobHandler {
             });
             self.checks.record(|records| records.jobs.end_enqueue(&next, outcome));
         }
-        if acked.as_ref().is_err_and(Error::is_lost) {
+        if acked.as_ref().is_err_and(|error| error.kind() == ErrorKind::Lost) {
             self.cluster.record_rare_path(RarePath::AckTooLate);
         }
-        if acked.as_ref().is_err_and(|error| !error.is_unknown()) {
+        if acked.as_ref().is_err_and(|error| error.outcome() == WriteOutcome::NotApplied) {
             self.checks.record(|records| records.jobs.record_refused_ack(job.token()));
         }
         acked.map(drop)
@@ -380,7 +380,7 @@ pub(super) fn enqueue_outcome<T>(
 ) -> EnqueueOutcome {
     match result {
         Ok(response) => of_response(response),
-        Err(error) if error.is_unknown() => EnqueueOutcome::Unknown,
+        Err(error) if error.outcome() == WriteOutcome::Unknown => EnqueueOutcome::Unknown,
         Err(_) => EnqueueOutcome::NotAdded,
     }
 }

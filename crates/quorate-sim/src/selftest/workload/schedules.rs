@@ -15,7 +15,7 @@ use crate::selftest::holder_checks::HolderChecks;
 use quorate::internals::runner_clock;
 use quorate::queue::JobState;
 use quorate::schedule::{MissedRuns, Schedule};
-use quorate::{Result, Store};
+use quorate::{ErrorKind, Result, Store};
 
 /// The wall-clock time at the start of a run, as a duration since the Unix epoch.
 const START: Duration = Duration::from_secs(1_800_000_000);
@@ -98,7 +98,7 @@ impl ScheduleWorkload {
         let runner =
             schedules.run(self.schedules().iter().map(|schedule| define(schedule, store, None)));
         match with_timeout(&cluster.clock(), life, runner).await {
-            Some(Err(error)) if error.is_closed() || error.is_halted() => {}
+            Some(Err(error)) if matches!(error.kind(), ErrorKind::Closed | ErrorKind::Halted) => {}
             Some(result) => cluster.fail(format!("SCH-10: a runner has ended: {result:?}")),
             None => {}
         }

@@ -20,7 +20,7 @@ use crate::local_clock::system_time;
 use crate::rng::SimRng;
 use crate::selftest::holder_checks::{HolderChecks, ProcessId};
 use quorate::shards::Shard;
-use quorate::{Result, Revision, Store};
+use quorate::{ErrorKind, Result, Revision, Store};
 
 /// The time after the faults within which the shards must be balanced.
 ///
@@ -130,8 +130,8 @@ impl ShardWorkload {
                 ended = Some(run.await);
             }
             if let Some(Err(error)) = ended
-                && !error.is_closed()
-                && !error.is_halted()
+                && error.kind() != ErrorKind::Closed
+                && error.kind() != ErrorKind::Halted
             {
                 self.cluster().fail(format!("REC-69: worker {name} ends with: {error}"));
             }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::base::ids::LeaseId;
+use crate::error::ErrorKind;
 use crate::mvcc::RangeSet;
 use crate::state_machine::queue::{ClaimCommand, JobChange, JobCommand, KeyTerms, NewJob};
 use crate::state_machine::reserved::ReservedKind;
@@ -121,7 +122,10 @@ fn the_waiting_consumers_have_a_limit_in_bytes() {
     let waiters = std::iter::repeat_with(|| member.wait_for_job(&name));
     let waiters = Vec::from_iter(waiters.take(20_000).take_while(|waiter| !waiter.has_message()));
     assert!((15_000..16_000).contains(&waiters.len()));
-    assert!(member.wait_for_job(b"q").recv().unwrap().unwrap_err().is_overloaded());
+    assert_eq!(
+        member.wait_for_job(b"q").recv().unwrap().unwrap_err().kind(),
+        ErrorKind::Overloaded
+    );
     drop(waiters);
     member.run_until_next_check();
     assert!(!member.wait_for_job(b"q").has_message());

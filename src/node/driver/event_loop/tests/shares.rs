@@ -3,6 +3,7 @@
 use super::jobs::batch;
 use super::scans::compare_all;
 use super::*;
+use crate::error::{ErrorKind, WriteOutcome};
 use crate::state_machine::txn::{CompareOperator, CompareTarget};
 use crate::state_machine::{STEP_COST, write_cost};
 
@@ -130,7 +131,8 @@ fn a_write_that_expires_in_the_queue_is_never_applied() {
     member.run_until_idle();
     assert!(member.driver.status().traffic.failed_writes >= 5);
     let error = flood.into_iter().next_back().unwrap().recv().unwrap().unwrap_err();
-    assert!(error.is_timeout() && !error.is_unknown(), "{error:?}");
+    assert_eq!(error.kind(), ErrorKind::Timeout, "{error:?}");
+    assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error:?}");
     assert_eq!(member.driver.core.machine().mvcc().view().get(b"k").unwrap().version(), 1);
 }
 
@@ -198,7 +200,7 @@ fn one_share_leaves_room_in_the_mailbox() {
     let mut refused = 0;
     for receiver in flood {
         if let Err(error) = receiver.recv().unwrap() {
-            assert!(error.is_overloaded(), "{error}");
+            assert_eq!(error.kind(), ErrorKind::Overloaded, "{error}");
             refused += 1;
         }
     }

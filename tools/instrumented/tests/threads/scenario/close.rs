@@ -11,7 +11,7 @@ use super::manual_node::{ManualNode, NullTransport, config, write};
 use super::{LONG_TIMEOUT, assert_responded, join, spawn, while_time_passes};
 use crate::requests::SubmitMode;
 use crate::sync;
-use crate::{NodeId, Result, WriteOutcome};
+use crate::{ErrorKind, NodeId, Result, WriteOutcome};
 
 /// The timeout of `close`, which is shorter than all other timeouts.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(10);
@@ -21,7 +21,9 @@ const FOUNDING_STEPS: usize = 400;
 
 /// Returns whether a call succeeded. If not, checks that it failed because the node is closed.
 fn has_succeeded<T>(response: Result<T>) -> bool {
-    assert_responded(response).map_err(|error| assert!(error.is_closed(), "{error:?}")).is_ok()
+    assert_responded(response)
+        .map_err(|error| assert_eq!(error.kind(), ErrorKind::Closed, "{error:?}"))
+        .is_ok()
 }
 
 /// Closes a node while all kinds of callers and a thread of the transport use it.
@@ -46,7 +48,10 @@ pub fn closing_responds_to_all_callers() {
     let transport_thread = spawn(move || {
         let error =
             inbox.deliver(NodeId::new(7), b"x".to_vec()).expect_err("the envelope is invalid");
-        assert!(error.is_closed() || error.is_corrupt() || error.is_invalid(), "{error:?}");
+        assert!(
+            error.kind() == ErrorKind::Closed || error.is_corrupt() || error.is_invalid(),
+            "{error:?}"
+        );
         inbox.report_unreachable(NodeId::new(7));
     });
     node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
@@ -55,7 +60,8 @@ pub fn closing_responds_to_all_callers() {
     join(reads);
     join(transport_thread);
     let error = store.put("c", "v").wait().expect_err("the node is closed");
-    assert!(error.is_closed() && error.outcome() == WriteOutcome::NotApplied, "{error:?}");
+    assert_eq!(error.kind(), ErrorKind::Closed, "{error:?}");
+    assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error:?}");
     disk.check();
     let reopened = ManualNode::reopen_leader(&disk);
     for (key, acknowledged) in acknowledged {
@@ -84,7 +90,7 @@ pub fn the_directory_is_unlocked_after_a_blocked_write() {
     disk.wait_for_blocked_sync();
     let error = while_time_passes(move || node.close(CLOSE_TIMEOUT).wait())
         .expect_err("the disk is blocked");
-    assert!(error.is_timeout(), "{error:?}");
+    assert_eq!(error.kind(), ErrorKind::Timeout, "{error:?}");
     assert!(!disk.is_free(), "a thread still uses the disk");
     disk.unblock();
     for caller in callers {
@@ -109,7 +115,7 @@ pub fn the_directory_is_unlocked_after_blocked_housekeeping() {
     disk.wait_for_blocked_sync();
     let error = while_time_passes(move || node.close(CLOSE_TIMEOUT).wait())
         .expect_err("the disk is blocked");
-    assert!(error.is_timeout(), "{error:?}");
+    assert_eq!(error.kind(), ErrorKind::Timeout, "{error:?}");
     disk.unblock();
     disk.wait_until_free();
     disk.check();
@@ -133,7 +139,7 @@ pub fn the_last_user_closes_the_log() {
     });
     join(writes).expect("the disk works");
     if let Err(error) = join(closes) {
-        assert!(error.is_timeout(), "{error:?}");
+        assert_eq!(error.kind(), ErrorKind::Timeout, "{error:?}");
     }
     let second = write(shared, SubmitMode::Async, LONG_TIMEOUT).expect("the node is open");
     assert!(!shared.log.write_batch(shared).expect("the disk works"), "the log is still open");
@@ -152,7 +158,7 @@ pub fn a_node_halts_while_it_closes() {
             let put = store.put("a", "v");
             if let Err(error) = assert_responded(if blocking { put.wait() } else { block_on(put) })
             {
-                assert!(error.is_closed() || error.is_halted(), "{error:?}");
+                assert!(matches!(error.kind(), ErrorKind::Closed | ErrorKind::Halted), "{error:?}");
             }
         })
     });
@@ -161,7 +167,7 @@ pub fn a_node_halts_while_it_closes() {
         move || disk.fail()
     });
     if let Err(error) = node.close(LONG_TIMEOUT).wait() {
-        assert!(error.is_halted(), "{error:?}");
+        assert_eq!(error.kind(), ErrorKind::Halted, "{error:?}");
     }
     assert!(disk.is_free(), "the directory is still locked");
     callers.into_iter().for_each(join);
@@ -196,7 +202,7 @@ pub fn a_node_closes_while_it_founds_a_cluster() {
         Ok(()) => assert!(has_cluster),
         Err(error) => {
             let may_exist = error.outcome() != WriteOutcome::NotApplied;
-            assert!(error.is_closed() && (may_exist || !has_cluster), "{error:?}");
+            assert!(error.kind() == ErrorKind::Closed && (may_exist || !has_cluster), "{error:?}");
         }
     }
     if is_acknowledged {

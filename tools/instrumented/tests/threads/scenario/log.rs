@@ -10,6 +10,7 @@ use super::disk::BlockingDisk;
 use super::manual_node::{ManualNode, write};
 use super::{LONG_TIMEOUT, assert_responded, assert_response_counts, join, spawn};
 use crate::base::ids::Index;
+use crate::error::ErrorKind;
 use crate::node::driver::snapshot_head;
 use crate::requests::SubmitMode;
 
@@ -113,13 +114,16 @@ pub fn nothing_is_written_after_a_failed_sync() {
     let responses =
         blocking.into_iter().chain([awaited]).map(|caller| assert_responded(join(caller)));
     for error in responses.filter_map(crate::Result::err) {
-        assert!(error.is_halted(), "{error:?}");
+        assert_eq!(error.kind(), ErrorKind::Halted, "{error:?}");
     }
     // All syncs fail from now on. This write causes a failure, or finds that the node has halted.
     let error = store.put("d", "v").wait().expect_err("the disk fails");
-    assert!(error.is_halted(), "{error:?}");
+    assert_eq!(error.kind(), ErrorKind::Halted, "{error:?}");
     assert!(shared.halted.get().is_some());
-    assert!(node.close(LONG_TIMEOUT).wait().expect_err("the node has halted").is_halted());
+    assert_eq!(
+        node.close(LONG_TIMEOUT).wait().expect_err("the node has halted").kind(),
+        ErrorKind::Halted
+    );
     assert!(disk.is_free(), "the directory is still locked");
     disk.check();
 }

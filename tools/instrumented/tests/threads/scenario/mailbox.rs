@@ -9,7 +9,7 @@ use crate::node::shared::NodeShared;
 use crate::requests::{Response, Scheduler, SubmitMode};
 use crate::sync::oneshot::Receiver;
 use crate::transport::EnvelopeReceiver;
-use crate::{Error, NodeId, Result};
+use crate::{Error, ErrorKind, NodeId, Result};
 
 /// Submits requests to a node without threads. The mailbox must be empty afterwards.
 pub fn every_request_is_processed() {
@@ -122,13 +122,13 @@ fn assert_all_responded(responses: Vec<Result<Receiver<Result<Response>>>>) {
     for response in responses {
         match response {
             Err(error) => {
-                assert!(error.is_halted(), "{error:?}");
+                assert_eq!(error.kind(), ErrorKind::Halted, "{error:?}");
                 refused += 1;
             }
             Ok(response) => {
                 assert!(response.has_message(), "a caller waits forever");
                 if let Err(error) = response.recv().expect("there is a response") {
-                    assert!(error.is_halted(), "{error:?}");
+                    assert_eq!(error.kind(), ErrorKind::Halted, "{error:?}");
                 }
             }
         }

@@ -12,7 +12,7 @@ use super::manual_node::{ManualNode, config, one_of_two};
 use super::{TICK, assert_responded, assert_response_counts, join, spawn, while_time_passes};
 use crate::cluster::lifecycle::Core;
 use crate::sync::{self, time};
-use crate::{Inbox, Lane, Node, NodeId, Peer, Store, Transport};
+use crate::{ErrorKind, Inbox, Lane, Node, NodeId, Peer, Store, Transport};
 
 /// The inboxes of the nodes of a run.
 ///
@@ -152,8 +152,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Writes through a node while this node or the other one closes.
 fn put_during_close(store: &Store) {
-    if let Err(error) = assert_responded(store.put("a", "v").wait_timeout(Duration::from_secs(1))) {
-        let is_expected = error.is_timeout() || error.is_unavailable() || error.is_closed();
+    if let Err(error) = assert_responded(store.put("a", "v").timeout(Duration::from_secs(1)).wait())
+    {
+        let is_expected =
+            matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Unavailable | ErrorKind::Closed);
         assert!(is_expected, "{error:?}");
     }
 }

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use super::manual_node::{ManualNode, submit_read, write};
 use super::{LONG_TIMEOUT, assert_response_counts, join, spawn};
-use crate::Result;
 use crate::node::shared::NodeShared;
 use crate::requests::{Response, SubmitMode};
 use crate::sync::monitor::Monitor;
 use crate::sync::oneshot::AsyncReceiver;
 use crate::sync::time;
+use crate::{ErrorKind, Result};
 
 /// A timeout that expires well before the next tick.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(10);
@@ -36,7 +36,7 @@ pub fn an_earlier_deadline_wakes_the_node_thread() {
     time::pass(SHORT_TIMEOUT);
     for response in responses {
         let error = response.recv().expect("there is a response").expect_err("there is no leader");
-        assert!(error.is_timeout(), "{error:?}");
+        assert_eq!(error.kind(), ErrorKind::Timeout, "{error:?}");
     }
     node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
     assert_response_counts(0);

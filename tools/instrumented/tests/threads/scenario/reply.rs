@@ -13,7 +13,7 @@ use super::{LONG_TIMEOUT, assert_response_counts, join, spawn, wait_for_all_resp
 use crate::kv::Put;
 use crate::requests::{Scheduler, SubmitMode};
 use crate::sync::time;
-use crate::{Error, Store};
+use crate::{ErrorKind, Store};
 
 /// Polls a call once, like a task that may never poll it again.
 fn poll_once(put: &mut Put) {
@@ -122,7 +122,7 @@ pub fn a_write_completes_or_times_out() {
     disk.block_writes();
     let caller = spawn({
         let store = store.clone();
-        move || store.put("a", "v").wait_timeout(Duration::from_millis(10))
+        move || store.put("a", "v").timeout(Duration::from_millis(10)).wait()
     });
     let unblocking_thread = spawn({
         let disk = disk.clone();
@@ -132,7 +132,10 @@ pub fn a_write_completes_or_times_out() {
     join(unblocking_thread);
     join(clock_thread);
     let response = join(caller);
-    assert!(response.as_ref().map_or_else(Error::is_timeout, |_| true), "{response:?}");
+    assert!(
+        response.as_ref().map_or_else(|error| error.kind() == ErrorKind::Timeout, |_| true),
+        "{response:?}"
+    );
     store.put("b", "v").wait().expect("the node leads");
     node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
     assert_response_counts(0);
@@ -160,7 +163,10 @@ pub fn completed_requests_no_longer_count_as_pending() {
         write(&manual.shared, SubmitMode::Batched, LONG_TIMEOUT).expect("the limit is not exceeded")
     });
     let more = submit_read(&manual.shared, SubmitMode::Batched);
-    assert!(more.is_err_and(|error| error.is_overloaded()), "the limit was ignored");
+    assert!(
+        more.is_err_and(|error| error.kind() == ErrorKind::Overloaded),
+        "the limit was ignored"
+    );
     manual.settle();
     assert!(again.iter().all(|response| response.has_message()), "a request got no response");
     assert_response_counts(1);

@@ -8,7 +8,7 @@ use super::manual_node::ManualNode;
 use super::{LONG_TIMEOUT, assert_response_counts, join, spawn};
 use crate::sync::time;
 use crate::watch::{WatchEnd, Watcher};
-use crate::{Event, KeyRange, Revision, Store};
+use crate::{ErrorKind, Event, KeyRange, Revision, Store};
 
 /// Receives events up to the revision `upto`. Checks that they are in order and not repeated.
 fn receive_up_to(watcher: &mut Watcher, upto: Revision) -> Vec<Revision> {
@@ -126,7 +126,7 @@ pub fn closing_ends_idle_and_starting_watchers() {
     let sleeper = spawn(move || assert_ends_as_closed(watcher));
     let starter = spawn(move || match store.watch("k").start() {
         Ok(watcher) => assert_ends_as_closed(watcher),
-        Err(error) => assert!(error.is_closed(), "{error:?}"),
+        Err(error) => assert_eq!(error.kind(), ErrorKind::Closed, "{error:?}"),
     });
     node.close(LONG_TIMEOUT).wait().expect("the node can be closed");
     join(sleeper);

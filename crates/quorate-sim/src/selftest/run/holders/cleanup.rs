@@ -8,7 +8,7 @@ use crate::failure::Failure;
 use crate::selftest::holder_checks::HolderChecks;
 use crate::selftest::run::{RunSettings, retry_until_none};
 
-use quorate::{Session, Store};
+use quorate::{ErrorKind, Session, Store};
 
 /// A store handle and a session, both in the same process.
 pub(super) struct Participant {
@@ -66,7 +66,7 @@ fn expect_timeout<T: std::fmt::Debug, U: std::fmt::Debug>(
     waits: quorate::Result<U>,
 ) {
     match (holds, waits) {
-        (Ok(_), Err(error)) if error.is_timeout() => {}
+        (Ok(_), Err(error)) if error.kind() == ErrorKind::Timeout => {}
         (held, waited) => cluster.fail(format!(
             "REC-7: two sessions requested {name} without a fault: the first got {held:?}, the \
              second {waited:?}"

@@ -59,7 +59,7 @@ pub(super) fn drain_queues(
         let checks = checks.clone();
         let settings = LAST_ATTEMPT;
         let handler = JobHandler { cluster, checks, rng, process, queue, settings, timeout: bound };
-        let worker = queue.open(store).work(move |job| handler.work_reliably(job));
+        let worker = queue.open(store).work(move |job| handler.clone().work_reliably(job));
         let worker = with_settings!(worker, settings).concurrency(2);
         let handle = worker.handle();
         stopped.start(worker);

@@ -17,7 +17,7 @@ use crate::rng::SimRng;
 use crate::selftest::holder_checks::{Guard, HolderChecks, LeaseHolder, ProcessId, QueueGuard};
 use crate::selftest::workload::waker::with_timeout;
 use quorate::election::{Leadership, Observed, Observer};
-use quorate::{LeaseId, Op, Revision};
+use quorate::{ErrorKind, LeaseId, Op, Revision, WriteOutcome};
 
 /// A leadership that its client has stopped using, while the lease still exists.
 ///
@@ -67,7 +67,7 @@ impl LeaderWork {
             let done = leadership.store().txn().then(put).timeout(self.timeout).await;
             let outcome = match done {
                 Ok(done) => Some(done.succeeded()),
-                Err(error) => (!error.is_unknown()).then_some(false),
+                Err(error) => (error.outcome() == WriteOutcome::NotApplied).then_some(false),
             };
             if let Some(written) = outcome {
                 self.checks.record(|records| records.wait_queues.end_write(&value, written));
@@ -120,7 +120,7 @@ impl Holder {
             Some(Ok(())) => {}
             // The leadership is lost. If the session still exists, the cause must be that a
             // candidate with a higher priority has taken over.
-            Some(Err(error)) if error.is_lost() => {
+            Some(Err(error)) if error.kind() == ErrorKind::Lost => {
                 let is_alive = !self.check_session(held) && self.cluster.is_running(process);
                 if is_alive && !self.checks.leases.lock().has_ended(held.session.lease()) {
                     self.cluster.record_rare_path(RarePath::LeaderOutranked);

@@ -12,7 +12,7 @@ use crate::check::lock::{HoldMode, QueueName};
 use crate::coverage::RarePath;
 use crate::selftest::holder_checks::{Guard, QueueGuard};
 use crate::selftest::workload::waker::with_timeout;
-use quorate::Error;
+use quorate::{Error, ErrorKind, WriteOutcome};
 
 /// A guard that a client holds, and whether the guard was lost at the last check.
 pub(super) struct HeldGuard {
@@ -83,10 +83,10 @@ impl Holder {
         self.note(|| format!("receives an error: {error}"));
         let is_alive = self.cluster.is_running(held.member.process)
             && !self.checks.leases.lock().has_ended(held.session.lease());
-        if error.is_lost() && is_alive && !self.check_session(held) {
+        if error.kind() == ErrorKind::Lost && is_alive && !self.check_session(held) {
             self.cluster.fail(format!("REC-9: {:?} is valid, but: {error}", held.session));
         }
-        if error.is_lost() {
+        if error.kind() == ErrorKind::Lost {
             self.cluster.record_rare_path(RarePath::WaiterLost);
         }
     }
@@ -143,7 +143,10 @@ impl Holder {
         let put = guarded.guard.store().put(guarded.name.fenced_key(), value.clone());
         let (outcome, is_lost) = match put.timeout(self.workload.timeout).await {
             Ok(_) => (Some(true), false),
-            Err(error) => ((!error.is_unknown()).then_some(false), error.is_lost()),
+            Err(error) => (
+                (error.outcome() == WriteOutcome::NotApplied).then_some(false),
+                error.kind() == ErrorKind::Lost,
+            ),
         };
         if let Some(written) = outcome {
             self.checks.record(|records| records.wait_queues.end_write(&value, written));

@@ -19,7 +19,7 @@ use crate::selftest::workload::jobs::{
 };
 use crate::selftest::workload::waker::with_timeout;
 use quorate::queue::{EnqueueResponse, Job, JobState};
-use quorate::{Error, KeyRange, Op, Result};
+use quorate::{Error, ErrorKind, KeyRange, Op, Result};
 
 type ClaimCall = Pin<Box<dyn Future<Output = Result<Option<Job>>> + Send>>;
 
@@ -292,13 +292,15 @@ impl Holder {
             let settings = handler.settings;
             let lifetime = self.rng.duration(Duration::ZERO, self.workload.max_session_time);
             let limit = if self.rng.chance(200_000) { lifetime / 2 } else { MAX_WAIT };
-            let worker = with_settings!(queue.work(move |job| handler.work(job)), settings)
+            let worker = with_settings!(queue.work(move |job| handler.clone().work(job)), settings)
                 .concurrency(1 + self.rng.position(4))
                 .ttl(self.ttl())
                 .grace(self.rng.duration(Duration::ZERO, Duration::from_millis(500)));
             self.note(|| format!("works on {queue:?} at {} for {lifetime:?}", member.name));
             match with_timeout(&clock, limit, worker.until(clock.sleep(lifetime))).await {
-                Some(Err(error)) if error.is_invalid() || error.is_permission_denied() => {
+                Some(Err(error))
+                    if error.is_invalid() || error.kind() == ErrorKind::PermissionDenied =>
+                {
                     self.cluster.fail(format!("job invariant 7: a worker ends with: {error}"));
                 }
                 None if limit == MAX_WAIT => self.cluster.fail("job invariant 6: a worker runs on"),

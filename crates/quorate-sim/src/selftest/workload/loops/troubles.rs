@@ -9,7 +9,7 @@ use super::traffic::FILLING_JOB;
 use super::{LoopWorkload, NAME, POLL_INTERVAL};
 use crate::check::lock::HOLDER_SCOPE;
 use crate::check::replay::clients::GUEST;
-use quorate::{Access, KeyRange, Result};
+use quorate::{Access, ErrorKind, KeyRange, Result};
 
 /// The number of bursts of puts in a flood.
 const FLOOD_BURSTS: u32 = 4;
@@ -159,7 +159,9 @@ impl LoopWorkload {
             loop {
                 match self.add_filler(filler, number, bytes).await {
                     Ok(()) => number += 1,
-                    Err(error) if error.is_no_space() && !self.has_full_disk() => break,
+                    Err(error) if error.kind() == ErrorKind::NoSpace && !self.has_full_disk() => {
+                        break;
+                    }
                     Err(_) => self.sleep(POLL_INTERVAL).await,
                 }
             }

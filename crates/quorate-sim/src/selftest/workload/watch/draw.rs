@@ -75,7 +75,7 @@ impl Consumer {
         match self.rng.below(5) {
             0 | 1 => KeyRange::key(key),
             2 => KeyRange::prefix(key.slice(..shared.min(key.len()))),
-            3 => KeyRange::starting_at(key),
+            3 => KeyRange::from(key..),
             _ => KeyRange::all(),
         }
     }

@@ -79,7 +79,7 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
     /// The jobs share state through an atomic or a mutex. The work cannot change a captured
     /// variable, because each job would change its own clone:
     ///
-    /// ```compile_fail,E0594
+    /// ```compile_fail,E0596
     /// # fn example(jobs: quorate::queue::Queue) {
     /// let mut count = 0;
     /// let worker = jobs.work(async move |_| {

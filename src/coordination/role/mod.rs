@@ -79,7 +79,7 @@ pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 /// what it has captured. To keep state across a loss, put it in the store or in a mutex. This count
 /// would begin again after each loss, and does not compile:
 ///
-/// ```compile_fail,E0594
+/// ```compile_fail,E0596
 /// # fn example(store: quorate::Store) {
 /// let mut terms = 0;
 /// let lead = store.election("cron").lead("node 3", async move |_| {

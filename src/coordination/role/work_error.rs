@@ -30,13 +30,13 @@ use crate::error::Error;
 ///     File(#[from] std::io::Error),
 /// }
 ///
-/// fn back_up(store: &quorate::Store) -> Result<(), BackupError> {
+/// fn back_up(store: &quorate::Store) -> Result<Option<u64>, BackupError> {
 ///     let back_up = store.lock("backup").hold(async |_| {
 ///         let count = store.range(..).count_only().wait()?.count;
-///         Ok(std::fs::write("count.txt", count.to_string())?)
+///         std::fs::write("count.txt", count.to_string())?;
+///         Ok(count)
 ///     });
-///     back_up.wait()?;
-///     Ok(())
+///     back_up.wait()
 /// }
 /// ```
 #[diagnostic::on_unimplemented(

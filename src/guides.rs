@@ -53,7 +53,7 @@ guides! {
     guarantees "reference/" "guarantees" "damaged-values" "divergence" "founding" "full-disks"
         "lost-disks-and-old-copies";
     jobs "guides/" "jobs";
-    kubernetes "guides/" "kubernetes" "the-service";
+    kubernetes "guides/" "kubernetes";
     life_of_a_member "reference/" "life-of-a-member" "healing" "voters-and-standbys";
     limits "reference/" "limits" "administration" "clients" "sizing";
     locks_and_elections "guides/" "locks-and-elections" "guarantees-and-their-limits"
@@ -61,10 +61,11 @@ guides! {
     metrics "reference/" "metrics" "log-events";
     operations "guides/" "operations" "diverged-members" "full-disk" "lost-values";
     program "reference/" "program" "commands-for-a-cluster";
-    running_a_cluster "guides/" "running-a-cluster" "certificates" "the-first-start";
+    running_a_cluster "guides/" "running-a-cluster" "building" "certificates" "credentials"
+        "settings" "the-first-start";
     schedules "guides/" "schedules" "missed-and-overlapping-runs" "wrong-clocks";
     semantics "reference/" "semantics" "watch";
-    tutorial "" "tutorial" "create-certificates" "write-the-replica" "write-the-worker";
+    tutorial "" "tutorial" "write-the-replica" "write-the-worker";
     upgrades "guides/" "upgrades" "roll-back";
     watch "guides/" "watch";
 }

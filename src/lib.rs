@@ -222,7 +222,7 @@
 //!
 //! The dependency `raft` runs `protoc` when it is built. It contains one for Linux with glibc,
 //! Windows, and macOS on Intel processors. Elsewhere, `PROTOC` must name a `protoc` of version 3.1
-//! to 3.21, unless you use the `[patch]` that the README shows.
+//! to 3.21, unless you use a [patch](guides::running_a_cluster#building).
 //!
 //! # Source code
 //!
@@ -609,11 +609,9 @@ pub mod watch {
     };
 }
 
-/// Compiles the programs in `README.md` and `docs/` as tests.
+/// Compiles the programs in `docs/` as tests.
 #[cfg(doctest)]
 mod pages {
-    #[doc = include_str!("../README.md")]
-    struct Readme;
     #[doc = include_str!("../docs/guides/clients.md")]
     struct Clients;
     #[doc = include_str!("../docs/guides/data-model.md")]

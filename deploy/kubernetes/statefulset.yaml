@@ -17,7 +17,7 @@ spec:
       labels:
         app: store
     spec:
-      # Longer than the timeout of `close`.
+      # Longer than the stop of the roles and of the node.
       terminationGracePeriodSeconds: 30
       affinity:
         podAntiAffinity:
@@ -36,11 +36,8 @@ spec:
       containers:
         - name: store
           image: registry.example/your-service:1.0
-          # The name, the address and the seeds. With IPv6, the address is "[$(POD_IP)]:7000".
-          args: ["$(POD_NAME)", "$(POD_IP):7000", "store:7000"]
-          workingDir: /var/lib/store
           env:
-            - name: POD_NAME
+            - name: QUORATE_NAME
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
@@ -48,12 +45,23 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: status.podIP
-          # The port for operators and the page listen on the loopback address.
+            # With IPv6, the address is "[$(POD_IP)]:7000".
+            - name: QUORATE_ADDRESS
+              value: $(POD_IP):7000
+            - name: QUORATE_SEEDS
+              value: store:7000
+            - name: QUORATE_DATA_DIR
+              value: /var/lib/store/data
+            - name: QUORATE_CREDENTIALS
+              value: /etc/store/members.pem
+          # The page listens on port 7003 of the loopback address.
           ports:
             - name: members
               containerPort: 7000
+            - name: clients
+              containerPort: 7001
             - name: probes
-              containerPort: 8080
+              containerPort: 7002
           # Allows 10 minutes for `open`, which reads all data.
           startupProbe:
             httpGet:
@@ -81,13 +89,13 @@ spec:
             - name: data
               mountPath: /var/lib/store
             # Without `subPath`, so that running pods receive renewed certificates.
-            - name: tls
-              mountPath: /etc/store/tls
+            - name: credentials
+              mountPath: /etc/store
               readOnly: true
       volumes:
-        - name: tls
+        - name: credentials
           secret:
-            secretName: store-tls
+            secretName: store-credentials
             defaultMode: 0440
   volumeClaimTemplates:
     - metadata:

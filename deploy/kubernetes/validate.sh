@@ -43,7 +43,6 @@ done
 
 apply=("${kubectl[@]}" apply --dry-run=server --validate=strict --warnings-as-errors -f)
 "${apply[@]}" .
-./certificates.sh "$dir/tls" 2>"$dir/certificates.log" | "${apply[@]}" -
 
 # refuses FILE EDIT REASON: checks that the server refuses a file after an edit, for this reason.
 refuses() {

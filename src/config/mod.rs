@@ -137,6 +137,21 @@ impl Config {
         self.check_settings()
     }
 
+    /// Returns the name of the member.
+    pub fn get_name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the [`address`](Self::address), if it is set.
+    pub fn get_address(&self) -> Option<&str> {
+        self.address.as_deref()
+    }
+
+    /// Returns the [`seeds`](Self::seeds).
+    pub fn get_seeds(&self) -> &[String] {
+        &self.seeds
+    }
+
     /// Returns the `voters` setting or its default. It applies if this node founds a cluster.
     pub(crate) fn effective_voters(&self) -> usize {
         self.voters.unwrap_or(if self.seeds.is_empty() { 1 } else { DEFAULT_VOTERS })

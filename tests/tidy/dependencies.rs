@@ -206,7 +206,20 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         ],
         "pass the time or a seed as a parameter, so that the simulator can control it",
     ),
-    (&["std::env"], &[], "the library must not depend on the host process"),
+    (
+        &["std::env"],
+        &[
+            "crates/quorate-tcp/src/clients/connect.rs",
+            "crates/quorate-tcp/src/replica/settings.rs",
+        ],
+        "only the functions that are named `from_env` depend on the host process",
+    ),
+    (
+        &["signal::"],
+        &["crates/quorate-tcp/src/replica/mod.rs"],
+        "signals belong to the host process, unless it runs a Replica",
+    ),
+    (&["install_default"], &[], "the default provider of rustls belongs to the host process"),
     (
         &["std::process"],
         // It compares process ids, because threads do not survive a fork.

@@ -28,15 +28,18 @@ pub(crate) fn command() -> Command {
         .subcommands(reading_commands())
         .subcommands(cluster_commands())
         .subcommands(file_commands())
+        .subcommand(credentials())
         .subcommand(Command::new("completions").about("Prints completions for a shell").arg(shell))
 }
 
-fn cluster_options() -> [Arg; 7] {
+fn cluster_options() -> [Arg; 8] {
     let file = |name, help| option(name, "FILE", help).value_parser(value_parser!(PathBuf));
     [
         option("endpoints", "HOST:PORT,..", "The members' ports for clients")
             .value_delimiter(',')
             .env("QUORATE_ENDPOINTS"),
+        file("credentials", "The file of this client, such as operator.pem")
+            .env("QUORATE_CREDENTIALS"),
         file("tls-ca", "The certificate of the members' authority").env("QUORATE_TLS_CA"),
         file("tls-cert", "The certificate of this client").env("QUORATE_TLS_CERT"),
         file("tls-key", "The key of this client").env("QUORATE_TLS_KEY"),
@@ -121,6 +124,24 @@ fn cluster_commands() -> [Command; 9] {
             .about("Ends a session, which releases its locks and claims")
             .arg(lease.required(true).value_parser(str::parse::<LeaseId>)),
     ]
+}
+
+fn credentials() -> Command {
+    let about = "Creates the missing files of the members, the operator and the named clients";
+    Command::new("credentials").about(about).args([
+        Arg::new("names")
+            .value_name("NAME")
+            .help("The name of a client")
+            .num_args(1..)
+            .value_parser(crate::credentials::parse_name),
+        option("dir", "DIR", "The directory with the files of one cluster")
+            .value_parser(value_parser!(PathBuf))
+            .default_value("credentials"),
+        flag("renew", "Also replaces the files of the names, or without names all files"),
+        option("days", "N", "How long the new files are valid")
+            .value_parser(value_parser!(u32).range(1..=36_500))
+            .default_value("365"),
+    ])
 }
 
 fn members() -> Command {

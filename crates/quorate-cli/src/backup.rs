@@ -1,4 +1,4 @@
-//! The command `backup`, which is the only one that creates a file.
+//! The command `backup`, which never replaces a file.
 
 use std::path::{Path, PathBuf};
 

@@ -6,11 +6,12 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::ArgMatches;
 use quorate::admin::{Admin, NodeSummary};
 use quorate::{Error, ErrorKind, Store};
 use quorate_tcp::Tls;
+use quorate_tcp::internals::client_credentials;
 
 use crate::output::Output;
 
@@ -50,12 +51,18 @@ impl Cluster {
         );
         let files =
             ["tls-ca", "tls-cert", "tls-key"].map(|name| arguments.get_one::<PathBuf>(name));
-        let tls = match files {
+        let tls = match (arguments.get_one::<PathBuf>("credentials"), files) {
             _ if arguments.get_flag("no-tls") => None,
-            [Some(ca), Some(certificate), Some(key)] => {
+            (Some(file), [None, None, None]) => {
+                Some(client_credentials(file).context("--credentials (QUORATE_CREDENTIALS)")?)
+            }
+            (None, [Some(ca), Some(certificate), Some(key)]) => {
                 Some(Tls::from_pem_files(ca, certificate, key)?)
             }
-            _ => bail!("pass --tls-ca, --tls-cert and --tls-key, or --no-tls"),
+            _ => bail!(
+                "pass either --credentials (QUORATE_CREDENTIALS) with a file such as operator.pem, \
+                 or --tls-ca, --tls-cert and --tls-key, or --no-tls"
+            ),
         };
         let timeout = Duration::from_secs(*arguments.get_one("timeout").expect("it has a default"));
         Ok(Self { endpoints, tls, timeout, node: arguments.get_one("node").cloned() })

@@ -12,7 +12,7 @@ use quorate::{Bytes, Index, KeyRange, Revision};
 
 use crate::cluster::Cluster;
 use crate::output::Output;
-use crate::{arguments, backup, changes, members, queues, rows};
+use crate::{arguments, backup, changes, credentials, members, queues, rows};
 
 /// The names of the command-line arguments that select a data directory or a backup to read.
 #[derive(Clone, Copy)]
@@ -54,6 +54,7 @@ fn dispatch(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool
             return Ok(!has_differences);
         }
         "backup" => backup::run(arguments, out)?,
+        "credentials" => credentials::run(arguments, out)?,
         "put" => changes::put(&cluster()?, arguments, out)?,
         "delete" => return changes::delete(&cluster()?, arguments, out),
         "watch" => changes::watch(&cluster()?, arguments, out)?,

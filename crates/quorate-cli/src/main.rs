@@ -2,7 +2,7 @@
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "the program is the host of the library, and writes a file"
+    reason = "the program is the host of the library, and writes files"
 )]
 
 mod arguments;
@@ -10,6 +10,7 @@ mod backup;
 mod changes;
 mod cluster;
 mod commands;
+mod credentials;
 mod members;
 mod output;
 mod queues;

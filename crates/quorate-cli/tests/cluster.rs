@@ -8,6 +8,9 @@
 #[cfg(unix)]
 #[path = "cluster/faults.rs"]
 mod faults;
+#[cfg(unix)]
+#[path = "cluster/replicas.rs"]
+mod replicas;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;

@@ -27,7 +27,7 @@ async fn main() -> anyhow::Result<()> {
     cluster.wait_ready(HOUR).await?;
     let node = cluster.node(0)?;
     let client = cluster.client(&name, Access::all()).await?;
-    let http = quorate_tcp::http::serve_on(&node, "127.0.0.1:0", "127.0.0.1:0")?;
+    let http = quorate_tcp::http::serve(&node, "127.0.0.1:0", "127.0.0.1:0")?;
     println!("http://{}/", http.page_addr());
 
     let member = node.store();

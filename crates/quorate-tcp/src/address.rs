@@ -35,10 +35,13 @@ impl<'a> AddressPart<'a> {
 
     /// Returns whether this is a socket file, or has the form `HOST:PORT`.
     pub(crate) fn is_usable(self) -> bool {
-        let has_port = |(host, port): (&str, &str)| {
-            !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0)
-        };
-        self.is_unix() || self.location.rsplit_once(':').is_some_and(has_port)
+        self.is_unix() || self.port().is_some()
+    }
+
+    /// Returns the port, if this has the form `HOST:PORT`.
+    pub(crate) fn port(self) -> Option<u16> {
+        let (host, port) = self.location.rsplit_once(':')?;
+        port.parse().ok().filter(|port| *port != 0 && !host.is_empty() && !self.is_unix())
     }
 
     /// Returns the host name or the IP address. As in etcd, `unixs://a:1` has the host `a`.

@@ -1,6 +1,9 @@
 //! The transport of [`quorate`] clusters over TCP, with mutual TLS.
 //!
-//! Read the certificates, bind a port, and open the node with the transport:
+//! Most services need only a `Replica`, which opens a node with all its ports, and stops it on a
+//! signal. The [tutorial](quorate::guides::tutorial) uses one.
+//!
+//! To use its parts instead, read the certificates, bind a port, and open the node:
 //!
 //! ```no_run
 //! use quorate::{Config, Node};
@@ -48,6 +51,22 @@
 //! [`serve_clients`] with a second port and a [second authority](ClientPortTls), and the client
 //! calls [`connect`]. A client needs only this crate, which re-exports [`quorate`].
 //!
+//! # Features
+//!
+//! | feature | adds |
+//! |---|---|
+//! | `replica` (default) | `Replica`, and the feature `http` |
+//! | `http` | the probes and the web page |
+//! | `metrics` | metrics, through the recorder of the application |
+//! | `aws-lc-rs` (default), `ring` | that provider of cryptography for rustls |
+//!
+//! A [`Tls`] uses the default provider of rustls, if the process has one at that time. Otherwise
+//! it uses `aws-lc-rs`, or else `ring`. This crate never installs a default.
+//!
+//! **If your program uses rustls with `ring`**, as `kube` does, choose `ring` here too: set
+//! `default-features = false` and `features = ["replica", "ring"]`. With both providers enabled,
+//! rustls cannot choose a default, and panics in code that needs one until you install one.
+//!
 //! # How it works
 //!
 //! Each member opens two connections to each other member, one for each lane. A connection carries
@@ -86,6 +105,8 @@ mod logging;
 mod metrics_publisher;
 mod outgoing;
 mod queue;
+#[cfg(feature = "replica")]
+mod replica;
 mod resolver;
 mod runtime;
 mod scoped_task;
@@ -99,15 +120,17 @@ mod tls;
 mod transport;
 
 pub use clients::{
-    ClientListener, Connect, administer, connect, connect_without_tls, serve_clients,
-    serve_clients_without_tls,
+    ClientListener, Connect, administer, connect, connect_from_env, connect_without_tls,
+    serve_clients, serve_clients_without_tls,
 };
 pub use quorate;
+#[cfg(feature = "replica")]
+pub use replica::{Replica, ReplicaSettings, Roles, Task};
 pub use runtime::with_runtime;
 pub use tls::{ClientPortTls, Tls};
 pub use transport::TcpTransport;
 
-/// Items for `quorate-etcd`, such as the TLS, name resolution and log limit that its clients need.
+/// Items for `quorate-etcd` and `quorate-cli`, such as TLS and the labels in files of credentials.
 ///
 /// They change in any release.
 #[doc(hidden)]
@@ -123,7 +146,8 @@ pub mod internals {
         reserve_port,
     };
     pub use crate::tls::{
-        AllowedNames, MemberNameCheck, PeerCertificate, TlsContext, TlsOptions, wait_for_distrust,
+        ANY_MEMBER, AllowedNames, CLIENTS_AUTHORITY, MEMBERS_AUTHORITY, MemberNameCheck, OPERATOR,
+        PeerCertificate, TlsContext, TlsOptions, client_credentials, wait_for_distrust,
     };
     pub use crate::transport::{PeerListener, mixed_transport};
 }
@@ -131,6 +155,8 @@ pub mod internals {
 /// Compiles the programs in `docs/` that use this crate as tests.
 #[cfg(doctest)]
 mod pages {
+    #[doc = include_str!("../../../README.md")]
+    struct Readme;
     #[doc = include_str!("../../../docs/tutorial.md")]
     struct Tutorial;
     #[doc = include_str!("../../../docs/guides/administration.md")]

@@ -29,7 +29,7 @@ use crate::runtime::{ChosenRuntime, with_runtime};
 use crate::scoped_task::ScopedTask;
 use crate::search::{MAX_SEARCH_MESSAGES, SearchSender};
 use crate::socket::SocketListener;
-use crate::tls::Tls;
+use crate::tls::{CertificateHolder, Tls};
 
 /// The capacities of the two send queues for each member. The urgent lane carries only small
 /// envelopes. The bulk lane holds all that a node may send before it waits for replies, which is 64
@@ -97,8 +97,10 @@ impl TcpTransport {
     ///
     /// # Errors
     ///
-    /// If the port cannot be bound, or if the threads cannot be started.
+    /// If the port cannot be bound, if the threads cannot be started, or if `tls` has the
+    /// [credentials](Tls::from_credentials) of a client.
     pub fn bind(address: impl ToSocketAddrs, tls: Tls) -> io::Result<Self> {
+        tls.0.check_user(CertificateHolder::Member)?;
         Self::new(address, Some(tls))
     }
 

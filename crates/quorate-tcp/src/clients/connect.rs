@@ -1,5 +1,6 @@
 //! The side of a client: chooses an address, and connects.
 
+use std::ffi::OsString;
 use std::future::poll_fn;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -23,7 +24,7 @@ use crate::resolver::HostResolver;
 use crate::runtime::ChosenRuntime;
 use crate::scoped_task::ScopedTask;
 use crate::socket::SocketTarget;
-use crate::tls::{PeerCertificate, Tls, wait_for_distrust};
+use crate::tls::{PeerCertificate, Tls, client_credentials, wait_for_distrust};
 
 /// Connects to a cluster as a client, and returns its [`Store`].
 ///
@@ -44,7 +45,7 @@ use crate::tls::{PeerCertificate, Tls, wait_for_distrust};
 /// use quorate_tcp::Tls;
 ///
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-/// let tls = Tls::from_pem_files("tls/ca.pem", "tls/worker.pem", "tls/worker.key")?;
+/// let tls = Tls::from_credentials("credentials/worker.pem")?;
 /// let store = quorate_tcp::connect(["store.internal:7001"], tls).await?;
 /// store.put("jobs/state", "running").await?;
 /// # Ok(())
@@ -64,6 +65,25 @@ use crate::tls::{PeerCertificate, Tls, wait_for_distrust};
 ///   that had clients.
 pub fn connect(seeds: impl IntoIterator<Item: AsRef<str>>, tls: Tls) -> Connect {
     Connect(TcpConnector::new(seeds, Some(tls)).map(quorate::client::connect))
+}
+
+/// Connects like [`connect`], with the variables that the program `quorate` also reads.
+///
+/// - `QUORATE_ENDPOINTS` has the members' ports for clients, as `HOST:PORT,..`.
+/// - `QUORATE_CREDENTIALS` has the path of this client's [file](Tls::from_credentials).
+///
+/// ```no_run
+/// # async fn example() -> quorate::Result<()> {
+/// let store = quorate_tcp::connect_from_env().await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Errors
+///
+/// The errors of [`connect`], and [`ErrorKind::Config`] if a variable is missing or invalid.
+pub fn connect_from_env() -> Connect {
+    Connect(TcpConnector::from_env().map(quorate::client::connect))
 }
 
 /// Connects to a cluster that [serves clients without TLS](crate::serve_clients_without_tls).
@@ -175,6 +195,18 @@ struct TcpConnector {
 }
 
 impl TcpConnector {
+    fn from_env() -> quorate::Result<Self> {
+        let remedy = "the members' ports for clients, as HOST:PORT,..";
+        let endpoints = read_variable("QUORATE_ENDPOINTS", remedy, |value| {
+            let endpoints = value.to_string_lossy().into_owned();
+            parts(&endpoints).try_for_each(check_endpoint)?;
+            Ok(endpoints)
+        })?;
+        let remedy = "the file of this client, which `quorate credentials NAME` creates";
+        let tls = read_variable("QUORATE_CREDENTIALS", remedy, client_credentials)?;
+        Self::new([endpoints], Some(tls))
+    }
+
     fn new(seeds: impl IntoIterator<Item: AsRef<str>>, tls: Option<Tls>) -> quorate::Result<Self> {
         let invalid = |error: io::Error| Error::new(ErrorKind::Config, error.to_string());
         if let Some(tls) = &tls {
@@ -186,7 +218,8 @@ impl TcpConnector {
         let mut resolvers = Vec::new();
         for seed in seeds {
             for part in parts(seed.as_ref()) {
-                check_seed(part, tls.as_ref()).map_err(invalid)?;
+                part.select_tls(tls.as_ref(), false).map_err(invalid)?;
+                check_endpoint(part).map_err(invalid)?;
                 resolvers.push(shared_resolver(part.location, &runtime.handle));
             }
         }
@@ -210,8 +243,19 @@ impl Connector for TcpConnector {
     }
 }
 
-fn check_seed(seed: AddressPart<'_>, tls: Option<&Tls>) -> io::Result<()> {
-    seed.select_tls(tls, false)?;
+/// Parses a variable of the environment. `meaning` completes the sentence "set it to".
+fn read_variable<T>(
+    name: &str,
+    meaning: &str,
+    parse: impl FnOnce(OsString) -> io::Result<T>,
+) -> quorate::Result<T> {
+    let invalid = |text| Error::new(ErrorKind::Config, text);
+    let value = std::env::var_os(name).filter(|value| !value.is_empty());
+    let value = value.ok_or_else(|| invalid(format!("{name} is missing: set it to {meaning}")))?;
+    parse(value).map_err(|error| invalid(format!("{name}: {error}")))
+}
+
+fn check_endpoint(seed: AddressPart<'_>) -> io::Result<()> {
     if seed.is_usable() {
         return Ok(());
     }

@@ -19,7 +19,7 @@ mod port;
 mod pump;
 
 pub use self::admission::ClientAdmission;
-pub use self::connect::{Connect, administer, connect, connect_without_tls};
+pub use self::connect::{Connect, administer, connect, connect_from_env, connect_without_tls};
 #[cfg(feature = "http")]
 pub(crate) use self::listener::bind;
 pub use self::listener::{ClientListener, serve_clients, serve_clients_without_tls};

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use axum::Router;
@@ -26,9 +26,6 @@ use crate::clients::bind;
 use crate::runtime::ChosenRuntime;
 use crate::scoped_task::ScopedTask;
 
-const PROBES_PORT: u16 = 8080;
-const PAGE_PORT: u16 = 8081;
-
 /// The maximum number of connections per port. Beyond it, the oldest connection is closed, so idle
 /// connections cannot block new ones.
 const MAX_CONNECTIONS: usize = 64;
@@ -42,18 +39,6 @@ const MAX_BUFFER_BYTES: usize = 32 << 10;
 /// The pause after a failure to accept, such as a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Serves the probes on port 8080 of all addresses, and the page on `127.0.0.1:8081`.
-///
-/// # Errors
-///
-/// The errors of [`serve_on`].
-pub fn serve(node: &Node) -> io::Result<HttpListener> {
-    // Try `[::]` first, which on most systems also accepts IPv4. `0.0.0.0` is the fallback.
-    let all = [Ipv6Addr::UNSPECIFIED.into(), Ipv4Addr::UNSPECIFIED.into()];
-    let all = all.map(|address: IpAddr| SocketAddr::new(address, PROBES_PORT));
-    serve_on(node, &all[..], (Ipv4Addr::LOCALHOST, PAGE_PORT))
-}
-
 /// Serves the probes on one address, and the page on another, on threads of this crate.
 ///
 /// On a loopback address, the page answers only requests for `localhost` or an IP address.
@@ -61,7 +46,7 @@ pub fn serve(node: &Node) -> io::Result<HttpListener> {
 ///
 /// ```no_run
 /// # fn example(node: quorate::Node) -> std::io::Result<()> {
-/// let _http = quorate_tcp::http::serve_on(&node, "0.0.0.0:9000", "127.0.0.1:9001")?;
+/// let _http = quorate_tcp::http::serve(&node, "0.0.0.0:9000", "127.0.0.1:9001")?;
 /// # Ok(())
 /// # }
 /// ```
@@ -69,31 +54,22 @@ pub fn serve(node: &Node) -> io::Result<HttpListener> {
 /// # Errors
 ///
 /// Fails if an address cannot be bound, or the threads cannot start.
-pub fn serve_on(
+pub fn serve(
     node: &Node,
     probes_address: impl ToSocketAddrs,
     page_address: impl ToSocketAddrs,
 ) -> io::Result<HttpListener> {
     let runtime = ChosenRuntime::new()?;
-    let handle = runtime.handle.clone();
-    let _context = handle.enter();
+    let _context = runtime.handle.enter();
     let explain = |what: &str, error: io::Error| {
         io::Error::new(error.kind(), format!("cannot bind the address of the {what}: {error}"))
     };
     let public = bind(probes_address).map_err(|error| explain("probes", error))?;
     let private = bind(page_address).map_err(|error| explain("page", error))?;
-    let probes_address = public.local_addr()?;
-    let page_address = private.local_addr()?;
-    let mut page = overview(node).route("/", get(async || Redirect::temporary("overview")));
-    if page_address.ip().is_loopback() {
-        page = page.layer(from_fn(check_host));
-    }
-    let tasks = [(public, probes(node)), (private, page)]
-        .map(|(listener, routes)| ScopedTask::spawn(&handle, accept(listener, routes)));
-    Ok(HttpListener { probes_address, page_address, _tasks: tasks, _runtime: runtime })
+    HttpListener::new(node, &runtime, public, private)
 }
 
-/// The ports of [`serve`] or [`serve_on`]. Dropping this closes them.
+/// The ports of [`serve`]. Dropping this closes them.
 #[must_use = "if unused, the ports are closed immediately"]
 pub struct HttpListener {
     probes_address: SocketAddr,
@@ -103,6 +79,24 @@ pub struct HttpListener {
 }
 
 impl HttpListener {
+    /// Serves the probes on `public`, and the page on `private`. Both belong to `runtime`.
+    pub(crate) fn new(
+        node: &Node,
+        runtime: &ChosenRuntime,
+        public: TcpListener,
+        private: TcpListener,
+    ) -> io::Result<Self> {
+        let probes_address = public.local_addr()?;
+        let page_address = private.local_addr()?;
+        let mut page = overview(node).route("/", get(async || Redirect::temporary("overview")));
+        if page_address.ip().is_loopback() {
+            page = page.layer(from_fn(check_host));
+        }
+        let tasks = [(public, probes(node)), (private, page)]
+            .map(|(listener, routes)| ScopedTask::spawn(&runtime.handle, accept(listener, routes)));
+        Ok(Self { probes_address, page_address, _tasks: tasks, _runtime: runtime.clone() })
+    }
+
     /// Returns the address of `/live` and `/ready`.
     pub fn probes_addr(&self) -> SocketAddr {
         self.probes_address

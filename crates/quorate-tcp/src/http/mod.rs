@@ -6,7 +6,7 @@
 //! ```no_run
 //! # fn example(node: quorate::Node) -> std::io::Result<()> {
 //! // The probes are on port 8080 of all addresses, and the page is on http://localhost:8081/.
-//! let _http = quorate_tcp::http::serve(&node)?;
+//! let _http = quorate_tcp::http::serve(&node, "0.0.0.0:8080", "127.0.0.1:8081")?;
 //! # Ok(())
 //! # }
 //! ```
@@ -27,7 +27,7 @@ use quorate::admin::Monitor;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-pub use self::listener::{HttpListener, serve, serve_on};
+pub use self::listener::{HttpListener, serve};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
 

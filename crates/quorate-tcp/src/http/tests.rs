@@ -28,7 +28,7 @@ fn open() -> (tempfile::TempDir, Node, HttpListener) {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::open(Config::new("a", dir.path()), LocalNetwork::new().endpoint());
     let node = node.wait().unwrap();
-    let http = serve_on(&node, "127.0.0.1:0", "127.0.0.1:0").unwrap();
+    let http = serve(&node, "127.0.0.1:0", "127.0.0.1:0").unwrap();
     (dir, node, http)
 }
 

@@ -33,6 +33,17 @@ fn a_certificate_with_the_address_of_a_member_is_accepted() {
 }
 
 #[test]
+fn the_fixed_name_is_valid_for_every_member_and_a_wildcard_is_not() {
+    let authority = TestAuthority::new();
+    let [a, b] = connect([tls(&authority, crate::tls::ANY_MEMBER), tls(&authority, "m2")]);
+    a.send_until_received(2, Lane::Bulk, &b, b"from 1");
+    b.send_until_received(1, Lane::Bulk, &a, b"from 2");
+
+    let [a, _b] = connect([tls(&authority, "*.quorate.invalid"), tls(&authority, "m2")]);
+    a.wait_for_event(&["WARN the connection to a member was rejected", "contains neither"]);
+}
+
+#[test]
 fn the_certificate_of_another_member_is_rejected() {
     let authority = TestAuthority::new();
     let [a, b] = connect([tls(&authority, "m3"), tls(&authority, "m2")]);

@@ -13,6 +13,7 @@ use x509_cert::der::DateTime;
 use x509_cert::der::oid::db::DB;
 
 use super::AllowedNames;
+use super::bundle::RENEW;
 use super::certificate::{CertificateFields, KeyPurpose};
 
 /// The remedy for every certificate that is rejected.
@@ -91,6 +92,29 @@ pub(super) fn explain_rejection(
     };
     let subject = quoted(|fields| fields.0.subject().to_string());
     format!("the certificate {subject} {cause}: {other_remedy}{CREATE_CERTIFICATE}")
+}
+
+/// Like [`explain_rejection`], for authorities that `quorate credentials` has created.
+pub(super) fn explain_for_bundle(
+    error: &Error,
+    chain: &[CertificateDer<'_>],
+    purpose: KeyPurpose,
+    bundle: &Path,
+) -> String {
+    let fields = chain.first().and_then(|first| CertificateFields::parse(first));
+    let name = quote(&fields.and_then(|fields| fields.common_name()).unwrap_or_default());
+    match error {
+        Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => format!(
+            "the credentials of {name} do not belong to {}: take both files from the same \
+             directory of `quorate credentials`, and check the port",
+            bundle.display()
+        ),
+        Error::CertExpired { not_after, .. } => {
+            let end = date(not_after.as_secs());
+            format!("the credentials of {name} have expired at {end}: {RENEW}")
+        }
+        _ => explain_rejection(error, chain, purpose, bundle),
+    }
 }
 
 /// Returns the text for a certificate that contains none of the `expected` names.

@@ -16,6 +16,8 @@ use x509_cert::ext::pkix::{
 };
 use x509_cert::{Certificate, TbsCertificate, Version};
 
+use super::bundle::ANY_MEMBER;
+
 /// The role of a certificate in a handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeyPurpose {
@@ -149,6 +151,18 @@ pub(super) fn is_signed_by(
             .find_map(|algorithm| key.verify_signature(*algorithm, &message, signature).ok())
     };
     check().is_some()
+}
+
+/// Returns whether a trusted certificate is valid for the member with one of these names.
+///
+/// Only the literal [`ANY_MEMBER`] stands for all members. A wildcard that matches it does not.
+pub(super) fn identifies_member(
+    certificate: &CertificateDer<'_>,
+    names: &[ServerName<'_>],
+) -> bool {
+    names.iter().any(|name| contains_name(certificate, name))
+        || CertificateFields::parse(certificate)
+            .is_some_and(|fields| fields.names().iter().any(|name| name == ANY_MEMBER))
 }
 
 /// Returns whether a subject alternative name of the certificate matches `name`.

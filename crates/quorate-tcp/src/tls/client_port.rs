@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use super::{InMemoryFiles, Tls, TlsContext, TlsOptions};
+use super::{CertificateHolder, InMemoryFiles, Tls, TlsContext, TlsOptions};
 use crate::codec::invalid_data;
 
 /// The certificates with which a member and its clients authenticate each other.
@@ -32,6 +32,8 @@ impl Tls {
     /// Call this on the `Tls` of the transport, or on a clone. You can replace the file like the
     /// [others](Self::from_pem_files). From now on, the member ignores a new file of either kind
     /// of authorities, and logs a warning, while the two files may overlap (see the errors).
+    ///
+    /// With [credentials](Self::from_credentials), pass the file of the members again.
     ///
     /// Prefer a self-signed authority. The checks see only the two files, so they miss a second
     /// certificate for the key of an authority (cross-signing). They compare an issuer that is in
@@ -66,6 +68,7 @@ impl Tls {
         authorities: PathBuf,
         in_memory: InMemoryFiles,
     ) -> io::Result<ClientPortTls> {
+        self.0.check_user(CertificateHolder::Member)?;
         let members = self.0.options();
         if members.authorities.is_none() {
             return Err(invalid_data(
@@ -75,6 +78,8 @@ impl Tls {
         }
         let options = TlsOptions {
             authorities: Some(authorities),
+            other_side: CertificateHolder::Client,
+            bundle: members.bundle,
             in_memory,
             identity: members.identity.clone(),
             cipher_suites: members.cipher_suites.clone(),

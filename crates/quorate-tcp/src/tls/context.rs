@@ -19,7 +19,8 @@ use tokio_rustls::rustls::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 use super::advice::{CREATE_CERTIFICATE, explain_false_claim};
-use super::certificate::{CertificateFields, KeyPurpose, contains_name};
+use super::bundle::{CertificateHolder, check_period};
+use super::certificate::{CertificateFields, KeyPurpose, identifies_member};
 use super::credentials::{OwnCertificate, TrustedCertificates};
 use super::files::{CertificateFiles, Credentials};
 use super::verifier::HandshakeVerifier;
@@ -60,9 +61,26 @@ impl TlsContext {
         self.0.separate_from(&members.0).map_err(invalid_data)
     }
 
+    /// Fails if the files are a bundle for another kind of holder than `user`.
+    pub(crate) fn check_user(&self, user: CertificateHolder) -> io::Result<()> {
+        let Some((path, holder)) = self.options().own_bundle() else { return Ok(()) };
+        holder.check_user(path, user).map_err(invalid_data)
+    }
+
+    /// Fails if the certificate of the own bundle is not valid now.
+    pub(super) fn check_dates(&self) -> io::Result<()> {
+        let own = self.0.current().own.expect("a bundle has a certificate");
+        let now = UnixTime::now().as_secs();
+        for period in &own.periods {
+            check_period(&own.path, *period, now).map_err(invalid_data)?;
+        }
+        Ok(())
+    }
+
     /// Fails if this client's own certificate is covered by the authorities that it trusts for
     /// members.
     pub(crate) fn check_client(&self) -> io::Result<()> {
+        self.check_user(CertificateHolder::Client)?;
         let Credentials { trusted, own, .. } = self.0.current();
         match trusted.zip(own) {
             Some((trusted, own))
@@ -353,7 +371,7 @@ impl PeerCertificate {
     /// Fails with the reason for a rejection unless the certificate identifies `peer`.
     pub(crate) fn check_names(&self, peer: &Peer) -> io::Result<()> {
         let first = self.chain.first().expect("a verified chain has a certificate");
-        let mut names = names_of(peer).filter_map(|name| ServerName::try_from(name).ok());
+        let names = names_of(peer).filter_map(|name| ServerName::try_from(name).ok());
         let is_for_all = match self.member_check {
             MemberNameCheck::Always => false,
             MemberNameCheck::IfNamed => {
@@ -361,7 +379,7 @@ impl PeerCertificate {
             }
             MemberNameCheck::Never => true,
         };
-        if is_for_all || names.any(|name| contains_name(first, &name)) {
+        if is_for_all || identifies_member(first, &Vec::from_iter(names)) {
             return Ok(());
         }
         Err(io::Error::new(io::ErrorKind::PermissionDenied, explain_false_claim(first, peer)))

@@ -13,7 +13,10 @@ use tokio_rustls::rustls::{CertificateError, DistinguishedName};
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 use x509_cert::der::Encode;
 
-use super::advice::{CREATE_CERTIFICATE, SUPPORTED_KEYS, explain_rejection, explain_revocation};
+use super::advice::{
+    CREATE_CERTIFICATE, SUPPORTED_KEYS, explain_for_bundle, explain_rejection, explain_revocation,
+};
+use super::bundle::CertificateHolder;
 use super::certificate::{CertificateFields, KeyPurpose, ValidityPeriod, is_signed_by, public_key};
 use super::revocation::RevokedSerials;
 
@@ -75,6 +78,8 @@ pub(super) struct TrustedCertificates {
     /// certificate.
     pub(super) issuers: Vec<DistinguishedName>,
     pub(super) revoked: Option<Arc<RevokedSerials>>,
+    /// Whether `quorate credentials` has written the file, and so is the remedy for rejections.
+    is_bundle: bool,
     /// All certificates in the file. Each is trusted directly, without a signature.
     certificates: Vec<CertificateDer<'static>>,
     /// The certificates in the file that may sign other certificates.
@@ -93,8 +98,12 @@ pub(super) struct CertificateRejection {
 impl TrustedCertificates {
     pub(super) fn parse(
         (path, content): FileContent<'_>,
+        other_side: CertificateHolder,
         provider: &CryptoProvider,
     ) -> Result<Self, String> {
+        let bundled = other_side.authorities_in(content);
+        let is_bundle = bundled.is_some();
+        let content = bundled.as_ref().map_or(content, String::as_bytes);
         let certificates = parse_certificates((path, content))?;
         let mut authorities = Vec::new();
         let mut issuers = Vec::new();
@@ -113,7 +122,16 @@ impl TrustedCertificates {
         let path = path.to_owned();
         let periods = periods_of(&certificates);
         let algorithms = provider.signature_verification_algorithms.all;
-        Ok(Self { path, periods, issuers, revoked: None, certificates, authorities, algorithms })
+        Ok(Self {
+            path,
+            periods,
+            issuers,
+            revoked: None,
+            is_bundle,
+            certificates,
+            authorities,
+            algorithms,
+        })
     }
 
     /// Checks that the first certificate of `chain` is in this file, or chains up to an authority
@@ -133,8 +151,9 @@ impl TrustedCertificates {
             let text = explain_revocation(certificate, &revoked.path);
             return Err(CertificateRejection { kind: CertificateError::Revoked, text });
         }
+        let explain = if self.is_bundle { explain_for_bundle } else { explain_rejection };
         self.find_error(chain, purpose, time).map_err(|error| CertificateRejection {
-            text: explain_rejection(&error, chain, purpose, &self.path),
+            text: explain(&error, chain, purpose, &self.path),
             kind: match error {
                 webpki::Error::CertExpired { .. } => CertificateError::Expired,
                 webpki::Error::CertNotValidYet { .. } => CertificateError::NotValidYet,

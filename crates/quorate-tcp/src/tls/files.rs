@@ -16,13 +16,15 @@ use quorate::admin::{Alarm, AlarmKind, AlarmSource};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval, timeout};
-use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
+use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::UnixTime;
 
 use super::TlsOptions;
 use super::advice::date;
+use super::bundle::CertificateHolder;
 use super::certificate::ValidityPeriod;
 use super::credentials::{OwnCertificate, TrustedCertificates};
+use super::provider::choose_provider;
 use super::revocation::RevokedSerials;
 use crate::codec::invalid_data;
 use crate::logging::log_event;
@@ -112,7 +114,7 @@ impl CertificateFiles {
         let cipher_suites = options.cipher_suites.clone();
         let files = Self {
             options,
-            provider: Arc::new(CryptoProvider { cipher_suites, ..aws_lc_rs::default_provider() }),
+            provider: Arc::new(CryptoProvider { cipher_suites, ..choose_provider()? }),
             settled: watch::Sender::new(None),
             current: Mutex::default(),
             last_read: Arc::default(),
@@ -208,8 +210,15 @@ impl CertificateFiles {
         self.started_reads.fetch_add(1, Ordering::SeqCst);
         let options = &self.options;
         let identities = [&options.identity, &options.client_identity];
-        let read_file =
-            |path: &Path| options.in_memory.get(path).map_or_else(|| read_file(path), Ok);
+        let read_file = |path: &Path| {
+            let content = options.in_memory.get(path).map_or_else(|| read_file(path), Ok)?;
+            if let Some((bundle, holder)) = options.own_bundle()
+                && bundle == path
+            {
+                CertificateHolder::of_bundle(path, &content)?.check_user(path, holder)?;
+            }
+            ReadResult::Ok(content)
+        };
         let read_both = |(certificate, key): &(PathBuf, PathBuf)| {
             Ok([read_file(certificate)?, read_file(key)?])
         };
@@ -235,8 +244,9 @@ impl CertificateFiles {
             options.authorities.as_ref().zip(contents.authorities.clone())
             && (is_new || had_overlap)
         {
-            let parsed = content
-                .and_then(|bytes| TrustedCertificates::parse((path, &bytes), &self.provider));
+            let parsed = content.and_then(|bytes| {
+                TrustedCertificates::parse((path, &bytes), options.other_side, &self.provider)
+            });
             let overlap =
                 parsed.as_ref().ok().and_then(|trusted| self.check_overlap(trusted).err());
             self.has_overlap.store(overlap.is_some(), Ordering::Relaxed);
@@ -287,6 +297,8 @@ impl CertificateFiles {
 
         *self.current.lock() = new;
         *last_read = Some(contents);
+        // One file can have several parts, which then fail for the same reason.
+        errors.dedup();
         if is_unchanged { Vec::new() } else { errors }
     }
 
@@ -335,7 +347,7 @@ impl CertificateFiles {
 }
 
 #[expect(clippy::disallowed_methods, reason = "certificates are not data of the node")]
-fn read_file(path: &Path) -> ReadResult<Vec<u8>> {
+pub(super) fn read_file(path: &Path) -> ReadResult<Vec<u8>> {
     std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
 }
 

@@ -3,6 +3,8 @@
 //! | file | content |
 //! |---|---|
 //! | `options.rs` | the files, the allowed names and the cipher suites |
+//! | `provider.rs` | chooses the provider of cryptography |
+//! | `bundle.rs` | the files of `quorate credentials` |
 //! | `client_port.rs` | the certificates of the port for clients |
 //! | `context.rs` | the handshakes, and the certificate of the other side of a connection |
 //! | `files.rs` | reads the files again and again, and warns before a certificate expires |
@@ -15,8 +17,8 @@
 //! The design follows these rules:
 //!
 //! - If a hello has the id of a listed member, the certificate must contain that member's name or
-//!   address, unless `MemberNameCheck` waives this. Otherwise any member could vote in the name of
-//!   the others.
+//!   address, unless it has the name for all members or `MemberNameCheck` waives this. Otherwise
+//!   any member could vote in the name of the others.
 //! - The files are read for each connection, so a new certificate needs no signal and no call. TLS
 //!   sessions are not resumed, because that would skip the check.
 //! - A removed authority also ends open connections. They last for months, so a check of new
@@ -26,12 +28,14 @@
 //!   names the cause of a rejection and its remedy instead.
 
 mod advice;
+mod bundle;
 mod certificate;
 mod client_port;
 mod context;
 mod credentials;
 mod files;
 mod options;
+mod provider;
 mod revocation;
 #[cfg(test)]
 mod tests;
@@ -42,11 +46,16 @@ use std::path::PathBuf;
 
 use quorate::Peer;
 
+pub use self::bundle::{
+    ANY_MEMBER, CLIENTS_AUTHORITY, CertificateHolder, MEMBERS_AUTHORITY, OPERATOR,
+};
 pub use self::client_port::ClientPortTls;
 pub use self::context::{PeerCertificate, TlsContext, wait_for_distrust};
+use self::files::read_file;
 use self::options::InMemoryFiles;
 pub use self::options::{AllowedNames, MemberNameCheck, TlsOptions};
 use crate::address::hosts;
+use crate::codec::invalid_data;
 
 /// The certificates with which the members authenticate each other.
 ///
@@ -56,6 +65,9 @@ use crate::address::hosts;
 /// certificate is accepted only for the members whose name or address it contains. A name that is
 /// not a valid DNS name, such as `1`, does not count: use the address. A member that was invited
 /// without a name is known only by its address until it has joined.
+///
+/// A certificate with the name `any-member.quorate.invalid` is valid for every member. The members'
+/// file of [`quorate credentials`](Self::from_credentials) has that name.
 ///
 /// A certificate that is itself in the file of the authorities needs no signature. All members can
 /// therefore share one self-signed certificate that contains all their names.
@@ -89,6 +101,40 @@ use crate::address::hosts;
 pub struct Tls(pub(crate) TlsContext);
 
 impl Tls {
+    /// Reads a file that `quorate credentials` has written, for the members or for a client.
+    ///
+    /// The [file](quorate::guides::running_a_cluster#credentials) has a certificate, its key and
+    /// the authorities. You can replace it at any time, like those of
+    /// [`from_pem_files`](Self::from_pem_files). To take it from memory instead, pass its content
+    /// as all three arguments of [`from_pem`](Self::from_pem).
+    ///
+    /// ```no_run
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let tls = quorate_tcp::Tls::from_credentials("credentials/worker.pem")?;
+    /// let store = quorate_tcp::connect(["store.internal:7001"], tls).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read, is not such a file, has expired or is not valid yet. The message
+    /// contains the file, the cause and the remedy.
+    pub fn from_credentials(file: impl Into<PathBuf>) -> io::Result<Self> {
+        let file = file.into();
+        let content = read_file(&file).map_err(|error| {
+            invalid_data(format!("{error}: check the path, or run `quorate credentials`"))
+        })?;
+        let tls = Self::load_options(TlsOptions {
+            bundle: Some(CertificateHolder::of_bundle(&file, &content).map_err(invalid_data)?),
+            authorities: Some(file.clone()),
+            identity: Some((file.clone(), file)),
+            ..TlsOptions::default()
+        })?;
+        tls.0.check_dates()?;
+        Ok(tls)
+    }
+
     /// Reads certificates and a private key from files in the PEM format.
     ///
     /// - `authorities` contains the certificates of the authorities that sign the certificates of
@@ -191,16 +237,26 @@ impl Tls {
         private_key: PathBuf,
         in_memory: InMemoryFiles,
     ) -> io::Result<Self> {
-        let mut options = TlsOptions {
-            authorities,
-            identity: Some((certificate, private_key)),
-            shares_authorities: true,
-            in_memory,
-            ..TlsOptions::default()
-        };
+        let identity = Some((certificate, private_key));
+        Self::load_options(TlsOptions { authorities, identity, in_memory, ..TlsOptions::default() })
+    }
+
+    fn load_options(mut options: TlsOptions) -> io::Result<Self> {
+        options.shares_authorities = true;
         options.cipher_suites.retain(|suite| suite.tls13().is_some());
         TlsContext::load(options).map(Self)
     }
+}
+
+/// Reads the credentials of a client.
+///
+/// # Errors
+///
+/// The errors of [`Tls::from_credentials`], and if the file is for the members.
+pub fn client_credentials(file: impl Into<PathBuf>) -> io::Result<Tls> {
+    let tls = Tls::from_credentials(file)?;
+    tls.0.check_client()?;
+    Ok(tls)
 }
 
 /// Returns the names that identify a member in a certificate, in the order of preference.

@@ -5,22 +5,27 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use tokio_rustls::rustls::SupportedCipherSuite;
-use tokio_rustls::rustls::crypto::aws_lc_rs::DEFAULT_CIPHER_SUITES;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 
+use super::bundle::CertificateHolder;
 use super::certificate::{CertificateFields, contains_name};
+use super::provider::choose_provider;
 
 /// The files and the protocols of a [`TlsContext`](super::TlsContext).
 #[derive(Clone, Debug)]
 pub struct TlsOptions {
     /// The trusted certificates. Without them, the other side is not authenticated.
     pub authorities: Option<PathBuf>,
+    /// Selects the authorities if their file is a bundle, which can have both kinds.
+    pub other_side: CertificateHolder,
     /// The revocation lists. They need `authorities`.
     pub revocations: Option<PathBuf>,
     /// The other side must have one of these names. This needs `authorities`.
     pub allowed_names: Option<AllowedNames>,
     /// The certificate and its key, which every handshake needs.
     pub identity: Option<(PathBuf, PathBuf)>,
+    /// If this is set, the file of `identity` must be a bundle for this holder at every read.
+    pub bundle: Option<CertificateHolder>,
     /// The files that replace `identity` in the handshake of a client.
     pub client_identity: Option<(PathBuf, PathBuf)>,
     /// Whether the other side verifies the certificate with the same authorities.
@@ -40,16 +45,26 @@ impl Default for TlsOptions {
     fn default() -> Self {
         Self {
             authorities: None,
+            other_side: CertificateHolder::Member,
             revocations: None,
             allowed_names: None,
             identity: None,
+            bundle: None,
             client_identity: None,
             shares_authorities: false,
             member_check: MemberNameCheck::Always,
-            cipher_suites: DEFAULT_CIPHER_SUITES.to_vec(),
+            // Without a provider, loading fails with the remedy.
+            cipher_suites: choose_provider().map(|chosen| chosen.cipher_suites).unwrap_or_default(),
             protocols: Vec::new(),
             in_memory: InMemoryFiles::default(),
         }
+    }
+}
+
+impl TlsOptions {
+    /// Returns the file that must be a bundle, and its holder.
+    pub(super) fn own_bundle(&self) -> Option<(&Path, CertificateHolder)> {
+        self.identity.as_ref().map(|(certificate, _)| certificate.as_path()).zip(self.bundle)
     }
 }
 

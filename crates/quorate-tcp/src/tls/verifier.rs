@@ -19,7 +19,7 @@ use super::AllowedNames;
 use super::advice::{
     CREATE_CERTIFICATE, SUPPORTED_KEYS, explain_forbidden_name, explain_wrong_name,
 };
-use super::certificate::{KeyPurpose, contains_name, public_key};
+use super::certificate::{KeyPurpose, identifies_member, public_key};
 use super::credentials::{CertificateRejection, TrustedCertificates};
 
 /// Accepts the other side if its certificate is trusted, and it has the key of that certificate.
@@ -56,7 +56,7 @@ impl HandshakeVerifier {
             return Err(self.reject(CertificateRejection { kind, text }));
         }
         if let Some(names) = &self.server_names
-            && !names.iter().any(|name| contains_name(first, name))
+            && !identifies_member(first, names)
         {
             let expected: Vec<_> = names.iter().map(|name| name.to_str().into_owned()).collect();
             let kind = CertificateError::NotValidForName;

@@ -4,6 +4,7 @@
 //! contains their code, and starts itself with a filter that selects only [`example_process`].
 
 use std::env;
+use std::path::Path;
 use std::process::Command;
 
 use crate::{replica, tcp_cluster};
@@ -12,12 +13,34 @@ use crate::{replica, tcp_cluster};
 const COMMAND_VARIABLE: &str = "QUORATE_TEST_EXAMPLE";
 
 /// Returns a command that runs the example `replica` or `tcp_cluster`.
-pub(crate) fn command(example: &str, arguments: &[String]) -> Command {
+///
+/// Each setting has the form `name=value`. `tls` is the directory with the certificates.
+pub(crate) fn command(example: &str, name: &str, settings: &[String], tls: &Path) -> Command {
     let mut command = Command::new(env::current_exe().expect("the path of this test is unknown"));
     command.args(["binary::example_process", "--exact", "--ignored", "--nocapture"]);
     // With these options, the test harness prints nothing while the example runs.
     command.args(["--quiet", "--test-threads=1"]);
-    command.env(COMMAND_VARIABLE, format!("{example}\n{}", arguments.join("\n")));
+    if example == "tcp_cluster" {
+        command.env(COMMAND_VARIABLE, format!("{example}\n{name}\n{}", settings.join("\n")));
+        command.env("TLS_DIR", tls);
+        return command;
+    }
+    command
+        .env(COMMAND_VARIABLE, example)
+        .env("QUORATE_NAME", name)
+        .env("QUORATE_DATA_DIR", "data");
+    // Each replica has its own certificate, so that the members check each other's names.
+    command.env("QUORATE_TLS_CA", tls.join("ca.pem")).env_remove("QUORATE_CREDENTIALS");
+    command.env("QUORATE_TLS_CERT", tls.join(format!("{name}.pem")));
+    command.env("QUORATE_TLS_KEY", tls.join(format!("{name}.key")));
+    command.env("QUORATE_TLS_CLIENTS_CA", tls.join("operators.pem"));
+    for port in ["CLIENTS", "PROBES", "PAGE"] {
+        command.env(format!("QUORATE_LISTEN_{port}"), "127.0.0.1:0");
+    }
+    for setting in settings {
+        let (setting, value) = setting.split_once('=').expect("a setting has a value");
+        command.env(format!("QUORATE_{}", setting.to_uppercase()), value);
+    }
     command
 }
 
@@ -29,7 +52,7 @@ fn example_process() {
     let words: Vec<String> = command.lines().map(str::to_owned).collect();
     let (example, arguments) = words.split_first().expect("the command is empty");
     match example.as_str() {
-        "replica" => replica::run(arguments).unwrap_or_else(|error| panic!("{error}")),
+        "replica" => replica::main().unwrap_or_else(|error| panic!("{error}")),
         "tcp_cluster" => tcp_cluster::run(arguments).unwrap_or_else(|error| panic!("{error}")),
         _ => panic!("unknown example: {example}"),
     }

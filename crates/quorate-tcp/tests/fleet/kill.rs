@@ -52,15 +52,15 @@ fn acknowledged_writes_survive_sigkill_once() {
 
 fn start() -> FleetWorkload {
     let settings = &[
-        "heartbeat_interval=20",
-        "election_timeout=200",
+        "heartbeat_interval=20ms",
+        "election_timeout=200ms",
         // Small limits, so that kills also interrupt snapshots and segment changes.
         "snapshot_count=400",
         "segment_bytes=131072",
     ];
     let mut cluster = FleetWorkload::new(WorkloadOptions {
         // One seed is enough. With such short timers, more would cause many handshakes.
-        arguments: |address, seeds| vec![address.to_owned(), seeds[0].clone()],
+        seeds: |addresses| addresses[0].clone(),
         // The size of several log blocks.
         max_value_bytes: 5_000,
         ..WorkloadOptions::for_replica(settings)

@@ -7,7 +7,7 @@ const REMEDY: &str = "found a new cluster from the backup";
 /// `BST-25`
 #[test]
 fn two_wiped_replicas_accept_no_write_until_an_operator_founds_from_the_third() {
-    let settings = &["heartbeat_interval=20", "election_timeout=200", "request_timeout=1000"];
+    let settings = &["heartbeat_interval=20ms", "election_timeout=200ms", "request_timeout=1000ms"];
     let options = WorkloadOptions::for_replica(settings);
     let mut cluster = FleetWorkload::new(options);
     cluster.found_with(MEMBERS);

@@ -77,7 +77,6 @@ mod lost_quorum;
 mod members;
 mod operator;
 mod prompt;
-#[expect(dead_code, reason = "the tests call `run` instead of `main`")]
 #[path = "../../examples/replica.rs"]
 mod replica;
 #[cfg(target_os = "linux")]
@@ -101,9 +100,9 @@ use events::{EVENTS, FleetRound, LATE, TABLE_HEAD};
 use workload::{FleetWorkload, WorkloadOptions};
 
 /// The event `copy` waits for this time, so it is always shorter than the default.
-const REMOVE_AFTER: &str = "remove_after=30000";
+const REMOVE_AFTER: &str = "remove_after=30000ms";
 const FAST_SETTINGS: &[&str] =
-    &["heartbeat_interval=50", "election_timeout=400", "promotion_delay=200", REMOVE_AFTER];
+    &["heartbeat_interval=50ms", "election_timeout=400ms", "promotion_delay=200ms", REMOVE_AFTER];
 /// The time between two writes to one replica, which keeps the store small.
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 

@@ -13,7 +13,7 @@ fn the_prompt_changes_the_members() {
     ];
     let mut cluster = FleetWorkload::new(WorkloadOptions {
         example: "tcp_cluster",
-        arguments: |address, seeds| vec![format!("address={address}"), format!("seeds={seeds:?}")],
+        seeds: |addresses| format!("{addresses:?}"),
         ..WorkloadOptions::for_replica(settings)
     });
     cluster.found_with(MEMBERS + 1);

@@ -32,8 +32,8 @@ const ADDRESSES: usize = 9;
 pub(crate) struct WorkloadOptions {
     /// The name of an example that responds to commands like `examples/replica.rs`.
     pub(crate) example: &'static str,
-    /// Returns the arguments between the name and the settings, for an address and the seeds.
-    pub(crate) arguments: fn(&str, &[String]) -> Vec<String>,
+    /// Returns the value of the setting `seeds`, for all addresses.
+    pub(crate) seeds: fn(&[String]) -> String,
     pub(crate) settings: &'static [&'static str],
     pub(crate) max_value_bytes: usize,
     /// The minimum time between two writes to one replica.
@@ -49,7 +49,7 @@ impl WorkloadOptions {
     pub(crate) fn for_replica(settings: &'static [&'static str]) -> Self {
         Self {
             example: "replica",
-            arguments: |address, seeds| vec![address.to_owned(), seeds.join(",")],
+            seeds: |addresses| addresses.join(","),
             settings,
             max_value_bytes: 100,
             write_interval: Duration::ZERO,
@@ -504,12 +504,12 @@ impl FleetWorkload {
     /// Returns the command of a replica.
     fn command(&self, member: usize) -> Command {
         let Machine { member_name, address, settings, .. } = &self.machines[member];
-        let mut arguments = vec![member_name.clone()];
-        arguments.extend((self.options.arguments)(address, &self.addresses));
-        arguments.extend(self.options.settings.iter().copied().map(str::to_owned));
-        arguments.extend_from_slice(settings);
-        let mut command = binary::command(self.options.example, &arguments);
-        command.env("TLS_DIR", self.authority.dir()).env("PORTS", ["127.0.0.1:0"; 3].join(","));
+        let seeds = (self.options.seeds)(&self.addresses);
+        let mut all = vec![format!("address={address}"), format!("seeds={seeds}")];
+        all.extend(self.options.settings.iter().copied().map(str::to_owned));
+        all.extend_from_slice(settings);
+        let mut command =
+            binary::command(self.options.example, member_name, &all, self.authority.dir());
         if let Some(library) = &self.options.preload {
             command.env("LD_PRELOAD", library);
         }

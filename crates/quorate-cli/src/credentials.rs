@@ -1,0 +1,261 @@
+//! The command `credentials`, which creates and renews the files for TLS.
+//!
+//! The authorities do not expire in practice. A renewal keeps them, so old and new files work
+//! together, and can be replaced in any order.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result, ensure};
+use clap::ArgMatches;
+use pem::{EncodeConfig, LineEnding, Pem};
+use quorate_tcp::internals::{ANY_MEMBER, CLIENTS_AUTHORITY, MEMBERS_AUTHORITY, OPERATOR};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
+};
+use tempfile::NamedTempFile;
+
+use crate::output::{Field, Output};
+
+/// The file with the keys of both authorities, which only this command needs.
+const AUTHORITIES_FILE: &str = "authorities.key";
+/// The name of the members' file, without its extension.
+const MEMBERS: &str = "members";
+/// The maximum length of a common name in RFC 5280.
+const MAX_NAME_BYTES: usize = 64;
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// A certificate begins this much earlier, for machines whose clocks are behind.
+const CLOCK_MARGIN: Duration = Duration::from_secs(60 * 60);
+
+pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
+    let dir: &PathBuf = arguments.get_one("dir").expect("it has a default");
+    let days: u32 = *arguments.get_one("days").expect("it has a default");
+    let named = arguments.get_many::<String>("names").into_iter().flatten();
+    let named: BTreeSet<&str> = named.map(String::as_str).collect();
+    let renews = arguments.get_flag("renew");
+
+    let keys = dir.join(AUTHORITIES_FILE);
+    let existing = read_bundles(dir).with_context(|| format!("cannot read {}", dir.display()))?;
+    if !keys.exists() {
+        // New authorities would sign files that the running members reject.
+        ensure!(
+            existing.is_empty() && !renews,
+            "{} is missing: restore it, or pass another --dir",
+            keys.display()
+        );
+        create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        let both = [Authority::create(MEMBERS_AUTHORITY)?, Authority::create(CLIENTS_AUTHORITY)?];
+        write(&keys, &both.concat(), FileChange::Created)?;
+        out.note(format_args!("keep {} secret: only this command needs it", keys.display()));
+    }
+    let authorities = Authorities::read(&keys)
+        .with_context(|| format!("cannot use {} (restore it if it is damaged)", keys.display()))?;
+    let path_of = |name: &str| dir.join(format!("{name}.pem"));
+    for (name, sections) in &existing {
+        ensure!(
+            sections.contains(&authorities.members.certificate),
+            "{} does not belong to {}: keep one directory for each cluster",
+            path_of(name).display(),
+            keys.display()
+        );
+    }
+
+    let known = existing.keys().map(String::as_str).chain([MEMBERS, OPERATOR]);
+    let change_of = |name| {
+        if path_of(name).symlink_metadata().is_err() {
+            FileChange::Created
+        } else if renews && (named.is_empty() || named.contains(name)) {
+            FileChange::Renewed
+        } else {
+            FileChange::Kept
+        }
+    };
+    let changes: BTreeMap<_, _> =
+        known.chain(named.iter().copied()).map(|name| (name, change_of(name))).collect();
+    let renewed = changes.iter().filter(|(_, change)| **change == FileChange::Renewed);
+    let renewed = Vec::from_iter(renewed.map(|(name, _)| path_of(name).display().to_string()));
+    if !renewed.is_empty() {
+        out.confirm(format_args!("replace {}", renewed.join(", ")))?;
+    }
+
+    for (name, change) in changes {
+        let path = path_of(name);
+        if change != FileChange::Kept {
+            write(&path, &authorities.issue(name, DAY * days)?, change)?;
+        }
+        let file = Field::Text(path.display().to_string());
+        out.row(vec![("file", file), ("change", Field::Text(change.as_str().to_owned()))]);
+    }
+    Ok(())
+}
+
+/// Accepts a name that is also a safe name for a file, even where the case does not count.
+pub(crate) fn parse_name(name: &str) -> Result<String> {
+    let is_plain = |character: char| matches!(character, 'a'..='z' | '0'..='9');
+    ensure!(
+        name.len() <= MAX_NAME_BYTES
+            && name.starts_with(is_plain)
+            && name.chars().all(|character| is_plain(character) || "-_.".contains(character)),
+        "use up to {MAX_NAME_BYTES} of the characters a-z, 0-9 and, except at the start, -_."
+    );
+    Ok(name.to_owned())
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FileChange {
+    Created,
+    Renewed,
+    Kept,
+}
+
+impl FileChange {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Created => "created",
+            Self::Renewed => "renewed",
+            Self::Kept => "kept",
+        }
+    }
+}
+
+struct Authorities {
+    members: Authority,
+    clients: Authority,
+}
+
+impl Authorities {
+    fn read(path: &Path) -> Result<Self> {
+        let sections = pem::parse_many(fs::read(path)?)?;
+        let members = Authority::find(&sections, MEMBERS_AUTHORITY)?;
+        let clients = Authority::find(&sections, CLIENTS_AUTHORITY)?;
+        Ok(Self { members, clients })
+    }
+
+    /// Returns the sections of the file `name`, with a new key.
+    fn issue(&self, name: &str, lifetime: Duration) -> Result<Vec<Pem>> {
+        let now = SystemTime::now();
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.not_before = (now - CLOCK_MARGIN).into();
+        params.not_after = (now + lifetime).into();
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+        let mut sections = vec![self.members.certificate.clone()];
+        let signer = if name == MEMBERS {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+            params.subject_alt_names.push(SanType::DnsName(ANY_MEMBER.try_into()?));
+            sections.push(self.clients.certificate.clone());
+            &self.members
+        } else {
+            &self.clients
+        };
+        let key = new_key()?;
+        let certificate = params.signed_by(&key, &signer.issuer)?;
+        // The key is last, so that a file that is cut short is never valid.
+        sections.push(Pem::new("CERTIFICATE", certificate.der().to_vec()));
+        sections.push(Pem::new("PRIVATE KEY", key.serialize_der()));
+        Ok(sections)
+    }
+}
+
+struct Authority {
+    certificate: Pem,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+impl Authority {
+    /// Returns the sections with the certificate and the key of a new authority.
+    fn create(label: &str) -> Result<[Pem; 2]> {
+        let key = new_key()?;
+        let certificate = Self::params(label).self_signed(&key)?;
+        let key = Pem::new(Self::key_label(label), key.serialize_der());
+        Ok([Pem::new(label, certificate.der().to_vec()), key])
+    }
+
+    fn find(sections: &[Pem], label: &str) -> Result<Self> {
+        let find = |label: &str| {
+            let section = sections.iter().find(|section| section.tag() == label);
+            section.with_context(|| format!("the section {label} is missing"))
+        };
+        let key = KeyPair::try_from(find(&Self::key_label(label))?.contents())?;
+        Ok(Self {
+            certificate: find(label)?.clone(),
+            issuer: Issuer::new(Self::params(label), key),
+        })
+    }
+
+    /// Returns the fields of an authority. The name must never change, because a renewal takes it
+    /// from here, and not from the stored certificate.
+    fn params(label: &str) -> CertificateParams {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, label.to_lowercase());
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        params.not_after = rcgen::date_time_ymd(4096, 1, 1);
+        params
+    }
+
+    fn key_label(label: &str) -> String {
+        format!("{label} PRIVATE KEY")
+    }
+}
+
+/// Returns a P-256 key. The default is P-384, with which handshakes take several times as long.
+fn new_key() -> Result<KeyPair> {
+    Ok(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?)
+}
+
+/// Returns the sections of the files in `dir` that this command has written, by their names.
+fn read_bundles(dir: &Path) -> Result<BTreeMap<String, Vec<Pem>>> {
+    let mut bundles = BTreeMap::new();
+    if !dir.try_exists()? {
+        return Ok(bundles);
+    }
+    for entry in fs::read_dir(dir)? {
+        let file = entry?.file_name();
+        if let Some(name) = file.to_str().and_then(|file| file.strip_suffix(".pem"))
+            && let Ok(name) = parse_name(name)
+            && let Ok(sections) = pem::parse_many(fs::read(dir.join(&file))?)
+            && sections.iter().any(|section| section.tag() == MEMBERS_AUTHORITY)
+        {
+            bundles.insert(name, sections);
+        }
+    }
+    Ok(bundles)
+}
+
+/// Creates a private directory that git ignores. Leaves an existing directory as it is.
+fn create_dir(dir: &Path) -> Result<()> {
+    if dir.exists() {
+        return Ok(());
+    }
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    builder.recursive(true).create(dir)?;
+    Ok(fs::write(dir.join(".gitignore"), "*\n")?)
+}
+
+/// Writes a file atomically, because a running member may read it. On Unix, it has the mode 0600.
+fn write(path: &Path, sections: &[Pem], change: FileChange) -> Result<()> {
+    let dir = path.parent().expect("the file is in a directory");
+    let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    let attempt = || {
+        let mut file = NamedTempFile::new_in(dir)?;
+        file.write_all(pem::encode_many_config(sections, config).as_bytes())?;
+        file.as_file().sync_all()?;
+        if change == FileChange::Renewed {
+            file.persist(path)?;
+        } else {
+            file.persist_noclobber(path)?;
+        }
+        #[cfg(unix)]
+        fs::File::open(dir)?.sync_all()?;
+        std::io::Result::Ok(())
+    };
+    attempt().with_context(|| format!("cannot write {}", path.display()))
+}

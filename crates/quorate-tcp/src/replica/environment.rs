@@ -1,0 +1,152 @@
+//! Reads the settings from the variables of the environment.
+//!
+//! This is a format for `serde`, so the variables have the names and the units of a file, and a new
+//! setting of `Config` needs no code here. The type of a field decides how its text is read: a name
+//! such as `1` stays a text.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::slice;
+
+use quorate::ErrorKind;
+use serde::de::value::{Error, SeqDeserializer, StrDeserializer};
+use serde::de::{DeserializeSeed, Error as _, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
+
+use super::ReplicaSettings;
+use super::settings::{invalid, missing};
+use crate::logging::log_event;
+
+const PREFIX: &str = "QUORATE_";
+
+/// The field whose own fields are variables too.
+const NODE_FIELD: &str = "node";
+
+pub(super) fn variable_of(setting: &str) -> String {
+    format!("{PREFIX}{}", setting.to_ascii_uppercase())
+}
+
+pub(super) fn read_settings(
+    environment: impl IntoIterator<Item = (OsString, OsString)>,
+) -> quorate::Result<ReplicaSettings> {
+    let named = environment.into_iter().filter_map(|(name, value)| {
+        let name = name.into_string().ok()?;
+        (name.starts_with(PREFIX) && !value.is_empty()).then_some((name, value))
+    });
+    let mut unread = UnreadVariables(named.collect());
+    for setting in ["name", "data_dir"] {
+        if !unread.0.contains_key(&variable_of(setting)) {
+            return Err(missing(setting));
+        }
+    }
+    let settings = ReplicaSettings::deserialize(&mut unread)
+        .map_err(|error| quorate::Error::new(ErrorKind::Config, error.to_string()))?;
+    // A replica can share its environment with the program `quorate`.
+    unread.0.remove(&variable_of("endpoints"));
+    for variable in unread.0.keys() {
+        log_event(|| tracing::warn!(variable, "ignoring a variable that is not a setting"));
+    }
+    Ok(settings)
+}
+
+struct UnreadVariables(BTreeMap<String, OsString>);
+
+impl<'de> Deserializer<'de> for &mut UnreadVariables {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
+        unreachable!("the settings are a struct")
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_map(VariableFields { unread: self, fields: fields.iter(), current: "" })
+    }
+
+    forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit
+        unit_struct newtype_struct seq tuple tuple_struct map enum identifier ignored_any
+    }
+}
+
+/// The fields of a struct whose variables are set.
+struct VariableFields<'a> {
+    unread: &'a mut UnreadVariables,
+    fields: slice::Iter<'static, &'static str>,
+    current: &'static str,
+}
+
+impl<'de> MapAccess<'de> for VariableFields<'_> {
+    type Error = Error;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, Error> {
+        let is_set = |field| field == NODE_FIELD || self.unread.0.contains_key(&variable_of(field));
+        let Some(field) = self.fields.find(|field| is_set(**field)) else { return Ok(None) };
+        self.current = field;
+        seed.deserialize(StrDeserializer::new(field)).map(Some)
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
+        if self.current == NODE_FIELD {
+            return seed.deserialize(&mut *self.unread);
+        }
+        let value = self.unread.0.remove(&variable_of(self.current)).expect("the variable is set");
+        let text = value.to_str().ok_or_else(|| Error::custom("the text is invalid: use UTF-8"));
+        let parsed = text.and_then(|text| seed.deserialize(VariableText(text)));
+        parsed.map_err(|error| {
+            // Unlike the other errors, that of a socket address does not name the expected form.
+            let remedy = if self.current.starts_with("listen_") { ": use IP:PORT" } else { "" };
+            Error::custom(invalid(self.current, format!("{error}{remedy}")))
+        })
+    }
+}
+
+/// The value of one variable.
+struct VariableText<'a>(&'a str);
+
+impl VariableText<'_> {
+    fn malformed(&self, expected: &str) -> Error {
+        Error::custom(format!("{:?} is invalid: use {expected}", self.0))
+    }
+}
+
+impl<'de> Deserializer<'de> for VariableText<'_> {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_str(self.0)
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_some(self)
+    }
+
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_bool(self.0.parse().map_err(|_| self.malformed("true or false"))?)
+    }
+
+    fn deserialize_u8<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_u64(visitor)
+    }
+
+    fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_u64(self.0.parse().map_err(|_| self.malformed("a whole number"))?)
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let items = self.0.split(',').map(str::trim).filter(|item| !item.is_empty());
+        visitor.visit_seq(SeqDeserializer::new(items))
+    }
+
+    forward_to_deserialize_any! {
+        i8 i16 i32 i64 u16 u32 f32 f64 char str string bytes byte_buf unit unit_struct
+        newtype_struct tuple tuple_struct map struct enum identifier ignored_any
+    }
+}

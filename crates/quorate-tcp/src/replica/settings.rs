@@ -1,0 +1,264 @@
+//! The settings of a replica, their checks, and the default addresses of its ports.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
+
+use quorate::{Access, Config, Error, ErrorKind, Result};
+use serde::Deserialize;
+
+use super::environment::{read_settings, variable_of};
+use crate::address::{AddressPart, parts};
+use crate::tls::{ClientPortTls, OPERATOR, Tls};
+
+/// The settings of a [`Replica`](crate::Replica), from the environment, from code or from a file.
+///
+/// The [guide](quorate::guides::running_a_cluster#settings) lists the defaults.
+///
+/// ```
+/// use quorate::{Access, Config};
+/// use quorate_tcp::ReplicaSettings;
+///
+/// let node = Config::new("a", "data").address("a.example:7000").seeds(["all.example:7000"]);
+/// let mut settings = ReplicaSettings::new(node).allow("worker", Access::none().queue("jobs"));
+/// settings.credentials = Some("members.pem".into());
+/// ```
+///
+/// A file has the public fields, in any format that `serde` supports. Unknown fields are errors.
+///
+/// ```
+/// let settings: quorate_tcp::ReplicaSettings = serde_json::from_str(r#"{
+///     "credentials": "members.pem",
+///     "node": { "name": "a", "data_dir": "data", "address": "a:7000", "seeds": ["all:7000"] }
+/// }"#)?;
+/// # Ok::<(), serde_json::Error>(())
+/// ```
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ReplicaSettings {
+    /// The settings of the node, which must include its address and the seeds.
+    pub node: Config,
+    /// The [members' file](Tls::from_credentials). Set either this, or the next four fields.
+    pub credentials: Option<PathBuf>,
+    /// The authorities of the members, for [certificates from elsewhere](Tls::from_pem_files).
+    pub tls_ca: Option<PathBuf>,
+    /// The certificate of this member.
+    pub tls_cert: Option<PathBuf>,
+    /// The key of that certificate.
+    pub tls_key: Option<PathBuf>,
+    /// The [authorities of the clients](Tls::for_clients).
+    pub tls_clients_ca: Option<PathBuf>,
+    /// The local address for the other members (`QUORATE_LISTEN_MEMBERS`).
+    pub listen_members: Option<SocketAddr>,
+    /// The local address for clients, and for the program `quorate`.
+    pub listen_clients: Option<SocketAddr>,
+    /// The local address of `/live` and `/ready`.
+    pub listen_probes: Option<SocketAddr>,
+    /// The local address of the web page, which has no login.
+    pub listen_page: Option<SocketAddr>,
+    #[serde(skip, default = "only_operator")]
+    pub(super) access: BTreeMap<String, Access>,
+}
+
+impl ReplicaSettings {
+    /// Creates settings with the default ports. The caller must still set the certificates.
+    pub fn new(node: Config) -> Self {
+        Self {
+            node,
+            credentials: None,
+            tls_ca: None,
+            tls_cert: None,
+            tls_key: None,
+            tls_clients_ca: None,
+            listen_members: None,
+            listen_clients: None,
+            listen_probes: None,
+            listen_page: None,
+            access: only_operator(),
+        }
+    }
+
+    /// Reads each field, and each setting of [`Config`], from a variable such as `QUORATE_SEEDS`.
+    ///
+    /// A list has commas, and an empty variable counts as missing. Any other variable that begins
+    /// with `QUORATE_` causes only a warning, because Kubernetes can add such variables.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Config`] if a value is malformed, or if the name or the directory is missing.
+    /// [`Replica::open`](crate::Replica::open) makes the other checks.
+    pub fn from_env() -> Result<Self> {
+        read_settings(std::env::vars_os())
+    }
+
+    /// Lets the clients with this name connect, and replaces their earlier access.
+    ///
+    /// By default only `operator` may connect, and has all rights. Give all replicas the same list.
+    #[must_use]
+    pub fn allow(mut self, client: impl Into<String>, access: Access) -> Self {
+        self.access.insert(client.into(), access);
+        self
+    }
+
+    /// Checks the address and the seeds, and returns where the replica listens.
+    pub(super) fn ports(&self) -> Result<ReplicaPorts> {
+        let address = self.node.get_address().unwrap_or_default();
+        let own = check_addresses("address", parts(address))?;
+        check_addresses("seeds", self.node.get_seeds().iter().flat_map(|seed| parts(seed)))?;
+
+        let ip = match own.host() {
+            "localhost" => Some(Ipv4Addr::LOCALHOST.into()),
+            host => host.parse::<IpAddr>().ok(),
+        };
+        let loopback = ip.filter(IpAddr::is_loopback);
+        let private = [loopback.unwrap_or(Ipv4Addr::LOCALHOST.into())];
+        // The own IP address would not do: it can be that of a router, and `kubectl port-forward`
+        // connects to the loopback address.
+        let public = match ip {
+            Some(ip) if ip.is_loopback() => vec![ip],
+            Some(IpAddr::V6(_)) => vec![Ipv6Addr::UNSPECIFIED.into()],
+            // On Linux, `[::]` also accepts IPv4. It cannot be bound on a machine without IPv6.
+            None if cfg!(target_os = "linux") => {
+                vec![Ipv6Addr::UNSPECIFIED.into(), Ipv4Addr::UNSPECIFIED.into()]
+            }
+            Some(IpAddr::V4(_)) | None => vec![Ipv4Addr::UNSPECIFIED.into()],
+        };
+        let choose = |setting, chosen: Option<SocketAddr>, hosts: &[IpAddr], offset| {
+            let port = own.port().and_then(|port| port.checked_add(offset));
+            let addresses = match (chosen, port) {
+                (Some(chosen), _) => vec![chosen],
+                (None, Some(port)) => hosts.iter().map(|ip| SocketAddr::new(*ip, port)).collect(),
+                (None, None) => {
+                    return Err(invalid(setting, "its default port is above 65535: set it"));
+                }
+            };
+            Ok(ReplicaPort { setting, addresses })
+        };
+        Ok(ReplicaPorts {
+            members: choose("listen_members", self.listen_members, &public, 0)?,
+            clients: choose("listen_clients", self.listen_clients, &public, 1)?,
+            probes: choose("listen_probes", self.listen_probes, &public, 2)?,
+            page: choose("listen_page", self.listen_page, &private, 3)?,
+        })
+    }
+
+    /// Returns the certificates of the port for members, and those of the port for clients.
+    pub(super) fn load_certificates(&self) -> Result<(Tls, ClientPortTls)> {
+        let files = [
+            ("tls_ca", &self.tls_ca),
+            ("tls_cert", &self.tls_cert),
+            ("tls_key", &self.tls_key),
+            ("tls_clients_ca", &self.tls_clients_ca),
+        ];
+        match (&self.credentials, files.iter().find(|(_, file)| file.is_some())) {
+            (None, None) => Err(missing("credentials")),
+            (Some(_), Some((other, _))) => {
+                Err(invalid("credentials", format!("{} is set too: remove one", describe(other))))
+            }
+            (Some(file), None) => {
+                let wrong = |error| invalid("credentials", error);
+                let tls = Tls::from_credentials(file).map_err(wrong)?;
+                let for_clients = tls.for_clients(file).map_err(wrong)?;
+                Ok((tls, for_clients))
+            }
+            (None, Some(_)) => {
+                let [ca, certificate, key, clients_ca] =
+                    files.map(|(setting, file)| file.as_ref().ok_or_else(|| missing(setting)));
+                let tls = Tls::from_pem_files(ca?, certificate?, key?).map_err(|error| {
+                    let settings = ["tls_ca", "tls_cert", "tls_key"].map(describe).join(" or ");
+                    Error::new(ErrorKind::Config, format!("{settings}: {error}"))
+                })?;
+                let for_clients = tls.for_clients(clients_ca?);
+                Ok((tls, for_clients.map_err(|error| invalid("tls_clients_ca", error))?))
+            }
+        }
+    }
+}
+
+fn only_operator() -> BTreeMap<String, Access> {
+    BTreeMap::from([(OPERATOR.to_owned(), Access::all().administration())])
+}
+
+/// Checks that other machines can connect to all `addresses`, and returns the first one.
+fn check_addresses<'a>(
+    setting: &str,
+    addresses: impl Iterator<Item = AddressPart<'a>>,
+) -> Result<AddressPart<'a>> {
+    let mut first = None;
+    for address in addresses {
+        let host = address.host();
+        let is_unspecified = host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
+        if address.port().is_none() || is_unspecified || host.contains(char::is_whitespace) {
+            let location = address.location;
+            let text = format!("{location:?} is invalid: set it to {}", meaning_of(setting));
+            return Err(invalid(setting, text));
+        }
+        first.get_or_insert(address);
+    }
+    first.ok_or_else(|| missing(setting))
+}
+
+pub(super) struct ReplicaPorts {
+    pub(super) members: ReplicaPort,
+    pub(super) clients: ReplicaPort,
+    pub(super) probes: ReplicaPort,
+    pub(super) page: ReplicaPort,
+}
+
+pub(super) struct ReplicaPort {
+    setting: &'static str,
+    /// The first address that can be bound is used. There is at least one.
+    pub(super) addresses: Vec<SocketAddr>,
+}
+
+impl ReplicaPort {
+    /// Calls `bind` with the addresses, and adds the setting and the remedy to its error.
+    pub(super) fn bind<'a, T>(
+        &'a self,
+        bind: impl FnOnce(&'a [SocketAddr]) -> io::Result<T>,
+    ) -> Result<T> {
+        bind(&self.addresses).map_err(|error| {
+            let text = format!(
+                "cannot listen at {}: {error}: set {}, or choose an {} whose port and the next \
+                 three ports are free",
+                self.addresses[0],
+                describe(self.setting),
+                describe("address")
+            );
+            Error::new(ErrorKind::Io, text)
+        })
+    }
+}
+
+/// Names a setting in both forms, because code can change settings that came from the environment.
+fn describe(setting: &str) -> String {
+    format!("{setting} ({})", variable_of(setting))
+}
+
+pub(super) fn invalid(setting: &str, problem: impl Display) -> Error {
+    Error::new(ErrorKind::Config, format!("{}: {problem}", describe(setting)))
+}
+
+pub(super) fn missing(setting: &str) -> Error {
+    let text = format!("{} is missing: set it to {}", describe(setting), meaning_of(setting));
+    Error::new(ErrorKind::Config, text)
+}
+
+/// Completes the sentence "set it to" for a required setting.
+fn meaning_of(setting: &str) -> &'static str {
+    match setting {
+        "name" => "a name that only this replica has, and that never changes",
+        "data_dir" => "a directory for this replica that outlasts restarts",
+        "address" => "the HOST:PORT at which the other replicas reach this one",
+        "seeds" => "the addresses of the replicas, as HOST:PORT,..",
+        "credentials" => "the path of members.pem, which `quorate credentials` creates",
+        "tls_ca" => "the file with the authority of the members",
+        "tls_cert" => "the file with the certificate of this member",
+        "tls_key" => "the file with the key of this member",
+        "tls_clients_ca" => "the file with the authority of the clients",
+        _ => unreachable!("{setting} is not required"),
+    }
+}

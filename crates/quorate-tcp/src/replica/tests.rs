@@ -1,0 +1,124 @@
+//! The settings of a replica. The tests of `quorate-cli` run replicas, in processes of their own.
+
+use std::fs;
+use std::net::TcpListener;
+use std::time::Duration;
+
+use quorate::Config;
+
+use super::environment::read_settings;
+use super::{Replica, ReplicaSettings};
+use crate::Tls;
+use crate::test_kit::{TestAuthority, reserve_port};
+use crate::tls::{ANY_MEMBER, CLIENTS_AUTHORITY, MEMBERS_AUTHORITY};
+
+/// Reads valid variables, followed by `changes` in the form `NAME=VALUE;..`.
+fn read(changes: &str) -> quorate::Result<ReplicaSettings> {
+    let all = format!("NAME=1;DATA_DIR=data;ADDRESS=a:7000;SEEDS=a:7000, b:7000,;{changes}");
+    let pairs = all.split(';').filter_map(|pair| pair.split_once('='));
+    let pairs = std::collections::BTreeMap::from_iter(pairs).into_iter();
+    read_settings(pairs.map(|(name, value)| (format!("QUORATE_{name}").into(), value.into())))
+}
+
+async fn assert_fails(changes: &str, setting: &str, remedy: &str) {
+    let text = async { Replica::open(read(changes)?).await }.await.unwrap_err().to_string();
+    assert!(text.contains(setting) && text.contains(remedy), "{changes}: {text}");
+}
+
+/// Writes a bundle for the members, and returns its path.
+#[expect(clippy::disallowed_methods, reason = "the test writes a bundle")]
+fn write_bundle(members: &TestAuthority, last_year: i32) -> String {
+    members.issue(ANY_MEMBER, last_year);
+    let read = |of: &TestAuthority, name: &str| fs::read_to_string(of.dir().join(name)).unwrap();
+    let sections = [
+        read(members, &format!("{ANY_MEMBER}.pem")),
+        read(members, &format!("{ANY_MEMBER}.key")),
+        read(members, "ca.pem").replace("CERTIFICATE", MEMBERS_AUTHORITY),
+        read(&TestAuthority::new(), "ca.pem").replace("CERTIFICATE", CLIENTS_AUTHORITY),
+    ];
+    let content = sections.concat();
+    Tls::from_pem(&content, &content, &content).unwrap().for_clients_from_pem(&content).unwrap();
+    let path = members.dir().join("members.pem");
+    fs::write(&path, content).unwrap();
+    path.display().to_string()
+}
+
+#[test]
+fn variables_set_every_type_of_setting() {
+    let found = read(
+        "VOTERS=5;MAY_VOTE=false;ELECTION_TIMEOUT=2s;QUOTA_BYTES=1GiB;SEGMENT_BYTES=131072;ZONE=;\
+         CREDENTIALS=m.pem;LISTEN_PAGE=[::1]:80;SERVICE_HOST=10.0.0.1",
+    );
+    let node = Config::new("1", "data").address("a:7000").seeds(["a:7000", "b:7000"]).voters(5);
+    let node = node.may_vote(false).election_timeout(Duration::from_secs(2));
+    let mut expected = ReplicaSettings::new(node.quota_bytes(1 << 30).segment_bytes(131_072));
+    expected.credentials = Some("m.pem".into());
+    expected.listen_page = "[::1]:80".parse().ok();
+    assert_eq!(format!("{:?}", found.unwrap()), format!("{expected:?}"));
+}
+
+#[test]
+fn the_ports_follow_the_address_and_the_page_stays_private() {
+    let ports = |changes| {
+        let ports = read(changes).unwrap().ports().unwrap();
+        let all = [ports.members, ports.clients, ports.probes, ports.page];
+        all.map(|port| port.addresses.last().unwrap().to_string()).join(" ")
+    };
+    assert_eq!(ports("ADDRESS=a:10"), "0.0.0.0:10 0.0.0.0:11 0.0.0.0:12 127.0.0.1:13");
+    assert_eq!(ports("ADDRESS=10.0.0.1:10"), ports("ADDRESS=a:10"));
+    assert_eq!(ports("ADDRESS=[fd00::1]:10"), "[::]:10 [::]:11 [::]:12 127.0.0.1:13");
+    assert_eq!(ports("ADDRESS=localhost:10"), ports("ADDRESS=127.0.0.1:10"));
+    assert_eq!(ports("ADDRESS=[::1]:10;LISTEN_PROBES=[::]:5"), "[::1]:10 [::1]:11 [::]:5 [::1]:13");
+}
+
+#[tokio::test]
+async fn a_missing_or_malformed_setting_is_named_with_its_remedy() {
+    for (change, remedy) in [
+        ("NAME=", "is missing: set it to a name"),
+        ("DATA_DIR=", "is missing: set it to a directory"),
+        ("ADDRESS=", "is missing: set it to the HOST:PORT"),
+        ("SEEDS=", "is missing: set it to the addresses"),
+        ("CREDENTIALS=", "is missing: set it to the path of members.pem"),
+        ("ADDRESS=a", "HOST:PORT"),
+        ("ADDRESS=0.0.0.0:7000", "at which the other replicas reach"),
+        ("SEEDS=a:1,b", "\"b\" is invalid"),
+        ("SEEDS=a:1 b:1", "HOST:PORT,.."),
+        ("VOTERS=three", "use a whole number"),
+        ("MAY_VOTE=no", "use true or false"),
+        ("ELECTION_TIMEOUT=500", "\"100ms\""),
+        ("QUOTA_BYTES=1GB", "\"1GiB\""),
+        ("LISTEN_PAGE=8080", "use IP:PORT"),
+        ("LISTEN_PAGE=;ADDRESS=a:65533", "above 65535: set it"),
+        ("CREDENTIALS=absent.pem", "check the path, or run `quorate credentials`"),
+        ("CREDENTIALS=Cargo.toml", "use members.pem"),
+        ("TLS_CA=a;CREDENTIALS=b", "remove one"),
+        ("TLS_KEY=;TLS_CA=a;TLS_CERT=b", "is missing: set it to the file with the key"),
+    ] {
+        let (name, _) = change.split_once('=').unwrap();
+        assert_fails(change, &format!("QUORATE_{name}"), remedy).await;
+    }
+}
+
+#[tokio::test]
+async fn an_expired_file_is_named_with_its_remedy() {
+    let members = TestAuthority::new();
+    let change = format!("CREDENTIALS={}", write_bundle(&members, 2020));
+    let remedy = "has expired at 2020-12-31T00:00:00Z: run `quorate credentials --renew`";
+    assert_fails(&change, "QUORATE_CREDENTIALS", remedy).await;
+}
+
+#[tokio::test]
+async fn a_port_in_use_is_named_with_its_remedy() {
+    let members = TestAuthority::new();
+    let file = write_bundle(&members, 2090);
+    let dir = members.dir().join("data");
+    let used = TcpListener::bind("127.0.0.1:0").unwrap();
+    let used = used.local_addr().unwrap();
+    let names = ["LISTEN_MEMBERS", "LISTEN_CLIENTS", "LISTEN_PROBES", "LISTEN_PAGE"];
+    let free = names.map(|name| format!("{name}=127.0.0.1:0")).join(";");
+    let rest = format!("DATA_DIR={};SEEDS=127.0.0.1:{}", dir.display(), reserve_port());
+    for name in names {
+        let changes = format!("CREDENTIALS={file};{rest};{free};{name}={used}");
+        assert_fails(&changes, name, &format!("cannot listen at {used}")).await;
+    }
+}

@@ -514,13 +514,12 @@ impl<'a> SearchHandler<'a> {
     /// `to` may have run a stray copy of a member's data directory. If the real member's messages
     /// kept going to `to`, the real member would seem silent, and `to` could then replace it.
     fn end_detours(&mut self, to: &Contact) {
-        for id in self.cx.peers.others() {
-            let peer = &self.cx.peers.by_id[&id];
-            let has_detour =
-                peer.detour.as_ref().is_some_and(|detour| detour.address == to.address);
-            if has_detour && peer.name == to.name {
-                self.cx.set_detour(id, None);
-            }
+        let mut has_ended = false;
+        for peer in self.cx.peers.by_id.values_mut().filter(|peer| peer.name == to.name) {
+            has_ended |= peer.detour.take_if(|detour| detour.address == to.address).is_some();
+        }
+        if has_ended {
+            self.cx.publish_peers();
         }
     }
 }

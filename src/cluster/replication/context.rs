@@ -27,6 +27,12 @@ use crate::state_machine::{Command, Membership, Origin, StateMachine, set_header
 /// address in its hello instead of its recorded address.
 const DETOUR_TIMEOUTS: u32 = 3;
 
+/// For how many election timeouts a new route ignores messages that ask for another one.
+///
+/// A member and a running copy of it both ask for the route, and the transport connects anew after
+/// each change. If the route changed faster than that, neither of them would receive anything.
+const FIXED_ROUTE_TIMEOUTS: u32 = 2;
+
 /// The identity that this node adds to each of its writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberIdentity {
@@ -217,15 +223,24 @@ impl Context {
     ///
     /// A member with a new address repeats its hellos until the log records that address. Each
     /// hello renews the detour. If the hellos stop earlier, the detour expires.
+    ///
+    /// Does nothing if this would change a route that is still [fixed](FIXED_ROUTE_TIMEOUTS).
     pub fn set_detour(&mut self, id: NodeId, address: Option<&String>) {
-        let until = self.now.after(self.settings.election * DETOUR_TIMEOUTS);
-        if self.peers.is_member(id)
-            && let Some(peer) = self.peers.by_id.get_mut(&id)
-        {
-            let other_address = address.filter(|address| **address != peer.address);
-            peer.detour = other_address.map(|address| Detour { address: address.clone(), until });
-            self.publish_peers();
+        if !self.peers.is_member(id) {
+            return;
         }
+        let peer = self.peers.by_id.get_mut(&id).expect("a member is a peer");
+        let election = self.settings.election;
+        if address.unwrap_or(&peer.address) != peer.route() {
+            if self.now < peer.route_fixed_until {
+                return;
+            }
+            peer.route_fixed_until = self.now.after(election * FIXED_ROUTE_TIMEOUTS);
+        }
+        let until = self.now.after(election * DETOUR_TIMEOUTS);
+        let other_address = address.filter(|address| **address != peer.address);
+        peer.detour = other_address.map(|address| Detour { address: address.clone(), until });
+        self.publish_peers();
     }
 
     /// Adopts the current members, and passes the list of the other members to the transport.

@@ -63,6 +63,8 @@ pub struct PeerInfo {
     /// See [`UNVERIFIED_TICKS`].
     unverified_ticks: u8,
     pub detour: Option<Detour>,
+    /// The earliest time at which a message from the member can change its route again.
+    pub route_fixed_until: Instant,
     pub last_hello: Option<LastHello>,
     /// When the last envelope of the member arrived, not counting hellos.
     pub last_heard: Option<Instant>,
@@ -207,6 +209,7 @@ impl Peers {
             }
             if peer.address != member.address {
                 peer.detour = None;
+                peer.route_fixed_until = Instant::default();
             }
             peer.name.clone_from(&member.name);
             peer.address.clone_from(&member.address);

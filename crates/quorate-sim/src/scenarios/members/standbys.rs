@@ -502,6 +502,31 @@ fn a_standby_stays_ready_while_the_leadership_moves() {
     assert_eq!(scenario.leader().unwrap(), "b");
 }
 
+/// MEM-39: the copy receives no verdict, as if its connections were still being established.
+#[test]
+fn a_member_and_its_running_copy_leave_the_transport_time_to_connect() {
+    let scenario = MemberScenario::new(3);
+    scenario.advance(ELECTION);
+    scenario.start_copy_of_c();
+    for member in ["a", "b", "c"] {
+        scenario.cut(member, "copy").unwrap();
+    }
+    for member in ["a", "b"] {
+        let routes = || {
+            let peers =
+                scenario.with_machine(member, |node| node.running().unwrap().queues.peers.clone());
+            peers.unwrap()
+        };
+        let wait_for_change = || {
+            let before = routes();
+            scenario.wait_until(|| routes() != before);
+            scenario.clock().now()
+        };
+        let changes = [(); 4].map(|()| wait_for_change());
+        assert!(changes.windows(2).all(|pair| pair[1] > pair[0] + ELECTION), "{changes:?}");
+    }
+}
+
 /// BST-22, MEM-49.
 #[test]
 fn a_host_that_a_copy_has_superseded_waits_and_then_takes_its_place_again() {

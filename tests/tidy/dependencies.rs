@@ -87,7 +87,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         "one small file has all unsafe code, with the argument for its safety",
     ),
     (
-        &["sha1_smol::"],
+        &["hmac_sha256::"],
         &["src/cluster/members/probe.rs"],
         "only to derive numbers from a secret; use CRCs as checksums",
     ),

@@ -13,7 +13,7 @@
 //! answer for that address.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sha1_smol::Sha1;
+use hmac_sha256::Hash as Sha256;
 
 use crate::base::codec::{ByteReader, Encode, checksum, decode_all, impl_encode};
 use crate::base::format::FormatRange;
@@ -206,15 +206,15 @@ pub fn outdated_proof(secret: u64, id: NodeId, boot: BootId) -> u64 {
     hash(&[secret, id.get(), boot.get()], "outdated")
 }
 
-/// Returns a one-way hash of `numbers` and `text`. It is never 0.
+/// Returns the first eight bytes of the SHA-256 of `numbers` and `text`, but never 0.
 pub(super) fn hash(numbers: &[u64], text: &str) -> u64 {
-    let mut hasher = Sha1::new();
+    let mut hasher = Sha256::new();
     for number in numbers {
-        hasher.update(&number.to_le_bytes());
+        hasher.update(number.to_le_bytes());
     }
     hasher.update(text.as_bytes());
-    let hash = hasher.digest().bytes();
-    u64::from_le_bytes(*hash.first_chunk().expect("the hash has 20 bytes")).max(1)
+    let hash = hasher.finalize();
+    u64::from_le_bytes(*hash.first_chunk().expect("the hash has 32 bytes")).max(1)
 }
 
 impl NodeReport {

@@ -226,3 +226,10 @@ fn probes_and_answers_match_their_fixture() {
     let messages = [SearchMessage::Probe(probe), SearchMessage::Answer(answer)];
     assert_fixture("search-messages", messages.iter().map(SearchMessage::seal));
 }
+
+/// Members of different releases check each other's proofs. The values are from Python's `hashlib`.
+#[test]
+fn proofs_are_prefixes_of_sha_256() {
+    assert_eq!(removal_proof(7, NodeId::new(9), true), 0x1a7f_6e20_7b78_8a29);
+    assert_eq!(outdated_proof(7, NodeId::new(9), BootId::new(2)), 0x2fb1_aaf1_ebbc_4d75);
+}

@@ -72,8 +72,6 @@ pub(super) struct MemberLink {
     watchers: LinkWatchers,
     /// The number of the last ping, if it is not answered yet.
     ping: Option<u64>,
-    /// When the last pong was sent.
-    ponged_at: Instant,
     /// Whether an election timeout or more passed between the last two pongs. If the client then
     /// closes the link, the cause may be this member's silence rather than a crash.
     was_silent: bool,
@@ -106,7 +104,6 @@ impl MemberLink {
         client.server.links.fetch_add(1, Ordering::Relaxed);
         Self {
             limits: client.store.limits(),
-            ponged_at: client.store.now(),
             client: Arc::new(client),
             stage: LinkStage::New,
             stream: LinkStream::default(),
@@ -417,15 +414,15 @@ impl MemberLink {
         let timeout = self.limits.election_timeout;
         let now = server.store.now();
         let is_arriving =
-            self.stream.unread_bytes() > 0 && now.since(self.ponged_at) >= timeout / 2;
+            self.stream.unread_bytes() > 0 && now.since(self.client.ponged_at()) >= timeout / 2;
         let number = match self.ping.take() {
             Some(number) => number,
             None if is_arriving => 0,
             None => return,
         };
 
-        self.was_silent = now.since(self.ponged_at) >= timeout;
-        self.ponged_at = now;
+        self.was_silent = now.since(self.client.ponged_at()) >= timeout;
+        *self.client.ponged_at.lock() = now;
         self.client.presence.lock().report_connection();
         self.confirm_state();
 
@@ -445,7 +442,7 @@ impl MemberLink {
         let store = &self.client.server.store;
         let timeout = self.limits.election_timeout;
         // The timer must not keep an idle link awake forever.
-        if store.now().since(self.ponged_at) < timeout.saturating_mul(IDLE_TIMEOUTS) {
+        if store.now().since(self.client.ponged_at()) < timeout.saturating_mul(IDLE_TIMEOUTS) {
             self.stalls.poll(store, context, timeout);
         }
     }
@@ -613,12 +610,12 @@ impl LinkEnd for MemberLink {
 
         let timeout = self.limits.election_timeout;
         let now = self.client.store.now();
-        let is_overdue = now.since(self.ponged_at) >= timeout;
+        let is_overdue = now.since(self.client.ponged_at()) >= timeout;
         let may_have_left = if is_overdue {
             // No pong was sent for an election timeout. If this member has stalled, or has left a
             // ping or other input waiting, the client may have moved to another member. Otherwise
             // the client itself has stalled, which often happens just before its process is killed.
-            let has_stalled = self.stalls.has_stalled(now, self.ponged_at, timeout);
+            let has_stalled = self.stalls.has_stalled(now, self.client.ponged_at(), timeout);
             has_stalled || self.ping.is_some() || has_unread_input
         } else {
             self.was_silent || !self.is_current_within(timeout)

@@ -22,6 +22,7 @@ use crate::base::application_code::log_event;
 use crate::base::members::MAX_NAME_BYTES;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicU64, AtomicUsize};
+use crate::base::time::Instant;
 use crate::error::Error;
 use crate::requests::Backend;
 
@@ -134,6 +135,7 @@ impl ClientServer {
             server: Arc::clone(&self.shared),
             scan_turn: tasks::ScanTurn::default(),
             standing_claims: Arc::default(),
+            ponged_at: Mutex::new(self.shared.store.now()),
         }))
     }
 
@@ -167,5 +169,13 @@ struct ServedClient {
     scan_turn: tasks::ScanTurn,
     /// Each standing claim that the node holds for this client has a clone, which counts them.
     standing_claims: Arc<()>,
+    /// When the last pong was sent, which shows that the client was running.
+    ponged_at: Mutex<Instant>,
     presence: Mutex<LinkPresence>,
+}
+
+impl ServedClient {
+    fn ponged_at(&self) -> Instant {
+        *self.ponged_at.lock()
+    }
 }

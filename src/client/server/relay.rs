@@ -5,16 +5,19 @@
 //! members (`state_machine/restriction.rs`).
 
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::select;
 
 use super::lookups::{check_pages, limit_pages};
 use super::{ServedClient, log_administration};
 use crate::api::Store;
 use crate::api::call::{MethodCall, PlainMethod};
 use crate::api::kv::encode_relayed;
+use crate::api::retry::pause;
 use crate::api::txn::complete_reads;
 use crate::base::ids::{Index, LeaseId};
 use crate::client::frame::RelayedWrite;
@@ -27,6 +30,9 @@ use crate::state_machine::{
 /// The maximum number of standing claims of a link. It bounds the responses for a client that does
 /// not read. Further workers are only woken, and then send their claims.
 const MAX_STANDING_CLAIMS: usize = 128;
+
+/// A client loses its standing claims after this many election timeouts without a ping.
+const SILENT_TIMEOUTS: u32 = 2;
 
 type WriteCall = MethodCall<PlainMethod<CommandResponse, true>>;
 
@@ -152,9 +158,24 @@ impl ServedClient {
             return self.store.submit(Request::lookup(wake_up), timeout).await;
         }
         let _counted = Arc::clone(&self.standing_claims);
-        match self.store.submit(Request::standing_claim(payload), timeout).await? {
+        let claim = pin!(self.store.submit(Request::standing_claim(payload), timeout));
+        let silence = pin!(self.decline_when_silent());
+        let (response, _) = select(claim, silence).await.factor_first();
+        match response? {
             Response::Applied(response) => check_proposer(response).map(Response::Applied),
             declined => Ok(declined),
+        }
+    }
+
+    /// Waits until the client is silent. A job for it could then be stuck until its session ends.
+    async fn decline_when_silent(&self) -> Result<Response> {
+        let limit = self.store.limits().election_timeout * SILENT_TIMEOUTS;
+        loop {
+            let silence = self.store.now().since(self.ponged_at());
+            if silence >= limit {
+                return Ok(Response::Done);
+            }
+            pause(&self.store, limit - silence).await?;
         }
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::batch_limit::BatchLimit;
 use super::claim::ClaimOptions;
 use super::failure_log::FailureLog;
 use super::job::{HeldClaim, Job, panic_reason};
@@ -16,6 +17,7 @@ use crate::api::call::{
 };
 use crate::api::kv::{encode_command, write_error};
 use crate::api::{SessionRef, Store, map_missing_lease};
+use crate::base::sync::Mutex;
 use crate::coordination::role::StopSignal;
 use crate::error::{Result, WriteOutcome};
 use crate::requests::{Lookup, Request, Response};
@@ -28,6 +30,7 @@ pub(super) struct Consumer {
     session_ref: SessionRef,
     /// The fields that all its commands share.
     template: ClaimCommand,
+    batch_limit: Mutex<BatchLimit>,
     /// `None` unless this consumer belongs to a worker.
     failure_log: Option<Arc<FailureLog>>,
 }
@@ -65,7 +68,8 @@ impl Consumer {
         };
         template.check()?;
         context.store.scope().check_command(&Command::Claim(template.clone()))?;
-        Ok(Self { context, session_ref, template, failure_log })
+        let batch_limit = Mutex::new(BatchLimit::new(options.time_limit));
+        Ok(Self { context, session_ref, template, batch_limit, failure_log })
     }
 
     /// Waits until it is this consumer's turn to claim a ready job.
@@ -78,9 +82,20 @@ impl Consumer {
 
     /// Acknowledges `acks`, and claims up to `max_jobs` of the jobs that are ready now.
     pub(super) async fn claim(&self, acks: Vec<JobAck>, max_jobs: usize) -> Result<ReceivedBatch> {
-        let command = ClaimCommand { acks, ..self.new_command(max_jobs)? };
-        let mut pending = PendingClaim::new(&self.context.store, command)?;
-        let batch = self.receive(pending.complete(&self.context).await?, max_jobs)?;
+        let store = &self.context.store;
+        let max_bytes = Some(self.batch_limit.lock().bytes());
+        let command = ClaimCommand { acks, max_bytes, ..self.new_command(max_jobs)? };
+        let mut pending = PendingClaim::new(store, command)?;
+        let sent_at = store.now();
+        let result = pending.complete(&self.context).await;
+        let elapsed = store.now().since(sent_at);
+        match &result {
+            Ok(CommandResponse::Claimed(claimed)) => {
+                self.batch_limit.lock().on_batch(claimed.job_bytes(), elapsed);
+            }
+            _ => self.batch_limit.lock().on_failure(),
+        }
+        let batch = self.receive(result?, max_jobs)?;
         pending.unclaim = None;
         Ok(batch)
     }
@@ -113,8 +128,8 @@ impl Consumer {
         }
     }
 
-    /// Returns whether a standing claim can take jobs, and costs none of them an attempt while this
-    /// consumer lives.
+    /// Returns whether a standing claim can take jobs, and this consumer can release them
+    /// within their time limit if the response is lost.
     fn allows_hand_over(&self) -> bool {
         let ClaimCommand { policy, time_limit, .. } = self.template;
         // A response can be lost unnoticed for almost the TTL, and the time limit runs meanwhile.

@@ -18,6 +18,7 @@
 //! - Every claim ends. If no caller has received the job, the claim is released and does not count
 //!   as an attempt.
 
+mod batch_limit;
 mod blocking;
 mod claim;
 mod consumer;

@@ -128,7 +128,8 @@ impl<'a> JobSupply<'a> {
 
     fn on_error(&mut self, error: Error) -> Result<()> {
         match self.state {
-            SupplyState::Stopping => {}
+            // Leave the other acks to the backend, so that a stop waits for one timeout at most.
+            SupplyState::Stopping => self.acks.clear(),
             _ if error.kind() == ErrorKind::Lost => return Err(error),
             SupplyState::Pausing(_) => self.retry.check(error)?,
             SupplyState::Claiming => {

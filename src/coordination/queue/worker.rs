@@ -224,10 +224,15 @@ impl<T: ?Sized> Worker<T> {
         let mut supply = JobSupply::new(consumer, tenure.monitor().retry());
         let mut running = FuturesUnordered::new();
         let mut stopped = pin!(tenure.stop.raised().fuse());
+        // The end of the session can overtake an ack, so the acks may outlast the grace period.
+        let mut overdue = Box::pin(tenure.enforce_grace().fuse());
         let mut thread_waker = self.threads.as_ref().map(|threads| WakerSlot::new(&threads.wakers));
         poll_fn(move |context| {
             if stopped.as_mut().poll(context).is_ready() {
                 supply.stop();
+            }
+            if overdue.as_mut().poll(context).is_ready() {
+                running.clear();
             }
             while let Poll::Ready(received) = supply.poll_jobs(context) {
                 let received = received.or_else(|error| {

@@ -10,6 +10,7 @@ use super::work_error::find_store_error;
 use super::{RoleOptions, StopSignal, WorkError, run_unless};
 use crate::api::retry::{LoopMonitor, Retry, ends_loops, pause};
 use crate::api::{Session, SessionRef, Store};
+use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -24,6 +25,8 @@ pub(in crate::coordination) struct Tenure {
     /// Raised when the work must finish. The work then has `grace` to return before it is dropped.
     pub(in crate::coordination) stop: StopSignal,
     pub(in crate::coordination) grace: Duration,
+    /// See [`enforce_grace`](Self::enforce_grace).
+    enforces_grace: Arc<AtomicBool>,
     control: Arc<RoleControl>,
 }
 
@@ -52,6 +55,26 @@ impl Tenure {
 
     pub(in crate::coordination) fn monitor(&self) -> &Arc<LoopMonitor> {
         &self.control.monitor
+    }
+
+    /// Returns the end of the grace period, at which the caller must drop the work by itself.
+    ///
+    /// The loop then lets the tenure finish its own writes before the session is closed.
+    pub(in crate::coordination) fn enforce_grace(&self) -> impl Future<Output = ()> + use<> {
+        self.enforces_grace.store(true, Ordering::Relaxed);
+        self.overdue()
+    }
+
+    /// Returns a future that completes when the loop must drop this tenure.
+    fn cutoff(&self) -> impl Future<Output = ()> + use<> {
+        let overdue = self.overdue();
+        let enforces_grace = Arc::clone(&self.enforces_grace);
+        async move {
+            overdue.await;
+            if enforces_grace.load(Ordering::Relaxed) {
+                pending::<()>().await;
+            }
+        }
     }
 
     /// Returns a future that completes when a stop was requested and any grace period has passed.
@@ -122,10 +145,11 @@ where
                     session: Session::shared(&session_ref),
                     stop: stop.clone(),
                     grace: options.grace,
+                    enforces_grace: Arc::default(),
                     control: Arc::clone(control),
                 };
-                let overdue = tenure.overdue();
-                let served = Box::pin(run_unless(overdue, serve(tenure)));
+                let cutoff = tenure.cutoff();
+                let served = Box::pin(run_unless(cutoff, serve(tenure)));
                 let watched = run_unless(report_polls(&store, &session_ref, &options), served);
                 // Read `stop` now, before closing the session. Otherwise a resignation during
                 // the close would turn `Finished` into `Stopped`, and the loop would run the

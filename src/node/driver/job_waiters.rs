@@ -6,9 +6,9 @@
 //! A worker that is far ahead of others *yields* to them (`state_machine/queue/shares.rs`).
 //!
 //! A woken consumer may never claim the job, for example because its process is paused. So if a
-//! queue has ready jobs at consecutive checks, each check wakes twice as many
-//! consumers as the one before. It wakes none while this member has a claim of that queue in
-//! flight, because more claims do not make a slow link faster.
+//! queue has ready jobs at consecutive checks, each check wakes twice as many consumers as the one
+//! before. It wakes none while this member has a claim of that queue in flight, because more claims
+//! do not make a slow link faster.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

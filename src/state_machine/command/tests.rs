@@ -152,6 +152,7 @@ fn queue_samples() -> Vec<Command> {
         policy,
         acks,
         max_jobs: 2,
+        max_bytes: Some(300),
         is_standing: false,
     };
     // The length of this directory takes two bytes.

@@ -32,7 +32,7 @@ pub const MAX_BATCH_JOBS: usize = 256;
 pub const SMALL_CLAIM_BYTES: usize = 16 << 10;
 
 /// The maximum size of the keys and values that one command claims. Its first job may exceed it.
-const MAX_BATCH_BYTES: usize = 1 << 20;
+pub const MAX_BATCH_BYTES: usize = 1 << 20;
 
 /// The same limit for a standing claim, without the exception. Its worker may have stopped reading.
 const MAX_STANDING_BYTES: usize = 128 << 10;
@@ -54,6 +54,8 @@ pub struct ClaimCommand {
     /// The jobs that are done. They were claimed with `lease`.
     pub acks: Vec<JobAck>,
     pub max_jobs: usize,
+    /// Lowers [`MAX_BATCH_BYTES`] for this command. A standing claim has its own limit instead.
+    pub max_bytes: Option<usize>,
     /// See the module documentation.
     pub is_standing: bool,
 }
@@ -91,7 +93,7 @@ pub struct ClaimedJob {
 }
 
 impl_encode!(struct ClaimCommand {
-    queue, lease, tag, time_limit, policy, acks, max_jobs, is_standing
+    queue, lease, tag, time_limit, policy, acks, max_jobs, max_bytes, is_standing
 });
 impl_encode!(struct JobAck { id, token });
 impl_encode!(struct ClaimResponse { acks, jobs, ready });
@@ -143,6 +145,8 @@ impl StateMachine {
     }
 
     /// Returns whether `command` would add a job that can be claimed at once, if it ran now.
+    ///
+    /// This is only a forecast. A wrong one costs an empty claim, or a claim in a later commit.
     pub fn adds_ready_job(&self, command: &JobCommand) -> bool {
         let Some(job) = command.new_job() else { return false };
         let queue = &command.queue;
@@ -185,7 +189,8 @@ impl ClaimCommand {
         if self.is_standing {
             bytes <= MAX_STANDING_BYTES
         } else {
-            bytes <= MAX_BATCH_BYTES || claimed_bytes == 0
+            let max_bytes = self.max_bytes.unwrap_or(usize::MAX).min(MAX_BATCH_BYTES);
+            bytes <= max_bytes || claimed_bytes == 0
         }
     }
 
@@ -206,6 +211,11 @@ impl ClaimCommand {
 }
 
 impl ClaimResponse {
+    /// Returns the size of the jobs, as [`ClaimCommand::max_bytes`] counts it.
+    pub fn job_bytes(&self) -> usize {
+        self.jobs.iter().map(|job| batch_bytes(&job.value)).sum()
+    }
+
     /// Returns whether the response has neither acks nor jobs.
     pub fn is_empty(&self) -> bool {
         self.acks.is_empty() && self.jobs.is_empty()

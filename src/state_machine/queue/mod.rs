@@ -43,7 +43,8 @@ use bytes::Bytes;
 
 pub use self::attempts::{AttemptResult, EndedAttempt};
 pub use self::claim::{
-    ClaimCommand, ClaimResponse, ClaimedJob, JobAck, MAX_BATCH_JOBS, SMALL_CLAIM_BYTES,
+    ClaimCommand, ClaimResponse, ClaimedJob, JobAck, MAX_BATCH_BYTES, MAX_BATCH_JOBS,
+    SMALL_CLAIM_BYTES,
 };
 pub use self::index::JobIndex;
 #[cfg(feature = "metrics")]

@@ -451,11 +451,12 @@ pub(crate) fn claim_command(draw: &mut StepDecoder<'_, '_>) -> ClaimCommand {
     };
     let is_standing = bits & 4 != 0;
     let max_jobs = [1, 2, 256, usize::from(is_standing)][usize::from(bits >> 3) % 4];
+    let max_bytes = (bits & 32 != 0).then_some(usize::from(bits));
     let ack_count = if is_standing { 0 } else { bits >> 6 };
     let acks = (0..ack_count)
         .map(|_| JobAck { id: job_id(draw.input), token: Revision::new(draw.input.number()) })
         .collect();
-    ClaimCommand { queue, lease, tag, time_limit, policy, acks, max_jobs, is_standing }
+    ClaimCommand { queue, lease, tag, time_limit, policy, acks, max_jobs, max_bytes, is_standing }
 }
 
 fn job_id(input: &mut CaseReader<'_>) -> Bytes {

@@ -1,6 +1,7 @@
 //! Scenarios with the batches and the standing claims of workers.
 
 use std::future::{pending, ready};
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -363,5 +364,67 @@ fn the_acks_of_a_worker_fit_into_the_smallest_requests() {
         scenario.run(SECOND / 2);
         assert_eq!(*attempts.lock(), [1; 60]);
         assert!(scenario.wait(queue.counts()).unwrap().is_empty());
+    }
+}
+
+/// JOB-24: the jobs take 12 s at 1 Mbit/s.
+#[test]
+fn the_batches_of_a_worker_fit_its_link() {
+    for (job_bytes, time_limit) in [(4_000, HOUR), (4_000, SECOND * 3), (50_000, SECOND * 3)] {
+        let scenario = Scenario::for_workers();
+        let queue = scenario.store("a").queue("q");
+        for _ in 0..1_500_000 / job_bytes {
+            scenario.wait(queue.enqueue(vec![7; job_bytes])).unwrap();
+        }
+        let client = scenario.client("worker", "a");
+        let bandwidth = NonZeroU32::new(125_000).unwrap();
+        scenario.cluster.limit_client_bandwidth("worker", bandwidth).unwrap();
+        let worker = client.queue("q").work(|_| ready(Result::<()>::Ok(())));
+        scenario.start(worker.concurrency(1_024).time_limit(time_limit).max_attempts(1));
+        scenario.run(SECOND * 16);
+        let counts = scenario.wait(queue.counts()).unwrap();
+        assert_eq!(counts.ready + counts.claimed + counts.dead, 0, "{job_bytes}: {counts:?}");
+    }
+}
+
+/// JOB-25
+#[test]
+fn a_worker_receives_no_job_while_it_is_silent() {
+    let scenario = Scenario::for_workers();
+    let attempts = scenario.spawn_worker(&scenario.client("worker", "a"), 2);
+    scenario.run(SECOND * 5);
+    scenario.cluster.pause_client("worker", SECOND * 4).unwrap();
+    scenario.enqueue_after("a", SECOND * 5 / 2);
+    scenario.run(SECOND * 3);
+    assert_eq!(scenario.job_state("a"), (JobState::Ready, 0));
+    scenario.run(SECOND * 3);
+    assert_eq!(*attempts.lock(), [1]);
+}
+
+/// JOB-8: the leader freezes, the work succeeds, and the grace period ends before the election.
+#[test]
+fn the_stop_of_a_worker_does_not_overtake_its_acks() {
+    for client in [None, Some("worker")] {
+        let scenario = Scenario::for_workers();
+        let member = &scenario.others[0];
+        let queue = scenario.endpoint(member, client).queue("q");
+        let clock = scenario.cluster.clock();
+        let stop = clock.sleep(SECOND * 5 / 4);
+        scenario.add_jobs(member, 8);
+        let worker = queue.work(move |job: Job| {
+            // The jobs end one by one, so some acks are not even sent before the stop.
+            let work = clock.sleep(SECOND + Duration::from_millis(job.token().get()));
+            async move {
+                work.await;
+                Result::<()>::Ok(())
+            }
+        });
+        let worker = worker.concurrency(8).ttl(HOUR).grace(Duration::ZERO).until(stop);
+        scenario.cluster.spawn(async move { worker.await.unwrap() });
+        scenario.run(SECOND * 9 / 10);
+        scenario.cluster.pause(&scenario.leader, SECOND * 5).unwrap();
+        scenario.run(SECOND * 10);
+        let counts = scenario.wait(queue.counts()).unwrap();
+        assert!(counts.is_empty(), "{client:?}: {counts:?}");
     }
 }

@@ -67,6 +67,9 @@ fn only_the_first_job_of_a_sent_claim_may_exceed_the_limit_in_bytes() {
     for (command, bytes, expected) in [
         (batch(1, 3), 500_000, 2),
         (batch(1, 3), 1 << 20, 1),
+        (ClaimCommand { max_bytes: Some(2_500), ..batch(1, 3) }, 1_000, 2),
+        (ClaimCommand { max_bytes: Some(0), ..batch(1, 3) }, 1_000, 1),
+        (ClaimCommand { max_bytes: Some(usize::MAX), ..batch(1, 3) }, 500_000, 2),
         (standing(1, 3), 60_000, 2),
         (standing(1, 3), 128 << 10, 0),
     ] {

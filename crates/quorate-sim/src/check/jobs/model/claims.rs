@@ -40,8 +40,9 @@ impl ReferenceJobs {
         token: Revision,
     ) -> Option<ExpectedClaim> {
         let ClaimCommand { ref queue, lease, tag, time_limit, policy, .. } = *command;
+        let claimable = self.claimable(queue);
         let (name, job) =
-            self.claimable(queue).min_by_key(|(_, job)| (job.priority, job.positions.in_queue))?;
+            claimable.min_by_key(|(_, job)| (job.priority, job.positions.in_queue))?;
         let mut next = ExpectedClaim { name: name.clone(), job: job.clone() };
         let ReferenceJob { attempts, priority, since: ready_since, .. } = next.job;
         let bytes: usize = earlier.iter().chain([&next]).map(ExpectedClaim::bytes).sum();
@@ -53,7 +54,7 @@ impl ReferenceJobs {
             self.rare_paths.insert(RarePath::JobHandedOver);
         }
         if !earlier.is_empty() {
-            if bytes > MAX_BATCH_BYTES {
+            if bytes > MAX_BATCH_BYTES || command.max_bytes.is_some_and(|max| bytes > max) {
                 return None;
             }
             self.rare_paths.insert(RarePath::JobsBatched);

@@ -18,7 +18,7 @@ Workloads:
   join member-changes (with --members 3) resize (with --members 1)
   rest soak (not together with others)
   noisy (with --features tcp)
-  with --via clients: put get-lin mutex jobs idle-clients";
+  with --via clients: put get-lin mutex jobs idle-clients failover soak";
 
 /// Measures clusters under load, and prints a line of JSON for each measurement.
 #[derive(Clone, Debug, Parser)]
@@ -52,7 +52,7 @@ pub(crate) struct LoadOptions {
     /// How the writers of the watch workloads run
     #[arg(long, default_value = "callers")]
     pub(crate) writers: WriterKind,
-    /// The puts per second in the paced watch workloads
+    /// The puts per second in the paced watch workloads, and the jobs in `soak --via clients`
     #[arg(long, default_value_t = 100.0)]
     pub(crate) rate: f64,
     /// The size of each value in bytes

@@ -74,6 +74,17 @@ pub(crate) fn anonymous_kib(process: u32) -> f64 {
     status_kib(&process.to_string(), "RssAnon:")
 }
 
+/// Returns the number of files and sockets that a process has open.
+#[cfg(feature = "tcp")]
+pub(crate) fn open_files(process: u32) -> usize {
+    fs::read_dir(format!("/proc/{process}/fd")).map_or(0, Iterator::count)
+}
+
+#[cfg(feature = "tcp")]
+pub(crate) fn threads(process: u32) -> usize {
+    fs::read_dir(format!("/proc/{process}/task")).map_or(0, Iterator::count)
+}
+
 /// Lets this process and its children open `limit` files, or as many as the system allows.
 #[cfg(feature = "tcp")]
 #[cfg_attr(not(target_os = "linux"), expect(unused_variables, reason = "only Linux sets it"))]

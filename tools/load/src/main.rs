@@ -129,6 +129,10 @@ fn run_with(options: &LoadOptions) -> BoxResult<()> {
             #[cfg(feature = "tcp")]
             clients::HOLDER_WORKLOAD => clients::run_holder().map_err(|error| error as BoxError)?,
             #[cfg(feature = "tcp")]
+            clients::VISITOR_WORKLOAD => {
+                clients::run_visitor().map_err(|error| error as BoxError)?;
+            }
+            #[cfg(feature = "tcp")]
             clients::OFFENDER_WORKLOAD => clients::run_offenders()?,
             #[cfg(feature = "tcp")]
             name if name == "noisy" || options.via == args::MemberChoice::Clients => {

@@ -7,6 +7,7 @@
 //! - `mutex`: 16 callers hand one lock over. Each has its own connection.
 //! - `jobs`: `jobs.rs` describes it. etcd has no job queue.
 //! - `failover`: a member or a client fails. `failover.rs` describes it.
+//! - `soak`: clients come and go for a long time. `soak.rs` describes it.
 //! - `idle-clients`: one member has all clients, each with a session and a watcher. This measures
 //!   the memory of that member, and the time until all clients work again after it is killed.
 
@@ -15,6 +16,7 @@ pub(crate) mod generator;
 mod jobs;
 mod noisy;
 mod servers;
+mod soak;
 mod store_client;
 
 use std::io::{BufRead, BufReader, Write};
@@ -28,6 +30,7 @@ pub(crate) use self::failover::{HOLDER_WORKLOAD, run_holder};
 pub(crate) use self::noisy::{OFFENDER_WORKLOAD, run_offenders};
 use self::servers::ServerCluster;
 pub(crate) use self::servers::{MEMBER_WORKLOAD, run_member};
+pub(crate) use self::soak::{VISITOR_WORKLOAD, run_visitor};
 use crate::BoxResult;
 use crate::args::LoadOptions;
 use crate::machine::{self, CpuTimes};
@@ -59,6 +62,9 @@ pub(crate) fn measure(workload: &str, options: &LoadOptions) -> BoxResult<()> {
     }
     if workload == "jobs" {
         return jobs::measure(options);
+    }
+    if workload == "soak" {
+        return ClientBench { options, etcd: None }.soak();
     }
     let etcd = options.etcd.as_deref().zip(options.etcd_client.as_deref());
     let etcd = etcd.map(|(server, client)| EtcdPrograms { server, client });
@@ -149,7 +155,9 @@ impl ClientBench<'_> {
     ) -> BoxResult<ChildProcess> {
         let mut command = match self.etcd {
             Some(etcd) => Command::new(etcd.client),
-            None if workload == HOLDER_WORKLOAD => own_command(self.options, workload)?,
+            None if matches!(workload, HOLDER_WORKLOAD | VISITOR_WORKLOAD) => {
+                own_command(self.options, workload)?
+            }
             None => own_command(self.options, CLIENT_WORKLOAD)?,
         };
         let mut task = self.task(workload, load)?;

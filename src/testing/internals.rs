@@ -34,8 +34,8 @@ pub use crate::cluster::io::{
 };
 pub use crate::cluster::lifecycle::Core;
 pub use crate::cluster::members::{
-    Answer, Contact, Hello, HelloReply, JoinRequest, MemberInput, MemberPlan, NodeReport, OldFiles,
-    Probe, SearchInput, SearchMessage, SecretSeed, Verdict,
+    AcknowledgedEntry, Answer, Contact, Hello, HelloReply, JoinRequest, MemberInput, MemberPlan,
+    NodeReport, OldFiles, Probe, SearchInput, SearchMessage, SecretSeed, Verdict,
 };
 pub use crate::cluster::replication::RetentionPolicy;
 pub use crate::cluster::replication::inspect::{

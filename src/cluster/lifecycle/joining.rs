@@ -14,8 +14,8 @@ use super::view::LifecycleView;
 use crate::base::ids::{Incarnation, NodeId};
 use crate::base::members::ClusterView;
 use crate::cluster::members::{
-    Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, Probe, outdated_proof,
-    removal_proof,
+    AcknowledgedEntry, Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, Probe,
+    outdated_proof, removal_proof,
 };
 use crate::cluster::replication::{Context, MemberIdentity};
 use crate::state_machine::{InviteCommand, Member, MemberChange, MemberRejection, check_joining};
@@ -58,8 +58,22 @@ pub(super) fn answer(
         view: cluster_view,
         refusal,
         proofs,
+        acknowledged: acknowledged_entry(view, from, &probe.sender),
     };
     (answer, change)
+}
+
+/// Returns the entry that the sender of `report` must have, if the sender is a member.
+fn acknowledged_entry(
+    view: &LifecycleView<'_>,
+    from: &Contact,
+    report: &NodeReport,
+) -> Option<AcknowledgedEntry> {
+    let MemberIdentity { node: id, incarnation, .. } = report.member?;
+    let member = view.members.get(id)?;
+    let (index, term) = view.cx.peers.by_id.get(&id)?.acknowledged;
+    let is_sender = member.incarnation == Some(incarnation) && is_at(view, member, from);
+    is_sender.then_some(AcknowledgedEntry { member: id, index, term })
 }
 
 /// Truncates a refusal's reason to `MAX_REASON_BYTES`. A reason can list many addresses.

@@ -25,8 +25,8 @@ use crate::base::time::Instant;
 use crate::base::vec_map::VecMap;
 use crate::cluster::io::{Output, Response};
 use crate::cluster::members::{
-    Answer, Contact, FoundRequest, JoinRequest, NodeReport, Probe, ReplicaEnd, SearchInput,
-    SearchMessage, SecretSeed, outdated_proof, removal_proof,
+    AcknowledgedEntry, Answer, Contact, FoundRequest, JoinRequest, NodeReport, Probe, ReplicaEnd,
+    SearchInput, SearchMessage, SecretSeed, outdated_proof, removal_proof,
 };
 use crate::cluster::replication::{Context, MemberIdentity};
 use crate::error::ErrorKind;
@@ -421,9 +421,13 @@ impl<'a> SearchHandler<'a> {
     }
 
     fn on_answer(&mut self, from: &Contact, answer: Answer) -> Option<SearchOutcome> {
-        let Answer { nonce, target, sender, view, refusal, proofs } = answer;
+        let Answer { nonce, target, sender, view, refusal, proofs, acknowledged } = answer;
         if nonce != self.search.nonce(&target) {
             return None;
+        }
+        let is_genuine = view.as_ref().is_some_and(|view| self.cx.peers.is_genuine_offer(view));
+        if is_genuine && acknowledged.is_some_and(|entry| self.lacks(entry)) {
+            return Some(SearchOutcome::End(ReplicaEnd::Outdated));
         }
         let cluster = sender.cluster;
         let source = ReportSource { contact: from.clone(), target: Some(target.clone()) };
@@ -461,6 +465,13 @@ impl<'a> SearchHandler<'a> {
             self.cx.peers.adopt(view);
             self.cx.update_peers(self.members);
         }
+    }
+
+    /// Returns whether this member has no leader, and lacks an entry that it has acknowledged.
+    fn lacks(&self, AcknowledgedEntry { member, index, term }: AcknowledgedEntry) -> bool {
+        member == self.cx.identity.node
+            && !self.cx.has_contact()
+            && self.stage.replica().is_some_and(|replica| !replica.consensus.reaches(index, term))
     }
 
     /// Returns whether this node has no state and no view. It then has no cluster secret with which
@@ -516,7 +527,10 @@ impl<'a> SearchHandler<'a> {
     fn end_detours(&mut self, to: &Contact) {
         let mut has_ended = false;
         for peer in self.cx.peers.by_id.values_mut().filter(|peer| peer.name == to.name) {
-            has_ended |= peer.detour.take_if(|detour| detour.address == to.address).is_some();
+            if peer.detour.take_if(|detour| detour.address == to.address).is_some() {
+                peer.route_fixed_until = self.cx.now;
+                has_ended = true;
+            }
         }
         if has_ended {
             self.cx.publish_peers();

@@ -34,8 +34,8 @@ pub use self::hello::{Hello, HelloHandler};
 pub use self::hello::{HelloReply, Verdict};
 pub use self::plan::{CreatedMember, FoundRequest, MemberPlan, OldFiles, SecretSeed};
 pub use self::probe::{
-    Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, Probe, SearchInput, SearchMessage,
-    outdated_proof, removal_proof,
+    AcknowledgedEntry, Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, Probe,
+    SearchInput, SearchMessage, outdated_proof, removal_proof,
 };
 pub use self::report::{CloseDelay, ProgressReport, ReportedMembers};
 use super::io::Input;

@@ -17,7 +17,7 @@ use hmac_sha256::Hash as Sha256;
 
 use crate::base::codec::{ByteReader, Encode, checksum, decode_all, impl_encode};
 use crate::base::format::FormatRange;
-use crate::base::ids::{BootId, ClusterId, Incarnation, NodeId};
+use crate::base::ids::{BootId, ClusterId, Incarnation, Index, NodeId, Term};
 use crate::base::members::{ClusterView, MAX_LISTED_MEMBERS, MAX_SECRETS, fits};
 use crate::cluster::replication::MemberIdentity;
 use crate::config::MIN_MESSAGE_BYTES;
@@ -129,6 +129,19 @@ pub struct Answer {
     ///
     /// Contains a [`removal_proof`] or an [`outdated_proof`] for each secret of the cluster.
     pub proofs: Vec<u64>,
+    /// Present if a member has sent the probe. It counts only with a `view` that has the secret.
+    pub acknowledged: Option<AcknowledgedEntry>,
+}
+
+/// The last committed entry that a member is known to have acknowledged.
+///
+/// Only an old copy of the member's directory lacks it. The reply to a hello names the entry too,
+/// but that reply can go to the real member instead, if both are running.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AcknowledgedEntry {
+    pub member: NodeId,
+    pub index: Index,
+    pub term: Term,
 }
 
 impl_encode!(enum SearchMessage { 1: Probe(probe), 2: Answer(answer) });
@@ -137,7 +150,8 @@ impl_encode!(struct NodeReport {
 });
 impl_encode!(struct Probe { nonce, target, expected_name, sender, join });
 impl_encode!(struct JoinRequest { cluster, id, incarnation, formats, is_displaced });
-impl_encode!(struct Answer { nonce, target, sender, view, refusal, proofs });
+impl_encode!(struct Answer { nonce, target, sender, view, refusal, proofs, acknowledged });
+impl_encode!(struct AcknowledgedEntry { member, index, term });
 
 impl SearchMessage {
     pub fn seal(&self) -> Bytes {

@@ -21,9 +21,9 @@ use crate::network::named_ends;
 use crate::node::SimNode;
 use crate::rng::SimRng;
 use quorate::internals::{
-    Answer, BootId, ClusterView, Contact, Core, Envelope, EnvelopeAddress, EnvelopeBody, Hello,
-    HelloReply, Incarnation, JoinRequest, MemberIdentity, NEXT_RELEASE, NodeReport, Probe,
-    SearchMessage, TRIAL_FORMAT, Verdict, ViewMember, checksum,
+    AcknowledgedEntry, Answer, BootId, ClusterView, Contact, Core, Envelope, EnvelopeAddress,
+    EnvelopeBody, Hello, HelloReply, Incarnation, JoinRequest, MemberIdentity, NEXT_RELEASE,
+    NodeReport, Probe, SearchMessage, TRIAL_FORMAT, Verdict, ViewMember, checksum,
 };
 use quorate::{Index, NodeId, Term};
 
@@ -240,6 +240,11 @@ impl Stranger {
             view: Some(forged_view(&mut self.rng, victim.inspector().known_view(), entry)),
             refusal: None,
             proofs: vec![self.rng.number()],
+            acknowledged: probe.sender.member.map(|member| AcknowledgedEntry {
+                member: member.node,
+                index: Index::new(u64::MAX),
+                term: Term::new(u64::MAX),
+            }),
         };
         self.searches[1] += 1;
         Some((contact, SearchMessage::Answer(answer)))
@@ -311,7 +316,9 @@ impl DeliveryHandler<'_> {
 /// Checks that `message`, which is sent to the stranger, is an answer that reveals nothing about
 /// any member.
 pub(super) fn check_search_disclosure(cx: &mut Context, sender: &SimNode, message: &SearchMessage) {
-    let is_bare = |answer: &Answer| answer.view.is_none() && answer.sender.member.is_none();
+    let is_bare = |answer: &Answer| {
+        answer.view.is_none() && answer.sender.member.is_none() && answer.acknowledged.is_none()
+    };
     if !sender.settings.autopilot
         && !matches!(message, SearchMessage::Answer(answer) if is_bare(answer))
     {

@@ -57,7 +57,12 @@ fn largest_acceptance() -> Answer {
         members: (0..MAX_LISTED_MEMBERS).rev().map(member).collect(),
     };
     let Probe { nonce, target, sender, .. } = largest_probe();
-    Answer { nonce, target, sender, view: Some(view), ..Answer::default() }
+    let acknowledged = Some(AcknowledgedEntry {
+        member: NodeId::new(u64::MAX),
+        index: Index::new(u64::MAX),
+        term: Term::new(u64::MAX),
+    });
+    Answer { nonce, target, sender, view: Some(view), acknowledged, ..Answer::default() }
 }
 
 fn largest_refusal() -> Answer {
@@ -222,6 +227,11 @@ fn probes_and_answers_match_their_fixture() {
         view: Some(ClusterView { version: Index::new(7), secrets: vec![8], members: vec![member] }),
         refusal: Some("no".into()),
         proofs: vec![removal_proof(8, id, false), removal_proof(8, id, true)],
+        acknowledged: Some(AcknowledgedEntry {
+            member: id,
+            index: Index::new(9),
+            term: Term::new(2),
+        }),
     };
     let messages = [SearchMessage::Probe(probe), SearchMessage::Answer(answer)];
     assert_fixture("search-messages", messages.iter().map(SearchMessage::seal));

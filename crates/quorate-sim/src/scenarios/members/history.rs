@@ -173,7 +173,7 @@ fn a_repair_ends_although_its_damage_is_reported_again_and_again() {
             .scrub_interval(Duration::from_millis(1))
     });
     let letters = || (0..KEYS).map(|number| 128 + number);
-    let puts = letters().map(|letter| Op::put(&[letter], value(letter)));
+    let puts = letters().map(|letter| Op::put([letter], value(letter)));
     let store = scenario.store("a").unwrap();
     scenario.block_on(store.txn().then(Vec::from_iter(puts))).unwrap().unwrap();
     scenario.block_on(store.put("large", vec![0; 900 << 10])).unwrap().unwrap();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::{ELECTION, HEARTBEAT, MemberScenario, is_joint};
+use crate::MemoryDisk;
 use quorate::internals::{Core, with_name};
 use quorate::members::{MemberRole, MemberState};
 use quorate::{Config, ErrorKind};
@@ -51,11 +52,14 @@ impl MemberScenario {
 
     /// Starts a copy of the disk of `c` at another address.
     fn start_copy_of_c(&self) {
+        self.start_as_c("copy", self.copy_disk("c").unwrap());
+    }
+
+    fn start_as_c(&self, machine: &str, disk: MemoryDisk) {
         let config = self.with_machine("c", |node| node.config.clone()).unwrap();
-        let disk = self.copy_disk("c").unwrap();
-        self.join("copy", "copy").unwrap();
-        self.with_machine("copy", |node| node.disk = disk).unwrap();
-        self.configure("copy", |_| config.address("copy")).unwrap();
+        self.join(machine, machine).unwrap();
+        self.with_machine(machine, |node| node.disk = disk).unwrap();
+        self.configure(machine, |_| config.address(machine)).unwrap();
     }
 }
 
@@ -525,6 +529,25 @@ fn a_member_and_its_running_copy_leave_the_transport_time_to_connect() {
         let changes = [(); 4].map(|()| wait_for_change());
         assert!(changes.windows(2).all(|pair| pair[1] > pair[0] + ELECTION), "{changes:?}");
     }
+}
+
+/// BST-16: another copy has the route of `c`, so no reply to a hello reaches the old one.
+#[test]
+fn an_old_copy_is_recognized_without_a_route() {
+    let scenario = MemberScenario::new(3);
+    let old_disk = scenario.copy_disk("c").unwrap();
+    scenario.put("c", 5);
+    scenario.advance(ELECTION);
+    scenario.start_copy_of_c();
+    for member in ["a", "b", "c"] {
+        scenario.cut(member, "copy").unwrap();
+    }
+    scenario.advance(HEARTBEAT * 2);
+    scenario.start_as_c("old", old_disk);
+    let position = scenario.position("old").unwrap();
+    scenario.shared.world.lock().notify_damaged(position);
+    scenario.advance(ELECTION);
+    assert_eq!(scenario.state("old").unwrap(), MemberState::Healing);
 }
 
 /// BST-22, MEM-49.

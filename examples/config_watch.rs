@@ -104,7 +104,7 @@ fn main() -> Result<(), BoxError> {
     // This handle can access only the settings of one service.
     let store: TypedStore<Settings> = node.store().scoped("config/billing/").typed();
     let settings = |workers| Settings { workers, timeout_ms: 500 };
-    store.put("db", &settings(4)).wait()?;
+    store.put("db", settings(4)).wait()?;
 
     let live = LiveSettings { store: store.clone(), current: Arc::default() };
     let watcher = live.load(store.store().watch(..).list())?;
@@ -117,7 +117,7 @@ fn main() -> Result<(), BoxError> {
         let live = live.clone();
         move || live.follow(watcher, &sender)
     });
-    let changed = store.put("db", &settings(8)).wait()?.header.revision;
+    let changed = store.put("db", settings(8)).wait()?.header.revision;
     assert_eq!(applied.recv()?, changed);
     assert_eq!(live.get("db"), Some(settings(8)));
     println!("it changes to {:?} without a restart", live.get("db"));

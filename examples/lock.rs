@@ -79,7 +79,7 @@ fn demonstrate(store: &Store) -> Result<(), BoxError> {
     }
     match first.store().put("printed/last", "page 1 again").wait() {
         Err(error) if error.kind() == ErrorKind::Lost => {
-            println!("the first holder writes: {error}")
+            println!("the first holder writes: {error}");
         }
         result => return Err(format!("a write of a lost guard committed: {result:?}").into()),
     }

@@ -18,7 +18,7 @@ spec:
         app: store
     spec:
       # Longer than the stop of the roles and of the node.
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 40
       affinity:
         podAntiAffinity:
           # One machine must not run a majority. Remove this to try the files on a single machine.

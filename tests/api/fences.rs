@@ -27,7 +27,7 @@ async fn only_the_handle_of_the_current_leadership_writes(via: Via) -> Result<()
         let leadership = store.election("e").campaign(&session, "a").timeout(TIMEOUT).await?;
         queues.push(leadership.store().typed::<usize>().queue("jobs"));
         for (owner, queue) in queues.iter().enumerate() {
-            let result = tokio::spawn(queue.enqueue(&term)).await?;
+            let result = tokio::spawn(queue.enqueue(term)).await?;
             assert_eq!(
                 result.err().map(|error| error.kind() == ErrorKind::Lost),
                 (owner < term).then_some(true)

@@ -220,7 +220,7 @@ impl AddingService {
 async fn a_spawned_worker_borrows_its_service(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
     let jobs = store.typed::<u64>().queue("jobs");
-    store.txn().then([1, 20, 300].map(|number| jobs.enqueue(&number))).await?;
+    store.txn().then([1, 20, 300].map(|number| jobs.enqueue(number))).await?;
     let service = AddingService { store, sum: AtomicU64::new(0) };
     let (stop, stopped) = oneshot::channel();
     let running = tokio::spawn(async move { service.run(stopped).await.map(|()| service.sum) });
@@ -416,8 +416,7 @@ async fn a_good_job_waits_for_one_attempt_of_each_failing_job(via: Via) -> Resul
 async fn the_last_change_of_each_object_is_synced_last(via: Via) -> Result<()> {
     let (_cluster, stores) = via.open(3);
     let syncs = stores[0].scoped("a/").typed::<u64>().queue("sync");
-    let change =
-        |object: &[u8], spec| syncs.enqueue(&spec).ordering_key(object.to_vec()).coalesce();
+    let change = |object: &[u8], spec| syncs.enqueue(spec).ordering_key(object.to_vec()).coalesce();
     for object in [b"x", b"y"] {
         change(object, 0).await?;
     }

@@ -27,7 +27,7 @@ fn a_lease_ends_by_itself_and_not_early(via: Via) {
         match watching.put("k", "here").lease(lease.id).wait() {
             // A busy machine can delay the put beyond the TTL.
             Err(error) if error.kind() == ErrorKind::LeaseNotFound => {
-                assert!(begun.elapsed() >= lease.ttl)
+                assert!(begun.elapsed() >= lease.ttl);
             }
             put => break (begun, lease, put.unwrap().header.revision),
         }

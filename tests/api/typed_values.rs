@@ -34,7 +34,7 @@ async fn a_typed_queue_delivers_values(via: Via) -> anyhow::Result<()> {
     let first = tokio::spawn(jobs.claim(&session)).await??;
     assert_eq!(first.value().width, 1);
     let job = jobs.claim(&session).await?;
-    let record = done.put("done", &job.value().width);
+    let record = done.put("done", job.value().width);
     job.ack().then(record).await?;
     assert_eq!(done.get("done").await?.unwrap().value, 2);
     assert!(jobs.try_claim(&session).await?.is_none());
@@ -95,7 +95,7 @@ async fn typed_requests_have_options_and_are_operations_of_transactions(
 
     let sum = store.transact(async |tx| -> quorate::Result<_> {
         let all = tx.typed::<Resize>().range("sizes/".."sizes0").await?;
-        tx.typed::<u32>().put("sum", &all.iter().map(|(_, size)| size.width).sum())?;
+        tx.typed::<u32>().put("sum", all.iter().map(|(_, size)| size.width).sum::<u32>())?;
         tx.typed::<u32>().get("sum").await
     });
     assert_eq!(sum.await?.value, Some(10));

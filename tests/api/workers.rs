@@ -259,7 +259,7 @@ async fn a_thread_outlasts_errors_and_panics(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
     let jobs = store.typed::<u8>().queue("q");
     for number in 0..3 {
-        jobs.enqueue(&number).id(number.to_string()).await?;
+        jobs.enqueue(number).id(number.to_string()).await?;
     }
     let threads = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&threads);

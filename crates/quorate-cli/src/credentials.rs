@@ -9,7 +9,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::ArgMatches;
 use pem::{EncodeConfig, LineEnding, Pem};
 use quorate_tcp::internals::{ANY_MEMBER, CLIENTS_AUTHORITY, MEMBERS_AUTHORITY, OPERATOR};
@@ -64,6 +64,10 @@ pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
         );
     }
 
+    if renews && let Some(name) = named.iter().find(|name| !path_of(name).exists()) {
+        bail!("{} does not exist: correct the name, or omit --renew", path_of(name).display());
+    }
+
     let known = existing.keys().map(String::as_str).chain([MEMBERS, OPERATOR]);
     let change_of = |name| {
         if path_of(name).symlink_metadata().is_err() {
@@ -102,6 +106,7 @@ pub(crate) fn parse_name(name: &str) -> Result<String> {
             && name.chars().all(|character| is_plain(character) || "-_.".contains(character)),
         "use up to {MAX_NAME_BYTES} of the characters a-z, 0-9 and, except at the start, -_."
     );
+    ensure!(!name.ends_with(".pem"), "omit the extension .pem");
     Ok(name.to_owned())
 }
 

@@ -26,8 +26,8 @@ fn store() -> Store {
 fn typed_values_round_trip() {
     let store = store();
     let jobs = store.typed::<TypedTestJob>();
-    let first = jobs.put("a", &job(1)).wait().unwrap().header.revision;
-    let put = block_on(jobs.put("b", &job(2)).prev_value()).unwrap();
+    let first = jobs.put("a", job(1)).wait().unwrap().header.revision;
+    let put = block_on(jobs.put("b", job(2)).prev_value()).unwrap();
     assert_eq!(put.prev_kv, None);
     let got = jobs.get("a").wait().unwrap().unwrap();
     assert_eq!((got.value, got.kv.key(), got.kv.mod_revision()), (job(1), &b"a"[..], first));
@@ -46,8 +46,8 @@ fn typed_values_round_trip() {
 #[test]
 fn typed_reads_accept_the_options_of_untyped_reads() {
     let jobs = store().typed::<TypedTestJob>();
-    let first = jobs.put("a", &job(1)).wait().unwrap().header.revision;
-    let before = jobs.put("a", &job(2)).prev_value().wait().unwrap().prev_kv.unwrap();
+    let first = jobs.put("a", job(1)).wait().unwrap().header.revision;
+    let before = jobs.put("a", job(2)).prev_value().wait().unwrap().prev_kv.unwrap();
     assert_eq!(jobs.decode(before).unwrap().value, job(1));
     let then = jobs.get("a").at(first).wait().unwrap().unwrap();
     assert_eq!(then.value, job(1));
@@ -62,7 +62,7 @@ fn typed_reads_accept_the_options_of_untyped_reads() {
 fn a_decoding_error_names_the_key_and_the_revision() {
     let store = store();
     let jobs = store.scoped("jobs/").typed::<TypedTestJob>();
-    jobs.put("1", &job(1)).wait().unwrap();
+    jobs.put("1", job(1)).wait().unwrap();
     store.put("jobs/2", "{\"command\":7}").wait().unwrap();
     for error in [
         jobs.get("2").wait().unwrap_err(),
@@ -88,11 +88,11 @@ fn an_encoding_error_is_returned_before_a_request_is_sent() {
     let (node, store) = fake_node(FakeMode::RespondAtOnce);
     // Only strings can be keys of a JSON object.
     let maps = store.typed::<BTreeMap<Vec<u8>, u8>>();
-    let error = maps.put("k", &BTreeMap::from([(vec![1], 2)])).wait().unwrap_err();
+    let error = maps.put("k", BTreeMap::from([(vec![1], 2)])).wait().unwrap_err();
     assert!(error.is_invalid() && error.outcome() == WriteOutcome::NotApplied, "{error}");
     assert!(error.to_string().starts_with("cannot encode the value: "), "{error}");
     assert!(error.codec_error().is_some());
-    let error = maps.put("", &BTreeMap::from([(vec![1], 2)])).wait().unwrap_err();
+    let error = maps.put("", BTreeMap::from([(vec![1], 2)])).wait().unwrap_err();
     assert!(error.to_string().starts_with("the key is empty"), "SEL-9: {error}");
     assert_eq!(node.take_log(), [""; 0]);
 }

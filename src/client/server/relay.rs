@@ -167,7 +167,7 @@ impl ServedClient {
         }
     }
 
-    /// Waits until the client is silent. A job for it could then be stuck until its session ends.
+    /// Returns `Done` when the client is silent, so that it receives no more jobs.
     async fn decline_when_silent(&self) -> Result<Response> {
         let limit = self.store.limits().election_timeout * SILENT_TIMEOUTS;
         loop {

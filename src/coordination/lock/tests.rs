@@ -145,7 +145,7 @@ fn the_node_repeats_a_failed_release() {
         node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
         match way {
             "refused" => {
-                assert_eq!(guard.release().wait().unwrap_err().kind(), ErrorKind::Overloaded)
+                assert_eq!(guard.release().wait().unwrap_err().kind(), ErrorKind::Overloaded);
             }
             "dropped, refused" => drop(guard),
             _ => {

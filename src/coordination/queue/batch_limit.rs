@@ -38,10 +38,34 @@ impl BatchLimit {
         let possible = bytes as u128 * self.transfer_time.as_micros() / elapsed.as_micros().max(1);
         // A link can pass a short burst much faster than a large batch, so grow only in steps.
         let most = self.bytes.max(2 * bytes).min(MAX_BATCH_BYTES);
-        self.bytes = usize::try_from(possible).unwrap_or(most).clamp(MIN_BYTES, most);
+        // The time of a small batch is mostly latency, so only a late batch shows a slow link.
+        let least = if elapsed > self.transfer_time { MIN_BYTES } else { self.bytes };
+        self.bytes = usize::try_from(possible).unwrap_or(most).clamp(least, most);
     }
 
     pub(super) fn on_failure(&mut self) {
         self.bytes = MIN_BYTES;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// JOB-24
+    #[test]
+    fn the_limit_grows_in_steps_and_shrinks_only_after_a_late_batch() {
+        let fast = Duration::from_millis(10);
+        let mut limit = BatchLimit::new(None);
+        for kib in [32, 64, 128, 256, 512, 1_024, 1_024] {
+            limit.on_batch(limit.bytes(), fast);
+            assert_eq!(limit.bytes(), kib << 10);
+        }
+        limit.on_batch(100, fast);
+        assert_eq!(limit.bytes(), MAX_BATCH_BYTES);
+        limit.on_batch(400_000, MAX_TRANSFER_TIME * 4);
+        assert_eq!(limit.bytes(), 100_000);
+        limit.on_failure();
+        assert_eq!(limit.bytes(), MIN_BYTES);
     }
 }

@@ -224,7 +224,7 @@ impl<T: ?Sized> Worker<T> {
         let mut supply = JobSupply::new(consumer, tenure.monitor().retry());
         let mut running = FuturesUnordered::new();
         let mut stopped = pin!(tenure.stop.raised().fuse());
-        // The end of the session can overtake an ack, so the acks may outlast the grace period.
+        // Wait for the acks beyond the grace period, because closing the session can overtake them.
         let mut overdue = Box::pin(tenure.enforce_grace().fuse());
         let mut thread_waker = self.threads.as_ref().map(|threads| WakerSlot::new(&threads.wakers));
         poll_fn(move |context| {

@@ -186,7 +186,8 @@ where
     /// releases the role and closes its session. It returns `Ok`, unless the work has failed with
     /// an error that ends loops. A loop that does not hold the role has no grace period. If
     /// the cluster has no majority, closing the session waits until the request times out.
-    /// With the default settings, a stop then takes up to 12 s.
+    /// With the default settings, a stop then takes up to 12 s, or 19 s for a worker that first
+    /// waits for its last acks.
     ///
     /// The loop polls `stop` in its own task. To stop work that blocks its thread, use
     /// [`RoleHandle::stop`].

@@ -165,7 +165,7 @@ fn the_keys_that_a_filter_examines_count_toward_the_page() {
     }
     for key in (0..STEP_KEYS).map(usize::to_be_bytes) {
         assert!(leases.attach(&key, LeaseId::new(1)));
-        keys.insert(&KeyRange::key(&key));
+        keys.insert(&KeyRange::key(key));
     }
     let page =
         leases.page(&LeaseFilter { keys: Some(keys), ..Default::default() }, LeaseId::new(0));

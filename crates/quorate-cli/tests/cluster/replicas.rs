@@ -1,5 +1,7 @@
 //! Creates credentials with the program, and runs processes with a `Replica` that use them.
 
+#![expect(clippy::print_stdout, reason = "a replica reports to its test")]
+
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::os::unix::fs::PermissionsExt;
@@ -79,6 +81,8 @@ impl Service {
 
     fn command(&self, kind: &str, file: &str) -> Command {
         let mut command = Command::new(env::current_exe().unwrap());
+        // A replica rejects the variables of the tests, which are not its settings.
+        command.env_clear();
         command.args(["replicas::process", "--exact", "--ignored", "--nocapture", "--quiet"]);
         command.current_dir(self.processes.root()).env("PROCESS", kind).stdout(Stdio::null());
         command.env("QUORATE_ENDPOINTS", self.endpoints.join(","));
@@ -218,6 +222,8 @@ fn files_are_private_and_change_only_after_a_question() {
     service.check("credentials worker", 0, "kept");
     service.check("credentials --renew", 2, "pass --yes");
     service.check("credentials ../worker", 2, "a-z");
+    service.check("credentials worker.pem", 2, "omit");
+    service.check("credentials --renew --yes member", 2, "member.pem does not exist");
     service.check("credentials --renew --yes --dir typo", 2, "authorities.key is missing");
     assert_eq!(changed(), "");
     service.check("credentials --renew --yes worker", 0, "renewed");

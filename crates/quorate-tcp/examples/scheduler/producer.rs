@@ -66,8 +66,7 @@ fn change_object(store: &Store, number: usize) {
 pub(crate) fn add_job(store: &Store, id: &str, chore: Option<Chore>, delay: Duration) -> AddedJob {
     let jobs = jobs(store);
     let not_before = Instant::now() + delay;
-    let job =
-        chore.map_or_else(|| jobs.untyped().enqueue("no chore"), |chore| jobs.enqueue(&chore));
+    let job = chore.map_or_else(|| jobs.untyped().enqueue("no chore"), |chore| jobs.enqueue(chore));
     let added = job.id(id).delay(delay).wait().map(|response| response.header);
     AddedJob { chore, not_before, outcome: ReportedOutcome::of(&added) }
 }

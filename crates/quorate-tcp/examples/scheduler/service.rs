@@ -41,7 +41,7 @@ pub(crate) fn syncs(store: &Store) -> Queue<ObjectChange> {
 
 /// Enqueues a job for each second, also for the seconds of an outage.
 pub(crate) async fn run_replica(store: Store, shutdown: impl Future) -> Result<()> {
-    let tick = Schedule::every("tick", SECOND, jobs(&store).enqueue(&Chore::Good));
+    let tick = Schedule::every("tick", SECOND, jobs(&store).enqueue(Chore::Good));
     let tick = tick.missed_runs(MissedRuns::UpTo(1000)).allow_overlap();
     Ok(store.schedules().run([tick]).until(shutdown).await?)
 }

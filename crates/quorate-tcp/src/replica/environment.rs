@@ -15,7 +15,6 @@ use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
 
 use super::ReplicaSettings;
 use super::settings::{invalid, missing};
-use crate::logging::log_event;
 
 const PREFIX: &str = "QUORATE_";
 
@@ -43,10 +42,16 @@ pub(super) fn read_settings(
         .map_err(|error| quorate::Error::new(ErrorKind::Config, error.to_string()))?;
     // A replica can share its environment with the program `quorate`.
     unread.0.remove(&variable_of("endpoints"));
-    for variable in unread.0.keys() {
-        log_event(|| tracing::warn!(variable, "ignoring a variable that is not a setting"));
+    if let Some(variable) = unread.0.keys().find(|variable| !is_service_link(variable)) {
+        let text = format!("{variable} is not a setting: correct its spelling, or remove it");
+        return Err(quorate::Error::new(ErrorKind::Config, text));
     }
     Ok(settings)
+}
+
+/// Returns whether Kubernetes may have set a variable, for a service whose name has the prefix.
+fn is_service_link(variable: &str) -> bool {
+    variable.ends_with("_SERVICE_HOST") || variable.split('_').any(|word| word == "PORT")
 }
 
 struct UnreadVariables(BTreeMap<String, OsString>);

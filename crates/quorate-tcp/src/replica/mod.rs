@@ -28,7 +28,7 @@ use crate::runtime::ChosenRuntime;
 use crate::scoped_task::ScopedTask;
 use crate::{ClientListener, TcpTransport, serve_clients};
 
-/// The time for [`Node::close`]. With the 12 s that a role can need by default, a stop fits into
+/// The time for [`Node::close`]. With the 19 s that a worker can need by default, a stop fits into
 /// the 30 s that Kubernetes allows.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -113,6 +113,8 @@ impl Replica {
     /// 1. All roles are asked to stop. Each can finish its work and write within its
     ///    [grace period](quorate::role::RoleLoop::grace), and then releases what it holds.
     /// 2. The node [closes](Node::close) within 10 seconds, and hands over its vote.
+    ///
+    /// A second signal does not shorten the stop, and work that blocks its thread delays it.
     ///
     /// From the first poll on, these signals no longer end the process, also after the call has
     /// returned. So make this call the end of `main`, whose result also determines the error type.

@@ -84,12 +84,12 @@ impl ReplicaSettings {
     /// Reads each field, and each setting of [`Config`], from a variable such as `QUORATE_SEEDS`.
     ///
     /// A list has commas, and an empty variable counts as missing. Any other variable that begins
-    /// with `QUORATE_` causes only a warning, because Kubernetes can add such variables.
+    /// with `QUORATE_` is an error, except for those that Kubernetes adds for a service.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Config`] if a value is malformed, or if the name or the directory is missing.
-    /// [`Replica::open`](crate::Replica::open) makes the other checks.
+    /// [`ErrorKind::Config`] if a variable is unknown or malformed, or if the name or the directory
+    /// is missing. [`Replica::open`](crate::Replica::open) makes the other checks.
     pub fn from_env() -> Result<Self> {
         read_settings(std::env::vars_os())
     }

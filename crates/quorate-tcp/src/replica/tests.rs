@@ -47,7 +47,7 @@ fn write_bundle(members: &TestAuthority, last_year: i32) -> String {
 fn variables_set_every_type_of_setting() {
     let found = read(
         "VOTERS=5;MAY_VOTE=false;ELECTION_TIMEOUT=2s;QUOTA_BYTES=1GiB;SEGMENT_BYTES=131072;ZONE=;\
-         CREDENTIALS=m.pem;LISTEN_PAGE=[::1]:80;SERVICE_HOST=10.0.0.1",
+         CREDENTIALS=m.pem;LISTEN_PAGE=[::1]:80;SERVICE_HOST=10.0.0.1;A_PORT_80_TCP=tcp://a:80",
     );
     let node = Config::new("1", "data").address("a:7000").seeds(["a:7000", "b:7000"]).voters(5);
     let node = node.may_vote(false).election_timeout(Duration::from_secs(2));
@@ -79,6 +79,7 @@ async fn a_missing_or_malformed_setting_is_named_with_its_remedy() {
         ("ADDRESS=", "is missing: set it to the HOST:PORT"),
         ("SEEDS=", "is missing: set it to the addresses"),
         ("CREDENTIALS=", "is missing: set it to the path of members.pem"),
+        ("AUTOPILOTT=false", "correct its spelling"),
         ("ADDRESS=a", "HOST:PORT"),
         ("ADDRESS=0.0.0.0:7000", "at which the other replicas reach"),
         ("SEEDS=a:1,b", "\"b\" is invalid"),
@@ -103,7 +104,7 @@ async fn a_missing_or_malformed_setting_is_named_with_its_remedy() {
 async fn an_expired_file_is_named_with_its_remedy() {
     let members = TestAuthority::new();
     let change = format!("CREDENTIALS={}", write_bundle(&members, 2020));
-    let remedy = "has expired at 2020-12-31T00:00:00Z: run `quorate credentials --renew`";
+    let remedy = "expired at 2020-12-31T00:00:00Z: run `quorate credentials --renew`";
     assert_fails(&change, "QUORATE_CREDENTIALS", remedy).await;
 }
 

@@ -68,7 +68,7 @@ fn an_expired_certificate_is_rejected() {
     let authority = TestAuthority::new();
     authority.issue("m1", 2020);
     let [a, b] = connect([read_tls(&authority, "m1"), tls(&authority, "m2")]);
-    b.wait_for_event(&["WARN rejected a connection", "has expired at 2020-12-31T00:00:00Z"]);
+    b.wait_for_event(&["WARN rejected a connection", "expired at 2020-12-31T00:00:00Z"]);
     a.wait_for_event(&["WARN the connection to a member was rejected", "m1.pem: it has expired"]);
 }
 
@@ -87,7 +87,7 @@ fn replaced_certificates_are_used_without_a_restart() {
     let authority = TestAuthority::new();
     authority.issue("m1", 2020);
     let [a, b] = connect([read_tls(&authority, "m1"), tls(&authority, "m2")]);
-    b.wait_for_event(&["WARN rejected a connection", "has expired at 2020-12-31T00:00:00Z"]);
+    b.wait_for_event(&["WARN rejected a connection", "expired at 2020-12-31T00:00:00Z"]);
     authority.issue("m1", 2099);
     a.send_until_received(2, Lane::Bulk, &b, b"with the new certificate");
 }

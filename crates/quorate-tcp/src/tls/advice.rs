@@ -70,7 +70,7 @@ pub(super) fn explain_rejection(
             )
         }
         Error::CertExpired { not_after, .. } => {
-            (format!("or one in its chain has expired at {}", date(not_after.as_secs())), "")
+            (format!("or one in its chain expired at {}", date(not_after.as_secs())), "")
         }
         Error::CertNotValidYet { not_before, .. } => {
             (format!("is not valid before {}", date(not_before.as_secs())), "check the clocks, or ")
@@ -111,7 +111,7 @@ pub(super) fn explain_for_bundle(
         ),
         Error::CertExpired { not_after, .. } => {
             let end = date(not_after.as_secs());
-            format!("the credentials of {name} have expired at {end}: {RENEW}")
+            format!("the credentials of {name} expired at {end}: {RENEW}")
         }
         _ => explain_rejection(error, chain, purpose, bundle),
     }

@@ -94,7 +94,7 @@ fn sections<'a>(text: &'a str, label: &str) -> impl Iterator<Item = &'a str> {
 pub(super) fn check_period(path: &Path, period: ValidityPeriod, now: u64) -> Result<(), String> {
     let path = path.display();
     if now > period.not_after {
-        return Err(format!("{path} has expired at {}: {RENEW}", date(period.not_after)));
+        return Err(format!("{path} expired at {}: {RENEW}", date(period.not_after)));
     }
     if now < period.not_before {
         let start = date(period.not_before);

@@ -10,13 +10,15 @@ use std::process::Command;
 use crate::{replica, tcp_cluster};
 
 /// The environment variable with the name of the example and its arguments, one in each line.
-const COMMAND_VARIABLE: &str = "QUORATE_TEST_EXAMPLE";
+const COMMAND_VARIABLE: &str = "TEST_EXAMPLE";
 
 /// Returns a command that runs the example `replica` or `tcp_cluster`.
 ///
 /// Each setting has the form `name=value`. `tls` is the directory with the certificates.
 pub(crate) fn command(example: &str, name: &str, settings: &[String], tls: &Path) -> Command {
     let mut command = Command::new(env::current_exe().expect("the path of this test is unknown"));
+    // A replica rejects the variables of the tests, which are not its settings.
+    command.env_clear();
     command.args(["binary::example_process", "--exact", "--ignored", "--nocapture"]);
     // With these options, the test harness prints nothing while the example runs.
     command.args(["--quiet", "--test-threads=1"]);

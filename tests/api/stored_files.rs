@@ -1,6 +1,6 @@
 //! Opens a data directory and a backup that an earlier build has written.
 //!
-//! `UPDATE_GOLDENFILES=1` makes them anew. The files of a released format must never change.
+//! They must never change. `UPDATE_GOLDENFILES=1` only writes the missing files of a new format.
 
 use std::fs;
 use std::path::Path;
@@ -95,6 +95,9 @@ fn hash_text(store: &Store) -> String {
 }
 
 fn make_fixture() {
+    if Path::new(FIXTURE).exists() {
+        return;
+    }
     let root = tempfile::tempdir().unwrap();
     let config = config(&root.path().join("directory")).found_if_all_empty(true);
     let cluster = LocalCluster::open_with(1, move |_| config.clone()).wait().unwrap();
@@ -105,9 +108,6 @@ fn make_fixture() {
     fs::write(root.path().join("hash"), hash_text(&node.store())).unwrap();
     node.backup(root.path().join("backup")).wait().unwrap();
     node.close(TIMEOUT).wait().unwrap();
-    if Path::new(FIXTURE).exists() {
-        fs::remove_dir_all(FIXTURE).unwrap();
-    }
     copy_dir(root.path(), Path::new(FIXTURE));
 }
 
@@ -142,10 +142,7 @@ impl Drop for FixtureCopy {
     #[expect(clippy::print_stderr, reason = "explains any failure of a test")]
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!(
-                "if an encoding has changed: raise the format, or before the first release make \
-                 the fixture anew with UPDATE_GOLDENFILES=1"
-            );
+            eprintln!("format 1 is frozen, so a changed encoding needs a new format");
         }
     }
 }

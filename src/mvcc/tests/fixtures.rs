@@ -1,25 +1,27 @@
 //! Helpers that compare encodings with stored fixtures, for this module and the modules above it.
 
+use std::path::Path;
+
 use bytes::{Bytes, BytesMut};
 
 use crate::base::codec::{ByteReader, Encode, byte_strings, decode_all, put_bytes};
 
-/// Compares encoded samples with a file. `UPDATE_GOLDENFILES=1` writes the file.
+/// Compares encoded samples with a file. `UPDATE_GOLDENFILES=1` writes a missing file.
 #[expect(clippy::disallowed_methods, reason = "reads and writes the repository's own files")]
 #[track_caller]
 pub fn assert_fixture<T: AsRef<[u8]>>(name: &str, samples: impl IntoIterator<Item = T>) {
     let path = format!("{}/tests/fixtures/format-1/{name}", env!("CARGO_MANIFEST_DIR"));
     let mut found = BytesMut::new();
     samples.into_iter().for_each(|sample| put_bytes(&mut found, sample.as_ref()));
-    if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
+    if std::env::var_os("UPDATE_GOLDENFILES").is_some() && !Path::new(&path).exists() {
         std::fs::write(&path, &found).unwrap();
     }
     let stored = std::fs::read(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
     let equal = byte_strings(&stored).zip(byte_strings(&found)).take_while(|(a, b)| a == b).count();
     assert!(
         stored[..] == found[..],
-        "the encoding of {name} has changed, from sample {equal} on: raise the format, or before \
-         the first release make the fixture anew with UPDATE_GOLDENFILES=1"
+        "the encoding of {name} has changed, from sample {equal} on: format 1 is frozen, so the \
+         change needs a new format"
     );
 }
 

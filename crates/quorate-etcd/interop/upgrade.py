@@ -1,0 +1,167 @@
+#!/usr/bin/env -S python3 -B
+"""Upgrades three members one at a time, while a writer uses each of them.
+
+One member returns to the old build in between. No acknowledged write and no lease may be lost. If
+the new build has a new format, the format must rise, and the old build must then refuse a
+directory. Finally, the new build restores a backup of the old one, and serves a client of it.
+
+Each folder has the programs `quorate-etcd` and `compatibility`. `.ci/check-upgrade` builds them.
+"""
+
+import argparse
+import base64
+import http.client
+import itertools
+import json
+import ssl
+import threading
+from pathlib import Path
+
+from cluster import (ADDRESS, Cluster, eventually, expect, expect_in, free_port, http_request,
+                     run_steps)
+from packages import run
+
+WRITES_PER_STEP = 20
+
+
+def encoded(text):
+    return base64.b64encode(text.encode()).decode()
+
+
+class Upgrade:
+    """A cluster of the old build, and its writers."""
+
+    def __init__(self, cluster, old, new):
+        self.cluster = cluster
+        self.old = old
+        self.new = new
+        self.tls = ssl.create_default_context(cafile=cluster.authority)
+        self.tls.load_cert_chain(*cluster.certificate("client"))
+        self.lease = self.call(cluster.members[0], "lease/grant", TTL=3600)["ID"]
+        self.acknowledged = {member: [] for member in cluster.members}
+        self.stop = threading.Event()
+        self.writers = [threading.Thread(target=self.write, args=[member], daemon=True)
+                        for member in cluster.members]
+        for writer in self.writers:
+            writer.start()
+        self.wait_for_writes()
+
+    def call(self, member, path, **request):
+        with http_request(f"{member.client_url}/v3/{path}", request, context=self.tls) as response:
+            return json.load(response)
+
+    def write(self, member):
+        """Puts new keys with the lease, so that its loss would delete them."""
+        for number in itertools.count():
+            if self.stop.wait(0.02):
+                return
+            key = encoded(f"{member.name}/{number}")
+            try:
+                self.call(member, "kv/put", key=key, value=key, lease=self.lease)
+            except (OSError, http.client.HTTPException):
+                continue  # The member is restarting.
+            self.acknowledged[member].append(key)
+
+    def wait_for_writes(self):
+        """Waits until each member has acknowledged more writes."""
+        wanted = {member: len(keys) + WRITES_PER_STEP for member, keys in self.acknowledged.items()}
+
+        def check():
+            for member, keys in self.acknowledged.items():
+                assert len(keys) >= wanted[member], f"{member.name} takes no writes"
+
+        eventually(check)
+
+    def launch(self, member, build):
+        self.cluster.server = build / "quorate-etcd"
+        settings = self.cluster.settings(member)
+        self.cluster.launch(member, [f"--{name}={value}" for name, value in settings.items()])
+
+    def replace(self, position, build):
+        member = self.cluster.members[position]
+        expect(member.stop(), 0)
+        self.launch(member, build)
+        self.cluster.wait_until_healthy()
+        self.wait_for_writes()
+
+
+def newest_format(build):
+    return int(run(build / "compatibility", "format"))
+
+
+def upgrade_two_members(upgrade):
+    upgrade.replace(0, upgrade.new)
+    upgrade.replace(1, upgrade.new)
+
+
+def roll_one_back_and_upgrade_it_again(upgrade):
+    upgrade.replace(0, upgrade.old)
+    upgrade.replace(0, upgrade.new)
+
+
+def upgrade_the_last_member(upgrade):
+    upgrade.replace(2, upgrade.new)
+
+
+def all_members_have_the_newest_format(upgrade):
+    def check(member):
+        lines = upgrade.cluster.http_get(member, "/metrics").splitlines()
+        formats = [float(line.split()[-1]) for line in lines if line.startswith("quorate_format{")]
+        expect(max(formats, default=None), newest_format(upgrade.new))
+
+    for member in upgrade.cluster.members:
+        eventually(lambda: check(member))
+    upgrade.wait_for_writes()
+
+
+def no_write_and_no_lease_is_lost(upgrade):
+    upgrade.stop.set()
+    for writer in upgrade.writers:
+        writer.join()
+    acknowledged = set(itertools.chain(*upgrade.acknowledged.values()))
+    for member in upgrade.cluster.members:
+        stored = upgrade.call(member, "kv/range", key=encoded("m"), range_end=encoded("n"))["kvs"]
+        intact = {kv["key"] for kv in stored if kv["value"] == kv["key"] and kv["version"] == "1"}
+        expect(acknowledged - intact, set())
+        assert int(upgrade.call(member, "lease/timetolive", ID=upgrade.lease)["TTL"]) > 0
+
+
+def an_old_backup_and_an_old_client_work(upgrade):
+    folder = upgrade.cluster.folder
+    backup = folder / "backup"
+    address = f"{ADDRESS}:{free_port()}"
+    run(upgrade.old / "compatibility", "backup", folder / "source", backup, timeout=60)
+    serve = [upgrade.new / "compatibility", "serve", folder / "restored", backup, address]
+    upgrade.cluster.spawn(serve, "restored.log")
+    eventually(lambda: expect_in("serving", (folder / "restored.log").read_text()))
+    run(upgrade.old / "compatibility", "client", address, timeout=60)
+
+
+def the_old_build_refuses_a_directory(upgrade):
+    member = upgrade.cluster.members[0]
+    log = upgrade.cluster.folder / f"{member.name}.log"
+    expect(member.stop(), 0)
+    log.unlink()
+    upgrade.launch(member, upgrade.old)
+    assert member.process.wait(30) != 0
+    expect_in(f"format {newest_format(upgrade.new)}", log.read_text())
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__,
+                                     formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("old", type=Path, help="the folder of the old build")
+    parser.add_argument("new", type=Path, help="the folder of the new build")
+    builds = parser.parse_args()
+    steps = [upgrade_two_members, roll_one_back_and_upgrade_it_again, upgrade_the_last_member,
+             all_members_have_the_newest_format, no_write_and_no_lease_is_lost,
+             an_old_backup_and_an_old_client_work]
+    if newest_format(builds.new) > newest_format(builds.old):
+        steps.append(the_old_build_refuses_a_directory)
+    with Cluster(builds.old / "quorate-etcd") as cluster:
+        cluster.start()
+        run_steps(steps, Upgrade(cluster, builds.old, builds.new))
+
+
+if __name__ == "__main__":
+    main()

@@ -20,6 +20,10 @@ use crate::cluster::members::{
 use crate::cluster::replication::{Context, MemberIdentity};
 use crate::state_machine::{InviteCommand, Member, MemberChange, MemberRejection, check_joining};
 
+/// For how many election timeouts after a change of its route a member is not replaced. Both sides
+/// must connect again before the leader hears from it.
+const RECONNECT_TIMEOUTS: u32 = 5;
+
 /// Returns the answer to `probe`, and any membership change that is needed for its sender to join.
 pub(super) fn answer(
     view: &LifecycleView<'_>,
@@ -207,6 +211,12 @@ fn change_for(
             "no member has the name {name:?} and the address {address:?}, and the autopilot is \
              off: add this node as a member first"
         ));
+    }
+    // The member may be silent only because this node, as its copy, has had its route.
+    let peer = replaced.and_then(|member| view.cx.peers.by_id.get(&member.id));
+    let reconnect_time = view.cx.settings.election * RECONNECT_TIMEOUTS;
+    if peer.is_some_and(|peer| peer.has_new_route(view.cx.now, reconnect_time)) {
+        return Err(format!("the leader is reconnecting to the member {name:?}: wait"));
     }
     // A replacement that has the node's own address cannot run any more.
     if let Some(replacement) =

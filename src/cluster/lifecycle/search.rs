@@ -528,7 +528,7 @@ impl<'a> SearchHandler<'a> {
         let mut has_ended = false;
         for peer in self.cx.peers.by_id.values_mut().filter(|peer| peer.name == to.name) {
             if peer.detour.take_if(|detour| detour.address == to.address).is_some() {
-                peer.route_fixed_until = self.cx.now;
+                peer.route_changed_at = Some(self.cx.now);
                 has_ended = true;
             }
         }

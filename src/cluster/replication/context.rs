@@ -230,14 +230,13 @@ impl Context {
             return;
         }
         let peer = self.peers.by_id.get_mut(&id).expect("a member is a peer");
-        let election = self.settings.election;
         if address.unwrap_or(&peer.address) != peer.route() {
-            if self.now < peer.route_fixed_until {
+            if peer.has_new_route(self.now, self.settings.election * FIXED_ROUTE_TIMEOUTS) {
                 return;
             }
-            peer.route_fixed_until = self.now.after(election * FIXED_ROUTE_TIMEOUTS);
+            peer.route_changed_at = Some(self.now);
         }
-        let until = self.now.after(election * DETOUR_TIMEOUTS);
+        let until = self.now.after(self.settings.election * DETOUR_TIMEOUTS);
         let other_address = address.filter(|address| **address != peer.address);
         peer.detour = other_address.map(|address| Detour { address: address.clone(), until });
         self.publish_peers();

@@ -63,8 +63,8 @@ pub struct PeerInfo {
     /// See [`UNVERIFIED_TICKS`].
     unverified_ticks: u8,
     pub detour: Option<Detour>,
-    /// The earliest time at which a message from the member can change its route again.
-    pub route_fixed_until: Instant,
+    /// When a message last began or ended a detour.
+    pub route_changed_at: Option<Instant>,
     pub last_hello: Option<LastHello>,
     /// When the last envelope of the member arrived, not counting hellos.
     pub last_heard: Option<Instant>,
@@ -122,6 +122,11 @@ impl PeerInfo {
     /// receive messages still sends envelopes. So `silent_ticks` counts too.
     pub fn lost_for(&self, tick: Duration) -> Option<Duration> {
         self.is_lost.then(|| self.absence.max(tick.saturating_mul(self.silent_ticks)))
+    }
+
+    /// Returns whether a message has changed the route within the last `span`.
+    pub fn has_new_route(&self, now: Instant, span: Duration) -> bool {
+        self.route_changed_at.is_some_and(|at| now.since(at) < span)
     }
 
     /// Returns the address to which the messages for this node go.
@@ -209,7 +214,7 @@ impl Peers {
             }
             if peer.address != member.address {
                 peer.detour = None;
-                peer.route_fixed_until = Instant::default();
+                peer.route_changed_at = None;
             }
             peer.name.clone_from(&member.name);
             peer.address.clone_from(&member.address);

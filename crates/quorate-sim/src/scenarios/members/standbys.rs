@@ -550,6 +550,32 @@ fn an_old_copy_is_recognized_without_a_route() {
     assert_eq!(scenario.state("old").unwrap(), MemberState::Healing);
 }
 
+/// MEM-39: the cuts stand for connections that take long to establish.
+#[test]
+fn a_copy_does_not_replace_the_member_that_it_has_silenced() {
+    let scenario = MemberScenario::new(3);
+    let id = scenario.id_of("c");
+    let old_disk = scenario.copy_disk("c").unwrap();
+    scenario.put("c", 5);
+    scenario.advance(ELECTION);
+    scenario.start_as_c("old", old_disk);
+    let position = scenario.position("old").unwrap();
+    scenario.shared.world.lock().notify_damaged(position);
+    for member in ["a", "b", "c"] {
+        scenario.cut(member, "old").unwrap();
+    }
+    scenario.cut("c", "a").unwrap();
+    scenario.advance(ELECTION * 3 / 2);
+    scenario.heal();
+    scenario.cut("c", "a").unwrap();
+    scenario.await_state("old", MemberState::Healing);
+    scenario.advance(ELECTION);
+    scenario.heal();
+    scenario.advance(ELECTION * 5);
+    assert_eq!(scenario.list("a").named("c").unwrap().id, id);
+    scenario.assert_obstacle("old", "still responds");
+}
+
 /// BST-22, MEM-49.
 #[test]
 fn a_host_that_a_copy_has_superseded_waits_and_then_takes_its_place_again() {

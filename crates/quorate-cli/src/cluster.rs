@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, channel};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::ArgMatches;
@@ -14,6 +14,9 @@ use quorate_tcp::Tls;
 use quorate_tcp::internals::client_credentials;
 
 use crate::output::Output;
+
+/// The pause between two attempts to reach a node that may be starting.
+const START_PAUSE: Duration = Duration::from_millis(100);
 
 /// The endpoints of a cluster.
 pub(crate) struct Cluster {
@@ -153,8 +156,26 @@ impl Cluster {
         newest.ok_or_else(|| no_answer(failures))
     }
 
+    /// Like [`only_node`](Self::only_node), but waits up to the timeout for the node to start.
+    pub(crate) fn wait_for_only_node(&self, out: &mut Output) -> Result<ClusterNode> {
+        let is_unreachable = |result: &Result<ClusterNode>| {
+            let error = result.as_ref().err().and_then(anyhow::Error::downcast_ref::<Error>);
+            error.is_some_and(|error| error.kind() == ErrorKind::Unavailable)
+        };
+        let begun = Instant::now();
+        let mut result = self.only_node();
+        if is_unreachable(&result) {
+            out.note("waiting for the node: its port for clients is by default its own port + 1");
+        }
+        while is_unreachable(&result) && begun.elapsed() < self.timeout {
+            thread::sleep(START_PAUSE);
+            result = self.only_node();
+        }
+        result
+    }
+
     /// Returns the node that `--node` names, or else the only one.
-    pub(crate) fn only_node(&self) -> Result<ClusterNode> {
+    fn only_node(&self) -> Result<ClusterNode> {
         let answers = self.ask_all()?;
         if self.node.is_some() {
             return self.choose_among(answers);

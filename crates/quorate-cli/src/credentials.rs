@@ -39,7 +39,8 @@ pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
     let renews = arguments.get_flag("renew");
 
     let keys = dir.join(AUTHORITIES_FILE);
-    let existing = read_bundles(dir).with_context(|| format!("cannot read {}", dir.display()))?;
+    let existing =
+        read_bundles(dir, out).with_context(|| format!("cannot read {}", dir.display()))?;
     if !keys.exists() {
         // New authorities would sign files that the running members reject.
         ensure!(
@@ -215,19 +216,22 @@ fn new_key() -> Result<KeyPair> {
 }
 
 /// Returns the sections of the files in `dir` that this command has written, by their names.
-fn read_bundles(dir: &Path) -> Result<BTreeMap<String, Vec<Pem>>> {
+fn read_bundles(dir: &Path, out: &mut Output) -> Result<BTreeMap<String, Vec<Pem>>> {
     let mut bundles = BTreeMap::new();
     if !dir.try_exists()? {
         return Ok(bundles);
     }
     for entry in fs::read_dir(dir)? {
         let file = entry?.file_name();
-        if let Some(name) = file.to_str().and_then(|file| file.strip_suffix(".pem"))
-            && let Ok(name) = parse_name(name)
-            && let Ok(sections) = pem::parse_many(fs::read(dir.join(&file))?)
-            && sections.iter().any(|section| section.tag() == MEMBERS_AUTHORITY)
-        {
+        let name = file.to_str().and_then(|file| file.strip_suffix(".pem"));
+        let Some(Ok(name)) = name.map(parse_name) else { continue };
+        let sections = pem::parse_many(fs::read(dir.join(&file))?).unwrap_or_default();
+        if sections.iter().any(|section| section.tag() == MEMBERS_AUTHORITY) {
             bundles.insert(name, sections);
+        } else {
+            out.note(format_args!(
+                "warning: {name}.pem is damaged or from elsewhere: `--renew {name}` replaces it"
+            ));
         }
     }
     Ok(bundles)
@@ -245,7 +249,7 @@ fn create_dir(dir: &Path) -> Result<()> {
     Ok(fs::write(dir.join(".gitignore"), "*\n")?)
 }
 
-/// Writes a file atomically, because a running member may read it. On Unix, it has the mode 0600.
+/// Writes a file atomically, because a running member may read it. A new file is private.
 fn write(path: &Path, sections: &[Pem], change: FileChange) -> Result<()> {
     let dir = path.parent().expect("the file is in a directory");
     let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
@@ -254,6 +258,7 @@ fn write(path: &Path, sections: &[Pem], change: FileChange) -> Result<()> {
         file.write_all(pem::encode_many_config(sections, config).as_bytes())?;
         file.as_file().sync_all()?;
         if change == FileChange::Renewed {
+            copy_access(path, file.as_file())?;
             file.persist(path)?;
         } else {
             file.persist_noclobber(path)?;
@@ -263,4 +268,15 @@ fn write(path: &Path, sections: &[Pem], change: FileChange) -> Result<()> {
         std::io::Result::Ok(())
     };
     attempt().with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Gives `to` the owner and the mode of `from`, so that the same processes can read it.
+fn copy_access(from: &Path, to: &fs::File) -> std::io::Result<()> {
+    let metadata = from.metadata()?;
+    #[cfg(unix)]
+    {
+        use std::os::unix::fs::{MetadataExt, fchown};
+        fchown(to, Some(metadata.uid()), Some(metadata.gid()))?;
+    }
+    to.set_permissions(metadata.permissions())
 }

@@ -69,7 +69,7 @@ pub(crate) fn found(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output)
     };
     let path = arguments.get_one::<PathBuf>("from");
     let backup = path.map(open).transpose()?;
-    let node = cluster.only_node()?;
+    let node = cluster.wait_for_only_node(out)?;
     let name = &node.summary.name;
     let result = match backup {
         Some(file) => {

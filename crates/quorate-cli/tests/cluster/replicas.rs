@@ -69,12 +69,17 @@ impl Service {
         service
     }
 
-    #[track_caller]
-    fn check(&self, line: &str, code: i32, expected: &str) {
+    fn program(&self, line: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
         command.current_dir(self.processes.root()).args(line.split(' ')).stdin(Stdio::null());
         command.env("QUORATE_ENDPOINTS", self.endpoints.join(","));
-        let out = command.env("QUORATE_CREDENTIALS", "credentials/operator.pem").output().unwrap();
+        command.env("QUORATE_CREDENTIALS", "credentials/operator.pem");
+        command
+    }
+
+    #[track_caller]
+    fn check(&self, line: &str, code: i32, expected: &str) {
+        let out = self.program(line).output().unwrap();
         let text = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
         assert!(out.status.code() == Some(code) && text.contains(expected), "{line}: {text}");
     }
@@ -153,6 +158,15 @@ fn roles_make_their_last_writes_before_the_node_closes() {
         service.next_leader();
         service.check("delete last-words --yes --json", 0, r#""deleted":1"#);
     }
+}
+
+#[test]
+fn founding_waits_for_a_replica_that_starts() {
+    let mut service = Service::new();
+    let found = service.program("found --node a --timeout 60");
+    service.processes.start("found", found).wait_for("waiting for the node");
+    service.start(0, "1");
+    service.processes.take("found").succeeds();
 }
 
 #[test]
@@ -242,6 +256,13 @@ fn files_are_private_and_change_only_after_a_question() {
     for name in changed().split(' ').chain([".", "authorities.key"]) {
         assert_eq!(dir.join(name).metadata().unwrap().permissions().mode() & 0o077, 0, "{name}");
     }
+
+    let worker = dir.join("worker.pem");
+    fs::write(&worker, "damaged").unwrap();
+    fs::set_permissions(&worker, PermissionsExt::from_mode(0o640)).unwrap();
+    service.check("credentials --renew --yes", 0, "worker.pem is damaged");
+    service.check("credentials --renew --yes worker", 0, "renewed");
+    assert_eq!(worker.metadata().unwrap().permissions().mode() & 0o777, 0o640);
 
     let keys = dir.join("authorities.key");
     fs::remove_file(&keys).unwrap();

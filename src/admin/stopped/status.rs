@@ -138,7 +138,7 @@ impl Inspector {
     ///
     /// ```no_run
     /// # fn example(inspector: quorate::inspect::Inspector) -> quorate::Result<()> {
-    /// println!("{:?}", inspector.state()?.get(b"color", None)?);
+    /// println!("{:?}", inspector.state()?.locks()?);
     /// # Ok(())
     /// # }
     /// ```

@@ -317,7 +317,7 @@ impl Store {
     /// # fn example(store: quorate::Store) {
     /// use quorate::client::ConnectionState;
     ///
-    /// if let ConnectionState::Reconnecting { since, reason } = store.connection_state() {
+    /// if let ConnectionState::Reconnecting { since, reason, .. } = store.connection_state() {
     ///     println!("no contact for {:?}: {reason}", since.elapsed());
     /// }
     /// # }

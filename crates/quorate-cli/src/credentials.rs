@@ -28,7 +28,7 @@ const MEMBERS: &str = "members";
 /// The maximum length of a common name in RFC 5280.
 const MAX_NAME_BYTES: usize = 64;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// A certificate begins this much earlier, for machines whose clocks are behind.
+/// How far a certificate is backdated, so that a machine with a slow clock accepts it.
 const CLOCK_MARGIN: Duration = Duration::from_secs(60 * 60);
 
 pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {

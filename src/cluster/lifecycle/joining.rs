@@ -20,8 +20,8 @@ use crate::cluster::members::{
 use crate::cluster::replication::{Context, MemberIdentity};
 use crate::state_machine::{InviteCommand, Member, MemberChange, MemberRejection, check_joining};
 
-/// For how many election timeouts after a change of its route a member is not replaced. Both sides
-/// must connect again before the leader hears from it.
+/// The number of election timeouts that a member has to reconnect after its route has changed. The
+/// leader does not replace the member during this time.
 const RECONNECT_TIMEOUTS: u32 = 5;
 
 /// Returns the answer to `probe`, and any membership change that is needed for its sender to join.
@@ -212,7 +212,7 @@ fn change_for(
              off: add this node as a member first"
         ));
     }
-    // The member may be silent only because this node, as its copy, has had its route.
+    // If the sender is a copy of the member, it may have diverted the messages for that member.
     let peer = replaced.and_then(|member| view.cx.peers.by_id.get(&member.id));
     let reconnect_time = view.cx.settings.election * RECONNECT_TIMEOUTS;
     if peer.is_some_and(|peer| peer.has_new_route(view.cx.now, reconnect_time)) {

@@ -27,7 +27,7 @@ use crate::state_machine::{Command, Membership, Origin, StateMachine, set_header
 /// address in its hello instead of its recorded address.
 const DETOUR_TIMEOUTS: u32 = 3;
 
-/// For how many election timeouts a new route ignores messages that ask for another one.
+/// The number of election timeouts for which a new route stays fixed.
 ///
 /// A member and a running copy of it both ask for the route, and the transport connects anew after
 /// each change. If the route changed faster than that, neither of them would receive anything.

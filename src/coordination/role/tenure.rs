@@ -57,7 +57,7 @@ impl Tenure {
         &self.control.monitor
     }
 
-    /// Returns the end of the grace period, at which the caller must drop the work by itself.
+    /// Returns a future that completes after the grace period. The caller must then drop the work.
     ///
     /// The loop then lets the tenure finish its own writes before the session is closed.
     pub(in crate::coordination) fn enforce_grace(&self) -> impl Future<Output = ()> + use<> {

@@ -3,33 +3,52 @@
 //! `etcdutl hashkv` computes this hash from a file, so an operator can compare a backup with its
 //! source. The hash of the library reads no values from the disk, but no tool of etcd computes it.
 //!
-//! etcd also hashes its data during each compaction, and reports that hash for the compacted
-//! revision. Here that would make each compaction read all values. Instead, a member remembers the
-//! hashes that it has reported.
+//! A compaction changes the hash of its revision, but etcd keeps reporting the earlier one. Here,
+//! the member that serves the compaction stores that hash in an attribute, if it has reported one.
+//! So all members report the same hash. Decision 0067 has the alternatives.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use crc32c::{crc32c, crc32c_append};
-use quorate::backup::{BackupHead, BackupVersion};
-use quorate::{Node, NodeId, Revision};
-use tokio::sync::{Mutex, oneshot};
+use parking_lot::Mutex;
+use prost::Message;
+use quorate::backup::{BackupHead, BackupReader, BackupVersion};
+use quorate::{Node, NodeId, Revision, Store};
+use tokio::sync::oneshot;
 use tonic::Code;
 
 use super::error::EtcdError;
 use crate::database::{KEY_BUCKET, encode_version};
 
+/// The attribute with the [`KeyHash`] that a revision had before it was compacted.
+const HASH_ATTRIBUTE: &str = "hash-before-compaction";
+
 /// The number of revisions whose hashes a member remembers. etcd has the same limit.
 const MAX_REMEMBERED: usize = 10;
+
+/// A hash, which is comparable with those that have the same `revision` and `compacted`.
+#[derive(Clone, Copy, Message)]
+pub(super) struct KeyHash {
+    #[prost(uint32, tag = "1")]
+    pub(super) value: u32,
+    #[prost(uint64, tag = "2")]
+    pub(super) revision: u64,
+    #[prost(uint64, optional, tag = "3")]
+    pub(super) compacted: Option<u64>,
+    /// The hash of the keys that exist at `revision`, which no compaction changes.
+    #[prost(uint32, tag = "4")]
+    live_value: u32,
+}
 
 /// Computes the hashes of a member.
 #[derive(Default)]
 pub(super) struct KeyHasher {
-    /// The latest hashes that callers have requested by revision, the oldest first.
-    ///
-    /// The lock also allows only one hash at a time, because each occupies a thread and keeps the
-    /// history from being freed.
-    remembered: Arc<Mutex<VecDeque<KeyHash>>>,
+    /// Allows one hash at a time, because each occupies a thread and retains the history.
+    running: Arc<tokio::sync::Mutex<()>>,
+    /// The latest hashes that callers have requested by revision, the oldest first. Each has the id
+    /// of the member, because a node that heals replaces its id and its data.
+    remembered: Mutex<VecDeque<(NodeId, KeyHash)>>,
 }
 
 impl KeyHasher {
@@ -39,61 +58,59 @@ impl KeyHasher {
         node: &Node,
         requested: Revision,
     ) -> Result<KeyHash, EtcdError> {
-        let mut remembered = Arc::clone(&self.remembered).lock_owned().await;
+        let running = Arc::clone(&self.running).lock_owned().await;
         let member = node.id();
         let reader = node.backup_reader().await?;
         let revision = resolve_revision(reader.head(), requested)?;
-        let compacted = reader.head().compacted;
-        let is_same = move |hash: &KeyHash| hash.member == member && hash.revision == revision;
-        if compacted == Some(requested)
-            && let Some(hash) = remembered.iter().copied().find(is_same)
-        {
-            return Ok(hash);
-        }
+        let stored = reader.head().attributes.get(HASH_ATTRIBUTE.as_bytes());
+        let stored = stored.and_then(|bytes| KeyHash::decode(&bytes[..]).ok());
 
         let (sender, receiver) = oneshot::channel();
         tokio::task::spawn_blocking(move || {
-            let versions = || {
-                let is_newer = |version: &BackupVersion| version.mod_revision > revision;
-                let versions = reader
-                    .versions()
-                    .take_while(move |version| !version.as_ref().is_ok_and(is_newer));
-                // Stop if the caller has left, so that its retry does not wait for this hash.
-                versions.map(|version| {
-                    if sender.is_closed() { Err(EtcdError::Timeout) } else { Ok(version?) }
-                })
-            };
-            let result = hash_versions(versions, compacted).map(|value| KeyHash {
-                value,
-                revision,
-                compacted,
-                member,
-            });
-            if let Ok(hash) = result
-                && requested > compacted.unwrap_or_default()
-            {
-                remembered.retain(|hash| !is_same(hash));
-                if remembered.len() == MAX_REMEMBERED {
-                    remembered.pop_front();
-                }
-                remembered.push_back(hash);
-            }
-            // This fails only if the caller has left.
+            let _running = running;
+            // Stop if the caller has left, so that its retry does not wait for this hash.
+            let result = hash_history(&reader, revision, || sender.is_closed());
             let _ = sender.send(result);
         });
         let lost = |_| EtcdError::Other(Code::Internal, "the thread of the hash has failed".into());
-        receiver.await.map_err(lost)?
-    }
-}
+        let hash = receiver.await.map_err(lost)??;
 
-/// A hash, which is comparable with those that have the same `revision` and `compacted`.
-#[derive(Clone, Copy)]
-pub(super) struct KeyHash {
-    pub(super) value: u32,
-    pub(super) revision: Revision,
-    pub(super) compacted: Option<Revision>,
-    /// A node that heals replaces its data and its id, and must not report its former hashes.
-    member: NodeId,
+        if requested.get() == 0 {
+            Ok(hash)
+        } else if hash.compacted == Some(hash.revision) {
+            // A member whose keys differ must not hide that behind the hash of another member.
+            let has_same_keys = |stored: &KeyHash| {
+                stored.revision == hash.revision && stored.live_value == hash.live_value
+            };
+            Ok(stored.filter(has_same_keys).unwrap_or(hash))
+        } else {
+            self.remember(member, hash);
+            Ok(hash)
+        }
+    }
+
+    fn remember(&self, member: NodeId, hash: KeyHash) {
+        let mut remembered = self.remembered.lock();
+        remembered.retain(|(_, other)| other.revision != hash.revision);
+        if remembered.len() == MAX_REMEMBERED {
+            remembered.pop_front();
+        }
+        remembered.push_back((member, hash));
+    }
+
+    /// Stores the hash that this member has reported for `revision`, if there is one.
+    pub(super) async fn prepare_compaction(&self, node: &Node, store: &Store, revision: Revision) {
+        let is_wanted = |(member, hash): &(NodeId, KeyHash)| {
+            *member == node.id() && hash.revision == revision.get()
+        };
+        let reported = self.remembered.lock().iter().copied().find(is_wanted);
+        if let Some((_, hash)) = reported
+            && node.status().store.compacted < Some(revision)
+        {
+            // A failure must not prevent the compaction, which may be needed to free space.
+            let _ = store.attributes().put(HASH_ATTRIBUTE, hash.encode_to_vec()).await;
+        }
+    }
 }
 
 fn resolve_revision(head: &BackupHead, requested: Revision) -> Result<Revision, EtcdError> {
@@ -108,47 +125,74 @@ fn resolve_revision(head: &BackupHead, requested: Revision) -> Result<Revision, 
     }
 }
 
-/// Hashes all versions after `compacted`, and the older puts that are not outdated.
-fn hash_versions<I: Iterator<Item = Result<BackupVersion, EtcdError>>>(
-    versions: impl Fn() -> I,
-    compacted: Option<Revision>,
-) -> Result<u32, EtcdError> {
-    let outdated = match compacted {
-        Some(compacted) => find_outdated_keys(versions(), compacted)?,
-        None => BTreeSet::new(),
+/// Hashes the versions up to `revision`, in two passes.
+fn hash_history(
+    reader: &BackupReader,
+    revision: Revision,
+    is_cancelled: impl Fn() -> bool,
+) -> Result<KeyHash, EtcdError> {
+    let compacted = reader.head().compacted;
+    let is_newer = |version: &BackupVersion| version.mod_revision > revision;
+    let versions = || {
+        let older = reader.versions().take_while(|version| !version.as_ref().is_ok_and(is_newer));
+        older.map(|version| if is_cancelled() { Err(EtcdError::Timeout) } else { Ok(version?) })
     };
-    let mut hash = crc32c(KEY_BUCKET.as_bytes());
+    let changes = KeyChanges::find(versions(), compacted)?;
+    let mut value = crc32c(KEY_BUCKET.as_bytes());
+    let mut live_value = 0;
     for version in versions() {
         let version = version?;
-        let is_omitted = Some(version.mod_revision) <= compacted
-            && (version.is_deletion() || outdated.contains(&version.key[..]));
-        if !is_omitted {
-            let (position, stored) = encode_version(version);
-            hash = crc32c_append(crc32c_append(hash, &position), &stored);
+        let is_live = changes.is_live(&version);
+        // Of the compacted versions, etcd hashes the live ones, or all puts if no key exists.
+        let is_hashed = Some(version.mod_revision) > compacted
+            || is_live
+            || (changes.live_keys == 0 && !version.is_deletion());
+        let (position, stored) = encode_version(version);
+        let append_to = |hash| crc32c_append(crc32c_append(hash, &position), &stored);
+        if is_hashed {
+            value = append_to(value);
+        }
+        if is_live {
+            live_value = append_to(live_value);
         }
     }
-    Ok(hash)
+    let compacted = compacted.map(Revision::get);
+    Ok(KeyHash { value, revision: revision.get(), compacted, live_value })
 }
 
-/// Returns the keys whose version at `compacted` etcd omits, because a later change replaces it.
-fn find_outdated_keys(
-    versions: impl Iterator<Item = Result<BackupVersion, EtcdError>>,
-    compacted: Revision,
-) -> Result<BTreeSet<Vec<u8>>, EtcdError> {
-    let mut outdated = BTreeSet::new();
-    let mut live_keys = 0_i64;
-    for version in versions {
-        let version = version?;
-        if version.mod_revision <= compacted {
-            live_keys += i64::from(!version.is_deletion());
-        } else if version.version == 1 {
-            live_keys += 1;
-        } else {
-            live_keys -= i64::from(version.is_deletion());
-            // Copy the key, because it may share its memory with a value from the disk.
-            outdated.insert(version.key.to_vec());
+/// How the keys have changed since the last compaction.
+#[derive(Default)]
+struct KeyChanges {
+    /// The last revision that has overwritten or deleted each key.
+    replaced_at: BTreeMap<Vec<u8>, Revision>,
+    /// The number of keys that exist after the last change.
+    live_keys: i64,
+}
+
+impl KeyChanges {
+    fn find(
+        versions: impl Iterator<Item = Result<BackupVersion, EtcdError>>,
+        compacted: Option<Revision>,
+    ) -> Result<Self, EtcdError> {
+        let mut changes = Self::default();
+        for version in versions {
+            let version = version?;
+            if Some(version.mod_revision) <= compacted {
+                changes.live_keys += i64::from(!version.is_deletion());
+            } else if version.version == 1 {
+                changes.live_keys += 1;
+            } else {
+                changes.live_keys -= i64::from(version.is_deletion());
+                // Copy the key, because it may share its memory with a value from the disk.
+                changes.replaced_at.insert(version.key.to_vec(), version.mod_revision);
+            }
         }
+        Ok(changes)
     }
-    // etcd omits no put if all keys are deleted.
-    Ok(if live_keys == 0 { BTreeSet::new() } else { outdated })
+
+    /// Returns whether `version` is a put that no later change replaces.
+    fn is_live(&self, version: &BackupVersion) -> bool {
+        let replaced_at = self.replaced_at.get(&version.key[..]);
+        !version.is_deletion() && replaced_at.is_none_or(|at| *at <= version.mod_revision)
+    }
 }

@@ -132,9 +132,11 @@ impl Kv for Services {
         if revision < 0 {
             return Err(EtcdError::Compacted.into());
         }
+        let revision = convert::revision(revision);
         let compact = caller.write(|rights| async move {
             rights.check_root()?;
-            let compact = rights.store.compact(convert::revision(revision));
+            self.hasher.prepare_compaction(&self.node, &rights.store, revision).await;
+            let compact = rights.store.compact(revision);
             Ok(if physical { compact.physical() } else { compact }.await?)
         });
         let header = convert::header(compact.await?.header);

@@ -134,8 +134,8 @@ impl Maintenance for Services {
         Ok(Response::new(pb::HashKvResponse {
             header: self.current_header()?,
             hash: hash.value,
-            compact_revision: hash.compacted.map_or(-1, |revision| convert::signed(revision.get())),
-            hash_revision: convert::signed(hash.revision.get()),
+            compact_revision: hash.compacted.map_or(-1, convert::signed),
+            hash_revision: convert::signed(hash.revision),
         }))
     }
 

@@ -77,6 +77,41 @@ async fn a_compaction_keeps_the_reported_hash_of_its_revision() {
 }
 
 #[tokio::test]
+async fn members_agree_after_a_compaction_whichever_was_asked_before() {
+    let members = TestMember::found::<2>(|config| config).await;
+    write_history(&members[0]).await;
+    for (revision, compactor) in (3..=9).zip([0, 1].into_iter().cycle()) {
+        let before = hash(&members[0], revision).await.unwrap();
+        members[compactor].compact(revision).await.unwrap();
+        members[0].node.store().get("a").await.unwrap();
+        let after = hash(&members[0], revision).await.unwrap();
+        assert_eq!(after == before, compactor == 0, "at {revision}");
+        // A compaction that fails changes no hash.
+        members[0].compact(3).await.unwrap_err();
+        for member in &members {
+            member.node.store().get("a").await.unwrap();
+            assert_eq!(hash(member, revision).await.unwrap(), after, "at {revision}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_hash_from_before_a_compaction_hides_no_different_value() {
+    let intact = TestMember::single().await;
+    let revision = intact.put("a", "1").await;
+    let expected = hash(&intact, revision).await.unwrap();
+    intact.compact(revision).await.unwrap();
+    let attributes = intact.node.store().attributes().list("hash").await.unwrap();
+    let (key, stored) = &attributes[0];
+    for value in ["1", "2"] {
+        let other = TestMember::single().await;
+        other.compact(other.put("a", value).await).await.unwrap();
+        other.node.store().attributes().put(key.clone(), stored.clone()).await.unwrap();
+        assert_eq!(hash(&other, revision).await.unwrap() == expected, value == "1");
+    }
+}
+
+#[tokio::test]
 async fn a_member_remembers_the_hashes_of_ten_revisions() {
     let member = TestMember::single().await;
     for _ in 0..11 {

@@ -33,6 +33,11 @@ use crate::transport::{Inbox, Lane, Peer, Transport};
 /// This is enough for the traffic of a busy cluster during one second.
 const MAX_DELAYED_BYTES: usize = 64 << 20;
 
+/// The shortest time after which an envelope for an ended node repeats the report of its end.
+///
+/// A report makes nodes send envelopes, so without a pause two ended nodes would cause a loop.
+const REPORT_INTERVAL: Duration = Duration::from_millis(10);
+
 /// A network for nodes in one process. Clones refer to the same network.
 ///
 /// It is meant for tests, examples and services that run all members in one process. Open each node
@@ -152,11 +157,17 @@ struct RouteTable {
     /// All links by sender and receiver. They are never removed, so a node that is opened again
     /// keeps its links.
     links: VecMap<(NodeId, NodeId), LocalLink>,
-    /// The time at which each closed node ended. A node that was unreachable at that time has no
-    /// entry.
-    ended_at: VecMap<NodeId, std::time::Instant>,
+    /// The nodes that have ended, except for those that were unreachable at that time.
+    ended: VecMap<NodeId, EndedNode>,
     /// The size of all delayed envelopes. It never exceeds [`MAX_DELAYED_BYTES`].
     delayed_bytes: usize,
+}
+
+struct EndedNode {
+    ended_at: std::time::Instant,
+    reported_at: std::time::Instant,
+    /// The nodes that could reach this node when it ended.
+    witnesses: Vec<Inbox>,
 }
 
 /// The state of one address.
@@ -385,7 +396,7 @@ impl LocalEndpoint {
     fn listen(&self, inbox: &Inbox, address: &str) -> usize {
         let mut routes = self.network.routes.lock();
         routes.ids.insert(inbox.id());
-        routes.ended_at.remove(&inbox.id());
+        routes.ended.remove(&inbox.id());
         let own = routes.index(address);
         routes.listeners[own].inbox.get_or_insert_with(|| inbox.clone());
         drop(routes);
@@ -413,9 +424,10 @@ impl Drop for LocalEndpoint {
         let others =
             routes.listeners.iter().filter_map(|listener| listener.receiver(Outage::Incoming));
         let witnesses: Vec<_> = others.filter(is_linked).collect();
-        let now = MonotonicClock::start().system_time(Instant::default());
+        let now = system_now();
         if was_reachable {
-            routes.ended_at.insert(own.id(), now);
+            let ended = EndedNode { ended_at: now, reported_at: now, witnesses: witnesses.clone() };
+            routes.ended.insert(own.id(), ended);
         }
         drop(routes);
         for inbox in &witnesses {
@@ -475,10 +487,12 @@ impl DelayedEnvelope {
         let link = routes.links.get_or_default((from, to));
         let Some(inbox) = inbox.filter(|_| !link.faults.is_cut) else {
             link.counts.dropped += copies;
+            repeat_report(routes, to);
             return;
         };
         link.counts.sent += copies;
-        let ended_at = if delay.is_zero() { None } else { routes.ended_at.get(&from).copied() };
+        let ended_at =
+            routes.ended.get(&from).filter(|_| !delay.is_zero()).map(|node| node.ended_at);
         drop(routes);
 
         // Ignore errors: the node counts the envelopes that it rejects.
@@ -492,6 +506,28 @@ impl DelayedEnvelope {
             inbox.report_gone(from, at);
         }
     }
+}
+
+/// Reports the end of `node` again, as a real transport does after each refused connection.
+///
+/// One report is not enough, because it expires if the election of a new leader takes long.
+fn repeat_report(mut routes: MutexGuard<'_, RouteTable>, node: NodeId) {
+    let Some(ended) = routes.ended.get_mut(&node) else { return };
+    let now = system_now();
+    if now.duration_since(ended.reported_at) < REPORT_INTERVAL {
+        return;
+    }
+    ended.reported_at = now;
+    let ended_at = ended.ended_at;
+    let witnesses = ended.witnesses.clone();
+    drop(routes);
+    for inbox in &witnesses {
+        inbox.report_gone(node, ended_at);
+    }
+}
+
+fn system_now() -> std::time::Instant {
+    MonotonicClock::start().system_time(Instant::default())
 }
 
 #[expect(clippy::disallowed_methods, reason = "it ends when the network is dropped")]

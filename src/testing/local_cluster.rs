@@ -239,9 +239,9 @@ impl LocalCluster {
 
     /// Stops a member at once, as if its process had ended.
     ///
-    /// Its pending calls fail, the other members elect a leader after their election timeout, and
-    /// its sessions last until they expire. Its disk loses nothing: `quorate-sim` simulates power
-    /// failures. The call does nothing if the member has already stopped.
+    /// Its pending calls fail, and the other members notice the crash at once. Its sessions last
+    /// until they expire, unless they have `end_on_crash`. Its disk loses nothing: `quorate-sim`
+    /// simulates power failures. The call does nothing if the member has already stopped.
     ///
     /// # Errors
     ///

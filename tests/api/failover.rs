@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate::{ErrorKind, LinkFaults};
 
-use super::cluster::{ClusterChecks, hasty, open, open_with, value};
+use super::cluster::{ClusterChecks, ELECTION_TIMEOUT, TIMEOUT, hasty, open, open_with, value};
 
 #[test]
 fn the_others_continue_without_the_leader() {
@@ -53,6 +53,31 @@ fn a_role_that_ends_on_a_crash_is_free_at_once() {
         drop(store.lock("l").acquire(&session).timeout(Duration::from_secs(60)).wait().unwrap());
         assert_eq!(holder.join().unwrap().unwrap_err().kind(), ErrorKind::Closed);
     }
+}
+
+/// `LSE-30`: the network repeats its report, because the first one can be lost or expire.
+#[test]
+fn a_crash_ends_a_session_although_the_next_election_is_late() {
+    let cluster = open(3);
+    let leader = cluster.leader();
+    let others = [(leader + 1) % 3, (leader + 2) % 3];
+    let store = cluster.store_at(leader);
+    let session = store.session(Duration::from_secs(3_600)).end_on_crash().wait().unwrap();
+    let _guard = store.lock("l").acquire(&session).wait().unwrap();
+    let mut cut = LinkFaults::default();
+    cut.is_cut = true;
+    for (from, to) in [(others[0], others[1]), (others[1], others[0])] {
+        // The read makes the member learn of the leader's boot.
+        cluster.store_at(from).get("k").wait().unwrap();
+        cluster.network().set_faults(cluster.id(from), cluster.id(to), cut);
+    }
+    cluster.crash(leader).wait().unwrap();
+    let store = cluster.store_at(others[0]);
+    store.get("k").timeout(2 * ELECTION_TIMEOUT).wait().unwrap_err();
+
+    cluster.network().heal_all();
+    let session = store.session(TIMEOUT).wait().unwrap();
+    drop(store.lock("l").acquire(&session).timeout(TIMEOUT).wait().unwrap());
 }
 
 /// `LIN-14`: a leader that is closed transfers its leadership, so no election timeout passes.

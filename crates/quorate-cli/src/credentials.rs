@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ArgMatches;
+use jiff::Timestamp;
 use pem::{EncodeConfig, LineEnding, Pem};
 use quorate_tcp::internals::{ANY_MEMBER, CLIENTS_AUTHORITY, MEMBERS_AUTHORITY, OPERATOR};
 use rcgen::{
@@ -18,6 +19,8 @@ use rcgen::{
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
 };
 use tempfile::NamedTempFile;
+use x509_cert::Certificate;
+use x509_cert::der::Decode;
 
 use crate::output::{Field, Output};
 
@@ -93,9 +96,24 @@ pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
             write(&path, &authorities.issue(name, DAY * days)?, change)?;
         }
         let file = Field::Text(path.display().to_string());
-        out.row(vec![("file", file), ("change", Field::Text(change.as_str().to_owned()))]);
+        let change = Field::Text(change.as_str().to_owned());
+        let expiry = read_expiry(&path);
+        if expiry.is_some_and(|expiry| expiry < Timestamp::now()) {
+            out.note(format_args!("warning: {name}.pem has expired: `--renew {name}` replaces it"));
+        }
+        let expires = expiry.map_or(Field::Missing, |expiry| Field::Text(expiry.to_string()));
+        out.row(vec![("file", file), ("change", change), ("expires", expires)]);
     }
     Ok(())
+}
+
+/// Returns when the certificate in a file expires, or `None` if the file is damaged.
+fn read_expiry(path: &Path) -> Option<Timestamp> {
+    let sections = pem::parse_many(fs::read(path).ok()?).ok()?;
+    let section = sections.iter().find(|section| section.tag() == "CERTIFICATE")?;
+    let certificate = Certificate::from_der(section.contents()).ok()?;
+    let since_epoch = certificate.tbs_certificate().validity().not_after.to_unix_duration();
+    Timestamp::UNIX_EPOCH.checked_add(since_epoch).ok()
 }
 
 /// Accepts a name that is also a safe name for a file, even where the case does not count.

@@ -271,3 +271,19 @@ fn files_are_private_and_change_only_after_a_question() {
     fs::copy(service.processes.dir("other").join("authorities.key"), keys).unwrap();
     service.check("credentials new", 2, "one directory for each cluster");
 }
+
+#[test]
+fn an_expired_file_is_listed_with_a_warning() {
+    let service = Service::new();
+    let mut params = rcgen::CertificateParams::default();
+    params.not_after = rcgen::date_time_ymd(2020, 1, 2);
+    let expired = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+    let mut sections = pem::parse_many(&service.files()["worker.pem"]).unwrap();
+    sections.retain(|section| section.tag() != "CERTIFICATE");
+    sections.push(pem::Pem::new("CERTIFICATE", expired.der().to_vec()));
+    let worker = service.processes.dir("credentials").join("worker.pem");
+    fs::write(worker, pem::encode_many(&sections)).unwrap();
+    for expected in ["worker.pem has expired", "2020-01-02T00:00:00Z"] {
+        service.check("credentials", 0, expected);
+    }
+}

@@ -14,7 +14,7 @@ use quorate::schedule::ScheduleRunner;
 use super::Replica;
 use crate::scoped_task::ScopedTask;
 
-/// The default of [`Task::grace`], which equals that of a role.
+/// The default of [`Task::grace`].
 const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 
 /// The work that [`Replica::run`] accepts. Its errors convert to `E`, and its values are dropped.

@@ -189,9 +189,7 @@ fn check_addresses<'a>(
 ) -> Result<AddressPart<'a>> {
     let mut first = None;
     for address in addresses {
-        let host = address.host();
-        let is_unspecified = host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
-        if address.port().is_none() || is_unspecified || host.contains(char::is_whitespace) {
+        if address.port().is_none() || !is_reachable_host(address.host()) {
             let location = address.location;
             let text = format!("{location:?} is invalid: set it to {}", meaning_of(setting));
             return Err(invalid(setting, text));
@@ -199,6 +197,17 @@ fn check_addresses<'a>(
         first.get_or_insert(address);
     }
     first.ok_or_else(|| missing(setting))
+}
+
+/// Returns whether `host` is one name or one specific IP address, with or without an IPv6 zone.
+fn is_reachable_host(host: &str) -> bool {
+    let (host, _zone) = host.split_once('%').unwrap_or((host, ""));
+    match host.parse::<IpAddr>() {
+        Ok(ip) => !ip.is_unspecified(),
+        Err(_) => {
+            host.chars().all(|character| character.is_alphanumeric() || "-_.".contains(character))
+        }
+    }
 }
 
 pub(super) struct ReplicaPorts {

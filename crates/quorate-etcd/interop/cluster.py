@@ -26,7 +26,6 @@ UNUSED_PORTS = random.sample(range(20000, 32000), 1000)
 
 def argument_parser(description):
     """Returns a parser with the options that all checks have."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # An exception stops the members.
     sys.stdout.reconfigure(line_buffering=True)
     parser = argparse.ArgumentParser(description=description,
                                      formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -129,6 +128,7 @@ class Cluster:
             self.make_certificates()
 
     def __enter__(self):
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # An exception stops the members.
         return self
 
     def __exit__(self, kind, *_):

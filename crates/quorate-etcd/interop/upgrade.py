@@ -1,9 +1,10 @@
 #!/usr/bin/env -S python3 -B
 """Upgrades three members one at a time, while a writer uses each of them.
 
-One member returns to the old build in between. No acknowledged write and no lease may be lost. If
-the new build has a new format, the format must rise, and the old build must then refuse a
-directory. Finally, the new build restores a backup of the old one, and serves a client of it.
+As in the guide, the first rollout keeps the format, and one member then returns to the old build.
+If the new build has a new format, a second rollout must raise it, and the old build must then refuse
+a directory. No acknowledged write and no lease may be lost. Finally, the new build restores a backup
+of the old build, and serves a client of the old build.
 
 Each folder has the programs `quorate-etcd` and `compatibility`. `.ci/check-upgrade` builds them.
 """
@@ -22,6 +23,7 @@ from cluster import (ADDRESS, Cluster, eventually, expect, expect_in, free_port,
 from packages import run
 
 WRITES_PER_STEP = 20
+RAISED = "the cluster format has risen"
 
 
 def encoded(text):
@@ -72,16 +74,30 @@ class Upgrade:
 
         eventually(check)
 
-    def launch(self, member, build):
+    def launch(self, member, build, *flags):
         self.cluster.server = build / "quorate-etcd"
-        settings = self.cluster.settings(member)
-        self.cluster.launch(member, [f"--{name}={value}" for name, value in settings.items()])
+        settings = [f"--{name}={value}" for name, value in self.cluster.settings(member).items()]
+        self.cluster.launch(member, [*settings, *flags])
 
-    def replace(self, position, build):
-        member = self.cluster.members[position]
+    def replace(self, member, build, *flags):
         expect(member.stop(), 0)
-        self.launch(member, build)
+        self.launch(member, build, *flags)
         self.cluster.wait_until_healthy()
+        self.wait_for_writes()
+
+    def wait_for_format(self, build):
+        """Waits until all members have the newest format of a build, and a snapshot in it."""
+
+        def check(member):
+            lines = self.cluster.http_get(member, "/metrics").splitlines()
+            formats = [float(line.split()[-1]) for line in lines if line.startswith("quorate_format{")]
+            expect(max(formats, default=None), newest_format(build))
+            log = (self.cluster.folder / f"{member.name}.log").read_text()
+            if RAISED in log:
+                expect_in("saved a snapshot", log.rpartition(RAISED)[2])
+
+        for member in self.cluster.members:
+            eventually(lambda: check(member))
         self.wait_for_writes()
 
 
@@ -89,29 +105,21 @@ def newest_format(build):
     return int(run(build / "compatibility", "format"))
 
 
-def upgrade_two_members(upgrade):
-    upgrade.replace(0, upgrade.new)
-    upgrade.replace(1, upgrade.new)
-
-
-def roll_one_back_and_upgrade_it_again(upgrade):
-    upgrade.replace(0, upgrade.old)
-    upgrade.replace(0, upgrade.new)
-
-
-def upgrade_the_last_member(upgrade):
-    upgrade.replace(2, upgrade.new)
-
-
-def all_members_have_the_newest_format(upgrade):
-    def check(member):
-        lines = upgrade.cluster.http_get(member, "/metrics").splitlines()
-        formats = [float(line.split()[-1]) for line in lines if line.startswith("quorate_format{")]
-        expect(max(formats, default=None), newest_format(upgrade.new))
-
+def upgrade_all_members_with_max_format(upgrade):
+    upgrade.wait_for_format(upgrade.old)
     for member in upgrade.cluster.members:
-        eventually(lambda: check(member))
-    upgrade.wait_for_writes()
+        upgrade.replace(member, upgrade.new, f"--max-format={newest_format(upgrade.old)}")
+
+
+def roll_one_member_back(upgrade):
+    upgrade.replace(upgrade.cluster.members[0], upgrade.old)
+    upgrade.wait_for_format(upgrade.old)
+
+
+def upgrade_all_members_to_the_newest_format(upgrade):
+    for member in upgrade.cluster.members:
+        upgrade.replace(member, upgrade.new)
+    upgrade.wait_for_format(upgrade.new)
 
 
 def no_write_and_no_lease_is_lost(upgrade):
@@ -153,8 +161,10 @@ def main():
     parser.add_argument("old", type=Path, help="the folder of the old build")
     parser.add_argument("new", type=Path, help="the folder of the new build")
     builds = parser.parse_args()
-    steps = [upgrade_two_members, roll_one_back_and_upgrade_it_again, upgrade_the_last_member,
-             all_members_have_the_newest_format, no_write_and_no_lease_is_lost,
+    if newest_format(builds.new) - newest_format(builds.old) not in (0, 1):
+        parser.error("the new build must have the format of the old build, or the next one")
+    steps = [upgrade_all_members_with_max_format, roll_one_member_back,
+             upgrade_all_members_to_the_newest_format, no_write_and_no_lease_is_lost,
              an_old_backup_and_an_old_client_work]
     if newest_format(builds.new) > newest_format(builds.old):
         steps.append(the_old_build_refuses_a_directory)

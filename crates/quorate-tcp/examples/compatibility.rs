@@ -39,7 +39,7 @@ async fn main() -> Result<()> {
 async fn back_up(dir: &str, file: &str) -> Result<()> {
     let config = Config::new("a", dir).found_if_all_empty(true);
     let node = Node::open(config, LocalNetwork::new().endpoint()).await?;
-    node.wait_ready(TIMEOUT).await?;
+    wait_for_newest_format(&node).await?;
     node.store().put("leased", "value").ttl(TTL).await?;
     node.store().queue("jobs").enqueue("stored").ordering_key("key").await?;
     node.backup(file).await?;
@@ -49,10 +49,19 @@ async fn back_up(dir: &str, file: &str) -> Result<()> {
 async fn serve(dir: &str, file: &str, address: &str) -> Result<()> {
     let node = Node::open(Config::new("a", dir), LocalNetwork::new().endpoint()).await?;
     node.found_from(file).await?;
-    node.wait_ready(TIMEOUT).await?;
+    wait_for_newest_format(&node).await?;
     let _listener = serve_clients_without_tls(&node, address, Access::all())?;
     println!("serving");
     pending().await
+}
+
+/// Waits for the raise, because a new cluster begins in the older format of its founder.
+async fn wait_for_newest_format(node: &Node) -> Result<()> {
+    node.wait_ready(TIMEOUT).await?;
+    while node.status().format != FormatRange::SUPPORTED.newest() {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    Ok(())
 }
 
 async fn run_client(address: &str) -> Result<()> {

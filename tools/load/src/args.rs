@@ -52,7 +52,7 @@ pub(crate) struct LoadOptions {
     /// How the writers of the watch workloads run
     #[arg(long, default_value = "callers")]
     pub(crate) writers: WriterKind,
-    /// The puts per second in the paced watch workloads, and the jobs in `soak --via clients`
+    /// Puts per second in the paced watch workloads, or jobs per second in `soak --via clients`
     #[arg(long, default_value_t = 100.0)]
     pub(crate) rate: f64,
     /// The size of each value in bytes

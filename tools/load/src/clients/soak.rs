@@ -94,6 +94,9 @@ impl ClientBench<'_> {
             }
             // The line shows that the process has connected.
             process.receive()?;
+            if let Some(status) = process.child.try_wait()? {
+                return Err(format!("a client has ended by itself: {status}").into());
+            }
             counts.visitors.fetch_add(2, Ordering::Relaxed);
         }
     }
@@ -109,6 +112,9 @@ impl ClientBench<'_> {
             sleep(self.options.interval).await;
             for (at, process) in cluster.process_ids().into_iter().enumerate() {
                 let name = format!("m{at}");
+                if machine::open_files(process) == 0 {
+                    return Err(format!("the member {name} has ended").into());
+                }
                 let dir = cluster_dir(self.options).join(&name);
                 let mut record = process_usage(&name, process, begun);
                 record.set("disk_mb", machine::disk_mb(&dir, &|_| true));

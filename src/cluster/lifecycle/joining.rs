@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | an unused invitation for the address | binds the node that answers there | the same |
 //! | a member with the name that responds | refuses | the same |
+//! | a silent member whose route has just changed | refuses, while it reconnects | the same |
 //! | a silent replacement of the node | replaces it after `remove_after` | refuses |
 //! | a silent member with the name | replaces it | the same, if it has the address too |
 //! | none of these | adds a learner, if necessary in place of a silent one | refuses |
@@ -76,8 +77,8 @@ fn acknowledged_entry(
     let MemberIdentity { node: id, incarnation, .. } = report.member?;
     let member = view.members.get(id)?;
     let (index, term) = view.cx.peers.by_id.get(&id)?.acknowledged;
-    let is_sender = member.incarnation == Some(incarnation) && is_at(view, member, from);
-    is_sender.then_some(AcknowledgedEntry { member: id, index, term })
+    let entry = AcknowledgedEntry { member: id, index, term };
+    is_sender(view, member, from, incarnation).then_some(entry)
 }
 
 /// Truncates a refusal's reason to `MAX_REASON_BYTES`. A reason can list many addresses.
@@ -116,9 +117,8 @@ fn cluster_view_for(
     from: &Contact,
     incarnation: Incarnation,
 ) -> Option<ClusterView> {
-    let is_sender =
-        |member: &Member| member.incarnation == Some(incarnation) && is_at(view, member, from);
-    view.members.iter().any(is_sender).then(|| view.members.view())
+    let is_member = view.members.iter().any(|member| is_sender(view, member, from, incarnation));
+    is_member.then(|| view.members.view())
 }
 
 /// Returns the cluster view for a node that runs a current or former member of this cluster.
@@ -134,6 +134,16 @@ fn cluster_view_for_member(
     let without_secrets = || ClusterView { secrets: Vec::new(), ..view.members.view() };
     cluster_view_for(view, from, incarnation)
         .or_else(|| view.cx.settings.autopilot.then(without_secrets))
+}
+
+/// Returns whether `member` is the sender `from`, which claims to have `incarnation`.
+fn is_sender(
+    view: &LifecycleView<'_>,
+    member: &Member,
+    from: &Contact,
+    incarnation: Incarnation,
+) -> bool {
+    member.incarnation == Some(incarnation) && is_at(view, member, from)
 }
 
 /// Returns whether the sender `from` may speak for `member`.
@@ -216,7 +226,7 @@ fn change_for(
     let peer = replaced.and_then(|member| view.cx.peers.by_id.get(&member.id));
     let reconnect_time = view.cx.settings.election * RECONNECT_TIMEOUTS;
     if peer.is_some_and(|peer| peer.has_new_route(view.cx.now, reconnect_time)) {
-        return Err(format!("the leader is reconnecting to the member {name:?}: wait"));
+        return Err(format!("the leader is reconnecting to {name:?}: wait {reconnect_time:?}"));
     }
     // A replacement that has the node's own address cannot run any more.
     if let Some(replacement) =

@@ -24,7 +24,7 @@ use crate::api::call::CallContext;
 use crate::api::{SessionRef, run_fenced};
 use crate::base::sync::Mutex;
 use crate::base::waker_set::WakerSlot;
-use crate::coordination::role::{RoleLoop, Tenure, keep_role};
+use crate::coordination::role::{OverdueAction, RoleLoop, Tenure, keep_role};
 use crate::error::{Error, Result};
 
 /// The maximum number of jobs that a worker runs at a time. On a client, each running job can
@@ -115,7 +115,7 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
         let queue = self.clone();
         let options = WorkerOptions::new();
         let log = Arc::new(FailureLog::new(self.name.clone()));
-        keep_role(&self.store, "worker", &self.name, options.clone(), move |tenure| {
+        let role = keep_role(&self.store, "worker", &self.name, options.clone(), move |tenure| {
             let worker = Worker {
                 queue: queue.clone(),
                 settings: *options.0.lock(),
@@ -124,7 +124,9 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
                 threads: threads.clone(),
             };
             worker.serve(new_work.clone())
-        })
+        });
+        // Wait for the acks beyond the grace period, because closing the session can overtake them.
+        role.when_overdue(OverdueAction::AwaitTenure)
     }
 }
 
@@ -224,8 +226,7 @@ impl<T: ?Sized> Worker<T> {
         let mut supply = JobSupply::new(consumer, tenure.monitor().retry());
         let mut running = FuturesUnordered::new();
         let mut stopped = pin!(tenure.stop.raised().fuse());
-        // Wait for the acks beyond the grace period, because closing the session can overtake them.
-        let mut overdue = Box::pin(tenure.enforce_grace().fuse());
+        let mut overdue = Box::pin(tenure.overdue().fuse());
         let mut thread_waker = self.threads.as_ref().map(|threads| WakerSlot::new(&threads.wakers));
         poll_fn(move |context| {
             if stopped.as_mut().poll(context).is_ready() {

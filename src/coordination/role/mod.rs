@@ -119,12 +119,27 @@ struct RoleOptions {
     grace: Duration,
     stall_timeout: Option<Duration>,
     ends_on_crash: bool,
+    overdue: OverdueAction,
+}
+
+/// What the loop does with a tenure that is [overdue](Tenure::overdue).
+#[derive(Clone, Copy, Debug)]
+pub(super) enum OverdueAction {
+    DropTenure,
+    /// The tenure drops the work by itself, and finishes its own writes before the session closes.
+    AwaitTenure,
 }
 
 impl Default for RoleOptions {
     fn default() -> Self {
         let ttl = Duration::from_secs(10);
-        Self { ttl, grace: DEFAULT_GRACE, stall_timeout: None, ends_on_crash: false }
+        Self {
+            ttl,
+            grace: DEFAULT_GRACE,
+            stall_timeout: None,
+            ends_on_crash: false,
+            overdue: OverdueAction::DropTenure,
+        }
     }
 }
 
@@ -161,6 +176,11 @@ where
     F: Future<Output = Result<T, E>>,
     E: From<Error>,
 {
+    pub(super) fn when_overdue(self, action: OverdueAction) -> Self {
+        self.control.change_options(|options| options.overdue = action);
+        self
+    }
+
     /// Sets the TTL of the sessions: how long others wait for the role after this process has died.
     ///
     /// The default is 10 s. A TTL below the [minimum](crate::lease::OpenSession) is raised to the

@@ -5,12 +5,13 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+
 use super::handle::{EndOnDrop, HeldRole, RoleControl};
 use super::work_error::find_store_error;
-use super::{RoleOptions, StopSignal, WorkError, run_unless};
+use super::{OverdueAction, RoleOptions, StopSignal, WorkError, run_unless};
 use crate::api::retry::{LoopMonitor, Retry, ends_loops, pause};
 use crate::api::{Session, SessionRef, Store};
-use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -25,8 +26,6 @@ pub(in crate::coordination) struct Tenure {
     /// Raised when the work must finish. The work then has `grace` to return before it is dropped.
     pub(in crate::coordination) stop: StopSignal,
     pub(in crate::coordination) grace: Duration,
-    /// See [`enforce_grace`](Self::enforce_grace).
-    enforces_grace: Arc<AtomicBool>,
     control: Arc<RoleControl>,
 }
 
@@ -57,28 +56,8 @@ impl Tenure {
         &self.control.monitor
     }
 
-    /// Returns a future that completes after the grace period. The caller must then drop the work.
-    ///
-    /// The loop then lets the tenure finish its own writes before the session is closed.
-    pub(in crate::coordination) fn enforce_grace(&self) -> impl Future<Output = ()> + use<> {
-        self.enforces_grace.store(true, Ordering::Relaxed);
-        self.overdue()
-    }
-
-    /// Returns a future that completes when the loop must drop this tenure.
-    fn cutoff(&self) -> impl Future<Output = ()> + use<> {
-        let overdue = self.overdue();
-        let enforces_grace = Arc::clone(&self.enforces_grace);
-        async move {
-            overdue.await;
-            if enforces_grace.load(Ordering::Relaxed) {
-                pending::<()>().await;
-            }
-        }
-    }
-
     /// Returns a future that completes when a stop was requested and any grace period has passed.
-    fn overdue(&self) -> impl Future<Output = ()> + use<> {
+    pub(in crate::coordination) fn overdue(&self) -> impl Future<Output = ()> + use<> {
         let control = Arc::clone(&self.control);
         let stop = self.stop.clone();
         let grace = self.grace;
@@ -145,10 +124,12 @@ where
                     session: Session::shared(&session_ref),
                     stop: stop.clone(),
                     grace: options.grace,
-                    enforces_grace: Arc::default(),
                     control: Arc::clone(control),
                 };
-                let cutoff = tenure.cutoff();
+                let cutoff = match options.overdue {
+                    OverdueAction::DropTenure => tenure.overdue().left_future(),
+                    OverdueAction::AwaitTenure => pending().right_future(),
+                };
                 let served = Box::pin(run_unless(cutoff, serve(tenure)));
                 let watched = run_unless(report_polls(&store, &session_ref, &options), served);
                 // Read `stop` now, before closing the session. Otherwise a resignation during

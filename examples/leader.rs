@@ -48,7 +48,7 @@ fn run_jobs(
 ) -> Result<()> {
     for job in 0..JOBS {
         let key = format!("completed/{job:02}");
-        if store.get(key.clone()).wait()?.kv.is_some() {
+        if store.get(key.clone()).wait()?.is_some() {
             continue;
         }
         // Run the job here. Send `leadership.token()` with every request to another system.

@@ -96,8 +96,12 @@ pub enum ErrorKind {
     /// members.
     NoQuorum,
     /// The member was removed from its cluster.
+    ///
+    /// A running node reports `Halted` instead. [`Error::is_removed`] tests for both.
     Removed,
     /// The data directory is an old copy, and the member cannot heal by itself.
+    ///
+    /// A running node reports `Halted` instead. [`Error::is_data_lost`] tests for both.
     DataLost,
     /// The node is closed or closing, or the client is disconnected.
     Closed,
@@ -112,6 +116,8 @@ pub enum ErrorKind {
     /// The directory belongs to another cluster or member.
     Foreign,
     /// This release does not support the format of a file, a cluster or a client.
+    ///
+    /// A running node reports `Halted` instead. [`Error::is_unsupported_format`] tests for both.
     UnsupportedFormat,
     /// Stored bytes are damaged.
     Corrupt,
@@ -244,7 +250,7 @@ impl Error {
 
     /// Returns the kind of the error.
     ///
-    /// The `is_*` methods test what `==` cannot: several kinds, a kind with a value, or a cause.
+    /// Each `is_*` method tests several kinds, a kind with a value, or a cause.
     ///
     /// ```no_run
     /// # fn example(store: quorate::Store) -> quorate::Result<()> {

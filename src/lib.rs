@@ -196,7 +196,8 @@
 //! - `serde`: [`Config`] implements `Deserialize`. Ids such as [`Revision`] implement `Serialize`
 //!   and `Deserialize`. Responses, events and all descriptions of a state, such as [`Status`] and
 //!   [`JobInfo`](queue::JobInfo), implement `Serialize`. In JSON, a key or a value is a string if
-//!   it is UTF-8, and a list of bytes otherwise. `Store::typed` stores Rust types as values.
+//!   it is UTF-8, and a list of bytes otherwise. `Store::typed` stores Rust types as values. Its
+//!   events decode their values on demand, so serialize their `value()`.
 //! - `cron`: [schedules](guides::schedules) can have a cron pattern and a time zone.
 //! - `metrics`: each node publishes [metrics](Node#metrics) for an operator.
 //! - `test-util`: `LocalCluster::open(3)` starts a throwaway cluster for a test, which can stop,
@@ -214,6 +215,7 @@
 //! - [`inspect`]
 //! - [`backup`] with [`Backup::write`] and [`Node::backup_reader`]
 //! - [`Attributes`](kv::Attributes), and the functions that return, compare or await them
+//! - in `quorate-tcp`, `administer` and the JSON of the web page
 //! - everything that the feature `internals` adds
 //!
 //! The texts of errors, obstacles and alarms can change too, and serialized types can gain fields.

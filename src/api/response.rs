@@ -132,6 +132,8 @@ impl DeleteResponse {
 }
 
 /// The response to an [`Enqueue`](crate::queue::Enqueue).
+///
+/// To let another process wait for the outcome, send it a [`Receipt`](crate::queue::Receipt).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]

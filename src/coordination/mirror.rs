@@ -103,7 +103,7 @@ impl DirectoryMirror {
                 PullResult::Item(()) => match derive(&self.directory) {
                     Ok(state) if last.as_ref() == Some(&state) => {}
                     Ok(state) => return PullResult::Item(last.insert(state).clone()),
-                    Err(error) => return PullResult::End(WatchEnd::Failed(error.into())),
+                    Err(error) => return PullResult::End(WatchEnd::Failed(error)),
                 },
                 PullResult::Pending => return PullResult::Pending,
                 PullResult::Yield => return PullResult::Yield,

@@ -387,8 +387,8 @@ async fn states_are_json_with_readable_keys(via: Via) -> anyhow::Result<()> {
         "create_revision": revision, "mod_revision": revision,
     });
     assert_eq!(to_value(store.get("k").await?)?["kv"], kv);
-    let events = to_value(watcher.next().await.unwrap()?.events())?;
-    assert_eq!(events, json!([{ "kind": "put", "kv": kv, "prev": null }]));
+    let events = &to_value(watcher.next().await.unwrap()?)?["events"];
+    assert_eq!(*events, json!([{ "kind": "put", "kv": kv, "prev": null }]));
 
     let jobs = store.queue("jobs");
     let job = jobs.enqueue("").ordering_key("tenant").keep_outcome(MINUTE).await?;

@@ -92,7 +92,7 @@ async fn execute(node: &Node, words: &[&str]) -> Result<String> {
             let lines: String = found.kvs.iter().map(|kv| format!("\n  {}", show(kv))).collect();
             format!("{} keys{lines}", found.count)
         }
-        ["status"] => format!("{:?}", node.status()),
+        ["status"] => format!("{:?}, alarms: {:?}", node.status(), node.alarms()),
         ["obstacle"] => node.status().obstacle.unwrap_or_default(),
         ["voters", count] => {
             node.members().set_voters(count.parse()?).await?;

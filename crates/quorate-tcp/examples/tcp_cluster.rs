@@ -23,7 +23,6 @@
 
 use std::env;
 use std::error::Error;
-use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::members::MemberInfo;
@@ -70,7 +69,7 @@ pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
         }
         Err(_) => TcpTransport::bind_without_tls(address)?,
     };
-    let node = Arc::new(Node::open(serde_json::from_value(config)?, transport).await?);
+    let node = Node::open(serde_json::from_value(config)?, transport).await?;
 
     println!("{name} is open: {COMMANDS}");
     let mut lines = BufReader::new(stdin()).lines();
@@ -78,7 +77,7 @@ pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
         if line == "leave" {
             return Ok(node.leave(CLOSE_TIMEOUT).await?);
         }
-        let node = Arc::clone(&node);
+        let node = node.clone();
         // The next command does not wait for this one.
         tokio::spawn(async move {
             let words: Vec<&str> = line.splitn(3, ' ').collect();
@@ -117,7 +116,7 @@ async fn execute(node: &Node, words: &[&str]) -> Result<String, Box<dyn Error + 
             let lines: String = found.kvs.iter().map(|kv| format!("\n  {}", show(kv))).collect();
             format!("{} keys{lines}", found.count)
         }
-        ["status"] => format!("{:#?}", node.status()),
+        ["status"] => format!("{:#?}\nalarms: {:#?}", node.status(), node.alarms()),
         ["hash"] => format!("{:?}", node.hash().await?),
         ["members"] => {
             let list = members.list().await?;

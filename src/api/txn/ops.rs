@@ -7,8 +7,6 @@
 //! `is_invalid`: an option on the wrong kind of operation, and a getter for the wrong kind of
 //! response.
 
-use std::sync::Arc;
-
 use super::{Compare, TxnOp};
 use crate::api::call::{Method, MethodCall};
 use crate::api::read::GetQuery;
@@ -60,7 +58,7 @@ pub(in crate::api) enum OpKind {
     Txn(TxnOp),
     Job(JobCommand),
     /// The transaction fails with this error, and is not submitted.
-    Failed(Arc<Error>),
+    Failed(Error),
 }
 
 #[derive(Clone, Debug)]
@@ -90,7 +88,7 @@ impl PutOp {
 
 impl OpKind {
     fn failed(error: Error) -> Self {
-        Self::Failed(Arc::new(error))
+        Self::Failed(error)
     }
 }
 
@@ -202,7 +200,7 @@ impl Op {
             }
             OpKind::Txn(txn) => OpCommand::Txn(txn.to_command(txn_store)?),
             OpKind::Job(job) => OpCommand::Job(job.clone()),
-            OpKind::Failed(error) => return Err(Error::clone(error)),
+            OpKind::Failed(error) => return Err(error.clone()),
         })
     }
 }

@@ -20,15 +20,16 @@ use crate::mvcc::Event;
 /// # }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct WatchBatch {
     events: Vec<Event>,
     revision: Revision,
-    fragment: bool,
+    is_fragment: bool,
 }
 
 impl WatchBatch {
-    pub(super) fn new(events: Vec<Event>, revision: Revision, fragment: bool) -> Self {
-        Self { events, revision, fragment }
+    pub(super) fn new(events: Vec<Event>, revision: Revision, is_fragment: bool) -> Self {
+        Self { events, revision, is_fragment }
     }
 
     /// Returns the events in the order in which they happened.
@@ -58,7 +59,7 @@ impl WatchBatch {
     ///
     /// Always false unless [`Watch::fragment_bytes`](crate::watch::Watch::fragment_bytes) was set.
     pub fn is_fragment(&self) -> bool {
-        self.fragment
+        self.is_fragment
     }
 
     /// Returns the events of each revision separately.

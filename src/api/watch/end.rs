@@ -48,7 +48,7 @@ pub enum WatchEnd {
     /// The node was closed.
     Closed,
     /// The node has halted because of this error.
-    Halted(std::sync::Arc<Error>),
+    Halted(Error),
     /// The watcher has failed with this error:
     ///
     /// - The member has refused the watcher of a client, for example because it lacks the access.
@@ -56,7 +56,7 @@ pub enum WatchEnd {
     /// - The value of an event is damaged on the disk, and no other member has supplied it.
     /// - The state of the node has [diverged](crate::CheckStatus::divergence_alarm), so the last
     ///   events may have been wrong.
-    Failed(std::sync::Arc<Error>),
+    Failed(Error),
 }
 
 /// Describes the compaction that ended a watcher, and offers a way to continue.
@@ -115,7 +115,7 @@ impl From<WatchEnd> for Error {
             }
             WatchEnd::NoLeader => Self::new(ErrorKind::Unavailable, text),
             WatchEnd::Closed => Self::new(ErrorKind::Closed, text),
-            WatchEnd::Halted(error) | WatchEnd::Failed(error) => Self::clone(&error),
+            WatchEnd::Halted(error) | WatchEnd::Failed(error) => error,
         }
     }
 }

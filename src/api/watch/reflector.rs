@@ -66,7 +66,7 @@ pub(crate) struct Reflector {
     /// Completes when one of the unreadable values of the last listing is readable.
     repaired: Option<StepsLeft<()>>,
     /// The error with which the watcher of the last listing has failed.
-    failure: Option<Arc<Error>>,
+    failure: Option<Error>,
     monitor: Arc<LoopMonitor>,
     retry: Retry,
     end_state: WatchEndState,
@@ -136,7 +136,7 @@ impl Reflector {
 
     /// Returns the error with which the watcher has failed, until a new listing has succeeded.
     pub(crate) fn failure(&self) -> Option<&Error> {
-        self.failure.as_deref()
+        self.failure.as_ref()
     }
 
     /// Like `try_pull`, but returns an error that ends loops as `Err`.
@@ -164,7 +164,7 @@ impl Reflector {
                         self.phase = Phase::Outdated;
                     }
                     PullResult::End(WatchEnd::Failed(error)) => {
-                        self.failure = Some(Arc::clone(&error));
+                        self.failure = Some(error.clone());
                         let ran_for = self.store().now().since(self.listed_at);
                         self.start_pause(Error::clone(&error), ran_for)?;
                     }
@@ -239,7 +239,7 @@ impl Pull for Reflector {
         self.advance(waker).unwrap_or_else(|error| {
             self.phase = Phase::Outdated;
             PullResult::End(match self.store().check_open() {
-                Ok(()) => WatchEnd::Failed(error.into()),
+                Ok(()) => WatchEnd::Failed(error),
                 Err(_) => end_after_shutdown(self.store()),
             })
         })

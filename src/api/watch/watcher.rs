@@ -1,7 +1,6 @@
 //! A single watcher.
 
 use std::fmt;
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -221,11 +220,7 @@ pub(super) fn convert_output(
 /// Returns the `WatchEnd` that a watcher reports after its backend has shut down.
 pub(super) fn end_after_shutdown(store: &Store) -> WatchEnd {
     let error = store.shutdown_error();
-    if error.kind() == ErrorKind::Halted {
-        WatchEnd::Halted(Arc::new(error))
-    } else {
-        WatchEnd::Closed
-    }
+    if error.kind() == ErrorKind::Halted { WatchEnd::Halted(error) } else { WatchEnd::Closed }
 }
 
 impl fmt::Debug for Watcher {

@@ -423,7 +423,7 @@ impl ClientState {
         if let Err(refusal) = self.connection.check_not_refused() {
             self.writes.fail_callers(cx, &refusal);
             self.lookups.fail_all(cx, &refusal);
-            self.watchers.end_where(cx, &RemoteEnd::Failed(Arc::new(refusal)), |_| true);
+            self.watchers.end_where(cx, &RemoteEnd::Failed(refusal), |_| true);
         }
     }
 

@@ -202,7 +202,7 @@ impl ClientWatchers {
     pub(super) fn on_failed(&mut self, cx: &mut ClientContext, id: u64, error: Error) {
         let end = match error.kind() {
             ErrorKind::Compacted(compacted) => RemoteEnd::Compacted(compacted),
-            _ => RemoteEnd::Failed(Arc::new(error)),
+            _ => RemoteEnd::Failed(error),
         };
         let waker = self.change(cx, id, |watcher| watcher.end(end));
         cx.wakeups.wakers.extend(waker);

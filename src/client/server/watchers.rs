@@ -88,7 +88,7 @@ impl LinkWatchers {
             CursorOutput::Compacted(compacted) => {
                 Error::compacted(watcher.cursor.next_revision(), compacted)
             }
-            CursorOutput::Failed(error) => Error::clone(&error),
+            CursorOutput::Failed(error) => error,
             CursorOutput::NoLeader | CursorOutput::Cancelled | CursorOutput::ShutDown => {
                 Error::closed()
             }

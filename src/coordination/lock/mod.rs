@@ -79,9 +79,9 @@ impl Lock {
     /// When `work` returns, the lock is released, and the loop ends. [`RoleLoop`] describes the
     /// options, the closure and the errors.
     ///
-    /// The loop returns `Some` with the value of `work`, also if `work` returns within the grace
-    /// period of a [stop](RoleLoop::until). It returns `None` only if it was stopped first: while
-    /// it waited for the lock, or before `work` returned a value. After a
+    /// The loop returns `Some` with the value of `work`, even if `work` returns within the grace
+    /// period of a [stop](RoleLoop::until). The loop returns `None` if it stops while it waits for
+    /// the lock, or before `work` returns a value. After a
     /// [resignation](crate::role::RoleHandle::resign), the value is discarded, and `work` runs
     /// again.
     ///

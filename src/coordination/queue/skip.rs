@@ -17,7 +17,7 @@ impl<T: ?Sized> Queue<T> {
     /// sessions and other jobs are not affected.
     ///
     /// Use it for delays of a second or more. If a delay ends by itself during the call, the call
-    /// may [`retry`](Self::retry) the job after its next attempt.
+    /// can skip the next backoff instead, or [`retry`](Self::retry) the dead letter.
     ///
     /// # Errors
     ///

@@ -78,7 +78,7 @@ pub enum CursorOutput {
     NoLeader,
     Cancelled,
     /// The member has refused the watcher of a client, or cannot read the value of an event.
-    Failed(Arc<Error>),
+    Failed(Error),
     /// The node has shut down.
     ShutDown,
 }
@@ -305,7 +305,7 @@ impl WatchCursor {
                 Ok(()) | Err(NoPage::Again) => {}
                 Err(NoPage::Loading) => return self.end_reason().unwrap_or(CursorOutput::Pending),
                 Err(NoPage::Failed(error)) => {
-                    return self.end_reason().unwrap_or_else(|| CursorOutput::Failed(error.into()));
+                    return self.end_reason().unwrap_or(CursorOutput::Failed(error));
                 }
                 Err(NoPage::Compacted(compacted)) => {
                     // GC may have advanced the cursor in `slot` past changes outside the watched
@@ -388,7 +388,7 @@ impl WatchCursor {
         // is odd while it is diverged. Fail if the epoch has changed since the watcher's creation,
         // or was odd then.
         if self.slot.epoch != self.watch_hub.epoch() || !self.slot.epoch.is_multiple_of(2) {
-            return Some(CursorOutput::Failed(Error::diverged().into()));
+            return Some(CursorOutput::Failed(Error::diverged()));
         }
         if self.state == CursorState::Left || self.watch_hub.is_shut_down.load(Ordering::SeqCst) {
             return Some(CursorOutput::ShutDown);

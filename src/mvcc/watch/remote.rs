@@ -43,7 +43,7 @@ pub struct RemoteWatcher {
 pub enum RemoteEnd {
     Compacted(Revision),
     NoLeader,
-    Failed(Arc<Error>),
+    Failed(Error),
 }
 
 impl RemoteWatcher {

@@ -26,13 +26,8 @@ pub(super) const ATTEMPTS: MetricDefinition = (
 pub(super) const DURATIONS: MetricDefinition =
     ("quorate_queue_attempt_duration_seconds", "time from a claim to its end");
 
-const STATES: [(JobState, &str); 5] = [
-    (JobState::Blocked, "blocked"),
-    (JobState::Delayed, "delayed"),
-    (JobState::Ready, "ready"),
-    (JobState::Claimed, "claimed"),
-    (JobState::Dead, "dead"),
-];
+const STATES: [JobState; 5] =
+    [JobState::Blocked, JobState::Delayed, JobState::Ready, JobState::Claimed, JobState::Dead];
 
 pub(super) fn publish(recorder: &dyn Recorder, labels: &[Label], samples: &QueueSamples) {
     for queue in &samples.named {
@@ -71,9 +66,9 @@ impl<'a> QueueSeries<'a> {
 
     /// Sets the gauges that count. `count` receives a function that selects one of the counts.
     fn set_counts(&self, count: impl Fn(&dyn Fn(&QueueCounts) -> u64) -> u64) {
-        for (state, name) in STATES {
+        for state in STATES {
             let jobs = count(&|counts| counts.of(state));
-            self.set(JOBS, Some(Label::new("state", name)), to_f64(jobs));
+            self.set(JOBS, Some(Label::new("state", state.name())), to_f64(jobs));
         }
         self.set(RETRYING, None, to_f64(count(&|counts| counts.retrying)));
         self.set(WORKERS, None, to_f64(count(&|counts| counts.workers)));

@@ -14,7 +14,7 @@
 //! ```
 //!
 //! The others check what clients observe. All members apply the same log entries in the same order,
-//! so `replay` executes them on the [reference model](model), and compares all responses with it.
+//! so `replay` executes them on the reference model (`model`), and compares all responses with it.
 //! Watchers (`watch`), locks and other users of wait queues (`lock`), observers of
 //! elections (`election`), job queues (`jobs`) and barriers (`barrier`) are compared with the
 //! same model. The deadline of a lease is compared with the time on its holder's clock when the

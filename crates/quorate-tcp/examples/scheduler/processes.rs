@@ -1,6 +1,5 @@
 //! Starts the service as a replica or as a worker. Both stop gracefully at the end of their input.
 
-use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
@@ -43,11 +42,11 @@ pub(crate) async fn run_replica(args: &[String]) -> Result<()> {
     let [certificate, key] = ["pem", "key"].map(|end| format!("{members_dir}/{name}.{end}"));
     let tls = Tls::from_pem_files(format!("{members_dir}/ca.pem"), certificate, key)?;
     let for_clients = tls.for_clients(format!("{clients_dir}/ca.pem"))?;
-    let node = Arc::new(Node::open(config, TcpTransport::bind(address, tls)?).await?);
+    let node = Node::open(config, TcpTransport::bind(address, tls)?).await?;
     let _listener = quorate_tcp::serve_clients(&node, client_address, for_clients, access)?;
 
     // Each line asks for the state of the member.
-    let asked = Arc::clone(&node);
+    let asked = node.clone();
     let shutdown = read_input(move || {
         let is_ready = asked.wait_ready(election).wait().is_ok();
         println!("state {is_ready} {}", asked.status().raft.leader == Some(asked.id()));

@@ -94,7 +94,7 @@ pub enum DiskInput {
     FreeBytes(u64),
 }
 
-/// An event that the `Replica` handles. A node that is not a member discards most of them.
+/// An event that the `RaftReplica` handles. A node that is not a member discards most of them.
 #[derive(Debug)]
 pub enum ReplicaInput {
     /// An envelope with a valid header ([`Envelope::open`]).

@@ -41,7 +41,7 @@ pub use crate::cluster::replication::RetentionPolicy;
 pub use crate::cluster::replication::inspect::{
     BoundedSize, CoreInspector, RepairCounts, ReplicaView, RetainedLog,
 };
-pub use crate::cluster::replication::{CoreCounters, MemberIdentity, ReplicaSettings};
+pub use crate::cluster::replication::{CoreCounters, MemberIdentity, ReplicationSettings};
 pub use crate::config::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, TICKS_PER_HEARTBEAT};
 pub use crate::error::ErrorKind;
 pub use crate::mvcc::watch::{

@@ -365,7 +365,7 @@ fn a_forbidden_dependency_is_detected() {
         "src/base/ids.rs",
         "// crate::storage\n#[cfg(test)]\nmod t { use crate::storage; }",
     ));
-    assert_no_errors(&bad("src/node/mod.rs", "use crate::{cluster::Replica, Inbox};"));
+    assert_no_errors(&bad("src/node/mod.rs", "use crate::{cluster::RaftReplica, Inbox};"));
 }
 
 #[test]

@@ -21,7 +21,7 @@ use crate::cluster::envelope::EnvelopeAddress;
 use crate::cluster::io::{Output, RequestId, Response};
 use crate::cluster::members::{CreatedMember, FoundRequest, MemberPlan, OldFiles, SecretSeed};
 use crate::cluster::replication::{Context, MemberIdentity, Peers, ServingState};
-use crate::cluster::replication::{Replica, StoredLog};
+use crate::cluster::replication::{RaftReplica, StoredLog};
 use crate::error::{Error, Result};
 use crate::state_machine::Genesis;
 
@@ -130,7 +130,7 @@ impl Creation {
         let metadata = snapshot.as_ref().map(|file| file.metadata.clone()).unwrap_or_default();
         let hard_state = HardState::after(&metadata);
         let log = StoredLog { hard_state, metadata, snapshot, ..StoredLog::default() };
-        let mut replica = Replica::new(serving, log, seed)?;
+        let mut replica = RaftReplica::new(serving, log, seed)?;
         for (owner, response) in serving.writes.restamp(&serving.cx) {
             serving.complete_write(owner, response, serving.cx.now);
         }

@@ -6,7 +6,7 @@
 //! sync (group commit). An error from either call means that the node must halt.
 //!
 //! The core is in one [`Stage`]; `docs/reference/life-of-a-member.md` has the diagram. It owns the
-//! [`ServingState`] in all stages, and a [`Replica`] while it is a member.
+//! [`ServingState`] in all stages, and a [`RaftReplica`] while it is a member.
 //!
 //! | file | content |
 //! |---|---|
@@ -53,9 +53,9 @@ use crate::cluster::members::{CloseDelay, HelloHandler, MemberInput, ReportedMem
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::{BoundedSize, CoreInspector, ReplicaView};
 use crate::cluster::replication::{
-    Context, DueWork, MemberIdentity, Peers, ReplicaSettings, ServingState,
+    Context, DueWork, MemberIdentity, Peers, ReplicationSettings, ServingState,
 };
-use crate::cluster::replication::{GarbageCollector, Replica, StoredLog, successor};
+use crate::cluster::replication::{GarbageCollector, RaftReplica, StoredLog, successor};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::MvccReader;
 use crate::mvcc::watch::WatchHub;
@@ -94,12 +94,13 @@ impl Core {
     /// Read `now` after locking the data directory. Otherwise this node could count time that a
     /// previous process has already added to the lease clock, and leases would expire early.
     pub fn new(
-        settings: ReplicaSettings,
+        settings: ReplicationSettings,
         recovered: RecoveredMember,
         now: Instant,
     ) -> Result<Self> {
         let RecoveredMember { identity, cluster, mut machine, log, directory, seed } = recovered;
-        let ReplicaSettings { max_changes, max_origins, formats, max_message_bytes, .. } = settings;
+        let ReplicationSettings { max_changes, max_origins, formats, max_message_bytes, .. } =
+            settings;
         machine.set_limits(MachineLimits { max_changes, max_origins, formats });
         let MemberIdentity { node, incarnation, .. } = identity;
         let format = formats.oldest();
@@ -117,7 +118,9 @@ impl Core {
 
         core.serving.cx.counters.repairs.damages = directory.damages;
         match log {
-            Some(log) => core.stage = Stage::Member(Replica::new(&mut core.serving, log, seed)?),
+            Some(log) => {
+                core.stage = Stage::Member(RaftReplica::new(&mut core.serving, log, seed)?)
+            }
             None => core.serving.on_members_changed(),
         }
         if let Some(cause) = directory.cause {

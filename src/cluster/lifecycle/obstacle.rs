@@ -9,7 +9,7 @@ use crate::base::time::Instant;
 use crate::base::vec_map::VecSet;
 use crate::cluster::members::{Contact, NodeReport, ReportedMembers};
 use crate::cluster::replication::Context;
-use crate::cluster::replication::Replica;
+use crate::cluster::replication::RaftReplica;
 
 /// The number of election timeouts that an obstacle must last before it is logged.
 const LOG_TIMEOUTS: u32 = 3;
@@ -136,13 +136,13 @@ fn quorum_advice(view: &LifecycleView<'_>) -> String {
 
 /// Returns whether this member is waiting for its first snapshot. This is the case if the transfer
 /// has not begun or has failed.
-fn waits_for_state(Replica { admission, consensus, snapshots, .. }: &Replica) -> bool {
+fn waits_for_state(RaftReplica { admission, consensus, snapshots, .. }: &RaftReplica) -> bool {
     admission.is_admitted()
         && !consensus.has_state()
         && (snapshots.incoming.is_none() || snapshots.failure.is_some())
 }
 
-fn joining_obstacle(view: &LifecycleView<'_>, replica: &Replica) -> String {
+fn joining_obstacle(view: &LifecycleView<'_>, replica: &RaftReplica) -> String {
     if let Some(failure) = &replica.snapshots.failure {
         return format!("this node has joined, but cannot store its snapshot: {failure}");
     }

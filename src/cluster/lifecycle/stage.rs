@@ -7,7 +7,7 @@ use super::search::{Search, SearchOutcome};
 use super::view::LifecycleView;
 use crate::base::members::MemberState;
 use crate::cluster::members::{CreatedMember, OldFiles, ReplicaEnd};
-use crate::cluster::replication::Replica;
+use crate::cluster::replication::RaftReplica;
 use crate::cluster::replication::ServingState;
 use crate::error::{Error, Result};
 use crate::state_machine::Command;
@@ -18,7 +18,7 @@ pub(super) enum Stage {
     Searching(UnusedDirectory),
     /// The disk creates the directory of a new member.
     Creating(Box<Creation>),
-    Member(Box<Replica>),
+    Member(Box<RaftReplica>),
     Halted(MemberState, Error),
 }
 
@@ -29,7 +29,7 @@ impl Default for Stage {
 }
 
 impl Stage {
-    pub(super) fn replica(&self) -> Option<&Replica> {
+    pub(super) fn replica(&self) -> Option<&RaftReplica> {
         if let Self::Member(replica) = self { Some(replica) } else { None }
     }
 

@@ -16,7 +16,7 @@ use crate::base::time::Instant;
 use crate::cluster::consensus::Consensus;
 use crate::cluster::io::Response;
 use crate::cluster::replication::peers::TrialRoute;
-use crate::cluster::replication::{Context, Replica, ServingState};
+use crate::cluster::replication::{Context, RaftReplica, ServingState};
 use crate::requests::{PendingWrites, WriteOwner};
 use crate::state_machine::{
     Command, CommandResponse, MemberChange, MemberRejection, PendingChange, StateMachine,
@@ -145,9 +145,9 @@ pub struct ChangeHandler<'a> {
 }
 
 impl<'a> ChangeHandler<'a> {
-    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut RaftReplica) -> Self {
         let ServingState { cx, machine, .. } = serving;
-        let Replica { consensus, changes, .. } = replica;
+        let RaftReplica { consensus, changes, .. } = replica;
         Self { cx, machine, consensus, changes }
     }
 

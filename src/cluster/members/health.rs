@@ -17,7 +17,7 @@ use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::EnvelopeBody;
 use crate::cluster::members::autopilot::{Autopilot, AutopilotSettings, MemberObservation};
 use crate::cluster::replication::disk::{DiskRoom, DiskState, peer_room};
-use crate::cluster::replication::{Context, Replica, ServingState};
+use crate::cluster::replication::{Context, RaftReplica, ServingState};
 use crate::requests::PendingWrites;
 use crate::state_machine::{Command, Member, Membership, StateMachine};
 
@@ -230,9 +230,9 @@ pub struct HealthHandler<'a> {
 }
 
 impl<'a> HealthHandler<'a> {
-    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut RaftReplica) -> Self {
         let ServingState { cx, machine, disk, writes, .. } = serving;
-        let Replica { consensus, health, changes, admission, .. } = replica;
+        let RaftReplica { consensus, health, changes, admission, .. } = replica;
         Self { cx, machine, disk, writes, consensus, health, changes, admission }
     }
 

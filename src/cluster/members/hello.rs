@@ -25,7 +25,7 @@ use crate::base::ids::{BootId, Incarnation, Index, NodeId, Term};
 use crate::base::members::{ClusterView, fits};
 use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::{Envelope, EnvelopeBody};
-use crate::cluster::replication::{Context, Replica, ServingState};
+use crate::cluster::replication::{Context, RaftReplica, ServingState};
 use crate::state_machine::StateMachine;
 
 /// The introduction of a node. The envelope contains its id and its incarnation.
@@ -117,9 +117,9 @@ pub struct HelloHandler<'a> {
 }
 
 impl<'a> HelloHandler<'a> {
-    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut RaftReplica) -> Self {
         let ServingState { cx, machine, .. } = serving;
-        let Replica { consensus, admission, changes, .. } = replica;
+        let RaftReplica { consensus, admission, changes, .. } = replica;
         Self { cx, machine, consensus, admission, changes }
     }
 

@@ -8,7 +8,7 @@ use crate::base::ids::{BootId, ClusterId, Incarnation, Index, NodeId, Term};
 use crate::base::members::MAX_MEMBERS;
 use crate::base::vec_map::VecSet;
 use crate::cluster::io::{RequestId, SnapshotFile};
-use crate::cluster::replication::{MemberIdentity, ReplicaSettings};
+use crate::cluster::replication::{MemberIdentity, ReplicationSettings};
 use crate::state_machine::{Genesis, Member, StateMachine};
 
 /// A random seed for one boot, from which the node derives all its other random numbers.
@@ -96,7 +96,12 @@ impl MemberPlan {
     /// Returns the plan of a founder at `address`, for the `nth` directory of this boot.
     ///
     /// The initial state has index 1 and term 1, and already lists the founder as its voter (R12).
-    pub fn founder(settings: &ReplicaSettings, address: &str, seed: SecretSeed, nth: u64) -> Self {
+    pub fn founder(
+        settings: &ReplicationSettings,
+        address: &str,
+        seed: SecretSeed,
+        nth: u64,
+    ) -> Self {
         let identity = seed.identity(nth);
         let founder = Member {
             id: identity.node,

@@ -9,7 +9,7 @@ use crate::base::members::{
 };
 use crate::base::vec_map::VecMap;
 use crate::cluster::members::autopilot::STALL_TIMEOUTS;
-use crate::cluster::replication::{Context, Replica, ServingState};
+use crate::cluster::replication::{Context, RaftReplica, ServingState};
 use crate::state_machine::{Member, MemberChange, Membership};
 
 /// The leader's measurements of each member's progress and health.
@@ -68,7 +68,7 @@ pub struct ReportedMembers<'a> {
 }
 
 impl<'a> ReportedMembers<'a> {
-    pub fn new(serving: &'a ServingState, replica: Option<&Replica>) -> Self {
+    pub fn new(serving: &'a ServingState, replica: Option<&RaftReplica>) -> Self {
         let cx = &serving.cx;
         let members = serving.machine.members();
         let report = replica

@@ -16,7 +16,7 @@
 
 use std::collections::VecDeque;
 
-use super::Replica;
+use super::RaftReplica;
 use super::ServingState;
 use super::client_responses::ClientResponses;
 use super::context::Context;
@@ -172,9 +172,9 @@ pub struct ApplyHandler<'a> {
 }
 
 impl<'a> ApplyHandler<'a> {
-    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut RaftReplica) -> Self {
         let ServingState { cx, machine, writes, leases, .. } = serving;
-        let Replica { apply_queue, snapshots, client_responses, lease_clock, .. } = replica;
+        let RaftReplica { apply_queue, snapshots, client_responses, lease_clock, .. } = replica;
         Self { cx, machine, writes, leases, apply_queue, snapshots, client_responses, lease_clock }
     }
 

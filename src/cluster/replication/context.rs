@@ -9,7 +9,7 @@ use super::inbound::DroppedEnvelopes;
 use super::log_cache::KEPT_QUEUE_ITEMS;
 use super::peers::{Detour, Peers};
 use super::repair::RepairCounts;
-use super::settings::ReplicaSettings;
+use super::settings::ReplicationSettings;
 use crate::base::application_code::log_event;
 use crate::base::codec::impl_encode;
 use crate::base::format::Format;
@@ -112,7 +112,7 @@ pub struct RetryCounts {
 
 /// What the components of a replica share. They receive it as the parameter `cx`.
 pub struct Context {
-    pub settings: ReplicaSettings,
+    pub settings: ReplicationSettings,
     pub identity: MemberIdentity,
     pub peers: Peers,
     /// The latest time that was passed to `handle`. Never decreases.
@@ -144,7 +144,7 @@ pub struct Context {
 
 impl Context {
     pub fn new(
-        settings: ReplicaSettings,
+        settings: ReplicationSettings,
         identity: MemberIdentity,
         peers: Peers,
         now: Instant,

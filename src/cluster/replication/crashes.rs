@@ -16,7 +16,7 @@
 
 use std::cmp::Reverse;
 
-use super::Replica;
+use super::RaftReplica;
 use super::ServingState;
 use super::context::Context;
 use super::leadership::LeaderHistory;
@@ -85,9 +85,9 @@ pub struct CrashHandler<'a> {
 }
 
 impl<'a> CrashHandler<'a> {
-    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut RaftReplica) -> Self {
         let ServingState { cx, machine, writes, leader_history, .. } = serving;
-        let Replica { consensus, crashes, .. } = replica;
+        let RaftReplica { consensus, crashes, .. } = replica;
         Self { cx, machine, writes, leader_history, consensus, crashes }
     }
 

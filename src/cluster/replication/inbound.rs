@@ -14,7 +14,7 @@
 
 use bytes::Bytes;
 
-use super::Replica;
+use super::RaftReplica;
 use super::ServingState;
 use super::context::Context;
 use super::crashes::CrashReport;
@@ -66,9 +66,9 @@ pub struct EnvelopeHandler<'a> {
 }
 
 impl<'a> EnvelopeHandler<'a> {
-    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut RaftReplica) -> Self {
         let ServingState { cx, machine, disk, reads, .. } = serving;
-        let Replica { consensus, snapshots, admission, .. } = replica;
+        let RaftReplica { consensus, snapshots, admission, .. } = replica;
         Self { cx, machine, disk, reads, consensus, snapshots, admission }
     }
 

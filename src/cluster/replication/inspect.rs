@@ -1,6 +1,6 @@
 //! Shows the internal state of a member to the checkers of the simulator.
 
-use super::Replica;
+use super::RaftReplica;
 use super::ServingState;
 use super::client_responses::MAX_CLIENT_RESPONSES_BYTES;
 use super::context::CoreCounters;
@@ -30,7 +30,10 @@ pub struct ReplicaView<'a> {
 }
 
 impl<'a> ReplicaView<'a> {
-    pub fn of(ServingState { cx, machine, .. }: &'a ServingState, replica: &'a Replica) -> Self {
+    pub fn of(
+        ServingState { cx, machine, .. }: &'a ServingState,
+        replica: &'a RaftReplica,
+    ) -> Self {
         let (index, term) = machine.applied();
         Self {
             incarnation: cx.identity.incarnation,
@@ -96,7 +99,7 @@ pub struct RetainedLog {
 #[derive(Clone, Copy)]
 pub struct CoreInspector<'a> {
     pub(crate) serving: &'a ServingState,
-    pub(crate) replica: Option<&'a Replica>,
+    pub(crate) replica: Option<&'a RaftReplica>,
 }
 
 impl<'a> CoreInspector<'a> {
@@ -154,7 +157,7 @@ impl<'a> CoreInspector<'a> {
 
     pub fn retained_log(&self) -> Option<RetainedLog> {
         let cx = &self.serving.cx;
-        let Replica { consensus, snapshots, .. } = self.replica?;
+        let RaftReplica { consensus, snapshots, .. } = self.replica?;
         Some(RetainedLog {
             base: consensus.inspect_log().base.index,
             snapshot_index: snapshots.index(),
@@ -212,8 +215,8 @@ impl<'a> CoreInspector<'a> {
         }
     }
 
-    fn replica_sizes(self, replica: &Replica, out: &mut Vec<BoundedSize>) {
-        let Replica { consensus, snapshots, proposals, effects, apply_queue, .. } = replica;
+    fn replica_sizes(self, replica: &RaftReplica, out: &mut Vec<BoundedSize>) {
+        let RaftReplica { consensus, snapshots, proposals, effects, apply_queue, .. } = replica;
         let cx = &self.serving.cx;
         let response_bytes = replica.client_responses.bytes();
         let members = cx.peers.others().len() + 1;

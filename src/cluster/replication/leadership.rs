@@ -1,6 +1,6 @@
 //! Changes of the leader: the leaders that this member has known, and transfers of the leadership.
 
-use super::Replica;
+use super::RaftReplica;
 use super::ServingState;
 use super::context::Context;
 use super::disk::peer_room;
@@ -89,9 +89,9 @@ pub struct LeadershipHandler<'a> {
 }
 
 impl<'a> LeadershipHandler<'a> {
-    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut RaftReplica) -> Self {
         let ServingState { cx, machine, .. } = serving;
-        let Replica { consensus, transfer, .. } = replica;
+        let RaftReplica { consensus, transfer, .. } = replica;
         Self { cx, machine, consensus, transfer }
     }
 

@@ -18,11 +18,11 @@
 
 use std::time::Duration;
 
-use super::Replica;
+use super::RaftReplica;
 use super::ServingState;
 use super::context::Context;
 use super::disk::{DiskRoom, peer_room};
-use super::settings::ReplicaSettings;
+use super::settings::ReplicationSettings;
 use super::snapshots::Snapshots;
 use crate::base::ids::{Index, NodeId};
 use crate::base::time::Instant;
@@ -78,7 +78,7 @@ impl LogCache {
     }
 
     /// Returns how many bytes of the newest entries stay in memory regardless of their age.
-    fn kept_bytes(settings: &ReplicaSettings) -> u64 {
+    fn kept_bytes(settings: &ReplicationSettings) -> u64 {
         KEPT_BYTES.min(settings.snapshot_log_bytes / 4)
     }
 }
@@ -93,9 +93,9 @@ pub struct LogCacheHandler<'a> {
 }
 
 impl<'a> LogCacheHandler<'a> {
-    pub fn new(serving: &'a ServingState, replica: &'a mut Replica) -> Self {
+    pub fn new(serving: &'a ServingState, replica: &'a mut RaftReplica) -> Self {
         let ServingState { cx, machine, .. } = serving;
-        let Replica { log_cache, consensus, snapshots, .. } = replica;
+        let RaftReplica { log_cache, consensus, snapshots, .. } = replica;
         Self { cx, machine, log_cache, consensus, snapshots }
     }
 

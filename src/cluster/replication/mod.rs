@@ -1,6 +1,6 @@
 //! The replica: one member of the cluster as a state machine without I/O.
 //!
-//! A [`Replica`] has one identity. Its node (`cluster/lifecycle/`) builds it once, and drops it
+//! A [`RaftReplica`] has one identity. Its node (`cluster/lifecycle/`) builds it once, and drops it
 //! when the node heals or halts. The [`ServingState`] outlives the replica. It contains the data
 //! that callers read, and their pending requests.
 //!
@@ -28,7 +28,7 @@
 //! Each component owns its state. All components write their outputs into one queue in the shared
 //! [`Context`], which also contains the settings, the time, the role and the peers. Work that spans
 //! several components is done by a handler struct, which borrows only the components that it needs.
-//! `Replica` passes inputs and results from one component or handler to another.
+//! `RaftReplica` passes inputs and results from one component or handler to another.
 //!
 //! Invariants:
 //! * A write gets its response only after the entry was applied and published on this member. An
@@ -66,10 +66,10 @@ pub use self::context::CoreCounters;
 pub use self::context::{Context, DueWork, MemberIdentity};
 pub use self::leadership::successor;
 pub use self::peers::Peers;
-pub use self::replica::{Replica, StoredLog};
+pub use self::replica::{RaftReplica, StoredLog};
 pub use self::retention::{GarbageCollector, RetentionPolicy};
 pub use self::serving_state::ServingState;
-pub use self::settings::ReplicaSettings;
+pub use self::settings::ReplicationSettings;
 #[cfg(test)]
 pub use self::settings::test_settings;
 pub use self::value_reads::MAX_VALUE_READS;

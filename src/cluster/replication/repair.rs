@@ -19,7 +19,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::Replica;
+use super::RaftReplica;
 use super::ServingState;
 use super::context::Context;
 use super::snapshots::Snapshots;
@@ -235,9 +235,9 @@ pub struct RepairHandler<'a> {
 }
 
 impl<'a> RepairHandler<'a> {
-    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut RaftReplica) -> Self {
         let ServingState { cx, machine, values, .. } = serving;
-        let Replica { repair, snapshots, .. } = replica;
+        let RaftReplica { repair, snapshots, .. } = replica;
         Self { cx, machine, values, repair, snapshots }
     }
 

@@ -49,7 +49,7 @@ pub struct StoredLog {
 }
 
 /// The state of one cluster member. See the module documentation.
-pub struct Replica {
+pub struct RaftReplica {
     pub consensus: Consensus,
     /// The effects of consensus that are not executed yet.
     pub(super) effects: VecDeque<ConsensusEffect>,
@@ -68,7 +68,7 @@ pub struct Replica {
     pub(super) transfer: Option<LeadershipTransfer>,
 }
 
-impl Replica {
+impl RaftReplica {
     /// Creates the member with the identity in `serving`, and applies its committed entries.
     pub fn new(serving: &mut ServingState, log: StoredLog, seed: SecretSeed) -> Result<Box<Self>> {
         let Context { ref settings, identity, now, .. } = serving.cx;

@@ -19,7 +19,7 @@ use crate::mvcc::watch::WatchHub;
 use crate::requests::{LeaseAgent, PendingWrites, WriteOwner};
 use crate::state_machine::StateMachine;
 
-/// The part of a node that exists with and without a [`Replica`](super::Replica).
+/// The part of a node that exists with and without a [`RaftReplica`](super::RaftReplica).
 pub struct ServingState {
     pub cx: Context,
     /// The published state. When this node becomes a new member, the old member's state stays here

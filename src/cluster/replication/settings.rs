@@ -7,7 +7,7 @@ use crate::base::format::FormatRange;
 
 /// The part of the configuration that the replica uses.
 #[derive(Clone, Debug)]
-pub struct ReplicaSettings {
+pub struct ReplicationSettings {
     /// The duration of a Raft tick: half a heartbeat interval.
     pub tick: Duration,
     pub heartbeat: Duration,
@@ -64,7 +64,7 @@ pub struct ReplicaSettings {
     pub agreed_formats: FormatRange,
 }
 
-impl ReplicaSettings {
+impl ReplicationSettings {
     /// Returns the time after which an unanswered message is sent again: two heartbeat intervals.
     ///
     /// A lost message is detected only by this timeout.
@@ -80,10 +80,10 @@ impl ReplicaSettings {
 
 /// Returns the default timers, and the lowest value of most limits.
 #[cfg(test)]
-pub fn test_settings() -> ReplicaSettings {
+pub fn test_settings() -> ReplicationSettings {
     use crate::config::MIN_MESSAGE_BYTES;
     let second = Duration::from_secs(1);
-    ReplicaSettings {
+    ReplicationSettings {
         tick: second / 20,
         heartbeat: second / 10,
         election: second,

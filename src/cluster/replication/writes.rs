@@ -11,7 +11,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::Replica;
+use super::RaftReplica;
 use super::ServingState;
 use super::context::Context;
 use super::disk::DiskState;
@@ -151,9 +151,9 @@ pub struct WriteHandler<'a> {
 }
 
 impl<'a> WriteHandler<'a> {
-    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut RaftReplica) -> Self {
         let ServingState { cx, machine, disk, writes, .. } = serving;
-        let Replica { consensus, proposals, lease_clock, .. } = replica;
+        let RaftReplica { consensus, proposals, lease_clock, .. } = replica;
         Self { cx, machine, disk, writes, consensus, proposals, lease_clock }
     }
 

@@ -10,7 +10,9 @@ use crate::base::vfs::Disk;
 use crate::cluster::envelope::EnvelopeAddress;
 use crate::cluster::lifecycle::{Core, DirectoryState, RecoveredMember, SearchCause};
 use crate::cluster::members::{MemberPlan, SecretSeed};
-use crate::cluster::replication::{MemberIdentity, ReplicaSettings, RetentionPolicy, StoredLog};
+use crate::cluster::replication::{
+    MemberIdentity, ReplicationSettings, RetentionPolicy, StoredLog,
+};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::requests::Limits;
@@ -243,8 +245,8 @@ fn limits(config: &Config) -> Limits {
     }
 }
 
-fn replica_settings(config: &Config, machine_limits: MachineLimits) -> ReplicaSettings {
-    ReplicaSettings {
+fn replica_settings(config: &Config, machine_limits: MachineLimits) -> ReplicationSettings {
+    ReplicationSettings {
         tick: config.tick(),
         heartbeat: config.heartbeat_interval,
         election: config.election_timeout,

@@ -11,7 +11,7 @@ use crate::base::members::{MAX_ADDRESS_BYTES, MAX_MEMBERS, MAX_NAME_BYTES};
 use crate::base::time::Instant;
 use crate::cluster::io::{DiskInput, Input, Output};
 use crate::cluster::members::{MemberPlan, SearchInput, SearchMessage, SecretSeed};
-use crate::cluster::replication::{ReplicaSettings, test_settings};
+use crate::cluster::replication::{ReplicationSettings, test_settings};
 use crate::config::Config;
 use crate::node::driver;
 use crate::state_machine::MachineLimits;
@@ -28,7 +28,7 @@ fn leader(autopilot: bool, seeds: Vec<String>) -> Core {
     let Contact { name, address } = escaped_contact();
     let config = Config::new(&name, "data").autopilot(autopilot).segment_bytes(64 << 10);
     let config = config.vfs(Arc::new(MemoryDisk::new()));
-    let settings = ReplicaSettings { name, seeds, autopilot: false, ..test_settings() };
+    let settings = ReplicationSettings { name, seeds, autopilot: false, ..test_settings() };
     let seed = SecretSeed(1);
     let now = Instant::default();
     driver::create(&config, &MemberPlan::founder(&settings, &address, seed, 7)).unwrap();

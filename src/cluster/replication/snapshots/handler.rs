@@ -4,7 +4,7 @@ use super::Snapshots;
 use crate::base::ids::NodeId;
 use crate::cluster::consensus::{Consensus, Message};
 use crate::cluster::io::{Output, SnapshotInput};
-use crate::cluster::replication::Replica;
+use crate::cluster::replication::RaftReplica;
 use crate::cluster::replication::apply::ApplyQueue;
 use crate::cluster::replication::disk::DiskState;
 use crate::cluster::replication::leadership::resign;
@@ -28,9 +28,9 @@ pub struct SnapshotHandler<'a> {
 }
 
 impl<'a> SnapshotHandler<'a> {
-    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut RaftReplica) -> Self {
         let ServingState { cx, machine, disk, values, .. } = serving;
-        let Replica { consensus, snapshots, apply_queue, .. } = replica;
+        let RaftReplica { consensus, snapshots, apply_queue, .. } = replica;
         Self { cx, machine, disk, values, consensus, snapshots, apply_queue }
     }
 

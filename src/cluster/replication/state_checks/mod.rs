@@ -23,7 +23,7 @@ use std::collections::VecDeque;
 
 pub use self::comparison::HashReport;
 use self::comparison::{HashComparison, is_majority};
-use super::Replica;
+use super::RaftReplica;
 use super::disk::DiskState;
 use super::leadership::resign;
 use crate::base::entry::LogPosition;
@@ -233,9 +233,9 @@ pub struct StateCheckHandler<'a> {
 }
 
 impl<'a> StateCheckHandler<'a> {
-    pub fn new(serving: &'a mut ServingState, replica: &'a mut Replica) -> Self {
+    pub fn new(serving: &'a mut ServingState, replica: &'a mut RaftReplica) -> Self {
         let ServingState { cx, machine, disk, .. } = serving;
-        let Replica { consensus, checks, admission, .. } = replica;
+        let RaftReplica { consensus, checks, admission, .. } = replica;
         Self { cx, machine, disk, consensus, checks, admission }
     }
 

@@ -18,7 +18,7 @@ use crate::cluster::consensus::Ticket;
 use crate::cluster::io::DiskInput;
 use crate::cluster::lifecycle::{DirectoryState, RecoveredMember};
 use crate::cluster::members::SecretSeed;
-use crate::cluster::replication::{MemberIdentity, ReplicaSettings, StoredLog};
+use crate::cluster::replication::{MemberIdentity, ReplicationSettings, StoredLog};
 use crate::error::ErrorKind;
 use crate::mvcc::KeyRange;
 use crate::mvcc::watch::{CursorOutput, EventCursor, Notifier, WatchSpec};
@@ -44,7 +44,7 @@ impl SingleMember {
         Self::with_settings(|_| ())
     }
 
-    fn with_settings(change: impl FnOnce(&mut ReplicaSettings)) -> Self {
+    fn with_settings(change: impl FnOnce(&mut ReplicationSettings)) -> Self {
         Self::open(vec![ME], Duration::ZERO, change)
     }
 
@@ -52,7 +52,7 @@ impl SingleMember {
     fn open(
         voters: Vec<NodeId>,
         duration: Duration,
-        change: impl FnOnce(&mut ReplicaSettings),
+        change: impl FnOnce(&mut ReplicationSettings),
     ) -> Self {
         let conf = ConfState { voters, ..ConfState::default() };
         let metadata = SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf };
@@ -69,7 +69,7 @@ impl SingleMember {
             target_voters: 1,
             secret: 1,
         };
-        let mut settings = ReplicaSettings {
+        let mut settings = ReplicationSettings {
             snapshot_count: 1_000_000,
             snapshot_log_bytes: 1 << 30,
             max_message_bytes: 1 << 20,

@@ -261,7 +261,7 @@ impl<'a> RepairHandler<'a> {
 
     /// Collects the damage that other threads have found in the history files, and starts repairing
     /// it.
-    fn collect_damage(&mut self) {
+    pub fn collect_damage(&mut self) {
         let Some(damage) = self.machine.mvcc().files().map(|files| files.take_damage()) else {
             return;
         };

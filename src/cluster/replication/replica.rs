@@ -21,7 +21,9 @@ use crate::base::entry::{Entry, HardState, SnapshotMetadata};
 use crate::base::time::Instant;
 use crate::cluster::consensus::{Consensus, ConsensusEffect, ConsensusInit, RoleInfo};
 use crate::cluster::envelope::{Envelope, EnvelopeBody};
-use crate::cluster::io::{DiskInput, Output, ReplicaInput, Response, SnapshotFile, ValueRead};
+use crate::cluster::io::{
+    DiskInput, Output, ReplicaInput, Response, SnapshotFile, SnapshotInput, ValueRead,
+};
 use crate::cluster::members::{
     Admission, ChangeCoordinator, ChangeHandler, CloseDelay, HealthHandler, HelloHandler,
     MemberHealth, ReplicaEnd, ReportedMembers, SecretSeed,
@@ -191,6 +193,11 @@ impl RaftReplica {
                 }
             }
             ReplicaInput::Snapshot(report) => {
+                // A new snapshot replaces the damaged files, and with them the only record of their
+                // damage.
+                if matches!(report, SnapshotInput::Taken { .. }) {
+                    RepairHandler::new(serving, self).collect_damage();
+                }
                 if let Some((from, message)) = SnapshotHandler::new(serving, self).on_report(report)
                 {
                     EnvelopeHandler::new(serving, self).step(from, message)?;

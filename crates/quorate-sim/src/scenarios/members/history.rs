@@ -188,6 +188,28 @@ fn a_repair_ends_although_its_damage_is_reported_again_and_again() {
     scenario.wait_until(|| scenario.find_value("c", 129).iter().any(|(path, _)| *path != damaged));
 }
 
+/// A snapshot rewrites a damaged file, and can do so before the next tick. The operator must still
+/// learn that the disk has failed.
+#[test]
+fn damage_is_reported_even_if_a_snapshot_rewrites_its_file_at_once() {
+    for seed in 0..8 {
+        let scenario = MemberScenario::build(Builder::new(Seed::new(seed)).members(1), |config| {
+            config.snapshot_count(1).max_snapshots(1).scrub_interval(Duration::from_millis(1))
+        });
+        scenario.wait_for_leader().unwrap();
+        scenario.put_value("k", b'x');
+        scenario.advance(ELECTION);
+        let (damaged, _) = scenario.find_value("a", b'x').pop().unwrap();
+        scenario.damage_value("a", b'x');
+
+        let has_found_damage = |core: &Core| core.machine().mvcc().files().unwrap().is_damaged();
+        scenario.wait_until(|| scenario.satisfies("a", has_found_damage));
+        scenario.put_value("other", b'y');
+        scenario.wait_until(|| !scenario.disk("a").paths().contains(&damaged));
+        assert_eq!(scenario.inspect("a", Core::status).disk.damages, 1, "seed {seed}");
+    }
+}
+
 /// While a value is not loaded, a trial run assumes that its comparison holds. The trial therefore
 /// also evaluates conditions in the branch that is not taken.
 #[test]

@@ -1,6 +1,7 @@
 // The client of load.py. It sends puts or linearizable gets and prints the result as JSON, or it
-// holds idle connections with one watch each. The callers share one gRPC connection to each member.
-// For the JSON gateway, each caller has an HTTP/1.1 connection.
+// holds idle connections with one watch each. It can also fill the store, and hash it during the
+// puts. The callers share one gRPC connection to each member. For the JSON gateway, each caller
+// has an HTTP/1.1 connection.
 package main
 
 import (
@@ -114,7 +115,34 @@ func measure(addresses []string, workload string, callers int, duration time.Dur
 	fmt.Println(string(must(json.Marshal(map[string]float64{
 		"per_second": float64(len(all)) / duration.Seconds(),
 		"p99_ms":     all[len(all)*99/100].Seconds() * 1000,
+		"max_ms":     all[len(all)-1].Seconds() * 1000,
 	}))))
+}
+
+// fill writes new keys in transactions.
+func fill(address string, count int) {
+	const callers, batch = 8, 100
+	member, value := pb.NewKVClient(connect(address)), make([]byte, valueBytes)
+	inParallel(callers, func(caller int) {
+		for first := caller * batch; first < count; first += callers * batch {
+			txn := &pb.TxnRequest{}
+			for number := first; number < min(first+batch, count); number++ {
+				put := &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: key(number), Value: value}}
+				txn.Success = append(txn.Success, &pb.RequestOp{Request: put})
+			}
+			must(member.Txn(ctx, txn))
+		}
+	})
+}
+
+// hashRepeatedly requests one hash after another, and prints the seconds that each has taken.
+func hashRepeatedly(address string) {
+	member := pb.NewMaintenanceClient(connect(address))
+	for {
+		start := time.Now()
+		must(member.HashKV(ctx, &pb.HashKVRequest{}))
+		fmt.Println(time.Since(start).Seconds())
+	}
 }
 
 // idle holds the watches until its input ends. It then checks that each one receives an event.
@@ -149,14 +177,19 @@ func idle(addresses []string, connections int) {
 
 func main() {
 	endpoints := flag.String("endpoints", "127.0.0.1:2379", "addresses, separated by commas")
-	workload := flag.String("workload", "put", "put, get, json-put or idle")
-	count := flag.Int("count", 64, "the number of callers, or of idle connections")
+	workload := flag.String("workload", "put", "put, get, json-put, idle, fill or hash")
+	count := flag.Int("count", 64, "the number of callers, of idle connections or of keys")
 	duration := flag.Duration("duration", 5*time.Second, "of the measurement")
 	flag.Parse()
 	addresses := strings.Split(*endpoints, ",")
-	if *workload == "idle" {
+	switch *workload {
+	case "idle":
 		idle(addresses, *count)
-	} else {
+	case "fill":
+		fill(addresses[0], *count)
+	case "hash":
+		hashRepeatedly(addresses[0])
+	default:
 		debug.SetGCPercent(800) // The client shares the cores with the members.
 		measure(addresses, *workload, *count, *duration)
 	}

@@ -8,6 +8,7 @@ two minutes after the installation. Needs Debian.
 
 Each round is a pair of runs. The last column has the median and the range of the ratios of these
 pairs. With --baseline, another build of quorate-etcd replaces etcd, and only gRPC is measured.
+With --hashed-keys, the table shows instead how much a hash of that many keys delays puts.
 """
 
 import json
@@ -58,6 +59,28 @@ def measure_memory(cluster):
     expect(process.wait(120), 0)
 
 
+def measure_hash(cluster):
+    """One caller writes to the member that hashes, so that the puts alone do not fill the cores."""
+    def put():
+        duration = f"--duration={arguments.seconds}s"
+        return json.loads(packages.run(*command(cluster, "put", 1), duration, timeout=120))
+
+    packages.run(*command(cluster, "fill", arguments.hashed_keys), timeout=600)
+    hashes = subprocess.Popen(command(cluster, "hash", 1), text=True, stdout=subprocess.PIPE)
+    cluster.processes.append(hashes)
+    yield "hash without writes, in ms", float(hashes.stdout.readline()) * 1000
+    during = put()
+    expect(hashes.poll(), None)
+    hashes.kill()
+    hashes.wait()
+    # etcd completes the hash of a client that has left.
+    time.sleep(arguments.seconds)
+    for name, result in ("put without a hash", put()), ("put during hashes", during):
+        yield f"{name}: requests per second", result["per_second"]
+        yield f"{name}: p99 in ms", result["p99_ms"]
+        yield f"{name}: maximum in ms", result["max_ms"]
+
+
 def cell(values, digits=1):
     text = lambda value: f"{value:,.0f}" if value >= 100 else f"{value:.{digits}f}"
     spread = f" ({text(min(values))} to {text(max(values))})" if len(values) > 1 else ""
@@ -71,6 +94,7 @@ others.add_argument("--baseline", type=os.path.abspath, help="another build of q
 parser.add_argument("--rounds", type=int, default=3, help="the table has their median (default: 3)")
 parser.add_argument("--seconds", type=float, default=4, help="of a measurement (default: 4)")
 parser.add_argument("--connections", type=int, default=10_000, help="default: 10000")
+parser.add_argument("--hashed-keys", type=int, help="measures only the effect of a hash")
 arguments = parser.parse_args()
 client = packages.go_program_with_etcd(arguments.cache, "load")
 other = arguments.baseline or arguments.etcd or packages.etcd_3_5(arguments.cache, "etcd")
@@ -79,7 +103,11 @@ resource.setrlimit(resource.RLIMIT_NOFILE, (open_files, open_files))
 
 title = "baseline" if arguments.baseline else f"etcd {packages.run(other, '--version').split()[2]}"
 columns, rows = [(title, other), ("quorate-etcd", arguments.server)], {}
-for number, measure in enumerate([measure_requests] * arguments.rounds + [measure_memory]):
+if arguments.hashed_keys:
+    measurements = [measure_hash] * arguments.rounds
+else:
+    measurements = [measure_requests] * arguments.rounds + [measure_memory]
+for number, measure in enumerate(measurements):
     # The order alternates, so that a machine that becomes slower favors neither program.
     for column in (1, 0) if number % 2 else (0, 1):
         label, server = columns[column]

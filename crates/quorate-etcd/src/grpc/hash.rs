@@ -53,14 +53,17 @@ pub(super) struct KeyHasher {
 
 impl KeyHasher {
     /// Hashes the history up to `requested`, or all of it for revision 0.
+    ///
+    /// Also returns the revision that the store had when the hash began.
     pub(super) async fn hash(
         &self,
         node: &Node,
         requested: Revision,
-    ) -> Result<KeyHash, EtcdError> {
+    ) -> Result<(KeyHash, Revision), EtcdError> {
         let running = Arc::clone(&self.running).lock_owned().await;
         let member = node.id();
         let reader = node.backup_reader().await?;
+        let current = reader.head().revision;
         let revision = resolve_revision(reader.head(), requested)?;
         let stored = reader.head().attributes.get(HASH_ATTRIBUTE.as_bytes());
         let stored = stored.and_then(|bytes| KeyHash::decode(&bytes[..]).ok());
@@ -68,24 +71,24 @@ impl KeyHasher {
         let (sender, receiver) = oneshot::channel();
         tokio::task::spawn_blocking(move || {
             let _running = running;
-            // Stop if the caller has left, so that its retry does not wait for this hash.
+            // Stop if the call is cancelled, so that its retry does not wait for this hash.
             let result = hash_history(&reader, revision, || sender.is_closed());
             let _ = sender.send(result);
         });
-        let lost = |_| EtcdError::Other(Code::Internal, "the thread of the hash has failed".into());
+        let lost = |_| EtcdError::Other(Code::Internal, "the hashing thread has panicked".into());
         let hash = receiver.await.map_err(lost)??;
 
         if requested.get() == 0 {
-            Ok(hash)
+            Ok((hash, current))
         } else if hash.compacted == Some(hash.revision) {
             // A member whose keys differ must not hide that behind the hash of another member.
             let has_same_keys = |stored: &KeyHash| {
                 stored.revision == hash.revision && stored.live_value == hash.live_value
             };
-            Ok(stored.filter(has_same_keys).unwrap_or(hash))
+            Ok((stored.filter(has_same_keys).unwrap_or(hash), current))
         } else {
             self.remember(member, hash);
-            Ok(hash)
+            Ok((hash, current))
         }
     }
 
@@ -104,9 +107,11 @@ impl KeyHasher {
             *member == node.id() && hash.revision == revision.get()
         };
         let reported = self.remembered.lock().iter().copied().find(is_wanted);
-        if let Some((_, hash)) = reported
-            && node.status().store.compacted < Some(revision)
-        {
+        let Some((_, hash)) = reported else { return };
+        // The linearizable read lets a lagging member learn of a later compaction, whose hash it
+        // must not replace.
+        let has_caught_up = store.attributes().get(HASH_ATTRIBUTE).await.is_ok();
+        if has_caught_up && node.status().store.compacted < Some(revision) {
             // A failure must not prevent the compaction, which may be needed to free space.
             let _ = store.attributes().put(HASH_ATTRIBUTE, hash.encode_to_vec()).await;
         }

@@ -10,7 +10,6 @@ use tonic::{Request, Response, Status};
 use super::alarm::{disarm_alarm, raise_alarm, with_full_disks};
 use super::auth::{RpcCaller, UserRights};
 use super::error::{EtcdError, status};
-use super::hash::KeyHash;
 use super::{
     CLUSTER_VERSION, RpcResult, Services, VERSION, alarms, convert, snapshot, visible_leader,
 };
@@ -124,19 +123,14 @@ impl Maintenance for Services {
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> RpcResult<pb::HashResponse> {
-        let hash = self.hash_keys(self.caller(&request), Revision::default()).await?;
-        Ok(Response::new(pb::HashResponse { header: self.current_header()?, hash: hash.value }))
+        let pb::HashKvResponse { header, hash, .. } =
+            self.hash_keys(self.caller(&request), Revision::default()).await?;
+        Ok(Response::new(pb::HashResponse { header, hash }))
     }
 
     async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> RpcResult<pb::HashKvResponse> {
         let revision = convert::revision(request.get_ref().revision);
-        let hash = self.hash_keys(self.caller(&request), revision).await?;
-        Ok(Response::new(pb::HashKvResponse {
-            header: self.current_header()?,
-            hash: hash.value,
-            compact_revision: hash.compacted.map_or(-1, convert::signed),
-            hash_revision: convert::signed(hash.revision),
-        }))
+        Ok(Response::new(self.hash_keys(self.caller(&request), revision).await?))
     }
 
     type SnapshotStream = BoxStream<'static, Result<pb::SnapshotResponse, Status>>;
@@ -183,11 +177,22 @@ impl Services {
         &self,
         mut caller: RpcCaller,
         revision: Revision,
-    ) -> Result<KeyHash, EtcdError> {
+    ) -> Result<pb::HashKvResponse, EtcdError> {
         caller.require(UserRights::check_root).await?;
-        let hash = self.hasher.hash(&self.node, revision).await;
+        let result = self.hasher.hash(&self.node, revision).await;
         caller.require(UserRights::check_root).await?;
-        hash
+        let (hash, current) = result?;
+
+        // Older clients learn only from the header which revision was hashed, so the header must
+        // not include the writes that were applied during the hash.
+        let mut header = self.store.header()?;
+        header.revision = current;
+        Ok(pb::HashKvResponse {
+            header: convert::header(header),
+            hash: hash.value,
+            compact_revision: hash.compacted.map_or(-1, convert::signed),
+            hash_revision: convert::signed(hash.revision),
+        })
     }
 }
 

@@ -105,7 +105,7 @@ impl Drop for SocketBinder {
     }
 }
 
-/// Fails if a URL with TLS and a URL without TLS have the same address.
+/// Fails if a URL with TLS and a URL without TLS share an address.
 ///
 /// Binding both would fail with "address already in use", which suggests another process. With
 /// `socket-reuse-port` it would succeed, and each connection would get a random protocol.
@@ -114,7 +114,7 @@ pub(super) fn check_schemes<'a>(urls: impl Iterator<Item = &'a Url>) -> Result<(
     for secure in secure_urls {
         for plain in &plain_urls {
             ensure!(
-                !is_same_address(plain, secure)?,
+                !share_address(plain, secure)?,
                 "cannot listen on both {plain} and {secure}: one address cannot serve connections \
                  with and without TLS, so give each URL its own port or file"
             );
@@ -123,12 +123,17 @@ pub(super) fn check_schemes<'a>(urls: impl Iterator<Item = &'a Url>) -> Result<(
     Ok(())
 }
 
-fn is_same_address(url: &Url, other: &Url) -> Result<bool> {
+fn share_address(url: &Url, other: &Url) -> Result<bool> {
     if url.path.is_some() || other.path.is_some() {
         return Ok(url.path == other.path);
     }
     // With port 0, the system chooses a different port for each listener.
-    Ok(url.port != 0 && url.port == other.port && url.resolve()? == other.resolve()?)
+    if url.port == 0 || url.port != other.port {
+        return Ok(false);
+    }
+    let ip = url.resolve()?.ip();
+    let other_ip = other.resolve()?.ip();
+    Ok(ip == other_ip || ip.is_unspecified() || other_ip.is_unspecified())
 }
 
 /// Removes the socket file of a process that has ended.

@@ -108,6 +108,11 @@ impl TestMember {
         self.local.network().isolate(self.node.id());
     }
 
+    /// Ends the isolation of all members.
+    pub fn reconnect(&self) {
+        self.local.network().heal_all();
+    }
+
     /// Writes a key, and returns the revision.
     pub async fn put(&self, key: &str, value: &str) -> i64 {
         self.kv().put(put(key, value)).await.unwrap().into_inner().header.unwrap().revision
@@ -139,7 +144,7 @@ impl TestMember {
 }
 
 fn peer_url(member: usize) -> String {
-    format!("http://{}:1", ["a", "b"][member])
+    format!("http://{}:1", ["a", "b", "c"][member])
 }
 
 pub struct WatchClient {

@@ -1,8 +1,14 @@
 //! The hashes of the keys, which must be those of etcd.
 
+use std::io::Cursor;
+
+use crc32c::{crc32c, crc32c_append};
+use futures_util::TryStreamExt;
 use futures_util::future::join_all;
-use quorate_etcd::proto::etcdserverpb as pb;
+use prost::Message;
+use quorate_etcd::database::DatabaseReader;
 use quorate_etcd::proto::etcdserverpb::request_op::Request::RequestPut;
+use quorate_etcd::proto::{etcdserverpb as pb, mvccpb};
 use serde_json::json;
 use tonic::{Code, Status};
 
@@ -60,11 +66,67 @@ async fn each_member_reports_the_hashes_of_etcdutl() {
     .await;
 }
 
+/// Computes the hash of a snapshot as `etcdutl hashkv` does. The file must contain no history.
+fn hash_snapshot(file: &[u8]) -> u32 {
+    let mut reader = DatabaseReader::open(Cursor::new(file)).unwrap();
+    let mut hash = crc32c(b"key");
+    for version in reader.versions().unwrap().map(Result::unwrap) {
+        let main = version.mod_revision.get().to_be_bytes();
+        let sub = u64::from(version.sub_revision).to_be_bytes();
+        let kv = mvccpb::KeyValue {
+            key: version.key,
+            create_revision: version.create_revision.get().cast_signed(),
+            mod_revision: version.mod_revision.get().cast_signed(),
+            version: version.version.cast_signed(),
+            value: version.value,
+            lease: version.lease.get().cast_signed(),
+        };
+        hash = crc32c_append(hash, &[&main[..], b"_", &sub, &kv.encode_to_vec()].concat());
+    }
+    hash
+}
+
+#[tokio::test]
+async fn a_saved_snapshot_has_the_hash_of_its_source() {
+    let member = TestMember::single().await;
+    write_history(&member).await;
+    member.kv().put(pb::PutRequest { lease: 7, ..put("b", "3") }).await.unwrap();
+    let revision = member.put("a", "5").await;
+    member.compact(revision).await.unwrap();
+
+    let stream = member.maintenance().snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
+    let file: Vec<u8> = stream.map_ok(|message| message.blob.to_vec()).try_concat().await.unwrap();
+    member.put("later", "").await;
+    assert_eq!(hash_snapshot(&file), hash(&member, revision).await.unwrap().hash);
+}
+
+#[tokio::test]
+async fn the_header_names_the_hashed_revision_while_clients_write() {
+    let member = TestMember::single().await;
+    let write = async {
+        loop {
+            member.put("a", "").await;
+        }
+    };
+    let check = async {
+        for _ in 0..20 {
+            let response = member.maintenance().hash(pb::HashRequest {}).await.unwrap();
+            let pb::HashResponse { header, hash: reported } = response.into_inner();
+            assert_eq!(hash(&member, header.unwrap().revision).await.unwrap().hash, reported);
+        }
+    };
+    tokio::select! {
+        () = write => {}
+        () = check => {}
+    }
+}
+
 #[tokio::test]
 async fn a_compaction_keeps_the_reported_hash_of_its_revision() {
     let member = TestMember::single().await;
     write_history(&member).await;
     for revision in 3..=9 {
+        // The hash of a later revision must not take the place of this one.
         hash(&member, 9).await.unwrap();
         let before = hash(&member, revision).await.unwrap();
         member.compact(revision).await.unwrap();
@@ -93,6 +155,32 @@ async fn members_agree_after_a_compaction_whichever_was_asked_before() {
             assert_eq!(hash(member, revision).await.unwrap(), after, "at {revision}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_lagging_member_does_not_replace_the_hash_of_a_later_compaction() {
+    let members = TestMember::found::<3>(|config| config).await;
+    let is_follower =
+        |member: &&TestMember| member.node.status().raft.leader != Some(member.node.id());
+    let [lagging, other, ..] = Vec::from_iter(members.iter().filter(is_follower))[..] else {
+        panic!("a cluster of three has two followers");
+    };
+    write_history(lagging).await;
+    hash(lagging, 3).await.unwrap();
+    lagging.isolate();
+    other.node.store().get("a").await.unwrap();
+    let before = hash(other, 5).await.unwrap();
+    other.compact(5).await.unwrap();
+
+    // The response to a later request shows that the member has received the compaction.
+    let reconnect = async {
+        hash(lagging, 0).await.unwrap();
+        lagging.reconnect();
+    };
+    let (result, ()) = tokio::join!(lagging.compact(3), reconnect);
+    assert_eq!(result.unwrap_err().code(), Code::OutOfRange);
+    other.node.store().get("a").await.unwrap();
+    assert_eq!(hash(other, 5).await.unwrap(), before);
 }
 
 #[tokio::test]

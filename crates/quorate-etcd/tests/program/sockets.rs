@@ -130,8 +130,11 @@ fn one_address_with_and_without_tls_is_refused_with_the_cause() {
     let dir = tempfile::tempdir().unwrap();
     let member = MemberAddresses::standalone("http");
     let address = &member.client;
+    let (_, port) = address.rsplit_once(':').unwrap();
     for flags in [
         format!("--listen-client-urls http://{address},https://{address}"),
+        format!("--listen-client-urls http://{address},https://0.0.0.0:{port}"),
+        format!("--listen-client-urls http://[::]:{port},https://{address}"),
         format!("--listen-client-urls https://{address},http://{address} --socket-reuse-port"),
         format!("--listen-metrics-urls https://{address}"),
         format!("--listen-peer-urls https://{address} --peer-auto-tls"),

@@ -116,7 +116,7 @@ fn read_expiry(path: &Path) -> Option<Timestamp> {
     Timestamp::UNIX_EPOCH.checked_add(since_epoch).ok()
 }
 
-/// Accepts a name that is also a safe name for a file, even where the case does not count.
+/// Accepts a name that is also a safe name for a file, also on a case-insensitive file system.
 pub(crate) fn parse_name(name: &str) -> Result<String> {
     let is_plain = |character: char| matches!(character, 'a'..='z' | '0'..='9');
     ensure!(
@@ -243,7 +243,8 @@ fn read_bundles(dir: &Path, out: &mut Output) -> Result<BTreeMap<String, Vec<Pem
         let file = entry?.file_name();
         let name = file.to_str().and_then(|file| file.strip_suffix(".pem"));
         let Some(Ok(name)) = name.map(parse_name) else { continue };
-        let sections = pem::parse_many(fs::read(dir.join(&file))?).unwrap_or_default();
+        let content = fs::read(dir.join(&file)).with_context(|| format!("{name}.pem"))?;
+        let sections = pem::parse_many(content).unwrap_or_default();
         if sections.iter().any(|section| section.tag() == MEMBERS_AUTHORITY) {
             bundles.insert(name, sections);
         } else {

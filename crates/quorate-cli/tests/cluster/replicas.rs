@@ -152,6 +152,7 @@ fn roles_make_their_last_writes_before_the_node_closes() {
             service.processes.stop_with("a", signal);
         } else {
             service.processes.process("a").send_line("on purpose");
+            service.processes.process("a").wait_for("dropping a task that has not stopped");
             assert_fails(service.processes.take("a"), &["the task has failed: on purpose"]);
         }
         service.start(0, "1");

@@ -42,19 +42,26 @@ pub(super) fn read_settings(
         .map_err(|error| quorate::Error::new(ErrorKind::Config, error.to_string()))?;
     // A replica can share its environment with the program `quorate`.
     unread.0.remove(&variable_of("endpoints"));
-    if let Some(variable) = unread.0.keys().find(|variable| !is_service_link(variable)) {
+    if let Some(variable) = unread.0.keys().find(|variable| !unread.is_service_link(variable)) {
         let text = format!("{variable} is not a setting: correct its spelling, or remove it");
         return Err(quorate::Error::new(ErrorKind::Config, text));
     }
     Ok(settings)
 }
 
-/// Returns whether Kubernetes may have set a variable, for a service whose name has the prefix.
-fn is_service_link(variable: &str) -> bool {
-    variable.ends_with("_SERVICE_HOST") || variable.split('_').any(|word| word == "PORT")
-}
-
 struct UnreadVariables(BTreeMap<String, OsString>);
+
+impl UnreadVariables {
+    /// Returns whether Kubernetes has set a variable, for a service whose name has the prefix.
+    ///
+    /// Each service has a variable `NAME_SERVICE_HOST`, and several for its ports.
+    fn is_service_link(&self, variable: &str) -> bool {
+        let services = self.0.keys().filter_map(|name| name.strip_suffix("_SERVICE_HOST"));
+        services.filter_map(|service| variable.strip_prefix(service)).any(|suffix| {
+            ["_SERVICE_HOST", "_SERVICE_PORT", "_PORT"].iter().any(|link| suffix.starts_with(link))
+        })
+    }
+}
 
 impl<'de> Deserializer<'de> for &mut UnreadVariables {
     type Error = Error;

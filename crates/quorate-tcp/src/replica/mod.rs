@@ -85,16 +85,16 @@ impl Replica {
         let name = config.get_name().to_owned();
         let runtime = ChosenRuntime::new().map_err(|error| failed("start threads", &error))?;
 
+        // Bind these ports first, so that a conflict is reported before a large node has opened.
+        let (probes, page) = {
+            let _context = runtime.handle.enter();
+            (ports.probes.bind(bind)?, ports.page.bind(bind)?)
+        };
         let transport = ports.members.bind(|addresses| TcpTransport::bind(addresses, tls))?;
         let node = Node::open(config, transport).await?;
         let access = move |client: &str| access.get(client).cloned();
         let clients =
             ports.clients.bind(|addresses| serve_clients(&node, addresses, clients_tls, access))?;
-
-        let context = runtime.handle.enter();
-        let probes = ports.probes.bind(bind)?;
-        let page = ports.page.bind(bind)?;
-        drop(context);
         let http = HttpListener::new(&node, &runtime, probes, page)
             .map_err(|error| failed("serve the probes", &error))?;
         log_event(|| {

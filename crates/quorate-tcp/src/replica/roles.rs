@@ -12,6 +12,7 @@ use quorate::role::{RoleHandle, RoleLoop};
 use quorate::schedule::ScheduleRunner;
 
 use super::Replica;
+use crate::logging::log_event;
 use crate::scoped_task::ScopedTask;
 
 /// The default of [`Task::grace`].
@@ -162,7 +163,12 @@ impl<F: Future<Output = Result<T, R>>, T, R, E: From<R>> RunInReplica<E> for Tas
                 replica.is_stopping.send_replace(true);
                 result?;
             }
-            () = overdue => {}
+            () = overdue => log_event(|| {
+                tracing::warn!(
+                    member = replica.name(), ?grace,
+                    "dropping a task that has not stopped: see Task::grace"
+                );
+            }),
         }
         Ok(())
     }

@@ -115,8 +115,8 @@ impl ReplicaSettings {
         };
         let loopback = ip.filter(IpAddr::is_loopback);
         let private = [loopback.unwrap_or(Ipv4Addr::LOCALHOST.into())];
-        // The own IP address would not do: it can be that of a router, and `kubectl port-forward`
-        // connects to the loopback address.
+        // Do not bind only the replica's IP address. That address can belong to a router, and
+        // `kubectl port-forward` connects to the loopback address.
         let public = match ip {
             Some(ip) if ip.is_loopback() => vec![ip],
             Some(IpAddr::V6(_)) => vec![Ipv6Addr::UNSPECIFIED.into()],

@@ -47,7 +47,8 @@ fn write_bundle(members: &TestAuthority, last_year: i32) -> String {
 fn variables_set_every_type_of_setting() {
     let found = read(
         "VOTERS=5;MAY_VOTE=false;ELECTION_TIMEOUT=2s;QUOTA_BYTES=1GiB;SEGMENT_BYTES=131072;ZONE=;\
-         CREDENTIALS=m.pem;LISTEN_PAGE=[::1]:80;SERVICE_HOST=10.0.0.1;A_PORT_80_TCP=tcp://a:80",
+         CREDENTIALS=m.pem;LISTEN_PAGE=[::1]:80;SERVICE_HOST=10.0.0.1;PORT=tcp://a:80;\
+         A_SERVICE_HOST=10.0.0.2;A_SERVICE_PORT=80;A_PORT_80_TCP=tcp://a:80",
     );
     let node = Config::new("1", "data").address("a:7000").seeds(["a:7000", "b:7000"]).voters(5);
     let node = node.may_vote(false).election_timeout(Duration::from_secs(2));
@@ -80,6 +81,8 @@ async fn a_missing_or_malformed_setting_is_named_with_its_remedy() {
         ("SEEDS=", "is missing: set it to the addresses"),
         ("CREDENTIALS=", "is missing: set it to the path of members.pem"),
         ("AUTOPILOTT=false", "correct its spelling"),
+        ("PORT=7000", "is not a setting"),
+        ("CLIENT_PORT=7001;SERVICE_HOST=10.0.0.1", "is not a setting"),
         ("ADDRESS=a", "HOST:PORT"),
         ("ADDRESS=0.0.0.0:7000", "at which the other replicas reach"),
         ("SEEDS=a:1,b", "\"b\" is invalid"),

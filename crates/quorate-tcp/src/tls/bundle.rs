@@ -39,7 +39,7 @@ pub enum CertificateHolder {
 }
 
 impl CertificateHolder {
-    /// Returns for whom a bundle is, or fails if `content` is not a bundle.
+    /// Returns the holder of a bundle, or fails if `content` is not a bundle.
     pub(super) fn of_bundle(path: &Path, content: &[u8]) -> Result<Self, String> {
         let text = String::from_utf8_lossy(content);
         let has = |label| sections(&text, label).next().is_some();

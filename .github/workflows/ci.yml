@@ -18,6 +18,9 @@ jobs:
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
+        with:
+          # The check of an upgrade builds an earlier commit.
+          fetch-depth: 0
       - name: Install the tools
         run: |
           apt-get update

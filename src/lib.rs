@@ -195,9 +195,10 @@
 //!
 //! - `serde`: [`Config`] implements `Deserialize`. Ids such as [`Revision`] implement `Serialize`
 //!   and `Deserialize`. Responses, events and all descriptions of a state, such as [`Status`] and
-//!   [`JobInfo`](queue::JobInfo), implement `Serialize`. In JSON, a key or a value is a string if
-//!   it is UTF-8, and a list of bytes otherwise. `Store::typed` stores Rust types as values. Its
-//!   events decode their values on demand, so serialize their `value()`.
+//!   [`JobInfo`](queue::JobInfo), implement `Serialize`, unless they contain a watcher or its
+//!   end. In JSON, a key or a value is a string if it is UTF-8, and a list of bytes otherwise.
+//!   `Store::typed` stores Rust types as values. Its events decode their values on demand, so
+//!   serialize their `value()`.
 //! - `cron`: [schedules](guides::schedules) can have a cron pattern and a time zone.
 //! - `metrics`: each node publishes [metrics](Node#metrics) for an operator.
 //! - `test-util`: `LocalCluster::open(3)` starts a throwaway cluster for a test, which can stop,

@@ -232,4 +232,4 @@ impl Pull for GroupWatcher {
     }
 }
 
-impl_stream!(GroupWatcher);
+impl_stream!(GroupWatcher, Vec<GroupMember>);

@@ -159,7 +159,7 @@ impl<T> Pull for TypedWatcher<T> {
     }
 }
 
-impl_stream!(TypedWatcher<T>);
+impl_stream!(TypedWatcher<T>, TypedBatch<T>);
 
 impl<T> DerefMut for TypedWatcher<T> {
     fn deref_mut(&mut self) -> &mut Watcher {

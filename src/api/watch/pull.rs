@@ -167,10 +167,13 @@ impl<P: Pull> Iterator for WatchIter<P> {
 impl<P: Pull> FusedIterator for WatchIter<P> {}
 
 /// Implements the stream and the blocking iterator of a type with [`Pull`].
+///
+/// The caller repeats the type of the items, so that the documentation and the listing of the API
+/// show it. They do not show `Pull`.
 macro_rules! impl_stream {
-    ($source:ident $(<$param:ident>)?) => {
+    ($source:ident $(<$param:ident>)?, $item:ty) => {
         impl $(<$param>)? ::futures_core::stream::Stream for $source $(<$param>)? {
-            type Item = ::std::result::Result<<Self as Pull>::Item, WatchEnd>;
+            type Item = ::std::result::Result<$item, WatchEnd>;
 
             fn poll_next(
                 mut self: ::std::pin::Pin<&mut Self>,
@@ -187,7 +190,7 @@ macro_rules! impl_stream {
         }
 
         impl $(<$param>)? IntoIterator for $source $(<$param>)? {
-            type Item = ::std::result::Result<<Self as Pull>::Item, WatchEnd>;
+            type Item = ::std::result::Result<$item, WatchEnd>;
             type IntoIter = WatchIter<Self>;
 
             fn into_iter(self) -> WatchIter<Self> {

@@ -351,7 +351,7 @@ impl Pull for WatchSet {
     }
 }
 
-impl_stream!(WatchSet);
+impl_stream!(WatchSet, WatchUpdate);
 
 impl Drop for WatchSet {
     fn drop(&mut self) {

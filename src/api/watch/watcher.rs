@@ -189,7 +189,7 @@ impl Pull for Watcher {
     }
 }
 
-impl_stream!(Watcher);
+impl_stream!(Watcher, WatchBatch);
 
 /// Converts the output of a cursor, and removes the scope's prefix from keys.
 pub(super) fn convert_output(

@@ -119,7 +119,7 @@ impl Core {
         core.serving.cx.counters.repairs.damages = directory.damages;
         match log {
             Some(log) => {
-                core.stage = Stage::Member(RaftReplica::new(&mut core.serving, log, seed)?)
+                core.stage = Stage::Member(RaftReplica::new(&mut core.serving, log, seed)?);
             }
             None => core.serving.on_members_changed(),
         }

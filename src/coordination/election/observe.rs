@@ -172,4 +172,4 @@ impl Pull for Observer {
     }
 }
 
-impl_stream!(Observer);
+impl_stream!(Observer, Observed);

@@ -358,4 +358,4 @@ impl Pull for OwnerWatcher {
     }
 }
 
-impl_stream!(OwnerWatcher);
+impl_stream!(OwnerWatcher, Vec<Option<ShardOwner>>);

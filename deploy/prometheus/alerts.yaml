@@ -75,6 +75,11 @@ groups:
         expr: quorate_alarm{kind="certificate_expiring"} == 1
         labels: {severity: warning}
         annotations: {summary: A certificate or an authority expires soon}
+      - alert: QuorateCertificateUnusable
+        expr: quorate_alarm{kind="certificate_unusable"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: The member could not start again with its certificate files}
       - alert: QuorateScheduleAhead
         expr: max by (cluster, kind) (quorate_alarm{kind="schedule_ahead"}) == 1
         for: 1m

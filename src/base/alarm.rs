@@ -103,6 +103,8 @@ alarm_kinds! {
     ZoneAtRisk = "zone_at_risk",
     /// A certificate of the member, or an authority on which it depends, expires soon.
     CertificateExpiring = "certificate_expiring",
+    /// A file with certificates has become unusable, so the member could not start again.
+    CertificateUnusable = "certificate_unusable",
     /// The cursor of a schedule is more than a minute ahead of the wall clock of this node.
     ScheduleAhead = "schedule_ahead",
     /// A queue that is not paused has had ready jobs, and no claimed one, for a minute.

@@ -177,12 +177,8 @@ impl AdminCall {
         // whole upload.
         let status = node.status();
         if status.raft.applied.get() > 0 && status.state != MemberState::Searching {
-            let text = format!(
-                "cannot found a cluster: this node has the data of cluster {}: a new cluster needs \
-                 empty directories on all replicas",
-                status.cluster
-            );
-            return Err(Error::new(ErrorKind::ClusterExists, text));
+            let evidence = format!("this node has the data of cluster {}", status.cluster);
+            return Err(Error::cluster_exists(&evidence));
         }
         let mut upload = node.start_upload(bytes)?;
         self.pipe.send(&AdminReply::Ready)?;

@@ -12,7 +12,7 @@ use super::view::LifecycleView;
 use crate::base::time::Instant;
 use crate::cluster::members::{Contact, FoundRequest, NodeReport};
 use crate::cluster::replication::Context;
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
 
 /// How long a call to `found` waits for silent seeds to answer, in election timeouts.
 const ANSWER_TIMEOUTS: u32 = 2;
@@ -71,11 +71,7 @@ fn existing_data(view: &LifecycleView<'_>) -> Option<Error> {
         0 => "is creating its directory, or cannot read it".to_owned(),
         _ => format!("has the data of cluster {cluster}"),
     };
-    let text = format!(
-        "cannot found a cluster: {holder} {data}: a new cluster needs empty directories on all \
-         replicas"
-    );
-    Some(Error::new(ErrorKind::ClusterExists, text))
+    Some(Error::cluster_exists(&format!("{holder} {data}")))
 }
 
 /// Returns whether enough nodes are empty, no node has data, and this node has the lowest name.

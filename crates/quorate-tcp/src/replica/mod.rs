@@ -21,6 +21,7 @@ use tokio::sync::watch;
 
 pub use self::roles::{Roles, Task};
 pub use self::settings::ReplicaSettings;
+use self::settings::name_directory;
 use crate::clients::bind;
 use crate::http::HttpListener;
 use crate::logging::log_event;
@@ -85,13 +86,13 @@ impl Replica {
         let name = config.get_name().to_owned();
         let runtime = ChosenRuntime::new().map_err(|error| failed("start threads", &error))?;
 
-        // Bind these ports first, so that a conflict is reported before a large node has opened.
+        // Bind the ports first, so that a conflict is reported before a large node has opened.
+        let transport = ports.members.bind(|addresses| TcpTransport::bind(addresses, tls))?;
         let (probes, page) = {
             let _context = runtime.handle.enter();
             (ports.probes.bind(bind)?, ports.page.bind(bind)?)
         };
-        let transport = ports.members.bind(|addresses| TcpTransport::bind(addresses, tls))?;
-        let node = Node::open(config, transport).await?;
+        let node = Node::open(config, transport).await.map_err(name_directory)?;
         let access = move |client: &str| access.get(client).cloned();
         let clients =
             ports.clients.bind(|addresses| serve_clients(&node, addresses, clients_tls, access))?;

@@ -166,7 +166,7 @@ impl<F: Future<Output = Result<T, R>>, T, R, E: From<R>> RunInReplica<E> for Tas
             () = overdue => log_event(|| {
                 tracing::warn!(
                     member = replica.name(), ?grace,
-                    "dropping a task that has not stopped: see Task::grace"
+                    "dropping a task that has not stopped"
                 );
             }),
         }

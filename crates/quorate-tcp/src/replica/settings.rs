@@ -251,6 +251,16 @@ pub(super) fn invalid(setting: &str, problem: impl Display) -> Error {
     Error::new(ErrorKind::Config, format!("{}: {problem}", describe(setting)))
 }
 
+/// Adds the setting to an error of `Node::open` that a wrong directory can cause.
+pub(super) fn name_directory(error: Error) -> Error {
+    match error.kind() {
+        kind @ (ErrorKind::Io | ErrorKind::Locked) => {
+            Error::new(kind, format!("cannot open the node in {}: {error}", describe("data_dir")))
+        }
+        _ => error,
+    }
+}
+
 pub(super) fn missing(setting: &str) -> Error {
     let text = format!("{} is missing: set it to {}", describe(setting), meaning_of(setting));
     Error::new(ErrorKind::Config, text)

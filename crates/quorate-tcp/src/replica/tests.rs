@@ -5,12 +5,17 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use quorate::Config;
+use quorate::admin::AlarmKind;
 
 use super::environment::read_settings;
 use super::{Replica, ReplicaSettings};
 use crate::Tls;
 use crate::test_kit::{TestAuthority, reserve_port};
+use crate::tests::clients::wait_until;
 use crate::tls::{ANY_MEMBER, CLIENTS_AUTHORITY, MEMBERS_AUTHORITY};
+
+const PORT_VARIABLES: [&str; 4] =
+    ["LISTEN_MEMBERS", "LISTEN_CLIENTS", "LISTEN_PROBES", "LISTEN_PAGE"];
 
 /// Reads valid variables, followed by `changes` in the form `NAME=VALUE;..`.
 fn read(changes: &str) -> quorate::Result<ReplicaSettings> {
@@ -114,18 +119,47 @@ async fn an_expired_file_is_named_with_its_remedy() {
     assert_fails(&change, "QUORATE_CREDENTIALS", remedy).await;
 }
 
+/// Returns the variables of a replica that can open.
+fn working_variables(members: &TestAuthority) -> String {
+    let file = write_bundle(members, 2090);
+    let dir = members.dir().join("data");
+    let ports = PORT_VARIABLES.map(|name| format!("{name}=127.0.0.1:0")).join(";");
+    let seed = reserve_port();
+    format!("CREDENTIALS={file};DATA_DIR={};SEEDS=127.0.0.1:{seed};{ports}", dir.display())
+}
+
+/// ALM-10
+#[tokio::test]
+async fn a_running_replica_does_not_adopt_an_expired_file() {
+    let members = TestAuthority::new();
+    let replica = Replica::open(read(&working_variables(&members)).unwrap()).await.unwrap();
+    write_bundle(&members, 2020);
+    let has_alarm = |kind, text| {
+        let alarms = replica.node().alarms();
+        alarms.iter().any(|alarm| alarm.kind == kind && alarm.problem.contains(text))
+    };
+    wait_until(|| has_alarm(AlarmKind::CertificateUnusable, "expired at 2020"));
+    assert!(!has_alarm(AlarmKind::CertificateExpired, ""));
+}
+
+#[tokio::test]
+async fn a_wrong_directory_is_named() {
+    let members = TestAuthority::new();
+    let variables = working_variables(&members);
+    let _replica = Replica::open(read(&variables).unwrap()).await.unwrap();
+    assert_fails(&variables, "QUORATE_DATA_DIR", "use another directory").await;
+    let read_only = format!("{variables};DATA_DIR=/proc/data");
+    assert_fails(&read_only, "QUORATE_DATA_DIR", "cannot create").await;
+}
+
 #[tokio::test]
 async fn a_port_in_use_is_named_with_its_remedy() {
     let members = TestAuthority::new();
-    let file = write_bundle(&members, 2090);
-    let dir = members.dir().join("data");
+    let variables = working_variables(&members);
     let used = TcpListener::bind("127.0.0.1:0").unwrap();
     let used = used.local_addr().unwrap();
-    let names = ["LISTEN_MEMBERS", "LISTEN_CLIENTS", "LISTEN_PROBES", "LISTEN_PAGE"];
-    let free = names.map(|name| format!("{name}=127.0.0.1:0")).join(";");
-    let rest = format!("DATA_DIR={};SEEDS=127.0.0.1:{}", dir.display(), reserve_port());
-    for name in names {
-        let changes = format!("CREDENTIALS={file};{rest};{free};{name}={used}");
+    for name in PORT_VARIABLES {
+        let changes = format!("{variables};{name}={used}");
         assert_fails(&changes, name, &format!("cannot listen at {used}")).await;
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use quorate::admin::AlarmKind;
+use quorate::admin::{Alarm, AlarmKind};
 use quorate::{Access, ErrorKind};
 
 use super::clients::{ServingMember, seed, wait_until};
@@ -223,6 +223,27 @@ fn certificates_can_come_from_memory() {
     let shown = format!("{tls:?}");
     let key_as_numbers = format!("{:?}", &key.as_bytes()[..8]);
     assert!(!shown.contains("BEGIN") && !shown.contains(key_as_numbers.trim_end_matches(']')));
+}
+
+/// ALM-10
+#[test]
+fn each_unusable_file_is_an_alarm_until_it_is_corrected() {
+    let member = ServingMember::start();
+    let _listener = member.serve_all();
+    let wait_for = |count: usize| {
+        let is_unusable = |alarm: &Alarm| alarm.kind == AlarmKind::CertificateUnusable;
+        wait_until(|| member.node.alarms().into_iter().filter(is_unusable).count() == count);
+    };
+    let authorities = member.clients.dir().join("ca.pem");
+    let intact = std::fs::read(&authorities).unwrap();
+    std::fs::write(&authorities, "").unwrap();
+    wait_for(1);
+    std::fs::remove_file(member.members.dir().join("a.key")).unwrap();
+    wait_for(2);
+    member.members.issue("a", 2090);
+    wait_for(1);
+    std::fs::write(&authorities, intact).unwrap();
+    wait_for(0);
 }
 
 /// ALM-10

@@ -102,7 +102,7 @@ pub(super) fn seed(listener: &ClientListener) -> [String; 1] {
 
 /// Waits for a state that no event announces.
 #[track_caller]
-pub(super) fn wait_until(mut is_reached: impl FnMut() -> bool) {
+pub(crate) fn wait_until(mut is_reached: impl FnMut() -> bool) {
     let start = Instant::now();
     while !is_reached() {
         assert!(start.elapsed() < TIMEOUT, "the state is not reached");

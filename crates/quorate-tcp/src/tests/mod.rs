@@ -3,7 +3,7 @@
 
 mod addresses;
 mod client_certificates;
-mod clients;
+pub(crate) mod clients;
 mod connections;
 mod members;
 mod nodes;

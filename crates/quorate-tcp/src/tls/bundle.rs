@@ -14,7 +14,7 @@
 use std::path::Path;
 
 use super::advice::date;
-use super::certificate::ValidityPeriod;
+use super::credentials::{parse_certificates, periods_of};
 
 /// The label of the certificate of an authority that signs the members.
 pub const MEMBERS_AUTHORITY: &str = "QUORATE MEMBERS AUTHORITY";
@@ -91,14 +91,17 @@ fn sections<'a>(text: &'a str, label: &str) -> impl Iterator<Item = &'a str> {
 }
 
 /// Fails unless the certificate of the bundle at `path` is valid `now`, in seconds since 1970.
-pub(super) fn check_period(path: &Path, period: ValidityPeriod, now: u64) -> Result<(), String> {
+pub(super) fn check_dates(path: &Path, content: &[u8], now: u64) -> Result<(), String> {
+    let certificates = parse_certificates((path, content))?;
     let path = path.display();
-    if now > period.not_after {
-        return Err(format!("{path} expired at {}: {RENEW}", date(period.not_after)));
-    }
-    if now < period.not_before {
-        let start = date(period.not_before);
-        return Err(format!("{path} is not valid before {start}: check the clocks"));
+    for period in periods_of(&certificates) {
+        if now > period.not_after {
+            return Err(format!("{path} expired at {}: {RENEW}", date(period.not_after)));
+        }
+        if now < period.not_before {
+            let start = date(period.not_before);
+            return Err(format!("{path} is not valid before {start}: check the clocks"));
+        }
     }
     Ok(())
 }

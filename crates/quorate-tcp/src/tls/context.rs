@@ -19,7 +19,7 @@ use tokio_rustls::rustls::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 use super::advice::{CREATE_CERTIFICATE, explain_false_claim};
-use super::bundle::{CertificateHolder, check_period};
+use super::bundle::CertificateHolder;
 use super::certificate::{CertificateFields, KeyPurpose, identifies_member};
 use super::credentials::{OwnCertificate, TrustedCertificates};
 use super::files::{CertificateFiles, Credentials};
@@ -65,16 +65,6 @@ impl TlsContext {
     pub(crate) fn check_user(&self, user: CertificateHolder) -> io::Result<()> {
         let Some((path, holder)) = self.options().own_bundle() else { return Ok(()) };
         holder.check_user(path, user).map_err(invalid_data)
-    }
-
-    /// Fails if the certificate of the own bundle is not valid now.
-    pub(super) fn check_dates(&self) -> io::Result<()> {
-        let own = self.0.current().own.expect("a bundle has a certificate");
-        let now = UnixTime::now().as_secs();
-        for period in &own.periods {
-            check_period(&own.path, *period, now).map_err(invalid_data)?;
-        }
-        Ok(())
     }
 
     /// Fails if this client's own certificate is covered by the authorities that it trusts for

@@ -285,7 +285,7 @@ impl TrustedCertificates {
     }
 }
 
-fn parse_certificates(
+pub(super) fn parse_certificates(
     (path, content): FileContent<'_>,
 ) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(content).collect();
@@ -300,7 +300,7 @@ fn parse_certificates(
     Ok(certificates)
 }
 
-fn periods_of(certificates: &[CertificateDer<'_>]) -> Vec<ValidityPeriod> {
+pub(super) fn periods_of(certificates: &[CertificateDer<'_>]) -> Vec<ValidityPeriod> {
     certificates
         .iter()
         .filter_map(|certificate| Some(CertificateFields::parse(certificate)?.validity()))

@@ -3,7 +3,7 @@
 //! Changes are detected by comparing the files' contents. A file's modification time and size are
 //! not reliable: they can stay the same, and the path can come to point at another file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ use tokio_rustls::rustls::pki_types::UnixTime;
 
 use super::TlsOptions;
 use super::advice::date;
-use super::bundle::CertificateHolder;
+use super::bundle::{CertificateHolder, check_dates};
 use super::certificate::ValidityPeriod;
 use super::credentials::{OwnCertificate, TrustedCertificates};
 use super::provider::choose_provider;
@@ -50,15 +50,32 @@ pub(super) struct Credentials {
     pub(super) trusted: Option<Arc<TrustedCertificates>>,
     pub(super) own: Option<Arc<OwnCertificate>>,
     pub(super) own_as_client: Option<Arc<OwnCertificate>>,
+    /// Why the present content of a file was not adopted. A restart would fail with this error.
+    rejections: BTreeMap<FilePurpose, String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum FilePurpose {
+    Authorities,
+    Revocations,
+    Identity,
+    ClientIdentity,
 }
 
 impl Credentials {
-    /// Returns the alarms about the own certificates, and about the authorities that they need.
+    /// Returns the alarms about unusable files, the own certificates, and the authorities that
+    /// these certificates need.
     fn alarms(&self, now: u64) -> Vec<Alarm> {
         // Finding the needed authority verifies signatures, so skip it while none is due.
         let trusted =
             self.trusted.as_ref().filter(|trusted| due_warning(&trusted.periods, now).is_some());
         let mut alarms = Vec::new();
+        // A bundle has several purposes, which fail with the same error.
+        for error in BTreeSet::from_iter(self.rejections.values()) {
+            let remedy = "correct the file before the member restarts: until then, the member \
+                          uses the previous content";
+            alarms.push(Alarm::new(AlarmKind::CertificateUnusable, error, remedy));
+        }
         for own in self.own.iter().chain(&self.own_as_client) {
             let due = due_warning(&own.periods, now);
             alarms.extend(due.map(|due| due.to_alarm("a certificate", &own.path)));
@@ -216,6 +233,7 @@ impl CertificateFiles {
                 && bundle == path
             {
                 CertificateHolder::of_bundle(path, &content)?.check_user(path, holder)?;
+                check_dates(path, &content, UnixTime::now().as_secs())?;
             }
             ReadResult::Ok(content)
         };
@@ -254,8 +272,12 @@ impl CertificateFiles {
                 Ok(mut trusted) => {
                     trusted.revoked = new.trusted.and_then(|previous| previous.revoked.clone());
                     new.trusted = Some(Arc::new(trusted));
+                    new.rejections.remove(&FilePurpose::Authorities);
                 }
-                Err(error) if is_new => errors.push(error),
+                Err(error) if is_new => {
+                    new.rejections.insert(FilePurpose::Authorities, error.clone());
+                    errors.push(error);
+                }
                 // An earlier read has reported this overlap.
                 Err(_) => {}
             }
@@ -267,14 +289,24 @@ impl CertificateFiles {
             && let Some(trusted) = &mut new.trusted
         {
             match content.and_then(|bytes| RevokedSerials::parse((path, &bytes))) {
-                Ok(revoked) => Arc::make_mut(trusted).revoked = Some(Arc::new(revoked)),
-                Err(error) => errors.push(error),
+                Ok(revoked) => {
+                    Arc::make_mut(trusted).revoked = Some(Arc::new(revoked));
+                    new.rejections.remove(&FilePurpose::Revocations);
+                }
+                Err(error) => {
+                    new.rejections.insert(FilePurpose::Revocations, error.clone());
+                    errors.push(error);
+                }
             }
         }
 
         let shared = new.trusted.as_ref().filter(|_| options.shares_authorities);
         let files = identities.into_iter().zip(contents.identities.clone());
-        for ((paths, content), current) in files.zip([&mut new.own, &mut new.own_as_client]) {
+        let certificates = [
+            (FilePurpose::Identity, &mut new.own),
+            (FilePurpose::ClientIdentity, &mut new.own_as_client),
+        ];
+        for ((paths, content), (purpose, current)) in files.zip(certificates) {
             let Some(((certificate_path, key_path), content)) = paths.as_ref().zip(content) else {
                 continue;
             };
@@ -290,8 +322,14 @@ impl CertificateFiles {
                 Ok(own)
             });
             match own {
-                Ok(own) => *current = Some(Arc::new(own)),
-                Err(error) => errors.push(error),
+                Ok(own) => {
+                    *current = Some(Arc::new(own));
+                    new.rejections.remove(&purpose);
+                }
+                Err(error) => {
+                    new.rejections.insert(purpose, error.clone());
+                    errors.push(error);
+                }
             }
         }
 
@@ -320,7 +358,7 @@ impl CertificateFiles {
         let mut warnings = BTreeMap::new();
         loop {
             interval.tick().await;
-            let Credentials { trusted, own, own_as_client } = self.reload().await;
+            let Credentials { trusted, own, own_as_client, .. } = self.reload().await;
             let is_same = |other: &Option<Arc<TrustedCertificates>>| {
                 other.as_ref().map(Arc::as_ptr) == trusted.as_ref().map(Arc::as_ptr)
             };

@@ -125,14 +125,12 @@ impl Tls {
         let content = read_file(&file).map_err(|error| {
             invalid_data(format!("{error}: check the path, or run `quorate credentials`"))
         })?;
-        let tls = Self::load_options(TlsOptions {
+        Self::load_options(TlsOptions {
             bundle: Some(CertificateHolder::of_bundle(&file, &content).map_err(invalid_data)?),
             authorities: Some(file.clone()),
             identity: Some((file.clone(), file)),
             ..TlsOptions::default()
-        })?;
-        tls.0.check_dates()?;
-        Ok(tls)
+        })
     }
 
     /// Reads certificates and a private key from files in the PEM format.

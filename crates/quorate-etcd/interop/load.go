@@ -90,11 +90,9 @@ func measure(addresses []string, workload string, callers int, duration time.Dur
 			log.Fatalf("%s is missing", key(number))
 		}
 	}
-	inParallel(callers, func(caller int) {
-		for number := caller; number < keys; number += callers {
-			put(0, number)
-		}
-	})
+	if workload == "get" {
+		fill(addresses[0], keys)
+	}
 	request := map[string]func(member, number int){
 		"put": put, "get": get, "json-put": jsonPut(addresses, callers, value),
 	}[workload]

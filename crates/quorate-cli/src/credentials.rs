@@ -116,7 +116,7 @@ fn read_expiry(path: &Path) -> Option<Timestamp> {
     Timestamp::UNIX_EPOCH.checked_add(since_epoch).ok()
 }
 
-/// Accepts a name that is also a safe name for a file, also on a case-insensitive file system.
+/// Accepts a name that is safe as the name of a file, even on a case-insensitive file system.
 pub(crate) fn parse_name(name: &str) -> Result<String> {
     let is_plain = |character: char| matches!(character, 'a'..='z' | '0'..='9');
     ensure!(

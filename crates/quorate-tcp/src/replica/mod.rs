@@ -86,7 +86,7 @@ impl Replica {
         let name = config.get_name().to_owned();
         let runtime = ChosenRuntime::new().map_err(|error| failed("start threads", &error))?;
 
-        // Bind the ports first, so that a conflict is reported before a large node has opened.
+        // A large node opens slowly, so first bind the three ports that do not need the node.
         let transport = ports.members.bind(|addresses| TcpTransport::bind(addresses, tls))?;
         let (probes, page) = {
             let _context = runtime.handle.enter();

@@ -477,6 +477,8 @@ impl RaftReplica {
         serving: &mut ServingState,
         metadata: &SnapshotMetadata,
     ) -> Result<()> {
+        // Replacing the state discards the old files, which hold the only record of their damage.
+        RepairHandler::new(serving, self).collect_damage();
         let machine = self.snapshots.install(&mut serving.cx, &mut self.consensus, metadata)?;
         serving.values.cancel_entry();
         ApplyHandler::new(serving, self).replace_state(machine);

@@ -210,6 +210,38 @@ fn damage_is_reported_even_if_a_snapshot_rewrites_its_file_at_once() {
     }
 }
 
+#[test]
+fn damage_is_reported_even_if_an_installed_snapshot_replaces_its_file_at_once() {
+    for seed in 0..8 {
+        let scenario = MemberScenario::build(Builder::new(Seed::new(seed)).members(3), on_disk);
+        scenario.lead("a");
+        scenario.put_value("k", b'x');
+        scenario.evict_all();
+        scenario.crash("c").unwrap();
+        scenario.put_value("k", b'y');
+        scenario.compact_all();
+        scenario.put("a", 40);
+        scenario.start_and_wait("c");
+        let is_staging = |node: &mut SimNode| {
+            let next_job = node.running().and_then(|running| running.queues.jobs.front());
+            matches!(next_job, Some(Output::StageRecords { .. }))
+        };
+        scenario.wait_until(|| scenario.with_machine("c", is_staging).unwrap());
+
+        // Find the damage outside the core, as the scrub does.
+        scenario.damage_value("c", b'x');
+        scenario.inspect("c", |core| {
+            let mvcc = core.machine().mvcc();
+            let mut kv = mvcc.view().get(b"k").unwrap();
+            mvcc.reader().fill(&*mvcc.files().unwrap(), &mut kv).unwrap_err();
+        });
+        let has_installed = |core: &Core| core.inspector().counters().installed_snapshots > 0;
+        scenario.wait_until(|| scenario.satisfies("c", has_installed));
+        scenario.advance(ELECTION);
+        assert_eq!(scenario.inspect("c", Core::status).disk.damages, 1, "seed {seed}");
+    }
+}
+
 /// While a value is not loaded, a trial run assumes that its comparison holds. The trial therefore
 /// also evaluates conditions in the branch that is not taken.
 #[test]

@@ -245,9 +245,17 @@ impl Error {
         self
     }
 
-    /// Appends `text` to the message.
-    pub(crate) fn append(&mut self, text: std::fmt::Arguments<'_>) {
-        self.0.message.push_str(&text.to_string());
+    /// Appends a semicolon and `note` to the text. The kind and the cause do not change.
+    ///
+    /// ```
+    /// use quorate::{Error, ErrorKind};
+    ///
+    /// let mut error = Error::new(ErrorKind::Io, "cannot create /data");
+    /// error.add_note("check --dir");
+    /// assert_eq!(error.to_string(), "cannot create /data; check --dir");
+    /// ```
+    pub fn add_note(&mut self, note: impl fmt::Display) {
+        self.0.message.push_str(&format!("; {note}"));
     }
 
     /// Sets the [outcome](Self::outcome) to [`WriteOutcome::Unknown`]: the write may be applied.

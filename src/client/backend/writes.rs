@@ -284,7 +284,7 @@ impl ClientWrites {
             if let Response::Failed(error) = &mut response {
                 let stage =
                     if cx.route.is_some() { "its member: see that member's log" } else { "a link" };
-                error.append(format_args!("; the client was waiting for {stage}"));
+                error.add_note(format_args!("the client was waiting for {stage}"));
             }
             self.complete(cx, owner, response);
         }

@@ -49,7 +49,7 @@ impl SlowRequests {
                     Request::Write(_) | Request::OpenLease(_) | Request::KeepAlive(_)
                 )
             {
-                error.append(format_args!("; it has mostly waited for {}", times().longest()));
+                error.add_note(format_args!("it has mostly waited for {}", times().longest()));
             }
 
             if self.served_since.is_none()

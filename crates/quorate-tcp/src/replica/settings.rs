@@ -251,14 +251,13 @@ pub(super) fn invalid(setting: &str, problem: impl Display) -> Error {
     Error::new(ErrorKind::Config, format!("{}: {problem}", describe(setting)))
 }
 
-/// Adds the setting to an error of `Node::open` that a wrong directory can cause.
-pub(super) fn name_directory(error: Error) -> Error {
-    match error.kind() {
-        kind @ (ErrorKind::Io | ErrorKind::Locked) => {
-            Error::new(kind, format!("cannot open the node in {}: {error}", describe("data_dir")))
-        }
-        _ => error,
+/// Names the directory settings in an error of `Node::open` that a wrong directory can cause.
+pub(super) fn name_directory(mut error: Error) -> Error {
+    if matches!(error.kind(), ErrorKind::Io | ErrorKind::Locked) {
+        let [data_dir, wal_dir] = ["data_dir", "wal_dir"].map(describe);
+        error.add_note(format_args!("check {data_dir}, and {wal_dir} if it is set"));
     }
+    error
 }
 
 pub(super) fn missing(setting: &str) -> Error {

@@ -1,6 +1,5 @@
 //! The settings of a replica. The tests of `quorate-cli` run replicas, in processes of their own.
 
-use std::fs;
 use std::net::TcpListener;
 use std::time::Duration;
 
@@ -9,10 +8,8 @@ use quorate::admin::AlarmKind;
 
 use super::environment::read_settings;
 use super::{Replica, ReplicaSettings};
-use crate::Tls;
 use crate::test_kit::{TestAuthority, reserve_port};
 use crate::tests::clients::wait_until;
-use crate::tls::{ANY_MEMBER, CLIENTS_AUTHORITY, MEMBERS_AUTHORITY};
 
 const PORT_VARIABLES: [&str; 4] =
     ["LISTEN_MEMBERS", "LISTEN_CLIENTS", "LISTEN_PROBES", "LISTEN_PAGE"];
@@ -28,24 +25,6 @@ fn read(changes: &str) -> quorate::Result<ReplicaSettings> {
 async fn assert_fails(changes: &str, setting: &str, remedy: &str) {
     let text = async { Replica::open(read(changes)?).await }.await.unwrap_err().to_string();
     assert!(text.contains(setting) && text.contains(remedy), "{changes}: {text}");
-}
-
-/// Writes a bundle for the members, and returns its path.
-#[expect(clippy::disallowed_methods, reason = "the test writes a bundle")]
-fn write_bundle(members: &TestAuthority, last_year: i32) -> String {
-    members.issue(ANY_MEMBER, last_year);
-    let read = |of: &TestAuthority, name: &str| fs::read_to_string(of.dir().join(name)).unwrap();
-    let sections = [
-        read(members, &format!("{ANY_MEMBER}.pem")),
-        read(members, &format!("{ANY_MEMBER}.key")),
-        read(members, "ca.pem").replace("CERTIFICATE", MEMBERS_AUTHORITY),
-        read(&TestAuthority::new(), "ca.pem").replace("CERTIFICATE", CLIENTS_AUTHORITY),
-    ];
-    let content = sections.concat();
-    Tls::from_pem(&content, &content, &content).unwrap().for_clients_from_pem(&content).unwrap();
-    let path = members.dir().join("members.pem");
-    fs::write(&path, content).unwrap();
-    path.display().to_string()
 }
 
 #[test]
@@ -114,14 +93,14 @@ async fn a_missing_or_malformed_setting_is_named_with_its_remedy() {
 #[tokio::test]
 async fn an_expired_file_is_named_with_its_remedy() {
     let members = TestAuthority::new();
-    let change = format!("CREDENTIALS={}", write_bundle(&members, 2020));
+    let change = format!("CREDENTIALS={}", members.write_bundle(2020));
     let remedy = "expired at 2020-12-31T00:00:00Z: run `quorate credentials --renew`";
     assert_fails(&change, "QUORATE_CREDENTIALS", remedy).await;
 }
 
 /// Returns the variables of a replica that can open.
 fn working_variables(members: &TestAuthority) -> String {
-    let file = write_bundle(members, 2090);
+    let file = members.write_bundle(2090);
     let dir = members.dir().join("data");
     let ports = PORT_VARIABLES.map(|name| format!("{name}=127.0.0.1:0")).join(";");
     let seed = reserve_port();
@@ -133,7 +112,7 @@ fn working_variables(members: &TestAuthority) -> String {
 async fn a_running_replica_does_not_adopt_an_expired_file() {
     let members = TestAuthority::new();
     let replica = Replica::open(read(&working_variables(&members)).unwrap()).await.unwrap();
-    write_bundle(&members, 2020);
+    members.write_bundle(2020);
     let has_alarm = |kind, text| {
         let alarms = replica.node().alarms();
         alarms.iter().any(|alarm| alarm.kind == kind && alarm.problem.contains(text))
@@ -150,6 +129,8 @@ async fn a_wrong_directory_is_named() {
     assert_fails(&variables, "QUORATE_DATA_DIR", "use another directory").await;
     let read_only = format!("{variables};DATA_DIR=/proc/data");
     assert_fails(&read_only, "QUORATE_DATA_DIR", "cannot create").await;
+    let error = Replica::open(read(&read_only).unwrap()).await.unwrap_err();
+    assert!(error.io_error().is_some(), "{error}");
 }
 
 #[tokio::test]

@@ -73,6 +73,27 @@ impl TestAuthority {
         std::fs::write(self.dir().join(format!("{name}.key")), key.serialize_pem()).unwrap();
     }
 
+    /// Writes a bundle for the members, and returns its path.
+    #[cfg(test)]
+    pub(crate) fn write_bundle(&self, last_year: i32) -> String {
+        use crate::tls::{ANY_MEMBER, CLIENTS_AUTHORITY, MEMBERS_AUTHORITY};
+
+        self.issue(ANY_MEMBER, last_year);
+        let read = |of: &Self, name: &str| std::fs::read_to_string(of.dir().join(name)).unwrap();
+        let sections = [
+            read(self, &format!("{ANY_MEMBER}.pem")),
+            read(self, &format!("{ANY_MEMBER}.key")),
+            read(self, "ca.pem").replace("CERTIFICATE", MEMBERS_AUTHORITY),
+            read(&Self::new(), "ca.pem").replace("CERTIFICATE", CLIENTS_AUTHORITY),
+        ];
+        let content = sections.concat();
+        let tls = Tls::from_pem(&content, &content, &content).unwrap();
+        tls.for_clients_from_pem(&content).unwrap();
+        let path = self.dir().join("members.pem");
+        std::fs::write(&path, content).unwrap();
+        path.display().to_string()
+    }
+
     /// Writes `revoked.crl` with the certificates of these names.
     pub fn revoke(&self, names: &[&str]) {
         let revoked = |name: &&str| RevokedCertParams {

@@ -63,6 +63,21 @@ enum FilePurpose {
 }
 
 impl Credentials {
+    /// Records whether the file for `purpose` is usable, and returns the parsed value if so.
+    fn record<T>(&mut self, purpose: FilePurpose, parsed: ReadResult<T>) -> Option<T> {
+        match &parsed {
+            Ok(_) => self.rejections.remove(&purpose),
+            Err(error) => self.rejections.insert(purpose, error.clone()),
+        };
+        parsed.ok()
+    }
+
+    /// Returns the distinct errors. A bundle has several purposes, which fail with the same error.
+    fn errors(&self) -> Vec<String> {
+        let mut seen = BTreeSet::new();
+        self.rejections.values().filter(|error| seen.insert(*error)).cloned().collect()
+    }
+
     /// Returns the alarms about unusable files, the own certificates, and the authorities that
     /// these certificates need.
     fn alarms(&self, now: u64) -> Vec<Alarm> {
@@ -70,8 +85,7 @@ impl Credentials {
         let trusted =
             self.trusted.as_ref().filter(|trusted| due_warning(&trusted.periods, now).is_some());
         let mut alarms = Vec::new();
-        // A bundle has several purposes, which fail with the same error.
-        for error in BTreeSet::from_iter(self.rejections.values()) {
+        for error in self.errors() {
             let remedy = "correct the file before the member restarts: until then, the member \
                           uses the previous content";
             alarms.push(Alarm::new(AlarmKind::CertificateUnusable, error, remedy));
@@ -126,6 +140,44 @@ struct FileContents {
 
 type ReadResult<T> = Result<T, String>;
 
+impl FileContents {
+    /// Reads the files of `options`. `last` is the result of the previous read.
+    fn read(options: &TlsOptions, last: Option<&Self>, now: UnixTime) -> Self {
+        let read_path =
+            |path: &Path| options.in_memory.get(path).map_or_else(|| read_file(path), Ok);
+        let read_bundle = |path, holder| {
+            let content = read_path(path)?;
+            // Skip a bundle that has passed at the last read, because its expiry has its own alarm.
+            if last.and_then(Self::certificate) != Some(&content) {
+                CertificateHolder::of_bundle(path, &content)?.check_user(path, holder)?;
+                check_dates(path, &content, now.as_secs())?;
+            }
+            ReadResult::Ok(content)
+        };
+        // Read a bundle only once, so that all its parts come from the same version of the file.
+        let bundle = options.own_bundle().map(|(path, holder)| (path, read_bundle(path, holder)));
+        let read_part = |path: &Path| match &bundle {
+            Some((bundle_path, content)) if *bundle_path == path => content.clone(),
+            _ => read_path(path),
+        };
+        let read_both = |(certificate, key): &(PathBuf, PathBuf)| {
+            Ok([read_part(certificate)?, read_part(key)?])
+        };
+        let identities = [&options.identity, &options.client_identity];
+        Self {
+            authorities: options.authorities.as_deref().map(read_part),
+            revocations: options.revocations.as_deref().map(read_part),
+            identities: identities.map(|paths| paths.as_ref().map(read_both)),
+        }
+    }
+
+    /// Returns the content of the file with the certificate of `TlsOptions::identity`.
+    fn certificate(&self) -> Option<&Vec<u8>> {
+        let [certificate, _] = self.identities[0].as_ref()?.as_ref().ok()?;
+        Some(certificate)
+    }
+}
+
 impl CertificateFiles {
     pub(super) fn load(options: TlsOptions) -> io::Result<Self> {
         let cipher_suites = options.cipher_suites.clone();
@@ -143,7 +195,7 @@ impl CertificateFiles {
             monitoring: tokio::sync::Mutex::default(),
         };
         let mut last_read = files.last_read.try_lock().map_err(io::Error::other)?;
-        if let Some(error) = files.read(&mut last_read).into_iter().next() {
+        if let Some(error) = files.read(&mut last_read, UnixTime::now()).into_iter().next() {
             return Err(invalid_data(error));
         }
         drop(last_read);
@@ -198,7 +250,7 @@ impl CertificateFiles {
             }
             let files = Arc::clone(self);
             let read = move || {
-                for error in files.read(&mut last_read) {
+                for error in files.read(&mut last_read, UnixTime::now()) {
                     log_event(|| {
                         tracing::warn!(
                             %error, "cannot load the certificates: using the previous ones"
@@ -223,29 +275,10 @@ impl CertificateFiles {
     ///
     /// The authorities, the revocations and each certificate are adopted independently, so that an
     /// invalid key cannot keep a removed authority trusted.
-    fn read(&self, last_read: &mut Option<FileContents>) -> Vec<String> {
+    fn read(&self, last_read: &mut Option<FileContents>, now: UnixTime) -> Vec<String> {
         self.started_reads.fetch_add(1, Ordering::SeqCst);
         let options = &self.options;
-        let identities = [&options.identity, &options.client_identity];
-        let read_file = |path: &Path| {
-            let content = options.in_memory.get(path).map_or_else(|| read_file(path), Ok)?;
-            if let Some((bundle, holder)) = options.own_bundle()
-                && bundle == path
-            {
-                CertificateHolder::of_bundle(path, &content)?.check_user(path, holder)?;
-                check_dates(path, &content, UnixTime::now().as_secs())?;
-            }
-            ReadResult::Ok(content)
-        };
-        let read_both = |(certificate, key): &(PathBuf, PathBuf)| {
-            Ok([read_file(certificate)?, read_file(key)?])
-        };
-        let contents = FileContents {
-            authorities: options.authorities.as_deref().map(read_file),
-            revocations: options.revocations.as_deref().map(read_file),
-            identities: identities.map(|paths| paths.as_ref().map(read_both)),
-        };
-
+        let contents = FileContents::read(options, last_read.as_ref(), now);
         let is_unchanged = last_read.as_ref() == Some(&contents);
         // If the last read found an overlap of client and member authorities, check again even if
         // these files are unchanged. A change to the linked files may have ended the overlap.
@@ -256,7 +289,6 @@ impl CertificateFiles {
 
         let _adoption = ADOPTION.lock();
         let mut new = self.current();
-        let mut errors = Vec::new();
         let is_new = last_read.as_ref().is_none_or(|last| last.authorities != contents.authorities);
         if let Some((path, content)) =
             options.authorities.as_ref().zip(contents.authorities.clone())
@@ -268,76 +300,61 @@ impl CertificateFiles {
             let overlap =
                 parsed.as_ref().ok().and_then(|trusted| self.check_overlap(trusted).err());
             self.has_overlap.store(overlap.is_some(), Ordering::Relaxed);
-            match overlap.map_or(parsed, Err) {
-                Ok(mut trusted) => {
-                    trusted.revoked = new.trusted.and_then(|previous| previous.revoked.clone());
-                    new.trusted = Some(Arc::new(trusted));
-                    new.rejections.remove(&FilePurpose::Authorities);
-                }
-                Err(error) if is_new => {
-                    new.rejections.insert(FilePurpose::Authorities, error.clone());
-                    errors.push(error);
-                }
-                // An earlier read has reported this overlap.
-                Err(_) => {}
+            let parsed = overlap.map_or(parsed, Err);
+            if let Some(mut trusted) = new.record(FilePurpose::Authorities, parsed) {
+                trusted.revoked = new.trusted.and_then(|previous| previous.revoked.clone());
+                new.trusted = Some(Arc::new(trusted));
             }
         }
 
         if let Some((path, content)) =
             options.revocations.as_ref().zip(contents.revocations.clone())
             && last_read.as_ref().is_none_or(|last| last.revocations != contents.revocations)
-            && let Some(trusted) = &mut new.trusted
         {
-            match content.and_then(|bytes| RevokedSerials::parse((path, &bytes))) {
-                Ok(revoked) => {
-                    Arc::make_mut(trusted).revoked = Some(Arc::new(revoked));
-                    new.rejections.remove(&FilePurpose::Revocations);
-                }
-                Err(error) => {
-                    new.rejections.insert(FilePurpose::Revocations, error.clone());
-                    errors.push(error);
-                }
+            let parsed = content.and_then(|bytes| RevokedSerials::parse((path, &bytes)));
+            if let Some(revoked) = new.record(FilePurpose::Revocations, parsed)
+                && let Some(trusted) = &mut new.trusted
+            {
+                Arc::make_mut(trusted).revoked = Some(Arc::new(revoked));
             }
         }
 
-        let shared = new.trusted.as_ref().filter(|_| options.shares_authorities);
-        let files = identities.into_iter().zip(contents.identities.clone());
-        let certificates = [
-            (FilePurpose::Identity, &mut new.own),
-            (FilePurpose::ClientIdentity, &mut new.own_as_client),
-        ];
-        for ((paths, content), (purpose, current)) in files.zip(certificates) {
-            let Some(((certificate_path, key_path), content)) = paths.as_ref().zip(content) else {
-                continue;
-            };
-            let own = content.and_then(|[certificate, key]| {
-                let own = OwnCertificate::parse(
-                    (certificate_path, &certificate),
-                    (key_path, &key),
-                    &self.provider,
-                )?;
-                if let Some(trusted) = shared {
-                    trusted.check_form(&own)?;
-                }
-                Ok(own)
-            });
-            match own {
-                Ok(own) => {
-                    *current = Some(Arc::new(own));
-                    new.rejections.remove(&purpose);
-                }
-                Err(error) => {
-                    new.rejections.insert(purpose, error.clone());
-                    errors.push(error);
-                }
-            }
-        }
+        let shared = new.trusted.clone().filter(|_| options.shares_authorities);
+        let mut adopt = |purpose, paths: &Option<(PathBuf, PathBuf)>, content: Option<_>| {
+            let parsed = self.parse_own(paths.as_ref()?, content?, shared.as_deref());
+            new.record(purpose, parsed).map(Arc::new)
+        };
+        let [identity, client_identity] = contents.identities.clone();
+        let own = adopt(FilePurpose::Identity, &options.identity, identity);
+        let own_as_client =
+            adopt(FilePurpose::ClientIdentity, &options.client_identity, client_identity);
+        new.own = own.or(new.own);
+        new.own_as_client = own_as_client.or(new.own_as_client);
 
+        // Report the errors only if a file has changed.
+        let errors = if is_unchanged { Vec::new() } else { new.errors() };
         *self.current.lock() = new;
         *last_read = Some(contents);
-        // One file can have several parts, which then fail for the same reason.
-        errors.dedup();
-        if is_unchanged { Vec::new() } else { errors }
+        errors
+    }
+
+    /// Parses a certificate and its key. `shared` holds the authorities that both sides trust.
+    fn parse_own(
+        &self,
+        (certificate_path, key_path): &(PathBuf, PathBuf),
+        content: ReadResult<[Vec<u8>; 2]>,
+        shared: Option<&TrustedCertificates>,
+    ) -> ReadResult<OwnCertificate> {
+        let [certificate, key] = content?;
+        let own = OwnCertificate::parse(
+            (certificate_path, &certificate),
+            (key_path, &key),
+            &self.provider,
+        )?;
+        if let Some(trusted) = shared {
+            trusted.check_form(&own)?;
+        }
+        Ok(own)
     }
 
     /// Keeps the alarms of `source` current. Each node runs this, even if nodes share the files.
@@ -475,7 +492,7 @@ mod tests {
             let read = |index: usize| {
                 let files = &files[index];
                 let before = files.current().trusted.unwrap();
-                let errors = files.read(&mut files.last_read.try_lock().unwrap());
+                let errors = files.read(&mut files.last_read.try_lock().unwrap(), UnixTime::now());
                 (errors.len(), !Arc::ptr_eq(&before, &files.current().trusted.unwrap()))
             };
             std::fs::copy(path(second), path(first)).unwrap();
@@ -517,6 +534,33 @@ mod tests {
         // The authorities of a port for clients have not signed its own certificate.
         assert_eq!(kinds(&[&old], &unrelated, 2090), raised);
         assert_eq!(kinds(&[&old, &new], &unrelated, 2090), []);
+    }
+
+    /// ALM-10
+    #[test]
+    fn the_dates_of_a_bundle_decide_only_whether_it_is_adopted() {
+        let members = TestAuthority::new();
+        let path = PathBuf::from(members.write_bundle(2080));
+        let options = TlsOptions {
+            bundle: Some(CertificateHolder::Member),
+            authorities: Some(path.clone()),
+            identity: Some((path.clone(), path)),
+            ..TlsOptions::default()
+        };
+        let files = CertificateFiles::load(options).unwrap();
+        let kinds_in = |year: u64| {
+            let now = (year - 1970) * 366 * DAY_SECONDS;
+            let time = UnixTime::since_unix_epoch(Duration::from_secs(now));
+            files.read(&mut files.last_read.try_lock().unwrap(), time);
+            Vec::from_iter(files.current().alarms(now).iter().map(|alarm| alarm.kind))
+        };
+        assert_eq!(kinds_in(2081), [AlarmKind::CertificateExpired]);
+        members.write_bundle(2070);
+        assert_eq!(kinds_in(2081), [AlarmKind::CertificateUnusable, AlarmKind::CertificateExpired]);
+        // The certificates of the tests are valid from 1975 on.
+        members.write_bundle(2090);
+        assert_eq!(kinds_in(1970), [AlarmKind::CertificateUnusable]);
+        assert_eq!(kinds_in(2081), []);
     }
 
     #[test]

@@ -78,18 +78,19 @@ impl KeyHasher {
         let lost = |_| EtcdError::Other(Code::Internal, "the hashing thread has panicked".into());
         let hash = receiver.await.map_err(lost)??;
 
-        if requested.get() == 0 {
-            Ok((hash, current))
+        let reported = if requested.get() == 0 {
+            hash
         } else if hash.compacted == Some(hash.revision) {
             // A member whose keys differ must not hide that behind the hash of another member.
             let has_same_keys = |stored: &KeyHash| {
                 stored.revision == hash.revision && stored.live_value == hash.live_value
             };
-            Ok((stored.filter(has_same_keys).unwrap_or(hash), current))
+            stored.filter(has_same_keys).unwrap_or(hash)
         } else {
             self.remember(member, hash);
-            Ok((hash, current))
-        }
+            hash
+        };
+        Ok((reported, current))
     }
 
     fn remember(&self, member: NodeId, hash: KeyHash) {

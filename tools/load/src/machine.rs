@@ -1,6 +1,6 @@
-//! The resources that this process and the machine have used, from `/proc`.
+//! The resources that this process and the machine have used.
 //!
-//! On systems other than Linux, all numbers are 0.
+//! Most numbers come from `/proc`, and are 0 on systems other than Linux.
 
 use std::fs::{self, Metadata};
 use std::io;
@@ -72,6 +72,21 @@ pub(crate) fn peak_rss_mb() -> f64 {
 #[cfg(feature = "tcp")]
 pub(crate) fn anonymous_kib(process: u32) -> f64 {
     status_kib(&process.to_string(), "RssAnon:")
+}
+
+/// Returns the MiB that the allocator of this process has handed out, or `None` without glibc.
+#[cfg(feature = "tcp")]
+pub(crate) fn heap_mb() -> Option<f64> {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    #[expect(unsafe_code, reason = "only the C library knows the state of its allocator")]
+    let bytes = {
+        // SAFETY: the function takes no pointers and can be called at any time.
+        let stats = unsafe { libc::mallinfo2() };
+        Some(stats.uordblks + stats.hblkhd)
+    };
+    #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
+    let bytes: Option<usize> = None;
+    bytes.map(|bytes| bytes as f64 / MIB)
 }
 
 /// Returns the number of files and sockets that a process has open.

@@ -20,7 +20,7 @@ use super::noisy::{OFFENDER_NAMES, run_bystander};
 use crate::BoxResult;
 use crate::args::LoadOptions;
 use crate::cluster::{cluster_dir, member_config, with_founders};
-use crate::machine::set_open_file_limit;
+use crate::machine::{heap_mb, set_open_file_limit};
 use crate::processes::own_command;
 
 /// The workload name that makes this program run as a member that serves clients.
@@ -206,6 +206,10 @@ pub(crate) fn run_member(options: &LoadOptions) -> BoxResult<()> {
         if line == "put" {
             node.store().put("probe", "x").wait()?;
             print_time();
+            continue;
+        }
+        if line == "heap" {
+            println!("{}", json!(heap_mb()));
             continue;
         }
         if line == "lead" {

@@ -15,9 +15,9 @@ use quorate::{KeyRange, Store};
 use serde_json::json;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use super::ClientBench;
 use super::generator::{ClientResult, connect_to_all, print_time, run_task};
 use super::servers::ServerCluster;
+use super::{ChildProcess, ClientBench};
 use crate::cluster::cluster_dir;
 use crate::jobs::loads::job_runtime;
 use crate::report::ResultRecord;
@@ -49,6 +49,8 @@ impl ClientBench<'_> {
         for at in 0..self.options.members {
             cluster.serve(at)?;
         }
+        // The report talks to the processes, while the visitors borrow the cluster's addresses.
+        let mut members = Vec::from_iter(cluster.members.drain(..).flatten());
         let counts = SoakCounts::default();
         job_runtime()?.block_on(async {
             let store = connect(&cluster).await?;
@@ -58,7 +60,7 @@ impl ClientBench<'_> {
                 result = run_roles(&store, &counts) => Ok(result?),
                 result = self.enqueue_jobs(&store) => result,
                 result = self.run_visitors(&cluster, &counts) => result,
-                result = self.report_usage(&cluster, &store, &counts) => result,
+                result = self.report_usage(&mut members, &store, &counts) => result,
             }
         })
     }
@@ -103,24 +105,26 @@ impl ClientBench<'_> {
 
     async fn report_usage(
         &self,
-        cluster: &ServerCluster,
+        members: &mut [ChildProcess],
         store: &Store,
         counts: &SoakCounts,
     ) -> BoxResult<()> {
         let begun = Instant::now();
         while begun.elapsed() < self.options.span {
             sleep(self.options.interval).await;
-            for (at, process) in cluster.process_ids().into_iter().enumerate() {
+            for (at, member) in members.iter_mut().enumerate() {
                 let name = format!("m{at}");
-                if machine::open_files(process) == 0 {
-                    return Err(format!("the member {name} has ended").into());
-                }
+                let heap_mb = member
+                    .request(&json!("heap"))
+                    .map_err(|error| format!("the member {name} does not answer: {error}"))?;
                 let dir = cluster_dir(self.options).join(&name);
-                let mut record = process_usage(&name, process, begun);
+                let mut record = process_usage(&name, member.child.id(), begun);
+                record.set("heap_mb", heap_mb);
                 record.set("disk_mb", machine::disk_mb(&dir, &|_| true));
                 record.print();
             }
             let mut record = process_usage("clients", std::process::id(), begun);
+            record.set("heap_mb", machine::heap_mb());
             record.set("attempts", counts.attempts.load(Ordering::Relaxed));
             record.set("locks", counts.locks.load(Ordering::Relaxed));
             record.set("visitors", counts.visitors.load(Ordering::Relaxed));

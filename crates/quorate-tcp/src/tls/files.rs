@@ -147,7 +147,7 @@ impl FileContents {
             |path: &Path| options.in_memory.get(path).map_or_else(|| read_file(path), Ok);
         let read_bundle = |path, holder| {
             let content = read_path(path)?;
-            // Skip a bundle that has passed at the last read, because its expiry has its own alarm.
+            // Do not check an accepted bundle again. If it expires, another alarm reports that.
             if last.and_then(Self::certificate) != Some(&content) {
                 CertificateHolder::of_bundle(path, &content)?.check_user(path, holder)?;
                 check_dates(path, &content, now.as_secs())?;

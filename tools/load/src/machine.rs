@@ -77,16 +77,7 @@ pub(crate) fn anonymous_kib(process: u32) -> f64 {
 /// Returns the MiB that the allocator of this process has handed out, or `None` without glibc.
 #[cfg(feature = "tcp")]
 pub(crate) fn heap_mb() -> Option<f64> {
-    #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    #[expect(unsafe_code, reason = "only the C library knows the state of its allocator")]
-    let bytes = {
-        // SAFETY: the function takes no pointers and can be called at any time.
-        let stats = unsafe { libc::mallinfo2() };
-        Some(stats.uordblks + stats.hblkhd)
-    };
-    #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
-    let bytes: Option<usize> = None;
-    bytes.map(|bytes| bytes as f64 / MIB)
+    crate::heap::heap_bytes().map(|bytes| bytes as f64 / MIB)
 }
 
 /// Returns the number of files and sockets that a process has open.

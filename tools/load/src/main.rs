@@ -60,6 +60,8 @@ mod cluster;
 mod compare_and_set;
 mod disk;
 mod failover;
+#[cfg(feature = "tcp")]
+mod heap;
 mod histogram;
 mod jobs;
 mod leases;

@@ -25,11 +25,16 @@
     reason = "a program, which reads files and prints its results"
 )]
 
+#[path = "../heap.rs"]
+mod heap;
+
 use std::error::Error;
 use std::process::Command;
 
 use quorate::internals::{GcLimits, Mvcc};
 use quorate::{KeyRange, LeaseId};
+
+use self::heap::heap_bytes;
 
 const KEYS: u64 = 1_000_000;
 const KEY_BYTES: u64 = 32;
@@ -103,20 +108,15 @@ fn run(case: &str, count: u64) -> Result<(), Box<dyn Error>> {
 }
 
 /// Returns the resident memory, and the memory that the allocator has handed out, in bytes.
-#[cfg(all(target_os = "linux", target_env = "gnu"))]
-#[expect(unsafe_code, reason = "only the C library knows the state of its allocator")]
 fn resident_and_allocated_bytes() -> Result<(u64, u64), Box<dyn Error>> {
-    // SAFETY: these functions take no pointers and can be called at any time.
-    let allocator_stats = unsafe {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    #[expect(unsafe_code, reason = "only the C library can return its free memory to the system")]
+    // SAFETY: the function takes no pointers and can be called at any time.
+    unsafe {
         libc::malloc_trim(0);
-        libc::mallinfo2()
-    };
+    }
+    let allocated = heap_bytes().ok_or("the memory can only be measured on Linux with glibc")?;
     let status = std::fs::read_to_string("/proc/self/statm")?;
     let pages = status.split_whitespace().nth(1).ok_or("statm has no second field")?;
-    Ok((pages.parse::<u64>()? * 4096, (allocator_stats.uordblks + allocator_stats.hblkhd) as u64))
-}
-
-#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
-fn resident_and_allocated_bytes() -> Result<(u64, u64), Box<dyn Error>> {
-    Err("the memory can only be measured on Linux with glibc".into())
+    Ok((pages.parse::<u64>()? * 4096, allocated))
 }

@@ -71,10 +71,9 @@ impl<'a> ClientBench<'a> {
     /// The client is connected to the leader.
     fn put_on_client(&self, cluster: &mut ServerCluster, leader: usize) -> BoxResult<f64> {
         cluster.serve(leader)?;
-        cluster.client_addresses.rotate_left(leader);
-        let mut client = self.start_clients(cluster, "failover-put", (1, 1))?;
+        let mut client =
+            self.start_clients(&cluster.client_settings(leader), "failover-put", (1, 1))?;
         client.receive()?;
-        cluster.client_addresses.rotate_right(leader);
         for at in (0..self.options.members).filter(|at| *at != leader) {
             cluster.serve(at)?;
         }
@@ -98,9 +97,10 @@ impl<'a> ClientBench<'a> {
             cluster.serve(at)?;
         }
         let workload = if self.etcd.is_some() { "failover-lock" } else { HOLDER_WORKLOAD };
-        let mut holder = self.start_clients(cluster, workload, (1, 1))?;
+        let settings = cluster.client_settings(0);
+        let mut holder = self.start_clients(&settings, workload, (1, 1))?;
         holder.receive()?;
-        let mut next = self.start_clients(cluster, workload, (1, 1))?;
+        let mut next = self.start_clients(&settings, workload, (1, 1))?;
         pause_at_random();
         let failed_at = self.fail(&mut holder)?;
         if let Some(at) = also {

@@ -16,11 +16,12 @@ pub(super) fn measure(options: &LoadOptions) -> BoxResult<()> {
         cluster.serve(at)?;
     }
     let connect = |number: usize| -> BoxResult<Store> {
-        let addresses = [&cluster.client_addresses[(leader + number) % options.members]];
+        let settings = cluster.client_settings((leader + number) % options.members);
+        let addresses = [&settings.addresses[0]];
         if options.without_tls {
             return Ok(quorate_tcp::connect_without_tls(addresses).wait()?);
         }
-        let [authority, certificate, key] = cluster.client_files();
+        let [authority, certificate, key] = settings.tls_files;
         let tls = Tls::from_pem_files(authority, certificate, key)?;
         Ok(quorate_tcp::connect(addresses, tls).wait()?)
     };

@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::failover::{HOLDER_WORKLOAD, run_holder};
 pub(crate) use self::noisy::{OFFENDER_WORKLOAD, run_offenders};
-use self::servers::ServerCluster;
+use self::servers::{ClientSettings, ServerCluster};
 pub(crate) use self::servers::{MEMBER_WORKLOAD, run_member};
 pub(crate) use self::soak::{VISITOR_WORKLOAD, run_visitor};
 use crate::BoxResult;
@@ -103,13 +103,14 @@ impl ClientBench<'_> {
         for at in 0..self.options.members {
             cluster.serve(at)?;
         }
+        let settings = cluster.client_settings(0);
         if matches!(workload, "put" | "get-lin") {
-            self.start_clients(&cluster, "fill", (0, self.options.members))?.receive()?;
+            self.start_clients(&settings, "fill", (0, self.options.members))?.receive()?;
         }
         for load in
             loads.into_iter().flat_map(|load| std::iter::repeat_n(load, self.options.repeat))
         {
-            let mut clients = self.start_clients(&cluster, workload, load)?;
+            let mut clients = self.start_clients(&settings, workload, load)?;
             let servers = cluster.process_ids();
             self.record(workload, load, &receive_with_cpu(&mut clients, &servers)?).print();
         }
@@ -125,10 +126,10 @@ impl ClientBench<'_> {
         let at = (leader + usize::from(role != "leader")) % members;
         // A client of etcd starts at its first address, and one of quorate at any open port.
         cluster.serve(at)?;
-        cluster.client_addresses.rotate_left(at);
+        let settings = cluster.client_settings(at);
         let id = cluster.member(at)?.child.id();
         let before = machine::anonymous_kib(id);
-        let mut clients = self.start_clients(&cluster, "idle-clients", (count, count))?;
+        let mut clients = self.start_clients(&settings, "idle-clients", (count, count))?;
         clients.receive()?;
         let grown = machine::anonymous_kib(id) - before;
 
@@ -149,7 +150,7 @@ impl ClientBench<'_> {
 
     fn start_clients(
         &self,
-        cluster: &ServerCluster,
+        settings: &ClientSettings,
         workload: &str,
         load: (usize, usize),
     ) -> BoxResult<ChildProcess> {
@@ -161,8 +162,8 @@ impl ClientBench<'_> {
             None => own_command(self.options, CLIENT_WORKLOAD)?,
         };
         let mut task = self.task(workload, load)?;
-        task["addresses"] = json!(cluster.client_addresses);
-        task["tls"] = json!(cluster.client_files());
+        task["addresses"] = json!(settings.addresses);
+        task["tls"] = json!(settings.tls_files);
         let mut process = ChildProcess::start(&mut command)?;
         process.send(&task)?;
         Ok(process)

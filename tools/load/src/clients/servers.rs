@@ -35,13 +35,20 @@ type ServerInput = (String, Vec<(String, String)>, String, [PathBuf; 4]);
 
 pub(super) struct ServerCluster {
     /// `None` after the member was killed.
-    pub(super) members: Vec<Option<ChildProcess>>,
-    pub(super) client_addresses: Vec<String>,
+    members: Vec<Option<ChildProcess>>,
+    client_addresses: Vec<String>,
     /// The addresses of the metrics of etcd. Empty for quorate.
     metrics_addresses: Vec<String>,
     /// The authorities of the members and of the clients.
     authorities: [TestAuthority; 2],
     dir: PathBuf,
+}
+
+/// What a client needs to connect to a [`ServerCluster`].
+pub(super) struct ClientSettings {
+    pub(super) addresses: Vec<String>,
+    /// The authority of the members, the certificate of the clients, and its key.
+    pub(super) tls_files: [PathBuf; 3],
 }
 
 impl ServerCluster {
@@ -118,10 +125,14 @@ impl ServerCluster {
         Ok(self.members[at].as_mut().ok_or("the member was killed")?)
     }
 
-    /// Returns the authority of the members, the certificate of the clients, and its key.
-    pub(super) fn client_files(&self) -> [PathBuf; 3] {
+    /// Returns the settings of a client that starts at the member `first`.
+    pub(super) fn client_settings(&self, first: usize) -> ClientSettings {
+        let mut addresses = self.client_addresses.clone();
+        addresses.rotate_left(first);
         let [members, clients] = self.authorities.each_ref().map(TestAuthority::dir);
-        [members.join("ca.pem"), clients.join("load.pem"), clients.join("load.key")]
+        let tls_files =
+            [members.join("ca.pem"), clients.join("load.pem"), clients.join("load.key")];
+        ClientSettings { addresses, tls_files }
     }
 
     /// Returns the authority, the certificate and the key of the members, and that of the clients.

@@ -15,9 +15,9 @@ use quorate::{KeyRange, Store};
 use serde_json::json;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
+use super::ClientBench;
 use super::generator::{ClientResult, connect_to_all, print_time, run_task};
-use super::servers::ServerCluster;
-use super::{ChildProcess, ClientBench};
+use super::servers::{ClientSettings, ServerCluster};
 use crate::cluster::cluster_dir;
 use crate::jobs::loads::job_runtime;
 use crate::report::ResultRecord;
@@ -49,18 +49,17 @@ impl ClientBench<'_> {
         for at in 0..self.options.members {
             cluster.serve(at)?;
         }
-        // The report talks to the processes, while the visitors borrow the cluster's addresses.
-        let mut members = Vec::from_iter(cluster.members.drain(..).flatten());
+        let settings = cluster.client_settings(0);
         let counts = SoakCounts::default();
         job_runtime()?.block_on(async {
-            let store = connect(&cluster).await?;
+            let store = connect(&settings).await?;
             let schedule = Schedule::every("tick", VISIT, store.queue(QUEUE).enqueue("tick"));
             tokio::select! {
                 result = store.schedules().run([schedule]) => Ok(result?),
                 result = run_roles(&store, &counts) => Ok(result?),
                 result = self.enqueue_jobs(&store) => result,
-                result = self.run_visitors(&cluster, &counts) => result,
-                result = self.report_usage(&mut members, &store, &counts) => result,
+                result = self.run_visitors(&settings, &counts) => result,
+                result = self.report_usage(&mut cluster, &store, &counts) => result,
             }
         })
     }
@@ -87,10 +86,10 @@ impl ClientBench<'_> {
         }
     }
 
-    async fn run_visitors(&self, cluster: &ServerCluster, counts: &SoakCounts) -> BoxResult<()> {
+    async fn run_visitors(&self, settings: &ClientSettings, counts: &SoakCounts) -> BoxResult<()> {
         loop {
-            let mut process = self.start_clients(cluster, VISITOR_WORKLOAD, (1, 1))?;
-            let store = connect(cluster).await?;
+            let mut process = self.start_clients(settings, VISITOR_WORKLOAD, (1, 1))?;
+            let store = connect(settings).await?;
             if let Ok(result) = timeout(VISIT, run_roles(&store, counts)).await {
                 result?;
             }
@@ -105,14 +104,15 @@ impl ClientBench<'_> {
 
     async fn report_usage(
         &self,
-        members: &mut [ChildProcess],
+        cluster: &mut ServerCluster,
         store: &Store,
         counts: &SoakCounts,
     ) -> BoxResult<()> {
         let begun = Instant::now();
         while begun.elapsed() < self.options.span {
             sleep(self.options.interval).await;
-            for (at, member) in members.iter_mut().enumerate() {
+            for at in 0..self.options.members {
+                let member = cluster.member(at)?;
                 let name = format!("m{at}");
                 let heap_mb = member
                     .request(&json!("heap"))
@@ -147,8 +147,8 @@ fn process_usage(name: &str, process: u32, begun: Instant) -> ResultRecord {
     record
 }
 
-async fn connect(cluster: &ServerCluster) -> BoxResult<Store> {
-    let task = json!({ "addresses": cluster.client_addresses, "tls": cluster.client_files() });
+async fn connect(settings: &ClientSettings) -> BoxResult<Store> {
+    let task = json!({ "addresses": settings.addresses, "tls": settings.tls_files });
     connect_to_all(&task).await.map_err(|error| error as BoxError)
 }
 

@@ -93,7 +93,7 @@ async fn a_missing_or_malformed_setting_is_named_with_its_remedy() {
 #[tokio::test]
 async fn an_expired_file_is_named_with_its_remedy() {
     let members = TestAuthority::new();
-    let change = format!("CREDENTIALS={}", members.write_bundle(2020));
+    let change = format!("CREDENTIALS={}", members.write_bundle(2020).display());
     let remedy = "expired at 2020-12-31T00:00:00Z: run `quorate credentials --renew`";
     assert_fails(&change, "QUORATE_CREDENTIALS", remedy).await;
 }
@@ -104,7 +104,8 @@ fn working_variables(members: &TestAuthority) -> String {
     let dir = members.dir().join("data");
     let ports = PORT_VARIABLES.map(|name| format!("{name}=127.0.0.1:0")).join(";");
     let seed = reserve_port();
-    format!("CREDENTIALS={file};DATA_DIR={};SEEDS=127.0.0.1:{seed};{ports}", dir.display())
+    let paths = format!("CREDENTIALS={};DATA_DIR={}", file.display(), dir.display());
+    format!("{paths};SEEDS=127.0.0.1:{seed};{ports}")
 }
 
 /// ALM-10
@@ -125,12 +126,14 @@ async fn a_running_replica_does_not_adopt_an_expired_file() {
 async fn a_wrong_directory_is_named() {
     let members = TestAuthority::new();
     let variables = working_variables(&members);
+    for name in ["DATA_DIR", "WAL_DIR"] {
+        let read_only = format!("{variables};{name}=/proc/data");
+        assert_fails(&read_only, &format!("QUORATE_{name}"), "cannot create /proc/data").await;
+        let error = Replica::open(read(&read_only).unwrap()).await.unwrap_err();
+        assert!(error.io_error().is_some(), "{error}");
+    }
     let _replica = Replica::open(read(&variables).unwrap()).await.unwrap();
     assert_fails(&variables, "QUORATE_DATA_DIR", "use another directory").await;
-    let read_only = format!("{variables};DATA_DIR=/proc/data");
-    assert_fails(&read_only, "QUORATE_DATA_DIR", "cannot create").await;
-    let error = Replica::open(read(&read_only).unwrap()).await.unwrap_err();
-    assert!(error.io_error().is_some(), "{error}");
 }
 
 #[tokio::test]

@@ -75,7 +75,7 @@ impl TestAuthority {
 
     /// Writes a bundle for the members, and returns its path.
     #[cfg(test)]
-    pub(crate) fn write_bundle(&self, last_year: i32) -> String {
+    pub(crate) fn write_bundle(&self, last_year: i32) -> std::path::PathBuf {
         use crate::tls::{ANY_MEMBER, CLIENTS_AUTHORITY, MEMBERS_AUTHORITY};
 
         self.issue(ANY_MEMBER, last_year);
@@ -91,7 +91,7 @@ impl TestAuthority {
         tls.for_clients_from_pem(&content).unwrap();
         let path = self.dir().join("members.pem");
         std::fs::write(&path, content).unwrap();
-        path.display().to_string()
+        path
     }
 
     /// Writes `revoked.crl` with the certificates of these names.

@@ -13,8 +13,10 @@
 
 use std::path::Path;
 
+use tokio_rustls::rustls::pki_types::CertificateDer;
+
 use super::advice::date;
-use super::credentials::{parse_certificates, periods_of};
+use super::credentials::periods_of;
 
 /// The label of the certificate of an authority that signs the members.
 pub const MEMBERS_AUTHORITY: &str = "QUORATE MEMBERS AUTHORITY";
@@ -90,11 +92,14 @@ fn sections<'a>(text: &'a str, label: &str) -> impl Iterator<Item = &'a str> {
     })
 }
 
-/// Fails unless the certificate of the bundle at `path` is valid `now`, in seconds since 1970.
-pub(super) fn check_dates(path: &Path, content: &[u8], now: u64) -> Result<(), String> {
-    let certificates = parse_certificates((path, content))?;
+/// Fails unless `chain`, from the bundle at `path`, is valid `now`, in seconds since 1970.
+pub(super) fn check_dates(
+    path: &Path,
+    chain: &[CertificateDer<'_>],
+    now: u64,
+) -> Result<(), String> {
     let path = path.display();
-    for period in periods_of(&certificates) {
+    for period in periods_of(chain) {
         if now > period.not_after {
             return Err(format!("{path} expired at {}: {RENEW}", date(period.not_after)));
         }

@@ -23,7 +23,7 @@ use super::TlsOptions;
 use super::advice::date;
 use super::bundle::{CertificateHolder, check_dates};
 use super::certificate::ValidityPeriod;
-use super::credentials::{OwnCertificate, TrustedCertificates};
+use super::credentials::{OwnCertificate, TrustedCertificates, parse_certificates};
 use super::provider::choose_provider;
 use super::revocation::RevokedSerials;
 use crate::codec::invalid_data;
@@ -141,16 +141,17 @@ struct FileContents {
 type ReadResult<T> = Result<T, String>;
 
 impl FileContents {
-    /// Reads the files of `options`. `last` is the result of the previous read.
-    fn read(options: &TlsOptions, last: Option<&Self>, now: UnixTime) -> Self {
+    /// Reads the files of `options`. `in_use` is the certificate that this side presents.
+    fn read(options: &TlsOptions, in_use: Option<&OwnCertificate>, now: UnixTime) -> Self {
         let read_path =
             |path: &Path| options.in_memory.get(path).map_or_else(|| read_file(path), Ok);
         let read_bundle = |path, holder| {
             let content = read_path(path)?;
-            // Do not check an accepted bundle again. If it expires, another alarm reports that.
-            if last.and_then(Self::certificate) != Some(&content) {
-                CertificateHolder::of_bundle(path, &content)?.check_user(path, holder)?;
-                check_dates(path, &content, now.as_secs())?;
+            CertificateHolder::of_bundle(path, &content)?.check_user(path, holder)?;
+            let chain = parse_certificates((path, &content))?;
+            // Skip the dates of the certificate in use: `certificate_expired` reports its expiry.
+            if in_use.is_none_or(|own| own.key.cert != chain) {
+                check_dates(path, &chain, now.as_secs())?;
             }
             ReadResult::Ok(content)
         };
@@ -169,12 +170,6 @@ impl FileContents {
             revocations: options.revocations.as_deref().map(read_part),
             identities: identities.map(|paths| paths.as_ref().map(read_both)),
         }
-    }
-
-    /// Returns the content of the file with the certificate of `TlsOptions::identity`.
-    fn certificate(&self) -> Option<&Vec<u8>> {
-        let [certificate, _] = self.identities[0].as_ref()?.as_ref().ok()?;
-        Some(certificate)
     }
 }
 
@@ -278,7 +273,7 @@ impl CertificateFiles {
     fn read(&self, last_read: &mut Option<FileContents>, now: UnixTime) -> Vec<String> {
         self.started_reads.fetch_add(1, Ordering::SeqCst);
         let options = &self.options;
-        let contents = FileContents::read(options, last_read.as_ref(), now);
+        let contents = FileContents::read(options, self.current().own.as_deref(), now);
         let is_unchanged = last_read.as_ref() == Some(&contents);
         // If the last read found an overlap of client and member authorities, check again even if
         // these files are unchanged. A change to the linked files may have ended the overlap.
@@ -476,6 +471,7 @@ fn due_warning(periods: &[ValidityPeriod], now: u64) -> Option<ExpiryWarning> {
 mod tests {
     use super::*;
     use crate::test_kit::TestAuthority;
+    use crate::tls::MEMBERS_AUTHORITY;
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "replaces certificates")]
@@ -538,13 +534,14 @@ mod tests {
 
     /// ALM-10
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "the test replaces a bundle")]
     fn the_dates_of_a_bundle_decide_only_whether_it_is_adopted() {
         let members = TestAuthority::new();
-        let path = PathBuf::from(members.write_bundle(2080));
+        let path = members.write_bundle(2080);
         let options = TlsOptions {
             bundle: Some(CertificateHolder::Member),
             authorities: Some(path.clone()),
-            identity: Some((path.clone(), path)),
+            identity: Some((path.clone(), path.clone())),
             ..TlsOptions::default()
         };
         let files = CertificateFiles::load(options).unwrap();
@@ -555,8 +552,18 @@ mod tests {
             Vec::from_iter(files.current().alarms(now).iter().map(|alarm| alarm.kind))
         };
         assert_eq!(kinds_in(2081), [AlarmKind::CertificateExpired]);
+        let in_use = std::fs::read_to_string(&path).unwrap();
         members.write_bundle(2070);
-        assert_eq!(kinds_in(2081), [AlarmKind::CertificateUnusable, AlarmKind::CertificateExpired]);
+        let expired_and_unusable = [AlarmKind::CertificateUnusable, AlarmKind::CertificateExpired];
+        assert_eq!(kinds_in(2081), expired_and_unusable);
+        std::fs::remove_file(&path).unwrap();
+        assert_eq!(kinds_in(2081), expired_and_unusable);
+        // The expired certificate in use does not block a change of the authorities.
+        let added = std::fs::read_to_string(TestAuthority::new().dir().join("ca.pem")).unwrap();
+        let added = added.replace("CERTIFICATE", MEMBERS_AUTHORITY);
+        std::fs::write(&path, [in_use, added].concat()).unwrap();
+        assert_eq!(kinds_in(2081), [AlarmKind::CertificateExpired]);
+        assert_eq!(files.current().trusted.unwrap().periods.len(), 2);
         // The certificates of the tests are valid from 1975 on.
         members.write_bundle(2090);
         assert_eq!(kinds_in(1970), [AlarmKind::CertificateUnusable]);

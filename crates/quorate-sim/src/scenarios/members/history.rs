@@ -210,6 +210,8 @@ fn damage_is_reported_even_if_a_snapshot_rewrites_its_file_at_once() {
     }
 }
 
+/// A member that catches up can find damage in its old files just before the leader's snapshot
+/// replaces them. The operator must still learn that the disk has failed.
 #[test]
 fn damage_is_reported_even_if_an_installed_snapshot_replaces_its_file_at_once() {
     for seed in 0..8 {

@@ -67,10 +67,10 @@ impl SectorFile {
         let end = offset.saturating_add(data.len());
         for sector in offset / SECTOR..end.div_ceil(SECTOR) {
             let old = self.bytes.get(sector * SECTOR..).unwrap_or_default();
-            let content = old.first_chunk().copied().unwrap_or_else(|| {
-                // The file ends here, so the rest of the sector is blank.
-                std::array::from_fn(|at| old.get(at).copied().unwrap_or_default())
-            });
+            // If the file ends in this sector, the rest of the sector is blank.
+            let len = old.len().min(SECTOR);
+            let mut content = [0; SECTOR];
+            content[..len].copy_from_slice(&old[..len]);
             self.images.push(SectorImage { sector, content });
         }
 

@@ -2,7 +2,6 @@
 //! of its own. The first worker uses the leader too. All clients are in this process.
 
 use quorate::Store;
-use quorate_tcp::Tls;
 
 use super::servers::ServerCluster;
 use crate::BoxResult;
@@ -21,9 +20,7 @@ pub(super) fn measure(options: &LoadOptions) -> BoxResult<()> {
         if options.without_tls {
             return Ok(quorate_tcp::connect_without_tls(addresses).wait()?);
         }
-        let [authority, certificate, key] = settings.tls_files;
-        let tls = Tls::from_pem_files(authority, certificate, key)?;
-        Ok(quorate_tcp::connect(addresses, tls).wait()?)
+        Ok(quorate_tcp::connect(addresses, settings.tls()?).wait()?)
     };
     let members = cluster.process_ids();
     let workers = (0..options.workers).map(connect).collect::<BoxResult<_>>()?;

@@ -15,7 +15,7 @@ use quorate_tcp::Tls;
 use serde_json::{Value, json};
 
 use super::ChildProcess;
-use super::servers::{ClientSettings, ServerCluster};
+use super::servers::ServerCluster;
 use crate::BoxResult;
 use crate::args::{LoadOptions, Offender};
 use crate::histogram::LatencyHistogram;
@@ -109,17 +109,15 @@ fn run(options: &LoadOptions, offender: usize) -> BoxResult<(Value, Vec<Value>)>
         }
         cluster.serve(at)?;
     }
-    let ClientSettings { addresses, tls_files } = cluster.client_settings(follower);
+    let settings = cluster.client_settings(follower);
     let mut offenders = ChildProcess::start(&mut own_command(options, OFFENDER_WORKLOAD)?)?;
-    offenders.request(&json!((offender, &addresses, &tls_files)))?;
+    offenders.request(&json!((offender, &settings.addresses, &settings.tls_files)))?;
 
     let task = json!({ "bystander_seconds": options.span.as_secs_f64() });
     for at in 0..options.members {
         cluster.member(at)?.send(&task)?;
     }
-    let [authority, certificate, key] = tls_files;
-    let tls = Tls::from_pem_files(authority, certificate, key)?;
-    let client = quorate_tcp::connect(&addresses[..1], tls).wait()?;
+    let client = quorate_tcp::connect(&settings.addresses[..1], settings.tls()?).wait()?;
     let mut bystanders = vec![run_bystander(&client, "client", options.span)];
     bystanders[0]["peak_rss_mb"] = Value::Null;
     for at in 0..options.members {

@@ -51,6 +51,13 @@ pub(super) struct ClientSettings {
     pub(super) tls_files: [PathBuf; 3],
 }
 
+impl ClientSettings {
+    pub(super) fn tls(&self) -> io::Result<Tls> {
+        let [authority, certificate, key] = &self.tls_files;
+        Tls::from_pem_files(authority, certificate, key)
+    }
+}
+
 impl ServerCluster {
     /// Starts the members, from the program `etcd` if there is one. They serve no clients yet.
     pub(super) fn start(options: &LoadOptions, etcd: Option<&Path>) -> BoxResult<Self> {

@@ -21,7 +21,7 @@ use super::servers::{ClientSettings, ServerCluster};
 use crate::cluster::cluster_dir;
 use crate::jobs::loads::job_runtime;
 use crate::report::ResultRecord;
-use crate::{BoxError, BoxResult, machine};
+use crate::{BoxResult, machine};
 
 /// The workload name that makes this program run as a client that is soon killed.
 pub(crate) const VISITOR_WORKLOAD: &str = "visitor-process";
@@ -148,8 +148,7 @@ fn process_usage(name: &str, process: u32, begun: Instant) -> ResultRecord {
 }
 
 async fn connect(settings: &ClientSettings) -> BoxResult<Store> {
-    let task = json!({ "addresses": settings.addresses, "tls": settings.tls_files });
-    connect_to_all(&task).await.map_err(|error| error as BoxError)
+    Ok(quorate_tcp::connect(&settings.addresses, settings.tls()?).await?)
 }
 
 /// Returns a name that has never been used, so that state which outlives its name accumulates.

@@ -339,7 +339,7 @@ impl Core {
         let problem = match self.close_delay() {
             Some(CloseDelay::VoteCanMove) => "no standby has taken its vote",
             Some(CloseDelay::VotesMove) => "the move of the votes has not ended",
-            Some(CloseDelay::Unannounced | CloseDelay::UnreportedCommit) | None => return Ok(()),
+            Some(CloseDelay::Unannounced | CloseDelay::StaleViews) | None => return Ok(()),
         };
         let cause = if self.serving.disk.is_rejecting() {
             "its disk is full"

@@ -43,8 +43,8 @@ pub struct MemberHealth {
     next_report_at: Instant,
     /// The version of the member list at the last tick of this leader.
     reported_version: Index,
-    /// The time of the first tick that saw `reported_version`.
-    reported_since: Instant,
+    /// Until when other members may still believe that a vote can move.
+    stale_views_until: Instant,
     /// The voters at the last tick.
     voters: Vec<NodeId>,
     failures: VecMap<NodeId, Failures>,
@@ -116,17 +116,23 @@ impl LearnerRound {
 }
 
 impl MemberHealth {
-    pub fn on_leader_changed(&mut self) {
+    pub fn on_leader_changed(&mut self, cx: &Context) {
         self.learners.clear();
         self.next_report_at = Instant::default();
+        // The next leader may have an old member list, and needs a quorum to commit the new one.
+        if self.expects_stale_views(cx) {
+            self.record_movable_vote(cx);
+        }
     }
 
-    /// Returns whether a full tick has passed since this leader first saw the current member list.
-    ///
-    /// The leader has then had time to tell the other members about the list.
-    pub fn has_reported(&self, cx: &Context, members: &Membership) -> bool {
-        self.reported_version == members.version()
-            && cx.now.since(self.reported_since) >= cx.settings.tick
+    /// Records that a vote can move now. The other members may believe so for an election timeout.
+    pub fn record_movable_vote(&mut self, cx: &Context) {
+        self.stale_views_until = cx.now.after(cx.settings.election);
+    }
+
+    /// Returns whether another member may still believe that a vote can move.
+    pub fn expects_stale_views(&self, cx: &Context) -> bool {
+        cx.now < self.stale_views_until
     }
 
     /// Warns if the cluster's target number of voters differs from this node's `Config::voters`.
@@ -263,10 +269,7 @@ impl<'a> HealthHandler<'a> {
         // closing voters wait for a report about the current list.
         let members = self.machine.members();
         let is_new = self.health.reported_version != members.version();
-        if is_new {
-            self.health.reported_version = members.version();
-            self.health.reported_since = self.cx.now;
-        }
+        self.health.reported_version = members.version();
         let is_awaited = is_new && members.iter().any(|member| member.is_standby);
         if (is_awaited || self.cx.now >= self.health.next_report_at) && members.len() > 1 {
             let interval = self.cx.settings.election / REPORTS_PER_TIMEOUT;

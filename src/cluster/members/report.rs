@@ -56,8 +56,8 @@ pub enum CloseDelay {
     VotesMove,
     /// The member is a learner, and the leader could still choose it as a voter.
     Unannounced,
-    /// The member leads, and the others may not know its last commit.
-    UnreportedCommit,
+    /// The member votes, and another closing member may not yet know that no vote can move.
+    StaleViews,
 }
 
 /// The member list from the local state machine, combined with the latest progress report.

@@ -164,16 +164,17 @@ impl RaftReplica {
         if !self.admission.is_admitted() {
             return None;
         }
-        let cx = &serving.cx;
-        let members = serving.machine.members();
-        // The transport drops unsent messages when it closes. A closing leader therefore delays the
-        // close until it has reported its last commit. The other members may be waiting for that
-        // commit.
-        let owes_commit = cx.is_leader()
-            && members.get(cx.identity.node).is_some_and(|own| own.candidacy.is_closing)
-            && !self.health.has_reported(cx, members);
-        let delay = ReportedMembers::new(serving, Some(self)).close_delay();
-        delay.or(owes_commit.then_some(CloseDelay::UnreportedCommit))
+        // The cluster may lose its quorum when this voter closes. Another closing member that still
+        // expects its vote to move would then wait in vain, and fail.
+        let own = serving.machine.members().get(serving.cx.identity.node);
+        let is_voter = own.is_some_and(|own| !own.learner);
+        let is_needed = is_voter && self.health.expects_stale_views(&serving.cx);
+        self.vote_delay(serving).or(is_needed.then_some(CloseDelay::StaleViews))
+    }
+
+    /// Returns why a possible or pending move of votes would delay a close.
+    fn vote_delay(&self, serving: &ServingState) -> Option<CloseDelay> {
+        ReportedMembers::new(serving, Some(self)).close_delay()
     }
 
     // ---- inputs
@@ -293,6 +294,9 @@ impl RaftReplica {
             }
             CrashHandler::new(serving, self).tick();
         }
+        if self.vote_delay(serving).is_some() {
+            self.health.record_movable_vote(&serving.cx);
+        }
         HealthHandler::new(serving, self).tick(awaits_other_cluster);
         if !serving.cx.is_leader() {
             serving.writes.expire_attempts(&serving.cx);
@@ -374,7 +378,7 @@ impl RaftReplica {
         let own = serving.machine.members().get(serving.cx.identity.node);
         let is_close_unannounced =
             serving.cx.is_closing && own.is_some_and(|own| !own.candidacy.is_closing);
-        if !serving.cx.is_announced || (is_close_unannounced && self.close_delay(serving).is_some())
+        if !serving.cx.is_announced || (is_close_unannounced && self.vote_delay(serving).is_some())
         {
             self.admission.announce(&mut serving.cx, &mut serving.writes);
         }
@@ -534,7 +538,7 @@ impl RaftReplica {
             serving.writes.rewind();
             serving.reads.requeue_round(&mut serving.cx);
             self.lease_clock.stop();
-            self.health.on_leader_changed();
+            self.health.on_leader_changed(&serving.cx);
             self.changes.end_attempt(&mut serving.cx);
         }
         if !serving.cx.is_leader() {

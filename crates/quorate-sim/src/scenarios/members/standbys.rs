@@ -1,13 +1,15 @@
 //! Further replicas are standbys, and the votes move to them during deployments and failures.
 
+use std::convert::identity;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use super::{ELECTION, HEARTBEAT, MemberScenario, is_joint};
-use crate::MemoryDisk;
-use quorate::internals::{Core, with_name};
+use crate::rng::SimRng;
+use crate::{Builder, MemoryDisk, Seed};
+use quorate::internals::{Core, repetitions, with_name};
 use quorate::members::{MemberRole, MemberState};
 use quorate::{Config, ErrorKind};
 
@@ -37,6 +39,15 @@ impl MemberScenario {
         }
         self.wait_until(|| names.split(' ').all(|name| !self.is_up(name).unwrap()));
         self.clock().now().saturating_sub(began)
+    }
+
+    /// Restores all links after `delay`.
+    fn heal_after(&self, delay: Duration) {
+        let cluster = self.0.clone();
+        self.spawn(async move {
+            cluster.clock().sleep(delay).await;
+            cluster.heal();
+        });
     }
 
     fn role(&self, name: &str) -> MemberRole {
@@ -186,11 +197,7 @@ fn a_close_waits_for_standbys_that_stall() {
             scenario.isolate(name).unwrap();
         }
         scenario.advance(stalled_for);
-        let cluster = scenario.0.clone();
-        scenario.spawn(async move {
-            cluster.clock().sleep(ELECTION * 3).await;
-            cluster.heal();
-        });
+        scenario.heal_after(ELECTION * 3);
         scenario.close_together("b c");
         scenario.advance(HEARTBEAT * 3);
         assert_eq!(scenario.voters("a"), "a d e");
@@ -286,6 +293,74 @@ fn a_cluster_whose_replicas_have_all_closed_starts_again() {
         scenario.await_ready("a b c d e f");
         scenario.put("a", 1);
     }
+}
+
+/// MEM-45.
+#[test]
+fn all_replicas_can_close_in_any_order() {
+    for (voters, standbys) in [(1, "b c"), (3, "d"), (3, "d e"), (3, "d e f"), (5, "f g")] {
+        for seed in (0..repetitions(60)).map(Seed::new) {
+            let mut rng = SimRng::new(seed);
+            let scenario = MemberScenario::build(Builder::new(seed).members(voters), identity);
+            scenario.wait_for_leader().unwrap();
+            scenario.start_replicas(standbys);
+            scenario.advance(ELECTION);
+            let max_sync = rng.duration(Duration::ZERO, HEARTBEAT * 2);
+            let max_pause = rng.duration(Duration::ZERO, max_sync * 2);
+            for name in scenario.names() {
+                let sync = rng.duration(Duration::ZERO, max_sync);
+                scenario.with_machine(&name, |node| node.disk_delay = sync).unwrap();
+                let pause = rng.duration(Duration::ZERO, max_pause);
+                let cluster = scenario.0.clone();
+                scenario.spawn(async move {
+                    cluster.clock().sleep(pause).await;
+                    let closed = cluster.close(&name, ELECTION * 20).await;
+                    assert!(closed.is_ok(), "{name} with {standbys}, {seed:?}: {closed:?}");
+                });
+            }
+            scenario.wait_until(|| scenario.names().is_empty());
+        }
+    }
+}
+
+/// MEM-45. The leadership transfer of the closing leader restarts the wait.
+#[test]
+fn closing_voters_wait_for_a_voter_that_missed_the_end_of_the_last_standby() {
+    for pause in [Duration::ZERO, ELECTION * 3 / 4] {
+        for leaves in [false, true] {
+            let scenario = MemberScenario::with_standbys("d");
+            scenario.isolate("c").unwrap();
+            if leaves {
+                scenario.block_on(scenario.0.clone().leave("d", ELECTION)).unwrap().unwrap();
+            } else {
+                scenario.close_together("d");
+            }
+            scenario.advance(pause);
+            scenario.heal_after(ELECTION / 2);
+            scenario.close_together("a b c");
+        }
+    }
+}
+
+/// MEM-45.
+#[test]
+fn a_voter_that_stays_cut_off_fails_to_close_and_delays_the_others_only_briefly() {
+    let scenario = MemberScenario::with_standbys("d");
+    scenario.isolate("c").unwrap();
+    scenario.close_together("d");
+    let took = scenario.close_together("a b");
+    assert!((ELECTION / 2..ELECTION * 3 / 2).contains(&took), "{took:?}");
+    let closed = scenario.block_on(scenario.0.clone().close("c", ELECTION * 20)).unwrap();
+    assert_eq!(closed.unwrap_err().kind(), ErrorKind::Unavailable);
+}
+
+/// MEM-45. The leader gives up on the standby first, and the followers learn it from a report.
+#[test]
+fn all_voters_can_close_while_they_wait_for_a_crashed_standby() {
+    let scenario = MemberScenario::with_standbys("d");
+    scenario.switch_off("d").unwrap();
+    scenario.advance(ELECTION * 5);
+    assert!(scenario.close_together("a b c") < ELECTION * 8);
 }
 
 /// MEM-44.

@@ -278,6 +278,8 @@ fn damage_file(path: &Path, number: usize, rng: &mut fastrand::Rng) -> bool {
 fn many_damages_are_repaired_and_no_wrong_value_is_returned() {
     const KEYS: usize = 2000;
     let cluster = cold_cluster(3, KEYS, |config| {
+        // A repair gives up on a member that does not respond within the election timeout.
+        let config = config.election_timeout(Duration::from_secs(2));
         config.scrub_interval(Duration::from_millis(10)).max_snapshots(1)
     });
     let mut rng = fastrand::Rng::with_seed(36);

@@ -67,6 +67,8 @@ pub struct Repair {
     restored: u64,
     /// The number of values in the current repair that no peer had.
     lost: u64,
+    /// The sum of `lost` over all repairs, including the current one.
+    losses: u64,
     /// The number of the latest step of the scrub, which is the slow check of all history files.
     scrub_step: u64,
     /// When the last step of the scrub ended. `None` while a step runs.
@@ -127,6 +129,7 @@ impl Repair {
             had_silent_peer: false,
             restored: 0,
             lost: 0,
+            losses: 0,
             // Start the scrub at a step that depends on the boot id. Otherwise a member that
             // restarts often would only ever check its first files.
             scrub_step: boot.get() % (1 << 31),
@@ -172,6 +175,7 @@ impl Repair {
             records.iter().filter(|record| record.is_stub()).map(Record::position).collect();
         let Some(&to) = fetch.peers.last().filter(|_| !fetch.asked.is_empty()) else {
             self.lost += fetch.asked.len() as u64;
+            self.losses += fetch.asked.len() as u64;
             self.fetch = None;
             return;
         };
@@ -256,7 +260,7 @@ impl<'a> RepairHandler<'a> {
         // Evaluate the last repair first, because `collect_damage` starts the next repair.
         let is_hopeless = self.repair.is_hopeless(error);
         self.collect_damage();
-        AwaitedRepair { count: self.repair.awaited(), is_hopeless }
+        AwaitedRepair { count: self.repair.awaited(), is_hopeless, losses: self.repair.losses }
     }
 
     /// Collects the damage that other threads have found in the history files, and starts repairing

@@ -8,7 +8,7 @@
 //!
 //! A new write may need existing values. They are read before the write is proposed, because a
 //! logged write would stop all members if no member could read such a value. A failed read starts a
-//! repair (`repair.rs`), and is repeated once after that repair.
+//! repair (`repair.rs`), and is repeated after that repair.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -33,6 +33,12 @@ use crate::state_machine::{
 /// The maximum number of disk reads that run at the same time. One of these slots is reserved for
 /// the next committed log entry.
 pub const MAX_VALUE_READS: usize = 8;
+
+/// How often a read is repeated after repairs that have lost no value.
+///
+/// Such a read has met other damage: a snapshot can save a restored value in a file that is damaged
+/// too, and the value is then evicted again.
+const MAX_REPETITIONS: u32 = 3;
 
 /// The reads that have not ended. See the module documentation.
 #[derive(Debug, Default)]
@@ -70,7 +76,20 @@ struct PendingValues {
     /// When the waiter times out. `None` for a committed log entry, which waits as long as it
     /// takes.
     deadline: Option<Instant>,
-    has_failed: bool,
+    failures: u32,
+    /// [`AwaitedRepair::losses`] at the last failure.
+    losses: u64,
+}
+
+impl PendingValues {
+    /// Records a failure of the read, and returns whether to repeat the read after `repair`.
+    fn record_failure(&mut self, repair: AwaitedRepair) -> bool {
+        let is_new_damage = self.failures == 0 || self.losses == repair.losses;
+        self.failures = self.failures.saturating_add(1);
+        self.losses = repair.losses;
+        let may_wait = matches!(self.waiter, ValueWaiter::Entry) && !repair.is_hopeless;
+        may_wait || (is_new_damage && self.failures <= MAX_REPETITIONS)
+    }
 }
 
 #[derive(Debug)]
@@ -101,7 +120,7 @@ impl ValueReads {
         }
         self.last_id += 1;
         read.id = self.last_id;
-        self.waiters.insert(read.id, PendingValues { waiter, deadline, has_failed: false });
+        self.waiters.insert(read.id, PendingValues { waiter, deadline, failures: 0, losses: 0 });
         self.enqueue(read);
         self.last_id
     }
@@ -209,6 +228,8 @@ pub struct AwaitedRepair {
     pub count: u64,
     /// Whether it is useless to wait for this repair if the read has already failed once before.
     pub is_hopeless: bool,
+    /// How often the repairs of this replica have given up on a value so far.
+    pub losses: u64,
 }
 
 /// The result of a read that the replica has started for itself.
@@ -329,21 +350,14 @@ impl<'a> ValueHandler<'a> {
         let pending = self.values.waiters.get_mut(&read.id)?;
         if let Some(repair) = repair
             && result.as_ref().is_err_and(|error| error.kind() != ErrorKind::TooLarge)
+            && pending.record_failure(repair)
         {
-            let may_wait = matches!(pending.waiter, ValueWaiter::Entry) && !repair.is_hopeless;
-            let is_first_failure = !pending.has_failed;
-            pending.has_failed = true;
-            if is_first_failure || may_wait {
-                debug_assert!(
-                    self.values
-                        .parked
-                        .back()
-                        .is_none_or(|last| last.awaited_repairs <= repair.count),
-                    "the parked reads are ordered by the repair that they await"
-                );
-                self.values.parked.push_back(ParkedRead { awaited_repairs: repair.count, read });
-                return None;
-            }
+            debug_assert!(
+                self.values.parked.back().is_none_or(|last| last.awaited_repairs <= repair.count),
+                "the parked reads are ordered by the repair that they await"
+            );
+            self.values.parked.push_back(ParkedRead { awaited_repairs: repair.count, read });
+            return None;
         }
 
         let pending = self.values.waiters.remove(&read.id).expect("the waiter was just found");

@@ -10,7 +10,7 @@ use quorate::{Compare, Config, ErrorKind, Op, Result, WriteOutcome};
 
 use super::{ELECTION, HEARTBEAT, MemberScenario, with_snapshots};
 use crate::coverage::RarePath;
-use crate::node::{HISTORY, SimNode};
+use crate::node::{HISTORY, OutputQueues, SimNode};
 use crate::rng::SimRng;
 use crate::world::stop::{InterruptedIo, PowerFailure};
 use crate::{Builder, Seed};
@@ -20,6 +20,10 @@ const VALUE_BYTES: usize = 2_000;
 
 fn on_disk(config: Config) -> Config {
     with_snapshots(config).value_memory_bytes(0)
+}
+
+fn queues(node: &mut SimNode) -> &mut OutputQueues {
+    &mut node.running_mut().unwrap().queues
 }
 
 fn value(letter: u8) -> Vec<u8> {
@@ -160,6 +164,41 @@ fn a_comparison_waits_for_the_repair_of_its_value() {
     scenario.settle_with_voters("a b c");
     assert_eq!(scenario.get_value("c", "k").unwrap(), value(b'x'));
     assert_eq!((scenario.id_of("c"), scenario.count(RarePath::ValueRestored)), (id, 1));
+}
+
+/// DUR-28. Each repetition of the read is so slow that a snapshot first saves the restored value in
+/// a new file, which is then damaged too.
+#[test]
+fn a_read_waits_for_further_repairs_if_its_restored_value_is_damaged_again() {
+    for (damages, succeeds) in [(2, true), (3, true), (4, false)] {
+        let scenario = MemberScenario::with(3, on_disk);
+        scenario.put_value("k", b'x');
+        scenario.evict_all();
+        scenario.damage_value("c", b'x');
+        let result = Arc::new(Mutex::new(None));
+        let slot = Arc::clone(&result);
+        let get = scenario.store("c").unwrap().get("k").timeout(ELECTION * 30);
+        scenario.spawn(async move {
+            let got = get.await;
+            *slot.lock() = Some(got);
+        });
+
+        for repairs in 1..damages {
+            let has_read = |node: &mut SimNode| !queues(node).value_reads.is_empty();
+            scenario.wait_until(|| scenario.count(RarePath::ValueRestored) == repairs);
+            scenario.wait_until(|| scenario.with_machine("c", has_read).unwrap());
+            let read =
+                scenario.with_machine("c", |node| queues(node).value_reads.remove(0)).unwrap();
+            scenario.evict_all();
+            scenario.damage_value("c", b'x');
+            scenario.with_machine("c", |node| queues(node).execute(read)).unwrap().unwrap();
+        }
+        scenario.wait_until(|| result.lock().is_some());
+        match result.lock().take().unwrap() {
+            Ok(got) => assert!(succeeds && *got.kv.unwrap().value() == value(b'x'), "{damages}"),
+            Err(error) => assert!(!succeeds && error.kind() == ErrorKind::Corrupt, "{error}"),
+        }
+    }
 }
 
 /// The scrub reports all damaged blocks at each tick, also those whose values are restored.

@@ -1,4 +1,4 @@
-//! Three members in one process import a directory, lose their leader and verify their data.
+//! Three members in one process import a directory, lose their Raft leader and verify their data.
 //!
 //! ```sh
 //! cargo run --release --example quickstart            # imports the folder src of this repository
@@ -10,8 +10,8 @@
 //!
 //! 1. Every regular file under DIR becomes a key. The key is its path, and the value its content.
 //!    32 callers put the files through all three members.
-//! 2. Halfway through the import, the leader is dropped without warning. As after the crash of a
-//!    process, the network reports that it is gone. So the others elect a new leader at once, and
+//! 2. Halfway through the import, the Raft leader is dropped without warning. As after the crash of
+//!    a process, the network reports that it is gone. So the others elect a new leader at once, and
 //!    the callers of the lost member use the next member. If a whole machine vanished, the others
 //!    would first wait for an election timeout.
 //! 3. The lost member is opened again and catches up.
@@ -107,7 +107,7 @@ fn read_files(dir: &Path) -> std::io::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
     Ok(files)
 }
 
-/// Imports the files with concurrent callers. Drops the leader halfway, and returns its index.
+/// Imports the files with concurrent callers. Drops the Raft leader halfway, and returns its index.
 fn import(files: &BTreeMap<Vec<u8>, Vec<u8>>, nodes: &mut Vec<Node>) -> Result<usize, BoxError> {
     let stores: Vec<Store> = nodes.iter().map(Node::store).collect();
     let all = files.iter().collect::<Vec<_>>();
@@ -141,7 +141,7 @@ fn import(files: &BTreeMap<Vec<u8>, Vec<u8>>, nodes: &mut Vec<Node>) -> Result<u
         let started = Instant::now();
         drop(nodes.remove(leader));
         catch_up(&nodes[0].store())?;
-        println!("  there is another leader after {:.2?}", started.elapsed());
+        println!("  there is another Raft leader after {:.2?}", started.elapsed());
 
         for result in &results {
             result?;

@@ -84,7 +84,7 @@ pub enum ErrorKind {
     Overloaded,
     /// The deadline has passed.
     Timeout,
-    /// No leader is known, or the leader has changed. A later retry may succeed.
+    /// No Raft leader is known, or the Raft leader has changed. A later retry may succeed.
     Unavailable,
     /// No member has this id.
     MemberNotFound,

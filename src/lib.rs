@@ -16,7 +16,7 @@
 //! # fn main() -> quorate::Result<()> {
 //! # let temporary = tempfile::tempdir().unwrap();
 //! # let dir = temporary.path().join("solo");
-//! // A cluster with one member, which elects itself leader at once.
+//! // A cluster with one member, which immediately becomes the Raft leader.
 //! let config = Config::new("solo", dir).found_if_all_empty(true);
 //! let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
 //!
@@ -72,11 +72,12 @@
 //! - Run all members in one process: [`LocalNetwork`], which can also inject faults
 //! - Connect members in several processes: the crate `quorate-tcp`; your own transport:
 //!   [`Transport`], [`Lane`], [`Inbox`]
-//! - Wait for a leader, and in a new cluster for a majority of the voters: [`Node::wait_ready`]
+//! - Wait for a Raft leader, and in a new cluster for a majority of the voters:
+//!   [`Node::wait_ready`]
 //! - Put the log on a separate disk: [`Config::wal_dir`]
 //! - Monitor a member: [`Node::status`], [`Status`]; wait for its failure: [`Node::halted`]
 //! - Check that members have the same data: [`Node::hash`], [`Store::hash`]
-//! - Transfer the leadership to another member: [`Node::transfer_leader`]
+//! - Transfer the Raft leadership to another member: [`Node::transfer_leader`]
 //! - Back up the data, and start a new cluster from a backup: [`Node::backup`], [`Backup::read`],
 //!   [`Node::found_from`]; convert a backup from or to another format: [`backup`]
 //! - Use another file system: [`Config::vfs`], [`Vfs`], [`VfsFile`]; the default is [`Disk`]
@@ -122,8 +123,8 @@
 //! - Discard old revisions: [`Store::compact`], [`Config::retain_revisions`],
 //!   [`Config::retain_time`]; keep them: [`Config::retain_bytes`], [`Config::retain_all`]
 //!
-//! Reads return the newest data, which requires a leader. A read can also accept the data of its
-//! own member, which may be older:
+//! Reads return the newest data, which requires a Raft leader. A read can also accept the data of
+//! its own member, which may be older:
 //!
 //! - Accept data of any age: [`Get::serializable`](kv::Get::serializable)
 //! - Accept data up to a maximum age: [`Get::max_staleness`](kv::Get::max_staleness)
@@ -214,6 +215,7 @@
 //! - [`admin`] with [`Node::monitor`], except for [`Alarm`](admin::Alarm),
 //!   [`AlarmKind`](admin::AlarmKind) and [`AlarmSource`](admin::AlarmSource)
 //! - [`inspect`]
+//! - [`Node::suspend_timeouts`] with [`TimeoutSuspension`]
 //! - [`backup`] with [`Backup::write`] and [`Node::backup_reader`]
 //! - [`Attributes`](kv::Attributes), and the functions that return, compare or await them
 //! - in `quorate-tcp`, `administer` and the JSON of the web page
@@ -296,7 +298,7 @@ pub use error::{Error, ErrorKind, Result, WriteOutcome};
 pub use mvcc::{Event, EventKind, IntoBytes, KeyRange, KeyValue, Order, SortBy};
 pub use node::{
     Backup, BlockingCall, Halted, LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Node,
-    Outage, StateHash,
+    Outage, StateHash, TimeoutSuspension,
 };
 #[cfg(feature = "test-util")]
 pub use testing::LocalCluster;
@@ -514,7 +516,8 @@ pub mod queue {
 /// | It writes through the store of a guard that is lost. | [`ErrorKind::Lost`] |
 /// | A right is missing. | [`ErrorKind::PermissionDenied`] |
 /// | An argument is wrong. | [`ErrorKind::Invalid`], `TooLarge`, `Config`, `DuplicateKey` |
-/// | The work of `lead` or `hold` returns `Ok`, or an [own error](role::WorkError). | that result |
+/// | The work of `lead` or `hold` returns `Ok`. | that result |
+/// | Work fails in a loop that [ends on a failure](role::RoleLoop::end_on_failure). | its error |
 ///
 /// After any other error of this crate, the loop pauses and tries again. The pause doubles from
 /// 100 ms to 5 s. The loop logs the error at the level `warn`, at most once a minute, and a
@@ -522,10 +525,10 @@ pub mod queue {
 /// Pausing, stopping and releasing also work on a node or a client that is overloaded.
 ///
 /// A damaged record affects only itself: the other schedules, shards, members of a group and keys
-/// of a cache continue. Likewise, an error while a single job, shard or schedule runs ends no
-/// loop, even if its kind is in the table.
+/// of a cache continue. Likewise, an error of the work of a leader, a job or a shard, or of a
+/// single schedule, ends no loop by default, even if its kind is in the table.
 pub mod role {
-    pub use crate::coordination::{RoleHandle, RoleLoop, RoleStatus, WorkError};
+    pub use crate::coordination::{HolderOptions, RoleHandle, RoleLoop, RoleStatus, WorkError};
 }
 
 /// Schedules, which enqueue a job at each multiple of an interval or by a cron pattern.
@@ -553,7 +556,7 @@ pub mod schedule {
 /// # }
 /// ```
 pub mod shards {
-    pub use crate::coordination::{OwnerWatcher, Shard, ShardOwner, Shards};
+    pub use crate::coordination::{OwnerWatcher, Shard, ShardOptions, ShardOwner, Shards};
 }
 
 /// Transactions: operations that take effect together, and only if all conditions hold.
@@ -607,8 +610,9 @@ pub mod typed {
 /// ```
 pub mod watch {
     pub use crate::api::{
-        Cache, CacheBuilder, CacheChange, ListAndWatch, Listing, Next, Watch, WatchBatch,
-        WatchCanceller, WatchCompacted, WatchEnd, WatchIter, WatchSet, WatchUpdate, Watcher,
+        Cache, CacheBuilder, CacheChange, CacheSubscription, ListAndWatch, Listing, Next, Watch,
+        WatchBatch, WatchCanceller, WatchCompacted, WatchEnd, WatchIter, WatchSet, WatchUpdate,
+        Watcher,
     };
 }
 

@@ -165,10 +165,10 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Sends a message of at most 64 KiB to every node at `address`, without blocking.
     ///
-    /// A node without a leader sends such messages to its [seeds](crate::Config::seeds) a few times
-    /// in each election timeout. Members also send them to silent members, and every node answers.
-    /// They can be lost like envelopes, and the rules of [`send`](Self::send) for threads and
-    /// panics apply.
+    /// A node without a Raft leader sends such messages to its [seeds](crate::Config::seeds) a few
+    /// times in each election timeout. Members also send them to silent members, and every node
+    /// answers. They can be lost like envelopes, and the rules of [`send`](Self::send) for threads
+    /// and panics apply.
     ///
     /// Send [`Inbox::name`] and [`Inbox::address`] along. The receiver may be in any cluster or in
     /// none. Its transport checks that the sender has proved the name or the address, and then
@@ -357,14 +357,14 @@ impl Inbox {
 
     /// Reports that a peer is gone: its connection has ended, and a new one was refused.
     ///
-    /// The kernel does both when a process dies. The members then replace a dead leader at once,
-    /// and end the sessions that [end on a crash](crate::lease::OpenSession::end_on_crash). Without
-    /// these reports, they wait for their timeouts.
+    /// The kernel does both when a process dies. The members then replace a dead Raft leader at
+    /// once, and end the sessions that [end on a crash](crate::lease::OpenSession::end_on_crash).
+    /// Without these reports, they wait for their timeouts.
     ///
     /// `ended_at` is when the connection ended. With it, the node does not blame a later process of
     /// the peer. Call this for each refused attempt until the peer is connected again. A timeout, a
     /// single reset, and a peer that was never connected are no such evidence. A false report
-    /// endangers no data, and deposes no leader that a majority can hear.
+    /// endangers no data, and deposes no Raft leader that a majority can hear.
     ///
     /// ```no_run
     /// # use std::{io, net::TcpStream, time::Instant};

@@ -80,6 +80,15 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations: {summary: The member could not start again with its certificate files}
+      - alert: QuorateRoleStalled
+        expr: quorate_alarm{kind="role_stalled"} > 0
+        labels: {severity: warning}
+        annotations: {summary: The work of a role has stalled}
+      - alert: QuorateRoleFailing
+        expr: quorate_alarm{kind="role_failing"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: The work of a role keeps failing}
       - alert: QuorateScheduleAhead
         expr: max by (cluster, kind) (quorate_alarm{kind="schedule_ahead"}) == 1
         for: 1m

@@ -8,7 +8,7 @@ use crate::api::{Members, Store};
 use crate::base::ids::NodeId;
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::Request;
+use crate::requests::{Request, stopping_error};
 
 /// Creates a call that transfers the leadership to another member.
 pub(crate) fn transfer_leader(store: &Store, to: NodeId) -> Call<()> {
@@ -28,10 +28,17 @@ pub(crate) fn found(store: &Store, backup: Result<Option<PathBuf>>) -> Call<()> 
 pub(crate) fn wait_ready(store: &Store, timeout: Duration) -> Call<()> {
     let wait = Call::new(store, async move |context| {
         let deadline = context.store.now().after(timeout);
+        check_not_stopping(&context.store)?;
         context.submit::<()>(Request::Probe).await?;
-        wait_for_final_role(&context.store, deadline).await
+        wait_for_final_role(&context.store, deadline).await?;
+        check_not_stopping(&context.store)
     });
     wait.timeout(timeout)
+}
+
+fn check_not_stopping(store: &Store) -> Result<()> {
+    store.check_open()?;
+    if store.backend().is_stopping() { Err(stopping_error()) } else { Ok(()) }
 }
 
 /// Waits until this member is a voter, or the cluster does not need its vote.

@@ -107,8 +107,8 @@ impl Method for CompactMethod {
 ///
 /// The thread that polls the future or calls `wait` computes the hash, at about 1 GB/s. The future
 /// lets other tasks run after every few thousand versions. Reads and writes continue meanwhile. No
-/// leader is required. To make sure that the hash includes a recent write, set its revision with
-/// [`at`](HashRead::at).
+/// Raft leader is required. To make sure that the hash includes a recent write, set its revision
+/// with [`at`](HashRead::at).
 ///
 /// # Errors
 ///

@@ -96,8 +96,8 @@ impl Members {
     /// expires after [`invitation_ttl`](crate::Config::invitation_ttl).
     ///
     /// The new member is a learner: it receives all data, but does not count for the quorum. A
-    /// member that never starts therefore does no harm. Without the autopilot, the leader promotes
-    /// the member to a voter once the member has kept up for
+    /// member that never starts therefore does no harm. Without the autopilot, the Raft leader
+    /// promotes the member to a voter once the member has kept up for
     /// [`promotion_delay`](crate::Config::promotion_delay). With the autopilot, the member becomes
     /// a voter or a standby like every other replica.
     ///
@@ -156,7 +156,7 @@ impl Members {
 
     /// Removes a member permanently, or withdraws its invitation.
     ///
-    /// If the member is the leader, it transfers its leadership first. The member's node then
+    /// If the member is the Raft leader, it transfers its leadership first. The member's node then
     /// halts, and calls on that node fail with [`is_removed`](Error::is_removed). Removing the same
     /// member again succeeds. With the autopilot, the removed replica can still join as a new
     /// member, but only with an empty directory.
@@ -176,8 +176,8 @@ impl Members {
     /// Demotes a voter to a learner. The member stays a learner until it is
     /// [promoted](Self::promote).
     ///
-    /// If the member is the leader, it transfers its leadership first. If it is already a learner,
-    /// this call only prevents its promotion.
+    /// If the member is the Raft leader, it transfers its leadership first. If it is already a
+    /// learner, this call only prevents its promotion.
     pub fn demote(&self, id: NodeId) -> Call<()> {
         self.change(MemberChange::Demote { id })
     }
@@ -197,10 +197,10 @@ impl Members {
     /// Changes the address of a member. The member must be running, and must be reachable at the
     /// new address.
     ///
-    /// The leader tries the address first. If the member does not respond there within two election
-    /// timeouts, the call fails with [`Unavailable`](ErrorKind::Unavailable). The other voters
-    /// must have a quorum meanwhile, so you can change a voter's address only if there are at least
-    /// three voters.
+    /// The Raft leader tries the address first. If the member does not respond there within two
+    /// election timeouts, the call fails with [`Unavailable`](ErrorKind::Unavailable). The other
+    /// voters must have a quorum meanwhile, so you can change a voter's address only if there are
+    /// at least three voters.
     ///
     /// If you restart the member anyway, you can instead set the new address in its
     /// [`Config::address`](crate::Config::address). That setting takes effect at every start.

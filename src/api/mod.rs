@@ -63,7 +63,7 @@ pub(crate) use crate::mvcc::{Event, IntoBytes, KeyRange, KeyValue, Order, SortBy
 pub use attributes::Attributes;
 pub(crate) use attributes::attributes_changed;
 use cache::CacheCall;
-pub use cache::{Cache, CacheBuilder, CacheChange};
+pub use cache::{Cache, CacheBuilder, CacheChange, CacheSubscription};
 pub(crate) use call::block_on;
 pub use call::{Call, Notice};
 use chunks::ChunksQuery;

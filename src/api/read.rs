@@ -33,7 +33,7 @@ use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCom
 ///   [`is_future_revision`](crate::Error::is_future_revision) if the requested revision cannot be
 ///   read.
 /// - [`Overloaded`](crate::ErrorKind::Overloaded) if too many requests are pending, or
-///   [`Timeout`](crate::ErrorKind::Timeout) if the leader does not respond in time. Reads that
+///   [`Timeout`](crate::ErrorKind::Timeout) if the Raft leader does not respond in time. Reads that
 ///   need neither the leader nor a value from the disk do not fail with these errors.
 /// - [`is_corrupt`](crate::Error::is_corrupt) or [`Io`](crate::ErrorKind::Io) if a value cannot
 ///   be read from the disk, and no other member supplies it. The error names the key.
@@ -80,9 +80,9 @@ impl Get {
         self
     }
 
-    /// Reads the state of this member as it is, without a request to the leader.
+    /// Reads the state of this member as it is, without a request to the Raft leader.
     ///
-    /// The state may be old, but it is consistent. This also works if there is no leader.
+    /// The state may be old, but it is consistent. This also works if there is no Raft leader.
     pub fn serializable(mut self) -> Self {
         self.call.method_mut().freshness.serializable = true;
         self
@@ -91,9 +91,10 @@ impl Get {
     /// Accepts the state of this member if it has reached `revision`.
     ///
     /// Use this to read at least the data that another process has written or seen. If this member
-    /// has reached the revision, the read sends no request to the leader. Otherwise it waits like a
-    /// linearizable read. It fails with [`is_future_revision`](crate::Error::is_future_revision)
-    /// if no member has reached the revision yet. 0 means no bound.
+    /// has reached the revision, the read sends no request to the Raft leader. Otherwise it waits
+    /// like a linearizable read. It fails with
+    /// [`is_future_revision`](crate::Error::is_future_revision) if no member has reached the
+    /// revision yet. 0 means no bound.
     ///
     /// If [`max_staleness`](Self::max_staleness) is set too, both conditions must hold.
     /// [`serializable`](Self::serializable) has no effect if one of the two is set.
@@ -115,17 +116,17 @@ impl Get {
     ///
     /// The state then contains every write that any member has acknowledged more than `age` before
     /// the read. If this member knows that its state is recent enough, the read sends no request to
-    /// the leader. Otherwise it waits like a linearizable read, and the member remembers how recent
-    /// its state is. A member with frequent reads therefore contacts the leader only once per
-    /// `age`.
+    /// the Raft leader. Otherwise it waits like a linearizable read, and the member remembers how
+    /// recent its state is. A member with frequent reads therefore contacts the leader only once
+    /// per `age`.
     ///
     /// If the member is disconnected from the majority, these reads fail once `age` has passed,
     /// while [`serializable`](Self::serializable) reads still work.
     ///
     /// The age is measured with the clock of this member. It counts from the time just before the
-    /// request to the leader that confirmed the state. A slow network therefore never makes a state
-    /// appear more recent than it is. On Linux, the clock does not advance while the machine is
-    /// suspended.
+    /// request to the Raft leader that confirmed the state. A slow network therefore never makes a
+    /// state appear more recent than it is. On Linux, the clock does not advance while the machine
+    /// is suspended.
     pub fn max_staleness(mut self, age: Duration) -> Self {
         self.call.method_mut().freshness.max_staleness = Some(age);
         self

@@ -79,6 +79,14 @@ pub(crate) async fn pause(store: &Store, span: Duration) -> Result<()> {
     Ok(())
 }
 
+/// Waits until the backend has lost contact with its cluster, or has ended.
+pub(crate) async fn contact_lost(store: &Store) {
+    // An error means that the backend has ended, and so has no contact either.
+    if let Ok(lost) = submit_deferred(&**store.backend(), Request::ContactLoss, Duration::MAX) {
+        let _ = lost.await;
+    }
+}
+
 /// Collects the errors of one loop, for its status and for the log.
 pub(crate) struct LoopMonitor {
     store: Store,
@@ -152,8 +160,13 @@ impl Retry {
         if ends_loops(error.kind()) {
             return Err(error);
         }
+        self.outlast(&error)
+    }
+
+    /// Reports `error`, whatever its kind is. Fails only if the loop has lost its fence.
+    pub(crate) fn outlast(&mut self, error: &dyn fmt::Display) -> Result<()> {
         self.monitor.store.scope().check_fences()?;
-        self.report(&error);
+        self.report(error);
         Ok(())
     }
 

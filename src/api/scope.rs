@@ -251,7 +251,7 @@ impl Scope {
         self.bounds.as_ref().map(|bounds| &bounds.prefix).filter(|prefix| !prefix.is_empty())
     }
 
-    fn prefix(&self) -> &[u8] {
+    pub(super) fn prefix(&self) -> &[u8] {
         self.own_prefix().map_or(&[], AsRef::as_ref)
     }
 }

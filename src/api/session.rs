@@ -21,7 +21,7 @@ use crate::api::lease::{effective_ttl, renew_command};
 use crate::base::ids::LeaseId;
 use crate::base::waker_set::WakerSlot;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{LeaseOpened, LeaseOpening, ManagedLease, Request, closing_error};
+use crate::requests::{self, LeaseOpened, LeaseOpening, ManagedLease, Request, closing_error};
 use crate::state_machine::{Command, CommandResponse, Rejection};
 
 /// A request that opens a [`Session`], created by [`Store::session`](crate::Store::session).
@@ -29,10 +29,11 @@ use crate::state_machine::{Command, CommandResponse, Rejection};
 /// The request grants a lease, which the node or the client then renews with its own timers. A
 /// session needs no thread and no task, so ten thousand of them are cheap.
 ///
-/// A session survives the election of a new leader. For this, the TTL is raised to the minimum,
-/// which is 4 s by default: see [`Config::election_timeout`](crate::Config::election_timeout).
-/// On a client, the minimum is six election timeouts, because it may also have to find another
-/// member. [`Session::ttl`] returns the effective TTL.
+/// A session survives the election of a new Raft leader. For this, the TTL is raised to the
+/// minimum, which is 4 s by default: see
+/// [`Config::election_timeout`](crate::Config::election_timeout). On a client, the minimum is six
+/// election timeouts, because it may also have to find another member. [`Session::ttl`] returns the
+/// effective TTL.
 ///
 /// If the grant takes more than two thirds of the TTL, for example during an election, the request
 /// grants another lease within its timeout.
@@ -86,7 +87,7 @@ impl OpenSession {
     ///
     /// The lease keeps the TTL that it was granted with. Closing the session revokes the lease. If
     /// the TTL is below the minimum TTL for sessions, the session may be lost when the cluster
-    /// elects a new leader. If a client adopts a lease that belongs to another client name, it
+    /// elects a new Raft leader. If a client adopts a lease that belongs to another client name, it
     /// needs [`administration`](crate::Access::administration) to close the session.
     ///
     /// Adopt a lease only if the process that used it before has certainly ended. If that process
@@ -152,19 +153,22 @@ impl Method for OpenMethod {
         let adopted = self.adopted;
         let is_tied = self.is_tied;
         let scope = store.scope().lease_scope();
+        let mut renewal_advance = Duration::ZERO;
         let command = match adopted {
             Some(_) if is_tied => {
                 return Err(Error::invalid("end_on_crash needs a new lease, not an adopted one"));
             }
             Some(lease) => renew_command(store, lease),
             None => {
-                let ttl = effective_ttl(self.ttl, store.limits().min_session_ttl)?;
+                let min_ttl = store.limits().min_session_ttl;
+                let ttl = effective_ttl(self.ttl, min_ttl)?;
+                renewal_advance = requests::renewal_advance(Duration::from_millis(ttl), min_ttl);
                 let process = is_tied.then(|| store.info().client.unwrap_or(0));
                 Command::Grant { lease: LeaseId::default(), ttl, scope: scope.clone(), process }
             }
         };
         let payload = encode_command(store, &command)?;
-        let opening = LeaseOpening { payload, adopted, scope, is_tied };
+        let opening = LeaseOpening { payload, adopted, scope, is_tied, renewal_advance };
         context.submit(Request::OpenLease(Box::new(opening)))
     }
 
@@ -355,6 +359,10 @@ impl Session {
         Self { session_ref: session_ref.clone(), _owner: None }
     }
 
+    pub(crate) fn session_ref(&self) -> &SessionRef {
+        &self.session_ref
+    }
+
     pub(crate) fn store(&self) -> &Store {
         &self.session_ref.store
     }
@@ -410,9 +418,14 @@ impl SessionRef {
         self.managed_lease.ttl()
     }
 
-    /// Makes the backend stop renewing the session after `span`, unless this is called again.
-    pub(crate) fn renew_for(&self, span: Duration) {
-        self.managed_lease.renew_until(self.store.now().after(span));
+    /// Suspends or resumes the renewals.
+    pub(crate) fn set_stalled(&self, is_stalled: bool) {
+        self.managed_lease.set_stalled(is_stalled);
+    }
+
+    /// Returns the time until the work of this session must be asked to stop.
+    pub(crate) fn until_warning(&self) -> Duration {
+        self.remaining().saturating_sub(requests::warning_time(self.ttl()))
     }
 
     /// Revokes the lease in the background if the session is lost. The lease may still exist then.
@@ -438,7 +451,7 @@ impl SessionRef {
     }
 
     /// Returns how long the session still lasts if it is not renewed.
-    fn remaining(&self) -> Duration {
+    pub(crate) fn remaining(&self) -> Duration {
         let lease = &self.managed_lease;
         let now = self.store.now();
         if lease.has_ended(now) { Duration::ZERO } else { lease.deadline().since(now) }

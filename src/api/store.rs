@@ -209,9 +209,9 @@ impl Store {
 
     /// Renews a lease once, for its whole TTL.
     ///
-    /// The renewal is replicated, so it survives a leader change. Renewals that callers request
-    /// through one member at about the same time share one log entry, unless they use a handle
-    /// that is [scoped](Self::scoped) or [restricted](Self::restricted), or has a
+    /// The renewal is replicated, so it survives a Raft leader change. Renewals that callers
+    /// request through one member at about the same time share one log entry, unless they use a
+    /// handle that is [scoped](Self::scoped) or [restricted](Self::restricted), or has a
     /// [share](Self::with_share).
     ///
     /// # Errors

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::call::{FromResponse, MethodCall, PendingResponse, PlainMethod, block_on};
 use super::{Scope, Store};
+use crate::base::role_records::RoleRecord;
 use crate::base::time::Instant;
 use crate::error::{Error, Result};
 use crate::requests::{
@@ -93,6 +94,17 @@ impl Store {
 
     pub(crate) fn info(&self) -> BackendInfo {
         self.backend.info()
+    }
+
+    /// Returns the record of a role. `name` and `directory` lack the prefix of this handle.
+    pub(crate) fn role_record(
+        &self,
+        kind: &'static str,
+        name: &[u8],
+        directory: &[u8],
+    ) -> Arc<RoleRecord> {
+        let prefix = self.scope.prefix();
+        self.backend.roles().get(kind, &[prefix, name].concat(), &[prefix, directory].concat())
     }
 
     pub(crate) fn limits(&self) -> Limits {

@@ -105,6 +105,10 @@ alarm_kinds! {
     CertificateExpiring = "certificate_expiring",
     /// A file with certificates has become unusable, so the member could not start again.
     CertificateUnusable = "certificate_unusable",
+    /// The work of a role on this node has stalled, now or within the last five minutes.
+    RoleStalled = "role_stalled",
+    /// The work of a role on this node has failed three times within the last five minutes.
+    RoleFailing = "role_failing",
     /// The cursor of a schedule is more than a minute ahead of the wall clock of this node.
     ScheduleAhead = "schedule_ahead",
     /// A queue that is not paused has had ready jobs, and no claimed one, for a minute.

@@ -15,6 +15,9 @@ pub mod log_limit;
 pub mod members;
 mod park;
 pub mod random;
+#[cfg(feature = "metrics")]
+pub mod role_metrics;
+pub mod role_records;
 pub mod schedule_cursor;
 pub mod send_window;
 pub mod status;

@@ -14,7 +14,7 @@ use super::members::MemberState;
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum Role {
-    /// Follows a leader, or waits for one to be elected.
+    /// Follows a Raft leader, or waits for one to be elected.
     Follower,
     /// Requests votes in an election.
     Candidate,
@@ -58,7 +58,7 @@ pub struct Status {
     pub healings: u64,
     /// The format of the cluster, as far as this member has applied the log.
     pub format: Format,
-    /// Whether the node is running, knows a leader and counts for the quorum.
+    /// Whether the node is running, knows a Raft leader and counts for the quorum.
     ///
     /// Two kinds of members are ready without counting for the quorum: a standby whose vote is not
     /// needed, and a member that is meant to stay a learner.
@@ -68,7 +68,7 @@ pub struct Status {
     pub is_ready: bool,
     /// The reason why the node has halted, if it has.
     pub halted: Option<String>,
-    /// The leader and the log, as the member knows them.
+    /// The Raft leader and the log, as the member knows them.
     pub raft: RaftStatus,
     /// The revisions, keys and leases on the member.
     pub store: StoreStatus,
@@ -80,16 +80,16 @@ pub struct Status {
     pub traffic: TrafficStatus,
 }
 
-/// The leader and the log, as a member knows them: see [`Status::raft`].
+/// The Raft leader and the log, as a member knows them: see [`Status::raft`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct RaftStatus {
     /// The Raft role of the member.
     pub role: Role,
-    /// The leader, as far as this member knows; `None` if there is none.
+    /// The Raft leader, as far as this member knows; `None` if there is none.
     pub leader: Option<NodeId>,
-    /// How many leaders this member has seen since this node was opened.
+    /// How many Raft leaders this member has seen since this node was opened.
     ///
     /// The same member counts again when it is elected in another term.
     pub leader_changes: u64,

@@ -1,10 +1,15 @@
-//! Publishes the metric of the clients in this process through the crate `metrics`.
+//! Publishes the metrics of the clients in this process through the crate `metrics`.
 
 use std::time::Duration;
 
-use metrics::Gauge;
+use metrics::{Key, Label};
 
+use super::Client;
+use crate::base::alarm::AlarmKind;
 use crate::base::application_code::contain_panic;
+use crate::base::ids::ClusterId;
+use crate::base::role_metrics::{GaugeShares, GaugeValues, RoleMetrics};
+use crate::base::role_records::RoleRecords;
 use crate::base::time::Instant;
 use crate::requests::ConnectionState;
 
@@ -17,40 +22,71 @@ pub(crate) const CLIENTS: &str = "quorate_clients";
 pub(crate) const CLIENTS_DESCRIPTION: &str =
     "clients in this process: connected, reconnecting or refused";
 
-/// Counts one client in the gauge for its current connection state, until this value is dropped.
+/// Counts one client and its roles in the gauges, until this value is dropped.
 #[derive(Default)]
-pub(crate) struct ClientGauge {
-    counted_in: Option<Gauge>,
+pub(crate) struct ClientMetrics {
+    shares: GaugeShares,
+    roles: RoleMetrics,
     next_at: Instant,
 }
 
-impl ClientGauge {
-    /// Moves the client to the gauge of its current state, at most once a second.
-    pub(crate) fn publish_if_due(&mut self, now: Instant, state: impl FnOnce() -> ConnectionState) {
+impl ClientMetrics {
+    /// Publishes the state and the roles of the client, at most once a second.
+    pub(crate) fn publish_if_due(&mut self, now: Instant, client: &Client) {
         if now < self.next_at {
             return;
         }
         self.next_at = now.after(INTERVAL);
-        let state = match state() {
-            ConnectionState::Connected => "connected",
-            ConnectionState::Reconnecting { .. } => "reconnecting",
-            ConnectionState::Refused { .. } => "refused",
-        };
+        self.publish(now, client.cluster(), &client.connection_state(), &client.roles);
+    }
+
+    pub(crate) fn publish(
+        &mut self,
+        now: Instant,
+        cluster: ClusterId,
+        state: &ConnectionState,
+        roles: &RoleRecords,
+    ) {
         contain_panic(RECORDER, || {
+            let mut gauges = self.publish_roles(now, cluster, roles);
+            let state = match state {
+                ConnectionState::Connected => "connected",
+                ConnectionState::Reconnecting { .. } => "reconnecting",
+                ConnectionState::Refused { .. } => "refused",
+            };
             metrics::describe_gauge!(CLIENTS, CLIENTS_DESCRIPTION);
-            let gauge = metrics::gauge!(CLIENTS, "state" => state);
-            gauge.increment(1);
-            if let Some(previous) = self.counted_in.replace(gauge) {
-                previous.decrement(1);
-            }
+            gauges.insert(Key::from_parts(CLIENTS, vec![Label::new("state", state)]), 1);
+            self.shares.publish(gauges);
         });
+    }
+
+    /// Publishes the counters of the roles, and returns their gauges and their alarms.
+    ///
+    /// The series have the same labels as on a node, with an empty name of the member.
+    fn publish_roles(
+        &mut self,
+        now: Instant,
+        cluster: ClusterId,
+        roles: &RoleRecords,
+    ) -> GaugeValues {
+        let mut gauges = GaugeValues::new();
+        let labels = [Label::new("cluster", cluster.to_string()), Label::new("member", "")];
+        self.roles.publish(roles, &labels, &mut gauges);
+        if gauges.is_empty() {
+            return gauges;
+        }
+        let alarms = roles.alarms(now, |_| true);
+        for kind in [AlarmKind::RoleStalled, AlarmKind::RoleFailing] {
+            let labels = [&labels[..], &[Label::new("kind", kind.name())]].concat();
+            let is_raised = alarms.iter().any(|alarm| alarm.kind == kind);
+            gauges.insert(Key::from_parts("quorate_alarm", labels), is_raised.into());
+        }
+        gauges
     }
 }
 
-impl Drop for ClientGauge {
+impl Drop for ClientMetrics {
     fn drop(&mut self) {
-        if let Some(gauge) = &self.counted_in {
-            contain_panic(RECORDER, || gauge.decrement(1));
-        }
+        contain_panic(RECORDER, || self.shares.publish(GaugeValues::new()));
     }
 }

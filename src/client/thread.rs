@@ -59,7 +59,7 @@ pub fn connect(connector: impl Connector) -> Call<Store> {
 impl ClientThread {
     fn run(&self, client: &Arc<Client>, connector: impl Connector, parker: &Parker) {
         #[cfg(feature = "metrics")]
-        let mut gauge = super::metrics_publisher::ClientGauge::default();
+        let mut metrics = super::metrics_publisher::ClientMetrics::default();
         loop {
             self.deferred_tasks.run();
             let tick = client.tick();
@@ -68,7 +68,7 @@ impl ClientThread {
             }
             let Some(wake_at) = tick.wake_at else { break };
             #[cfg(feature = "metrics")]
-            gauge.publish_if_due(self.clock.now(), || client.connection_state());
+            metrics.publish_if_due(self.clock.now(), client);
             parker.park_timeout(wake_at.since(self.clock.now()));
         }
         self.deferred_tasks.close();

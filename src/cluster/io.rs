@@ -78,6 +78,8 @@ pub enum RequestInput {
     OpenLease { request_id: RequestId, opening: LeaseOpening, deadline: Instant },
     /// A request to end all sessions and to open no new ones, because the node is closing.
     EndSessions { request_id: RequestId },
+    /// Announces that the application is finishing its work.
+    BeginStop { request_id: RequestId },
 }
 
 /// A report about the disk. The `ServingState` records it, and then the replica reacts to it.

@@ -55,8 +55,8 @@ impl Config {
     /// Sets the addresses at which this node looks for its cluster.
     ///
     /// A node with an empty directory joins the cluster that it finds there. A member asks the
-    /// seeds whenever it has no leader, so all members can get new addresses at the same time. One
-    /// seed that leads to any member is enough. The list may contain this node, so use the same
+    /// seeds whenever it has no Raft leader, so all members can get new addresses at the same time.
+    /// One seed that leads to any member is enough. The list may contain this node, so use the same
     /// list on all replicas.
     ///
     /// Only the [`Transport`](crate::Transport) interprets an address. With `quorate-tcp`, a seed
@@ -91,7 +91,7 @@ impl Config {
 
     /// Sets the zone of this replica: the rack or the data center that can fail as a whole.
     ///
-    /// With the [autopilot](Self::autopilot), the leader spreads the voters over the zones as
+    /// With the [autopilot](Self::autopilot), the Raft leader spreads the voters over the zones as
     /// evenly as the replicas allow. A cluster survives the loss of a zone only if it has three
     /// zones or more. The name has 1 to 255 bytes, and may change with each start. Default: none.
     /// All replicas without a zone count as one zone.
@@ -178,10 +178,10 @@ impl Config {
 
     /// Returns the minimum session TTL, which is long enough to outlast an ordinary election.
     ///
-    /// A session is renewed after a third of its TTL. If the leader fails just before a renewal,
-    /// two thirds are left. That remainder covers 2 election timeouts, within which another member
-    /// starts an election. It also covers more than 6 heartbeat intervals, for the disk syncs and
-    /// round trips that the election and the renewal need.
+    /// A session is renewed after a third of its TTL. If the Raft leader fails just before a
+    /// renewal, two thirds are left. That remainder covers 2 election timeouts, within which
+    /// another member starts an election. It also covers more than 6 heartbeat intervals, for the
+    /// disk syncs and round trips that the election and the renewal need.
     pub(crate) fn min_session_ttl(&self) -> Duration {
         self.election_timeout * 3 + self.heartbeat_interval * 10
     }

@@ -154,24 +154,24 @@ macro_rules! define_config {
 }
 
 define_config! {
-    /// Sets how often the leader sends heartbeats.
+    /// Sets how often the Raft leader sends heartbeats.
     ///
     /// A good value is the round-trip time between members. Use the same value on all members. The
     /// interval also affects the minimum TTL of sessions: see
     /// [`election_timeout`](Self::election_timeout). Default: 100 ms. Minimum: 2 ms.
     heartbeat_interval(Duration): Duration = ms(100), range (ms(2), Duration::MAX);
 
-    /// Sets how long a member waits for a message from a leader before it starts an election.
+    /// Sets how long a member waits for a message from a Raft leader before it starts an election.
     ///
     /// The exact time is between one and two times this value, and differs between members. A
-    /// shorter timeout replaces a failed leader sooner, but a slow disk or a busy machine may cause
-    /// needless elections. Use the same value on all members. Default: 1 s. Minimum: 5 heartbeat
-    /// intervals. Maximum: 50 s.
+    /// shorter timeout replaces a failed Raft leader sooner, but a slow disk or a busy machine may
+    /// cause needless elections. Use the same value on all members. Default: 1 s. Minimum: 5
+    /// heartbeat intervals. Maximum: 50 s.
     ///
     /// The minimum TTL of a [session](crate::Store::session) is 3 election timeouts plus 10
     /// heartbeat intervals, which is 4 s by default. A session therefore survives the election of a
-    /// new leader. However, if a process crashes, its locks and leaderships stay held for up to the
-    /// TTL. To shorten this time, lower the election timeout and the heartbeat interval.
+    /// new Raft leader. However, if a process crashes, its locks and leaderships stay held for up
+    /// to the TTL. To shorten this time, lower the election timeout and the heartbeat interval.
     election_timeout(Duration): Duration = ms(1_000), range (ms(0), ms(50_000));
 
     /// Sets the timeout of requests that do not set their own.
@@ -187,10 +187,10 @@ define_config! {
 
     /// Sets the number of voters of the cluster. Further replicas are standbys.
     ///
-    /// A new cluster accepts writes once a majority of this number have joined it. The leader then
-    /// [moves the votes](crate::guides::life_of_a_member#voters-and-standbys) as replicas come and
-    /// go. Without the [autopilot](Self::autopilot), this number only determines when a new cluster
-    /// starts to accept writes.
+    /// A new cluster accepts writes once a majority of this number have joined it. The Raft leader
+    /// then [moves the votes](crate::guides::life_of_a_member#voters-and-standbys) as replicas come
+    /// and go. Without the [autopilot](Self::autopilot), this number only determines when a new
+    /// cluster starts to accept writes.
     ///
     /// The cluster keeps the value of its founder, and a replica with another value logs a warning.
     /// To change the cluster's value, call
@@ -221,7 +221,7 @@ define_config! {
     /// Sets whether the cluster adds and removes members by itself.
     ///
     /// With `true`, each replica that the transport authenticates may join, move, or take the place
-    /// of a silent member that has the same name. The leader also chooses the
+    /// of a silent member that has the same name. The Raft leader also chooses the
     /// [voters](Self::voters), and [removes](Self::remove_after) silent members.
     ///
     /// With `false`, a replica with a new name joins only at an address that
@@ -231,26 +231,27 @@ define_config! {
     /// removed. Use the same value on all members. Default: `true`.
     autopilot(bool): bool = true;
 
-    /// Sets how long a member may be silent before the leader removes it.
+    /// Sets how long a member may be silent before the Raft leader removes it.
     ///
     /// A voter stays until a standby has taken its vote. A member that is meant to stay a learner
-    /// is never removed. Time without a leader does not count. If a removed replica starts again
-    /// later, it joins as a new member. Use the same value on all members. Default: 5 minutes.
-    /// Minimum: 1 ms.
+    /// is never removed. Time without a Raft leader does not count. If a removed replica starts
+    /// again later, it joins as a new member. Use the same value on all members. Default: 5
+    /// minutes. Minimum: 1 ms.
     remove_after(Duration): Duration = ms(300_000), range (ms(1), Duration::MAX);
 
-    /// Sets how long a member must keep up with the leader before a non-urgent promotion.
+    /// Sets how long a member must keep up with the Raft leader before a non-urgent promotion.
     ///
     /// The delay prevents the promotion of a member that fails soon after its start. It applies in
-    /// three cases: when the leader spreads the voters over [zones](Self::zone), when a running
-    /// voter is replaced, and when voters are added without the [autopilot](Self::autopilot). Only
-    /// the setting of the leader counts, so use the same value on all members. Default: 10 s.
+    /// three cases: when the Raft leader spreads the voters over [zones](Self::zone), when a
+    /// running voter is replaced, and when voters are added without the
+    /// [autopilot](Self::autopilot). Only the setting of the leader counts, so use the same value
+    /// on all members. Default: 10 s.
     promotion_delay(Duration): Duration = ms(10_000);
 
-    /// Sets the time after which the leader withdraws an unused
+    /// Sets the time after which the Raft leader withdraws an unused
     /// [invitation](crate::members::Members::invite).
     ///
-    /// If the leader has restarted, the time counts from its start. Use the same value on all
+    /// If the Raft leader has restarted, the time counts from its start. Use the same value on all
     /// members. Default: 10 minutes. Minimum: 1 s.
     invitation_ttl(Duration): Duration = ms(600_000), range (ms(1_000), Duration::MAX);
 
@@ -258,9 +259,10 @@ define_config! {
     /// is idle.
     ///
     /// A member that differs from a majority of the voters stops serving, and continues as a new
-    /// member with the state of the leader. Without a majority for one hash, no data is replaced:
-    /// see [`CheckStatus::divergence_alarm`](crate::CheckStatus::divergence_alarm). A check adds
-    /// one log entry, and reads no keys. The leader also starts a check before it sends a snapshot.
+    /// member with the state of the Raft leader. Without a majority for one hash, no data is
+    /// replaced: see [`CheckStatus::divergence_alarm`](crate::CheckStatus::divergence_alarm). A
+    /// check adds one log entry, and reads no keys. The leader also starts a check before it sends
+    /// a snapshot.
     ///
     /// With zero, this member starts no checks and ignores the results of checks. Use the same
     /// value on all members. Default: 1 minute. Minimum:
@@ -319,8 +321,8 @@ define_config! {
     /// has saved them. They are then read from the history files, through the page cache of the
     /// operating system. There is no other cache. Keys, smaller values, and values that no snapshot
     /// has saved yet always stay in memory, and have no limit of their own. While the member
-    /// installs a snapshot from the leader, it needs up to twice this size. This setting can differ
-    /// between members.
+    /// installs a snapshot from the Raft leader, it needs up to twice this size. This setting can
+    /// differ between members.
     ///
     /// Default: 256 MiB. With 0, each value of more than 64 bytes is removed from memory once a
     /// snapshot has saved it.
@@ -398,8 +400,8 @@ define_config! {
 
     /// Compacts automatically, keeping the last `value` revisions readable.
     ///
-    /// Up to 10% more revisions accumulate before the next compaction. Only the leader compacts,
-    /// and it uses its own settings, so use the same settings on all members. If
+    /// Up to 10% more revisions accumulate before the next compaction. Only the Raft leader
+    /// compacts, and it uses its own settings, so use the same settings on all members. If
     /// [`retain_time`](Self::retain_time) is set too, a revision stays readable as long as one of
     /// the two settings requires it. If the history is larger than
     /// [`retain_bytes`](Self::retain_bytes), fewer revisions stay readable.
@@ -408,17 +410,17 @@ define_config! {
 
     /// Compacts automatically. A revision stays readable if it was current within the last `value`.
     ///
-    /// Revisions can stay readable up to 10% longer. A leader compacts for the first time when its
-    /// node has been open for `value`. The time is measured with a monotonic clock. If the history
-    /// is larger than [`retain_bytes`](Self::retain_bytes), it is compacted earlier. Default: no
-    /// limit. Minimum: 1 s.
+    /// Revisions can stay readable up to 10% longer. A Raft leader compacts for the first time when
+    /// its node has been open for `value`. The time is measured with a monotonic clock. If the
+    /// history is larger than [`retain_bytes`](Self::retain_bytes), it is compacted earlier.
+    /// Default: no limit. Minimum: 1 s.
     retain_time(Duration): Option<Duration> = None, range (ms(1_000), Duration::MAX);
 
     /// Sets the maximum size of the history, which consists of all overwritten and deleted
     /// versions.
     ///
-    /// When the history is larger, the leader compacts it to three quarters of `value`. This takes
-    /// precedence over [`retain_revisions`](Self::retain_revisions) and
+    /// When the history is larger, the Raft leader compacts it to three quarters of `value`. This
+    /// takes precedence over [`retain_revisions`](Self::retain_revisions) and
     /// [`retain_time`](Self::retain_time). The current versions of live keys do not count. The
     /// history may use more than a sixteenth of the [quota](Self::quota_bytes) only if the live
     /// data leaves enough space.

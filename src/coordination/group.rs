@@ -9,11 +9,12 @@ use std::future::Future;
 use std::task::Waker;
 
 use bytes::Bytes;
+use futures_util::TryFutureExt;
 
 use super::guard::LockGuard;
 use super::mirror::{Directory, DirectoryMirror};
 use super::name::ObjectName;
-use super::role::{RoleLoop, Tenure, keep_role};
+use super::role::{RoleLoop, Tenure, TenureError, keep_role};
 use super::wait_queue::{EnterOptions, WaitQueue, is_entry_of_any_wait_queue};
 use crate::api::call::Call;
 use crate::api::retry::LoopMonitor;
@@ -94,7 +95,7 @@ impl Group {
         let name = name.to_owned();
         let value = value.into_bytes();
         keep_role(&self.store, "group", &self.name, (), move |tenure| {
-            group.clone().join_once(name.clone(), value.clone(), tenure)
+            group.clone().join_once(name.clone(), value.clone(), tenure).map_err(TenureError::Role)
         })
     }
 

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::role::{StopSignal, run_unless};
+use super::role::{ProgressPromise, ProgressReporter, StopSignal, run_unless};
 use super::wait_queue::{WaitQueueEntry, leave};
 use crate::api::call::{Call, CallContext, Notice};
 use crate::api::{KeyAge, KeyDeletion, SessionRef, Store};
@@ -48,11 +48,19 @@ pub struct LockGuard {
     /// Whether a `RoleLoop` has passed this guard to the user's work closure. The `RoleLoop` then
     /// owns the entry, and dropping this guard releases nothing.
     is_of_work: bool,
+    /// `None` unless the loop of the work has a timeout for progress.
+    progress: Option<ProgressReporter>,
 }
 
 impl LockGuard {
     pub(super) fn new(entry: WaitQueueEntry) -> Self {
-        Self { store: entry.fenced_store(), entry: Arc::new(entry), stop: None, is_of_work: false }
+        Self {
+            store: entry.fenced_store(),
+            entry: Arc::new(entry),
+            stop: None,
+            is_of_work: false,
+            progress: None,
+        }
     }
 
     /// Creates a guard for a key that the caller has just created.
@@ -78,13 +86,21 @@ impl LockGuard {
     /// Creates the guard that a `RoleLoop` passes to the user's work closure. Dropping this guard
     /// releases nothing.
     pub(super) fn for_work(entry: Arc<WaitQueueEntry>, stop: &StopSignal) -> Self {
-        Self { store: entry.fenced_store(), entry, stop: Some(stop.clone()), is_of_work: true }
+        Self {
+            store: entry.fenced_store(),
+            entry,
+            stop: Some(stop.clone()),
+            is_of_work: true,
+            progress: None,
+        }
     }
 
     /// Returns a second guard for the same entry, of the kind that [`for_work`](Self::for_work)
-    /// creates.
-    pub(super) fn share(&self, stop: &StopSignal) -> Self {
-        Self::for_work(Arc::clone(&self.entry), stop)
+    /// creates. Its reports of progress keep `promise`.
+    pub(super) fn share(&self, stop: &StopSignal, promise: Option<&ProgressPromise>) -> Self {
+        let mut guard = Self::for_work(Arc::clone(&self.entry), stop);
+        guard.progress = promise.map(|promise| promise.reporter().clone());
+        guard
     }
 
     /// Returns the signal that [`is_stopping`](Self::is_stopping) shows, and creates it if needed.
@@ -207,6 +223,9 @@ impl LockGuard {
     /// [`Leadership::run`](crate::election::Leadership::run) is asked to stop. The work still holds
     /// its role during the [`grace`](crate::role::RoleLoop::grace) period, so it can save its
     /// state.
+    ///
+    /// The work is also asked to stop if its session cannot be renewed, when an eighth of the TTL
+    /// is left. It can then clean up elsewhere, but its writes to the store will probably fail.
     pub fn is_stopping(&self) -> bool {
         self.stop.as_ref().is_some_and(StopSignal::is_raised) || self.is_lost()
     }
@@ -216,6 +235,16 @@ impl LockGuard {
         let stop = self.stop.clone().unwrap_or_default();
         let lost = self.lost();
         Notice::new(&self.store, async move { run_unless(stop.raised(), lost).await.unwrap_or(()) })
+    }
+
+    /// Reports that the work is not stuck, to a loop with a `progress_timeout`.
+    ///
+    /// The call is cheap and needs no I/O. It has no effect without that
+    /// [option](crate::role::RoleLoop#method.progress_timeout), or after the work has ended.
+    pub fn report_progress(&self) {
+        if let Some(progress) = &self.progress {
+            progress.report();
+        }
     }
 
     /// Releases the lock, and returns whether it was still held.

@@ -42,7 +42,7 @@ pub use lock::Lock;
 pub use queue::{
     Ack, Claim, Enqueue, Job, JobCounts, JobInfo, ListJobs, Outcome, Queue, Receipt, WorkerOptions,
 };
-pub use role::{RoleHandle, RoleLoop, RoleStatus, WorkError};
+pub use role::{HolderOptions, RoleHandle, RoleLoop, RoleStatus, WorkError};
 pub use rwlock::RwLock;
 #[cfg(any(test, feature = "internals"))]
 pub(crate) use schedule::without_jumps;
@@ -50,7 +50,7 @@ pub use schedule::{
     MissedRuns, Schedule, ScheduleInfo, ScheduleRunner, ScheduleSummary, Schedules,
 };
 pub use semaphore::Semaphore;
-pub use shards::{OwnerWatcher, Shard, ShardOwner, Shards};
+pub use shards::{OwnerWatcher, Shard, ShardOptions, ShardOwner, Shards};
 pub(crate) use wait_queue::is_entry_of_any_wait_queue;
 pub use wait_queue::listing::ContenderKind;
 pub(crate) use wait_queue::listing::list_contenders;

@@ -44,10 +44,11 @@ pub(super) struct AlarmInput {
     dead_jobs: Vec<(Bytes, u64)>,
     /// The directories of queues that no worker serves, with the numbers of their ready jobs.
     unclaimed_jobs: Vec<(Bytes, u64)>,
+    role_alarms: Vec<Alarm>,
 }
 
 impl AlarmInput {
-    /// Leaves out the queues and schedules that are not `readable`.
+    /// Leaves out the queues, schedules and roles that are not `readable`.
     pub(super) fn new(node: &NodeShared, driver: &Driver, readable: &RangeSet) -> Self {
         let core = &driver.core;
         let ahead = core.machine().mvcc().schedules_ahead(node.wall_clock.now());
@@ -64,6 +65,7 @@ impl AlarmInput {
             schedules_ahead: ahead.take(MAX_OBJECTS).cloned().collect(),
             dead_jobs: dead.take(MAX_OBJECTS).collect(),
             unclaimed_jobs: unclaimed.take(MAX_OBJECTS).collect(),
+            role_alarms: node.roles.alarms(node.clock.now(), |key| readable.contains(key)),
         }
     }
 
@@ -150,9 +152,9 @@ impl AlarmInput {
         })
     }
 
-    /// Returns the alarms about schedules and queues.
+    /// Returns the alarms about roles, schedules and queues.
     fn object_alarms(&self) -> Vec<Alarm> {
-        let mut alarms = Vec::new();
+        let mut alarms = self.role_alarms.clone();
         for key in &self.schedules_ahead {
             let name = shown_name(key);
             let problem = format!("the schedule {name:?} has its cursor in the future");
@@ -286,7 +288,7 @@ pub(crate) fn obstacle_of(
         return Some("is not ready".to_owned());
     }
     if list.leader.is_none() {
-        return Some("unknown, because there is no leader".to_owned());
+        return Some("unknown, because there is no Raft leader".to_owned());
     }
     let is_heard = member.last_heard.is_some_and(|age| age < election_timeout);
     let delay = match member.promotion_delay {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::shared::NodeShared;
 use crate::base::format::Format;
 use crate::base::ids::{LeaseId, NodeId, Term};
+use crate::base::role_records::RoleRecords;
 use crate::base::sync::atomic::Ordering;
 use crate::base::sync::thread;
 use crate::base::time::Instant;
@@ -56,6 +57,10 @@ impl Backend for NodeShared {
         &self.lease_releases
     }
 
+    fn roles(&self) -> &RoleRecords {
+        &self.roles
+    }
+
     fn info(&self) -> BackendInfo {
         let format = u8::try_from(self.format.load(Ordering::Acquire)).ok().and_then(Format::new);
         BackendInfo {
@@ -70,6 +75,15 @@ impl Backend for NodeShared {
 
     fn limits(&self) -> Limits {
         self.limits
+    }
+
+    fn default_timeout(&self) -> Duration {
+        let is_suspended = self.timeout_suspensions.load(Ordering::Acquire) > 0;
+        if is_suspended { Duration::MAX } else { self.limits.request_timeout }
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Acquire)
     }
 
     fn check_open(&self) -> Result<()> {

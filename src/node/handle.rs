@@ -11,10 +11,11 @@ use crate::base::alarm::{Alarm, AlarmSource};
 use crate::base::application_code::panic_text;
 use crate::base::ids::NodeId;
 use crate::base::status::Status;
+use crate::base::sync::atomic::Ordering;
 use crate::base::vfs::absolute;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::Backend;
+use crate::requests::{Backend, Request};
 use crate::state_machine::StateSnapshot;
 use crate::transport::Transport;
 
@@ -57,7 +58,7 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Log events
 ///
 /// A node logs through the crate `tracing`: changes of its state at the level `info`, such as a new
-/// leader, and what needs attention at `warn` and `error`. Of single requests, it logs only
+/// Raft leader, and what needs attention at `warn` and `error`. Of single requests, it logs only
 /// the [slow](crate::guides::administration#slow-calls) and the administrative ones.
 ///
 /// # Metrics
@@ -84,7 +85,7 @@ impl Node {
     /// When the call completes, reads see all data that is known from the member's disk to be
     /// committed. If the member was [closed](Self::close), this is at least the data that was
     /// readable before. After a crash, a member of a larger cluster may have to learn from the
-    /// leader that its last entries are committed: see [`wait_ready`](Self::wait_ready).
+    /// Raft leader that its last entries are committed: see [`wait_ready`](Self::wait_ready).
     ///
     /// # Errors
     ///
@@ -120,7 +121,7 @@ impl Node {
     /// [`wait_ready`](Self::wait_ready). If several replicas found at the same time, and there
     /// are no more replicas than `voters`, at most one of their clusters opens. With three voters,
     /// all replicas then join it. If a member of a leaderless cluster answers after the call, the
-    /// new cluster waits up to ten election timeouts for that one to elect a leader.
+    /// new cluster waits up to ten election timeouts for that one to elect a Raft leader.
     ///
     /// The call first asks the seeds, and waits up to two election timeouts for silent ones. It
     /// cannot know about data that is out of reach. So let an operator trigger it, and do not call
@@ -213,22 +214,22 @@ impl Node {
         attributes_changed(&self.store(), version)
     }
 
-    /// Transfers leadership to another member.
+    /// Transfers the Raft leadership to another member.
     ///
-    /// Only the leader can do this. If the other member is already the leader, the call succeeds
-    /// and changes nothing.
+    /// Only the Raft leader can do this. If the other member is already the leader, the call
+    /// succeeds and changes nothing.
     ///
     /// # Errors
     ///
-    /// - [`Unavailable`](ErrorKind::Unavailable) if this member is not the leader.
+    /// - [`Unavailable`](ErrorKind::Unavailable) if this member is not the Raft leader.
     /// - [`is_invalid`](Error::is_invalid) if the other member is not a voter.
-    /// - [`Timeout`](ErrorKind::Timeout) if the other member has not become the leader in time.
-    ///   This member then remains the leader.
+    /// - [`Timeout`](ErrorKind::Timeout) if the other member has not become the Raft leader in
+    ///   time. This member then remains the leader.
     pub fn transfer_leader(&self, to: NodeId) -> Call<()> {
         transfer_leader(&self.store(), to)
     }
 
-    /// Waits until there is a leader, and this member is current and counts for the quorum.
+    /// Waits until there is a Raft leader, and this member is current and counts for the quorum.
     ///
     /// Use this for readiness probes, and before you stop the next member of a rolling update. A
     /// [standby](crate::guides::life_of_a_member#voters-and-standbys) is ready without a vote,
@@ -242,10 +243,11 @@ impl Node {
     /// # Errors
     ///
     /// - [`Timeout`](ErrorKind::Timeout) if the member is not ready in time. The message contains
-    ///   what is missing: a leader, its confirmation by a quorum, entries that this member has
+    ///   what is missing: a Raft leader, its confirmation by a quorum, entries that this member has
     ///   yet to apply, or its promotion. It also contains the [obstacle](Status::obstacle).
     /// - [`Overloaded`](ErrorKind::Overloaded), [`Closed`](ErrorKind::Closed) or
-    ///   [`Halted`](ErrorKind::Halted) if the node cannot complete the request.
+    ///   [`Halted`](ErrorKind::Halted) if the node cannot complete the request. A node that has
+    ///   [begun to stop](Self::begin_stop) counts as closed.
     pub fn wait_ready(&self, timeout: Duration) -> Call<()> {
         wait_ready(&self.store(), timeout)
     }
@@ -402,26 +404,63 @@ impl Node {
         BlockingCall::new(move || BackupReader::of_node(shared))
     }
 
+    /// Makes calls without their own timeout wait as long as possible, until the result is dropped.
+    ///
+    /// This function is [unstable](crate#stability).
+    ///
+    /// Use it until the node is first [ready](Self::wait_ready), if the machines of a cluster can
+    /// start minutes apart. A call that has started meanwhile keeps waiting after the drop.
+    pub fn suspend_timeouts(&self) -> TimeoutSuspension {
+        self.shared.timeout_suspensions.fetch_add(1, Ordering::AcqRel);
+        TimeoutSuspension(Arc::clone(&self.shared))
+    }
+
+    /// Announces that this process is finishing its work, and will then close the node.
+    ///
+    /// Call this when the process is asked to stop, before its roles make their last writes. The
+    /// node serves all calls as before, but it is no longer [ready](Self::wait_ready).
+    ///
+    /// If several replicas stop together, the first ones must not take the quorum away from the
+    /// others. So after this call, [`close`](Self::close) keeps a voter running if the quorum needs
+    /// it: until no other member is finishing its work, and for half a second after the last
+    /// announcement. A voter that the quorum does not need closes without this wait.
+    ///
+    /// The call does not block, and cannot be undone.
+    ///
+    /// ```no_run
+    /// # async fn example(node: quorate::Node) -> quorate::Result<()> {
+    /// node.begin_stop();
+    /// node.store().put("checkpoint", "7").await?;
+    /// node.close(std::time::Duration::from_secs(10)).await
+    /// # }
+    /// ```
+    pub fn begin_stop(&self) {
+        self.shared.is_stopping.store(true, Ordering::Release);
+        // This fails only if the node has ended, and then nothing is left to announce.
+        let _ = self.store().start(Request::BeginStop, Duration::MAX);
+    }
+
     /// Closes the member and releases its data directory, which can be opened again at once.
     ///
     /// 1. New writes and linearizable reads fail with [`Closed`](ErrorKind::Closed), and have no
     ///    effect. This includes the next request of a call with several, such as a transaction
     ///    function.
-    /// 2. A leader transfers its leadership to another voter, within a quarter of the timeout.
-    /// 3. The pending requests complete, unless the node has had no leader for three election
+    /// 2. A Raft leader transfers its leadership to another voter, within a quarter of the timeout.
+    /// 3. The pending requests complete, unless the node has had no Raft leader for three election
     ///    timeouts. Meanwhile the node ends its [sessions](crate::Session) and revokes their
     ///    leases, so that other sessions can acquire their locks and leaderships at once. A session
     ///    that was given up with [`orphan`](crate::Session::orphan) keeps its lease. In the same
     ///    time, a voter hands its vote over, if a
     ///    [standby](crate::guides::life_of_a_member#voters-and-standbys) can take it. If the last
     ///    standby has just gone, a voter waits about an election timeout for the other voters to
-    ///    learn of it. This step leaves 1.5 election timeouts for the next one, but between a tenth
+    ///    learn of it. After [`begin_stop`](Self::begin_stop), it can also wait for other members
+    ///    that stop. This step leaves 1.5 election timeouts for the next one, but between a tenth
     ///    and a half of the timeout.
     /// 4. All remaining calls fail, the log records what this member has applied, all threads are
     ///    joined, all files are closed, and the transport is dropped.
     ///
     /// Dropping the last clone fails the pending requests at once, and does not transfer
-    /// leadership. Its sessions last until their leases expire.
+    /// Raft leadership. Its sessions last until their leases expire.
     ///
     /// After a timeout, the call can be repeated. On a closed node it returns at once.
     ///
@@ -466,6 +505,33 @@ impl Node {
     #[cfg(feature = "test-util")]
     pub(crate) fn shut_down(&self, timeout: Duration) -> Result<()> {
         self.shared.shut_down(self.shared.clock.now().after(timeout))
+    }
+}
+
+/// Suspends the default timeout of a node until it is dropped: see [`Node::suspend_timeouts`].
+///
+/// This type is [unstable](crate#stability).
+///
+/// ```no_run
+/// # async fn example(node: quorate::Node) -> quorate::Result<()> {
+/// let suspension = node.suspend_timeouts();
+/// let config = node.store().get("config").await?;
+/// drop(suspension);
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "the suspension ends when it is dropped"]
+pub struct TimeoutSuspension(Arc<NodeShared>);
+
+impl Drop for TimeoutSuspension {
+    fn drop(&mut self) {
+        self.0.timeout_suspensions.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl std::fmt::Debug for TimeoutSuspension {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TimeoutSuspension").finish_non_exhaustive()
     }
 }
 

@@ -17,6 +17,7 @@ use metrics::{Key, Label, Metadata, Recorder};
 use super::shared::NodeShared;
 use crate::base::alarm::{Alarm, AlarmKind};
 use crate::base::ids::ClusterId;
+use crate::base::role_metrics::{GaugeShares, GaugeValues, RoleMetrics};
 use crate::base::status::{Role, Status};
 use crate::base::time::Instant;
 use crate::requests::duration_histogram::DurationHistogram;
@@ -42,10 +43,10 @@ const GAUGES: &[GaugeDefinition] = &[
     (UP, "1 while the node runs, 0 after it was closed or has halted", |input| {
         input.is_running.into()
     }),
-    (IS_LEADER, "1 if this member is the leader", |input| {
+    (IS_LEADER, "1 if this member is the Raft leader", |input| {
         (input.is_running && input.status.raft.role == Role::Leader).into()
     }),
-    (HAS_LEADER, "1 if this member knows a leader", |input| {
+    (HAS_LEADER, "1 if this member knows a Raft leader", |input| {
         (input.is_running && input.status.raft.leader.is_some()).into()
     }),
     ("quorate_checked_index", "last log index at which all voters had this state", |input| {
@@ -93,9 +94,12 @@ const GAUGES: &[GaugeDefinition] = &[
 ];
 
 const COUNTERS: &[CounterDefinition] = &[
-    ("quorate_leader_changes_total", None, "leaders that this member has seen", |input| {
-        input.status.raft.leader_changes
-    }),
+    (
+        "quorate_raft_leader_changes_total",
+        None,
+        "Raft leaders that this member has seen",
+        |input| input.status.raft.leader_changes,
+    ),
     (
         "quorate_failed_writes_total",
         None,
@@ -138,8 +142,8 @@ const METADATA: Metadata<'static> =
     Metadata::new(module_path!(), metrics::Level::INFO, Some(module_path!()));
 
 const UP: &str = "quorate_up";
-const IS_LEADER: &str = "quorate_is_leader";
-const HAS_LEADER: &str = "quorate_has_leader";
+const IS_LEADER: &str = "quorate_raft_is_leader";
+const HAS_LEADER: &str = "quorate_raft_has_leader";
 const ALARM: &str = "quorate_alarm";
 const ALARM_DESCRIPTION: &str = "1 while the node has an alarm of this kind, otherwise 0";
 const DROPPED: &str = "quorate_dropped_envelopes_total";
@@ -158,6 +162,9 @@ pub(super) struct MetricsPublisher<'a> {
     /// The value of each counter in [`COUNTERS`] at the last publication. The recorder is sent only
     /// the increase.
     published: Vec<u64>,
+    roles: RoleMetrics,
+    /// What the last publication has added to the gauges of the roles.
+    held_roles: GaugeShares,
     /// Whether the recorder has panicked. It is not called again after that.
     has_failed: bool,
 }
@@ -166,7 +173,15 @@ impl<'a> MetricsPublisher<'a> {
     pub(super) fn new(shared: &'a NodeShared) -> Self {
         let labels = labels(shared.ids.cluster(), &shared.name);
         let published = vec![0; COUNTERS.len()];
-        Self { shared, labels, next_at: Instant::default(), published, has_failed: false }
+        Self {
+            shared,
+            labels,
+            next_at: Instant::default(),
+            published,
+            roles: RoleMetrics::default(),
+            held_roles: GaugeShares::default(),
+            has_failed: false,
+        }
     }
 
     /// Publishes all metrics, unless they were published less than a second ago.
@@ -198,6 +213,9 @@ impl<'a> MetricsPublisher<'a> {
                 self.publish_to(recorder, &input, &histograms);
                 queues::publish(recorder, &self.labels, &queues);
             });
+            let mut held = GaugeValues::new();
+            self.roles.publish(&shared.roles, &self.labels, &mut held);
+            self.held_roles.publish(if input.is_running { held } else { GaugeValues::new() });
         };
         // The recorder belongs to the application. Its panic must not halt the node.
         if catch_unwind(AssertUnwindSafe(publish)).is_err() {

@@ -39,7 +39,7 @@ pub use self::backup::Backup;
 pub use self::backup_reader::BackupReader;
 pub use self::blocking_call::BlockingCall;
 pub use self::halted::Halted;
-pub use self::handle::Node;
+pub use self::handle::{Node, TimeoutSuspension};
 pub use self::local_network::{LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Outage};
 pub(crate) use self::node_ref::NodeRef;
 pub use self::status::StateHash;

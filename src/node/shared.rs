@@ -25,6 +25,7 @@ use crate::base::clock::MonotonicClock;
 use crate::base::deferred_tasks::DeferredTasks;
 use crate::base::ids::NodeId;
 use crate::base::random::random_number;
+use crate::base::role_records::RoleRecords;
 use crate::base::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::base::sync::channel::{self, Sender, TrySendError};
 use crate::base::sync::{Mutex, MutexGuard, OnceLock, Parker, Unparker};
@@ -109,7 +110,11 @@ pub(super) struct NodeShared {
     pub(super) lease_releases: Arc<LeaseReleases>,
     /// The reason why the node has halted. It is set at most once.
     pub(super) halted: OnceLock<Arc<Error>>,
+    /// Whether the host has [begun to stop](super::Node::begin_stop) the node.
+    pub(super) is_stopping: AtomicBool,
     pub(super) is_closing: AtomicBool,
+    /// The number of [`TimeoutSuspension`](super::TimeoutSuspension)s that exist.
+    pub(super) timeout_suspensions: AtomicU64,
     /// Whether the node is closing or halted, and rejects all requests and reads.
     has_ended: AtomicBool,
     /// The wakers of the tasks that wait for `has_ended` to become true.
@@ -137,6 +142,7 @@ pub(super) struct NodeShared {
     /// driver lock.
     pub(super) longest_gc_step: AtomicU64,
     pub(super) alarm_sources: Arc<AlarmSources>,
+    pub(super) roles: RoleRecords,
     /// When the last summary gave up waiting for a quorum. `None` if a quorum confirmed it.
     pub(super) probe_failed_at: Mutex<Option<Instant>>,
     /// `None` once the node is closed.
@@ -246,7 +252,9 @@ impl NodeShared {
             snapshots: opened.snapshots,
             backup_lock: Mutex::new(()),
             halted: OnceLock::new(),
+            is_stopping: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
+            timeout_suspensions: AtomicU64::new(0),
             has_ended: AtomicBool::new(false),
             end_wakers: Arc::default(),
             node_thread,
@@ -259,6 +267,7 @@ impl NodeShared {
             deferred_tasks: DeferredTasks::default(),
             longest_gc_step: AtomicU64::new(0),
             alarm_sources: Arc::default(),
+            roles: RoleRecords::default(),
             probe_failed_at: Mutex::new(None),
             threads: Mutex::new(Some(Threads::new(opened.lock, parts))),
         });

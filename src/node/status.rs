@@ -8,6 +8,7 @@ use crate::base::status::{DiskStatus, Status, StoreStatus, TrafficStatus};
 use crate::base::sync::atomic::Ordering;
 use crate::mvcc::{KeyRange, RangeSet};
 use crate::requests::quota::is_at_quota;
+use crate::requests::{Backend, stopping_error};
 
 use super::alarms::AlarmInput;
 use super::shared::NodeShared;
@@ -43,6 +44,9 @@ impl NodeShared {
         if self.has_ended() || self.mailbox.is_draining() {
             status.is_ready = false;
             status.obstacle = Some(self.shutdown_error().to_string());
+        } else if self.is_stopping() {
+            status.is_ready = false;
+            status.obstacle = Some(stopping_error().to_string());
         }
         status.halted = self.halted.get().map(ToString::to_string);
 

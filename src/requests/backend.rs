@@ -13,6 +13,7 @@ use super::{LeaseReleases, Request, Response, quota};
 use crate::base::codec::impl_encode;
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
+use crate::base::role_records::RoleRecords;
 use crate::base::sync::oneshot;
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
@@ -33,9 +34,17 @@ pub trait Backend: Scheduler {
     /// Returns the queue through which callers ask the backend to release leases and delete keys.
     fn lease_releases(&self) -> &LeaseReleases;
 
+    /// Returns the records through which roles report to the alarms and the metrics.
+    fn roles(&self) -> &RoleRecords;
+
     fn info(&self) -> BackendInfo;
 
     fn limits(&self) -> Limits;
+
+    /// Returns the timeout of a request whose caller has set none.
+    fn default_timeout(&self) -> Duration {
+        self.limits().request_timeout
+    }
 
     /// Fails if the backend has shut down. All further requests get the same error.
     fn check_open(&self) -> Result<()>;
@@ -51,6 +60,11 @@ pub trait Backend: Scheduler {
     fn check_quota(&self, command: &Command) -> Result<()> {
         let Some(local) = self.local() else { return Ok(()) };
         quota::check(&self.limits(), local.reader()?, command)
+    }
+
+    /// Returns whether the host has [begun to stop](crate::Node::begin_stop) the node.
+    fn is_stopping(&self) -> bool {
+        false
     }
 
     /// Returns whether a handle may close the backend with [`Request::EndSessions`].
@@ -279,6 +293,11 @@ impl_encode!(struct Limits {
 /// Returns why a backend has shut down, for a call that has ended without a response.
 pub fn shutdown_error(backend: &dyn Backend) -> Error {
     backend.check_open().err().unwrap_or_else(Error::closed)
+}
+
+/// Returns why a node that has [begun to stop](crate::Node::begin_stop) is not ready.
+pub fn stopping_error() -> Error {
+    Error::new(ErrorKind::Closed, "the node is stopping")
 }
 
 /// The maximum size of a response to a client. `check_response_size` allows more if the member

@@ -42,12 +42,13 @@ use std::time::Duration;
 pub use self::backend::{
     Backend, BackendInfo, ConnectionState, Limits, LocalData, MAX_RESPONSE_BYTES, ResponseSender,
     Scheduler, Submission, SubmitMode, check_response_size, response_lost, shutdown_error,
+    stopping_error,
 };
 #[cfg(any(test, feature = "internals"))]
 pub use self::leases::managed::MAX_PENDING_DELETIONS;
 pub use self::leases::managed::{
     LeaseInfo, LeaseOpened, LeaseOpening, LeaseReleases, LeaseState, ManagedLease, ManagedLeaseId,
-    PendingDeletion, UnclaimedLease, closing_error, deadline,
+    PendingDeletion, UnclaimedLease, closing_error, deadline, renewal_advance, warning_time,
 };
 pub use self::leases::pending_deletions::must_repeat_cleanup;
 pub use self::leases::{LeaseAgent, LeaseWrite};

@@ -38,6 +38,10 @@ pub enum Request {
     /// The timer of a loop (`api/retry.rs`). No limit applies to it, because a loop must be able to
     /// pause when the backend is overloaded. Each part of a loop has at most one pause at a time.
     Pause,
+    /// Waits until the backend has had no contact with a quorum for about as long as a Raft
+    /// election takes. This is at most three election timeouts after the backend was cut off. As
+    /// for a pause, no limit applies.
+    ContactLoss,
     /// Ends the sessions of the backend before it closes. The response waits until the sessions'
     /// leases are revoked. It also waits until each other request has its response or has waited
     /// too long.
@@ -63,6 +67,8 @@ pub enum Request {
     Transfer(NodeId),
     /// Founds a cluster, which is empty or has the data of a backup.
     Found(Option<PathBuf>),
+    /// Tells the other members that this process is finishing its work. The response is immediate.
+    BeginStop,
     /// Removes the member of a closing node from its cluster.
     Leave,
 }
@@ -80,6 +86,11 @@ impl Request {
             | Self::Values { .. } => true,
             _ => false,
         }
+    }
+
+    /// Returns whether this is a wait of a loop, which takes no room from the requests of callers.
+    pub fn is_wait_of_loop(&self) -> bool {
+        matches!(self, Self::Pause | Self::ContactLoss)
     }
 
     pub fn lookup(lookup: Lookup) -> Self {

@@ -492,7 +492,8 @@ fn timeout_error(cx: &impl AgentContext, is_sent: bool) -> Error {
         return Error::new(ErrorKind::Timeout, text);
     }
     let reason = cx.unavailability();
-    let reason = reason.as_deref().unwrap_or("before the leader accepted it: use a longer timeout");
+    let reason =
+        reason.as_deref().unwrap_or("before the Raft leader accepted it: use a longer timeout");
     let text = format!("the write was not applied: its deadline passed {reason}");
     Error::new(ErrorKind::Timeout, text)
 }

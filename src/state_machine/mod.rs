@@ -117,7 +117,7 @@ pub use holder_keys::{SHARD_COUNT_KEY, is_entry_name};
 pub use lease_keys::LeaseKeys;
 pub use members::{
     Announcement, Candidacy, InviteCommand, Member, MemberChange, MemberRejection, Membership,
-    PendingChange, check_joining,
+    PendingChange, StopStage, check_joining,
 };
 pub use needed_values::StubSearch;
 pub use processes::LeaseProcess;

@@ -18,6 +18,7 @@ pub use crate::base::entry::{
 pub use crate::base::format::trial::{NEXT_RELEASE, RELEASE_AFTER_NEXT, TRIAL_FORMAT};
 pub use crate::base::ids::{BootId, Incarnation};
 pub use crate::base::members::{ClusterView, ViewMember};
+pub use crate::base::role_records::RoleRecords;
 pub use crate::base::time::{Instant, nanos};
 pub use crate::client::backend::{Client, ClientHost, ClientTick};
 pub use crate::client::frame::{
@@ -73,7 +74,7 @@ pub use crate::state_machine::txn::{
 pub use crate::state_machine::{
     Announcement, Candidacy, Command, CommandResponse, Genesis, InviteCommand, MAX_CHANGES, Member,
     MemberChange, MemberRejection, Membership, Origin, PendingChange, StateMachine, StateSnapshot,
-    decode_command, encoded_format, encoded_raise, set_header, set_origin,
+    StopStage, decode_command, encoded_format, encoded_raise, set_header, set_origin,
 };
 pub use crate::state_machine::{
     CLIENT_WINDOW, COMMAND_HEADER_BYTES, ClientStamp, KeyIdentity, MAX_ORIGINS, MachineLimits,
@@ -229,6 +230,12 @@ pub fn client_server(backend: &Arc<dyn Backend>) -> crate::client::ClientServer 
 
 pub fn members(backend: &Arc<dyn Backend>) -> crate::members::Members {
     crate::members::Members::new(Store::new(Arc::clone(backend)))
+}
+
+/// Announces a stop, as [`Node::begin_stop`](crate::Node::begin_stop) does.
+pub fn begin_stop(backend: &Arc<dyn Backend>) -> Result<()> {
+    Store::new(Arc::clone(backend)).start(Request::BeginStop, Duration::MAX)?;
+    Ok(())
 }
 
 /// Ends the sessions of a node, as [`Node::close`](crate::Node::close) does, without waiting.

@@ -45,7 +45,7 @@ const LEADER_PAUSE: Duration = Duration::from_millis(2);
 /// let cluster = quorate::LocalCluster::open(3).await?;
 /// cluster.store(0)?.put("color", "green").await?;
 ///
-/// // The other members continue without the leader.
+/// // The other members continue without the Raft leader.
 /// let leader = cluster.wait_leader(Duration::from_secs(60)).await?;
 /// cluster.crash(leader).await?;
 /// cluster.store((leader + 1) % 3)?.put("color", "blue").await?;
@@ -92,7 +92,7 @@ impl LocalCluster {
     ///
     /// - [`Config`](ErrorKind::Config) for another number of members.
     /// - [`Io`](ErrorKind::Io) if the temporary directory cannot be written.
-    /// - [`Timeout`](ErrorKind::Timeout) if there is no leader after a minute.
+    /// - [`Timeout`](ErrorKind::Timeout) if there is no Raft leader after a minute.
     pub fn open(members: usize) -> BlockingCall<Self> {
         Self::open_with(members, |config| config)
     }
@@ -225,7 +225,7 @@ impl LocalCluster {
         })
     }
 
-    /// [Closes](Node::close) a member, which transfers its leadership and ends its sessions.
+    /// [Closes](Node::close) a member, which transfers its Raft leadership and ends its sessions.
     ///
     /// The call does nothing if the member has already stopped.
     ///
@@ -314,9 +314,9 @@ impl LocalCluster {
         })
     }
 
-    /// Waits until a quorum confirms a member as the leader, and returns its number.
+    /// Waits until a quorum confirms a member as the Raft leader, and returns its number.
     ///
-    /// On a busy machine, the leader can change at any time.
+    /// On a busy machine, the Raft leader can change at any time.
     ///
     /// # Errors
     ///
@@ -498,7 +498,7 @@ impl LocalClusterShared {
                 confirm_timeout = confirm_timeout.saturating_mul(2);
             }
             if clock.now() >= deadline {
-                let text = format!("no member has become the leader within {timeout:?}");
+                let text = format!("no member has become the Raft leader within {timeout:?}");
                 return Err(Error::new(ErrorKind::Timeout, text));
             }
             thread::park_timeout(LEADER_PAUSE);

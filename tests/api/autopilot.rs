@@ -156,7 +156,7 @@ fn close_fails_if_no_standby_has_taken_the_vote() {
     let node = cluster.at(0);
     let error = node.close(TIMEOUT).wait().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert_says(&error, "no standby has taken its vote (it has no leader)");
+    assert_says(&error, "no standby has taken its vote (it has no Raft leader)");
     assert_eq!(node.store().get("k").wait().unwrap_err().kind(), ErrorKind::Closed);
     node.close(TIMEOUT).wait().unwrap();
 }

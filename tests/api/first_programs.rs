@@ -82,11 +82,11 @@ async fn lead_returns_the_error_type_of_its_work(via: Via) {
         lead.store().txn().then(Op::put("k", fs::read(&missing)?)).await?;
         anyhow::Ok(())
     });
-    let error = read.await.unwrap_err();
+    let error = read.end_on_failure().await.unwrap_err();
     assert_eq!(error.downcast_ref::<io::Error>().unwrap().kind(), io::ErrorKind::NotFound);
 
     let parse = election.lead("a", async |_| Ok(serde_json::from_str::<()>("{")?));
-    assert!(matches!(parse.await, Err(AppError::Json(_))));
+    assert!(matches!(parse.end_on_failure().await, Err(AppError::Json(_))));
     let nameless = store.election("").lead("a", async |_| Ok(()));
     assert!(matches!(nameless.await, Err(AppError::Store(error)) if error.is_invalid()));
     assert_eq!(election.leader().await.unwrap(), None);
@@ -105,7 +105,7 @@ async fn a_transient_error_inside_another_type_counts_as_a_loss(via: Via) {
         }
         anyhow::Ok(())
     });
-    with_context.await.unwrap();
+    with_context.end_on_failure().await.unwrap();
     let with_enum = store.election("e").lead("a", async |_| -> Result<(), AppError> {
         terms.set(terms.get() + 1);
         if terms.get() == 3 {
@@ -113,7 +113,7 @@ async fn a_transient_error_inside_another_type_counts_as_a_loss(via: Via) {
         }
         Ok(())
     });
-    with_enum.await.unwrap();
+    with_enum.end_on_failure().await.unwrap();
     let boxed = store.election("e").lead("a", async |_| -> Result<(), Box<dyn StdError>> {
         terms.set(terms.get() + 1);
         if terms.get() == 5 {
@@ -121,7 +121,7 @@ async fn a_transient_error_inside_another_type_counts_as_a_loss(via: Via) {
         }
         Ok(())
     });
-    boxed.await.unwrap();
+    boxed.end_on_failure().await.unwrap();
     assert_eq!(terms.get(), 6);
 }
 

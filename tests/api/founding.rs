@@ -183,7 +183,7 @@ fn replicas_found_by_themselves_only_if_all_are_empty() {
     for member in 0..2 {
         start(member);
     }
-    assert_unavailable(&cluster, 0, &format!("cluster {id} has no leader"));
+    assert_unavailable(&cluster, 0, &format!("cluster {id} has no Raft leader"));
     for member in 0..2 {
         assert_no_data(&cluster.dir(member));
     }
@@ -207,7 +207,7 @@ fn two_wiped_members_leave_no_quorum_until_an_operator_founds_anew() {
 
     cluster.start(2).wait().unwrap();
     let files = contents(&cluster.dir(2));
-    let no_leader = format!("cluster {old} has no leader");
+    let no_leader = format!("cluster {old} has no Raft leader");
     let no_quorum = "have lost their data, so the cluster has no quorum";
     for (member, reason) in [(0, &*no_leader), (1, &no_leader), (2, no_quorum)] {
         wait_for_warning(&cluster, member, reason);

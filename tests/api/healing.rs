@@ -115,7 +115,8 @@ fn damaged_files_stay_until_a_quorum_has_agreed() {
     cluster.crash(down).wait().unwrap();
     let before = files(&cluster, member);
     cluster.start_with(member, config(&cluster, member)).wait().unwrap();
-    let obstacle = wait_for_obstacle(&cluster, member, "has no leader: start the missing members");
+    let obstacle =
+        wait_for_obstacle(&cluster, member, "has no Raft leader: start the missing members");
     assert!(obstacle.contains(".wal is damaged"), "{obstacle}");
     // `BST-19`
     assert_eq!(cluster.at(member).found().wait().unwrap_err().kind(), ErrorKind::ClusterExists);

@@ -152,7 +152,7 @@ fn a_damaged_member_or_candidate_affects_only_itself(via: Via) {
     assert_eq!(watcher.next().wait().unwrap().unwrap().len(), 2);
 
     let mut observer = store.election("e").observe().wait().unwrap();
-    assert_eq!(observer.next().wait().unwrap().unwrap(), Observed::Skipped);
+    assert_eq!(observer.next().wait().unwrap().unwrap(), Observed::Unknown);
     leadership.proclaim("new").wait().unwrap();
     let observed = observer.next().wait().unwrap().unwrap();
     assert!(matches!(observed, Observed::Elected(leader) if leader.value == "new"));
@@ -259,11 +259,16 @@ fn blocking_work_hands_over_when_it_is_outranked(via: Via) {
     starts.recv_timeout(TIMEOUT).unwrap();
 
     let session = store.session(TIMEOUT * 2).wait().unwrap();
-    let campaign = store.election("e").priority(1).campaign(&session, "high");
+    let campaign =
+        store.election("e").priority(1).preempt_delay(Duration::ZERO).campaign(&session, "high");
     let high = campaign.timeout(TIMEOUT).wait().unwrap();
     assert_eq!(store.get("state").wait().unwrap().kv.unwrap().value(), b"saved");
 
-    let highest = store.election("e").priority(2).lead("highest", async |_| Ok::<_, Error>(()));
+    let highest = store
+        .election("e")
+        .priority(2)
+        .preempt_delay(Duration::ZERO)
+        .lead("highest", async |_| Ok::<_, Error>(()));
     let highest = Running::start(highest);
     assert!(high.run_blocking(|leadership| leadership.stopping().wait_timeout(TIMEOUT)).unwrap());
     starts.recv_timeout(TIMEOUT).expect("the first candidate leads again");

@@ -142,7 +142,9 @@ async fn a_leader_is_observed_outranked_and_resigns(via: Via) -> anyhow::Result<
     assert_eq!(next_value().await, "a");
     first.proclaim("a2").await?;
     assert_eq!(next_value().await, "a2");
-    let second = tokio::spawn(b.election("e").priority(1).campaign(&at_b, "b"));
+    let second = tokio::spawn(
+        b.election("e").priority(1).preempt_delay(Duration::ZERO).campaign(&at_b, "b"),
+    );
     tokio::time::timeout(TIMEOUT, first.outranked()).await?;
     assert!(first.resign().await?);
     let second = second.await??;

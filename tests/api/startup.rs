@@ -86,7 +86,7 @@ fn a_member_becomes_ready_with_a_leader() {
     // A blocking call returns a less precise error if the node is slow to respond.
     let error = futures_executor::block_on(cluster.at(away).wait_ready(soon)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
-    assert!(error.to_string().contains("no leader"), "{error}");
+    assert!(error.to_string().contains("no Raft leader"), "{error}");
     let ready = cluster.at(away).wait_ready(TIMEOUT);
     for member in &others {
         cluster.start(*member).wait().unwrap();

@@ -60,7 +60,7 @@ async fn a_typed_cache_decodes_reads_and_changes(via: Via) -> anyhow::Result<()>
     ports.put("web", 80).await?;
     let cache = ports.cache(..).serializable().await?;
     let (sender, changes) = mpsc::channel();
-    cache.on_change(move |_, port| {
+    let _subscription = cache.on_change(move |_, port| {
         sender.send(port.ok().map(|port| port.map(|port| port.value))).unwrap();
     })?;
     let written = ports.store().put("ssh", "twenty-two").await?.header.revision;

@@ -53,6 +53,21 @@ pub(crate) fn evict(cluster: &LocalCluster, members: &[usize]) {
     }
 }
 
+/// WAT-41
+#[test]
+fn a_cache_that_waits_for_values_on_disk_says_that_it_is_stale() {
+    let cluster = open_with(1, |_, config| on_disk(config));
+    let store = cluster.at(0).store();
+    let cache = store.cache(KeyRange::prefix("key/")).wait().unwrap();
+    fill(&store, 0..BATCH * 10);
+    evict(&cluster, &[0]);
+    cluster.wait_until("a current cache", || {
+        let is_current = cache.stale_since().is_none();
+        assert!(!is_current || cache.len().unwrap() == BATCH * 10);
+        is_current
+    });
+}
+
 fn cold_cluster(
     members: usize,
     keys: usize,

@@ -127,6 +127,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
             "crates/quorate-tcp/src/http/mod.rs",
             "crates/quorate-tcp/src/logging.rs",
             "crates/quorate-tcp/src/outgoing.rs",
+            "crates/quorate-tcp/src/replica/signals.rs",
         ],
         "pass the time as a parameter; the node reads the clock once for each batch",
     ),
@@ -170,6 +171,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     (
         &["metrics::"],
         &[
+            "src/base/role_metrics.rs",
             "src/node/metrics_publisher.rs",
             "src/node/metrics_publisher/queues.rs",
             "src/client/metrics_publisher.rs",
@@ -216,14 +218,18 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     ),
     (
         &["signal::"],
-        &["crates/quorate-tcp/src/replica/mod.rs"],
+        &["crates/quorate-tcp/src/replica/signals.rs"],
         "signals belong to the host process, unless it runs a Replica",
     ),
     (&["install_default"], &[], "the default provider of rustls belongs to the host process"),
     (
         &["std::process"],
-        // It compares process ids, because threads do not survive a fork.
-        &["crates/quorate-tcp/src/runtime.rs"],
+        &[
+            // It compares process ids, because threads do not survive a fork.
+            "crates/quorate-tcp/src/runtime.rs",
+            // A handler replaces the default action of a signal, so it must offer a way to exit.
+            "crates/quorate-tcp/src/replica/signals.rs",
+        ],
         "the library must not depend on the host process",
     ),
     (&["fastrand::"], &[], "a simulation uses only the random numbers of its seed: use SimRng"),

@@ -122,10 +122,11 @@ pub(crate) fn members(cluster: &Cluster, arguments: &ArgMatches, out: &mut Outpu
             let to = find(summary, arguments)?;
             ensure!(to.role == MemberRole::Voter, "{} is a {}, not a voter", to.name, to.role);
             let leads = |summary: &NodeSummary| {
-                summary.members.iter().any(|own| own.is_leader && own.id == summary.id)
+                summary.members.iter().any(|own| own.is_raft_leader && own.id == summary.id)
             };
             let leader = cluster.ask_all()?.into_iter().flatten().find(|node| leads(&node.summary));
-            leader.context("no endpoint is that of the leader")?.admin.transfer_leader(to.id)?;
+            let leader = leader.context("no endpoint belongs to the Raft leader")?;
+            leader.admin.transfer_leader(to.id)?;
         }
         Some(_) => unreachable!("clap accepts no other command"),
     }

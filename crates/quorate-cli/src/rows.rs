@@ -61,13 +61,13 @@ fn state(status: &StateStatus) -> Row {
 }
 
 pub(crate) fn cluster_status(summary: &NodeSummary, nodes: Vec<Field>) -> Row {
-    let leader = summary.members.iter().find(|member| member.is_leader);
+    let leader = summary.members.iter().find(|member| member.is_raft_leader);
     let mut row = vec![
         ("cluster", text(&summary.cluster)),
         ("member", text(&summary.id)),
         ("name", text(&summary.name)),
         ("term", Number(summary.term.get())),
-        ("leader", optional(leader, |member| text(&member.name))),
+        ("raft_leader", optional(leader, |member| text(&member.name))),
         ("quorum", Flag(summary.data_age.is_none())),
         ("voters", Number(summary.target_voters as u64)),
         ("quota_bytes", Size(summary.quota_bytes)),
@@ -112,7 +112,7 @@ pub(crate) fn running_member(member: &MemberSummary) -> Row {
         ("id", text(&member.id)),
         ("address", text(&member.address)),
         ("role", text(&member.role)),
-        ("leader", Flag(member.is_leader)),
+        ("raft_leader", Flag(member.is_raft_leader)),
         ("zone", optional(member.zone.as_ref(), text)),
         ("lag", optional(member.lag, Number)),
         ("obstacle", optional(member.obstacle.as_ref(), text)),

@@ -161,7 +161,7 @@ fn an_operator_founds_inspects_steers_and_restores_a_cluster() {
     cursors_in_the_future_are_reset(&cluster);
 
     cluster.check("members transfer b", 0, "");
-    cluster.wait_for("members --json", r#""leader":true,"name":"b""#, 1);
+    cluster.wait_for("members --json", r#""name":"b","obstacle":null,"raft_leader":true"#, 1);
     for line in
         ["backup saved", "members remove c -y", "members set-voters 5", "members transfer a"]
     {

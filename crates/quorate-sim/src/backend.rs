@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 use crate::local_clock::system_time;
 use quorate::internals::{
     Backend, BackendInfo, Core, ErrorInternals, ErrorKind, Instant, LeaseReleases, Limits,
-    LocalData, Mailbox, MvccReader, Scheduler, Submission, SubmitMode, WatchHub, WatchSource,
+    LocalData, Mailbox, MvccReader, RoleRecords, Scheduler, Submission, SubmitMode, WatchHub,
+    WatchSource,
 };
 use quorate::{ClusterId, Error, Format, Index, LeaseId, NodeId, Result, Term};
 
@@ -55,6 +56,7 @@ pub(super) struct SimBackend {
     pub(super) reader: MvccReader,
     pub(super) watches: Arc<WatchHub>,
     lease_releases: Arc<LeaseReleases>,
+    roles: RoleRecords,
     /// Set when the process has ended. Contains the error if the member halted.
     ended: OnceLock<Option<Arc<Error>>>,
     /// Whether this node is the leader and the only voter.
@@ -112,6 +114,7 @@ impl SimBackend {
             reader: core.reader(),
             watches: Arc::clone(core.watch_hub()),
             lease_releases: core.lease_releases(),
+            roles: RoleRecords::default(),
             ended: OnceLock::new(),
             leads_alone: AtomicBool::new(false),
             current_as_of: AtomicU64::new(0),
@@ -199,6 +202,10 @@ impl Backend for SimBackend {
 
     fn lease_releases(&self) -> &LeaseReleases {
         &self.lease_releases
+    }
+
+    fn roles(&self) -> &RoleRecords {
+        &self.roles
     }
 
     fn info(&self) -> BackendInfo {

@@ -14,6 +14,7 @@ mod large_requests;
 mod loops;
 mod members;
 mod message_sizes;
+mod roles;
 mod schedules;
 mod shards;
 mod workers;

@@ -24,6 +24,9 @@ use tokio::time::{MissedTickBehavior, interval};
 /// How often the leader of the election writes.
 const JOB_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Without its own timeout, a call would wait until the replica has been ready once.
+const PUT_TIMEOUT: Duration = Duration::from_secs(7);
+
 #[tokio::main]
 pub(crate) async fn main() -> Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
@@ -41,7 +44,7 @@ pub(crate) async fn main() -> Result<()> {
 }
 
 /// Writes as the leader of the election, and prints the token and the revision of each write.
-async fn run_jobs(leadership: Leadership) -> quorate::Result<()> {
+async fn run_jobs(leadership: Leadership) -> Result<()> {
     let mut ticks = interval(JOB_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -83,7 +86,7 @@ async fn execute(node: &Node, words: &[&str]) -> Result<String> {
     };
     Ok(match *words {
         ["put", key, value] => {
-            let put = store.put(key.to_owned(), value.to_owned()).await?;
+            let put = store.put(key.to_owned(), value.to_owned()).timeout(PUT_TIMEOUT).await?;
             format!("revision {}", put.header.revision)
         }
         ["get", key] => store.get(key.to_owned()).await?.kv.as_ref().map_or("none".into(), show),
@@ -115,7 +118,7 @@ async fn execute(node: &Node, words: &[&str]) -> Result<String> {
             let list = node.members().list().await?;
             let show = |member: &MemberInfo| {
                 let is_leader = list.leader == Some(member.id);
-                let role = if is_leader { "leader".into() } else { member.role.to_string() };
+                let role = if is_leader { "raft-leader".into() } else { member.role.to_string() };
                 format!("\n  {} {} {} {role}", member.name, member.id, member.address)
             };
             let lines: String = list.members.iter().map(show).collect();

@@ -122,7 +122,7 @@ async fn execute(node: &Node, words: &[&str]) -> Result<String, Box<dyn Error + 
             let list = members.list().await?;
             let show = |member: &MemberInfo| {
                 let is_leader = list.leader == Some(member.id);
-                let role = if is_leader { "leader".into() } else { member.role.to_string() };
+                let role = if is_leader { "raft-leader".into() } else { member.role.to_string() };
                 let delay =
                     member.promotion_delay.map(|why| format!(" ({why})")).unwrap_or_default();
                 format!("\n  {} {} {} {role}{delay}", member.name, member.id, member.address)

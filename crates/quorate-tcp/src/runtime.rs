@@ -25,7 +25,7 @@ thread_local! {
 ///
 /// - It has I/O and time enabled, and lasts longer than the node or the client.
 /// - Its tasks never block all its threads, for example with a computation or a `wait` call.
-///   Otherwise, sessions expire and members lose their leadership.
+///   Otherwise, sessions expire and members lose the Raft leadership.
 /// - Some threads for `spawn_blocking` stay free, to resolve names and to read certificates. Until
 ///   one is free, the last known addresses and certificates apply.
 ///

@@ -191,7 +191,7 @@ impl Admin {
         finish(&self.start(&AdminRequest::SetVoters(count))?)
     }
 
-    /// Lets the node, which must be the leader, transfer the leadership.
+    /// Lets the node, which must be the Raft leader, transfer the leadership.
     ///
     /// # Errors
     ///

@@ -63,7 +63,7 @@ impl fmt::Display for AdminRequest {
             Self::Found(Some(_)) => f.write_str("found a cluster from a backup"),
             Self::RemoveMember(id) => write!(f, "remove the member {id}"),
             Self::SetVoters(count) => write!(f, "set the number of voters to {count}"),
-            Self::TransferLeader(id) => write!(f, "transfer the leadership to {id}"),
+            Self::TransferLeader(id) => write!(f, "transfer the Raft leadership to {id}"),
         }
     }
 }

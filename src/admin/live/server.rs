@@ -130,6 +130,8 @@ impl AdminCall {
             self.restricted.scope().check_administration(&action)?;
             log_administration(&store, &self.client, action);
         }
+        // The host may have suspended the default timeout, but an operator needs a response.
+        let timeout = store.limits().request_timeout;
         match request {
             AdminRequest::Summary => {
                 let summary = NodeSummary::new(&self.monitor, &self.restricted)?;
@@ -145,9 +147,15 @@ impl AdminCall {
             }
             AdminRequest::Found(None) => found(&store, Ok(None)).wait()?,
             AdminRequest::Found(Some(bytes)) => self.found_from_upload(bytes)?,
-            AdminRequest::RemoveMember(id) => Members::new(store).remove(id).wait()?,
-            AdminRequest::SetVoters(count) => Members::new(store).set_voters(count).wait()?,
-            AdminRequest::TransferLeader(to) => transfer_leader(&store, to).wait()?,
+            AdminRequest::RemoveMember(id) => {
+                Members::new(store).remove(id).timeout(timeout).wait()?;
+            }
+            AdminRequest::SetVoters(count) => {
+                Members::new(store).set_voters(count).timeout(timeout).wait()?;
+            }
+            AdminRequest::TransferLeader(to) => {
+                transfer_leader(&store, to).timeout(timeout).wait()?;
+            }
         }
         Ok(AdminReply::Done)
     }

@@ -57,11 +57,11 @@ pub struct MemberSummary {
     pub address: String,
     /// Whether the member votes.
     pub role: MemberRole,
-    /// Whether the member is the leader.
-    pub is_leader: bool,
+    /// Whether the member is the Raft leader.
+    pub is_raft_leader: bool,
     /// The [zone](crate::Config::zone).
     pub zone: Option<String>,
-    /// The number of committed entries that the member lacks; `None` if the leader does not know.
+    /// How many committed entries the member lacks; `None` if the Raft leader does not know.
     pub lag: Option<u64>,
     /// Why the member does not do its part. The text is for people.
     pub obstacle: Option<String>,
@@ -71,7 +71,9 @@ impl_encode!(struct NodeSummary {
     name, id, cluster, state, is_ready, term, data_age, store, quota_bytes, target_voters, members,
     alarms
 });
-impl_encode!(struct MemberSummary { id, name, address, role, is_leader, zone, lag, obstacle });
+impl_encode!(struct MemberSummary {
+    id, name, address, role, is_raft_leader, zone, lag, obstacle
+});
 
 impl NodeSummary {
     /// Waits briefly for a quorum, and describes the node to the owner of `caller`.
@@ -92,7 +94,7 @@ impl NodeSummary {
             name: member.name.clone(),
             address: member.address.clone(),
             role: member.role,
-            is_leader: list.leader == Some(member.id),
+            is_raft_leader: list.leader == Some(member.id),
             zone: member.zone.clone(),
             lag: list.leader.and(member.lag),
             obstacle: obstacle_of(member, &list, &status, timeout),

@@ -19,7 +19,7 @@ use crate::storage::stopped::DamageSink;
 pub struct LogEntry {
     /// The position in the log.
     pub index: Index,
-    /// The term of the leader that created the entry.
+    /// The term of the Raft leader that created the entry.
     pub term: Term,
     /// Whether the directory proves that the entry is committed. If this is false, the entry may
     /// still be committed.

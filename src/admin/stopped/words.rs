@@ -9,7 +9,7 @@ use crate::state_machine::queue::{JobChange, JobCommand};
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, OpCommand, PutCommand, TxnCommand,
 };
-use crate::state_machine::{Command, LeaseProcess, MemberChange};
+use crate::state_machine::{Command, LeaseProcess, MemberChange, StopStage};
 
 /// The maximum number of list items that a description shows.
 const MAX_ITEMS: usize = 8;
@@ -55,12 +55,13 @@ pub(super) fn command(command: &Command) -> String {
             )
         }
         Command::Compact { revision } => format!("compact at revision {revision}"),
-        Command::Announce(announcement) if announcement.candidacy.is_closing => {
-            "announce a close".to_owned()
-        }
-        Command::Announce(announcement) => {
-            format!("announce a start of version {}", quote(&announcement.version))
-        }
+        Command::Announce(announcement) => match announcement.candidacy.stop_stage {
+            StopStage::Running => {
+                format!("announce a start of version {}", quote(&announcement.version))
+            }
+            StopStage::Finishing => "announce a stop".to_owned(),
+            StopStage::Closing => "announce a close".to_owned(),
+        },
         Command::ChangeMembers(change) => member_change(change),
         Command::FinishChange { requested_at, refusal, .. } => {
             let verb = if refusal.is_some() { "refuse" } else { "finish" };

@@ -1,10 +1,12 @@
 //! The callbacks of a cache, and the queue of changes that they have not received yet.
 
 use std::collections::VecDeque;
-use std::mem;
+use std::sync::{Arc, Weak};
+use std::{fmt, mem};
 
-use super::Cache;
+use super::{Cache, CacheShared};
 use crate::base::ids::Revision;
+use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::mvcc::KeyValue;
 
 /// A change in a [`Cache`], as its [callbacks](Cache::on_change) receive it.
@@ -49,7 +51,77 @@ impl CacheChange {
     }
 }
 
-pub(super) type CacheCallback = Box<dyn FnMut(&Cache, &CacheChange) + Send>;
+/// Keeps a [callback](Cache::on_change) of a cache. Dropping it removes the callback.
+///
+/// After the drop, the callback receives no further change. If another thread is running the
+/// callback, the drop does not wait for that call. A subscription does not keep the cache alive.
+///
+/// ```no_run
+/// # async fn example(cache: quorate::watch::Cache, leader: quorate::election::Leadership)
+/// # -> quorate::Result<()> {
+/// let subscription = cache.on_change(|_, change| println!("{change:?}"))?;
+/// leader.stopping().await;
+/// drop(subscription);
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "dropping the subscription removes the callback: keep it, or call `detach`"]
+pub struct CacheSubscription {
+    cache: Weak<CacheShared>,
+    /// `None` if the callback stays after the drop.
+    is_removed: Option<Arc<AtomicBool>>,
+}
+
+impl CacheSubscription {
+    /// Keeps the callback for as long as the cache exists.
+    pub fn detach(mut self) {
+        self.is_removed = None;
+    }
+}
+
+impl Drop for CacheSubscription {
+    fn drop(&mut self) {
+        let Some(is_removed) = &self.is_removed else { return };
+        is_removed.store(true, Ordering::SeqCst);
+        let Some(cache) = self.cache.upgrade() else { return };
+        // Drop the callback after the lock is released, because its destructor may use the cache.
+        let removed = cache.state.lock().callback_queue.take_removed();
+        drop(removed);
+    }
+}
+
+impl fmt::Debug for CacheSubscription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CacheSubscription").finish_non_exhaustive()
+    }
+}
+
+type ChangeFunction = Box<dyn FnMut(&Cache, &CacheChange) + Send>;
+
+pub(super) struct CacheCallback {
+    function: ChangeFunction,
+    is_removed: Arc<AtomicBool>,
+}
+
+impl CacheCallback {
+    /// Returns a callback, and the subscription that removes it from `cache`.
+    pub(super) fn new(cache: &Cache, function: ChangeFunction) -> (Self, CacheSubscription) {
+        let is_removed = Arc::<AtomicBool>::default();
+        let cache = Arc::downgrade(&cache.shared);
+        let subscription = CacheSubscription { cache, is_removed: Some(Arc::clone(&is_removed)) };
+        (Self { function, is_removed }, subscription)
+    }
+
+    fn is_removed(&self) -> bool {
+        self.is_removed.load(Ordering::SeqCst)
+    }
+
+    fn call(&mut self, cache: &Cache, change: &CacheChange) {
+        if !self.is_removed() {
+            (self.function)(cache, change);
+        }
+    }
+}
 
 /// The callbacks, and the notifications that they have not received yet.
 #[derive(Default)]
@@ -59,8 +131,8 @@ pub(super) struct CallbackQueue {
     callbacks: Vec<CacheCallback>,
     /// Whether a thread is running the callbacks.
     is_running: bool,
-    /// Whether a callback was ever added.
-    has_callbacks: bool,
+    /// The size of the changes in `notifications`.
+    bytes: usize,
 }
 
 pub(super) enum CacheNotification {
@@ -71,12 +143,47 @@ pub(super) enum CacheNotification {
 
 impl CallbackQueue {
     pub(super) fn has_callbacks(&self) -> bool {
-        self.has_callbacks
+        // A running thread owns the callbacks, and a new callback waits among the notifications.
+        !self.callbacks.is_empty() || self.is_running || !self.notifications.is_empty()
+    }
+
+    /// Returns whether notifications are queued that no thread is delivering.
+    pub(super) fn is_due(&self) -> bool {
+        !self.is_running && !self.notifications.is_empty()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(super) fn push(&mut self, notification: CacheNotification) {
-        self.has_callbacks |= matches!(notification, CacheNotification::NewCallback(..));
+        self.bytes += notification.bytes();
         self.notifications.push_back(notification);
+    }
+
+    fn pop(&mut self) -> Option<CacheNotification> {
+        let notification = self.notifications.pop_front()?;
+        self.bytes -= notification.bytes();
+        Some(notification)
+    }
+
+    fn take_removed(&mut self) -> Vec<CacheCallback> {
+        self.callbacks.extract_if(.., |callback| callback.is_removed()).collect()
+    }
+}
+
+impl CacheNotification {
+    /// Returns roughly the memory that a change keeps alive.
+    fn bytes(&self) -> usize {
+        let kv_bytes = |kv: &KeyValue| kv.key().len() + kv.value().len();
+        let data_bytes = match self {
+            Self::Change(CacheChange::Put { kv, prev }) => {
+                kv_bytes(kv) + prev.as_ref().map_or(0, kv_bytes)
+            }
+            Self::Change(CacheChange::Delete { prev, .. }) => kv_bytes(prev),
+            Self::NewCallback(..) => 0,
+        };
+        size_of::<Self>() + data_bytes
     }
 }
 
@@ -94,7 +201,7 @@ impl Cache {
         let mut runner = {
             let mut state = self.shared.state.lock();
             let queue = &mut state.callback_queue;
-            if queue.is_running || queue.notifications.is_empty() {
+            if !queue.is_due() {
                 return;
             }
             queue.is_running = true;
@@ -105,12 +212,12 @@ impl Cache {
             match notification {
                 CacheNotification::Change(change) => {
                     for callback in &mut runner.callbacks {
-                        callback(self, &change);
+                        callback.call(self, &change);
                     }
                 }
                 CacheNotification::NewCallback(mut callback, kvs) => {
                     for kv in kvs {
-                        callback(self, &CacheChange::Put { kv, prev: None });
+                        callback.call(self, &CacheChange::Put { kv, prev: None });
                     }
                     runner.callbacks.push(callback);
                 }
@@ -127,7 +234,7 @@ impl CallbackRunner<'_> {
     /// itself.
     fn next_notification(&mut self) -> Option<CacheNotification> {
         let mut state = self.cache.shared.state.lock();
-        let notification = state.callback_queue.notifications.pop_front();
+        let notification = state.callback_queue.pop();
         if notification.is_none() {
             self.put_back(&mut state.callback_queue);
         }
@@ -138,6 +245,8 @@ impl CallbackRunner<'_> {
         self.is_done = true;
         queue.callbacks = mem::take(&mut self.callbacks);
         queue.is_running = false;
+        // The removed callbacks are dropped with this runner, when no lock is held.
+        self.callbacks = queue.take_removed();
     }
 }
 

@@ -1,8 +1,9 @@
 //! A local copy of a key range that is up to date on every call, with callbacks for changes.
 //!
-//! There is no background thread. Instead, every call on the cache first applies the changes that
-//! this member has published since the last call. If a compaction has removed changes that the
-//! cache's watcher has not read, the call reads the range again.
+//! A cache has no thread. Instead, every call on the cache first applies the changes that this
+//! member has published since the last call. If a compaction has removed changes that the cache's
+//! watcher has not read, the call reads the range again. A client also applies changes between the
+//! calls (`follow.rs`).
 //!
 //! A change is applied and its notification is queued under the same lock, so the notifications are
 //! in the order of revisions. One thread at a time runs the callbacks, without the lock. If another
@@ -21,6 +22,7 @@
 //! - No lock is held while a waker or a callback runs.
 
 mod callbacks;
+mod follow;
 mod open;
 mod state;
 #[cfg(test)]
@@ -34,7 +36,7 @@ use std::task::Waker;
 use self::callbacks::CacheCallback;
 pub(super) use self::open::CacheCall;
 use self::state::{CacheState, key_bounds};
-use super::call::{Call, impl_call};
+use super::call::{BackgroundTask, Call, impl_call};
 use super::read_query::impl_freshness_options;
 use crate::api::Store;
 use crate::base::ids::Revision;
@@ -44,7 +46,7 @@ use crate::error::{Error, Result};
 use crate::mvcc::{KeyRange, KeyValue};
 use crate::requests::ConnectionState;
 
-pub use self::callbacks::CacheChange;
+pub use self::callbacks::{CacheChange, CacheSubscription};
 
 /// A request that creates a [`Cache`], created by [`Store::cache`].
 ///
@@ -72,15 +74,17 @@ impl_freshness_options!(CacheBuilder);
 /// see at least a known revision, [wait for it](Self::wait_for) first. A cache can also call a
 /// [function](Self::on_change) for every change, and [wait](Self::changed) for the next one.
 ///
-/// On a [client](crate::client), a call sees the changes that have arrived. They may lack even the
-/// client's own last write, and the next ones are fetched only after a call. Use
-/// [`wait_for`](Self::wait_for) or [`run`](Self::run) there. On a node, a call can lack changes too
-/// if their values have [left the memory](crate::Config::value_memory_bytes) since the last call.
+/// A [client](crate::client) fetches the changes in the background, and a call sees those that have
+/// arrived. They may lack the client's own last write: use [`wait_for`](Self::wait_for) for that.
 ///
-/// The cache has no background thread. Every call first updates it and runs the callbacks. If there
-/// may be long pauses between calls, start a task or a thread that [runs](Self::run) the cache. If
-/// the cache falls behind a compaction, it reads the range again, and callbacks receive the
-/// differences.
+/// A cache that lags any further [says so](Self::stale_since). This happens without contact to the
+/// cluster, and for a short time after a long pause between two calls: on a node if the changed
+/// values have [left the memory](crate::Config::value_memory_bytes), and on a client after a
+/// compaction or if 4 MiB of changes wait for the callbacks.
+///
+/// Callbacks run only during a call. If there may be long pauses between calls, start a task or a
+/// thread that [runs](Self::run) the cache. If the cache falls behind a compaction, it reads the
+/// range again, and callbacks receive the differences.
 ///
 /// A cache is cheap to clone, and all clones share their state. It can be used from any thread.
 ///
@@ -113,7 +117,7 @@ impl_freshness_options!(CacheBuilder);
 /// use quorate::watch::CacheChange;
 ///
 /// let config = store.cache(KeyRange::prefix("config/")).wait()?;
-/// config.on_change(|_, change| match change {
+/// let _subscription = config.on_change(|_, change| match change {
 ///     CacheChange::Put { kv, .. } => println!("{kv:?}"),
 ///     CacheChange::Delete { prev, .. } => println!("{:?} was deleted", prev.key()),
 /// })?;
@@ -128,6 +132,8 @@ impl_freshness_options!(CacheBuilder);
 #[derive(Clone)]
 pub struct Cache {
     shared: Arc<CacheShared>,
+    /// The task with which a client applies the changes. `None` on a node.
+    follower: Option<Arc<BackgroundTask>>,
 }
 
 struct CacheShared {
@@ -211,8 +217,8 @@ impl Cache {
         match self.shared.store.connection_state() {
             ConnectionState::Connected => {
                 let shared = &*self.shared;
-                let is_stale = self.read_current(|state| Ok(state.is_relisting())).unwrap_or(true);
-                is_stale.then(|| shared.store.system_time(shared.state.lock().watched_at))
+                let is_stale = self.read_current(|state| Ok(!state.is_current())).unwrap_or(true);
+                is_stale.then(|| shared.store.system_time(shared.state.lock().current_at))
             }
             ConnectionState::Reconnecting { since, .. }
             | ConnectionState::Refused { since, .. } => Some(since),
@@ -285,7 +291,8 @@ impl Cache {
     /// - A panic of the function propagates to the call that has updated the cache. The change is
     ///   not reported again.
     ///
-    /// The function cannot be removed. If it owns a clone of the cache, the cache is never freed.
+    /// The function is removed when the returned subscription is dropped. Until then, a function
+    /// that owns a clone of the cache keeps the cache alive.
     ///
     /// # Errors
     ///
@@ -293,9 +300,10 @@ impl Cache {
     pub fn on_change(
         &self,
         callback: impl FnMut(&Self, &CacheChange) + Send + 'static,
-    ) -> Result<()> {
-        let callback: CacheCallback = Box::new(callback);
-        self.update(|state| state.add_callback(callback))
+    ) -> Result<CacheSubscription> {
+        let (callback, subscription) = CacheCallback::new(self, Box::new(callback));
+        self.update(|state| state.add_callback(callback))?;
+        Ok(subscription)
     }
 
     /// Updates the cache if a newer revision has been published, and then calls `read`.
@@ -306,7 +314,8 @@ impl Cache {
         let published = watches.catch_up();
         if !watches.is_interrupted() {
             let state = shared.state.lock();
-            if state.revision() >= published && state.is_complete() {
+            let has_work = state.is_unfollowed || state.callback_queue.is_due();
+            if state.revision() >= published && state.is_complete() && !has_work {
                 return read(&state);
             }
         }
@@ -323,10 +332,15 @@ impl Cache {
     fn update<T>(&self, read: impl FnOnce(&mut CacheState) -> T) -> Result<T> {
         let shared = &*self.shared;
         // `catch_up` may wake other tasks, so it must run before the state is locked.
-        shared.store.backend().watches().catch_up();
+        let published = shared.store.backend().watches().catch_up();
 
         let mut state = shared.state.lock();
         let previous = state.last_change();
+        // A client that follows the changes lags by a round trip, which does not count as stale.
+        let resumes = std::mem::take(&mut state.is_unfollowed);
+        if resumes || self.follower.is_none() {
+            state.set_goal(published);
+        }
         let updated =
             state.read_watcher(&Waker::from(Arc::clone(&shared.wakers)), shared.store.now());
         // After an error, `read` must outlive the lock, because it may own a callback.

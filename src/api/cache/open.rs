@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use super::follow::follow;
 use super::state::CacheState;
 use super::{Cache, CacheShared};
 use crate::api::Store;
@@ -68,8 +69,10 @@ impl CacheCall {
             let (reflector, contents) =
                 Reflector::continue_listing(&context, watch, listed, &monitor).await?;
             let state = Mutex::new(CacheState::new(reflector, contents, store.now()).await);
-            let shared = CacheShared { store, range, state, wakers: Arc::default() };
-            Ok(Cache { shared: Arc::new(shared) })
+            let is_client = store.info().client.is_some();
+            let shared = Arc::new(CacheShared { store, range, state, wakers: Arc::default() });
+            let follower = is_client.then(|| Arc::new(follow(&shared)));
+            Ok(Cache { shared, follower })
         })
     }
 }

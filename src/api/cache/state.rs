@@ -27,8 +27,12 @@ pub(super) struct CacheState {
     /// The revision of the last change. When `replace` finds a change by reading the whole range
     /// again, the real revision is unknown, so this is the revision of that read.
     last_change: Revision,
-    /// The last time at which the cache had applied all events of its watcher.
-    pub(super) watched_at: Instant,
+    /// The last time at which the cache was [current](Self::is_current).
+    pub(super) current_at: Instant,
+    /// A revision that the cache must reach before it is current again.
+    goal: Revision,
+    /// Whether a client has stopped applying changes in the background since the last call.
+    pub(super) is_unfollowed: bool,
     pub(super) callback_queue: CallbackQueue,
 }
 
@@ -67,7 +71,9 @@ impl CacheState {
             unreadable: errors_by_key(unreadable),
             revision,
             last_change: revision,
-            watched_at: now,
+            current_at: now,
+            goal: revision,
+            is_unfollowed: false,
             callback_queue: CallbackQueue::default(),
         }
     }
@@ -83,6 +89,16 @@ impl CacheState {
     /// Returns whether the cache waits for a new listing, because its watcher has ended.
     pub(super) fn is_relisting(&self) -> bool {
         !self.reflector.is_watching()
+    }
+
+    /// Returns whether the cache has all changes, except those that are just arriving.
+    pub(super) fn is_current(&self) -> bool {
+        !self.is_relisting() && !self.is_unfollowed && self.revision >= self.goal
+    }
+
+    /// Records that the cache is stale until it has reached `revision`.
+    pub(super) fn set_goal(&mut self, revision: Revision) {
+        self.goal = revision;
     }
 
     /// Returns whether only a newer revision of the store can change the content.
@@ -144,11 +160,11 @@ impl CacheState {
             }
         }
 
-        if !self.is_relisting() {
-            self.watched_at = now;
-        }
         let last = self.reflector.next_revision().get().checked_sub(1);
         self.revision = Revision::new(last.expect("the watcher starts after the listing"));
+        if self.is_current() {
+            self.current_at = now;
+        }
         Ok(())
     }
 

@@ -43,7 +43,7 @@ impl RecordedChanges {
     fn record(cache: &Cache) -> Self {
         let recorded = Self::default();
         let recorder = recorded.clone();
-        cache.on_change(move |_, change| recorder.add(change)).unwrap();
+        cache.on_change(move |_, change| recorder.add(change)).unwrap().detach();
         recorded
     }
 
@@ -174,13 +174,54 @@ fn a_callback_may_read_the_cache_and_write_to_the_store() {
             seen_by_callback.0.lock().push(format_all(cache).join(" "));
             if change.key() == b"c" {
                 let second_recorder = recorder.clone();
-                cache.on_change(move |_, change| second_recorder.add(change)).unwrap();
+                cache.on_change(move |_, change| second_recorder.add(change)).unwrap().detach();
             }
         })
-        .unwrap();
+        .unwrap()
+        .detach();
     let lines = ["a: 1 was nothing", "b: 2 was nothing", "c: 3 was nothing"];
     assert_eq!(recorded.take(), [&lines[..], &lines[..]].concat());
     assert_eq!(seen.take(), ["a=1 b=2", "a=1 b=2 c=3", "a=1 b=2 c=3"]);
+}
+
+#[test]
+fn a_dropped_subscription_removes_and_frees_its_callback() {
+    let (_, store) = filled_node();
+    let cache = store.cache("a").wait().unwrap();
+    let recorded = RecordedChanges::default();
+    let subscribe = || {
+        let recorder = recorded.clone();
+        cache.on_change(move |_, change| recorder.add(change)).unwrap()
+    };
+    for _ in 0..5 {
+        drop(subscribe());
+    }
+    assert_eq!(Arc::strong_count(&recorded.0), 1);
+    let _kept = subscribe();
+    recorded.take();
+    put(&store, "a", "x");
+    cache.get("a").unwrap();
+    assert_eq!(recorded.take(), ["a: x was 1"]);
+}
+
+#[test]
+fn a_callback_can_remove_itself_between_two_changes() {
+    let (_, store) = filled_node();
+    let cache = store.cache("c").wait().unwrap();
+    let recorded = RecordedChanges::default();
+    let recorder = recorded.clone();
+    let slot = Arc::new(Mutex::new(None));
+    let own = Arc::clone(&slot);
+    let subscription = cache.on_change(move |_, change| {
+        recorder.add(change);
+        drop(own.lock().take());
+    });
+    *slot.lock() = Some(subscription.unwrap());
+    put(&store, "c", "1");
+    put(&store, "c", "2");
+    cache.get("c").unwrap();
+    assert_eq!(recorded.take(), ["c: 1 was nothing"]);
+    assert_eq!(Arc::strong_count(&recorded.0), 1);
 }
 
 #[test]
@@ -193,7 +234,7 @@ fn a_callback_that_panics_receives_later_changes() {
         recorder.add(change);
         assert!(!text(change.key()).is_empty() && recorder.0.lock().len() != 2, "injected panic");
     };
-    cache.on_change(watch).unwrap();
+    let _subscription = cache.on_change(watch).unwrap();
     put(&store, "a", "x");
     put(&store, "a", "y");
     let get = std::panic::AssertUnwindSafe(|| cache.get("a"));

@@ -311,9 +311,9 @@ impl SubmitContext<'_> {
         self.timeout.map(|timeout| self.store.now().after(timeout))
     }
 
-    /// Returns the timeout of the call, or else the `request_timeout` of the node.
+    /// Returns the timeout of the call, or else the default of the backend.
     pub(crate) fn effective_timeout(&self) -> Duration {
-        self.timeout.unwrap_or_else(|| self.store.limits().request_timeout)
+        self.timeout.unwrap_or_else(|| self.store.backend().default_timeout())
     }
 
     /// Submits a command.

@@ -13,6 +13,7 @@ use crate::api::Store;
 use crate::base::entry::{ConfState, Entry, EntryKind, SnapshotMetadata};
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
+use crate::base::role_records::RoleRecords;
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::{NotifyBudget, WatchHub, WatchSource};
@@ -66,6 +67,7 @@ pub(crate) struct FakeNode {
     reader: MvccReader,
     watch_hub: Arc<WatchHub>,
     lease_releases: Arc<LeaseReleases>,
+    roles: RoleRecords,
     /// The time of the system's clock when the node's clock was at 0.
     pub(crate) clock_start: std::time::Instant,
     limits: Mutex<Limits>,
@@ -89,6 +91,8 @@ struct FakeNodeState {
     /// The leases to revoke and the keys to delete, as reported by the owners of managed leases.
     releases: Arc<LeaseReleases>,
     timers: Vec<(Instant, ResponseSender)>,
+    /// The loops that wait for a loss of contact, which never happens.
+    contact_watchers: Vec<ResponseSender>,
     /// The consumers that wait for a job. They are woken in turn, for as long as a job is ready.
     job_waiters: Vec<FakeWaiter>,
     /// Responses to send after the lock is released, because receivers may submit new requests.
@@ -135,6 +139,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
         managed_leases: Vec::new(),
         releases: Arc::default(),
         timers: Vec::new(),
+        contact_watchers: Vec::new(),
         job_waiters: Vec::new(),
         responses: Vec::new(),
         last_sequence: 0,
@@ -147,6 +152,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
         reader,
         watch_hub,
         lease_releases: Arc::clone(&state.releases),
+        roles: RoleRecords::default(),
         clock_start: std::time::Instant::now(),
         read_failure: Mutex::default(),
         limits: Mutex::new(Limits {
@@ -515,12 +521,13 @@ fn describe(request: &Request) -> String {
             Lookup::Hash(_) => "pin".to_owned(),
             other => panic!("`submit` does not accept {other:?}"),
         },
-        Request::Timer | Request::Pause => "sleep".to_owned(),
+        Request::Timer | Request::Pause | Request::ContactLoss => "sleep".to_owned(),
         Request::EndSessions => "end sessions".to_owned(),
         Request::ListMembers
         | Request::MembersChanged(_)
         | Request::AttributesChanged(_)
         | Request::Found(_)
+        | Request::BeginStop
         | Request::Leave => {
             panic!("a fake node has no members")
         }
@@ -530,6 +537,10 @@ fn describe(request: &Request) -> String {
 impl Backend for FakeNode {
     fn submit(&self, submission: Submission, mode: SubmitMode) -> Result<()> {
         let mut state = self.state.lock();
+        if matches!(submission.request, Request::ContactLoss) {
+            state.contact_watchers.push(submission.response);
+            return Ok(());
+        }
         let Submission { request, timeout, .. } = &submission;
         state.log.push(format!("{}, {timeout:?}, {mode:?}", describe(request)));
         match state.mode.clone() {
@@ -556,6 +567,10 @@ impl Backend for FakeNode {
 
     fn lease_releases(&self) -> &LeaseReleases {
         &self.lease_releases
+    }
+
+    fn roles(&self) -> &RoleRecords {
+        &self.roles
     }
 
     fn info(&self) -> BackendInfo {

@@ -168,7 +168,7 @@ impl Txn {
         self
     }
 
-    /// Reads the state of this member as it is, without a request to the leader.
+    /// Reads the state of this member as it is, without a request to the Raft leader.
     ///
     /// This option, `at_least` and `max_staleness` are only for a transaction without writes. All
     /// three have the same meaning as for [other reads](crate::kv::Get::serializable).

@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::ops::Deref;
 
 use super::{Codec, Json, Typed, decode};
-use crate::api::{Cache, CacheChange};
+use crate::api::{Cache, CacheChange, CacheSubscription};
 use crate::error::Result;
 use crate::mvcc::KeyRange;
 
@@ -19,7 +19,7 @@ use crate::mvcc::KeyRange;
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
 /// let ports = store.scoped("ports/").typed::<u16>().cache(..).await?;
 /// let web = ports.get("web")?.map_or(80, |port| port.value);
-/// ports.on_change(|key, port| println!("{}: {port:?}", key.escape_ascii()))?;
+/// let _subscription = ports.on_change(|key, port| println!("{}: {port:?}", key.escape_ascii()))?;
 /// # Ok(())
 /// # }
 /// ```
@@ -61,7 +61,7 @@ impl<T, C: Codec<T>> TypedCache<T, C> {
     pub fn on_change(
         &self,
         mut callback: impl FnMut(&[u8], Result<Option<Typed<T>>>) + Send + 'static,
-    ) -> Result<()>
+    ) -> Result<CacheSubscription>
     where
         T: 'static,
         C: 'static,

@@ -40,10 +40,10 @@ pub enum WatchEnd {
     /// longer be delivered. [`WatchCompacted::relist`] reads the current state and continues from
     /// there.
     Compacted(WatchCompacted),
-    /// The member has had no leader for three election timeouts.
+    /// The member has had no Raft leader for three election timeouts.
     ///
-    /// Only a watcher that [requires a leader](crate::watch::Watch::require_leader) ends for this
-    /// reason.
+    /// Only a watcher that [requires a Raft leader](crate::watch::Watch::require_leader) ends for
+    /// this reason.
     NoLeader,
     /// The node was closed.
     Closed,
@@ -80,7 +80,7 @@ impl WatchCompacted {
     /// No change after that state is missed or delivered twice, however long the call takes. The
     /// new watcher has the options of the old one, but not its ID.
     ///
-    /// By default this read needs a leader. A
+    /// By default this read needs a Raft leader. A
     /// [`serializable`](crate::kv::Get::serializable) read does not, and its result is never
     /// older than what the watcher has delivered.
     pub fn relist(&self) -> ListAndWatch {
@@ -96,7 +96,7 @@ impl fmt::Display for WatchEnd {
                 let WatchCompacted { needed, revision, .. } = compacted;
                 write!(f, "revision {needed} is compacted (oldest available revision: {revision})")
             }
-            Self::NoLeader => f.write_str("the member has had no leader for too long"),
+            Self::NoLeader => f.write_str("the member has had no Raft leader for too long"),
             Self::Closed => f.write_str("the node is closed"),
             Self::Halted(error) | Self::Failed(error) => write!(f, "{error}"),
         }

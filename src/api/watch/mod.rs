@@ -172,9 +172,9 @@ impl Watch {
         self
     }
 
-    /// Requires a leader.
+    /// Requires a Raft leader.
     ///
-    /// The watcher does not start if the member knows no leader. It ends with
+    /// The watcher does not start if the member knows no Raft leader. It ends with
     /// [`WatchEnd::NoLeader`] when the member has had no leader for three election timeouts.
     /// Without this option, a watcher of an isolated member delivers nothing and does not end.
     pub fn require_leader(mut self) -> Self {
@@ -191,7 +191,7 @@ impl Watch {
     /// # Errors
     ///
     /// - [`is_invalid`](crate::Error::is_invalid) if the key is empty or the range contains no key.
-    /// - [`Unavailable`](ErrorKind::Unavailable) if a leader is required and this member
+    /// - [`Unavailable`](ErrorKind::Unavailable) if a Raft leader is required and this member
     ///   knows none.
     /// - [`Closed`](ErrorKind::Closed) or [`Halted`](ErrorKind::Halted) if the
     ///   node has shut down.
@@ -223,7 +223,10 @@ impl Watch {
 
         let watches = self.store.backend().watches();
         if self.spec.needs_leader && !watches.has_leader() {
-            return Err(Error::new(ErrorKind::Unavailable, "no leader is known to this member"));
+            return Err(Error::new(
+                ErrorKind::Unavailable,
+                "no Raft leader is known to this member",
+            ));
         }
         watches.set_loader(&|| self.store.value_loader());
         watches.watch(&self.spec, notifier)

@@ -67,6 +67,8 @@ pub(crate) struct Reflector {
     repaired: Option<StepsLeft<()>>,
     /// The error with which the watcher of the last listing has failed.
     failure: Option<Error>,
+    /// Whether the next listing must be linearizable.
+    needs_quorum: bool,
     monitor: Arc<LoopMonitor>,
     retry: Retry,
     end_state: WatchEndState,
@@ -111,6 +113,7 @@ impl Reflector {
             phase: Phase::Watching,
             repaired: None,
             failure: None,
+            needs_quorum: false,
             monitor: Arc::clone(monitor),
             retry: monitor.retry(),
             end_state: WatchEndState::default(),
@@ -122,6 +125,14 @@ impl Reflector {
     /// Makes the watcher report its current revision, even if the range has not changed.
     pub(crate) fn request_progress(&mut self) {
         self.watcher.request_progress();
+    }
+
+    /// Stops watching. The next item is a listing that a quorum has confirmed.
+    ///
+    /// A member that has been cut off shows its old state until it has caught up.
+    pub(crate) fn resume_with_quorum(&mut self) {
+        self.needs_quorum = true;
+        self.phase = Phase::Outdated;
     }
 
     /// Returns the first revision whose changes the items so far do not include.
@@ -199,14 +210,16 @@ impl Reflector {
     fn start_listing(&mut self) {
         let store = self.store().clone();
         let watch = self.watcher.to_watch();
+        let needs_quorum = self.needs_quorum;
         self.phase = Phase::Listing(StepsLeft::new(async move {
             // On a node, complete in this poll if possible, so that a cache is never out of date.
-            if let Some((mut watcher, page)) = store.list_now(&watch)? {
+            if !needs_quorum && let Some((mut watcher, page)) = store.list_now(&watch)? {
                 let (revision, kvs) = watcher.continue_after(page);
                 return Ok(WatchedRange::complete(revision, kvs, watcher));
             }
             let context = CallContext::without_timeout(store);
-            let listed = context.run(watch.clone().list().serializable()).await;
+            let list = watch.clone().list();
+            let listed = context.run(if needs_quorum { list } else { list.serializable() }).await;
             complete_listing(&context, watch, listed).await
         }));
     }
@@ -216,6 +229,7 @@ impl Reflector {
         self.phase = Phase::Watching;
         self.listed_at = self.store().now();
         self.failure = None;
+        self.needs_quorum = false;
         self.retry.clear_obstacle();
         self.await_repair(&contents);
         contents

@@ -24,7 +24,7 @@ pub struct MemberList {
     /// The index of the last log entry that changed the members, their roles, their addresses or
     /// their versions. A list with a higher version is newer.
     pub version: Index,
-    /// The leader, as far as this member knows; `None` if there is none.
+    /// The Raft leader, as far as this member knows; `None` if there is none.
     pub leader: Option<NodeId>,
     /// The intended number of voters: see [`Config::voters`](crate::Config::voters).
     pub target_voters: usize,
@@ -49,8 +49,8 @@ impl MemberList {
 
 /// A member in a [`MemberList`].
 ///
-/// The leader measures `lag`, `last_heard` and `promotion_delay`, and reports them to the other
-/// members four times in each election timeout.
+/// The Raft leader measures `lag`, `last_heard` and `promotion_delay`, and reports them to the
+/// other members four times in each election timeout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -80,17 +80,17 @@ pub struct MemberInfo {
     pub formats: Option<FormatRange>,
     /// The member that leaves the cluster when this one becomes a voter.
     pub replaces: Option<NodeId>,
-    /// The number of committed entries that the member lacks; `None` if the leader does not know.
+    /// How many committed entries the member lacks; `None` if the Raft leader does not know.
     pub lag: Option<u64>,
-    /// The time since the leader last heard from the member; `None` if it never has.
+    /// The time since the Raft leader last heard from the member; `None` if it never has.
     pub last_heard: Option<Duration>,
     /// Why the member is not a voter; `None` for a voter.
     pub promotion_delay: Option<PromotionDelay>,
-    /// Whether the member has told the leader that its disk has no room for data.
+    /// Whether the member has told the Raft leader that its disk has no room for data.
     pub is_disk_full: bool,
 }
 
-/// The role of a member. [`MemberList::leader`] tells which voter leads.
+/// The role of a member. [`MemberList::leader`] tells which voter is the Raft leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
@@ -103,7 +103,7 @@ pub enum MemberRole {
     Learner,
     /// A learner that the [autopilot](crate::Config::autopilot) keeps in reserve.
     Standby,
-    /// Counts for the quorum, and can become the leader.
+    /// Counts for the quorum, and can become the Raft leader.
     Voter,
 }
 
@@ -129,14 +129,14 @@ pub enum PromotionDelay {
     NotStarted,
     /// It stays a learner until a caller [promotes](crate::members::Members::promote) it.
     Manual,
-    /// It has closed or has been silent for an election timeout, or there is no leader.
+    /// It has closed or has been silent for an election timeout, or there is no Raft leader.
     Unreachable,
     /// It is receiving a snapshot, or lacks many entries.
     CatchingUp,
     /// It has caught up, but less than [`promotion_delay`](crate::Config::promotion_delay) ago.
     ///
-    /// The leader also reports this while it waits for a silent voter to return, and while a new
-    /// cluster waits for an existing cluster to elect a leader.
+    /// The Raft leader also reports this while it waits for a silent voter to return, and while a
+    /// new cluster waits for an existing cluster to elect a leader.
     Stabilizing,
     /// The cluster has enough [voters](crate::Config::voters), or needs more standbys before it
     /// adds voters.
@@ -157,7 +157,7 @@ impl fmt::Display for PromotionDelay {
         f.pad(match self {
             Self::NotStarted => "has not started",
             Self::Manual => "waits for a call to promote",
-            Self::Unreachable => "does not respond to the leader",
+            Self::Unreachable => "does not respond to the Raft leader",
             Self::CatchingUp => "is catching up",
             Self::Stabilizing => "has caught up, and waits for its vote",
             Self::NotNeeded => "is not needed as a voter",
@@ -179,7 +179,7 @@ pub enum MemberState {
     /// The node has opened its data, and waits until other members confirm that the data is
     /// current.
     Starting,
-    /// The node has no data yet, and waits for a snapshot from the leader.
+    /// The node has no data yet, and waits for a snapshot from the Raft leader.
     Joining,
     /// The node takes part in the cluster.
     Active,

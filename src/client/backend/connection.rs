@@ -45,6 +45,8 @@ pub(super) struct ClientConnection {
     open_at: Instant,
     /// When the client last learned that its member is current, that is, confirmed by a quorum.
     confirmed_at: Instant,
+    /// Like `confirmed_at`, but a welcome does not count: a member without a quorum sends one too.
+    contact_at: Instant,
     /// The time at which the fast-failover mode ends. In this mode, the client leaves a member as
     /// soon as the member reports no leader. It also leaves if no quorum has confirmed the member
     /// by about the second ping.
@@ -97,6 +99,7 @@ impl ClientConnection {
             attempts: 0,
             open_at: now,
             confirmed_at: now,
+            contact_at: now,
             fast_failover_until: now,
             failures: RecentFailures::default(),
             outage: Some(ClientOutage::new(now)),
@@ -224,10 +227,11 @@ impl ClientConnection {
         let link = self.link.as_mut().expect("the frame has arrived on a link");
         link.is_ping_answered |= number == link.last_ping;
         link.has_leader = has_leader;
-        cx.obstacle = (!has_leader).then(|| "the member has no leader".to_owned());
+        cx.obstacle = (!has_leader).then(|| "the member has no Raft leader".to_owned());
         if is_current {
             link.trusted_at = cx.now;
             self.confirmed_at = cx.now;
+            self.contact_at = cx.now;
             self.attempts = 0;
             self.fast_failover_until = cx.now;
             if let Some(outage) = self.outage.take() {
@@ -305,6 +309,14 @@ impl ClientConnection {
     pub(super) fn is_leaderless(&self, cx: &ClientContext) -> bool {
         cx.now.since(self.confirmed_at)
             >= cx.limits.election_timeout.saturating_mul(LEADERLESS_TIMEOUTS)
+    }
+
+    /// Returns when the client loses contact, unless a quorum confirms its member before.
+    ///
+    /// A pong can confirm a member that was cut off an election timeout before. So the client loses
+    /// contact at most three timeouts after that.
+    pub(super) fn contact_ends_at(&self, cx: &ClientContext) -> Instant {
+        self.contact_at.after(cx.limits.election_timeout.saturating_mul(2))
     }
 
     pub(super) fn is_current(&self, number: u64) -> bool {

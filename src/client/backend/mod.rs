@@ -30,6 +30,7 @@ use super::stream::LinkStream;
 use crate::api::{Call, Store};
 use crate::base::application_code::panic_text;
 use crate::base::codec::Malformed;
+use crate::base::role_records::RoleRecords;
 use crate::base::sync::{Mutex, OnceLock};
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
@@ -63,6 +64,7 @@ pub struct Client {
     host: Arc<dyn ClientHost>,
     state: Mutex<ClientState>,
     lease_releases: Arc<LeaseReleases>,
+    pub(super) roles: RoleRecords,
     /// Why the client has ended.
     end: OnceLock<Error>,
 }
@@ -91,8 +93,13 @@ impl Client {
     pub fn create(host: Arc<dyn ClientHost>, id: u64) -> (Arc<Self>, Store) {
         let state = ClientState::new(host.now(), id);
         let lease_releases = Arc::clone(&state.writes.leases.releases);
-        let client =
-            Arc::new(Self { host, state: Mutex::new(state), lease_releases, end: OnceLock::new() });
+        let client = Arc::new(Self {
+            host,
+            state: Mutex::new(state),
+            lease_releases,
+            roles: RoleRecords::default(),
+            end: OnceLock::new(),
+        });
         (Arc::clone(&client), Store::new(Arc::new(ClientHandle(client))))
     }
 
@@ -191,6 +198,11 @@ impl Client {
         }
     }
 
+    #[cfg(feature = "metrics")]
+    pub(super) fn cluster(&self) -> crate::base::ids::ClusterId {
+        self.state.lock().cx.info.cluster
+    }
+
     fn election_timeout(&self) -> Duration {
         self.state.lock().cx.limits.election_timeout
     }
@@ -221,6 +233,10 @@ impl Backend for ClientHandle {
 
     fn lease_releases(&self) -> &LeaseReleases {
         &self.0.lease_releases
+    }
+
+    fn roles(&self) -> &RoleRecords {
+        &self.0.roles
     }
 
     fn info(&self) -> BackendInfo {

@@ -61,6 +61,8 @@ pub(super) struct ClientState {
     timers: Timers<Instant>,
     /// The timers of loops, which do not count toward the limit of `timers`.
     pauses: Timers<Instant>,
+    /// The loops that wait for a loss of contact.
+    contact_watchers: Timers<()>,
     slow_calls: SlowCallLog,
     closing: Option<ClientClosing>,
     /// The time of the next periodic maintenance.
@@ -145,6 +147,7 @@ impl ClientState {
             watchers: ClientWatchers::default(),
             timers: Timers::default(),
             pauses: Timers::default(),
+            contact_watchers: Timers::default(),
             slow_calls: SlowCallLog::default(),
             closing: None,
             upkeep_at: now,
@@ -172,6 +175,7 @@ impl ClientState {
                 }
             }
             Request::Pause => self.pauses.add_unlimited(deadline, response),
+            Request::ContactLoss => self.contact_watchers.add_unlimited((), response),
             Request::EndSessions => self.begin_close(timeout).responses.push(response),
             Request::Read => self.lookups.add(cx, None, Some(deadline), response),
             Request::Lookup(lookup) => {
@@ -186,7 +190,9 @@ impl ClientState {
     /// Checks that the client can accept a request. Returns the encoded request if it is a lookup.
     fn admit(&mut self, request: &Request) -> Result<Option<Bytes>> {
         let lookup = match request {
-            Request::Timer | Request::Pause | Request::EndSessions => return Ok(None),
+            Request::Timer | Request::Pause | Request::ContactLoss | Request::EndSessions => {
+                return Ok(None);
+            }
             _ if self.closing.is_some() => return Err(disconnected_error()),
             Request::Lookup(lookup) => Some(lookup.encode()),
             Request::Read => None,
@@ -261,6 +267,10 @@ impl ClientState {
         {
             cx.wakeups.responses.push((timer, Response::Done));
         }
+        if self.connection.contact_ends_at(cx) <= cx.now {
+            let watchers = self.contact_watchers.take_all();
+            cx.wakeups.responses.extend(watchers.map(|watcher| (watcher, Response::Done)));
+        }
         if cx.deadlines.start_expiry(cx.now) {
             self.writes.expire(cx);
             self.lookups.expire(cx);
@@ -317,6 +327,7 @@ impl ClientState {
         let optional = [
             self.timers.next_due(),
             self.pauses.next_due(),
+            self.contact_watchers.next_due().map(|()| self.connection.contact_ends_at(cx)),
             self.writes.leases.managed.next_due(),
             self.closing.as_ref().map(|closing| closing.deadline),
             // A ping that is already due needs no tick: the next `poll_output` sends it.
@@ -503,7 +514,8 @@ impl ClientState {
         self.lookups.fail_all(cx, end);
         self.watchers.shut_down(cx);
         let closers = self.closing.take().into_iter().flat_map(|closing| closing.responses);
-        for response in self.timers.take_all().chain(self.pauses.take_all()).chain(closers) {
+        let timers = self.timers.take_all().chain(self.pauses.take_all());
+        for response in timers.chain(self.contact_watchers.take_all()).chain(closers) {
             cx.fail(response, end.clone());
         }
         cx.wakeups.wakers.extend(self.connection.close());

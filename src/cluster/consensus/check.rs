@@ -28,7 +28,7 @@ pub enum StepError {
     #[error("invalid message: {0}")]
     Invalid(&'static str),
     /// This member has lost entries that it has acknowledged, up to this index.
-    #[error("acknowledged entries are lost: the leader expects entries up to {0} here")]
+    #[error("acknowledged entries are lost: the Raft leader expects entries up to {0} here")]
     EntriesLost(u64),
     /// This member must stop: its log differs from the cluster's.
     #[error("{0}")]
@@ -175,8 +175,8 @@ impl MessageChecker<'_> {
         let committed_range = log.first_index() - 1..=log.committed;
         if committed_range.contains(&index) && !log.match_term(index, term) {
             return Err(StepError::Fatal(format!(
-                "entry {index} is committed here with term {}, but member {}, the leader of term \
-                 {}, has it with term {term}: the logs have diverged",
+                "entry {index} is committed here with term {}, but member {}, the Raft leader of \
+                 term {}, has it with term {term}: the logs have diverged",
                 log.term(index).expect("the index is in the log"),
                 message.from,
                 message.term

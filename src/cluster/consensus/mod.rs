@@ -182,17 +182,17 @@ impl ConsensusEffect {
 /// The reason why a batch of proposals was rejected. No part of the batch was appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    #[error("this member is not the leader")]
+    #[error("this member is not the Raft leader")]
     NotLeader,
     #[error("too many uncommitted bytes")]
     Full,
-    #[error("a leadership transfer is in progress")]
+    #[error("a Raft leadership transfer is in progress")]
     Transferring,
     #[error("the disk is stalled: a log sync has not completed in time")]
     Stalled,
     #[error("another configuration change is pending")]
     ChangePending,
-    #[error("the configuration change is invalid, or needs another leader")]
+    #[error("the configuration change is invalid, or needs another Raft leader")]
     InvalidChange,
 }
 
@@ -404,11 +404,11 @@ impl Consensus {
         let refuse = |why: &str| {
             Err(Error::new(
                 ErrorKind::Unavailable,
-                format!("cannot transfer leadership to member {to}: {why}"),
+                format!("cannot transfer the Raft leadership to member {to}: {why}"),
             ))
         };
         if raft.state != StateRole::Leader {
-            return refuse("this member is not the leader");
+            return refuse("this member is not the Raft leader");
         }
         if !raft.prs().conf().voters().contains(to.get()) {
             return refuse("it is not a voter");

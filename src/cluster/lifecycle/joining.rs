@@ -166,7 +166,8 @@ fn let_join(
     from: &Contact,
     join: JoinRequest,
 ) -> Result<MemberChange, String> {
-    let subject = format_args!("the cluster, whose leader supports {},", view.cx.settings.formats);
+    let subject =
+        format_args!("the cluster, whose Raft leader supports {},", view.cx.settings.formats);
     join.formats.check(view.cx.format, subject).map_err(|error| error.to_string())?;
     let change = change_for(view, from, join)?;
     if matches!(change, MemberChange::Invite(InviteCommand { replaces: None, .. })) {
@@ -226,7 +227,7 @@ fn change_for(
     let peer = replaced.and_then(|member| view.cx.peers.by_id.get(&member.id));
     let reconnect_time = view.cx.settings.election * RECONNECT_TIMEOUTS;
     if peer.is_some_and(|peer| peer.has_new_route(view.cx.now, reconnect_time)) {
-        return Err(format!("the leader is reconnecting to {name:?}: wait {reconnect_time:?}"));
+        return Err(format!("the Raft leader reconnects to {name:?}: wait {reconnect_time:?}"));
     }
     // A replacement that has the node's own address cannot run any more.
     if let Some(replacement) =

@@ -339,14 +339,15 @@ impl Core {
         let problem = match self.close_delay() {
             Some(CloseDelay::VoteCanMove) => "no standby has taken its vote",
             Some(CloseDelay::VotesMove) => "the move of the votes has not ended",
-            Some(CloseDelay::Unannounced | CloseDelay::StaleViews) | None => return Ok(()),
+            Some(CloseDelay::Unannounced | CloseDelay::StaleViews | CloseDelay::OthersStop)
+            | None => return Ok(()),
         };
         let cause = if self.serving.disk.is_rejecting() {
             "its disk is full"
         } else if self.has_leader() {
             "the timeout has passed"
         } else {
-            "it has no leader"
+            "it has no Raft leader"
         };
         let text = format!(
             "the member has closed, but {problem} ({cause}): keep its data directory, and start it \
@@ -493,6 +494,14 @@ impl Core {
         self.has_leader() && self.serving.cx.is_open && self.serving.disk.outage().is_none()
     }
 
+    /// Returns whether this member follows the cluster. Unlike for
+    /// [`is_connected`](Self::is_connected), a slow or full disk counts only once the member lags.
+    pub fn has_contact(&self) -> bool {
+        let lags =
+            || self.member_list().get(self.address().node).is_none_or(|own| own.lag > Some(0));
+        self.is_connected() || (self.has_leader() && self.serving.cx.is_open && !lags())
+    }
+
     /// Returns when this member stopped being [connected](Self::is_connected), and why. Returns
     /// `None` if it is connected.
     pub fn outage(&self) -> Option<(Instant, String)> {
@@ -500,7 +509,7 @@ impl Core {
             return self.serving.disk.outage().map(|(since, reason)| (since, reason.to_owned()));
         }
         let reason =
-            obstacle(&self.view()).unwrap_or_else(|| "the member has no leader".to_owned());
+            obstacle(&self.view()).unwrap_or_else(|| "the member has no Raft leader".to_owned());
         Some((self.serving.leader_history.last_known_at.unwrap_or(self.serving.cx.now), reason))
     }
 

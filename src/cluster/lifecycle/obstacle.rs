@@ -58,8 +58,8 @@ pub(super) fn obstacle(view: &LifecycleView<'_>) -> Option<String> {
         }
         _ if view.cluster_to_join().is_some() => Some(search_obstacle(view)),
         (_, MemberState::Founding) if !view.cx.has_contact() => Some(
-            "the new cluster has not opened, and has no leader: start its founder; if that has \
-             lost its data, empty this directory"
+            "the new cluster has not opened, and has no Raft leader: start its founder; if that \
+             has lost its data, empty this directory"
                 .to_owned(),
         ),
         (_, MemberState::Founding) => Some(founding_obstacle(view)),
@@ -76,7 +76,7 @@ pub(super) fn obstacle(view: &LifecycleView<'_>) -> Option<String> {
                 "no member has confirmed this one: if it was removed, empty its directory".into(),
             ),
             _ if view.cx.role.leader.is_some() => None,
-            _ => Some(format!("this member has no leader: {}", quorum_advice(view))),
+            _ => Some(format!("this member has no Raft leader: {}", quorum_advice(view))),
         }),
     }
 }
@@ -90,7 +90,7 @@ pub(super) fn pending_step(
         (Stage::Halted(_, error), _) => return Some(error.to_string()),
         (Stage::Creating(_), _) => "creates its data directory",
         (_, None) => "receives its first snapshot",
-        _ if view.cx.role.leader.is_none() => "waits for the election of a leader",
+        _ if view.cx.role.leader.is_none() => "waits for the election of a Raft leader",
         (_, Some(own)) if members.has_final_role(own) => return None,
         (_, Some(own)) => match members.promotion_delay(own) {
             Some(PromotionDelay::NotNeeded) | None => "waits for a change of the members",
@@ -151,7 +151,7 @@ fn joining_obstacle(view: &LifecycleView<'_>, replica: &RaftReplica) -> String {
     let addresses: VecSet<_> = others.map(|member| &member.address).collect();
     format!(
         "this node has joined, but receives no snapshot: check that it can reach \
-         {addresses:?}, and read the log of the leader"
+         {addresses:?}, and read the log of the Raft leader"
     )
 }
 
@@ -159,7 +159,7 @@ fn joining_obstacle(view: &LifecycleView<'_>, replica: &RaftReplica) -> String {
 fn founding_obstacle(view: &LifecycleView<'_>) -> String {
     if let Some((Contact { name, .. }, NodeReport { cluster, .. })) = view.awaited_cluster() {
         return format!(
-            "{name:?} still runs cluster {cluster}: unless that cluster elects a leader, the \
+            "{name:?} still runs cluster {cluster}: unless that cluster elects a Raft leader, the \
              new one opens without its data"
         );
     }
@@ -199,7 +199,9 @@ fn search_obstacle(view: &LifecycleView<'_>) -> String {
         let refusal = view.search.refusal.as_ref().or(view.search.rejection.as_ref());
         let advice = || format!("check that this node can reach it at {leader:?}");
         let reason = refusal.map_or_else(advice, |denial| denial.reason.clone());
-        return format!("the leader of cluster {cluster} has not accepted this node: {reason}");
+        return format!(
+            "the Raft leader of cluster {cluster} has not accepted this node: {reason}"
+        );
     }
     if let Some(problem) = seed_problem(view) {
         return problem;
@@ -224,10 +226,10 @@ fn search_obstacle(view: &LifecycleView<'_>) -> String {
                 format!("{:?} cannot read its data: {LOST_QUORUM_REMEDY}", contact.name)
             }
             cluster if !silent.is_empty() => format!(
-                "{silence}; if they are down, cluster {cluster} has no leader: \
+                "{silence}; if they are down, cluster {cluster} has no Raft leader: \
                  {LOST_QUORUM_REMEDY}"
             ),
-            cluster => format!("cluster {cluster} has no leader: {LOST_QUORUM_REMEDY}"),
+            cluster => format!("cluster {cluster} has no Raft leader: {LOST_QUORUM_REMEDY}"),
         };
     }
 

@@ -127,14 +127,14 @@ impl Admission {
             return;
         }
         let settings = &cx.settings;
-        let is_closing = cx.is_closing;
+        let stop_stage = cx.stop_stage();
         let zone = settings.zone.clone();
         let never_votes = !settings.may_vote;
         let command = Command::Announce(Box::new(Announcement {
             address: settings.address.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             formats: settings.agreed_formats,
-            candidacy: Candidacy { zone, never_votes, is_closing },
+            candidacy: Candidacy { zone, never_votes, stop_stage },
         }));
         self.is_announcing = writes.push_internal(cx, WriteOwner::Announcement, command.encode());
     }

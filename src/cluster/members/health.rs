@@ -19,7 +19,7 @@ use crate::cluster::members::autopilot::{Autopilot, AutopilotSettings, MemberObs
 use crate::cluster::replication::disk::{DiskRoom, DiskState, peer_room};
 use crate::cluster::replication::{Context, RaftReplica, ServingState};
 use crate::requests::PendingWrites;
-use crate::state_machine::{Command, Member, Membership, StateMachine};
+use crate::state_machine::{Command, Member, Membership, StateMachine, StopStage};
 
 /// How many progress reports the leader sends per election timeout.
 const REPORTS_PER_TIMEOUT: u32 = 4;
@@ -45,6 +45,8 @@ pub struct MemberHealth {
     reported_version: Index,
     /// Until when other members may still believe that a vote can move.
     stale_views_until: Instant,
+    /// When this member last applied a change of the member list, such as an announcement.
+    pub members_changed_at: Instant,
     /// The voters at the last tick.
     voters: Vec<NodeId>,
     failures: VecMap<NodeId, Failures>,
@@ -265,12 +267,14 @@ impl<'a> HealthHandler<'a> {
             self.changes.request(self.cx, self.writes, &raise);
         }
 
-        // If the member list has changed and contains standbys, report at once. New standbys and
-        // closing voters wait for a report about the current list.
+        // New standbys and closing voters wait for a report about the current member list. So if
+        // there are any, report a change of the list immediately.
         let members = self.machine.members();
         let is_new = self.health.reported_version != members.version();
         self.health.reported_version = members.version();
-        let is_awaited = is_new && members.iter().any(|member| member.is_standby);
+        let waits =
+            |member: &Member| member.is_standby || member.candidacy.stop_stage > StopStage::Running;
+        let is_awaited = is_new && members.iter().any(waits);
         if (is_awaited || self.cx.now >= self.health.next_report_at) && members.len() > 1 {
             let interval = self.cx.settings.election / REPORTS_PER_TIMEOUT;
             self.health.next_report_at = self.cx.now.after(interval);
@@ -303,10 +307,12 @@ impl<'a> HealthHandler<'a> {
             self.cx.report(move |cluster, member| {
                 if is_lost {
                     tracing::info!(
-                        %cluster, member, peer, "a member no longer responds to the leader"
+                        %cluster, member, peer, "a member no longer responds to the Raft leader"
                     );
                 } else {
-                    tracing::info!(%cluster, member, peer, "a member responds to the leader again");
+                    tracing::info!(
+                        %cluster, member, peer, "a member responds to the Raft leader again"
+                    );
                 }
             });
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::MemberHealth;
 use crate::base::codec::impl_encode;
 use crate::base::ids::{Index, NodeId, Term};
 use crate::base::members::{
@@ -10,7 +11,12 @@ use crate::base::members::{
 use crate::base::vec_map::VecMap;
 use crate::cluster::members::autopilot::STALL_TIMEOUTS;
 use crate::cluster::replication::{Context, RaftReplica, ServingState};
-use crate::state_machine::{Member, MemberChange, Membership};
+use crate::state_machine::{Member, MemberChange, Membership, StopStage};
+
+/// How long a voter that the quorum needs stays after the last announcement of any member. The
+/// signals that stop a whole cluster arrive at different times, and the last member needs the
+/// quorum to close too.
+const STOP_SPREAD: Duration = Duration::from_millis(500);
 
 /// The leader's measurements of each member's progress and health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,10 +60,13 @@ pub enum CloseDelay {
     /// A move of votes has begun. Until it has ended, the quorum can need the old and the new
     /// voters.
     VotesMove,
-    /// The member is a learner, and the leader could still choose it as a voter.
+    /// The other members do not know that the member is closing. They could still choose it as a
+    /// voter, or count on its vote.
     Unannounced,
     /// The member votes, and another closing member may not yet know that no vote can move.
     StaleViews,
+    /// The quorum needs the member, and other members are stopping too, or may soon be.
+    OthersStop,
 }
 
 /// The member list from the local state machine, combined with the latest progress report.
@@ -157,6 +166,35 @@ impl<'a> ReportedMembers<'a> {
         let is_surplus = members.voter_count() > members.target_voters();
         let has_standby = members.iter().any(|other| self.can_take_vote(other));
         (is_surplus || has_standby).then_some(CloseDelay::VoteCanMove)
+    }
+
+    /// Returns why this voter must go on running for other members that stop at the same time.
+    ///
+    /// The log orders the announcements. So if several voters close together, each one knows of
+    /// those before it, and they cannot all conclude that the others form a quorum.
+    pub fn stop_delay(&self, health: &MemberHealth) -> Option<CloseDelay> {
+        let Self { cx, members, .. } = self;
+        let own = members.get(cx.identity.node).filter(|_| cx.is_stopping && cx.is_open)?;
+        if !own.candidacy.is_closing() {
+            return Some(CloseDelay::Unannounced);
+        }
+        let is_other = |member: &&Member| member.id != own.id && self.is_reachable(member);
+        let others = Vec::from_iter(members.iter().filter(is_other));
+        let staying = others.iter().filter(|other| !other.learner && !other.candidacy.is_closing());
+        // A leader that has found no successor would interrupt the others with an election.
+        let is_needed = cx.is_leader() || staying.count() <= members.voter_count() / 2;
+        if own.learner || !is_needed || others.is_empty() {
+            return None;
+        }
+        let is_finishing = |other: &&Member| other.candidacy.stop_stage == StopStage::Finishing;
+        let is_recent = cx.now.since(health.members_changed_at) < STOP_SPREAD;
+        (is_recent || others.iter().any(is_finishing)).then_some(CloseDelay::OthersStop)
+    }
+
+    fn is_reachable(&self, member: &Member) -> bool {
+        let progress = self.report.members.get(&member.id);
+        let absence = progress.map_or(0, |progress| progress.absence);
+        member.incarnation.is_some() && Duration::from_nanos(absence) < self.cx.settings.election
     }
 
     fn can_take_vote(&self, member: &Member) -> bool {

@@ -21,7 +21,7 @@ use crate::cluster::io::{Output, RequestId, Response};
 use crate::error::{Error, ErrorKind};
 use crate::requests::ManagedLease;
 use crate::requests::{AgentContext, AgentEvent, AgentSettings, Deadlines};
-use crate::state_machine::{Command, Membership, Origin, StateMachine, set_header};
+use crate::state_machine::{Command, Membership, Origin, StateMachine, StopStage, set_header};
 
 /// The lifetime of a detour, in election timeouts. During a detour, messages for a member go to the
 /// address in its hello instead of its recorded address.
@@ -125,6 +125,8 @@ pub struct Context {
     pub recorded_address: String,
     /// Whether the log contains the entry with which this member announces its current boot.
     pub is_announced: bool,
+    /// Whether the host has [begun to stop](crate::Node::begin_stop) the node.
+    pub is_stopping: bool,
     /// Whether the node is closing, and so must not become a new member.
     pub is_closing: bool,
     /// The work that the next iteration must do.
@@ -160,6 +162,7 @@ impl Context {
             recorded_address: String::new(),
             is_announced: false,
             is_open: true,
+            is_stopping: false,
             is_closing: false,
             due: DueWork::All,
             counters: CoreCounters::default(),
@@ -173,6 +176,7 @@ impl Context {
     /// reset.
     pub fn for_new_member(&mut self, identity: MemberIdentity, peers: Peers) -> Self {
         Self {
+            is_stopping: self.is_stopping,
             is_closing: self.is_closing,
             counters: self.counters,
             deadlines: std::mem::take(&mut self.deadlines),
@@ -183,6 +187,16 @@ impl Context {
 
     pub fn is_leader(&self) -> bool {
         self.role.role == RaftRole::Leader
+    }
+
+    pub fn stop_stage(&self) -> StopStage {
+        if self.is_closing {
+            StopStage::Closing
+        } else if self.is_stopping {
+            StopStage::Finishing
+        } else {
+            StopStage::Running
+        }
     }
 
     /// Returns whether `machine` belongs to this node's current member, rather than to a member
@@ -343,7 +357,7 @@ impl AgentContext for Context {
         let obstacle = self.obstacle.as_ref().map(|obstacle| format!(": {obstacle}"));
         match (self.role.leader, obstacle) {
             (None, obstacle) => {
-                Some(format!("while there was no leader{}", obstacle.unwrap_or_default()))
+                Some(format!("while there was no Raft leader{}", obstacle.unwrap_or_default()))
             }
             (Some(_), obstacle) => {
                 obstacle.map(|suffix| format!("before the cluster was ready{suffix}"))

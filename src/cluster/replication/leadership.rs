@@ -10,7 +10,7 @@ use crate::cluster::consensus::Consensus;
 use crate::cluster::io::{RequestId, Response};
 use crate::error::{Error, ErrorKind};
 use crate::requests::AgentContext;
-use crate::state_machine::StateMachine;
+use crate::state_machine::{StateMachine, StopStage};
 
 /// The leaders that this member has known.
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ impl LeaderHistory {
         if is_missing && !self.is_missing {
             cx.report(move |cluster, member| {
                 tracing::warn!(
-                    %cluster, member, "the cluster has no leader, so writes have to wait"
+                    %cluster, member, "the cluster has no Raft leader, so writes have to wait"
                 );
             });
         }
@@ -66,7 +66,7 @@ impl LeaderHistory {
         if is_new || self.is_missing {
             let leader = cx.peers.name(id);
             cx.report(move |cluster, member| {
-                tracing::info!(%cluster, member, leader, %term, "the cluster has a leader");
+                tracing::info!(%cluster, member, leader, %term, "the cluster has a Raft leader");
             });
         }
     }
@@ -101,12 +101,12 @@ impl<'a> LeadershipHandler<'a> {
         if !cx.is_leader() {
             refuse_transfer(cx, request_id);
         } else if !self.machine.conf().voters.contains(&to) {
-            let text = format!("member {to} cannot become leader: it is not a voter");
+            let text = format!("member {to} cannot become the Raft leader: it is not a voter");
             cx.respond(request_id, Response::Failed(Error::invalid(text)));
         } else if to == cx.identity.node {
             cx.respond(request_id, Response::Done);
         } else if self.transfer.is_some() {
-            let text = "another leadership transfer is in progress";
+            let text = "another Raft leadership transfer is in progress";
             cx.fail(request_id, ErrorKind::Unavailable, text);
         } else if let Err(error) = self.consensus.transfer_leadership(to) {
             cx.respond(request_id, Response::Failed(error));
@@ -129,7 +129,8 @@ impl<'a> LeadershipHandler<'a> {
             if leader == transfer.to {
                 self.cx.respond(transfer.request_id, Response::Done);
             } else {
-                let text = format!("member {leader} became leader, not member {}", transfer.to);
+                let text =
+                    format!("member {leader} became the Raft leader, not member {}", transfer.to);
                 self.cx.fail(transfer.request_id, ErrorKind::Unavailable, text);
             }
         }
@@ -147,7 +148,7 @@ impl<'a> LeadershipHandler<'a> {
         if let Some(transfer) =
             self.transfer.take_if(|transfer| self.cx.has_passed(transfer.deadline))
         {
-            let text = format!("the leadership transfer to member {} timed out", transfer.to);
+            let text = format!("the Raft leadership transfer to member {} timed out", transfer.to);
             self.cx.fail(transfer.request_id, ErrorKind::Timeout, text);
         }
     }
@@ -156,7 +157,7 @@ impl<'a> LeadershipHandler<'a> {
 /// Fails a request for a leadership transfer, because this node is not the leader.
 pub fn refuse_transfer(cx: &mut Context, request_id: RequestId) {
     let leader = cx.role.leader.map_or("none".to_owned(), |id| id.to_string());
-    let text = format!("only the leader can transfer the leadership (leader: {leader})");
+    let text = format!("only the Raft leader can transfer its leadership (Raft leader: {leader})");
     cx.fail(request_id, ErrorKind::Unavailable, text);
 }
 
@@ -170,12 +171,15 @@ pub fn resign(cx: &Context, machine: &StateMachine, consensus: &mut Consensus) {
     }
 }
 
-/// Returns the best next leader among the active voters that are not closing.
+/// Returns the best next leader among the active voters that are not stopping.
 ///
 /// Prefers more room on the disk, and then the more up-to-date log. Returns `None` if this member
 /// does not lead.
 pub fn successor(cx: &Context, machine: &StateMachine, consensus: &Consensus) -> Option<NodeId> {
-    let stays = |id| machine.members().get(id).is_some_and(|member| !member.candidacy.is_closing);
+    let stays = |id| {
+        let member = machine.members().get(id);
+        member.is_some_and(|member| member.candidacy.stop_stage == StopStage::Running)
+    };
     let peers = consensus.status().peers.into_iter();
     peers
         .filter(|peer| peer.is_active && machine.conf().voters.contains(&peer.id) && stays(peer.id))

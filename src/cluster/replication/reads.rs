@@ -208,9 +208,11 @@ impl PendingReads {
 
     /// Fails the reads whose deadline has passed.
     pub fn expire(&mut self, cx: &mut Context) {
-        let unconfirmed =
-            cx.unavailability().unwrap_or_else(|| "before a quorum confirmed the leader".into());
-        let unapplied = "before this member had applied the entries that the leader has committed";
+        let unconfirmed = cx
+            .unavailability()
+            .unwrap_or_else(|| "before a quorum confirmed the Raft leader".into());
+        let unapplied =
+            "before this member had applied the entries that the Raft leader has committed";
         let mut keep = |waiter: &ReadWaiter, reason: &str| match *waiter {
             ReadWaiter::Local { request_id, deadline } if cx.has_passed(deadline) => {
                 cx.fail(request_id, ErrorKind::Timeout, format!("the deadline passed {reason}"));

@@ -169,7 +169,9 @@ impl RaftReplica {
         let own = serving.machine.members().get(serving.cx.identity.node);
         let is_voter = own.is_some_and(|own| !own.learner);
         let is_needed = is_voter && self.health.expects_stale_views(&serving.cx);
-        self.vote_delay(serving).or(is_needed.then_some(CloseDelay::StaleViews))
+        self.vote_delay(serving)
+            .or(is_needed.then_some(CloseDelay::StaleViews))
+            .or_else(|| ReportedMembers::new(serving, Some(self)).stop_delay(&self.health))
     }
 
     /// Returns why a possible or pending move of votes would delay a close.
@@ -376,10 +378,10 @@ impl RaftReplica {
             self.consensus.report_snapshot(result.to, result.is_sent);
         }
         let own = serving.machine.members().get(serving.cx.identity.node);
-        let is_close_unannounced =
-            serving.cx.is_closing && own.is_some_and(|own| !own.candidacy.is_closing);
-        if !serving.cx.is_announced || (is_close_unannounced && self.vote_delay(serving).is_some())
-        {
+        let has_advanced =
+            own.is_some_and(|own| own.candidacy.stop_stage < serving.cx.stop_stage());
+        let is_awaited = || serving.cx.is_stopping || self.vote_delay(serving).is_some();
+        if !serving.cx.is_announced || (has_advanced && is_awaited()) {
             self.admission.announce(&mut serving.cx, &mut serving.writes);
         }
         self.admission.admit_if_confirmed(&serving.cx, &mut self.consensus);
@@ -527,6 +529,7 @@ impl RaftReplica {
         }
         self.snapshots.outgoing.retain(|id, _| serving.cx.peers.is_member(*id));
         self.crashes.on_members_changed(serving.cx.now, serving.machine.members());
+        self.health.members_changed_at = serving.cx.now;
         self.health.compare_target_voters(&serving.cx, serving.machine.members());
     }
 

@@ -78,6 +78,10 @@ impl ServingState {
             RequestInput::OpenLease { request_id, opening, deadline } => {
                 leases.open(cx, writes, request_id, opening, deadline);
             }
+            RequestInput::BeginStop { request_id } => {
+                cx.is_stopping = true;
+                cx.respond(request_id, Response::Done);
+            }
             RequestInput::EndSessions { request_id } => {
                 cx.is_closing = true;
                 leases.end_sessions(cx, request_id);

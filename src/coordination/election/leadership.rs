@@ -109,7 +109,9 @@ impl Leadership {
         })
     }
 
-    /// Waits until a candidate with a higher priority enters, or the leadership is lost.
+    /// Waits until a candidate with a higher priority is ready to lead, or the leadership is lost.
+    ///
+    /// A candidate is ready after its [delay](super::Election::preempt_delay).
     pub fn outranked(&self) -> Notice {
         let entry = Arc::clone(self.guard.entry());
         let queue = self.queue.clone();

@@ -10,13 +10,17 @@
 //! queue: one transaction deletes its key and creates a new one. The leader keeps its position. It
 //! can detect that it is [outranked](Leadership::outranked), and may then resign.
 //!
+//! During its [delay](Election::preempt_delay), a candidate has a key that ends in `-w5`, which
+//! the others ignore. It then replaces the key itself. The others could not measure the delay,
+//! because the key of a dead candidate lasts for a TTL.
+//!
 //! # Invariants
 //!
 //! - The fencing tokens of an election increase with every leadership, because they are create
 //!   revisions.
 //! - An observer returns every change of the leader and every value that the leader proclaims, in
 //!   the order of revisions. If a compaction removes changes before the observer has read them, the
-//!   observer reports the gap ([`Observed::Skipped`]).
+//!   observer reports the gap ([`Observed::Unknown`]).
 //! - A candidate has one key. It changes or deletes this key only if the key is still its own.
 
 mod leadership;
@@ -26,18 +30,20 @@ mod run;
 mod tests;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 pub use self::leadership::Leadership;
 pub use self::observe::{Observed, Observer};
 use super::guard::LockGuard;
+use super::role::run_unless;
 use super::wait_queue::{
     ContenderQuery, Contenders, EnterOptions, LeasedKey, ReadMode, Selection, Sharing, WaitQueue,
     WaitQueueChanged, WaitQueueEntry, is_wait_queue_entry, key_range, wait_with_lease,
 };
 use crate::api::call::{Call, CallContext};
-use crate::api::retry::LoopMonitor;
+use crate::api::retry::{LoopMonitor, pause};
 use crate::api::watch::Reflector;
 use crate::api::{
     Event, IntoBytes, KeyValue, ReservedKind, Session, SessionRef, Store, Watch, decode_text,
@@ -45,6 +51,15 @@ use crate::api::{
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;
 use crate::error::{Error, ErrorKind, Result, WriteOutcome};
+
+/// The default of [`Election::preempt_delay`], as a multiple of the TTL of the session.
+const PREEMPT_DELAY_TTLS: u32 = 10;
+
+/// The start of the suffix of a key whose priority displaces other candidates.
+const PRIORITY_MARKER: &str = "-p";
+
+/// The start of the suffix of a key whose priority does not displace other candidates yet.
+const DELAYED_MARKER: &str = "-w";
 
 /// An election, in which one candidate leads at a time.
 ///
@@ -65,6 +80,7 @@ pub struct Election {
     store: Store,
     name: ObjectName,
     priority: u32,
+    preempt_delay: Option<Duration>,
 }
 
 /// The leader of an election.
@@ -111,17 +127,34 @@ impl Election {
             store: store.clone(),
             name: ObjectName::new(ReservedKind::Election, name),
             priority: 0,
+            preempt_delay: None,
         }
     }
 
     /// Sets the priority of a campaign. Candidates with a higher priority lead first.
     ///
-    /// The default is 0. A candidate with a higher priority does not depose the leader. The leader
-    /// can [detect](Leadership::outranked) such a candidate, and [`run`](Leadership::run) then
-    /// resigns.
+    /// The default is 0. A candidate displaces others only after it has waited for its
+    /// [`preempt_delay`](Self::preempt_delay). It does not depose the leader: the leader
+    /// [detects](Leadership::outranked) such a candidate, and [`lead`](Self::lead) and
+    /// [`run`](Leadership::run) then resign.
     #[must_use]
     pub fn priority(mut self, priority: u32) -> Self {
         self.priority = priority;
+        self
+    }
+
+    /// Sets how long a campaign must have lasted before its priority displaces other candidates.
+    ///
+    /// The default is ten TTLs of the session, or 100 s for [`lead`](Self::lead) with its default
+    /// TTL. Until then, the candidate waits in the order of arrival, and leads if its turn comes.
+    ///
+    /// Without a delay, a preferred replica that keeps crashing would take over after each start,
+    /// and each crash would leave the election without a working leader for one TTL. With the
+    /// default, a leader works for nine tenths of the time, however often that replica crashes.
+    /// keepalived has an option of the same name.
+    #[must_use]
+    pub fn preempt_delay(mut self, delay: Duration) -> Self {
+        self.preempt_delay = Some(delay);
         self
     }
 
@@ -148,9 +181,10 @@ impl Election {
         let prepared = self.prepare(session);
         let value = value.into_bytes();
         let priority = self.priority;
+        let delay = self.preempt_delay.unwrap_or(session.ttl().saturating_mul(PREEMPT_DELAY_TTLS));
         let campaign = async move |context| {
             let (queue, session_ref) = prepared?;
-            session_ref.run(campaign(queue, &session_ref, value, priority, &context)).await
+            session_ref.run(campaign(queue, &session_ref, value, priority, delay, &context)).await
         };
         let call = Call::new(&self.store, campaign).waits_until("this caller was elected");
         self.contender_query().explain(call, session.lease())
@@ -262,7 +296,7 @@ impl Election {
             }
             // Take the priority from the candidate's key, because this handle may have a different
             // priority.
-            let priority = priority_of(&key);
+            let priority = priority_of(&key).max(number_after(DELAYED_MARKER, &key));
             let guard = LockGuard::new(WaitQueueEntry::new(&queue.store, session_ref, key, token)?);
             Ok(Leadership::new(guard, queue, priority))
         })
@@ -302,9 +336,14 @@ async fn campaign(
     session_ref: &SessionRef,
     value: Bytes,
     priority: u32,
+    preempt_delay: Duration,
     context: &CallContext,
 ) -> Result<Leadership> {
-    let suffix = priority_suffix(priority);
+    let store = &queue.store;
+    let is_delayed = priority > 0 && !preempt_delay.is_zero();
+    let mut preempts_at = is_delayed.then(|| store.now().after(preempt_delay));
+    let suffix =
+        priority_suffix(if is_delayed { DELAYED_MARKER } else { PRIORITY_MARKER }, priority);
     let mut options = EnterOptions { value, suffix, ..EnterOptions::default() };
     let mut guard = queue.enter(session_ref, &options, context).await?;
     loop {
@@ -316,15 +355,25 @@ async fn campaign(
         let view = entry.inspect(&queries, ReadMode::Waiting).await?;
         let Some(predecessor) = view.entries[0].first().map(key_range) else { break };
         let revision = view.revision;
-        if !is_outranked(&view.into_entries(), priority) {
+        if preempts_at.is_some_and(|at| at <= store.now()) {
+            preempts_at = None;
+            options.suffix = priority_suffix(PRIORITY_MARKER, priority);
+        } else if !is_outranked(&view.into_entries(), priority) {
             let changed = WaitQueueChanged::new(entry, revision)?.or_left(predecessor)?;
             let (watch, is_outranking) = outranking_events(&queue, priority);
-            changed.or_event(watch, is_outranking)?.await?;
+            let changed = changed.or_event(watch, is_outranking)?;
+            match preempts_at {
+                None => changed.await?,
+                Some(at) => {
+                    let delay = pause(store, at.since(store.now()));
+                    run_unless(changed, delay).await.unwrap_or_else(|changed| changed)?;
+                }
+            }
             continue;
         }
 
-        // A newer candidate has a higher priority, so move to the end of the queue. The transaction
-        // that creates the new entry also deletes the old one.
+        // The delay has passed, or a newer candidate has a higher priority. So move to the end of
+        // the queue. The transaction that creates the new entry also deletes the old one.
         options.replaces = Some(Arc::clone(entry));
         let moved = queue.enter(session_ref, &options, context).await;
         options.replaces = None;
@@ -363,15 +412,20 @@ fn outranking_events(queue: &WaitQueue, priority: u32) -> (Watch, impl Fn(&Event
     (queue.store.watch(queue.range()).no_deletes(), is_outranking)
 }
 
-fn priority_suffix(priority: u32) -> String {
-    if priority == 0 { String::new() } else { format!("-p{priority}") }
+fn priority_suffix(marker: &str, priority: u32) -> String {
+    if priority == 0 { String::new() } else { format!("{marker}{priority}") }
 }
 
-/// Parses the priority from a key's suffix, such as `-p5`. Returns 0 if there is none.
+/// Returns the priority with which a key displaces other candidates.
 fn priority_of(key: &[u8]) -> u32 {
+    number_after(PRIORITY_MARKER, key)
+}
+
+/// Parses the number in a key's suffix, such as `-p5`. Returns 0 if there is none.
+fn number_after(marker: &str, key: &[u8]) -> u32 {
     let digit_count = key.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
     let (before, digits) = key.split_at(key.len() - digit_count);
-    if !before.ends_with(b"-p") {
+    if !before.ends_with(marker.as_bytes()) {
         return 0;
     }
     std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok()).unwrap_or_default()

@@ -1,11 +1,14 @@
 //! Observing the leader of an election.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::task::Waker;
+use std::fmt;
+use std::task::{Context, Waker};
 
 use bytes::Bytes;
 
 use super::Leader;
+use crate::api::call::StepsLeft;
+use crate::api::retry::{contact_lost, pause};
 use crate::api::watch::{
     Next, Pull, PullResult, RangeContents, RangeUpdate, Reflector, WatchEnd, WatchEndState,
     WatchIter, impl_stream,
@@ -22,11 +25,12 @@ pub enum Observed {
     Vacant,
     /// This candidate is the leader. Also reported when the leader proclaims a new value.
     Elected(Leader),
-    /// The observer has missed changes, so the leader is unknown until the next item.
+    /// The leader is unknown until the next item, and the observer may miss changes meanwhile.
     ///
-    /// The cause is a compaction or an [error](crate::role#errors). The next item is the current
-    /// state. It follows at once, unless the value of the current leader is damaged.
-    Skipped,
+    /// The observer has lost contact with the cluster, which it reports within three election
+    /// timeouts. Other causes are a compaction, an [error](crate::role#errors), and a corrupt value
+    /// of the leader. The next item is the current state.
+    Unknown,
 }
 
 /// A stream of all changes of the leader of an election.
@@ -34,7 +38,7 @@ pub enum Observed {
 /// Created by [`Election::observe`](crate::election::Election::observe). The first item is the
 /// current state. Each further item is a change: a new leader, a new value of the leader, or the
 /// absence of a leader. The items are in the order of revisions, one for each revision with a
-/// change. No change is missing, unless the observer reports [`Observed::Skipped`]. So if two
+/// change. No change is missing, unless the observer reports [`Observed::Unknown`]. So if two
 /// consecutive items contain different leaders, there was no time without a leader between them.
 ///
 /// The observer is a [`Stream`](futures_core::Stream). [`into_iter`](IntoIterator::into_iter)
@@ -50,18 +54,19 @@ pub enum Observed {
 ///     match observed? {
 ///         Observed::Vacant => println!("no leader"),
 ///         Observed::Elected(leader) => println!("{:?} leads", leader.value),
-///         Observed::Skipped => println!("some changes were missed"),
+///         Observed::Unknown => println!("the leader is unknown"),
 ///         _ => {}
 ///     }
 /// }
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Debug)]
 #[must_use = "an observer ends when it is dropped"]
 pub struct Observer {
     directory: Bytes,
     reflector: Reflector,
+    /// Completes when the backend loses contact. `None` from then until the next listing.
+    contact_lost: Option<StepsLeft<()>>,
     /// The candidates by key. The one with the lowest create revision leads.
     candidates: BTreeMap<Vec<u8>, KeyValue>,
     /// The keys whose values cannot be read. In `candidates`, these keys have empty values.
@@ -79,6 +84,7 @@ impl Observer {
         let mut observer = Self {
             directory,
             reflector,
+            contact_lost: None,
             candidates: BTreeMap::new(),
             unreadable: BTreeSet::new(),
             last_observed: None,
@@ -99,6 +105,14 @@ impl Observer {
 
     /// Replaces all candidates with those of a listing.
     fn replace_candidates(&mut self, contents: &RangeContents) {
+        let store = self.store().clone();
+        self.contact_lost = Some(StepsLeft::new(async move {
+            // A quorum may just have confirmed the listing, although the backend still counts as
+            // cut off. The pause keeps the observer from listing again and again meanwhile.
+            pause(&store, store.limits().election_timeout / 2).await?;
+            contact_lost(&store).await;
+            Ok(())
+        }));
         self.candidates.clear();
         let unreadable = contents.unreadable.iter().map(|key| &key.kv);
         for kv in contents.kvs.iter().chain(unreadable.clone()) {
@@ -124,13 +138,23 @@ impl Observer {
         let first = self.candidates.values().min_by_key(|kv| kv.create_revision());
         let current = match first {
             None => Observed::Vacant,
-            Some(kv) if self.unreadable.contains(kv.key()) => Observed::Skipped,
+            Some(kv) if self.unreadable.contains(kv.key()) => Observed::Unknown,
             Some(kv) => Observed::Elected(Leader::from_key_value(kv)),
         };
-        if self.last_observed.as_ref() != Some(&current) {
-            self.last_observed = Some(current.clone());
-            self.pending.push_back(current);
+        self.report(current);
+    }
+
+    fn report(&mut self, observed: Observed) {
+        if self.last_observed.as_ref() != Some(&observed) {
+            self.last_observed = Some(observed.clone());
+            self.pending.push_back(observed);
         }
+    }
+
+    /// Returns whether the backend has lost contact since the last call.
+    fn poll_contact_loss(&mut self, waker: Option<&Waker>) -> bool {
+        let context = &mut Context::from_waker(waker.unwrap_or(Waker::noop()));
+        self.contact_lost.take_if(|lost| lost.poll(context).is_ready()).is_some()
     }
 }
 
@@ -152,11 +176,19 @@ impl Pull for Observer {
                     }
                 }
                 PullResult::Item(RangeUpdate::Listed(contents)) => {
-                    self.pending.push_back(Observed::Skipped);
-                    self.last_observed = Some(Observed::Skipped);
+                    self.report(Observed::Unknown);
                     self.replace_candidates(&contents);
                 }
-                PullResult::Pending => return PullResult::Pending,
+                PullResult::Pending => {
+                    if !self.poll_contact_loss(waker) {
+                        return PullResult::Pending;
+                    }
+                    // A backend that has ended makes the listing end the observer instead.
+                    if self.store().check_open().is_ok() {
+                        self.report(Observed::Unknown);
+                    }
+                    self.reflector.resume_with_quorum();
+                }
                 PullResult::Yield => return PullResult::Yield,
                 PullResult::End(end) => return PullResult::End(end),
             }
@@ -169,6 +201,12 @@ impl Pull for Observer {
 
     fn end_state(&mut self) -> &mut WatchEndState {
         &mut self.end_state
+    }
+}
+
+impl fmt::Debug for Observer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Observer").field("last", &self.last_observed).finish_non_exhaustive()
     }
 }
 

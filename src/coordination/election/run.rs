@@ -1,6 +1,7 @@
 //! Running work while a candidate leads.
 
 use std::future::{Future, pending};
+use std::marker::PhantomData;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use crate::api::IntoBytes;
 use crate::api::call::BackgroundTask;
 use crate::api::retry::pause;
 use crate::coordination::role::{
-    DEFAULT_GRACE, RoleLoop, StopSignal, Tenure, WorkError, keep_role, run_unless,
+    DEFAULT_GRACE, HolderOptions, RoleLoop, StopCause, StopSignal, Tenure, TenureError, WorkError,
+    keep_role, run_unless,
 };
 use crate::error::{Error, ErrorKind, Result};
 
@@ -21,9 +23,12 @@ impl Election {
     /// If the leadership is lost, the future of `work` is dropped, and the candidate campaigns
     /// again. If the leader is [outranked](Leadership::outranked), `work` is asked to
     /// [stop](crate::lock::LockGuard::is_stopping), and can finish within the
-    /// [`grace`](RoleLoop::grace) period. The candidate then resigns, and campaigns again. When
-    /// `work` returns without being asked, the candidate resigns, and the loop ends. [`RoleLoop`]
-    /// describes the options, the closure and the errors.
+    /// [`grace`](RoleLoop::grace) period. The candidate then resigns, and campaigns again.
+    ///
+    /// If `work` returns an error or panics, the candidate resigns, logs a warning, pauses and
+    /// campaigns again, unless you set [`end_on_failure`](RoleLoop::end_on_failure). If `work`
+    /// returns `Ok` without being asked to stop, the candidate resigns, and the loop ends.
+    /// [`RoleLoop`] describes the options, the closure and the errors.
     ///
     /// `work` must be able to continue what an earlier leader has begun. Write shared data through
     /// [`store`](crate::lock::LockGuard::store).
@@ -52,7 +57,7 @@ impl Election {
         &self,
         value: V,
         work: F,
-    ) -> RoleLoop<impl Future<Output = Result<(), E>> + use<E, K, V, F>>
+    ) -> RoleLoop<impl Future<Output = Result<(), E>> + use<E, K, V, F>, HolderOptions>
     where
         E: WorkError<K>,
         V: IntoBytes,
@@ -60,24 +65,28 @@ impl Election {
     {
         let election = self.clone();
         let value = value.into_bytes();
-        keep_role(&self.store, "election", &self.name, (), move |tenure| {
-            election.clone().lead_once(value.clone(), tenure, work.clone())
-        })
+        let role = keep_role(
+            &self.store,
+            "election",
+            &self.name,
+            HolderOptions(PhantomData),
+            move |tenure| election.clone().lead_once(value.clone(), tenure, work.clone()),
+        );
+        role.retry_on_failure()
     }
 
-    async fn lead_once<E: From<Error>>(
+    async fn lead_once<E>(
         self,
         value: Bytes,
         tenure: Tenure,
         work: impl AsyncFnOnce(Leadership) -> Result<(), E>,
-    ) -> Result<(), E> {
+    ) -> Result<(), TenureError<E>> {
         let leadership = self.campaign(&tenure.session, value).await?;
-        tenure.begin(Some(&leadership));
-        let guard = leadership.share(&tenure.stop);
         let queue = leadership.queue.clone();
         let _task = leadership.stop_when_outranked(&tenure.stop);
-        let work = work(Leadership::new(guard, queue, self.priority));
-        leadership.guard.run_while_held(work).await?
+        tenure
+            .run_work(&leadership, |guard| work(Leadership::new(guard, queue, self.priority)))
+            .await
     }
 }
 
@@ -90,7 +99,7 @@ impl Leadership {
     /// Any remaining key is deleted in the background. If the leader is
     /// [outranked](Self::outranked), `work` is asked to
     /// [stop](crate::lock::LockGuard::is_stopping), and its future is dropped if it has not
-    /// completed after 5 s.
+    /// completed after 5 s. It is also asked to stop shortly before its session expires.
     ///
     /// A future can only be dropped at an `await`, so the code up to the next `await` still runs,
     /// even if another candidate leads by then. Therefore write shared data through
@@ -119,14 +128,15 @@ impl Leadership {
     pub async fn run<T>(mut self, work: impl AsyncFnOnce(&Self) -> T) -> Result<T> {
         let stop = self.guard.stop_signal();
         let _task = self.stop_when_outranked(&stop);
+        let _warning = stop.before_expiry(&self.queue.store, self.session.session_ref());
         let overdue = async {
             // In the work of `lead`, the loop has its own grace period.
             if self.guard.is_of_work() {
                 pending::<()>().await;
             }
-            stop.raised().await;
+            stop.grace_started().await;
             pause(&self.queue.store, DEFAULT_GRACE).await?;
-            Err(Error::new(ErrorKind::Lost, "a candidate with a higher priority waits"))
+            Err(Error::new(ErrorKind::Lost, stop.cause().map_or("", StopCause::describe)))
         };
         let output = match run_unless(overdue, self.guard.run_while_held(work(&self))).await {
             Ok(result) | Err(result) => result,
@@ -165,7 +175,7 @@ impl Leadership {
         BackgroundTask::spawn(&self.queue.store, async move {
             outranked.await;
             if !entry.is_lost() {
-                stop.raise();
+                stop.raise(StopCause::Outranked);
             }
         })
     }

@@ -45,7 +45,7 @@ fn observed_values(node: &FakeNode, observer: &mut Observer) -> Vec<String> {
     while let Poll::Ready(Some(observed)) = Pin::new(&mut *observer).poll_next(&mut context) {
         values.push(match observed.unwrap() {
             Observed::Vacant => "-".to_owned(),
-            Observed::Skipped => "?".to_owned(),
+            Observed::Unknown => "?".to_owned(),
             Observed::Elected(leader) => String::from_utf8_lossy(&leader.value).into_owned(),
         });
     }
@@ -259,7 +259,11 @@ fn an_outranked_leader_is_notified_and_waiting_candidates_move_back() {
     assert!(poll_once(&mut second).is_none());
     node.notify_watchers(Instant::default());
     assert!(poll_once(&mut outranked).is_none(), "the second has the same priority");
-    let mut third = store.election("e").priority(5).campaign(&sessions[2], "three");
+    let mut third = store
+        .election("e")
+        .priority(5)
+        .preempt_delay(Duration::ZERO)
+        .campaign(&sessions[2], "three");
     assert!(poll_once(&mut third).is_none());
     notify_and_poll(&node, &mut outranked).unwrap();
     assert!(first.outranked().wait_timeout(Duration::ZERO));
@@ -302,7 +306,11 @@ fn a_candidate_without_its_key_cannot_move_back() {
     let all = store.range(KeyRange::prefix(reserved("#election/e/"))).wait().unwrap();
     let prefix = reserved(&format!("#election/e/{:x}-", sessions[1].lease().get()));
     let entry = all.kvs.iter().find(|kv| kv.key().starts_with(&prefix)).unwrap();
-    let mut third = store.election("e").priority(5).campaign(&sessions[2], "three");
+    let mut third = store
+        .election("e")
+        .priority(5)
+        .preempt_delay(Duration::ZERO)
+        .campaign(&sessions[2], "three");
     assert!(poll_once(&mut third).is_none());
     node.set_mode(FakeMode::Hold);
     node.notify_watchers(Instant::default());
@@ -358,7 +366,8 @@ fn the_work_of_a_leader_is_dropped_with_the_leadership() {
         pending::<()>().await;
     }));
     assert!(poll_once(&mut run).is_none());
-    let mut better = store.election("e").priority(1).campaign(&session, "better");
+    let mut better =
+        store.election("e").priority(1).preempt_delay(Duration::ZERO).campaign(&session, "better");
     assert!(poll_once(&mut better).is_none());
     assert!(notify_and_poll(&node, &mut run).is_none(), "the work has a grace period");
     node.advance_clock(secs(5));
@@ -416,13 +425,23 @@ fn run_reports_a_loss_that_the_work_detects_first() {
 fn a_leadership_is_resumed_with_its_own_priority() {
     let (node, store) = responding_node();
     let session = open_session(&store);
-    let lead = store.election("e").priority(5).campaign(&session, "one").wait().unwrap();
+    let lead = store
+        .election("e")
+        .priority(5)
+        .preempt_delay(Duration::ZERO)
+        .campaign(&session, "one")
+        .wait()
+        .unwrap();
     let key = lead.key().clone();
     let token = lead.token();
     let resumed = store.election("e").resume(&session, key, token).wait().unwrap();
     let mut outranked = resumed.outranked();
     for (priority, is_higher) in [(1, false), (5, false), (6, true)] {
-        let mut next = store.election("e").priority(priority).campaign(&session, "two");
+        let mut next = store
+            .election("e")
+            .priority(priority)
+            .preempt_delay(Duration::ZERO)
+            .campaign(&session, "two");
         assert!(poll_once(&mut next).is_none());
         node.notify_watchers(Instant::default());
         assert_eq!(poll_once(&mut outranked).is_some(), is_higher, "{priority}");
@@ -456,7 +475,13 @@ fn a_scoped_election_is_within_its_prefix() {
     let session = open_session(&store);
     let scoped = store.scoped("t/");
     let mut observer = scoped.election("e").observe().wait().unwrap();
-    let lead = scoped.election("e").priority(2).campaign(&session, "in").wait().unwrap();
+    let lead = scoped
+        .election("e")
+        .priority(2)
+        .preempt_delay(Duration::ZERO)
+        .campaign(&session, "in")
+        .wait()
+        .unwrap();
     assert_eq!(scoped.election("e").leader().wait().unwrap().unwrap().key, lead.key());
     assert_eq!(store.election("e").leader().wait().unwrap(), None);
     assert_eq!(store.election("t/e").leader().wait().unwrap(), None);

@@ -4,11 +4,12 @@
 mod tests;
 
 use std::future::Future;
+use std::marker::PhantomData;
 
 use bytes::Bytes;
 
 use super::guard::LockGuard;
-use super::role::{RoleLoop, Tenure, WorkError, keep_role};
+use super::role::{HolderOptions, RoleLoop, Tenure, TenureError, WorkError, keep_role};
 use super::wait_queue::{
     Blockers, ContenderQuery, Contenders, LeasedKey, LockRule, Sharing, wait_with_lease,
 };
@@ -16,7 +17,7 @@ use crate::api::call::Call;
 use crate::api::{ReservedKind, Session, Store};
 use crate::base::ids::LeaseId;
 use crate::coordination::name::ObjectName;
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 /// A distributed lock that has one holder at a time.
 ///
@@ -76,14 +77,15 @@ impl Lock {
     /// Acquires the lock with a session of its own, and runs `work` while the lock is held.
     ///
     /// If the lock is lost, the future of `work` is dropped, and the loop acquires the lock again.
-    /// When `work` returns, the lock is released, and the loop ends. [`RoleLoop`] describes the
-    /// options, the closure and the errors.
+    /// When `work` returns or panics, the lock is released, and the loop ends with that result. To
+    /// run failed work again, use [`retry_on_failure`](RoleLoop::retry_on_failure). [`RoleLoop`]
+    /// describes the options, the closure and the errors.
     ///
     /// The loop returns `Some` with the value of `work`, even if `work` returns within the grace
     /// period of a [stop](RoleLoop::until). The loop returns `None` if it stops while it waits for
     /// the lock, or before `work` returns a value. After a
-    /// [resignation](crate::role::RoleHandle::resign), the value is discarded, and `work` runs
-    /// again.
+    /// [resignation](crate::role::RoleHandle::resign), or after `work` was asked to stop because
+    /// its session was about to expire, the value is discarded, and `work` runs again.
     ///
     /// ```no_run
     /// # async fn example(store: quorate::Store) -> anyhow::Result<()> {
@@ -100,25 +102,24 @@ impl Lock {
     pub fn hold<T, E, K, F>(
         &self,
         work: F,
-    ) -> RoleLoop<impl Future<Output = Result<Option<T>, E>> + use<T, E, K, F>>
+    ) -> RoleLoop<impl Future<Output = Result<Option<T>, E>> + use<T, E, K, F>, HolderOptions<T>>
     where
         E: WorkError<K>,
         F: AsyncFn(LockGuard) -> Result<T, E> + Clone,
     {
         let lock = self.clone();
-        keep_role(&self.store, "lock", &self.name, (), move |tenure| {
+        keep_role(&self.store, "lock", &self.name, HolderOptions(PhantomData), move |tenure| {
             lock.clone().hold_once(tenure, work.clone())
         })
     }
 
-    async fn hold_once<T, E: From<Error>>(
+    async fn hold_once<T, E>(
         self,
         tenure: Tenure,
         work: impl AsyncFnOnce(LockGuard) -> Result<T, E>,
-    ) -> Result<Option<T>, E> {
+    ) -> Result<Option<T>, TenureError<E>> {
         let guard = self.acquire(&tenure.session).await?;
-        tenure.begin(Some(&guard));
-        guard.run_while_held(work(guard.share(&tenure.stop))).await?.map(Some)
+        tenure.run_work(&guard, |guard| work(guard)).await.map(Some)
     }
 
     /// Acquires the lock after all earlier callers have released it.

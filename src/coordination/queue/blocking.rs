@@ -16,14 +16,14 @@ use std::time::Duration;
 
 use tracing::{Dispatch, Span, dispatcher};
 
-use super::job::{Job, panic_reason};
+use super::job::Job;
 use super::{Queue, WorkerOptions};
 use crate::base::application_code::contain_panic;
 use crate::base::log_limit::LogLimit;
 use crate::base::sync::channel::{self, Sender};
 use crate::base::sync::{Mutex, oneshot, thread};
 use crate::base::waker_set::WakerSet;
-use crate::coordination::role::RoleLoop;
+use crate::coordination::role::{RoleLoop, panic_failure};
 use crate::error::{Error, Result};
 
 /// How long a job is postponed while an earlier closure of its series has not returned.
@@ -64,7 +64,7 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     pub fn work_blocking<F, E>(
         &self,
         work: F,
-    ) -> RoleLoop<impl Future<Output = Result<()>> + use<T, F, E>, WorkerOptions>
+    ) -> RoleLoop<impl Future<Output = Result<()>> + use<T, F, E>, WorkerOptions<E>>
     where
         F: Fn(Job<T>) -> Result<(), E> + Send + Sync + 'static,
         E: Display,
@@ -170,7 +170,7 @@ impl WorkThreads {
             // Free the thread first, so that the next claim shares a command with this job's ack.
             drop(busy);
             // Sending fails only if the claim has ended, and the result does not matter then.
-            let _ = sender.send(ended.unwrap_or_else(|panic| Err(panic_reason(&*panic))));
+            let _ = sender.send(ended.unwrap_or_else(|panic| Err(panic_failure(&*panic))));
         };
         // The channel of an idle thread has room. A task that was not sent would close `result`.
         let _ = thread.try_send(Box::new(task));

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::batch_limit::BatchLimit;
 use super::claim::ClaimOptions;
 use super::failure_log::FailureLog;
-use super::job::{HeldClaim, Job, panic_reason};
+use super::job::{HeldClaim, Job};
 use super::{Queue, metadata, millis};
 use crate::api::call::{
     CallContext, FromResponse, MethodCall, PlainMethod, on_response, unexpected_response,
@@ -18,7 +18,7 @@ use crate::api::call::{
 use crate::api::kv::{encode_command, write_error};
 use crate::api::{SessionRef, Store, map_missing_lease};
 use crate::base::sync::Mutex;
-use crate::coordination::role::StopSignal;
+use crate::coordination::role::{StopSignal, panic_failure};
 use crate::error::{Result, WriteOutcome};
 use crate::requests::{Lookup, Request, Response};
 use crate::state_machine::queue::{ClaimCommand, ClaimResponse, ClaimedJob, JobAck};
@@ -182,7 +182,7 @@ impl ReceivedJob {
                 return Some(Job::new(value, metadata, claim, &claimed, stop));
             }
             Ok(Err(error)) => error.to_string(),
-            Err(panic) => panic_reason(&*panic),
+            Err(panic) => panic_failure(&*panic),
         };
         claim.log_failure(&reason);
         claim.fail_in_background(&reason);

@@ -1,6 +1,5 @@
 //! A claimed job, and the ways in which its claim ends.
 
-use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -16,7 +15,6 @@ use crate::api::call::{Call, CallContext, Notice, impl_call, unexpected_response
 use crate::api::{
     Compare, Fence, IntoBytes, IntoOps, Op, SessionRef, Store, Txn, TxnResponse, decode_text,
 };
-use crate::base::application_code::panic_text;
 use crate::base::ids::Revision;
 use crate::base::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::coordination::role::{StopSignal, run_unless};
@@ -471,11 +469,6 @@ fn with_short_reason(change: &JobChange) -> Option<JobChange> {
 fn truncate(text: &str, max_bytes: usize) -> &str {
     let mut parts = (0..=max_bytes.min(text.len())).rev().filter_map(|end| text.get(..end));
     parts.next().unwrap_or_default()
-}
-
-/// Converts a job's panic payload into a failure reason.
-pub(super) fn panic_reason(panic: &(dyn Any + Send)) -> String {
-    format!("panicked: {}", panic_text(panic))
 }
 
 /// A request that deletes a finished job, created by [`Job::ack`].

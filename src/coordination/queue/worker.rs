@@ -2,14 +2,14 @@
 
 use std::fmt::Display;
 use std::future::poll_fn;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::marker::PhantomData;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt, future};
+use futures_util::{FutureExt, StreamExt, TryFutureExt, future};
 use tracing::Instrument;
 
 use super::Queue;
@@ -17,14 +17,17 @@ use super::blocking::WorkThreads;
 use super::claim::{ClaimOptions, claim_options};
 use super::consumer::Consumer;
 use super::failure_log::FailureLog;
-use super::job::{HeldClaim, Job, panic_reason};
+use super::job::{HeldClaim, Job};
 use super::registration::register;
 use super::supply::{JobSupply, PendingAck};
 use crate::api::call::CallContext;
-use crate::api::{SessionRef, run_fenced};
+use crate::api::{ReservedKind, SessionRef, run_fenced};
 use crate::base::sync::Mutex;
 use crate::base::waker_set::WakerSlot;
-use crate::coordination::role::{OverdueAction, RoleLoop, Tenure, keep_role};
+use crate::coordination::name::ObjectName;
+use crate::coordination::role::{
+    Contained, OverdueAction, RoleLoop, Tenure, TenureError, keep_role,
+};
 use crate::error::{Error, Result};
 
 /// The maximum number of jobs that a worker runs at a time. On a client, each running job can
@@ -56,8 +59,8 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
     /// `id` and `attempt`. The worker logs one failed attempt a minute, and counts the others.
     ///
     /// The error type of `work` is any error, such as `anyhow::Error`, or a `String`. The job
-    /// keeps its `{:#}` text. The compiler cannot infer the type from `?` alone: end the closure
-    /// with `anyhow::Ok(())`.
+    /// keeps its `{:#}` text. A `Replica` of `quorate-tcp` gives the work the error type of
+    /// `main`. Elsewhere, name the type: end the closure with `anyhow::Ok(())`.
     ///
     /// # Errors
     ///
@@ -93,7 +96,7 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
     pub fn work<F, E>(
         &self,
         work: F,
-    ) -> RoleLoop<impl Future<Output = Result<()>> + use<T, F, E>, WorkerOptions>
+    ) -> RoleLoop<impl Future<Output = Result<()>> + use<T, F, E>, WorkerOptions<E>>
     where
         F: AsyncFn(Job<T>) -> Result<(), E> + Clone,
         E: Display,
@@ -102,28 +105,33 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
     }
 
     /// Creates a worker. `new_work` returns the work for one job.
-    pub(super) fn worker<S, F, E>(
+    ///
+    /// `W` is the error type of the caller's closure, which `new_work` may have converted.
+    pub(super) fn worker<S, F, E, W>(
         &self,
         threads: Option<Arc<WorkThreads>>,
         new_work: S,
-    ) -> RoleLoop<impl Future<Output = Result<()>> + use<T, S, F, E>, WorkerOptions>
+    ) -> RoleLoop<impl Future<Output = Result<()>> + use<T, S, F, E, W>, WorkerOptions<W>>
     where
         S: Fn() -> F + Clone,
         F: AsyncFnOnce(Job<T>) -> Result<(), E>,
         E: Display,
     {
         let queue = self.clone();
-        let options = WorkerOptions::new();
+        let settings = WorkerSettings { concurrency: 1, claims: ClaimOptions::default() };
+        let settings = Arc::new(Mutex::new(settings));
+        let options = WorkerOptions { settings: Arc::clone(&settings), work_error: PhantomData };
         let log = Arc::new(FailureLog::new(self.name.clone()));
-        let role = keep_role(&self.store, "worker", &self.name, options.clone(), move |tenure| {
+        let name = ObjectName::new(ReservedKind::Queue, self.name.clone());
+        let role = keep_role(&self.store, "worker", &name, options, move |tenure| {
             let worker = Worker {
                 queue: queue.clone(),
-                settings: *options.0.lock(),
+                settings: *settings.lock(),
                 tenure,
                 failure_log: Arc::clone(&log),
                 threads: threads.clone(),
             };
-            worker.serve(new_work.clone())
+            worker.serve(new_work.clone()).map_err(TenureError::Role)
         });
         // Wait for the acks beyond the grace period, because closing the session can overtake them.
         role.when_overdue(OverdueAction::AwaitTenure)
@@ -132,8 +140,14 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
 
 /// A type parameter of the [`RoleLoop`] that [`Queue::work`] returns. It gives that loop the
 /// options of a worker.
-#[derive(Clone, Debug)]
-pub struct WorkerOptions(Arc<Mutex<WorkerSettings>>);
+///
+/// `E` is the error type of the work. It is part of the type so that the compiler can infer it from
+/// the function that runs the loop.
+#[derive(Debug)]
+pub struct WorkerOptions<E> {
+    settings: Arc<Mutex<WorkerSettings>>,
+    work_error: PhantomData<fn() -> E>,
+}
 
 /// The values of [`WorkerOptions`]. The worker reads them at the start of each tenure (each run
 /// with a new session).
@@ -143,27 +157,20 @@ struct WorkerSettings {
     claims: ClaimOptions,
 }
 
-impl WorkerOptions {
-    fn new() -> Self {
-        let settings = WorkerSettings { concurrency: 1, claims: ClaimOptions::default() };
-        Self(Arc::new(Mutex::new(settings)))
-    }
-}
-
 /// The options of a [worker](Queue::work).
-impl<F> RoleLoop<F, WorkerOptions> {
+impl<F, E> RoleLoop<F, WorkerOptions<E>> {
     /// Sets how many jobs the worker runs at a time, from 1 to 4,096. The default is 1.
     ///
     /// The worker claims a job only when it can start it.
     pub fn concurrency(self, jobs: usize) -> Self {
-        self.own_options.0.lock().concurrency = jobs;
+        self.own_options.settings.lock().concurrency = jobs;
         self
     }
 
     claim_options!();
 
     fn change_claims(self, change: impl FnOnce(&mut ClaimOptions)) -> Self {
-        change(&mut self.own_options.0.lock().claims);
+        change(&mut self.own_options.settings.lock().claims);
         self
     }
 }
@@ -195,6 +202,7 @@ impl<T: ?Sized> Worker<T> {
         let consumer = Consumer::new(context, queue.directory()?, session_ref, claims, log)?;
 
         tenure.begin(None);
+        let _warning = tenure.stop_before_expiry();
         let upkeep = async {
             let registration = register(queue.untyped(), tenure.session.lease(), concurrency);
             let summaries = failure_log.summarize(&queue.store);
@@ -232,7 +240,8 @@ impl<T: ?Sized> Worker<T> {
             if stopped.as_mut().poll(context).is_ready() {
                 supply.stop();
             }
-            if overdue.as_mut().poll(context).is_ready() {
+            if overdue.as_mut().poll(context).is_ready() && !running.is_empty() {
+                tenure.log.dropped_work(tenure.grace);
                 running.clear();
             }
             while let Poll::Ready(received) = supply.poll_jobs(context) {
@@ -327,15 +336,15 @@ async fn run_unless_lost(
     claim: &HeldClaim,
     work: impl Future<Output = Result<(), String>>,
 ) -> Option<Result<(), String>> {
-    let mut work = Box::pin(AssertUnwindSafe(work).catch_unwind());
+    let mut work = Contained::new(work);
     let mut lost = None;
-    let outcome = poll_fn(|context| {
+    poll_fn(|context| {
         // Stop if the claim is lost. If `work` has ended the claim itself, let it continue.
         if claim.is_taken_away() {
             return Poll::Ready(None);
         }
-        if let Poll::Ready(result) = work.as_mut().poll(context) {
-            return Poll::Ready(Some(result.unwrap_or_else(|panic| Err(panic_reason(&*panic)))));
+        if let Poll::Ready(result) = Pin::new(&mut work).poll(context) {
+            return Poll::Ready(Some(result.map_err(|failure| failure.text(String::clone))));
         }
         if claim.is_ending() {
             return Poll::Pending;
@@ -346,10 +355,7 @@ async fn run_unless_lost(
         ready!(Pin::new(lost).poll(context));
         if claim.is_ending() { Poll::Pending } else { Poll::Ready(None) }
     })
-    .await;
-    // Catch panics from dropping `work` too, so that they do not end the worker's other jobs.
-    let _ = catch_unwind(AssertUnwindSafe(|| drop(work)));
-    outcome
+    .await
 }
 
 /// Releases the claim on drop, unless the claim has ended. This works even if a spawned task still

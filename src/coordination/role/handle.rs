@@ -5,11 +5,13 @@ use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
-use super::{RoleOptions, StopSignal};
+use super::{RoleLog, RoleOptions, StopCause, StopSignal};
 use crate::api::call::Notice;
 use crate::api::retry::{LoopErrors, LoopMonitor};
 use crate::api::{Fence, Session, Store};
+use crate::base::ids::Revision;
 use crate::base::sync::Mutex;
 use crate::base::time::Instant;
 use crate::base::waker_set::WakerSlot;
@@ -68,6 +70,11 @@ impl RoleHandle {
         Self { control }
     }
 
+    /// Returns the kind and the name of the loop as the log shows them, such as "election cron".
+    pub fn name(&self) -> &str {
+        &self.control.monitor.label
+    }
+
     /// Returns the current status, without I/O. It shows a loss even while the work blocks.
     pub fn status(&self) -> RoleStatus {
         let (status, _) = self.control.status();
@@ -107,7 +114,7 @@ impl RoleHandle {
         }
         let stop = state.tenure_stop.clone();
         drop(state);
-        stop.raise();
+        stop.raise(StopCause::Resignation);
     }
 
     /// Asks the loop to stop gracefully, as [`until`](super::RoleLoop::until) does.
@@ -155,9 +162,14 @@ pub(super) struct HeldRole {
     /// session.
     pub(super) fence: Option<Arc<Fence>>,
     pub(super) since: Instant,
+    pub(super) log: RoleLog,
 }
 
 impl HeldRole {
+    fn token(&self) -> Option<Revision> {
+        self.fence.as_ref().map(|fence| fence.token())
+    }
+
     fn is_lost(&self) -> bool {
         self.fence.as_ref().map_or_else(|| self.session.is_lost(), |fence| fence.is_lost())
     }
@@ -182,9 +194,9 @@ impl RoleControl {
     }
 
     pub(super) fn stop(&self) {
-        self.loop_stop.raise();
+        self.loop_stop.raise(StopCause::Stop);
         let tenure_stop = self.state.lock().tenure_stop.clone();
-        tenure_stop.raise();
+        tenure_stop.raise(StopCause::Stop);
     }
 
     /// Creates the stop signal for the next attempt to gain the role. Returns it, or `None` if the
@@ -197,15 +209,22 @@ impl RoleControl {
         (!self.loop_stop.is_raised()).then_some(stop)
     }
 
-    /// Records that the role was gained (`Some`) or released (`None`). Returns the role that was
-    /// held before.
-    pub(super) fn set_held(&self, held: Option<HeldRole>) -> Option<HeldRole> {
+    pub(super) fn begin_role(&self, held: HeldRole) {
+        held.log.gained(held.token());
         let mut state = self.state.lock();
-        state.gains += u64::from(held.is_some());
-        let previous = std::mem::replace(&mut state.held, held);
+        state.gains += 1;
+        state.held = Some(held);
         drop(state);
         self.monitor.wakers.wake();
-        previous
+    }
+
+    /// Records that the role has ended, if it was held. Returns for how long it was held.
+    pub(super) fn end_role(&self, reason: &str) -> Duration {
+        let held = self.state.lock().held.take();
+        self.monitor.wakers.wake();
+        let Some(held) = held else { return Duration::ZERO };
+        held.log.ended(held.token(), reason);
+        self.store.now().since(held.since)
     }
 
     /// Records why the current tenure is stopping, unless an earlier error has done so.
@@ -245,6 +264,6 @@ pub(in crate::coordination) struct EndOnDrop(pub(in crate::coordination) Arc<Rol
 impl Drop for EndOnDrop {
     fn drop(&mut self) {
         self.0.state.lock().has_ended = true;
-        self.0.set_held(None);
+        self.0.end_role("the loop was dropped");
     }
 }

@@ -9,19 +9,31 @@
 //! role and runs the user's work. This module provides the rest: the session, the pauses, the
 //! orderly stop and the options.
 //!
-//! If the work blocks the loop's task, the loop cannot react. So the node or the client notices the
-//! stall and stops renewing the session. Revoking the session would hand the role over sooner, but
-//! the blocked thread may still rely on `valid_until`.
+//! The application shares its process with a voter, so a failure of the work must not end the loop
+//! or the process unless the caller has asked for that.
+//!
+//! | file | content |
+//! |---|---|
+//! | `tenure.rs` | the loop, and what it does after each way in which a tenure can end |
+//! | `handle.rs` | what the loop shares with other tasks |
+//! | `stop.rs` | the signal that asks work to stop |
+//! | `watchdog.rs` | gives up the role of work that has stalled |
+//! | `work.rs`, `work_error.rs` | the panics and the errors of the work |
+//! | `log.rs` | the events, and the numbers for the alarms and the metrics |
 
 mod handle;
+mod log;
 mod stop;
 mod tenure;
 #[cfg(test)]
 mod tests;
+mod watchdog;
+mod work;
 mod work_error;
 
 use std::fmt;
 use std::future::{Future, poll_fn};
+use std::marker::PhantomData;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -31,12 +43,16 @@ use futures_util::FutureExt;
 
 pub(super) use self::handle::{EndOnDrop, RoleControl};
 pub use self::handle::{RoleHandle, RoleStatus};
-pub(super) use self::stop::{StopSignal, run_unless};
-pub(super) use self::tenure::Tenure;
+pub(super) use self::log::RoleLog;
+pub(super) use self::stop::{StopCause, StopSignal, run_unless};
 use self::tenure::run_tenures;
+pub(super) use self::tenure::{Tenure, TenureError};
+pub(super) use self::watchdog::{ProgressPromise, ProgressReporter};
+pub(super) use self::work::{Contained, WorkFailure, panic_failure};
 pub use self::work_error::WorkError;
 use crate::api::Store;
 use crate::api::call::polled_after_completion;
+use crate::coordination::name::ObjectName;
 use crate::error::Error;
 
 /// How long work can continue after it was asked to stop, unless the caller chooses otherwise.
@@ -54,9 +70,14 @@ pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 /// a new session. This continues even if the cluster has no majority for hours. The pause doubles
 /// from 100 ms up to 5 s, and is 100 ms again after the role was held for 5 s.
 ///
-/// The loop ends when the work returns, or after a [stop](Self::until). It closes its session
-/// before it completes. If the loop is dropped, or if the work panics, the role is released in the
-/// background.
+/// If the session cannot be renewed, the work is [asked to stop](crate::lock::LockGuard::stopping)
+/// when an eighth of the TTL is left, so that it can clean up before it is dropped.
+///
+/// The loop ends when the work returns `Ok` without being asked to stop, or after a
+/// [stop](Self::until). It releases the role before it completes. If the loop is dropped or cut off
+/// from the cluster, the role is released in the background.
+///
+/// Each gain and each end of the role is a [log event](crate::guides::metrics).
 ///
 /// ```no_run
 /// # async fn example(
@@ -95,12 +116,15 @@ pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 ///
-/// The error type is that of the work, such as `anyhow::Error`: see [`WorkError`]. The compiler
-/// cannot infer it from `?` alone. Name it once: end the closure with `anyhow::Ok(())`, or write
-/// `async |guard| -> anyhow::Result<()> { .. }`.
+/// The error type of `lead` and `hold` is that of the work, such as `anyhow::Error`: see
+/// [`WorkError`]. The compiler infers it if the caller returns the result of the loop. Otherwise
+/// name it once, for example by ending the closure with `anyhow::Ok(())`.
 ///
-/// Requests in the work can simply use `?`: most errors of this crate count as a loss, after which
-/// the loop begins again. The [module](crate::role#errors) lists the errors that end the loop.
+/// The work can simply use `?`. If the work of a leader fails or panics, the loop resigns, logs a
+/// warning, pauses and campaigns again. Three failures within five minutes are an
+/// [alarm](crate::admin::AlarmKind::RoleFailing). `hold` returns the failure instead, unless you
+/// call [`retry_on_failure`](Self::retry_on_failure). The [module](crate::role#errors) lists the
+/// errors that end a loop.
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct RoleLoop<F, O = ()> {
     /// The options and the status. They are shared with the future in `tenures`, because the caller
@@ -118,15 +142,35 @@ struct RoleOptions {
     ttl: Duration,
     grace: Duration,
     stall_timeout: Option<Duration>,
+    progress_timeout: Option<Duration>,
     ends_on_crash: bool,
+    on_failure: FailurePolicy,
     overdue: OverdueAction,
 }
+
+/// What a loop does after its work has failed. An option only ever selects a later variant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum FailurePolicy {
+    /// The caller has not chosen, and the loop returns the failure.
+    Return,
+    Retry,
+    End,
+}
+
+/// A type parameter of the [`RoleLoop`] that `lead` and `hold` return. It gives that loop the
+/// options for the failures and the progress of its work.
+///
+/// `T` is the value of the work. It is part of the type so that the compiler can infer it from the
+/// function that runs the loop, even if the work is an endless `loop`.
+#[derive(Debug)]
+pub struct HolderOptions<T = ()>(pub(super) PhantomData<fn() -> T>);
 
 /// What the loop does with a tenure that is [overdue](Tenure::overdue).
 #[derive(Clone, Copy, Debug)]
 pub(super) enum OverdueAction {
     DropTenure,
     /// The tenure drops the work by itself, and finishes its own writes before the session closes.
+    /// The loop waits for that unless it has lost contact with the cluster.
     AwaitTenure,
 }
 
@@ -137,7 +181,9 @@ impl Default for RoleOptions {
             ttl,
             grace: DEFAULT_GRACE,
             stall_timeout: None,
+            progress_timeout: None,
             ends_on_crash: false,
+            on_failure: FailurePolicy::Return,
             overdue: OverdueAction::DropTenure,
         }
     }
@@ -155,19 +201,20 @@ impl Default for RoleOptions {
 /// that the loop is `Send` if the work captures a reference.
 pub(super) fn keep_role<S, F, T, E, K, O>(
     store: &Store,
-    kind: &str,
-    name: &[u8],
+    kind: &'static str,
+    name: &ObjectName,
     own_options: O,
     serve: S,
 ) -> RoleLoop<impl Future<Output = Result<T, E>> + use<S, F, T, E, K, O>, O>
 where
     S: FnMut(Tenure) -> F,
-    F: Future<Output = Result<T, E>>,
+    F: Future<Output = Result<T, TenureError<E>>>,
     T: Default,
     E: WorkError<K>,
 {
-    let control = Arc::new(RoleControl::new(store, format!("{kind} {}", name.escape_ascii())));
-    let tenures = run_tenures(EndOnDrop(Arc::clone(&control)), serve);
+    let log = RoleLog::new(store, kind, name);
+    let control = Arc::new(RoleControl::new(store, log.name.to_string()));
+    let tenures = run_tenures(EndOnDrop(Arc::clone(&control)), log, serve);
     RoleLoop { control, tenures: Some(Box::pin(tenures)), own_options }
 }
 
@@ -203,11 +250,10 @@ where
     ///
     /// The work [learns of the stop](crate::lock::LockGuard::stopping), and can finish within the
     /// [`grace`](Self::grace) period. After that period, the work is dropped. The loop then
-    /// releases the role and closes its session. It returns `Ok`, unless the work has failed with
-    /// an error that ends loops. A loop that does not hold the role has no grace period. If
-    /// the cluster has no majority, closing the session waits until the request times out.
-    /// With the default settings, a stop then takes up to 12 s, or 19 s for a worker that first
-    /// waits for its last acks.
+    /// releases the role and closes its session. It returns `Ok`, unless it has met an error that
+    /// [ends it](crate::role#errors). A loop that does not hold the role has no grace period. If
+    /// the cluster has no majority, the loop waits at most three election timeouts for the release,
+    /// which then continues in the background.
     ///
     /// The loop polls `stop` in its own task. To stop work that blocks its thread, use
     /// [`RoleHandle::stop`].
@@ -224,8 +270,9 @@ where
     /// Sets how long the work can continue after it was asked to stop. The default is 5 s.
     ///
     /// The period applies whenever the loop gives up its role: after a stop or a resignation, if a
-    /// leader is outranked, if a shard moves, and before a worker ends with an error. Work whose
-    /// role is lost is dropped at once.
+    /// leader is outranked, if a shard moves, and before a worker ends with an error. It also
+    /// applies if a late renewal saves a session whose work was asked to stop. Work whose role is
+    /// lost is dropped immediately.
     pub fn grace(self, grace: Duration) -> Self {
         self.control.change_options(|options| options.grace = grace);
         self
@@ -237,9 +284,11 @@ where
     /// the work is deadlocked. With this option, the node suspends the renewals after `timeout`.
     /// Unless the loop is polled again in time, the session expires at most one TTL later.
     ///
-    /// Work that is idle at an `await` keeps the role, because a timer wakes the loop. So the
-    /// option does not detect a future that never completes. Work that blocks must yield at an
-    /// `await` at least once per `timeout`.
+    /// A stall is a log event and an [alarm](crate::admin::AlarmKind::RoleStalled).
+    ///
+    /// Work that blocks must yield at an `await` at least once per `timeout`. Work that is idle at
+    /// an `await` keeps the role, because a timer wakes the loop. To detect a future that never
+    /// completes, use `progress_timeout`.
     pub fn stall_timeout(self, timeout: Duration) -> Self {
         self.control.change_options(|options| options.stall_timeout = Some(timeout));
         self
@@ -277,6 +326,63 @@ where
         store
             .block_on(None, |context| Pin::new(&mut self).poll(context))
             .unwrap_or_else(|| Err(store.shutdown_error().into()))
+    }
+}
+
+/// The options of [`lead`](crate::election::Election::lead) and [`hold`](crate::lock::Lock::hold).
+impl<F, T> RoleLoop<F, HolderOptions<T>> {
+    /// Ends the loop if the work fails, instead of running the work again.
+    ///
+    /// The loop releases the role, and then returns the error or continues the panic. It still
+    /// [outlasts](crate::role#errors) the passing errors of this crate that the work returns, such
+    /// as a timeout.
+    pub fn end_on_failure(self) -> Self {
+        self.set_failure_policy(FailurePolicy::End)
+    }
+
+    /// Runs the work again after every error and panic, as `lead` does by default.
+    ///
+    /// The loop first releases the role, logs a warning and pauses. This option has no effect
+    /// together with [`end_on_failure`](Self::end_on_failure).
+    pub fn retry_on_failure(self) -> Self {
+        self.set_failure_policy(FailurePolicy::Retry)
+    }
+
+    fn set_failure_policy(self, policy: FailurePolicy) -> Self {
+        self.control.change_options(|options| options.on_failure = options.on_failure.max(policy));
+        self
+    }
+
+    /// Gives up the role if the work reports no progress for `timeout`. The minimum is 100 ms.
+    ///
+    /// By default, work that awaits something that never completes keeps its role for ever. With
+    /// this option, the work promises to call
+    /// [`report_progress`](crate::lock::LockGuard::report_progress) at least once per `timeout`.
+    /// Otherwise the session is no longer renewed, as after a
+    /// [`stall_timeout`](Self::stall_timeout). It is not revoked, so
+    /// [`valid_until`](crate::lock::LockGuard::valid_until) stays true.
+    ///
+    /// ```no_run
+    /// # async fn import_next_batch() -> anyhow::Result<()> { Ok(()) }
+    /// # async fn example(store: quorate::Store) -> anyhow::Result<()> {
+    /// let lead = store.election("import").lead("node 3", async |leader| {
+    ///     loop {
+    ///         import_next_batch().await?;
+    ///         leader.report_progress();
+    ///     }
+    /// });
+    /// lead.progress_timeout(std::time::Duration::from_secs(60)).await
+    /// # }
+    /// ```
+    pub fn progress_timeout(self, timeout: Duration) -> Self {
+        self.set_progress_timeout(timeout)
+    }
+}
+
+impl<F, O> RoleLoop<F, O> {
+    pub(super) fn set_progress_timeout(self, timeout: Duration) -> Self {
+        self.control.change_options(|options| options.progress_timeout = Some(timeout));
+        self
     }
 }
 

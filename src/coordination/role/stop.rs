@@ -5,34 +5,138 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
+use futures_util::FutureExt;
+
+use crate::api::call::BackgroundTask;
+use crate::api::retry::pause;
+use crate::api::{SessionRef, Store};
+use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::base::waker_set::{WakerSet, WakerSlot};
+use crate::error::Error;
 
-/// A flag that asks work to stop. All clones share the flag, and it is never reset.
+/// Asks work to stop. All clones share the signal, and it is never reset.
 #[derive(Clone, Debug, Default)]
-pub(in crate::coordination) struct StopSignal {
-    is_raised: Arc<AtomicBool>,
-    wakers: Arc<WakerSet>,
+pub(in crate::coordination) struct StopSignal(Arc<StopState>);
+
+#[derive(Debug, Default)]
+struct StopState {
+    /// The first cause for which the work was asked to stop.
+    cause: Mutex<Option<StopCause>>,
+    asked: Latch,
+    grace_started: Latch,
+}
+
+/// Why work is asked to stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::coordination) enum StopCause {
+    Stop,
+    Resignation,
+    Outranked,
+    Reassigned,
+    /// A part of the loop has failed with an error that it cannot outlast.
+    Error,
+    Expiry,
+}
+
+impl StopCause {
+    pub(in crate::coordination) fn describe(self) -> &'static str {
+        match self {
+            Self::Stop => "the loop was stopped",
+            Self::Resignation => "the application has resigned",
+            Self::Outranked => "a candidate with a higher priority waits",
+            Self::Reassigned => "the shard moves to another worker",
+            Self::Error => "the loop has failed",
+            Self::Expiry => "the session was not renewed in time",
+        }
+    }
 }
 
 impl StopSignal {
-    /// Requests the stop. The caller must hold no lock: see [`WakerSet::wake`].
-    pub(in crate::coordination) fn raise(&self) {
-        self.is_raised.store(true, Ordering::SeqCst);
-        self.wakers.wake();
+    /// Asks the work to stop, and starts its grace period.
+    ///
+    /// The caller must hold no lock: see [`WakerSet::wake`].
+    pub(in crate::coordination) fn raise(&self, cause: StopCause) {
+        self.ask(cause);
+        self.0.grace_started.set();
+    }
+
+    fn ask(&self, cause: StopCause) {
+        self.0.cause.lock().get_or_insert(cause);
+        self.0.asked.set();
+    }
+
+    /// Asks the work to stop shortly before the session expires, so that it can clean up.
+    ///
+    /// The grace period does not start then, because a short one would drop the work while it may
+    /// still run. It starts at the deadline, in case a late renewal has saved the session.
+    pub(in crate::coordination) fn before_expiry(
+        &self,
+        store: &Store,
+        session_ref: &SessionRef,
+    ) -> BackgroundTask {
+        let signal = self.clone();
+        let session_ref = session_ref.clone();
+        let timers = store.clone();
+        let warn = async move {
+            while !session_ref.until_warning().is_zero() {
+                pause(&timers, session_ref.until_warning()).await?;
+            }
+            let until_deadline = session_ref.remaining();
+            if !session_ref.is_lost() {
+                signal.ask(StopCause::Expiry);
+                pause(&timers, until_deadline).await?;
+                signal.raise(StopCause::Expiry);
+            }
+            Ok::<_, Error>(())
+        };
+        // A pause fails only if the backend has ended, and the session is lost then.
+        BackgroundTask::spawn(store, warn.map(drop))
     }
 
     pub(in crate::coordination) fn is_raised(&self) -> bool {
-        self.is_raised.load(Ordering::SeqCst)
+        self.0.asked.is_set()
     }
 
-    /// Waits until the stop is requested.
+    pub(in crate::coordination) fn cause(&self) -> Option<StopCause> {
+        *self.0.cause.lock()
+    }
+
+    /// Waits until the work is asked to stop.
     pub(in crate::coordination) async fn raised(&self) {
+        self.0.asked.wait().await;
+    }
+
+    /// Waits until the grace period of the work starts.
+    pub(in crate::coordination) async fn grace_started(&self) {
+        self.0.grace_started.wait().await;
+    }
+}
+
+/// A flag that is set once, and for which tasks can wait.
+#[derive(Debug, Default)]
+pub(super) struct Latch {
+    is_set: AtomicBool,
+    wakers: Arc<WakerSet>,
+}
+
+impl Latch {
+    /// Sets the flag. The caller must hold no lock: see [`WakerSet::wake`].
+    pub(super) fn set(&self) {
+        self.is_set.store(true, Ordering::SeqCst);
+        self.wakers.wake();
+    }
+
+    fn is_set(&self) -> bool {
+        self.is_set.load(Ordering::SeqCst)
+    }
+
+    pub(super) async fn wait(&self) {
         let mut waker = WakerSlot::new(&self.wakers);
         poll_fn(|context| {
-            // Set the waker first. Otherwise the signal could be raised unnoticed after the check.
+            // Set the waker first. Otherwise the flag could be set unnoticed after the check.
             waker.set(context.waker());
-            if self.is_raised() { Poll::Ready(()) } else { Poll::Pending }
+            if self.is_set() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
     }

@@ -2,31 +2,54 @@
 
 use std::future::{Future, pending};
 use std::ops::ControlFlow;
+use std::panic::resume_unwind;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::{Either, select};
 
 use super::handle::{EndOnDrop, HeldRole, RoleControl};
-use super::work_error::find_store_error;
-use super::{OverdueAction, RoleOptions, StopSignal, WorkError, run_unless};
-use crate::api::retry::{LoopMonitor, Retry, ends_loops, pause};
-use crate::api::{Session, SessionRef, Store};
+use super::watchdog::{ProgressPromise, Watchdog};
+use super::work_error::{describe_error, store_error_kind};
+use super::{
+    Contained, FailurePolicy, OverdueAction, RoleLog, RoleOptions, StopCause, StopSignal,
+    WorkError, WorkFailure, run_unless,
+};
+use crate::api::call::BackgroundTask;
+use crate::api::retry::{LoopMonitor, Retry, contact_lost, ends_loops, pause};
+use crate::api::{Session, Store};
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, ErrorKind, Result};
 
-/// The lowest allowed stall timeout. With a shorter timeout, ordinary scheduling delays would count
-/// as stalls.
+/// The lowest allowed timeout for stalls and for progress. With a shorter timeout, ordinary
+/// scheduling delays would count as stalls.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// One pass of the loop: a session with which a role is acquired and held.
 pub(in crate::coordination) struct Tenure {
     /// A shared handle to the session. Only the loop keeps the session open.
     pub(in crate::coordination) session: Session,
-    /// Raised when the work must finish. The work then has `grace` to return before it is dropped.
+    /// Raised when the work must finish.
     pub(in crate::coordination) stop: StopSignal,
     pub(in crate::coordination) grace: Duration,
+    pub(in crate::coordination) log: RoleLog,
+    watchdog: Arc<Watchdog>,
     control: Arc<RoleControl>,
+}
+
+/// Why a tenure has failed.
+pub(in crate::coordination) enum TenureError<E> {
+    /// The role could not be acquired, or it was lost.
+    Role(Error),
+    Work(WorkFailure<E>),
+}
+
+impl<E> From<Error> for TenureError<E> {
+    fn from(error: Error) -> Self {
+        Self::Role(error)
+    }
 }
 
 impl Tenure {
@@ -36,7 +59,32 @@ impl Tenure {
         let fence = guard.map(|guard| Arc::clone(&**guard.entry()));
         let session = self.session.clone();
         let since = self.control.store.now();
-        self.control.set_held(Some(HeldRole { session, fence, since }));
+        self.control.begin_role(HeldRole { session, fence, since, log: self.log.clone() });
+    }
+
+    /// Begins the role of `guard`, and runs `work` with a guard of its own while the role is held.
+    pub(in crate::coordination) async fn run_work<T, E, W: Future<Output = Result<T, E>>>(
+        &self,
+        guard: &LockGuard,
+        work: impl FnOnce(LockGuard) -> W,
+    ) -> Result<T, TenureError<E>> {
+        self.begin(Some(guard));
+        let _warning = self.stop_before_expiry();
+        let promise = self.promise_progress();
+        let own_guard = guard.share(&self.stop, promise.as_ref());
+        let work = Contained::new(async move { work(own_guard).await });
+        guard.run_while_held(work).await?.map_err(TenureError::Work)
+    }
+
+    /// Asks the work to stop if the session is about to expire, until the result is dropped.
+    pub(in crate::coordination) fn stop_before_expiry(&self) -> BackgroundTask {
+        self.stop.before_expiry(&self.control.store, self.session.session_ref())
+    }
+
+    /// Returns the promise for one run of the work, if the loop has a timeout for progress.
+    pub(in crate::coordination) fn promise_progress(&self) -> Option<ProgressPromise> {
+        let timeout = self.control.options().progress_timeout?;
+        Some(self.watchdog.promise(timeout, "the work has reported no progress"))
     }
 
     /// Ends the tenure because of an error that a part of it cannot outlast.
@@ -48,7 +96,7 @@ impl Tenure {
             return Err(error);
         }
         self.control.set_tenure_error(error);
-        self.stop.raise();
+        self.stop.raise(StopCause::Error);
         Ok(())
     }
 
@@ -62,7 +110,7 @@ impl Tenure {
         let stop = self.stop.clone();
         let grace = self.grace;
         async move {
-            stop.raised().await;
+            stop.grace_started().await;
             if control.has_gained() {
                 // The pause fails only if the backend has ended, and the role is lost then.
                 let _ = pause(&control.store, grace).await;
@@ -75,31 +123,20 @@ impl Tenure {
 enum TenureEnd<T, E> {
     /// The work has returned `Ok` without being asked to stop. This ends the loop.
     Finished(T),
-    /// After a stop or a resignation, the work has returned `Ok` or was dropped.
-    Stopped(Option<T>),
-    /// The attempt to acquire the role has returned an error, or the work has returned one.
-    WorkFailed(E),
-    /// The session could not be opened or was lost, or the backend has ended.
-    SessionFailed(Error),
-}
-
-impl<T, E> TenureEnd<T, E> {
-    /// Classifies how the work has ended. `result` is `None` if the work was dropped after a stop.
-    fn of_work(result: Option<Result<T, E>>, is_stopping: bool) -> Self {
-        match result {
-            Some(Ok(value)) if !is_stopping => Self::Finished(value),
-            Some(Ok(value)) => Self::Stopped(Some(value)),
-            None => Self::Stopped(None),
-            Some(Err(failure)) => Self::WorkFailed(failure),
-        }
-    }
+    /// The work was asked to stop, and has returned `Ok` or was dropped.
+    Stopped(StopCause, Option<T>),
+    Failed(TenureError<E>),
 }
 
 /// Runs one tenure after the other.
-pub(super) async fn run_tenures<S, F, T, E, K>(running: EndOnDrop, mut serve: S) -> Result<T, E>
+pub(super) async fn run_tenures<S, F, T, E, K>(
+    running: EndOnDrop,
+    log: RoleLog,
+    mut serve: S,
+) -> Result<T, E>
 where
     S: FnMut(Tenure) -> F,
-    F: Future<Output = Result<T, E>>,
+    F: Future<Output = Result<T, TenureError<E>>>,
     T: Default,
     E: WorkError<K>,
 {
@@ -114,48 +151,33 @@ where
         let open = if options.ends_on_crash { open.end_on_crash() } else { open };
         let Ok(opened) = run_unless(stop.raised(), open).await else { break };
 
-        let mut held_for = Duration::ZERO;
         let end = match &opened {
-            Err(error) => TenureEnd::SessionFailed(error.clone()),
+            Err(error) => TenureEnd::Failed(error.clone().into()),
             Ok(session) => {
                 retry.clear_obstacle();
-                let session_ref = SessionRef::new(&store, session)?;
                 let tenure = Tenure {
-                    session: Session::shared(&session_ref),
-                    stop: stop.clone(),
+                    session: Session::shared(session.session_ref()),
+                    stop,
                     grace: options.grace,
+                    log: log.clone(),
+                    watchdog: Watchdog::new(&store),
                     control: Arc::clone(control),
                 };
-                let cutoff = match options.overdue {
-                    OverdueAction::DropTenure => tenure.overdue().left_future(),
-                    OverdueAction::AwaitTenure => pending().right_future(),
-                };
-                let served = Box::pin(run_unless(cutoff, serve(tenure)));
-                let watched = run_unless(report_polls(&store, &session_ref, &options), served);
-                // Read `stop` now, before closing the session. Otherwise a resignation during
-                // the close would turn `Finished` into `Stopped`, and the loop would run the
-                // finished work again.
-                let end = match session_ref.run(watched).await {
-                    Ok(served) => TenureEnd::of_work(served.ok(), stop.is_raised()),
-                    Err(error) => TenureEnd::SessionFailed(error),
-                };
-
-                if let Some(held) = control.set_held(None) {
-                    held_for = store.now().since(held.since);
-                }
-                end
+                supervise(tenure, &mut serve).await
             }
         };
+        let held_for = control.end_role(&end.reason());
 
         // Decide first, so that the status shows an error while the session is still closing.
-        let next = decide_after(end, control, &mut retry);
+        let next = decide_after(end, control, &log, &mut retry);
         if let Ok(session) = opened {
-            // Closing the session releases the role. If closing fails, the backend revokes the
-            // lease later.
-            let _ = session.close().await;
+            release(&store, session).await;
         }
-        if let ControlFlow::Break(result) = next {
-            return result;
+        match next {
+            ControlFlow::Continue(()) => {}
+            ControlFlow::Break(Ok(value)) => return Ok(value),
+            ControlFlow::Break(Err(WorkFailure::Error(error))) => return Err(error),
+            ControlFlow::Break(Err(WorkFailure::Panic(panic))) => resume_unwind(panic),
         }
 
         let pause = pause(&store, retry.next_pause(held_for));
@@ -164,59 +186,155 @@ where
     Ok(T::default())
 }
 
+/// Runs a tenure until it returns, is overdue or loses its session.
+async fn supervise<F, T, E>(tenure: Tenure, serve: impl FnOnce(Tenure) -> F) -> TenureEnd<T, E>
+where
+    F: Future<Output = Result<T, TenureError<E>>>,
+{
+    let control = Arc::clone(&tenure.control);
+    let session_ref = tenure.session.session_ref().clone();
+    let watchdog = Arc::clone(&tenure.watchdog);
+    let stop = tenure.stop.clone();
+    let log = tenure.log.clone();
+    let store = &control.store;
+    let options = control.options();
+
+    let is_watched = options.stall_timeout.or(options.progress_timeout).is_some();
+    let _watchdog = is_watched.then(|| watchdog.start(&session_ref, &log));
+    let overdue = tenure.overdue();
+    let cutoff = async {
+        overdue.await;
+        match options.overdue {
+            OverdueAction::DropTenure if control.has_gained() => log.dropped_work(options.grace),
+            OverdueAction::DropTenure => {}
+            OverdueAction::AwaitTenure => contact_lost(store).await,
+        }
+    };
+    // Read `stop` when the work ends, before the session closes. Otherwise a resignation during the
+    // close would turn `Finished` into `Stopped`, and the loop would run the finished work again.
+    let served = run_unless(cutoff, serve(tenure));
+    let served = Box::pin(served.map(|served| TenureEnd::of_work(served.ok(), stop.cause())));
+    let watched = run_unless(report_polls(store, &watchdog, options.stall_timeout), served);
+    session_ref.run(watched).await.unwrap_or_else(|error| TenureEnd::Failed(error.into()))
+}
+
+impl<T, E> TenureEnd<T, E> {
+    /// Classifies how the work has ended. `result` is `None` if the work was dropped after a stop.
+    fn of_work(result: Option<Result<T, TenureError<E>>>, stop: Option<StopCause>) -> Self {
+        match (result, stop) {
+            (Some(Err(error)), _) => Self::Failed(error),
+            (Some(Ok(value)), None) => Self::Finished(value),
+            (Some(Ok(value)), Some(cause)) => Self::Stopped(cause, Some(value)),
+            (None, cause) => Self::Stopped(cause.expect("only a stop drops the work"), None),
+        }
+    }
+
+    /// Returns why the role has ended, for the log.
+    fn reason<K>(&self) -> String
+    where
+        E: WorkError<K>,
+    {
+        match self {
+            Self::Finished(_) => "the work has returned".to_owned(),
+            Self::Stopped(cause, _) => cause.describe().to_owned(),
+            Self::Failed(TenureError::Role(error)) => error.to_string(),
+            Self::Failed(TenureError::Work(failure)) => {
+                format!("the work has failed: {}", describe_failure(failure))
+            }
+        }
+    }
+}
+
+fn describe_failure<E: WorkError<K>, K>(failure: &WorkFailure<E>) -> String {
+    failure.text(|error| describe_error(error.as_error()))
+}
+
 /// Returns the result of the loop if it must end after this tenure. Otherwise reports any error.
 fn decide_after<T: Default, E: WorkError<K>, K>(
     end: TenureEnd<T, E>,
     control: &RoleControl,
+    log: &RoleLog,
     retry: &mut Retry,
-) -> ControlFlow<Result<T, E>> {
+) -> ControlFlow<Result<T, WorkFailure<E>>> {
+    let fail = |error: Error| ControlFlow::Break(Err(WorkFailure::Error(error.into())));
+    let is_stopped = control.loop_stop.is_raised();
     let mut returned = None;
     let error = match end {
         TenureEnd::Finished(value) => return ControlFlow::Break(Ok(value)),
-        TenureEnd::Stopped(value) => {
+        TenureEnd::Stopped(_, value) => {
             returned = value;
             None
         }
-        TenureEnd::WorkFailed(failure) => match find_store_error(failure.as_error()) {
-            Some(error) if !ends_loops(error.kind()) => Some(error),
-            _ => return ControlFlow::Break(Err(failure)),
-        },
-        TenureEnd::SessionFailed(error) => Some(error),
+        TenureEnd::Failed(TenureError::Role(error)) => Some(error),
+        TenureEnd::Failed(TenureError::Work(failure)) => {
+            if ends_loop(&failure, control.options().on_failure) {
+                return ControlFlow::Break(Err(failure));
+            }
+            let text = describe_failure(&failure);
+            if is_stopped {
+                log.failed_to_stop(&text);
+                return ControlFlow::Break(Ok(T::default()));
+            }
+            log.count_failure();
+            return retry.outlast(&text).map_or_else(fail, ControlFlow::Continue);
+        }
     };
     let error = control.take_tenure_error().or(error);
     if error.is_none() {
         retry.reset();
     }
-    let is_fatal = error.as_ref().is_some_and(|error| ends_loops(error.kind()));
-    if control.loop_stop.is_raised() && !is_fatal {
+    // A host that stops a loop may close its node before the loop has seen the stop.
+    let is_fatal = |error: &Error| ends_loops(error.kind()) && error.kind() != ErrorKind::Closed;
+    if is_stopped && !error.as_ref().is_some_and(is_fatal) {
         return ControlFlow::Break(Ok(returned.unwrap_or_default()));
     }
     let Some(error) = error else { return ControlFlow::Continue(()) };
-    match retry.check(error) {
-        Ok(()) => ControlFlow::Continue(()),
-        Err(error) => ControlFlow::Break(Err(error.into())),
+    retry.check(error).map_or_else(fail, ControlFlow::Continue)
+}
+
+/// Returns whether a failure of the work ends its loop. An error that the loop would outlast in its
+/// own requests never does, because an outage of the cluster would otherwise end all loops.
+fn ends_loop<E: WorkError<K>, K>(failure: &WorkFailure<E>, policy: FailurePolicy) -> bool {
+    match failure {
+        _ if policy == FailurePolicy::Retry => false,
+        WorkFailure::Error(error) => store_error_kind(error.as_error()).is_none_or(ends_loops),
+        WorkFailure::Panic(_) => true,
+    }
+}
+
+/// Releases the role by closing its session. Waits only while the cluster can respond.
+async fn release(store: &Store, session: Session) {
+    let session_ref = session.session_ref().clone();
+    // `select` polls the close first, which ends the session. If closing fails, the backend revokes
+    // the lease later.
+    if let Either::Right(_) = select(session.close(), pin!(contact_lost(store))).await {
+        session_ref.revoke_if_lost();
     }
 }
 
 fn check_options(options: &RoleOptions) -> Result<()> {
-    match options.stall_timeout {
-        Some(timeout) if timeout < MIN_STALL_TIMEOUT => Err(Error::invalid(format!(
-            "the stall timeout is too short: {timeout:?} (minimum {MIN_STALL_TIMEOUT:?})"
-        ))),
-        _ => Ok(()),
+    let timeouts = [("stall", options.stall_timeout), ("progress", options.progress_timeout)];
+    for (name, timeout) in timeouts {
+        if let Some(timeout) = timeout.filter(|timeout| *timeout < MIN_STALL_TIMEOUT) {
+            return Err(Error::invalid(format!(
+                "the {name} timeout is too short: {timeout:?} (minimum {MIN_STALL_TIMEOUT:?})"
+            )));
+        }
     }
+    Ok(())
 }
 
-/// Lets the node renew the session only while this future is polled. Completes only with an error.
-async fn report_polls(store: &Store, session_ref: &SessionRef, options: &RoleOptions) -> Error {
-    let Some(timeout) = options.stall_timeout else { return pending().await };
+/// Tells the watchdog that the loop is being polled. Completes only with an error.
+async fn report_polls(store: &Store, watchdog: &Arc<Watchdog>, timeout: Option<Duration>) -> Error {
+    let Some(timeout) = timeout else { return pending().await };
     // Allow one interval more than the timeout, because a stall can begin just before the next
     // report is due.
     let interval = timeout / 4;
+    let promise = watchdog.promise(timeout.saturating_add(interval), "the loop is not polled");
     loop {
-        session_ref.renew_for(timeout.saturating_add(interval));
         if let Err(error) = pause(store, interval).await {
             return error;
         }
+        promise.reporter().report();
     }
 }

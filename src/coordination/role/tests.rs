@@ -64,7 +64,7 @@ fn work_that_is_asked_to_stop_can_still_write() {
     });
     let mut role = role.until(stop.raised());
     assert!(poll_once(&mut role).is_none());
-    stop.raise();
+    stop.raise(StopCause::Stop);
     poll_once(&mut role).unwrap().unwrap();
     assert_eq!(store.delete("saved").wait().unwrap().deleted, 1);
     assert!(is_released(&store));
@@ -230,6 +230,8 @@ fn a_stall_timeout_has_a_minimum() {
     let error: Error = hold(MS * 99).unwrap_err();
     assert!(error.is_invalid() && error.to_string().contains("99ms (minimum 100ms)"), "{error}");
     hold(Duration::MAX).unwrap();
+    let hold = store.lock("l").hold(async |_| Ok::<_, Error>(())).progress_timeout(MS * 99);
+    assert!(hold.wait().unwrap_err().to_string().contains("the progress timeout is too short"));
 }
 
 /// REC-70

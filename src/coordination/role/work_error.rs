@@ -4,7 +4,7 @@ use std::error::Error as StdError;
 use std::iter;
 use std::ops::Deref;
 
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 
 /// An error type for the work of a [`RoleLoop`](crate::role::RoleLoop).
 ///
@@ -15,11 +15,11 @@ use crate::error::Error;
 ///
 /// The compiler infers `Kind`, which tells these cases apart.
 ///
-/// The loop [outlasts](crate::role#errors) most errors of this crate. It finds such an error among
-/// the [`source`](std::error::Error::source)s of the work's error, in its fields, and in a variant
-/// with `#[error(transparent)]`. An error that keeps only the text is the work's own, and ends the
-/// loop. So to give up after an error of the store, return its text, as in
-/// `anyhow::bail!("{error}")`.
+/// A loop that [ends on a failure](crate::role::RoleLoop::end_on_failure), as `hold` does by
+/// default, still [outlasts](crate::role#errors) most errors of this crate. It finds such an error
+/// among the [`source`](std::error::Error::source)s of the work's error, in its fields, and in a
+/// variant with `#[error(transparent)]`. An error that keeps only the text is the work's own. So to
+/// give up after an error of the store, return its text, as in `anyhow::bail!("{error}")`.
 ///
 /// ```no_run
 /// #[derive(Debug, thiserror::Error)]
@@ -69,9 +69,18 @@ macro_rules! impl_for_pointers {
 
 impl_for_pointers!(dyn StdError, dyn StdError + Send + Sync);
 
-/// Returns an error with the text of `failure`, if an error of this crate has caused `failure`.
-pub(super) fn find_store_error(failure: &(dyn StdError + 'static)) -> Option<Error> {
-    let causes = iter::successors(Some(failure), |cause| (*cause).source());
-    let kind = causes.clone().find_map(Error::kind_of)?;
-    Some(Error::new(kind, Vec::from_iter(causes.map(ToString::to_string)).join(": ")))
+/// Returns the kind of the error of this crate that has caused `failure`, if there is one.
+pub(super) fn store_error_kind(failure: &(dyn StdError + 'static)) -> Option<ErrorKind> {
+    causes(failure).find_map(Error::kind_of)
+}
+
+/// Returns the text of `failure`, followed by the texts of its causes.
+pub(super) fn describe_error(failure: &(dyn StdError + 'static)) -> String {
+    Vec::from_iter(causes(failure).map(ToString::to_string)).join(": ")
+}
+
+fn causes<'a>(
+    failure: &'a (dyn StdError + 'static),
+) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
+    iter::successors(Some(failure), |cause| (*cause).source())
 }

@@ -21,17 +21,20 @@ mod worker;
 
 use std::fmt;
 use std::future::Future;
+use std::marker::PhantomData;
 use std::ops::Deref;
 use std::task::Waker;
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::TryFutureExt;
 use twox_hash::XxHash3_64;
 
 use super::group::registered_name;
 use super::guard::LockGuard;
 use super::mirror::{Directory, DirectoryMirror};
 use super::name::ObjectName;
-use super::role::{RoleLoop, keep_role};
+use super::role::{RoleLoop, TenureError, keep_role};
 use crate::api::call::Call;
 use crate::api::retry::LoopMonitor;
 use crate::api::watch::{Next, Pull, PullResult, WatchEnd, WatchEndState, WatchIter, impl_stream};
@@ -106,6 +109,27 @@ impl Deref for Shard {
     }
 }
 
+/// A type parameter of the [`RoleLoop`] that [`Shards::run`] returns. It gives that loop the
+/// options for shards.
+///
+/// `E` is the error type of the work. It is part of the type so that the compiler can infer it from
+/// the function that runs the loop.
+#[derive(Debug)]
+pub struct ShardOptions<E>(PhantomData<fn() -> E>);
+
+/// The options of a [worker of shards](Shards::run).
+impl<F, E> RoleLoop<F, ShardOptions<E>> {
+    /// Gives up all shards if the work of one reports no progress for `timeout`.
+    ///
+    /// While it runs, the work of each shard must call
+    /// [`report_progress`](LockGuard::report_progress) at least once per `timeout`. Otherwise the
+    /// session of the worker is no longer renewed, as after a
+    /// [`stall_timeout`](Self::stall_timeout). The minimum is 100 ms.
+    pub fn progress_timeout(self, timeout: Duration) -> Self {
+        self.set_progress_timeout(timeout)
+    }
+}
+
 /// The owner of a shard, returned by [`Shards::owner`] and by an [`OwnerWatcher`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
@@ -137,7 +161,8 @@ impl Shards {
     /// session is lost, all work is dropped at once, and the worker begins again.
     ///
     /// If the work of a shard fails or panics, the worker logs that and keeps the shard. It runs
-    /// the work again after a pause that doubles from 100 ms to 5 s. Work that returns `Ok` does
+    /// the work again after a pause that doubles from 100 ms to 5 s. Three failures within five
+    /// minutes are an [alarm](crate::admin::AlarmKind::RoleFailing). Work that returns `Ok` does
     /// not run again while the worker keeps the shard. Neither case affects other shards.
     ///
     /// The work of all shards runs in the task of the loop, so it must not block. The work can pass
@@ -152,15 +177,16 @@ impl Shards {
         &self,
         worker: &str,
         work: F,
-    ) -> RoleLoop<impl Future<Output = Result<()>> + use<F, E>>
+    ) -> RoleLoop<impl Future<Output = Result<()>> + use<F, E>, ShardOptions<E>>
     where
         F: AsyncFn(Shard) -> Result<(), E> + Clone,
         E: fmt::Display,
     {
         let shards = self.clone();
         let name = worker.to_owned();
-        keep_role(&self.store, "shards", &self.name, (), move |tenure| {
+        keep_role(&self.store, "shards", &self.name, ShardOptions(PhantomData), move |tenure| {
             worker::serve(shards.clone(), name.clone(), tenure, work.clone())
+                .map_err(TenureError::Role)
         })
     }
 

@@ -1,19 +1,18 @@
 //! A worker's state for one shard that it owns, and the runs of the user's work for that shard.
 
 use std::fmt;
-use std::panic::AssertUnwindSafe;
 
-use futures_util::FutureExt;
 use futures_util::future::{AbortHandle, AbortRegistration, Abortable};
 
 use super::Shard;
 use crate::api::Fence;
 use crate::api::retry::Retry;
-use crate::base::application_code::panic_text;
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
 use crate::coordination::guard::LockGuard;
-use crate::coordination::role::StopSignal;
+use crate::coordination::role::{
+    Contained, ProgressPromise, RoleLog, StopCause, StopSignal, Tenure,
+};
 use crate::coordination::wait_queue::WaitQueueEntry;
 use crate::error::Result;
 
@@ -25,6 +24,7 @@ use crate::error::Result;
 /// A slot that has begun to stop never runs again, because the write that releases the shard may
 /// already be pending.
 pub(super) struct ShardSlot {
+    index: usize,
     /// The guard for the shard's owner key. Dropping this kind of guard releases nothing. The
     /// worker deletes the key itself.
     guard: LockGuard,
@@ -36,28 +36,39 @@ pub(super) struct ShardSlot {
     pub(super) due: Option<Instant>,
     started_at: Instant,
     retry: Retry,
+    log: RoleLog,
 }
 
 /// What the worker must do for a slot.
 pub(super) enum SlotAction {
     Wait,
+    /// The grace period has passed, and the slot has aborted the work.
+    Dropped,
     Start(ShardRun),
     Release,
 }
 
 impl ShardSlot {
-    pub(super) fn new(fence: Fence, now: Instant, retry: Retry) -> Self {
+    pub(super) fn new(
+        index: usize,
+        fence: Fence,
+        now: Instant,
+        retry: Retry,
+        log: RoleLog,
+    ) -> Self {
         let stop = StopSignal::default();
         let guard = LockGuard::for_work(WaitQueueEntry::from_fence(fence).into(), &stop);
-        Self { guard, stop, running: None, due: Some(now), started_at: now, retry }
+        log.gained_shard(index, guard.token());
+        Self { index, guard, stop, running: None, due: Some(now), started_at: now, retry, log }
     }
 
-    /// Asks the work to finish before `deadline`. Does nothing if the work was already asked to
-    /// stop.
-    pub(super) fn stop(&mut self, deadline: Instant) {
+    /// Asks the work to finish, and drops it at `deadline` if there is one.
+    ///
+    /// Does nothing if the work was already asked to stop.
+    pub(super) fn stop(&mut self, cause: StopCause, deadline: Option<Instant>) {
         if !self.stop.is_raised() {
-            self.due = Some(deadline);
-            self.stop.raise();
+            self.due = deadline;
+            self.stop.raise(cause);
         }
     }
 
@@ -67,7 +78,7 @@ impl ShardSlot {
     }
 
     /// Aborts the work if it is overdue or the shard is lost, and returns the worker's next action.
-    pub(super) fn advance(&mut self, now: Instant, index: usize) -> SlotAction {
+    pub(super) fn advance(&mut self, now: Instant, tenure: &Tenure) -> SlotAction {
         let is_lost = self.guard.is_lost();
         let is_due = self.due.is_some_and(|due| is_lost || due <= now);
         if is_due {
@@ -75,7 +86,11 @@ impl ShardSlot {
         }
 
         match &self.running {
-            Some(running) if is_lost || is_due => running.abort(),
+            Some(running) if is_lost => running.abort(),
+            Some(running) if is_due => {
+                running.abort();
+                return SlotAction::Dropped;
+            }
             None if is_lost || self.stop.is_raised() => {
                 self.due = None;
                 self.mark_lost();
@@ -86,8 +101,10 @@ impl ShardSlot {
                 self.running = Some(running);
                 self.started_at = now;
                 self.retry.clear_obstacle();
-                let shard = Shard { guard: self.guard.share(&self.stop), index };
-                return SlotAction::Start(ShardRun { shard, abort });
+                let promise = tenure.promise_progress();
+                let guard = self.guard.share(&self.stop, promise.as_ref());
+                let shard = Shard { guard, index: self.index };
+                return SlotAction::Start(ShardRun { shard, abort, promise });
             }
             _ => {}
         }
@@ -113,6 +130,8 @@ impl ShardSlot {
 impl Drop for ShardSlot {
     fn drop(&mut self) {
         self.mark_lost();
+        let reason = self.stop.cause().map_or("the shard was lost", StopCause::describe);
+        self.log.ended_shard(self.index, self.token(), reason);
     }
 }
 
@@ -120,6 +139,7 @@ impl Drop for ShardSlot {
 pub(super) struct ShardRun {
     shard: Shard,
     abort: AbortRegistration,
+    promise: Option<ProgressPromise>,
 }
 
 /// The end of a [`ShardRun`].
@@ -135,14 +155,12 @@ impl ShardRun {
         self,
         work: impl AsyncFnOnce(Shard) -> Result<(), E>,
     ) -> ShardRunEnd {
-        let index = self.shard.index;
-        let shard = self.shard;
-        let work = async move { work(shard).await.err().map(|error| format!("{error:#}")) };
-        let failure = match AssertUnwindSafe(Abortable::new(work, self.abort)).catch_unwind().await
-        {
-            Ok(unless_aborted) => unless_aborted.unwrap_or(None),
-            Err(panic) => Some(format!("the work panicked: {}", panic_text(&*panic))),
-        };
+        let Self { shard, abort, promise: _promise } = self;
+        let index = shard.index;
+        let work = async move { work(shard).await.map_err(|error| format!("{error:#}")) };
+        let unless_aborted = Abortable::new(Contained::new(work), abort).await;
+        let failure = unless_aborted.ok().and_then(Result::err);
+        let failure = failure.map(|failure| failure.text(String::clone));
         ShardRunEnd { index, failure }
     }
 }

@@ -26,11 +26,12 @@ use crate::api::{
     run_fenced,
 };
 use crate::base::ids::{LeaseId, Revision};
+use crate::base::log_limit::LogLimit;
 use crate::base::time::Instant;
 use crate::coordination::group::{newest_by_name, register};
 use crate::coordination::guard::LockGuard;
 use crate::coordination::mirror::DirectoryMirror;
-use crate::coordination::role::Tenure;
+use crate::coordination::role::{RoleLog, StopCause, Tenure};
 use crate::coordination::wait_queue::EnterOptions;
 use crate::error::{ErrorKind, Result};
 
@@ -47,6 +48,7 @@ pub(super) async fn serve<E: fmt::Display>(
 ) -> Result<()> {
     let mut worker = ShardWorker::start(&shards, name, &tenure).await?;
     tenure.begin(None);
+    let _warning = tenure.stop_before_expiry();
 
     let tenure = &tenure;
     let mut stop = Box::pin(tenure.stop.raised().fuse());
@@ -65,9 +67,12 @@ pub(super) async fn serve<E: fmt::Display>(
         }
         let has_reconciled = std::mem::take(&mut worker.is_outdated);
         if has_reconciled {
-            runs.extend(worker.reconcile()?.into_iter().map(|run| run.run(work.clone())));
+            runs.extend(worker.reconcile(tenure)?.into_iter().map(|run| run.run(work.clone())));
         }
         while let Poll::Ready(Some(end)) = runs.poll_next_unpin(context) {
+            if end.failure.is_some() {
+                tenure.log.count_failure();
+            }
             worker.finish(end);
         }
 
@@ -116,7 +121,10 @@ struct ShardWorker {
     keys: ShardKeys,
     name: String,
     session_ref: SessionRef,
-    grace: Duration,
+    /// Reports the gains and the ends of single shards.
+    shard_log: RoleLog,
+    /// Limits the warnings about dropped work, because many shards move together.
+    drop_log: LogLimit,
     /// The worker's registration key. `None` after the worker was asked to stop.
     registration: Option<LockGuard>,
     mirror: DirectoryMirror,
@@ -173,7 +181,8 @@ impl ShardWorker {
             store,
             keys,
             name,
-            grace: tenure.grace,
+            shard_log: RoleLog::new(&shards.store, "shard", &shards.name),
+            drop_log: LogLimit::default(),
             registration: Some(registration),
             mirror,
             plan: None,
@@ -231,7 +240,7 @@ impl ShardWorker {
     }
 
     /// Stops, releases and claims shards. Returns the work to start.
-    fn reconcile(&mut self) -> Result<Vec<ShardRun>> {
+    fn reconcile(&mut self, tenure: &Tenure) -> Result<Vec<ShardRun>> {
         let now = self.store.now();
         let lease = self.session_ref.lease();
         let ShardPlan { owners, is_assigned } = match self.plan.take() {
@@ -239,6 +248,7 @@ impl ShardWorker {
             None => self.new_plan()?,
         };
 
+        let leave_cause = tenure.stop.cause().filter(|_| self.registration.is_none());
         let mut runs = Vec::new();
         let mut releases = Vec::new();
         let mut claims = Vec::new();
@@ -250,7 +260,9 @@ impl ShardWorker {
                 let session_ref = self.session_ref.clone();
                 let key = self.keys.owner(index);
                 let fence = Fence::watched_by_holder(&self.store, session_ref, key, token)?;
-                self.slots[index] = Some(ShardSlot::new(fence, now, self.monitor.retry()));
+                let log = self.shard_log.clone();
+                self.slots[index] =
+                    Some(ShardSlot::new(index, fence, now, self.monitor.retry(), log));
             }
             let Some(slot) = &mut self.slots[index] else {
                 if is_assigned[index] && owner.is_none() {
@@ -262,11 +274,19 @@ impl ShardWorker {
             let is_owned = token == Some(slot.token());
             if !is_owned {
                 slot.mark_lost();
+            } else if let Some(cause) = leave_cause {
+                // The loop has one grace period for all shards.
+                slot.stop(cause, None);
             } else if !is_assigned[index] {
-                slot.stop(now.after(self.grace));
+                slot.stop(StopCause::Reassigned, Some(now.after(tenure.grace)));
             }
-            match slot.advance(now, index) {
+            match slot.advance(now, tenure) {
                 SlotAction::Wait => {}
+                SlotAction::Dropped => {
+                    if self.drop_log.allows(now) {
+                        tenure.log.dropped_work(tenure.grace);
+                    }
+                }
                 SlotAction::Start(run) => runs.push(run),
                 SlotAction::Release if is_owned => releases.push((index, slot.token())),
                 SlotAction::Release => {

@@ -11,6 +11,7 @@ use crate::api::tests::fake::stepping::{
     all_keys, open_session, poll_once, reserved, responding_node,
 };
 use crate::api::tests::fake::{FakeNode, MEMBER};
+use crate::base::role_records::RoleRecords;
 use crate::base::sync::wake_signal::WakeSignal;
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
@@ -107,6 +108,10 @@ impl Backend for FakeClient {
 
     fn lease_releases(&self) -> &LeaseReleases {
         self.node.lease_releases()
+    }
+
+    fn roles(&self) -> &RoleRecords {
+        self.node.roles()
     }
 
     fn info(&self) -> BackendInfo {

@@ -7,11 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{AnyCall, any};
-use crate::api::tests::fake::stepping::{notify_and_poll, open_session, responding_node};
+use crate::api::tests::fake::stepping::{all_keys, notify_and_poll, open_session, responding_node};
 use crate::api::tests::fake::{FakeNode, FakeResponse};
+use crate::base::alarm::AlarmKind;
 use crate::base::codec::{ByteReader, Encode};
-use crate::coordination::{Observed, RoleHandle, RoleLoop, WorkError};
+use crate::coordination::{HolderOptions, Observed, RoleHandle, RoleLoop, WorkError};
 use crate::error::{Error, ErrorKind, Result};
+use crate::requests::{Backend, Scheduler};
 use crate::{KeyRange, Store};
 
 /// The kinds that end a loop, by name.
@@ -223,7 +225,8 @@ enum ServiceError {
 /// Returns whether `lead` and `hold` end if their work returns the result of `fail`.
 fn ends_roles<E: WorkError<K>, K>(fail: impl Fn() -> E) -> bool {
     let (node, store) = responding_node();
-    let lead = settle(&node, &mut store.election("e").lead("", async |_| Err(fail())));
+    let lead =
+        settle(&node, &mut store.election("e").lead("", async |_| Err(fail())).end_on_failure());
     let hold = settle(&node, &mut store.lock("l").hold(async |_| Err::<(), _>(fail())));
     assert_eq!(lead.is_some(), hold.is_some());
     lead.is_some()
@@ -245,6 +248,109 @@ fn an_error_of_the_store_counts_alike_in_every_wrapper() {
         assert_eq!(results, [ends; 6], "{kind:?}");
         assert!(ends_roles(|| ServiceError::Own(error().to_string())), "{kind:?}");
     }
+}
+
+/// The ways in which work can fail.
+fn failures() -> Vec<Box<dyn Fn() -> anyhow::Error>> {
+    let of_store = all_kinds().map(|(kind, _)| {
+        Box::new(move || Error::new(kind, "broken").into()) as Box<dyn Fn() -> anyhow::Error>
+    });
+    let mut failures = Vec::from_iter(of_store);
+    failures.push(Box::new(|| anyhow::anyhow!("broken")));
+    failures.push(Box::new(|| panic!("broken")));
+    failures
+}
+
+/// Checks that a loop whose work always fails releases its role, reports, and tries again.
+fn check_retries<F, T>(node: &FakeNode, store: &Store, mut role: RoleLoop<F, HolderOptions>)
+where
+    F: Future<Output = anyhow::Result<T>>,
+{
+    let handle = role.handle();
+    for gains in 1..=3 {
+        assert!(alarm_kinds(node).is_empty());
+        assert!(settle(node, &mut role).is_none());
+        let status = handle.status();
+        assert!(status.obstacle.unwrap().contains("broken") && !status.is_held);
+        assert_eq!((status.gains, all_keys(store).len()), (gains, 0));
+        node.advance_clock(PAUSE);
+    }
+    assert_eq!(alarm_kinds(node), [AlarmKind::RoleFailing]);
+    handle.stop();
+    assert!(settle(node, &mut role).unwrap().is_ok());
+}
+
+/// REC-44, ALM-13
+#[test]
+fn no_failure_of_the_work_ends_a_leader_or_a_holder_that_retries() {
+    for fail in failures() {
+        let (node, store) = responding_node();
+        check_retries(&node, &store, store.election("e").lead("", async |_| Err(fail())));
+        let (node, store) = responding_node();
+        let hold = store.lock("l").hold(async |_| Err::<(), _>(fail()));
+        check_retries(&node, &store, hold.retry_on_failure());
+    }
+}
+
+/// REC-44
+#[test]
+fn the_option_to_end_wins_in_any_order() {
+    let (node, store) = responding_node();
+    let hold = || store.lock("l").hold(async |_| Err::<(), _>(Error::invalid("broken")));
+    for mut hold in
+        [hold().end_on_failure().retry_on_failure(), hold().retry_on_failure().end_on_failure()]
+    {
+        assert!(settle(&node, &mut hold).unwrap().unwrap_err().is_invalid());
+    }
+}
+
+struct PanicOnDrop;
+
+impl Drop for PanicOnDrop {
+    fn drop(&mut self) {
+        panic!("a bug in a destructor");
+    }
+}
+
+/// REC-44
+#[test]
+fn a_panic_while_work_is_dropped_ends_no_loop() {
+    async fn stuck<G>(_: G) -> Result<()> {
+        let _resource = PanicOnDrop;
+        pending().await
+    }
+    let loops: [StartLoop; 4] = [
+        |store| role(store.election("e").lead("", stuck)),
+        |store| role(store.lock("l").hold(stuck)),
+        |store| role(store.queue("q").work(stuck)),
+        |store| role(store.shards("s", 2).run("one", stuck)),
+    ];
+    for start in loops {
+        let (node, store) = responding_node();
+        store.queue("q").enqueue("").wait().unwrap();
+        let mut running = start(&store);
+        assert!(settle(&node, &mut running.future).is_none());
+        running.handle.resign();
+        for _ in 0..6 {
+            assert!(settle(&node, &mut running.future).is_none());
+            node.advance_clock(PAUSE);
+        }
+        assert!(settle(&node, &mut running.future).is_none());
+        assert_eq!(running.handle.status().gains, 2);
+    }
+}
+
+/// REC-69, ALM-13
+#[test]
+fn failing_shards_are_an_alarm() {
+    let (node, store) = responding_node();
+    let mut shards = store.shards("s", 3).run("one", async |_| Err("broken"));
+    assert!(settle(&node, &mut shards).is_none());
+    assert_eq!(alarm_kinds(&node), [AlarmKind::RoleFailing]);
+}
+
+fn alarm_kinds(node: &FakeNode) -> Vec<AlarmKind> {
+    node.roles().alarms(node.now(), |_| true).iter().map(|alarm| alarm.kind).collect()
 }
 
 /// REC-70

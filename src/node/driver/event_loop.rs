@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::base::application_code::contain_panics;
 use crate::base::ids::Revision;
@@ -60,6 +61,13 @@ pub struct Driver {
     timers: Timers<Instant>,
     /// The timers of loops, which do not count toward the limit of `timers`.
     pauses: Timers<Instant>,
+    /// The loops that wait for a loss of contact.
+    contact_watchers: Timers<()>,
+    /// The last iteration in which the node had [contact](Core::has_contact).
+    connected_at: Instant,
+    /// How long a node may be disconnected before it has lost contact. It notices a missing Raft
+    /// leader within two election timeouts, and an ordinary election ends soon after that.
+    max_disconnection: Duration,
     /// Callers that wait for the member list to reach a version. The version takes the place of a
     /// timer's deadline.
     member_watchers: Timers<u64>,
@@ -104,6 +112,9 @@ impl Driver {
             lookups: VecDeque::new(),
             timers: Timers::default(),
             pauses: Timers::default(),
+            contact_watchers: Timers::default(),
+            connected_at: Instant::default(),
+            max_disconnection: limits.election_timeout / 2,
             member_watchers: Timers::default(),
             attribute_watchers: Timers::default(),
             job_waiters: JobWaiters::new(limits.election_timeout),
@@ -194,6 +205,13 @@ impl Driver {
             .or_else(|| self.attribute_watchers.take_expired(attributes_version))
         {
             self.responses.push(PendingRequest::timer(timer), Response::Done);
+        }
+        if self.core.has_contact() {
+            self.connected_at = now;
+        } else if now.since(self.connected_at) >= self.max_disconnection {
+            for watcher in self.contact_watchers.take_all() {
+                self.responses.push(PendingRequest::timer(watcher), Response::Done);
+            }
         }
         let arrivals = self.core.jobs_mut().take_arrivals();
         for waiter in self.job_waiters.end_iteration(now, arrivals, self.core.machine()) {
@@ -292,6 +310,7 @@ impl Driver {
             .timers
             .take_all()
             .chain(self.pauses.take_all())
+            .chain(self.contact_watchers.take_all())
             .chain(self.member_watchers.take_all())
             .chain(self.attribute_watchers.take_all())
             .chain(self.job_waiters.take_all());
@@ -393,6 +412,7 @@ impl Driver {
                     deadline,
                 })
             }
+            Request::BeginStop => Input::Request(RequestInput::BeginStop { request_id }),
             Request::EndSessions => Input::Request(RequestInput::EndSessions { request_id }),
             Request::Transfer(to) => {
                 Input::Replica(ReplicaInput::TransferLeadership { request_id, to: *to, deadline })
@@ -407,6 +427,10 @@ impl Driver {
             }
             Request::Pause => {
                 self.pauses.add_unlimited(deadline, pending.response);
+                return None;
+            }
+            Request::ContactLoss => {
+                self.contact_watchers.add_unlimited((), pending.response);
                 return None;
             }
             Request::Timer | Request::MembersChanged(_) | Request::AttributesChanged(_) => {

@@ -95,7 +95,7 @@ impl PendingRequest {
     }
 
     pub fn is_timer(&self) -> bool {
-        matches!(self.request, Request::Timer | Request::Pause)
+        matches!(self.request, Request::Timer) || self.request.is_wait_of_loop()
     }
 
     pub fn deadline(&self) -> Instant {
@@ -182,9 +182,11 @@ impl Mailbox {
         // them only once when it closes, or once per watcher or loop.
         let is_limited = !matches!(
             request,
-            Request::EndSessions
+            Request::BeginStop
+                | Request::EndSessions
                 | Request::Leave
                 | Request::Pause
+                | Request::ContactLoss
                 | Request::Values { is_limited: false, .. }
         );
         let has_reserve = || match &request {
@@ -224,8 +226,7 @@ impl Mailbox {
             *payload = copy;
         }
 
-        // A pause takes no room from the requests of callers.
-        if !matches!(request, Request::Pause) {
+        if !request.is_wait_of_loop() {
             self.pending.fetch_add(1, Ordering::Relaxed);
             #[cfg(any(test, feature = "internals"))]
             if !is_limited {

@@ -10,7 +10,9 @@ use metrics::{Counter, Gauge, Histogram, KeyName, SharedString, Unit};
 use self::recorder::TextRecorder;
 use super::*;
 use crate::api::Store;
-use crate::client::metrics_publisher::{CLIENTS, CLIENTS_DESCRIPTION, ClientGauge};
+use crate::base::role_metrics;
+use crate::base::role_records::RoleRecords;
+use crate::client::metrics_publisher::{CLIENTS, CLIENTS_DESCRIPTION, ClientMetrics};
 use crate::config::Config;
 use crate::node::{LocalNetwork, Node};
 use crate::requests::{Backend, ConnectionState, LocalData};
@@ -63,10 +65,10 @@ fn a_node_publishes_all_metrics() {
         let text = recorder.render();
         let expected = [
             ("quorate_up", "1"),
-            ("quorate_is_leader", "1"),
+            ("quorate_raft_is_leader", "1"),
             ("quorate_revision", "3"),
             ("quorate_keys", "1"),
-            ("quorate_leader_changes_total", "1"),
+            ("quorate_raft_leader_changes_total", "1"),
             ("quorate_write_duration_seconds_count", "2"),
         ];
         for (name, expected) in expected {
@@ -89,9 +91,9 @@ fn a_node_publishes_all_metrics() {
         let text = recorder.render();
         let expected = [
             ("quorate_up", "0"),
-            ("quorate_is_leader", "0"),
-            ("quorate_has_leader", "0"),
-            ("quorate_leader_changes_total", "1"),
+            ("quorate_raft_is_leader", "0"),
+            ("quorate_raft_has_leader", "0"),
+            ("quorate_raft_leader_changes_total", "1"),
             ("quorate_write_duration_seconds_count", "2"),
         ];
         for (name, expected) in expected {
@@ -260,15 +262,74 @@ fn a_client_counts_in_the_gauge_of_its_state() {
         series.map(|name| value(&recorder.render(), &name).to_owned())
     };
     metrics::with_local_recorder(&recorder, || {
-        let mut gauge = ClientGauge::default();
+        let mut gauge = ClientMetrics::default();
+        let roles = RoleRecords::default();
         let start = Instant::default();
         let since = crate::base::clock::MonotonicClock::start().system_time(start);
         let refused = ConnectionState::Refused { since, reason: String::new() };
-        gauge.publish_if_due(start, || ConnectionState::Connected);
-        gauge.publish_if_due(start.after(INTERVAL), || refused);
+        gauge.publish(start, ClusterId::new(1), &ConnectionState::Connected, &roles);
+        gauge.publish(start, ClusterId::new(1), &refused, &roles);
         assert_eq!(counts(), ["0", "1"]);
         drop(gauge);
         assert_eq!(counts(), ["0", "0"]);
+    });
+}
+
+/// REC-75
+#[test]
+fn a_node_publishes_its_roles() {
+    let node = ThreadlessNode::lead();
+    let recorder = TextRecorder::default();
+    let mut publisher = MetricsPublisher::new(&node.shared);
+    let record = node.store().scoped("eu/").role_record("election", b"cron", b"");
+    let cluster = node.shared.ids.cluster();
+    let labels =
+        format!("{{cluster=\"{cluster}\",member=\"a\",kind=\"election\",name=\"eu/cron\"}}");
+    // The application installs its recorder after the first publication.
+    record.on_gained();
+    publisher.publish();
+    let mut publish = || {
+        metrics::with_local_recorder(&recorder, || publisher.publish());
+        let names =
+            ["quorate_roles_held", "quorate_role_gains_total", "quorate_role_failures_total"];
+        names.map(|name| value(&recorder.render(), &format!("{name}{labels}")).to_owned())
+    };
+    assert_eq!(publish(), ["1", "0", "0"]);
+    assert_eq!(publish(), ["1", "0", "0"]);
+    record.on_failed(Instant::default());
+    record.on_ended();
+    assert_eq!(publish(), ["0", "0", "1"]);
+    record.on_gained();
+    node.shared.signal_shutdown();
+    assert_eq!(publish(), ["0", "1", "1"]);
+}
+
+/// ALM-13
+#[test]
+fn the_clients_of_a_process_add_up_their_roles_and_alarms() {
+    let recorder = TextRecorder::default();
+    let now = Instant::default();
+    let cluster = ClusterId::new(1);
+    let counts = || {
+        let alarm = alarm_series(cluster, "", AlarmKind::RoleStalled);
+        ["quorate_roles_held", &alarm].map(|name| value(&recorder.render(), name).to_owned())
+    };
+    metrics::with_local_recorder(&recorder, || {
+        let [first, second] = [true, false].map(|is_stalled| {
+            let roles = RoleRecords::default();
+            let record = roles.get("lock", b"l", b"");
+            record.on_gained();
+            if is_stalled {
+                record.on_stalled();
+            }
+            let mut metrics = ClientMetrics::default();
+            metrics.publish(now, cluster, &ConnectionState::Connected, &roles);
+            metrics
+        });
+        assert_eq!(counts(), ["2", "1"]);
+        drop(first);
+        assert_eq!(counts(), ["1", "0"]);
+        drop(second);
     });
 }
 
@@ -321,11 +382,15 @@ fn documented_rows() -> Vec<String> {
     ];
     let queues =
         queues.map(|((name, text), label, kind)| format!("| `{name}{label}` | {kind} | {text} |"));
+    let held = format!("| `{}` | gauge | {} |", role_metrics::HELD, role_metrics::HELD_DESCRIPTION);
+    let roles =
+        role_metrics::COUNTERS.map(|(name, text, _)| format!("| `{name}` | counter | {text} |"));
     gauges
         .chain([alarms])
         .chain(counters)
         .chain(histograms)
-        .chain([clients])
+        .chain([clients, held])
+        .chain(roles)
         .chain(queues)
         .collect()
 }

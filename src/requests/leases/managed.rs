@@ -47,6 +47,20 @@ pub fn deadline(requested_at: Instant, ttl: Duration) -> Instant {
     requested_at.after(ttl.saturating_sub(margin(ttl)))
 }
 
+/// Returns how long before the deadline of a session its work is asked to stop.
+pub fn warning_time(ttl: Duration) -> Duration {
+    ttl / 8
+}
+
+/// Returns how much earlier than after a third of its TTL a session must be renewed.
+///
+/// A renewal outlasts an ordinary change of the Raft leader if it has two thirds of the minimum
+/// TTL. That time must end before the work is [warned](warning_time), which concerns only TTLs
+/// near the minimum.
+pub fn renewal_advance(ttl: Duration, min_ttl: Duration) -> Duration {
+    (min_ttl / 3 * 2 + warning_time(ttl)).saturating_sub(ttl / 3 * 2)
+}
+
 /// A request to manage a lease, which means to renew it in the background.
 #[derive(Debug, Default)]
 pub struct LeaseOpening {
@@ -58,6 +72,8 @@ pub struct LeaseOpening {
     pub scope: Bytes,
     /// Whether a new lease is tied to this process.
     pub is_tied: bool,
+    /// How much earlier than usual each renewal is due: see [`renewal_advance`].
+    pub renewal_advance: Duration,
 }
 
 /// The result of a [`LeaseOpening`].
@@ -117,9 +133,8 @@ pub struct ManagedLease {
     /// The deadline in nanoseconds. The bit [`ENDED`] is set when the lease ends. Only then can the
     /// deadline move back.
     deadline: AtomicU64,
-    /// The time, in nanoseconds, at which the holder starts to count as stalled. The agent then
-    /// suspends the renewals. The holder moves this time forward with `renew_until`.
-    stalled_at: AtomicU64,
+    /// Whether the holder has stalled. The agent then suspends the renewals.
+    is_stalled: AtomicBool,
     /// The tasks that wait for the end of the lease.
     pub wakers: Arc<WakerSet>,
     pub releases: Arc<LeaseReleases>,
@@ -330,7 +345,7 @@ impl ManagedLease {
             ttl,
             is_tied: false,
             deadline: AtomicU64::new(deadline_nanos(deadline)),
-            stalled_at: AtomicU64::new(u64::MAX),
+            is_stalled: AtomicBool::new(false),
             wakers: Arc::default(),
             releases: Arc::clone(releases),
         }
@@ -362,15 +377,14 @@ impl ManagedLease {
         self.releases.is_closed()
     }
 
-    /// Lets the agent renew the lease until `stalled_at`. The holder calls this again to move that
-    /// time forward.
-    pub fn renew_until(&self, stalled_at: Instant) {
-        self.stalled_at.store(stalled_at.nanos(), Ordering::SeqCst);
+    /// Suspends or resumes the renewals.
+    pub fn set_stalled(&self, is_stalled: bool) {
+        self.is_stalled.store(is_stalled, Ordering::SeqCst);
     }
 
     /// Returns whether the renewals are suspended.
-    pub fn is_stalled(&self, now: Instant) -> bool {
-        now.nanos() >= self.stalled_at.load(Ordering::SeqCst)
+    pub fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Ordering::SeqCst)
     }
 
     /// Extends the deadline after a renewal. Returns false if the lease has already ended.

@@ -366,7 +366,7 @@ impl LeaseAgent {
     fn manage(
         &mut self,
         response: CommandResponse,
-        LeaseOpening { adopted, scope, is_tied, .. }: LeaseOpening,
+        LeaseOpening { adopted, scope, is_tied, renewal_advance, .. }: LeaseOpening,
         requested_at: Instant,
     ) -> LeaseOpened {
         let (id, terms) = match (response, adopted) {
@@ -381,7 +381,7 @@ impl LeaseAgent {
         let Some(terms) = terms else {
             return LeaseOpened::Failed(CommandResponse::Rejected(Rejection::LeaseNotFound(id)));
         };
-        let managed = self.managed.add(id, terms, requested_at, &self.releases);
+        let managed = self.managed.add(id, terms, requested_at, renewal_advance, &self.releases);
         LeaseOpened::Managed(if adopted.is_some() {
             UnclaimedLease::adopted(managed)
         } else {

@@ -1,9 +1,9 @@
 //! The timers by which the agent renews managed leases, without a thread for each lease.
 //!
-//! Each managed lease has one timer. The timer expires when the next renewal is due, a third of the
-//! TTL after the previous renewal was requested. While a renewal is in flight, the timer expires at
-//! the lease's deadline. Renewal times are rounded down to multiples of a common interval, so that
-//! leases that are due at about the same time are renewed by one log entry.
+//! Each managed lease has one timer. The timer expires when the next renewal is due, at most a
+//! third of the TTL after the previous renewal was requested. While a renewal is in flight, the
+//! timer expires at the lease's deadline. Renewal times are rounded down to multiples of a common
+//! interval, so that leases that are due at about the same time are renewed by one log entry.
 //!
 //! ```text
 //!   intervals  |   |   |   |   |   |   |   |   |   |   |
@@ -59,6 +59,8 @@ struct ScheduledLease {
     lease: Arc<ManagedLease>,
     /// The time under which the lease is listed in [`ManagedLeases::due`].
     due: Instant,
+    /// The time from the request of one renewal to the next.
+    interval: Duration,
 }
 
 /// The action for a managed lease that is due.
@@ -110,6 +112,7 @@ impl ManagedLeases {
         id: LeaseId,
         terms: LeaseTerms,
         requested_at: Instant,
+        renewal_advance: Duration,
         releases: &Arc<LeaseReleases>,
     ) -> Arc<ManagedLease> {
         self.last_number += 1;
@@ -121,22 +124,28 @@ impl ManagedLeases {
         managed.is_tied = terms.is_tied;
         let managed = Arc::new(managed);
 
-        let next_due = self.next_renewal(&managed, requested_at);
-        self.leases
-            .insert((id, number), ScheduledLease { lease: Arc::clone(&managed), due: next_due });
-        self.due.insert((next_due, (id, number)));
+        let interval = (ttl / RENEWALS_PER_TTL).saturating_sub(renewal_advance);
+        let due = self.next_renewal(&managed, requested_at, interval);
+        let scheduled = ScheduledLease { lease: Arc::clone(&managed), due, interval };
+        self.leases.insert((id, number), scheduled);
+        self.due.insert((due, (id, number)));
         assert_eq!(self.due.len(), self.leases.len(), "each managed lease has one timer");
         managed
     }
 
-    /// Returns the time of the next renewal, a third of the TTL after `requested_at`.
+    /// Returns the time of the next renewal, `interval` after `requested_at`.
     ///
     /// The time is rounded down to a multiple of `batch_interval`, if the rounded time is still
     /// after `requested_at`.
-    fn next_renewal(&self, lease: &ManagedLease, requested_at: Instant) -> Instant {
-        let at = requested_at.after(lease.ttl() / RENEWALS_PER_TTL);
-        let interval = nanos(self.batch_interval).max(1);
-        let rounded = Instant::from_nanos(at.nanos() / interval * interval);
+    fn next_renewal(
+        &self,
+        lease: &ManagedLease,
+        requested_at: Instant,
+        interval: Duration,
+    ) -> Instant {
+        let at = requested_at.after(interval);
+        let step = nanos(self.batch_interval).max(1);
+        let rounded = Instant::from_nanos(at.nanos() / step * step);
         let at = if rounded > requested_at { rounded } else { at };
         at.min(lease.deadline())
     }
@@ -151,7 +160,7 @@ impl ManagedLeases {
         }
         let managed_id = lease.id();
         let deadline = lease.deadline();
-        if lease.is_stalled(now) {
+        if lease.is_stalled() {
             // Stop renewing the lease but do not revoke it, because the holder may rely on the
             // lease until its deadline.
             let check_at = now.after(lease.ttl() / STALL_CHECKS_PER_TTL).min(deadline);
@@ -172,11 +181,11 @@ impl ManagedLeases {
         requested_at: Instant,
         now: Instant,
     ) -> Option<Arc<ManagedLease>> {
-        let ScheduledLease { lease, .. } = self.leases.get(&(id, number))?;
+        let ScheduledLease { lease, interval, .. } = self.leases.get(&(id, number))?;
         if !lease.extend(now, deadline(requested_at, lease.ttl())) {
             return self.remove(id, number);
         }
-        let next = self.next_renewal(lease, requested_at);
+        let next = self.next_renewal(lease, requested_at, *interval);
         self.reschedule((id, number), next);
         None
     }
@@ -193,10 +202,9 @@ impl ManagedLeases {
     /// is already in flight.
     pub fn renew_tied(&mut self, now: Instant) {
         // While a renewal is in flight, the timer of its lease is set to the deadline.
-        let waiting = self
-            .leases
-            .iter()
-            .filter(|(_, ScheduledLease { lease, due })| lease.is_tied && *due < lease.deadline());
+        let waiting = self.leases.iter().filter(|(_, ScheduledLease { lease, due, .. })| {
+            lease.is_tied && *due < lease.deadline()
+        });
         for key in waiting.map(|(key, _)| *key).collect::<Vec<_>>() {
             self.reschedule(key, now);
         }
@@ -242,7 +250,7 @@ impl ManagedLeases {
 
     /// Stops managing a lease for one holder.
     pub fn remove(&mut self, id: LeaseId, number: u64) -> Option<Arc<ManagedLease>> {
-        let ScheduledLease { lease, due } = self.leases.remove(&(id, number))?;
+        let ScheduledLease { lease, due, .. } = self.leases.remove(&(id, number))?;
         self.due.remove(&(due, (id, number)));
         Some(lease)
     }

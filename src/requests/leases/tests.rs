@@ -30,7 +30,7 @@ fn terms() -> LeaseTerms {
 }
 
 fn manage(leases: &mut LeaseAgent, now: Instant) -> Arc<ManagedLease> {
-    leases.managed.add(LeaseId::new(7), terms(), now, &leases.releases)
+    leases.managed.add(LeaseId::new(7), terms(), now, Duration::ZERO, &leases.releases)
 }
 
 /// LSE-26

@@ -11,7 +11,7 @@ use crate::state_machine::queue::{
 };
 use crate::state_machine::reserved::ReservedKind;
 use crate::state_machine::txn::{CompareCondition, CompareOperator, CompareTarget};
-use crate::state_machine::{Announcement, Candidacy, ClientStamp, InviteCommand};
+use crate::state_machine::{Announcement, Candidacy, ClientStamp, InviteCommand, StopStage};
 use crate::testing::effort::proptest_cases;
 
 fn origin() -> Origin {
@@ -241,7 +241,11 @@ fn member_samples() -> Vec<Command> {
             formats: FormatRange::new(Format::FIRST, Format::FIRST.next()).unwrap(),
             address: None,
             version: text(),
-            candidacy: Candidacy { zone: Some(text()), never_votes: true, is_closing: false },
+            candidacy: Candidacy {
+                zone: Some(text()),
+                never_votes: true,
+                stop_stage: StopStage::Running,
+            },
         })),
         Command::Announce(Box::new(Announcement {
             formats: FormatRange::default(),

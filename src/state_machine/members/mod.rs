@@ -86,15 +86,31 @@ impl_encode!(struct Member {
 pub struct Candidacy {
     pub zone: Option<String>,
     pub never_votes: bool,
-    /// Whether the member's node is closing, or has closed.
-    pub is_closing: bool,
+    pub stop_stage: StopStage,
 }
 
-impl_encode!(struct Candidacy { zone, never_votes, is_closing });
+impl_encode!(struct Candidacy { zone, never_votes, stop_stage });
+
+/// How far the process of a member has come in an orderly stop. Within a boot, it only advances.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StopStage {
+    #[default]
+    Running,
+    /// The application finishes its work, for which it needs a quorum.
+    Finishing,
+    /// The node is closing, or has closed.
+    Closing,
+}
+
+impl_encode!(enum StopStage { 0: Running, 1: Closing, 2: Finishing });
 
 impl Candidacy {
     pub fn is_willing(&self) -> bool {
-        !self.never_votes && !self.is_closing
+        !self.never_votes && !self.is_closing()
+    }
+
+    pub fn is_closing(&self) -> bool {
+        self.stop_stage == StopStage::Closing
     }
 }
 
@@ -224,13 +240,14 @@ impl Membership {
         }
     }
 
-    /// Records a member's announcement that it has started, or that it is closing.
+    /// Records a member's announcement that it has started, or that it is stopping.
     pub(super) fn announce(&mut self, origin: &Origin, announced: Announcement, index: Index) {
         let Some(member) = self.by_id.get_mut(&origin.node) else { return };
         let Announcement { address, version, formats, mut candidacy } = announced;
-        // Keep `is_closing` once it is set for this boot, because the start announcement can enter
-        // the log after the closing announcement.
-        candidacy.is_closing |= member.candidacy.is_closing && member.boot == origin.boot;
+        // The announcements of one boot can enter the log in any order.
+        if member.boot == origin.boot {
+            candidacy.stop_stage = candidacy.stop_stage.max(member.candidacy.stop_stage);
+        }
         let address = address.unwrap_or_else(|| member.address.clone());
         let new = Member { address, version, formats: Some(formats), candidacy, ..member.clone() };
         // A restarted standby counts as a change, even if its fields are equal, because the
@@ -292,7 +309,7 @@ impl Membership {
         let is_promoted =
             self.pending().is_some_and(|pending| pending.change.promoted().contains(&member.id));
         let is_final = if member.learner {
-            member.stays_learner || (member.is_standby && !member.candidacy.is_closing)
+            member.stays_learner || (member.is_standby && !member.candidacy.is_closing())
         } else {
             member.replaces.is_none()
         };

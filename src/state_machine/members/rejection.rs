@@ -34,11 +34,11 @@ pub enum MemberRejection {
     NoQuorum(Vec<String>),
     #[error("the other voters have no quorum without member {0:?}: add a voter first")]
     Indispensable(String),
-    #[error("learner {0:?} has not caught up with the leader: start it, and retry later")]
+    #[error("learner {0:?} has not caught up with the Raft leader: start it, and retry later")]
     NotCaughtUp(String),
     #[error("member {name:?} has not responded at the address {address:?}: start it there first")]
     NoResponse { name: String, address: String },
-    #[error("the leader could not carry out the change in time: retry")]
+    #[error("the Raft leader could not carry out the change in time: retry")]
     TimedOut,
     #[error("member {0:?} is set never to vote: restart it with may_vote(true) first")]
     NeverVotes(String),

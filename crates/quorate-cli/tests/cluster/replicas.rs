@@ -2,6 +2,9 @@
 
 #![expect(clippy::print_stdout, reason = "a replica reports to its test")]
 
+#[path = "replicas/roles.rs"]
+mod roles;
+
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::os::unix::fs::PermissionsExt;
@@ -24,6 +27,9 @@ async fn process() -> anyhow::Result<()> {
     if kind == "client" {
         quorate_tcp::connect_from_env().await?.put("from", "worker").await?;
         return Ok(());
+    }
+    if kind == "scheduler" {
+        return roles::scheduler().await;
     }
     // Spawning shows that the futures are `Send`.
     tokio::spawn(replica()).await?

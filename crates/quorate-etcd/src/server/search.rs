@@ -18,7 +18,7 @@ const JOIN_TIMEOUTS: usize = 60;
 /// and the second that a leader refuses the node. `Status` reports these cases only as text, so
 /// tests check that both prefixes still match.
 const WAITING_OBSTACLE: &str = "a new cluster needs";
-const REFUSED_OBSTACLE: &str = "the leader of cluster";
+const REFUSED_OBSTACLE: &str = "the Raft leader of cluster";
 
 /// Waits until the node has founded or joined a cluster. Fails if it cannot join a running one.
 pub(super) async fn wait_for_cluster(node: &Node, settings: &ServerSettings) -> Result<()> {

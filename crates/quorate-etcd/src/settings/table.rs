@@ -105,7 +105,7 @@ pub(crate) const SERVER: &[Setting] = &[
     refused("proxy", "off", "use `quorate-etcd gateway start`"),
     // Timers and limits
     text("heartbeat-interval", "100", "milliseconds between heartbeats"),
-    text("election-timeout", "1000", "milliseconds without a leader before an election"),
+    text("election-timeout", "1000", "milliseconds without a Raft leader before an election"),
     text("snapshot-count", "100000", "log entries between snapshots"),
     text("max-format", "255", "keeps the format of the cluster from rising above this number"),
     text("max-snapshots", "2", "snapshots to keep; 0 means the limit of 100"),

@@ -32,7 +32,7 @@ pub struct ObserverHistory {
     /// The first state that the observer returns must not be older than this revision.
     since: Revision,
     /// The states, in the order in which the observer returned them. `None` means that the observer
-    /// reported skipped changes.
+    /// reported that the leader is unknown.
     states: Vec<Option<ObservedLeader>>,
 }
 
@@ -41,7 +41,7 @@ impl ObserverHistory {
         Self { directory, since, states: Vec::new() }
     }
 
-    /// Adds a state, or `None` for a report of skipped changes.
+    /// Adds a state, or `None` if the leader is unknown.
     pub fn push(&mut self, state: Option<ObservedLeader>) {
         self.states.push(state);
     }
@@ -55,7 +55,9 @@ impl ObserverHistory {
     pub fn check(&self, model: &Model) -> CheckOutcome {
         let all = leader_changes(model, &self.directory);
         let mut from = all.partition_point(|(at, _)| *at <= self.since).saturating_sub(1);
-        for segment in self.states.split(Option::is_none) {
+        // The history may end before the observer knows the leader again.
+        let states = self.states.strip_suffix(&[None]).unwrap_or(&self.states);
+        for segment in states.split(Option::is_none) {
             let seen: Vec<&ObservedLeader> = segment.iter().flatten().collect();
             let later = all.get(from..).unwrap_or_default();
             let matches = |part: &[(Revision, ObservedLeader)]| {
@@ -70,7 +72,7 @@ impl ObserverHistory {
                      which is not a consecutive part of {later:?}"
                 ));
             };
-            // After skipped changes, the observer may return the same state again.
+            // After a gap, the observer may return the same state again.
             from += position + seen.len() - 1;
         }
         Ok(())

@@ -265,7 +265,7 @@ fn check_candidates(members: &Membership) -> CheckOutcome {
     let fresh = members.pending().filter(|pending| pending.requested_at > members.version());
     let promoted = fresh.into_iter().flat_map(|pending| pending.change.promoted());
     let mut chosen = promoted.filter_map(|id| members.get(*id));
-    match chosen.find(|member| member.candidacy.never_votes || member.candidacy.is_closing) {
+    match chosen.find(|member| member.candidacy.never_votes || member.candidacy.is_closing()) {
         Some(member) => Err(format!("invariant 18: the leader gives a vote to {member:?}")),
         None => Ok(()),
     }

@@ -85,6 +85,11 @@ impl Cluster {
         self.shared.world.lock().join(name, address)
     }
 
+    /// Announces the stop of a member like [`Node::begin_stop`](quorate::Node::begin_stop).
+    pub fn begin_stop(&self, member: &str) -> Result<()> {
+        quorate::internals::begin_stop(&self.backend(member)?)
+    }
+
     /// Closes a member like [`Node::close`](quorate::Node::close), and switches its machine off.
     pub async fn close(self, member: impl AsRef<str>, timeout: Duration) -> Result<()> {
         let successor = self.with_machine(member.as_ref(), |node| node.core()?.successor())?;

@@ -126,12 +126,13 @@ fn a_slow_link_repeats_no_write_that_has_reached_the_log() {
     assert_eq!(scenario.applied_entries() - before, 10);
 }
 
-/// JOB-26
+/// JOB-26: With 1,024 slots, a share consists of only a few batches. So about one seed in fifty
+/// gives a worker less than a tenth.
 #[test]
 fn equal_workers_share_a_backlog() {
     let spread = ["a", "b", "c", "a"];
     for (members, slots) in [(["a"; 4], 256), (spread, 256), (spread, 1_024)] {
-        let scenario = Scenario::new();
+        let scenario = Scenario::of(Builder::new(Seed::new(1)));
         scenario.add_jobs("a", SHARED_JOBS);
         let workers = members.map(|member| scenario.spawn_worker(&scenario.store(member), slots));
         scenario.assert_shared(&workers);

@@ -428,7 +428,7 @@ impl Run {
     ) -> Result<Report, Failure> {
         let cluster = &recorder.cluster;
         checks.check_liveness()?;
-        checks.check_quiescence()?;
+        checks.check_quiescence(settings.election)?;
         // This check comes late, because its calls must meet neither overload nor a full quota.
         let recovery_ticks = check_recovery(checks.endpoints(), settings, recorder, 0)?;
         checks.check_disconnects()?;

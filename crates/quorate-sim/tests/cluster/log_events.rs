@@ -1,6 +1,7 @@
 //! Tests that a simulated cluster logs each change of state exactly once.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+use std::future::pending;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -79,7 +80,7 @@ fn a_healthy_cluster_reports_its_members_and_its_leader() {
         put(cluster, &leader, 100, 10);
         cluster.run_for(Duration::from_secs(60)).unwrap();
     });
-    let expected = [("INFO opened the member", 3), ("INFO the cluster has a leader", 3)];
+    let expected = [("INFO opened the member", 3), ("INFO the cluster has a Raft leader", 3)];
     assert_counts(&events, &expected);
     assert!(events[0].contains("member=\"a\"") && events[0].contains("revision=1"), "{events:?}");
 }
@@ -100,14 +101,14 @@ fn a_lost_member_is_reported_once_and_receives_a_snapshot() {
         ("INFO opened the member", 3),
         // Each member reports the leader once, and the isolated member does so again when it
         // reconnects.
-        ("INFO the cluster has a leader", 4),
+        ("INFO the cluster has a Raft leader", 4),
         ("INFO saved a snapshot", 2),
-        ("INFO a member no longer responds to the leader", 1),
-        ("WARN the cluster has no leader, so writes have to wait", 1),
+        ("INFO a member no longer responds to the Raft leader", 1),
+        ("WARN the cluster has no Raft leader, so writes have to wait", 1),
         ("WARN this node cannot serve requests", 1),
-        ("INFO a member responds to the leader again", 1),
+        ("INFO a member responds to the Raft leader again", 1),
         ("INFO sent a snapshot to another member", 1),
-        ("INFO installed a snapshot from the leader", 1),
+        ("INFO installed a snapshot from the Raft leader", 1),
     ];
     assert_counts(&events, &expected);
 }
@@ -130,7 +131,7 @@ fn each_member_reports_the_rise_of_the_format_once() {
     let events = events_of(builder, |cluster| cluster.run_for(Duration::from_secs(20)).unwrap());
     let expected = [
         ("INFO opened the member", 3),
-        ("INFO the cluster has a leader", 3),
+        ("INFO the cluster has a Raft leader", 3),
         ("INFO the cluster format has risen", 3),
         ("INFO saved a snapshot", 3),
     ];
@@ -147,7 +148,7 @@ fn a_slow_disk_is_reported_once() {
     });
     let expected = [
         ("INFO opened the member", 3),
-        ("INFO the cluster has a leader", 3),
+        ("INFO the cluster has a Raft leader", 3),
         ("WARN the disk is too slow: a log write has not completed", 1),
         ("INFO the disk has completed the slow log write", 1),
     ];
@@ -175,8 +176,46 @@ fn an_election_reports_a_repeated_error_once() {
     });
     let expected = [
         ("INFO opened the member", 3),
-        ("INFO the cluster has a leader", 3),
+        ("INFO the cluster has a Raft leader", 3),
         ("WARN a loop continues after an error", 1),
+        ("INFO gained a role name=\"election cron\" token=", 4),
+        ("reason=\"the work has failed: ", 3),
+        ("reason=\"the work has returned\"", 1),
+    ];
+    assert_counts(&events, &expected);
+}
+
+/// REC-75
+#[test]
+fn each_end_of_a_role_has_its_reason_and_dropped_or_stalled_work_is_a_warning() {
+    let seconds = Duration::from_secs;
+    let mut events = events_of(Builder::new(Seed::new(1)), |cluster| {
+        let store = cluster.store(&cluster.wait_for_leader().unwrap()).unwrap();
+        let stuck = async |_: Leadership| pending::<quorate::Result<()>>().await;
+        let after = |count| cluster.clock().sleep(seconds(count));
+        let stalls = store.election("stalls").lead("", stuck).progress_timeout(seconds(1));
+        cluster.block_on(stalls.grace(Duration::ZERO).until(after(11))).unwrap().unwrap();
+        let fails = store.election("fails").lead("", async |leader| {
+            leader.stopping().await;
+            leader.store().put("", "").await.map(drop)
+        });
+        cluster.block_on(fails.until(after(1))).unwrap().unwrap();
+
+        store.queue("q").enqueue("").wait().unwrap();
+        let worker = store.queue("q").work(async |_| pending::<quorate::Result<()>>().await);
+        cluster.block_on(worker.until(after(1))).unwrap().unwrap();
+        let shards = store.shards("s", 2).run("w", async |_| pending::<Result<(), String>>().await);
+        cluster.block_on(shards.until(after(1))).unwrap().unwrap();
+    });
+    events.retain(|event| event.contains(" name=") && !event.contains("gained a role"));
+    let expected = [
+        ("WARN work has stalled: its session will expire name=\"election stalls\"", 1),
+        ("WARN a loop continues after an error name=election stalls", 1),
+        ("reason=\"the session has ended", 1),
+        ("WARN work has failed while it was stopping name=\"election fails\"", 1),
+        ("reason=\"the work has failed: ", 1),
+        ("WARN dropping work that has not stopped", 3),
+        ("reason=\"the loop was stopped\"", 3),
     ];
     assert_counts(&events, &expected);
 }
@@ -194,7 +233,7 @@ fn a_quota_is_reported_before_it_is_reached() {
     });
     let expected = [
         ("INFO opened the member", 3),
-        ("INFO the cluster has a leader", 3),
+        ("INFO the cluster has a Raft leader", 3),
         ("WARN the store is nearly full", 3),
         ("INFO the store has space again", 3),
     ];

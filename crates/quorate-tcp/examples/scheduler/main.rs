@@ -20,6 +20,8 @@
 //! | `stop-worker` | a worker stops gracefully, and returns after the recovery |
 //! | `fatal-job` | a job ends each worker that runs it, until it is a dead letter |
 //!
+//! In the names of the events, `leader` is the Raft leader.
+//!
 //! The recovery from an event is complete when each shard and each running worker has a new write,
 //! and more jobs are done. The table shows how long that took.
 //!

@@ -127,7 +127,7 @@ function render({ node, locks, queues, schedules, shards, omitted }) {
     ...node.alarms.map(alarm),
     table("Members", node.members, {
       name: (it) => it.name,
-      role: (it) => (it.is_leader ? "leader" : it.role),
+      role: (it) => (it.is_raft_leader ? "Raft leader" : it.role),
       zone: (it) => it.zone,
       address: (it) => it.address,
       lag: (it) => (it.lag === null ? "" : number(it.lag)),

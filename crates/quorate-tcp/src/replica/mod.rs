@@ -5,33 +5,35 @@
 //! | `settings.rs` | the settings, their checks, and the default addresses |
 //! | `environment.rs` | reads the settings from variables |
 //! | `roles.rs` | the work that a replica runs and stops |
+//! | `signals.rs` | SIGTERM and Ctrl-C |
+//! | `supervisor.rs` | the first readiness, and the beginning of the stop |
 
 mod environment;
 mod roles;
 mod settings;
+mod signals;
+mod supervisor;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
+use std::panic::resume_unwind;
+use std::sync::Arc;
 use std::{fmt, io};
 
 use futures_util::FutureExt;
 use quorate::{Error, ErrorKind, Node, Result, Store};
-use tokio::sync::watch;
 
 pub use self::roles::{Roles, Task};
 pub use self::settings::ReplicaSettings;
 use self::settings::name_directory;
+use self::signals::Signals;
+use self::supervisor::{CLOSE_TIMEOUT, Supervisor};
 use crate::clients::bind;
 use crate::http::HttpListener;
 use crate::logging::log_event;
 use crate::runtime::ChosenRuntime;
 use crate::scoped_task::ScopedTask;
 use crate::{ClientListener, TcpTransport, serve_clients};
-
-/// The time for [`Node::close`]. With the 19 s that a worker can need by default, a stop fits into
-/// the 30 s that Kubernetes allows.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A member with TLS, a port for clients, the probes, the page, and an orderly stop on a signal.
 ///
@@ -42,7 +44,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 ///     let lead = replica.store().election("scheduler").lead(replica.name(), async |leader| {
 ///         leader.store().put("led-by", replica.name()).await?;
 ///         leader.stopping().await;
-///         anyhow::Ok(())
+///         Ok(())
 ///     });
 ///     replica.run(lead).await
 /// }
@@ -57,7 +59,9 @@ pub struct Replica {
     clients: ClientListener,
     http: HttpListener,
     node: Node,
-    is_stopping: watch::Sender<bool>,
+    supervisor: Arc<Supervisor>,
+    /// The handler of the signals, and the task of the supervisor.
+    _tasks: [ScopedTask; 2],
     /// Runs the probes and waits for signals, so that both work while a role blocks its thread.
     runtime: ChosenRuntime,
 }
@@ -74,17 +78,32 @@ impl Replica {
 
     /// Opens the node and its ports. The call does not wait for the cluster.
     ///
+    /// Until the node is first [ready](Node::wait_ready), the calls of its [store](Self::store)
+    /// wait without a limit, unless they have their own timeout. So `main` can read its data before
+    /// [`run`](Self::run), even if the other machines start minutes later.
+    ///
+    /// From this call on, SIGTERM and Ctrl-C stop the replica instead of ending the process. Before
+    /// `run`, and while the replica waits for its cluster, that closes the node, and its calls fail
+    /// with [`ErrorKind::Closed`]. A second signal ends the process with the code 130 or 143,
+    /// unless it follows within a second. After the replica is dropped, the signals have no effect.
+    ///
     /// # Errors
     ///
+    /// - [`ErrorKind::Closed`] if a signal arrives while the node opens.
     /// - [`ErrorKind::Config`] if a setting is missing or invalid, or if its file is wrong.
-    /// - [`ErrorKind::Io`] if a port cannot be bound, or if the threads cannot be started.
+    /// - [`ErrorKind::Io`] if a port cannot be bound, or if the threads or the handlers of the
+    ///   signals cannot be started.
     /// - The errors of [`Node::open`].
     pub async fn open(settings: ReplicaSettings) -> Result<Self> {
         let ports = settings.ports()?;
+        let name = settings.node.get_name().to_owned();
+        let runtime = ChosenRuntime::new().map_err(|error| failed("start threads", &error))?;
+        // Linux discards the signals that the first process of a container does not handle, so
+        // install the handlers before anything that can take long.
+        let supervisor = Arc::<Supervisor>::default();
+        let signal_task = stop_on_signal(&runtime, &name, &supervisor)?;
         let (tls, clients_tls) = settings.load_certificates()?;
         let ReplicaSettings { node: config, access, .. } = settings;
-        let name = config.get_name().to_owned();
-        let runtime = ChosenRuntime::new().map_err(|error| failed("start threads", &error))?;
 
         // A large node opens slowly, so first bind the three ports that do not need the node.
         let transport = ports.members.bind(|addresses| TcpTransport::bind(addresses, tls))?;
@@ -92,7 +111,13 @@ impl Replica {
             let _context = runtime.handle.enter();
             (ports.probes.bind(bind)?, ports.page.bind(bind)?)
         };
-        let node = Node::open(config, transport).await.map_err(name_directory)?;
+        let node = tokio::select! {
+            opened = Node::open(config, transport) => opened.map_err(name_directory)?,
+            () = supervisor.stopping() => {
+                let text = "a signal has stopped the replica while its node was opening";
+                return Err(Error::new(ErrorKind::Closed, text));
+            }
+        };
         let access = move |client: &str| access.get(client).cloned();
         let clients =
             ports.clients.bind(|addresses| serve_clients(&node, addresses, clients_tls, access))?;
@@ -104,32 +129,54 @@ impl Replica {
                 page = %http.page_addr(), "the replica is listening"
             );
         });
-        Ok(Self { name, clients, http, node, is_stopping: watch::Sender::new(false), runtime })
+        let tasks = [signal_task, supervise(&runtime, &node, &supervisor)];
+        Ok(Self { name, clients, http, node, supervisor, _tasks: tasks, runtime })
     }
 
     /// Runs `roles` until the replica stops, and then closes the node.
     ///
-    /// The replica stops on SIGTERM or Ctrl-C, when its node halts, or when **any** role ends:
+    /// The replica shares its process with a voter, so it keeps running when work fails. The work
+    /// of `lead` and of `hold` then runs again. Work that returns `Ok` ends only its own role.
     ///
-    /// 1. All roles are asked to stop. Each can finish its work and write within its
-    ///    [grace period](quorate::role::RoleLoop::grace), and then releases what it holds.
-    /// 2. The node [closes](Node::close) within 10 seconds, and hands over its vote.
+    /// The replica stops for these causes:
     ///
-    /// A second signal does not shorten the stop, and work that blocks its thread delays it.
+    /// - SIGTERM or Ctrl-C arrives, or the application calls [`stop`](Self::stop).
+    /// - The node halts.
+    /// - A [`Task`] ends.
+    /// - A loop [ends with an error](quorate::role#errors), because its arguments are wrong or it
+    ///   has the option [`end_on_failure`](quorate::role::RoleLoop::end_on_failure).
     ///
-    /// From the first poll on, these signals no longer end the process, also after the call has
-    /// returned. So make this call the end of `main`, whose result also determines the error type.
-    /// Elsewhere, name the type: `replica.run::<anyhow::Error>(roles).await?`.
+    /// A stop has these steps:
+    ///
+    /// 1. `/ready` fails, and all roles are asked to stop. Each can finish its work and write
+    ///    within its [grace period](quorate::role::RoleLoop::grace), and then releases what it
+    ///    holds. Work that blocks its thread delays this step.
+    /// 2. The node [closes](Node::close) within 10 seconds, and hands over its vote. If the quorum
+    ///    needs the node, it first [waits](Node::begin_stop) for other replicas that are stopping.
+    ///
+    /// Make this call the end of `main`. All closures of the roles then have the error type of
+    /// `main`, and can end with a plain `Ok(())`. Elsewhere, one closure must name the type, or the
+    /// call: `replica.run::<anyhow::Error>(roles).await?`.
     ///
     /// # Errors
     ///
     /// The reason of a halt, or else the error of the first failed role in `roles`, or else the
-    /// error of [`Node::close`]. [`ErrorKind::Io`] if the signals cannot be received.
+    /// error of [`Node::close`].
+    ///
+    /// # Panics
+    ///
+    /// A panic that ends a `Task` or a loop stops the replica, and continues after the stop.
     pub async fn run<E: From<Error>>(&self, roles: impl Roles<E>) -> Result<(), E> {
-        let _trigger = self.stop_on_signal_or_halt()?;
+        self.supervisor.begin_run();
         let worked = roles.run_in(self).await;
+        self.stopping().await;
+        // The supervisor makes this call too, but perhaps not before the close.
+        self.node.begin_stop();
         let halt = self.node.halted().now_or_never();
         let closed = self.node.close(CLOSE_TIMEOUT).await;
+        if let Some(panic) = self.supervisor.take_panic() {
+            resume_unwind(panic);
+        }
         if let Some(halt) = halt.filter(|reason| reason.kind() != ErrorKind::Closed) {
             return Err(halt.into());
         }
@@ -137,28 +184,25 @@ impl Replica {
         Ok(closed?)
     }
 
-    fn stop_on_signal_or_halt(&self) -> Result<ScopedTask> {
-        let _context = self.runtime.handle.enter();
-        let signal = listen_for_signals().map_err(|error| failed("receive signals", &error))?;
-        let halted = self.node.halted();
-        let member = self.name.clone();
-        let is_stopping = self.is_stopping.clone();
-        Ok(ScopedTask::spawn(&self.runtime.handle, async move {
-            tokio::select! {
-                () = signal => log_event(|| tracing::info!(member, "stopping after a signal")),
-                _ = halted => {}
-            }
-            is_stopping.send_replace(true);
-        }))
+    /// Stops the replica, as SIGTERM does. The call returns immediately.
+    ///
+    /// ```no_run
+    /// # async fn example(replica: quorate_tcp::Replica) -> anyhow::Result<()> {
+    /// let migrate = replica.store().lock("migration").hold(async |guard| {
+    ///     guard.store().put("schema", "7").await?;
+    ///     replica.stop();
+    ///     Ok(())
+    /// });
+    /// replica.run(migrate).await
+    /// # }
+    /// ```
+    pub fn stop(&self) {
+        self.supervisor.stop();
     }
 
     /// Returns a future that completes when the replica begins to stop, or is dropped.
     pub fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut is_stopping = self.is_stopping.subscribe();
-        async move {
-            // An error means that the replica is dropped, which is a stop too.
-            let _ = is_stopping.wait_for(|is_stopping| *is_stopping).await;
-        }
+        self.supervisor.stopping()
     }
 
     /// Returns the name of the member.
@@ -193,25 +237,23 @@ impl fmt::Debug for Replica {
     }
 }
 
-/// Installs the handlers at once, and returns a future that waits for the first signal.
-fn listen_for_signals() -> io::Result<impl Future<Output = ()>> {
-    #[cfg(unix)]
-    let [interrupt, terminate] = {
-        use tokio::signal::unix::{SignalKind, signal};
-        [SignalKind::interrupt(), SignalKind::terminate()].map(signal)
-    };
-    #[cfg(windows)]
-    let interrupt = tokio::signal::windows::ctrl_c();
-    #[cfg(windows)]
-    let terminate = tokio::signal::windows::ctrl_shutdown();
-    let mut interrupt = interrupt?;
-    let mut terminate = terminate?;
-    Ok(async move {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-    })
+fn stop_on_signal(
+    runtime: &ChosenRuntime,
+    member: &str,
+    supervisor: &Arc<Supervisor>,
+) -> Result<ScopedTask> {
+    let _context = runtime.handle.enter();
+    let signals = Signals::install().map_err(|error| failed("receive signals", &error))?;
+    let supervisor = Arc::clone(supervisor);
+    let handle = signals.handle(member.to_owned(), move || supervisor.stop());
+    Ok(ScopedTask::spawn(&runtime.handle, handle))
+}
+
+fn supervise(runtime: &ChosenRuntime, node: &Node, supervisor: &Arc<Supervisor>) -> ScopedTask {
+    let suspension = node.suspend_timeouts();
+    let node = node.clone();
+    let supervisor = Arc::clone(supervisor);
+    ScopedTask::spawn(&runtime.handle, async move { supervisor.run(&node, suspension).await })
 }
 
 fn failed(action: &str, error: &io::Error) -> Error {

@@ -4,21 +4,24 @@
 //! the stop while the node still accepts its last writes.
 
 use std::fmt;
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use quorate::Error;
-use quorate::role::{RoleHandle, RoleLoop};
+use quorate::queue::WorkerOptions;
+use quorate::role::{HolderOptions, RoleHandle, RoleLoop};
 use quorate::schedule::ScheduleRunner;
+use quorate::shards::ShardOptions;
 
 use super::Replica;
 use crate::logging::log_event;
-use crate::scoped_task::ScopedTask;
 
 /// The default of [`Task::grace`].
 const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 
-/// The work that [`Replica::run`] accepts. Its errors convert to `E`, and its values are dropped.
+/// The work that [`Replica::run`] accepts.
 ///
 /// - a [`RoleLoop`], such as the result of `lead`, `hold` or `work`
 /// - a [`ScheduleRunner`]
@@ -26,10 +29,13 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 /// - a tuple of up to six of these, or a `Vec`, which run concurrently and can be nested
 /// - `()`, for a replica that only serves its clients
 ///
+/// The closures of all loops return `Result<(), E>`, so the compiler can infer that type for them.
+/// The errors of runners and tasks convert to `E`.
+///
 /// ```no_run
 /// # async fn example(replica: quorate_tcp::Replica) -> anyhow::Result<()> {
 /// let store = replica.store();
-/// let worker = store.queue("reports").work(async |_job| anyhow::Ok(()));
+/// let worker = store.queue("reports").work(async |_job| Ok(()));
 /// replica.run((worker, store.schedules().run([]))).await
 /// # }
 /// ```
@@ -42,24 +48,40 @@ impl<R: RunInReplica<E>, E> Roles<E> for R {}
 /// The methods of [`Roles`]. The crate does not export this trait.
 #[diagnostic::on_unimplemented(
     message = "a replica cannot run `{Self}`",
-    note = "pass a role, a runner of schedules, `Task::new(future)`, or a tuple of these"
+    note = "pass a role, a runner of schedules, `Task::new(future)`, or a tuple of these",
+    note = "all closures must return `Result<(), {E}>`, as `run` does"
 )]
 pub trait RunInReplica<E> {
-    /// Runs the work until it has stopped. Its end stops the rest of `replica`.
+    /// Runs the work until it has ended. Its failure stops the rest of `replica`.
     fn run_in(self, replica: &Replica) -> impl Future<Output = Result<(), E>>;
 }
 
-impl<F, O, T, R, E> RunInReplica<E> for RoleLoop<F, O>
+impl<F, T, E> RunInReplica<E> for RoleLoop<F, HolderOptions>
 where
-    F: Future<Output = Result<T, R>>,
-    R: From<Error>,
-    E: From<R>,
+    F: Future<Output = Result<T, E>>,
+    E: From<Error>,
 {
     async fn run_in(self, replica: &Replica) -> Result<(), E> {
-        run_loop(replica, self.handle(), self).await?;
-        Ok(())
+        run_loop(replica, self.handle(), self.retry_on_failure()).await
     }
 }
+
+/// Implements the trait for loops that never end with an error of their work.
+macro_rules! impl_for_loops {
+    ($($options:ty),+) => {$(
+        impl<F, E> RunInReplica<E> for RoleLoop<F, $options>
+        where
+            F: Future<Output = Result<(), Error>>,
+            E: From<Error>,
+        {
+            async fn run_in(self, replica: &Replica) -> Result<(), E> {
+                Ok(run_loop(replica, self.handle(), self).await?)
+            }
+        }
+    )+};
+}
+
+impl_for_loops!(WorkerOptions<E>, ShardOptions<E>, ());
 
 impl<S: Future, E: From<Error>> RunInReplica<E> for ScheduleRunner<S> {
     async fn run_in(self, replica: &Replica) -> Result<(), E> {
@@ -67,31 +89,50 @@ impl<S: Future, E: From<Error>> RunInReplica<E> for ScheduleRunner<S> {
     }
 }
 
-async fn run_loop<F: Future>(replica: &Replica, handle: RoleHandle, role: F) -> F::Output {
-    let stopping = replica.stopping();
+async fn run_loop<T, E>(
+    replica: &Replica,
+    handle: RoleHandle,
+    role: impl Future<Output = Result<T, E>>,
+) -> Result<(), E> {
     // Another thread passes the stop on, because the work may block this one until it sees a stop.
-    let _stop = ScopedTask::spawn(&replica.runtime.handle, async move {
-        stopping.await;
-        handle.stop();
-    });
-    let output = role.await;
-    replica.is_stopping.send_replace(true);
-    output
+    replica.supervisor.add_loop(&handle);
+    if let Some(Err(error)) = catch_panic(replica, role).await {
+        replica.stop();
+        return Err(error);
+    }
+    if !replica.supervisor.is_stopping() {
+        log_event(|| {
+            tracing::info!(
+                member = replica.name(),
+                name = handle.name(),
+                "a loop has finished: the replica continues"
+            );
+        });
+    }
+    Ok(())
+}
+
+/// Runs a role. After a panic, stops the replica in order, and returns `None`.
+async fn catch_panic<F: Future>(replica: &Replica, role: F) -> Option<F::Output> {
+    match AssertUnwindSafe(role).catch_unwind().await {
+        Ok(output) => Some(output),
+        Err(panic) => {
+            replica.supervisor.keep_panic(panic);
+            replica.stop();
+            None
+        }
+    }
 }
 
 impl<E> RunInReplica<E> for () {
-    async fn run_in(self, replica: &Replica) -> Result<(), E> {
-        replica.stopping().await;
+    async fn run_in(self, _: &Replica) -> Result<(), E> {
         Ok(())
     }
 }
 
 impl<R: RunInReplica<E>, E> RunInReplica<E> for Vec<R> {
     async fn run_in(self, replica: &Replica) -> Result<(), E> {
-        let results = join_all(self.into_iter().map(|role| role.run_in(replica))).await;
-        // An empty list has no role whose end would stop the replica.
-        replica.stopping().await;
-        results.into_iter().collect()
+        join_all(self.into_iter().map(|role| role.run_in(replica))).await.into_iter().collect()
     }
 }
 
@@ -117,8 +158,9 @@ impl_for_tuples! {
 
 /// A future of the application, such as its web server, as one of the [`Roles`] of a replica.
 ///
-/// The future returns a `Result`. It should end when [`Replica::stopping`] completes, and is
-/// dropped if it still runs after its [grace period](Self::grace).
+/// The future returns a `Result`, and its end stops the replica. It should end when
+/// [`Replica::stopping`] completes, and is dropped if it still runs after its
+/// [grace period](Self::grace).
 ///
 /// ```no_run
 /// # async fn serve(_: impl Future<Output = ()>) -> std::io::Result<()> { Ok(()) }
@@ -159,9 +201,9 @@ impl<F: Future<Output = Result<T, R>>, T, R, E: From<R>> RunInReplica<E> for Tas
         };
         tokio::select! {
             biased;
-            result = future => {
-                replica.is_stopping.send_replace(true);
-                result?;
+            result = catch_panic(replica, future) => {
+                replica.stop();
+                result.transpose()?;
             }
             () = overdue => log_event(|| {
                 tracing::warn!(

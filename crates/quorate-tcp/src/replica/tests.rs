@@ -108,6 +108,90 @@ fn working_variables(members: &TestAuthority) -> String {
     format!("{paths};SEEDS=127.0.0.1:{seed};{ports}")
 }
 
+/// Never runs: it shows the forms of a first program for which the compiler infers all types.
+#[expect(dead_code, reason = "only compiled")]
+mod first_closures {
+    use super::Replica;
+    use crate::Task;
+
+    async fn tick() -> std::io::Result<()> {
+        tokio::task::yield_now().await;
+        Ok(())
+    }
+
+    async fn main_determines_the_error(replica: Replica) -> anyhow::Result<()> {
+        let store = replica.store();
+        let lead = store.election("e").lead("", async |leader| {
+            leader.store().put("k", "").await?;
+            Ok(())
+        });
+        let hold = store.lock("l").hold(async |_| {
+            loop {
+                tick().await?;
+            }
+        });
+        let worker = store.queue("q").work(async |_| Ok(tick().await?)).concurrency(2);
+        let blocking = store.queue("b").work_blocking(|job| {
+            job.ack().wait()?;
+            Ok(())
+        });
+        let shards = store.shards("s", 2).run("", async |_| {
+            loop {
+                tick().await?;
+            }
+        });
+        let others =
+            (store.schedules().run([]), store.group("g").join("", ""), Task::new(tick()), ());
+        replica.run((lead, hold, worker, vec![blocking], shards, others)).await
+    }
+
+    async fn a_boxed_error_works_too(replica: Replica) -> Result<(), Box<dyn std::error::Error>> {
+        let lead = replica.store().election("e").lead("", async |_| {
+            loop {
+                tick().await?;
+            }
+        });
+        replica.run(lead).await
+    }
+
+    async fn a_leader_determines_the_error(replica: Replica) -> anyhow::Result<()> {
+        let store = replica.store();
+        let lead = store.election("e").lead("", async |_| anyhow::Ok(tick().await?));
+        let worker = store.queue("q").work(async |_| Ok(tick().await?));
+        replica.run((worker, lead, store.schedules().run([]))).await?;
+        Ok(())
+    }
+
+    async fn a_worker_determines_the_error(replica: Replica) -> anyhow::Result<()> {
+        let store = replica.store();
+        let lead = store.election("e").lead("", async |_| Ok(tick().await?));
+        let worker = store.queue("q").work(async |_| anyhow::Ok(()));
+        replica.run((lead, worker)).await?;
+        Ok(())
+    }
+}
+
+/// REC-76
+#[tokio::test]
+async fn a_replica_stops_when_the_application_asks_or_a_loop_has_wrong_arguments() {
+    for name in ["e", ""] {
+        let members = TestAuthority::new();
+        let variables = format!("{};VOTERS=1", working_variables(&members));
+        let replica = Replica::open(read(&variables).unwrap()).await.unwrap();
+        replica.node().found().await.unwrap();
+        let lead = replica.store().election(name).lead("", async |leader| {
+            replica.stop();
+            leader.stopping().await;
+            leader.store().put("checkpoint", "").await.map(drop)
+        });
+        let result = replica.run(lead.end_on_failure()).await;
+        assert_eq!(
+            result.map_err(|error| error.is_invalid()),
+            if name.is_empty() { Err(true) } else { Ok(()) }
+        );
+    }
+}
+
 /// ALM-10
 #[tokio::test]
 async fn a_running_replica_does_not_adopt_an_expired_file() {

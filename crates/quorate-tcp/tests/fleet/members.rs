@@ -13,7 +13,7 @@ pub(crate) struct PrintedMember {
 
 impl PrintedMember {
     pub(crate) fn is_voter(&self) -> bool {
-        self.role == "voter" || self.role == "leader"
+        self.role == "voter" || self.role == "raft-leader"
     }
 }
 
@@ -60,7 +60,8 @@ impl FleetWorkload {
     pub(crate) fn find_leader(&mut self) -> usize {
         self.retry(|cluster| {
             let list = cluster.list_members(cluster.running()[0]);
-            let leader = list.iter().find(|listed| listed.role == "leader").ok_or("a leader")?;
+            let leader =
+                list.iter().find(|listed| listed.role == "raft-leader").ok_or("a leader")?;
             Ok(cluster.machines.iter().position(|machine| machine.name == leader.name).unwrap())
         })
     }

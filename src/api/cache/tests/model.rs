@@ -96,7 +96,7 @@ proptest! {
                 CacheTestOp::AddCallback => {
                     let replay = ChangeReplay::default();
                     replays.push(replay.clone());
-                    cache.on_change(move |_, change| replay.apply(change)).unwrap();
+                    cache.on_change(move |_, change| replay.apply(change)).unwrap().detach();
                 }
                 CacheTestOp::Check => {
                     let actual = cache.range(..).unwrap();

@@ -71,7 +71,7 @@ fn leadership_is_transferred_only_to_a_caught_up_voter() {
     let refused = |cluster: &mut ConsensusCluster, id: u64, to: u64| {
         cluster.consensus(id).transfer_leadership(NodeId::new(to)).unwrap_err().to_string()
     };
-    assert!(refused(&mut cluster, 2, 1).contains("is not the leader"));
+    assert!(refused(&mut cluster, 2, 1).contains("is not the Raft leader"));
     assert!(refused(&mut cluster, 1, 4).contains("not a voter"));
     assert!(refused(&mut cluster, 1, 8).contains("not a voter"));
     cluster.consensus(1).transfer_leadership(NodeId::new(1)).unwrap();

@@ -110,7 +110,7 @@ impl Autopilot<'_> {
             let is_measured = !(member.is_standby && observed.is_unmeasured);
             match observed.current_for {
                 _ if member.incarnation.is_none() => PromotionDelay::NotStarted,
-                _ if member.candidacy.is_closing => PromotionDelay::Unreachable,
+                _ if member.candidacy.is_closing() => PromotionDelay::Unreachable,
                 _ if is_measured && observed.silence.is_none() => PromotionDelay::Unreachable,
                 None if is_measured => PromotionDelay::CatchingUp,
                 _ if member.stays_learner => PromotionDelay::Manual,

@@ -38,7 +38,7 @@ fn parse_member(id: NodeId, words: &str) -> (Member, (NodeId, MemberObservation)
             "promoted" => member.promoted_at = Index::new(1),
             "unannounced" => member.formats = None,
             "never" => member.candidacy.never_votes = true,
-            "closing" => member.candidacy.is_closing = true,
+            "closing" => member.candidacy.stop_stage = crate::state_machine::StopStage::Closing,
             "x" | "y" | "z" => member.candidacy.zone = Some(name.to_owned()),
             "invited" => {
                 member.incarnation = None;

@@ -143,7 +143,7 @@ impl<'a> VotePlanner<'a> {
         let mut demoted = Vec::new();
         for voter in due {
             // If the voter is unlikely to return, accept even a learner that has failed recently.
-            let is_gone = voter.candidacy.is_closing
+            let is_gone = voter.candidacy.is_closing()
                 || absence(voter) >= Some(self.policy.settings.election * STALL_TIMEOUTS);
             let is_eligible = |learner: &Member| is_gone || self.is_reliable(learner);
             if let Some(learner) = self.best_candidate(&promoted, is_eligible) {

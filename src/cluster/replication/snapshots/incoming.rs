@@ -235,7 +235,7 @@ impl Snapshots {
     pub fn on_stage_failed(&mut self, cx: &mut Context, hash: u64, reason: String) {
         cx.report(move |cluster, member| {
             tracing::warn!(
-                %cluster, member, reason, "discarded an invalid snapshot from the leader"
+                %cluster, member, reason, "discarded an invalid snapshot from the Raft leader"
             );
         });
         if let Some(incoming) = self.incoming.take_if(|incoming| incoming.file.hash == hash) {
@@ -285,7 +285,9 @@ impl Snapshots {
         let index = file.metadata.index;
         let bytes = file.file_bytes;
         cx.report(move |cluster, member| {
-            tracing::info!(%cluster, member, %index, bytes, "installed a snapshot from the leader");
+            tracing::info!(
+                %cluster, member, %index, bytes, "installed a snapshot from the Raft leader"
+            );
         });
         self.set_saved(consensus, file);
         self.log_bytes = 0;

@@ -101,8 +101,63 @@ fn an_error_that_cannot_pass_ends_the_candidate() {
     let failed = store
         .election("e")
         .lead("one", async |_| -> Result<()> { Err(Error::invalid("an error of the work")) });
-    assert!(failed.wait().unwrap_err().is_invalid());
+    assert!(failed.end_on_failure().wait().unwrap_err().is_invalid());
     assert_eq!(count_candidates(&store), 0);
+}
+
+/// REC-17
+#[test]
+fn a_priority_displaces_others_only_after_its_delay() {
+    let (node, store) = responding_node();
+    let session = store.session(PAUSE * 1000).wait().unwrap();
+    let leader = store.election("e").campaign(&session, "first").wait().unwrap();
+    let mut usual = store.election("e").campaign(&session, "usual");
+    let preferred = store.election("e").priority(1).preempt_delay(PAUSE * 10);
+    let mut preferred = preferred.campaign(&session, "preferred");
+    let mut outranked = leader.outranked();
+    for (span, is_outranked) in [(Duration::ZERO, false), (PAUSE * 9, false), (PAUSE, true)] {
+        node.advance_clock(span);
+        assert!(poll_once(&mut usual).is_none() && poll_once(&mut preferred).is_none());
+        assert!(notify_and_poll(&node, &mut usual).is_none());
+        assert_eq!(notify_and_poll(&node, &mut outranked).is_some(), is_outranked);
+        assert_eq!(count_candidates(&store), 3);
+    }
+    drop(leader);
+    notify_and_poll(&node, &mut preferred).unwrap().unwrap().resign().wait().unwrap();
+}
+
+/// REC-17, REC-24
+#[test]
+fn a_candidate_that_leads_during_its_delay_keeps_its_priority() {
+    let (_, store) = responding_node();
+    let session = open_session(&store);
+    let leader = store.election("e").priority(5).campaign(&session, "one").wait().unwrap();
+    assert!(leader.key().ends_with(b"-w5"));
+    let resumed = store.election("e").resume(&session, leader.key().clone(), leader.token());
+    let resumed = resumed.wait().unwrap();
+    let lower = store.election("e").priority(4).preempt_delay(Duration::ZERO);
+    let mut lower = lower.campaign(&session, "two");
+    assert!(poll_once(&mut lower).is_none());
+    for leadership in [&leader, &resumed] {
+        assert!(!leadership.outranked().wait_timeout(Duration::ZERO));
+    }
+}
+
+/// REC-74
+#[test]
+fn the_work_of_a_single_leadership_is_asked_to_stop_before_its_session_expires() {
+    let (node, store) = responding_node();
+    let session = open_session(&store);
+    let leadership = store.election("e").campaign(&session, "one").wait().unwrap();
+    let mut run = pin!(leadership.run(async |leadership| {
+        leadership.stopping().await;
+        leadership.is_lost()
+    }));
+    assert!(poll_once(&mut run).is_none());
+    node.advance_clock(PAUSE * 87);
+    assert!(poll_once(&mut run).is_none());
+    node.advance_clock(PAUSE);
+    assert!(!poll_once(&mut run).unwrap().unwrap());
 }
 
 /// REC-72
@@ -120,7 +175,8 @@ fn an_outranked_leader_is_asked_to_stop_and_has_its_grace_period() {
     assert!(poll_once(&mut lead).is_none());
 
     let session = open_session(&store);
-    let mut better = store.election("e").priority(1).campaign(&session, "better");
+    let mut better =
+        store.election("e").priority(1).preempt_delay(Duration::ZERO).campaign(&session, "better");
     assert!(poll_once(&mut better).is_none());
     assert!(notify_and_poll(&node, &mut lead).is_none());
     assert!(has_saved.get());

@@ -88,7 +88,11 @@ fn a_candidate_enters_again_after_an_unknown_outcome() {
     let first = store.election("e").campaign(&sessions[0], "one").wait().unwrap();
     let mut second = store.election("e").campaign(&sessions[1], "two");
     assert!(notify_and_poll(&node, &mut second).is_none());
-    let mut third = store.election("e").priority(5).campaign(&sessions[2], "three");
+    let mut third = store
+        .election("e")
+        .priority(5)
+        .preempt_delay(Duration::ZERO)
+        .campaign(&sessions[2], "three");
     assert!(notify_and_poll(&node, &mut third).is_none());
     node.set_mode(FakeMode::Hold);
     assert!(notify_and_poll(&node, &mut second).is_none(), "it moves to the end of the queue");

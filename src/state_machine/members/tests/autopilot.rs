@@ -98,7 +98,8 @@ fn only_a_new_boot_ends_the_close_of_a_member() {
         let incarnation = Incarnation::new(1);
         let boot = BootId { count, ..BootId::new(1) };
         let origin = Origin { node: ONE, incarnation, boot, sequence: 1, watermark: 1 };
-        let candidacy = Candidacy { is_closing, ..Candidacy::default() };
+        let stop_stage = if is_closing { StopStage::Closing } else { StopStage::Running };
+        let candidacy = Candidacy { stop_stage, ..Candidacy::default() };
         let announcement = Announcement { candidacy, ..Announcement::default() };
         members.announce(&origin, announcement, Index::new(9));
         assert_eq!(members.is_willing(ONE), !expected);

@@ -9,6 +9,7 @@
 //! | `store unusable` | After the faults, the writes that end the troubles succeed. |
 //! | `stalled at the quota` | In a full store, locks, elections, groups and shards get owners. |
 //! | `loop stalled` | After the faults, every loop makes progress. |
+//! | `no working leader` | Broken candidates delay a healthy one only for a bounded time. |
 //! | `view stale` | Watchers, observers and caches show the final state. |
 //! | `stop ignored` | A loop returns after it was stopped. |
 //! | `log not quiet` | Without loops, the log receives only the upkeep of the cluster. |
@@ -24,7 +25,7 @@ use crate::check::model::Model;
 use crate::checker::CheckOutcome;
 use crate::cluster::Cluster;
 use crate::failure::Failure;
-use crate::selftest::workload::loops::{LoopInstance, LoopKind, LoopPlan, LoopWorkload};
+use crate::selftest::workload::loops::{Duty, LoopInstance, LoopKind, LoopPlan, LoopWorkload};
 use crate::selftest::workload::{Endpoint, Endpoints};
 
 /// The time limit of each check. It allows for the longest pause of a loop, the timeouts of
@@ -67,14 +68,46 @@ impl LoopChecks {
         self.check_progress("loop stalled", LoopInstance::is_outranked)
     }
 
-    /// Stops the loops, and checks that nothing writes in their place.
-    pub(super) fn check_quiescence(&self) -> Result<(), Failure> {
+    /// Stops the loops, tries a further election, and checks that nothing writes afterwards.
+    pub(super) fn check_quiescence(&self, election_timeout: Duration) -> Result<(), Failure> {
         self.workload.stop_traffic();
         self.stop(|instance| !instance.kind.is_view())?;
+        self.check_working_leader(election_timeout)?;
         self.wait_for_quiet_log()?;
         let is_view = |instance: &LoopInstance| instance.kind.is_view();
         self.wait_for_each("view stale", is_view, LoopInstance::check_view)?;
         self.stop(is_view)
+    }
+
+    /// Bounds the time without a working leader, while a healthy candidate and a quorum exist.
+    fn check_working_leader(&self, election_timeout: Duration) -> Result<(), Failure> {
+        let duty = Duty::start(&self.workload, election_timeout);
+        // The healthy candidate first resigns after each write, and so waits for all broken ones.
+        let bound = duty.longest_delay() + election_timeout * 2 + Duration::from_secs(1);
+        self.bound_idle_time(&duty, bound, || duty.turns() >= 2)?;
+        self.bound_idle_time(&duty, bound, || duty.settle())?;
+        // It then keeps its role, however often the preferred candidate starts and crashes.
+        let crashes = duty.crashes();
+        self.bound_idle_time(&duty, duty.ttl / 2, || duty.crashes() >= crashes + 2)?;
+        duty.stop();
+        Ok(())
+    }
+
+    /// Runs the cluster until `is_done`, and fails if no leader works for longer than `bound`.
+    fn bound_idle_time(
+        &self,
+        duty: &Duty,
+        bound: Duration,
+        is_done: impl Fn() -> bool,
+    ) -> Result<(), Failure> {
+        self.wait_for("no working leader", || {
+            let idle_time = duty.idle_time().filter(|_| self.cluster().has_quorum())?;
+            if idle_time > bound {
+                self.cluster()
+                    .fail(format!("no working leader: for {idle_time:?} (limit {bound:?})"));
+            }
+            (!is_done()).then(|| "the healthy candidate gets no turn".to_owned())
+        })
     }
 
     pub(super) fn check_disconnects(&self) -> Result<(), Failure> {

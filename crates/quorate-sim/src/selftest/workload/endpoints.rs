@@ -9,7 +9,7 @@ use crate::check::replay::clients::{GUEST, guest_access};
 use crate::cluster::Cluster;
 use crate::rng::SimRng;
 use crate::selftest::holder_checks::ProcessId;
-use quorate::{Access, Store};
+use quorate::{Access, Call, Store};
 
 /// The chance, in parts per million, that a call is made on a client, if there are clients.
 const CLIENT_RATE: u32 = 700_000;
@@ -63,11 +63,8 @@ impl Endpoints {
         } else {
             ("app", Access::all().administration())
         };
-        let name = format!("{kind}{}", self.cluster.shared.world.lock().clients.as_slice().len());
-        let (position, connect) = self.cluster.start_client(&name, access);
-        let process = self.cluster.client_process(position);
+        let (name, process, connect) = self.start_client(kind, access);
         let endpoints = self.clone();
-        self.replay.lock().clients.add(process.node, name.clone());
         self.cluster.spawn(async move {
             let connected = connect.await;
             let mut slots = endpoints.slots.lock();
@@ -77,6 +74,21 @@ impl Endpoints {
                 (None, _) => {}
             }
         });
+    }
+
+    /// Starts a client with full access that is never drawn or replaced.
+    pub(super) fn start_extra_client(&self) -> (String, Call<Store>) {
+        let (name, _, connect) = self.start_client("extra", Access::all());
+        (name, connect)
+    }
+
+    /// Returns the name and the process of a new client, and the call that connects it.
+    fn start_client(&self, kind: &str, access: Access) -> (String, ProcessId, Call<Store>) {
+        let name = format!("{kind}{}", self.cluster.shared.world.lock().clients.as_slice().len());
+        let (position, connect) = self.cluster.start_client(&name, access);
+        let process = self.cluster.client_process(position);
+        self.replay.lock().clients.add(process.node, name.clone());
+        (name, process, connect)
     }
 
     /// Returns the client in `slot` if it is connected. If the client has crashed, starts a new

@@ -4,6 +4,7 @@
 //!   plan.rs       what the seed decides: the loops, their options and the troubles
 //!   instance.rs   one loop, which starts again only after its process has ended
 //!   roles.rs      the loops that write, and their work
+//!   duty.rs       an election with one healthy candidate among broken ones
 //!   views.rs      the loops that read: watchers, observers and caches
 //!   witness.rs    checks that work is stopped in order
 //!   traffic.rs    the jobs and the changes that the loops consume
@@ -13,6 +14,7 @@
 //!
 //! `selftest/run/loops.rs` has the phases of a run, and lists the messages of the checks.
 
+mod duty;
 mod instance;
 mod plan;
 mod progress;
@@ -28,6 +30,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+pub(crate) use self::duty::Duty;
 pub(crate) use self::instance::{LoopInstance, LoopKind};
 pub(crate) use self::plan::LoopPlan;
 use super::endpoints::{Endpoint, Endpoints};

@@ -4,6 +4,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -164,7 +165,13 @@ pub(super) fn check_priority(
     elected.expect_returned(settings, 1, "REC-16: campaigning as the only candidate")?;
     elected.start(other.store.election(NAME).campaign(&other.session, "usual"));
     elected.expect_returned(settings, 1, "REC-16: campaigning while another candidate leads")?;
-    elected.start(one.store.election(NAME).priority(5).campaign(&one.session, "preferred"));
+    elected.start(
+        one.store
+            .election(NAME)
+            .priority(5)
+            .preempt_delay(Duration::ZERO)
+            .campaign(&one.session, "preferred"),
+    );
     elected.expect_returned(
         settings,
         1,

@@ -239,7 +239,7 @@ impl Holder {
                 Some(Some(Ok(Observed::Elected(leader)))) => {
                     Some(Some((leader.token, leader.value)))
                 }
-                Some(Some(Ok(Observed::Skipped))) => {
+                Some(Some(Ok(Observed::Unknown))) => {
                     self.cluster.record_rare_path(RarePath::ObserverSkips);
                     None
                 }

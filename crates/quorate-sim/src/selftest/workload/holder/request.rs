@@ -114,7 +114,8 @@ impl GuardRequest {
             7..13 => {
                 let (name, scope, election) = draw_election(rng, member);
                 let priority = u32::try_from(rng.below(6).saturating_sub(3)).unwrap_or_default();
-                let election = election.priority(priority);
+                let delay = [0, 0, 30, 300].map(Duration::from_millis)[rng.position(4)];
+                let election = election.priority(priority).preempt_delay(delay);
                 let start = move |session: &Session, value: String, _: WaitLimit| {
                     into_guard_call(election.campaign(session, value), |leadership| {
                         Some(QueueGuard::Lead(leadership))

@@ -32,6 +32,9 @@ pub(crate) struct LoopPlan {
     pub(super) grace: Duration,
     /// Whether the first candidate has a higher priority than the others.
     pub(super) has_priorities: bool,
+    pub(super) preempt_delay: Duration,
+    /// Whether the work of leaders and holders sometimes fails, panics or stalls.
+    pub(super) has_broken_work: bool,
     /// Whether the work wraps the errors of the store like `#[error(transparent)]`.
     pub(super) hides_errors: bool,
     has_long_texts: bool,
@@ -72,6 +75,8 @@ impl LoopPlan {
             has_outages: rng.chance(TROUBLE_RATE),
             filler: rng.chance(TROUBLE_RATE).then_some(filler),
             stays_full: rng.chance(600_000),
+            preempt_delay: [0, 100, 1000].map(Duration::from_millis)[rng.position(3)],
+            has_broken_work: rng.chance(500_000),
         }
     }
 

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::NAME;
+use super::duty::BrokenWork;
 use super::instance::HostedLoop;
 use super::traffic::{FAILING_JOB, FILLING_JOB, LONG_JOB};
 use super::witness::WorkGuard;
@@ -20,6 +21,9 @@ use quorate::{Error, Result};
 
 /// The longest pause between two writes of a leader or of the holder of the lock.
 const MAX_WRITE_PAUSE: Duration = Duration::from_millis(600);
+
+/// The timeout for progress in runs with broken work. Healthy work meets it without faults.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The longest duration of an ordinary job.
 const MAX_JOB_DURATION: Duration = Duration::from_millis(200);
@@ -47,10 +51,13 @@ impl HostedLoop {
         let turns = TurnTaker { hosted: self.clone(), handle: Arc::default() };
         let handle = Arc::clone(&turns.handle);
         let election = self.store.election(NAME).priority(self.instance.is_preferred().into());
+        let election = election.preempt_delay(plan.preempt_delay);
         let lead = election.lead(self.instance.name(), async move |leadership| {
             turns.take_turn(&leadership).await.map_err(E::from)
         });
         handle.get_or_init(|| lead.handle());
+        let lead =
+            if plan.has_broken_work { lead.progress_timeout(PROGRESS_TIMEOUT) } else { lead };
         lead.ttl(plan.ttl).grace(plan.grace).until(self.stopped()).await
     }
 
@@ -64,6 +71,11 @@ impl HostedLoop {
         let lock = self.store.lock(NAME);
         let hold = lock.hold(async move |guard| turns.take_turn(&guard).await.map_err(E::from));
         handle.get_or_init(|| hold.handle());
+        let hold = if plan.has_broken_work {
+            hold.retry_on_failure().progress_timeout(PROGRESS_TIMEOUT)
+        } else {
+            hold
+        };
         hold.ttl(plan.ttl).grace(plan.grace).until(self.stopped()).await?;
         Ok(())
     }
@@ -151,6 +163,14 @@ struct TurnTaker {
 
 impl TurnTaker {
     async fn take_turn(&self, guard: &LockGuard) -> Result<()> {
+        let workload = self.hosted.workload();
+        if workload.plan.has_broken_work && !workload.time_left().is_zero() {
+            // Half of the turns are healthy.
+            let drawn = workload.fork_rng().position(BrokenWork::ALL.len() * 2);
+            if let Some(work) = BrokenWork::ALL.get(drawn) {
+                return work.run().await;
+            }
+        }
         self.hosted.until_stopping(WorkGuard::Key(guard), self.write_and_resign(guard)).await
     }
 
@@ -163,6 +183,7 @@ impl TurnTaker {
             if written.is_ok() || workload.is_filled() {
                 instance.record.lock().token = guard.token();
             }
+            guard.report_progress();
             workload.sleep_up_to(MAX_WRITE_PAUSE).await;
             written?;
         }

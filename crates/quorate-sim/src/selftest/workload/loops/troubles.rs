@@ -64,7 +64,7 @@ impl LoopWorkload {
         !self.time_left().is_zero()
     }
 
-    fn time_left(&self) -> Duration {
+    pub(super) fn time_left(&self) -> Duration {
         self.plan.until.saturating_sub(self.now())
     }
 

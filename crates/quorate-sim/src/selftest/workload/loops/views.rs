@@ -46,7 +46,7 @@ impl HostedLoop {
         let instance = Arc::clone(&self.instance);
         let mut revisions = BTreeMap::new();
         instance.show([]);
-        cache.on_change(move |_, change| {
+        let _subscription = cache.on_change(move |_, change| {
             match change {
                 CacheChange::Put { kv, .. } => {
                     revisions.insert(kv.key().to_vec(), kv.mod_revision())

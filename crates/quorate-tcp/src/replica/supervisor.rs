@@ -1,0 +1,105 @@
+//! Follows a replica from its start to its stop, on a thread that the roles cannot block.
+
+use std::any::Any;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate::role::RoleHandle;
+use quorate::{ErrorKind, Node, TimeoutSuspension};
+use tokio::sync::watch;
+
+/// The time for [`Node::close`]. After the default grace period of the roles and their last writes,
+/// a stop still fits into the 30 s that Kubernetes allows.
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The timeout of each attempt to wait for readiness, and the pause after any other error.
+const READY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What the tasks of a replica share.
+#[derive(Default)]
+pub(super) struct Supervisor {
+    is_stopping: watch::Sender<bool>,
+    /// The loops that `Replica::run` has started. `None` before that call.
+    loops: Mutex<Option<Vec<RoleHandle>>>,
+    /// The first panic that has ended a role. It continues after the node has closed.
+    panic: Mutex<Option<Box<dyn Any + Send>>>,
+}
+
+impl Supervisor {
+    pub(super) fn stop(&self) {
+        self.is_stopping.send_replace(true);
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        *self.is_stopping.borrow()
+    }
+
+    /// Returns a future that completes after [`stop`](Self::stop), or when this value is dropped.
+    pub(super) fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut is_stopping = self.is_stopping.subscribe();
+        async move {
+            // An error means that the replica is dropped, which is a stop too.
+            let _ = is_stopping.wait_for(|is_stopping| *is_stopping).await;
+        }
+    }
+
+    /// Records that `Replica::run` is responsible for closing the node from now on.
+    pub(super) fn begin_run(&self) {
+        self.loops.lock().get_or_insert_default();
+    }
+
+    /// Stops the loop of `handle` when the replica stops.
+    pub(super) fn add_loop(&self, handle: &RoleHandle) {
+        self.loops.lock().get_or_insert_default().push(handle.clone());
+        // Check after the push. A concurrent stop then either finds the handle, or is seen here.
+        if self.is_stopping() {
+            handle.stop();
+        }
+    }
+
+    pub(super) fn keep_panic(&self, panic: Box<dyn Any + Send>) {
+        self.panic.lock().get_or_insert(panic);
+    }
+
+    pub(super) fn take_panic(&self) -> Option<Box<dyn Any + Send>> {
+        self.panic.lock().take()
+    }
+
+    /// Ends `suspension` when the node is first ready, and later passes the stop on to the roles.
+    pub(super) async fn run(&self, node: &Node, suspension: TimeoutSuspension) {
+        let mut stopped = std::pin::pin!(async {
+            tokio::select! {
+                () = self.stopping() => {}
+                _ = node.halted() => self.stop(),
+            }
+        });
+        let was_ready = tokio::select! {
+            () = &mut stopped => false,
+            () = wait_ready(node) => true,
+        };
+        drop(suspension);
+        if was_ready {
+            stopped.await;
+        }
+
+        node.begin_stop();
+        let loops = self.loops.lock().clone();
+        let holds_role = loops.iter().flatten().any(|handle| handle.status().is_held);
+        for handle in loops.iter().flatten() {
+            handle.stop();
+        }
+        // Closing ends the calls of an application that has not started its roles, and those that
+        // wait for a cluster. `Replica::run` reports any error of the node with its own close.
+        if loops.is_none() || !(was_ready || holds_role) {
+            let _ = node.close(CLOSE_TIMEOUT).await;
+        }
+    }
+}
+
+async fn wait_ready(node: &Node) {
+    while let Err(error) = node.wait_ready(READY_INTERVAL).await {
+        if error.kind() != ErrorKind::Timeout {
+            tokio::time::sleep(READY_INTERVAL).await;
+        }
+    }
+}

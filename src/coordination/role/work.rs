@@ -1,0 +1,56 @@
+//! Runs the work of the application, so that its errors and its panics harm nothing else.
+
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use crate::base::application_code::{contain_panic, panic_text};
+
+/// How work has failed.
+pub(in crate::coordination) enum WorkFailure<E> {
+    Error(E),
+    Panic(Box<dyn Any + Send>),
+}
+
+impl<E> WorkFailure<E> {
+    /// Returns the text of the failure. `describe` returns the text of an error.
+    pub(in crate::coordination) fn text(&self, describe: impl FnOnce(&E) -> String) -> String {
+        match self {
+            Self::Error(error) => describe(error),
+            Self::Panic(panic) => panic_failure(&**panic),
+        }
+    }
+}
+
+/// Returns the text of a failure that is a panic.
+pub(in crate::coordination) fn panic_failure(panic: &(dyn Any + Send)) -> String {
+    format!("panicked: {}", panic_text(panic))
+}
+
+/// The future of some work. It catches the panics of the work, also those of its destructors.
+pub(in crate::coordination) struct Contained<F>(Option<Pin<Box<F>>>);
+
+impl<F> Contained<F> {
+    pub(in crate::coordination) fn new(work: F) -> Self {
+        Self(Some(Box::pin(work)))
+    }
+}
+
+impl<F: Future<Output = Result<T, E>>, T, E> Future for Contained<F> {
+    type Output = Result<T, WorkFailure<E>>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let work = self.0.as_mut().expect("only `drop` takes the work");
+        match catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(context))) {
+            Ok(polled) => polled.map_err(WorkFailure::Error),
+            Err(panic) => Poll::Ready(Err(WorkFailure::Panic(panic))),
+        }
+    }
+}
+
+impl<F> Drop for Contained<F> {
+    fn drop(&mut self) {
+        contain_panic("a destructor in the work of a role", || self.0 = None);
+    }
+}

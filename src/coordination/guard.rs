@@ -108,6 +108,15 @@ impl LockGuard {
         self.stop.get_or_insert_default().clone()
     }
 
+    /// Returns the signal that [`is_stopping`](Self::is_stopping) shows, if the guard has one.
+    pub(super) fn stop(&self) -> Option<&StopSignal> {
+        self.stop.as_ref()
+    }
+
+    pub(super) fn set_stop(&mut self, stop: &StopSignal) {
+        self.stop = Some(stop.clone());
+    }
+
     /// Runs `work`. Fails if the guard is lost before `work` has completed.
     ///
     /// If `work` releases the guard itself, the guard does not count as lost, and `work` runs to

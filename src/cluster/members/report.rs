@@ -180,7 +180,14 @@ impl<'a> ReportedMembers<'a> {
         }
         let is_other = |member: &&Member| member.id != own.id && self.is_reachable(member);
         let others = Vec::from_iter(members.iter().filter(is_other));
-        let staying = others.iter().filter(|other| !other.learner && !other.candidacy.is_closing());
+        // A voter that has just crashed still counts as reachable, but acknowledges nothing.
+        let stays = |other: &&&Member| {
+            let progress = self.report.members.get(&other.id);
+            let is_current =
+                progress.is_some_and(|known| known.acknowledged.0 >= members.version());
+            is_current && !other.learner && !other.candidacy.is_closing()
+        };
+        let staying = others.iter().filter(stays);
         // A leader that has found no successor would interrupt the others with an election.
         let is_needed = cx.is_leader() || staying.count() <= members.voter_count() / 2;
         if own.learner || !is_needed || others.is_empty() {

@@ -10,7 +10,7 @@ use crate::api::response::PutResponse;
 use crate::api::retry::LoopMonitor;
 use crate::api::{IntoBytes, Session};
 use crate::coordination::guard::LockGuard;
-use crate::coordination::role::run_unless;
+use crate::coordination::role::{StopCause, run_unless};
 use crate::coordination::wait_queue::{ReadMode, Selection, WaitQueue, WaitQueueEntry, leave};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -111,8 +111,11 @@ impl Leadership {
 
     /// Waits until a candidate with a higher priority is ready to lead, or the leadership is lost.
     ///
-    /// A candidate is ready after its [delay](super::Election::preempt_delay).
+    /// A candidate is ready after its [delay](super::Election::preempt_delay). The work of
+    /// [`lead`](super::Election::lead) is then [stopping](LockGuard::is_stopping), so it runs again
+    /// in a later term even if it returns `Ok`.
     pub fn outranked(&self) -> Notice {
+        let stop = self.guard.stop().cloned();
         let entry = Arc::clone(self.guard.entry());
         let queue = self.queue.clone();
         let priority = self.priority;
@@ -128,6 +131,9 @@ impl Leadership {
             // Complete after an error that ends loops too. The leader could no longer detect a
             // candidate with a higher priority, so it must stop.
             let _ = run_unless(entry.lost(), outranked).await;
+            if let Some(stop) = stop.filter(|_| !entry.is_lost()) {
+                stop.raise(StopCause::Outranked);
+            }
         })
     }
 }

@@ -3,7 +3,6 @@
 use std::future::{Future, pending};
 use std::marker::PhantomData;
 use std::pin::pin;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -12,8 +11,8 @@ use crate::api::IntoBytes;
 use crate::api::call::BackgroundTask;
 use crate::api::retry::pause;
 use crate::coordination::role::{
-    DEFAULT_GRACE, HolderOptions, RoleLoop, StopCause, StopSignal, Tenure, TenureError, WorkError,
-    keep_role, run_unless,
+    DEFAULT_GRACE, HolderOptions, RoleLoop, StopCause, Tenure, TenureError, WorkError, keep_role,
+    run_unless,
 };
 use crate::error::{Error, ErrorKind, Result};
 
@@ -81,9 +80,10 @@ impl Election {
         tenure: Tenure,
         work: impl AsyncFnOnce(Leadership) -> Result<(), E>,
     ) -> Result<(), TenureError<E>> {
-        let leadership = self.campaign(&tenure.session, value).await?;
+        let mut leadership = self.campaign(&tenure.session, value).await?;
+        leadership.guard.set_stop(&tenure.stop);
         let queue = leadership.queue.clone();
-        let _task = leadership.stop_when_outranked(&tenure.stop);
+        let _task = leadership.stop_when_outranked();
         tenure
             .run_work(&leadership, |guard| work(Leadership::new(guard, queue, self.priority)))
             .await
@@ -127,7 +127,7 @@ impl Leadership {
     /// ```
     pub async fn run<T>(mut self, work: impl AsyncFnOnce(&Self) -> T) -> Result<T> {
         let stop = self.guard.stop_signal();
-        let _task = self.stop_when_outranked(&stop);
+        let _task = self.stop_when_outranked();
         let _warning = stop.before_expiry(&self.queue.store, self.session.session_ref());
         let overdue = async {
             // In the work of `lead`, the loop has its own grace period.
@@ -165,18 +165,10 @@ impl Leadership {
             .unwrap_or_else(|| Err(store.shutdown_error()))
     }
 
-    /// Raises `stop` when a candidate with a higher priority enters.
+    /// Asks the work of this guard to stop when a candidate with a higher priority is ready.
     ///
     /// The check runs in the background, because the work may block the task of the caller.
-    fn stop_when_outranked(&self, stop: &StopSignal) -> BackgroundTask {
-        let outranked = self.outranked();
-        let entry = Arc::clone(self.guard.entry());
-        let stop = stop.clone();
-        BackgroundTask::spawn(&self.queue.store, async move {
-            outranked.await;
-            if !entry.is_lost() {
-                stop.raise(StopCause::Outranked);
-            }
-        })
+    fn stop_when_outranked(&self) -> BackgroundTask {
+        BackgroundTask::spawn(&self.queue.store, self.outranked())
     }
 }

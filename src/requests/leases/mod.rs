@@ -87,8 +87,8 @@ pub struct LeaseAgent {
     failed_deletions: VecDeque<FailedDeletion>,
     /// Whether a [`LeaseWrite::LastTick`] is pending.
     awaits_last_tick: bool,
-    /// The pending request to end all sessions.
-    sessions_end: Option<RequestId>,
+    /// The pending requests to end all sessions. Several callers can close a node at once.
+    sessions_end: Vec<RequestId>,
 }
 
 /// An encoded deletion that has failed, and the earliest time of its next attempt.
@@ -110,7 +110,7 @@ impl LeaseAgent {
             releases,
             failed_deletions: VecDeque::new(),
             awaits_last_tick: false,
-            sessions_end: None,
+            sessions_end: Vec::new(),
         }
     }
 
@@ -200,7 +200,7 @@ impl LeaseAgent {
             lease.revoke_later();
             cx.report_lost(lease);
         }
-        self.sessions_end = Some(request_id);
+        self.sessions_end.push(request_id);
     }
 
     /// Makes the log record the time that has passed since the last tick. If all members closed
@@ -219,14 +219,14 @@ impl LeaseAgent {
         self.awaits_last_tick = pushed.is_ok();
     }
 
-    /// Responds to the request to end all sessions once no key is left to delete.
+    /// Responds to the requests to end all sessions once no key is left to delete.
     ///
     /// Without a leader, no deletion can commit, so the response is sent at once.
     pub fn respond_if_sessions_ended(&mut self, cx: &mut impl AgentContext, is_leaderless: bool) {
-        let Some(request_id) = self.sessions_end else { return };
         if is_leaderless || (self.deletions.is_empty() && !self.awaits_last_tick) {
-            self.sessions_end = None;
-            cx.respond(request_id, Response::Done);
+            for request_id in self.sessions_end.drain(..) {
+                cx.respond(request_id, Response::Done);
+            }
         }
     }
 

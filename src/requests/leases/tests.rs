@@ -280,3 +280,14 @@ fn the_size_of_pending_deletions_is_limited() {
     deletions.pending.finish(proposed, true);
     assert!(deletions.holder.releases.check_pending_deletions().is_ok());
 }
+
+#[test]
+fn each_of_several_closes_learns_that_the_sessions_have_ended() {
+    let mut leases = new_leases();
+    let mut cx = context();
+    for number in [1, 2] {
+        leases.end_sessions(&mut cx, RequestId(number));
+    }
+    leases.respond_if_sessions_ended(&mut cx, false);
+    assert_eq!(cx.responses.len(), 2);
+}

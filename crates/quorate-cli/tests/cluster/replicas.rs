@@ -46,7 +46,7 @@ async fn replica() -> anyhow::Result<()> {
         leader.store().put("last-words", name).await?;
         anyhow::Ok(())
     });
-    let stuck = Task::new(pending::<anyhow::Result<()>>()).grace(Duration::ZERO);
+    let stuck = Task::new(pending::<anyhow::Result<()>>()).grace(Duration::from_millis(1));
     let (sender, line) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || std::io::stdin().lines().next().map(|line| sender.send(line)));
     let input = Task::new(async {

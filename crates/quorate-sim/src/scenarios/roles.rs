@@ -412,7 +412,7 @@ async fn run_replica(cluster: Cluster, name: String, delay: Duration, work_time:
 }
 
 /// MEM-50: The signals arrive in any order, up to 200 ms apart. Two of five members may be
-/// standbys, and one of the members may have crashed before.
+/// standbys, and one of the members may have crashed, long or shortly before.
 #[test]
 fn the_last_leader_has_a_quorum_when_all_members_stop() {
     for seed in 0..repetitions(600).max(60) {
@@ -427,6 +427,14 @@ fn the_last_leader_has_a_quorum_when_all_members_stop() {
             cluster.crash(&names.remove(rng.position(count))).unwrap();
         }
         cluster.run_for(TTL).unwrap();
+        if (names.len(), voters) == (count, count) && seed % 4 == 0 {
+            let name = names.remove(rng.position(count));
+            let own = cluster.clone();
+            cluster.spawn(async move {
+                own.clock().sleep(SECOND - MS * 300).await;
+                own.crash(&name).unwrap();
+            });
+        }
 
         let work_time = [Duration::ZERO, SECOND * 2][rng.position(2)];
         let spread = [Duration::ZERO, MS * 5, MS * 200][rng.position(3)];

@@ -110,7 +110,9 @@ fn an_error_that_cannot_pass_ends_the_candidate() {
 fn a_priority_displaces_others_only_after_its_delay() {
     let (node, store) = responding_node();
     let session = store.session(PAUSE * 1000).wait().unwrap();
-    let leader = store.election("e").campaign(&session, "first").wait().unwrap();
+    let mut leader = store.election("e").campaign(&session, "first").wait().unwrap();
+    // Work that has such a signal must be stopping as soon as it learns that it is outranked.
+    leader.guard.stop_signal();
     let mut usual = store.election("e").campaign(&session, "usual");
     let preferred = store.election("e").priority(1).preempt_delay(PAUSE * 10);
     let mut preferred = preferred.campaign(&session, "preferred");
@@ -120,6 +122,7 @@ fn a_priority_displaces_others_only_after_its_delay() {
         assert!(poll_once(&mut usual).is_none() && poll_once(&mut preferred).is_none());
         assert!(notify_and_poll(&node, &mut usual).is_none());
         assert_eq!(notify_and_poll(&node, &mut outranked).is_some(), is_outranked);
+        assert_eq!(leader.is_stopping(), is_outranked);
         assert_eq!(count_candidates(&store), 3);
     }
     drop(leader);

@@ -335,7 +335,7 @@ fn timed_a_second_signal_ends_a_blocked_process_unless_it_follows_at_once() {
     let mut service = Service::new();
     service.start_scheduler(0, 1, "blocks");
     service.check("found --node a", 0, "has founded");
-    service.processes.process("a").wait_for("gained a role");
+    service.processes.process("a").wait_for(r#"gained a role name="election"#);
     let process = service.processes.process("a");
     process.signal(ProcessSignal::Interrupt);
     process.wait_for("stopping after a signal");

@@ -1,6 +1,5 @@
 //! Serves the routes on two ports: the probes for anyone, and the page for this machine.
 
-use std::collections::VecDeque;
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -19,15 +18,16 @@ use hyper_util::service::TowerToHyperService;
 use quorate::Node;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::{overview, probes};
 use crate::clients::bind;
+use crate::connection_limit::ConnectionLimit;
 use crate::runtime::ChosenRuntime;
 use crate::scoped_task::ScopedTask;
 
-/// The maximum number of connections per port. Beyond it, the oldest connection is closed, so idle
-/// connections cannot block new ones.
+/// The maximum number of connections per port.
 const MAX_CONNECTIONS: usize = 64;
 
 /// A connection carries one request, and ends after this time.
@@ -117,9 +117,10 @@ impl fmt::Debug for HttpListener {
 }
 
 async fn accept(listener: TcpListener, routes: Router) {
-    let mut connections = VecDeque::new();
+    let limit = ConnectionLimit::new(MAX_CONNECTIONS);
+    let mut tasks: Vec<ScopedTask> = Vec::new();
     loop {
-        let Ok((socket, _)) = listener.accept().await else {
+        let Ok((socket, remote)) = listener.accept().await else {
             sleep(ACCEPT_PAUSE).await;
             continue;
         };
@@ -127,15 +128,17 @@ async fn accept(listener: TcpListener, routes: Router) {
         let mut builder = http1::Builder::new();
         builder.keep_alive(false).max_buf_size(MAX_BUFFER_BYTES);
         let connection = builder.serve_connection(TokioIo::new(socket), service);
-        connections.retain(|task: &ScopedTask| !task.is_finished());
-        if connections.len() == MAX_CONNECTIONS {
-            connections.pop_front();
-        }
+        let (end, displaced) = oneshot::channel();
+        limit.add(remote, end);
         let run = async {
             // Ignore errors and timeouts, which affect only this connection's client.
-            let _ = timeout(CONNECTION_TIMEOUT, connection).await;
+            tokio::select! {
+                _ = timeout(CONNECTION_TIMEOUT, connection) => {}
+                _ = displaced => {}
+            }
         };
-        connections.push_back(ScopedTask::spawn(&Handle::current(), run));
+        tasks.retain(|task| !task.is_finished());
+        tasks.push(ScopedTask::spawn(&Handle::current(), run));
     }
 }
 

@@ -46,6 +46,30 @@ fn a_node_is_live_and_has_a_page_before_it_is_ready() {
     check(http.probes_addr(), "/ready", 200);
 }
 
+/// Only Linux has a second loopback address by default.
+#[cfg(target_os = "linux")]
+#[test]
+fn the_connections_of_a_stranger_displace_no_probe() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let (_dir, _node, http) = open();
+    let mut probe = TcpStream::connect(http.probes_addr()).unwrap();
+    let connect = |_| {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(SocketAddr::from(([127, 0, 0, 2], 0))).unwrap();
+        runtime.block_on(socket.connect(http.probes_addr())).unwrap()
+    };
+    let mut flood = Vec::from_iter((0..100).map(connect));
+    assert_eq!(
+        runtime.block_on(tokio::io::AsyncReadExt::read(&mut flood[0], &mut [0])).unwrap(),
+        0
+    );
+
+    let mut response = String::new();
+    probe.write_all(b"GET /live HTTP/1.1\r\n\r\n").unwrap();
+    probe.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
+}
+
 #[test]
 fn the_overview_has_no_values_and_only_its_own_port_serves_it() {
     let (_dir, node, http) = open();

@@ -1,4 +1,5 @@
 # An eviction waits until all other pods are ready, which means that all voters run.
+# Both `update.sh` and the drain of a node depend on this budget.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

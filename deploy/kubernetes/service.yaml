@@ -1,4 +1,4 @@
-# The seed: a DNS name with the address of each pod. Requests of clients need another service.
+# The seed: a DNS name with the address of each pod.
 apiVersion: v1
 kind: Service
 metadata:

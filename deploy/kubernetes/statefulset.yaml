@@ -4,11 +4,15 @@ kind: StatefulSet
 metadata:
   name: store
 spec:
+  # Scale by changing this number: `kubectl apply` reverts `kubectl scale`.
   replicas: 3
   serviceName: store
   # No pod is ready without a quorum, so a pod must not wait for the previous one to start.
-  # Rolling updates still replace one pod at a time, and wait until it is ready.
   podManagementPolicy: Parallel
+  # A change of the template restarts no pod: run `update.sh` after it. With `Parallel`, the
+  # strategy `RollingUpdate` can stop a pod while another pod is down, which ends the quorum.
+  updateStrategy:
+    type: OnDelete
   selector:
     matchLabels:
       app: store
@@ -50,6 +54,11 @@ spec:
               value: $(POD_IP):7000
             - name: QUORATE_SEEDS
               value: store:7000
+            # An empty pod does not join the cluster of another namespace, even with its Secret.
+            - name: QUORATE_CLUSTER_TOKEN
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
             - name: QUORATE_DATA_DIR
               value: /var/lib/store/data
             - name: QUORATE_CREDENTIALS

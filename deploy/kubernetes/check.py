@@ -1,0 +1,294 @@
+#!/usr/bin/env python3
+"""Checks updates, rollbacks and the services with the real controllers of Kubernetes.
+
+No container runs: this script sets the status of the pods, as a kubelet does. It installs
+Kubernetes and etcd from conda-forge into `target/interop`. Needs openssl and micromamba.
+"""
+
+import argparse
+import contextlib
+import json
+import os
+import secrets
+import ssl
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+sys.dont_write_bytecode = True
+sys.path.insert(0, str(HERE.parents[1] / "crates/quorate-etcd/interop"))
+
+import packages
+from cluster import TARGET, eventually, free_port
+
+PACKAGES = ["kubernetes-server==1.34.3", "kubernetes-client==1.34.3", "etcd==3.4.16"]
+PODS = ["store-0", "store-1", "store-2"]
+OLD, NEW = "1.0", "2.0"
+QUORUM = 2
+TIMEOUT_SECONDS = 120
+
+
+def start(stack, log, *command):
+    """Starts a process that writes to the file `log`, and that ends with `stack`."""
+    with open(log, "w") as output:
+        process = subprocess.Popen([str(word) for word in command], stdout=output, stderr=output)
+    stack.callback(process.wait)
+    stack.callback(process.kill)
+    return process
+
+
+class ControlPlane:
+    """Runs etcd, the API server and the controller manager, with the default feature gates."""
+
+    def __init__(self, stack, folder):
+        self.folder, self.token, port = folder, secrets.token_hex(16), free_port()
+        self.url, self.authority = f"https://127.0.0.1:{port}", folder / "apiserver.crt"
+        store, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
+        key, tokens, config = folder / "accounts.key", folder / "tokens.csv", folder / "kubeconfig"
+        packages.run("openssl", "genrsa", "-out", key, 2048)
+        tokens.write_text(f"{self.token},admin,admin,system:masters\n")
+        server = {"server": self.url, "certificate-authority": str(self.authority)}
+        config.write_text(json.dumps({
+            "apiVersion": "v1", "kind": "Config", "current-context": "check",
+            "clusters": [{"name": "check", "cluster": server}],
+            "users": [{"name": "check", "user": {"token": self.token}}],
+            "contexts": [{"name": "check", "context": {"cluster": "check", "user": "check"}}]}))
+        os.environ.update(KUBECONFIG=str(config), KUBECACHEDIR=str(folder / "cache"))
+
+        start(stack, folder / "etcd.log", "etcd", "--data-dir", folder / "etcd",
+              "--listen-client-urls", store, "--advertise-client-urls", store,
+              "--listen-peer-urls", peer)
+        start(stack, folder / "kube-apiserver.log", "kube-apiserver", "--etcd-servers", store,
+              "--cert-dir", folder, "--secure-port", port, "--bind-address", "127.0.0.1",
+              "--advertise-address", "192.0.2.1", "--service-cluster-ip-range", "10.96.0.0/16",
+              "--token-auth-file", tokens, "--authorization-mode", "RBAC",
+              "--disable-admission-plugins", "ServiceAccount",
+              "--service-account-issuer", "https://issuer.example",
+              "--service-account-key-file", key, "--service-account-signing-key-file", key)
+        eventually(lambda: self.call("POST", "/api/v1/nodes", {"metadata": {"name": "node"}}),
+                   TIMEOUT_SECONDS)
+        eventually(lambda: self.call("GET", "/readyz"), TIMEOUT_SECONDS)
+        start(stack, folder / "kube-controller-manager.log", "kube-controller-manager",
+              "--kubeconfig", config, "--leader-elect=false", "--secure-port", 0,
+              "--controllers", "statefulset,disruption,endpointslice")
+
+    def call(self, method, path, body=None):
+        """Sends a request to the API server, and returns the object in the response."""
+        kind = "merge-patch+json" if method == "PATCH" else "json"
+        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": f"application/{kind}"}
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(self.url + path, data, headers, method=method)
+        tls = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=self.authority))
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), tls)
+        with opener.open(request, timeout=TIMEOUT_SECONDS) as response:
+            text = response.read()
+        return json.loads(text) if text.startswith(b"{") else None
+
+
+def version_of(pod):
+    return pod["spec"]["containers"][0]["image"].rpartition(":")[2]
+
+
+def is_stopping(pod):
+    return "deletionTimestamp" in pod["metadata"]
+
+
+def is_ready(pod):
+    conditions = {item["type"]: item["status"] for item in pod["status"].get("conditions", [])}
+    return conditions.get("Ready") == "True" and not is_stopping(pod)
+
+
+class Store:
+    """The manifests in a namespace of their own. Fails as soon as too few pods are ready."""
+
+    def __init__(self, stack, plane, manifests, namespace):
+        self.stack, self.plane, self.manifests, self.namespace = stack, plane, manifests, namespace
+        self.log = plane.folder / f"{namespace}.log"
+        self.updater, self.pods, self.needed = None, {}, 0
+        # A pod with one of these pairs of name and version does not become ready.
+        self.broken = set()
+        plane.call("POST", "/api/v1/namespaces", {"metadata": {"name": namespace}})
+        self.kubectl("apply", "-f", manifests)
+        self.wait_for_ready(dict.fromkeys(PODS, OLD))
+        self.needed = QUORUM
+
+    def kubectl(self, *arguments, **options):
+        return packages.run("kubectl", "--namespace", self.namespace, *arguments, **options)
+
+    def get(self, group, path):
+        return self.plane.call("GET", f"{group}/namespaces/{self.namespace}/{path}")
+
+    def run_kubelet(self):
+        """Checks the quorum, and moves each pod one step further in its start or its stop."""
+        self.pods = {pod["metadata"]["name"]: pod for pod in self.get("/api/v1", "pods")["items"]}
+        stopping = [name for name, pod in self.pods.items() if is_stopping(pod)]
+        assert len(self.ready()) >= self.needed, \
+            f"the quorum is lost: ready {list(self.ready())}, stopping {stopping}"
+        for name, pod in self.pods.items():
+            path = f"/api/v1/namespaces/{self.namespace}/pods/{name}"
+            is_healthy = (name, version_of(pod)) not in self.broken
+            if name in stopping:
+                # A real stop takes long enough for the controller of the budget to notice it.
+                budgets = self.get("/apis/policy/v1", "poddisruptionbudgets")["items"]
+                if not any(name in item["status"].get("disruptedPods", {}) for item in budgets):
+                    self.plane.call("DELETE", path, {"gracePeriodSeconds": 0})
+            elif "nodeName" not in pod["spec"]:
+                binding = {"metadata": {"name": name}, "target": {"name": "node"}}
+                self.plane.call("POST", f"{path}/binding", binding)
+            elif pod["status"]["phase"] == "Pending" or is_ready(pod) != is_healthy:
+                ready = is_healthy and pod["status"]["phase"] == "Running"
+                address = f"10.0.0.{PODS.index(name) + 1}"
+                self.plane.call("PATCH", f"{path}/status", {"status": {
+                    "phase": "Running", "podIP": address, "podIPs": [{"ip": address}],
+                    "conditions": [{"type": "Ready", "status": str(ready)}]}})
+
+    def wait(self, what, condition):
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while True:
+            self.run_kubelet()
+            if condition():
+                return self.run_kubelet()
+            assert time.monotonic() < deadline, f"timed out waiting for {what}"
+            time.sleep(0.3)
+
+    def ready(self):
+        """Returns the version of each ready pod."""
+        return {name: version_of(pod) for name, pod in self.pods.items() if is_ready(pod)}
+
+    def wait_for_ready(self, versions):
+        self.wait(f"the ready pods {versions}", lambda: self.ready() == versions)
+
+    def wait_for_controller(self):
+        def has_acted():
+            found = self.get("/apis/apps/v1", "statefulsets/store")
+            return found["status"].get("observedGeneration") == found["metadata"]["generation"]
+
+        self.wait("the controller of the StatefulSet", has_acted)
+
+    def fail_pod(self, name):
+        """Makes a pod unready in all versions, and waits until the budget counts it."""
+        self.broken |= {(name, OLD), (name, NEW)}
+        status = lambda: self.get("/apis/policy/v1", "poddisruptionbudgets/store")["status"]
+        self.wait(f"{name} to be unready",
+                  lambda: name not in self.ready() and status()["currentHealthy"] == QUORUM)
+
+    def apply_new_image(self):
+        text = (self.manifests / "statefulset.yaml").read_text()
+        self.kubectl("apply", "-f", "-", input=text.replace(f"service:{OLD}", f"service:{NEW}"))
+        self.wait_for_controller()
+
+    def start_update(self):
+        """Starts `update.sh`, after it has interrupted any earlier run."""
+        if self.updater:
+            self.updater.kill()
+        self.updater = start(self.stack, self.log, HERE / "update.sh", "-n", self.namespace)
+
+    def wait_for_output(self, text):
+        self.wait(f"update.sh to print {text!r}", lambda: text in self.log.read_text())
+
+    def finish_update(self, version):
+        self.wait("the end of update.sh", lambda: self.updater.poll() is not None)
+        assert self.updater.returncode == 0, "update.sh failed"
+        assert self.ready() == dict.fromkeys(PODS, version), f"update.sh left {self.ready()}"
+
+    def endpoints(self, service):
+        """Returns the pods and the ports to which a service leads."""
+        query = f"endpointslices?labelSelector=kubernetes.io/service-name={service}"
+        slices = self.get("/apis/discovery.k8s.io/v1", query)["items"]
+        return sorted((endpoint["targetRef"]["name"], port["port"]) for found in slices
+                      for endpoint in found["endpoints"] or [] if endpoint["conditions"]["ready"]
+                      for port in found["ports"])
+
+
+def update_completes(store):
+    store.apply_new_image()
+    store.start_update()
+    store.finish_update(NEW)
+
+
+def update_waits_for_an_unready_pod(store):
+    store.fail_pod("store-0")
+    store.apply_new_image()
+    store.start_update()
+    store.wait_for_output("evicted store-0")
+    store.wait_for_output("protects store-2 store-1\n")
+    assert store.ready() == {"store-1": OLD, "store-2": OLD}, store.ready()
+    store.broken.clear()
+    store.finish_update(NEW)
+
+
+def rollback_replaces_the_unready_pod_first(store):
+    store.broken.add(("store-1", NEW))
+    store.apply_new_image()
+    store.start_update()
+    store.wait("the update to stall at store-1", lambda: (
+        store.ready() == {"store-0": OLD, "store-2": NEW} and "store-1" in store.pods
+        and version_of(store.pods["store-1"]) == NEW
+        and store.pods["store-1"]["status"]["phase"] == "Running"))
+    store.wait_for_output("protects store-0\n")
+    store.kubectl("rollout", "undo", "statefulset/store")
+    store.wait_for_controller()
+    store.start_update()
+    store.finish_update(OLD)
+
+
+def update_needs_the_budget(store):
+    store.kubectl("delete", "poddisruptionbudget", "store")
+    store.apply_new_image()
+    store.start_update()
+    store.wait("the end of update.sh", lambda: store.updater.poll() is not None)
+    assert store.updater.returncode != 0, "update.sh succeeded"
+    assert store.ready() == dict.fromkeys(PODS, OLD), f"the ready pods are {store.ready()}"
+
+
+def clients_reach_only_ready_pods(store):
+    def wait_for_endpoints(service, pods, port):
+        expected = [(pod, port) for pod in pods]
+        store.wait(f"{service} to lead to {expected}", lambda: store.endpoints(service) == expected)
+
+    store.get("/api/v1", "services/store-clients")
+    wait_for_endpoints("store-clients", PODS, 7001)
+    store.fail_pod("store-0")
+    wait_for_endpoints("store-clients", PODS[1:], 7001)
+    wait_for_endpoints("store", PODS, 7000)
+
+
+SCENARIOS = [update_completes, update_waits_for_an_unready_pod,
+             rollback_replaces_the_unready_pod_first, update_needs_the_budget,
+             clients_reach_only_ready_pods]
+
+
+def passes(scenario, plane, manifests):
+    namespace = scenario.__name__.replace("_", "-")
+    try:
+        with contextlib.ExitStack() as stack:
+            scenario(Store(stack, plane, manifests, namespace))
+    except (AssertionError, urllib.error.HTTPError) as error:
+        print(f"FAILED {namespace}: {error}", flush=True)
+        with contextlib.suppress(FileNotFoundError):
+            print((plane.folder / f"{namespace}.log").read_text(), end="", flush=True)
+        return False
+    print(f"passed {namespace}", flush=True)
+    return True
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--manifests", type=Path, default=HERE, help="default: this folder")
+    manifests = parser.parse_args().manifests
+    programs = packages.conda_forge(TARGET / "interop/kubernetes-control-plane", *PACKAGES)
+    os.environ["PATH"] = f"{programs}{os.pathsep}{os.environ['PATH']}"
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        plane = ControlPlane(stack, folder)
+        results = [passes(scenario, plane, manifests) for scenario in SCENARIOS]
+    sys.exit(0 if all(results) else 1)
+
+
+if __name__ == "__main__":
+    main()

@@ -61,6 +61,11 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: Another member is unavailable}
+      - alert: QuorateLinkCut
+        expr: max by (cluster, kind) (quorate_alarm{kind="link_cut"}) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: Two voters cannot reach each other}
       - alert: QuorateTooFewMembers
         expr: max by (cluster, kind) (quorate_alarm{kind="too_few_members"}) == 1
         for: 10m

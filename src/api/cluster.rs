@@ -41,26 +41,28 @@ fn check_not_stopping(store: &Store) -> Result<()> {
     if store.backend().is_stopping() { Err(stopping_error()) } else { Ok(()) }
 }
 
-/// Waits until this member is a voter, or the cluster does not need its vote.
+/// Waits until this member is a voter, or the cluster does not need its vote. Also waits for
+/// the end of a stall, during which a quorum still confirms reads.
 async fn wait_for_final_role(store: &Store, deadline: Instant) -> Result<()> {
     let members = Members::new(store.clone());
     let changes = members.watch();
     loop {
         let list = members.list_local().await?;
         let own = list.get(store.info().member);
-        if own.is_some_and(|own| own.has_final_role) {
+        let stall = list.stall_obstacle(store.info().member);
+        if stall.is_none() && own.is_some_and(|own| own.has_final_role) {
             return Ok(());
         }
 
         let left = deadline.since(store.now());
         if left.is_zero() {
-            let reason = match own.and_then(|own| own.promotion_delay) {
-                Some(delay) => delay.to_string(),
-                None => "waits for a change of the members".to_owned(),
-            };
+            let reason = stall.unwrap_or_else(|| match own.and_then(|own| own.promotion_delay) {
+                Some(delay) => format!("it {delay}"),
+                None => "it waits for a change of the members".to_owned(),
+            });
             let text = format!(
-                "the deadline passed before this member was ready: it {reason}: do \
-                 not stop another member yet"
+                "the deadline passed before this member was ready: {reason}: do not \
+                 stop another member yet"
             );
             return Err(Error::new(ErrorKind::Timeout, text));
         }

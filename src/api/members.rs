@@ -271,7 +271,8 @@ impl Members {
     /// Returns whether a member can stop now while the cluster keeps its quorum.
     ///
     /// The result is true if a quorum of the other voters acknowledges a new log entry. That shows
-    /// that they are running and have caught up. A negative result can take two election timeouts.
+    /// that they are running and have caught up. One of them must also have working links to a
+    /// quorum, so that it can win an election. A negative result can take two election timeouts.
     ///
     /// The result reserves nothing. If several processes may stop members at the same time, they
     /// must take turns, for example with a [lock](crate::Store::lock).

@@ -95,8 +95,10 @@ alarm_kinds! {
     Healed = "healed",
     /// A call was [slow](crate::Config::slow_call_threshold) within the last minute.
     SlowCall = "slow_call",
-    /// Another member is silent, has a full disk, or does not have its final role yet.
+    /// Another member is silent or stalled, has a full disk, or does not have its final role yet.
     MemberUnavailable = "member_unavailable",
+    /// Two voters cannot reach each other, although both reach the Raft leader.
+    LinkCut = "link_cut",
     /// The cluster has fewer members than its intended number of [voters](crate::Config::voters).
     TooFewMembers = "too_few_members",
     /// The loss of one [zone](crate::Config::zone) would stop a cluster that has at least three.

@@ -17,7 +17,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::consensus::Message;
 use super::io::SnapshotFile;
-use super::members::{Hello, ProgressReport};
+use super::members::{Hello, LinkReport, ProgressReport};
 use super::replication::crashes::CrashReport;
 use super::replication::peers::MAX_LARGE_MESSAGE_BYTES;
 use super::replication::state_checks::HashReport;
@@ -45,11 +45,12 @@ const KIND_CHUNK_ACK: u8 = 7;
 const KIND_PIECE: u8 = 8;
 const KIND_HELLO: u8 = 10;
 const KIND_PROGRESS: u8 = 11;
+const KIND_LINKS: u8 = 16;
 
 /// The maximum number of records that one request asks for.
 pub const MAX_FETCHED_RECORDS: usize = 8192;
 
-/// The maximum total number of list items in one hello or progress report.
+/// The maximum total number of list items in one hello or report.
 const MAX_LIST_ITEMS: usize = 4 * MAX_LISTED_MEMBERS;
 
 /// The fields of an envelope header that describe one member.
@@ -117,6 +118,8 @@ pub enum EnvelopeBody {
     Hash { report: HashReport, wants_reply: bool },
     /// The transport of the sender has reported that another member is gone.
     Crash(CrashReport),
+    /// A follower's report on its links.
+    Links(LinkReport),
 }
 
 /// The stage of a snapshot transfer, as its receiver reports it.
@@ -196,6 +199,12 @@ impl Envelope {
         self.kind == KIND_HELLO
     }
 
+    /// Returns whether the body is a report on links. A member sends it even while its disk hangs,
+    /// so it is no sign that the member works.
+    pub fn is_link_report(&self) -> bool {
+        self.kind == KIND_LINKS
+    }
+
     /// Replaces the body.
     pub fn with_body(self, kind: u8, body: Bytes) -> Self {
         Self { kind, body, ..self }
@@ -253,6 +262,7 @@ bodies! {
     13 FetchRecords { request: request, positions: positions }
     14 Records { request: request, records: records }
     15 Crash { 0: report }
+    KIND_LINKS Links { 0: report }
 }
 
 impl EnvelopeBody {
@@ -260,7 +270,7 @@ impl EnvelopeBody {
     ///
     /// Only rare messages use the compact encoding.
     fn is_compact(kind: u8) -> bool {
-        matches!(kind, KIND_HELLO | KIND_PROGRESS)
+        matches!(kind, KIND_HELLO | KIND_PROGRESS | KIND_LINKS)
     }
 
     fn encode(&self, out: &mut BytesMut) {
@@ -388,10 +398,10 @@ pub fn decode_if_rare(sealed: &Bytes) -> Option<EnvelopeBody> {
     if is_rare { EnvelopeBody::decode(kind, sealed.slice(HEADER_BYTES..)).ok() } else { None }
 }
 
-/// Returns whether an encoded envelope is a hello or a progress report.
+/// Returns whether an encoded envelope is a hello, or a report on progress or on links.
 #[cfg(any(test, feature = "internals"))]
 pub fn is_about_members(sealed: &[u8]) -> bool {
-    matches!(sealed.get(1), Some(&(KIND_HELLO | KIND_PROGRESS)))
+    matches!(sealed.get(1), Some(&(KIND_HELLO | KIND_PROGRESS | KIND_LINKS)))
 }
 
 fn invalid_envelope(reason: impl Display) -> Error {
@@ -419,6 +429,7 @@ impl EnvelopeBody {
             | Self::Hash { .. }
             | Self::Crash(_)
             | Self::Hello(_)
+            | Self::Links(_)
             | Self::Progress(_) => Lane::Urgent,
             Self::Forward(_)
             | Self::SnapshotOffer { .. }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::driver::{Driver, shown_name};
 use super::shared::NodeShared;
 use crate::base::alarm::{Alarm, AlarmKind};
-use crate::base::members::{MemberInfo, MemberList, MemberRole, PromotionDelay};
+use crate::base::members::{MemberInfo, MemberList, MemberRole, PromotionDelay, STALL_REMEDY};
 use crate::base::status::Status;
 use crate::base::time::Instant;
 use crate::mvcc::RangeSet;
@@ -236,12 +236,17 @@ fn member_alarms(list: &MemberList, own: &Status, election_timeout: Duration) ->
             Some(_) if member.id == own.id => {}
             Some(obstacle) => {
                 let problem = format!("the member {:?} {obstacle}", member.name);
-                let remedy = "stop no other member meanwhile; if this lasts, check that its \
-                              process runs, and read its log";
+                let remedy = if member.is_stalled {
+                    STALL_REMEDY
+                } else {
+                    "stop no other member meanwhile; if this lasts, check that its process runs, \
+                     and read its log"
+                };
                 alarms.push(Alarm::new(AlarmKind::MemberUnavailable, problem, remedy));
             }
         }
     }
+    alarms.extend(link_alarms(list));
     if own.is_ready {
         let count = list.members.len();
         let wanted = list.target_voters;
@@ -253,6 +258,20 @@ fn member_alarms(list: &MemberList, own: &Status, election_timeout: Duration) ->
         alarms.extend(zone_alarms(&list.members, &working));
     }
     alarms
+}
+
+/// Returns an alarm for each voter that does not hear another one.
+fn link_alarms(list: &MemberList) -> impl Iterator<Item = Alarm> {
+    list.members.iter().filter_map(|member| {
+        let mut ends = [&member.name, &list.get(member.unheard_voter?)?.name];
+        // Both ends then give the same alarm, which is listed once.
+        ends.sort_unstable();
+        let [one, other] = ends;
+        let problem = format!("the link between the voters {one:?} and {other:?} is cut");
+        let remedy = "do not stop the Raft leader meanwhile, because they need this link to elect \
+                      another one; check the firewalls and the routes between them";
+        Some(Alarm::new(AlarmKind::LinkCut, problem, remedy))
+    })
 }
 
 /// Returns an alarm for each zone without which the `working` members have no quorum.
@@ -289,6 +308,9 @@ pub(crate) fn obstacle_of(
     }
     if list.leader.is_none() {
         return Some("unknown, because there is no Raft leader".to_owned());
+    }
+    if member.is_stalled {
+        return Some("gets no entries: only small messages arrive".to_owned());
     }
     let is_heard = member.last_heard.is_some_and(|age| age < election_timeout);
     let delay = match member.promotion_delay {

@@ -113,6 +113,27 @@ fn a_missing_confirmation_is_an_alarm_until_the_next_one() {
     wait_for_no_alarm(&cluster, follower, AlarmKind::Unconfirmed);
 }
 
+/// MEM-53
+#[test]
+fn a_cut_link_between_the_followers_is_an_alarm_that_names_both() {
+    let cluster = open(3);
+    let [leader, one, other] = cluster.roles();
+    let mut faults = LinkFaults::default();
+    faults.is_cut = true;
+    for (from, to) in [(one, other), (other, one)] {
+        cluster.network().set_faults(cluster.id(from), cluster.id(to), faults);
+    }
+    let names = [one, other].map(|member| format!("{:?}", cluster.at(member).status().name));
+    for member in [leader, one, other] {
+        cluster.wait_until("one alarm with both names", || {
+            let problems = problems(&cluster, member, AlarmKind::LinkCut);
+            problems.len() == 1 && names.iter().all(|name| problems[0].contains(name))
+        });
+    }
+    cluster.network().heal_all();
+    wait_for_no_alarm(&cluster, leader, AlarmKind::LinkCut);
+}
+
 #[test]
 fn a_stalled_a_full_and_a_failed_disk_are_alarms() -> Result<()> {
     let (disk, faults) = FaultyDisk::new();

@@ -60,6 +60,8 @@ pub(super) struct Network {
     /// For each (sender, receiver) pair with limited bandwidth, the time at which all bytes queued
     /// so far will have been sent.
     busy_until: BTreeMap<(usize, usize), u64>,
+    /// The size of the largest envelope that a member's links pass, by the position of the member.
+    size_limits: BTreeMap<usize, usize>,
     delay: Range<Duration>,
     loss: u32,
     duplicates: u32,
@@ -87,6 +89,7 @@ impl Network {
             links: vec![Link::default(); members * members],
             bandwidths: BTreeMap::new(),
             busy_until: BTreeMap::new(),
+            size_limits: BTreeMap::new(),
             delay: Duration::ZERO..Duration::ZERO,
             loss: 0,
             duplicates: 0,
@@ -128,6 +131,15 @@ impl Network {
 
     pub(super) fn limit_bandwidth(&mut self, position: usize, bytes_per_second: NonZeroU32) {
         self.bandwidths.insert(position, bytes_per_second);
+    }
+
+    pub(super) fn limit_size(&mut self, position: usize, max_bytes: usize) {
+        self.size_limits.insert(position, max_bytes);
+    }
+
+    /// Returns whether the link between two members passes an envelope of this size.
+    pub(super) fn passes(&self, from: usize, to: usize, bytes: usize) -> bool {
+        [from, to].iter().filter_map(|end| self.size_limits.get(end)).all(|limit| bytes <= *limit)
     }
 
     /// Queues `bytes` bytes for sending at `now`, and returns the time at which the last byte
@@ -196,6 +208,7 @@ impl Network {
     pub(super) fn heal(&mut self) {
         self.heal_count += 1;
         self.bandwidths.clear();
+        self.size_limits.clear();
         for link in &mut self.links {
             *link = Link { held: link.held, ..Link::default() };
         }

@@ -11,6 +11,7 @@ mod failover;
 mod job_clock;
 mod jobs;
 mod large_requests;
+mod links;
 mod loops;
 mod members;
 mod message_sizes;

@@ -28,6 +28,8 @@ pub struct MemberList {
     pub leader: Option<NodeId>,
     /// The intended number of voters: see [`Config::voters`](crate::Config::voters).
     pub target_voters: usize,
+    /// Whether no write can commit, because too many voters are [stalled](MemberInfo::is_stalled).
+    pub is_stalled: bool,
     /// The members, in the order of their ids.
     pub members: Vec<MemberInfo>,
 }
@@ -45,7 +47,22 @@ impl MemberList {
         let named = self.members.iter().filter(|member| member.name == name && !name.is_empty());
         named.min_by_key(|member| member.replaces.is_some())
     }
+
+    /// Returns why the member `id` is not ready, if it or a quorum is stalled.
+    pub(crate) fn stall_obstacle(&self, id: NodeId) -> Option<String> {
+        let problem = if self.is_stalled {
+            "no write can commit, because only small messages reach a quorum of the voters"
+        } else {
+            self.get(id).filter(|member| member.is_stalled)?;
+            "only small messages reach this member"
+        };
+        Some(format!("{problem}: {STALL_REMEDY}"))
+    }
 }
+
+/// What to do about a [stalled](MemberInfo::is_stalled) member.
+pub(crate) const STALL_REMEDY: &str =
+    "check the MTU of the network, and the size limits of the transport and of proxies";
 
 /// A member in a [`MemberList`].
 ///
@@ -88,6 +105,11 @@ pub struct MemberInfo {
     pub promotion_delay: Option<PromotionDelay>,
     /// Whether the member has told the Raft leader that its disk has no room for data.
     pub is_disk_full: bool,
+    /// Whether the member answers the heartbeats of the Raft leader, but has received none of the
+    /// entries that it lacks for seven election timeouts. Its link probably loses large messages.
+    pub is_stalled: bool,
+    /// A voter that the Raft leader hears, but this voter does not. Their link is cut.
+    pub unheard_voter: Option<NodeId>,
 }
 
 /// The role of a member. [`MemberList::leader`] tells which voter is the Raft leader.

@@ -5,6 +5,7 @@
 
 mod list;
 
+pub(crate) use self::list::STALL_REMEDY;
 pub use self::list::{MemberInfo, MemberList, MemberRole, MemberState, PromotionDelay};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{Incarnation, Index, NodeId};

@@ -87,6 +87,12 @@ impl Consensus {
         self.last_index().get() > 0
     }
 
+    /// Returns the index of the last entry if that is from the current term, and otherwise 0.
+    pub fn last_index_in_term(&self) -> Index {
+        let raft = &self.raw_node.raft;
+        if raft.raft_log.last_term() == raft.term { self.last_index() } else { Index::default() }
+    }
+
     /// Returns the index of the last entry, durable or not.
     pub fn last_index(&self) -> Index {
         Index::new(self.raw_node.raft.raft_log.last_index())

@@ -102,6 +102,10 @@ use crate::error::{Error, ErrorKind};
 /// lag is limited because proposals fail during the transfer, until the target has caught up.
 const MAX_TRANSFER_LAG: u64 = 1_024;
 
+/// For how many election timeouts a leader that has given way does not campaign. Each of the other
+/// voters campaigns within two.
+const GIVE_WAY_TIMEOUTS: usize = 3;
+
 /// The recovered state and the settings that a member starts consensus with.
 #[derive(Clone, Debug)]
 pub struct ConsensusInit {
@@ -216,6 +220,8 @@ pub struct Consensus {
     delivered: u64,
     /// Whether a log sync takes longer than allowed.
     is_disk_overdue: bool,
+    /// The remaining ticks for which this member leaves an election to the other voters.
+    give_way_ticks: usize,
     /// The content of the last [`ConsensusEffect::RoleChanged`].
     reported_role: RoleInfo,
     effects: VecDeque<ConsensusEffect>,
@@ -245,6 +251,7 @@ impl Consensus {
             hard_state,
             delivered: base_index,
             is_disk_overdue: false,
+            give_way_ticks: 0,
             reported_role: RoleInfo {
                 role: RaftRole::Follower,
                 term: hard_state.term,
@@ -261,6 +268,7 @@ impl Consensus {
         let term = raft.term;
         let leads = raft.state == StateRole::Leader;
         let has_leader = raft.leader_id != raft::INVALID_ID;
+        self.give_way_ticks = if has_leader { 0 } else { self.give_way_ticks.saturating_sub(1) };
         if !leads && !self.may_campaign() {
             return;
         }
@@ -429,6 +437,14 @@ impl Consensus {
         }
     }
 
+    /// Ends the leadership of this member, and lets the other voters campaign first.
+    ///
+    /// This member still votes. With its longer log, it would otherwise often win again.
+    pub fn give_way(&mut self) {
+        self.step_down();
+        self.give_way_ticks = self.election_ticks * GIVE_WAY_TIMEOUTS;
+    }
+
     /// Reports that the connection to `peer` broke. Call this once for each broken connection,
     /// because messages to `peer` may have been lost.
     pub fn report_unreachable(&mut self, peer: NodeId) {
@@ -527,6 +543,7 @@ impl Consensus {
     /// Returns whether this member may start an election.
     fn may_campaign(&self) -> bool {
         !self.is_disk_overdue
+            && self.give_way_ticks == 0
             && !self.is_restoring()
             && (!self.is_sole_voter() || self.is_log_durable())
     }

@@ -1,6 +1,6 @@
 //! Queries of the consensus state of a member.
 
-use raft::StateRole;
+use raft::{ProgressState, StateRole};
 
 use super::Consensus;
 #[cfg(any(test, feature = "internals"))]
@@ -40,6 +40,8 @@ pub struct PeerProgress {
     pub matched: Index,
     /// Whether the member has responded since the last quorum check.
     pub is_active: bool,
+    /// Whether the member gets no entries until it has a snapshot.
+    pub needs_snapshot: bool,
 }
 
 /// The consensus state of a member at one moment.
@@ -96,6 +98,11 @@ impl Consensus {
         raft.state == StateRole::Leader && self.is_sole_voter() && raft.commit_to_current_term()
     }
 
+    /// Returns whether an entry of the current term is known to be committed.
+    pub fn has_committed_in_term(&self) -> bool {
+        self.raw_node.raft.commit_to_current_term()
+    }
+
     /// Returns the number of ticks after which this member could vote for another leader.
     #[cfg(any(test, feature = "internals"))]
     pub fn ticks_until_vote(&self) -> usize {
@@ -131,6 +138,8 @@ impl Consensus {
                 id: NodeId::new(*id),
                 matched: Index::new(peer.matched),
                 is_active: peer.recent_active,
+                needs_snapshot: peer.state == ProgressState::Snapshot
+                    || peer.next_idx < raft.raft_log.first_index(),
             })
             .collect();
         peers.sort_unstable_by_key(|peer| peer.id);

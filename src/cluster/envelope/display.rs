@@ -40,6 +40,7 @@ impl fmt::Display for EnvelopeBody {
                 hello.reply.iter().try_for_each(|reply| write!(f, ": {:?}", reply.verdict))
             }
             Self::Crash(report) => write!(f, "crash of boot {}", report.boot),
+            Self::Links(report) => write!(f, "links, {} cut", report.unheard.len()),
             Self::Progress(_) => f.write_str("progress of the members"),
         }
     }

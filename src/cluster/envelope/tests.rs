@@ -51,6 +51,12 @@ fn bodies() -> Vec<EnvelopeBody> {
             boot: BootId::new(4),
             last_entry: Some((Term::new(2), Index::new(9))),
         }),
+        EnvelopeBody::Links(LinkReport {
+            heard: vec![NodeId::new(2)],
+            unheard: vec![NodeId::new(3)],
+            received: Index::new(4),
+            is_busy: true,
+        }),
         EnvelopeBody::Hash {
             report: HashReport { index: Index::new(9), term: Term::new(2), hash: 5 },
             wants_reply: true,
@@ -75,8 +81,9 @@ fn bodies_with_parts() -> [EnvelopeBody; 4] {
 
 /// Returns a report of seven members, each with another reason why it is not promoted.
 fn progress_report() -> ProgressReport {
-    let members = (1..=7_u8).flat_map(|number| [number, 20, 21, 1, 22, 1, 23, 1, number, 24, 1]);
-    decoded(std::iter::once(7).chain(members).chain([25]).collect())
+    let member = |number| [number, 20, 21, 1, 22, 1, 23, 1, number, 24, 1, 0, 1, 26];
+    let members = (1..=7_u8).flat_map(member);
+    decoded(std::iter::once(7).chain(members).chain([25, 1]).collect())
 }
 
 /// Returns one hello for each verdict. Each flag is set in a different hello.

@@ -23,17 +23,20 @@ impl Core {
         let view = self.view();
         let members = ReportedMembers::new(&self.serving, self.stage.replica());
         let own = machine.members().get(cx.identity.node);
+        let stall = members.list().stall_obstacle(cx.identity.node);
+        let is_stalled = stall.is_some();
         Status {
             name: self.name().to_owned(),
             id: self.address().node,
             cluster: self.address().cluster,
             state: view.member_state(),
-            obstacle: obstacle(&view).or_else(|| pending_step(&view, &members)),
+            obstacle: obstacle(&view).or(stall).or_else(|| pending_step(&view, &members)),
             healings: self.healing.count,
             format: cx.format,
             is_ready: self.stage.is_admitted()
                 && cx.is_open
                 && raft.leader.is_some()
+                && !is_stalled
                 && own.is_some_and(|own| members.has_final_role(own)),
             halted: None,
             raft,

@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use super::hello::greet;
+use super::links::Links;
 use super::plan::{Purpose, SecretSeed};
 use crate::base::ids::{Index, NodeId};
 use crate::base::time::Instant;
@@ -142,13 +143,14 @@ pub struct ChangeHandler<'a> {
     machine: &'a StateMachine,
     consensus: &'a mut Consensus,
     changes: &'a mut ChangeCoordinator,
+    links: &'a Links,
 }
 
 impl<'a> ChangeHandler<'a> {
     pub fn new(serving: &'a mut ServingState, replica: &'a mut RaftReplica) -> Self {
         let ServingState { cx, machine, .. } = serving;
-        let RaftReplica { consensus, changes, .. } = replica;
-        Self { cx, machine, consensus, changes }
+        let RaftReplica { consensus, changes, health, .. } = replica;
+        Self { cx, machine, consensus, changes, links: &health.links }
     }
 
     /// Takes the next step of the pending change, if this member leads.
@@ -261,6 +263,13 @@ impl<'a> ChangeHandler<'a> {
         }
 
         match &pending.change {
+            // Without this leader, the other voters need their own links to elect a new one.
+            MemberChange::CheckStop { .. }
+                if subject == own && !self.links.can_elect(&reachable, quorum) =>
+            {
+                let names = voters.into_iter().map(|id| self.cx.peers.name(id));
+                ChangeAction::Wait(MemberRejection::NoQuorum(names.collect()))
+            }
             MemberChange::CheckStop { .. } => ChangeAction::Finish,
             _ if !voters.contains(&own) => {
                 let successors = reachable.into_iter().filter(|id| conf.voters.contains(id));

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::admission::{Admission, ReplicaEnd};
 use super::changes::ChangeCoordinator;
+use super::links::Links;
 use super::report::{MemberProgress, ProgressReport};
 use super::upgrade::due_raise;
 use crate::base::ids::{Index, NodeId};
@@ -17,6 +18,7 @@ use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::EnvelopeBody;
 use crate::cluster::members::autopilot::{Autopilot, AutopilotSettings, MemberObservation};
 use crate::cluster::replication::disk::{DiskRoom, DiskState, peer_room};
+use crate::cluster::replication::snapshots::Snapshots;
 use crate::cluster::replication::{Context, RaftReplica, ServingState};
 use crate::requests::PendingWrites;
 use crate::state_machine::{Command, Member, Membership, StateMachine, StopStage};
@@ -38,6 +40,7 @@ const MAX_FAILURES: usize = 16;
 pub struct MemberHealth {
     /// The last report of any leader, including this member.
     last_report: ProgressReport,
+    pub links: Links,
     /// See [`Autopilot::awaits_other_cluster`].
     awaits_other_cluster: bool,
     next_report_at: Instant,
@@ -120,6 +123,7 @@ impl LearnerRound {
 impl MemberHealth {
     pub fn on_leader_changed(&mut self, cx: &Context) {
         self.learners.clear();
+        self.links.on_leader_changed();
         self.next_report_at = Instant::default();
         // The next leader may have an old member list, and needs a quorum to commit the new one.
         if self.expects_stale_views(cx) {
@@ -191,13 +195,14 @@ impl MemberHealth {
     pub fn report(
         &self,
         cx: &Context,
-        members: &Membership,
+        machine: &StateMachine,
         consensus: &Consensus,
         disk: &DiskState,
     ) -> ProgressReport {
         if !cx.is_leader() {
             return self.last_report.clone();
         }
+        let members = machine.members();
         let commit = consensus.status().commit;
         let delays = self.autopilot(cx, members).promotion_delays();
         let progress = |member: &Member| {
@@ -217,11 +222,23 @@ impl MemberHealth {
                 } else {
                     peer_room(cx, member.id) < DiskRoom::Data
                 },
+                is_stalled: self.links.is_stalled(cx, member.id),
+                unheard_voter: self.links.unheard_by(member.id, machine.conf()),
             };
             Some((member.id, progress))
         };
-        let version = members.version();
-        ProgressReport { version, members: members.iter().filter_map(progress).collect() }
+        ProgressReport {
+            version: members.version(),
+            members: members.iter().filter_map(progress).collect(),
+            is_stalled: self.is_stalled(cx, machine, consensus),
+        }
+    }
+
+    /// Returns whether this leader cannot commit. A new leader assumes that of itself if the last
+    /// one could not, so that the members do not become ready after each futile election.
+    fn is_stalled(&self, cx: &Context, machine: &StateMachine, consensus: &Consensus) -> bool {
+        self.links.is_quorum_stalled(cx, machine.conf())
+            || (self.last_report.is_stalled && !consensus.has_committed_in_term())
     }
 }
 
@@ -232,6 +249,7 @@ pub struct HealthHandler<'a> {
     disk: &'a DiskState,
     writes: &'a mut PendingWrites,
     consensus: &'a Consensus,
+    snapshots: &'a Snapshots,
     health: &'a mut MemberHealth,
     changes: &'a mut ChangeCoordinator,
     admission: &'a mut Admission,
@@ -240,8 +258,8 @@ pub struct HealthHandler<'a> {
 impl<'a> HealthHandler<'a> {
     pub fn new(serving: &'a mut ServingState, replica: &'a mut RaftReplica) -> Self {
         let ServingState { cx, machine, disk, writes, .. } = serving;
-        let RaftReplica { consensus, health, changes, admission, .. } = replica;
-        Self { cx, machine, disk, writes, consensus, health, changes, admission }
+        let RaftReplica { consensus, snapshots, health, changes, admission, .. } = replica;
+        Self { cx, machine, disk, writes, consensus, snapshots, health, changes, admission }
     }
 
     /// Runs once per tick. See [`Autopilot::awaits_other_cluster`] for the meaning of the argument.
@@ -251,6 +269,9 @@ impl<'a> HealthHandler<'a> {
             self.watch_members();
         } else {
             self.cx.peers.clear_reports();
+            if self.admission.is_admitted() {
+                self.health.links.report(self.cx, self.machine.conf(), self.consensus, self.disk);
+            }
         }
         self.note_invitations();
         self.count_failures();
@@ -259,6 +280,7 @@ impl<'a> HealthHandler<'a> {
     /// Measures the members' health, requests any due change, and sends a progress report if due.
     fn watch_members(&mut self) {
         self.count_silent_ticks();
+        self.health.links.watch_followers(self.cx, self.consensus, self.snapshots);
         self.measure_learners();
         if let Some(change) = self.health.autopilot(self.cx, self.machine.members()).next_change() {
             self.changes.request(self.cx, self.writes, &Command::ChangeMembers(Box::new(change)));
@@ -275,12 +297,15 @@ impl<'a> HealthHandler<'a> {
         let waits =
             |member: &Member| member.is_standby || member.candidacy.stop_stage > StopStage::Running;
         let is_awaited = is_new && members.iter().any(waits);
-        if (is_awaited || self.cx.now >= self.health.next_report_at) && members.len() > 1 {
+        // A leader whose quorum has stalled may give way in this tick.
+        let is_stalled = self.health.is_stalled(self.cx, self.machine, self.consensus);
+        let is_urgent = is_awaited || is_stalled != self.health.last_report.is_stalled;
+        if (is_urgent || self.cx.now >= self.health.next_report_at) && members.len() > 1 {
             let interval = self.cx.settings.election / REPORTS_PER_TIMEOUT;
             self.health.next_report_at = self.cx.now.after(interval);
             note_acknowledged(self.cx, self.consensus);
-            let Self { cx, consensus, disk, health, .. } = self;
-            health.last_report = health.report(cx, members, consensus, disk);
+            let Self { cx, machine, consensus, disk, health, .. } = self;
+            health.last_report = health.report(cx, machine, consensus, disk);
             let report = EnvelopeBody::Progress(health.last_report.clone());
             for id in self.cx.peers.others() {
                 self.cx.send(id, &report);

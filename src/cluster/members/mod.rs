@@ -8,6 +8,7 @@
 //! | `strangers.rs` | what the hellos of a node that is not a member can achieve |
 //! | `admission.rs` | what this node concludes from the replies to its hellos |
 //! | `health.rs` | the leader observes all members |
+//! | `links.rs` | links that lose only large messages, and cut links between followers |
 //! | `autopilot/` | the policy that derives changes of the members from these observations |
 //! | `report.rs` | the leader reports its observations; whether a member is ready, or may close |
 //! | `changes.rs` | the leader carries out or refuses a requested change |
@@ -20,6 +21,7 @@ pub mod autopilot;
 mod changes;
 mod health;
 mod hello;
+mod links;
 mod plan;
 mod probe;
 mod report;
@@ -32,6 +34,7 @@ pub use self::health::{HealthHandler, MemberHealth};
 pub use self::hello::{Hello, HelloHandler};
 #[cfg(any(test, feature = "internals"))]
 pub use self::hello::{HelloReply, Verdict};
+pub use self::links::LinkReport;
 pub use self::plan::{CreatedMember, FoundRequest, MemberPlan, OldFiles, SecretSeed};
 pub use self::probe::{
     AcknowledgedEntry, Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, Probe,

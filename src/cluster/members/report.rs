@@ -24,6 +24,8 @@ pub struct ProgressReport {
     pub(super) members: VecMap<NodeId, MemberProgress>,
     /// The version of the member list that this report describes.
     pub(super) version: Index,
+    /// See [`MemberList::is_stalled`].
+    pub(super) is_stalled: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,11 +41,14 @@ pub(super) struct MemberProgress {
     /// In nanoseconds.
     pub(super) absence: u64,
     pub(super) is_disk_full: bool,
+    /// See the fields of [`MemberInfo`] with the same names.
+    pub(super) is_stalled: bool,
+    pub(super) unheard_voter: Option<NodeId>,
 }
 
-impl_encode!(struct ProgressReport { members, version });
+impl_encode!(struct ProgressReport { members, version, is_stalled });
 impl_encode!(struct MemberProgress {
-    acknowledged, lag, silence, promotion_delay, absence, is_disk_full
+    acknowledged, lag, silence, promotion_delay, absence, is_disk_full, is_stalled, unheard_voter
 });
 
 impl ProgressReport {
@@ -79,9 +84,10 @@ pub struct ReportedMembers<'a> {
 impl<'a> ReportedMembers<'a> {
     pub fn new(serving: &'a ServingState, replica: Option<&RaftReplica>) -> Self {
         let cx = &serving.cx;
-        let members = serving.machine.members();
+        let machine = &serving.machine;
+        let members = machine.members();
         let report = replica
-            .map(|replica| replica.health.report(cx, members, &replica.consensus, &serving.disk));
+            .map(|replica| replica.health.report(cx, machine, &replica.consensus, &serving.disk));
         Self { cx, members, report: report.unwrap_or_default() }
     }
 
@@ -91,6 +97,7 @@ impl<'a> ReportedMembers<'a> {
             version: members.version(),
             leader: cx.role.leader,
             target_voters: members.target_voters(),
+            is_stalled: self.report.is_stalled,
             members: members.iter().map(|member| self.info(member)).collect(),
         }
     }
@@ -119,6 +126,8 @@ impl<'a> ReportedMembers<'a> {
             last_heard: silence.map(|silence| silence.saturating_add(age)),
             promotion_delay: self.promotion_delay(member),
             is_disk_full: progress.is_some_and(|progress| progress.is_disk_full),
+            is_stalled: progress.is_some_and(|progress| progress.is_stalled),
+            unheard_voter: progress.and_then(|progress| progress.unheard_voter),
         }
     }
 

@@ -26,7 +26,7 @@ use crate::base::application_code::log_event;
 use crate::base::ids::NodeId;
 use crate::cluster::consensus::{self, Consensus, Message, StepError};
 use crate::cluster::envelope::{Envelope, EnvelopeBody};
-use crate::cluster::members::{Admission, Hello, ProgressReport, ReplicaEnd};
+use crate::cluster::members::{Admission, Hello, LinkReport, ProgressReport, ReplicaEnd};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::PositionList;
 use crate::state_machine::StateMachine;
@@ -47,6 +47,7 @@ pub struct DroppedEnvelopes {
 pub enum ReplicaMessage {
     Hello(Box<Hello>),
     Progress(ProgressReport),
+    Links(LinkReport),
     Crash(CrashReport),
     Forward(Vec<Bytes>),
     FetchRecords { request: u64, positions: PositionList },
@@ -96,6 +97,7 @@ impl<'a> EnvelopeHandler<'a> {
             // A node that is not admitted handles only hellos.
             _ if !self.admission.is_admitted() => {}
             EnvelopeBody::Progress(report) => return Ok(Some(ReplicaMessage::Progress(report))),
+            EnvelopeBody::Links(report) => return Ok(Some(ReplicaMessage::Links(report))),
             EnvelopeBody::Crash(report) => return Ok(Some(ReplicaMessage::Crash(report))),
             // Drop appends while the disk is too slow, because their entries would accumulate in
             // memory. The leader later sends the entries again, or a snapshot instead.

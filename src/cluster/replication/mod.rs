@@ -56,7 +56,7 @@ mod replica;
 mod retention;
 mod serving_state;
 mod settings;
-mod snapshots;
+pub mod snapshots;
 pub(super) mod state_checks;
 mod value_reads;
 mod writes;

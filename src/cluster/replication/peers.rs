@@ -66,7 +66,7 @@ pub struct PeerInfo {
     /// When a message last began or ended a detour.
     pub route_changed_at: Option<Instant>,
     pub last_hello: Option<LastHello>,
-    /// When the last envelope of the member arrived, not counting hellos.
+    /// When the last envelope of the member arrived, not counting hellos and reports on links.
     pub last_heard: Option<Instant>,
     /// The index and term of the last committed entry that the member is known to have
     /// acknowledged.
@@ -80,6 +80,8 @@ pub struct PeerInfo {
     max_envelope_bytes: usize,
     /// The member's large messages that have arrived only in part.
     pub incoming: IncomingMessages,
+    /// See [`Peers::take_bulk_arrival`].
+    has_bulk_arrival: bool,
     /// The number of ticks since this leader last saw a response.
     silent_ticks: u32,
     /// Whether the member has not responded to this leader for an election timeout.
@@ -349,8 +351,10 @@ impl Peers {
             return false;
         }
         peer.max_envelope_bytes = envelope.max_message_bytes;
-        peer.last_heard = Some(now);
-        peer.absence = Duration::ZERO;
+        if !envelope.is_link_report() {
+            peer.last_heard = Some(now);
+            peer.absence = Duration::ZERO;
+        }
         true
     }
 
@@ -362,7 +366,25 @@ impl Peers {
         piece: MessagePiece,
         now: Instant,
     ) -> Option<(u8, Bytes)> {
-        self.by_id.get_mut(&from)?.incoming.add(piece, now)
+        let peer = self.by_id.get_mut(&from)?;
+        let is_full_size = piece.bytes.len() == piece.piece_bytes as usize;
+        let bytes_before = peer.incoming.bytes();
+        let message = peer.incoming.add(piece, now);
+        // A link that loses all other pieces can still pass the short last one, again and again.
+        peer.has_bulk_arrival |= is_full_size || peer.incoming.bytes() != bytes_before;
+        message
+    }
+
+    /// Records that a forwarded write from a member has arrived.
+    pub fn note_bulk_arrival(&mut self, from: NodeId) {
+        if let Some(peer) = self.by_id.get_mut(&from) {
+            peer.has_bulk_arrival = true;
+        }
+    }
+
+    /// Returns whether a piece or a forwarded write has arrived since the last call.
+    pub fn take_bulk_arrival(&mut self, from: NodeId) -> bool {
+        self.by_id.get_mut(&from).is_some_and(|peer| std::mem::take(&mut peer.has_bulk_arrival))
     }
 
     /// Discards each incomplete message that has received no new piece for `timeout`.

@@ -234,6 +234,9 @@ impl RaftReplica {
             ReplicaMessage::Progress(report) => {
                 HealthHandler::new(serving, self).on_progress(from, report);
             }
+            ReplicaMessage::Links(report) => {
+                self.health.links.on_report(&mut serving.cx, from, report);
+            }
             ReplicaMessage::Crash(report) => {
                 CrashHandler::new(serving, self).on_report(from, report);
             }
@@ -241,6 +244,7 @@ impl RaftReplica {
                 StateCheckHandler::new(serving, self).on_hash(from, &report, wants_reply);
             }
             ReplicaMessage::Forward(writes) => {
+                serving.cx.peers.note_bulk_arrival(from);
                 WriteHandler::new(serving, self).accept_forwarded(&envelope, writes);
             }
             // Ignore the request if the state still belongs to this node's earlier member identity.
@@ -303,6 +307,12 @@ impl RaftReplica {
         if !serving.cx.is_leader() {
             serving.writes.expire_attempts(&serving.cx);
             serving.reads.retry_request(&mut serving.cx);
+        } else if self.health.links.must_give_way(&serving.cx, serving.machine.conf()) {
+            // A transfer would wait for its target to catch up.
+            self.consensus.give_way();
+            serving.cx.report(move |cluster, member| {
+                tracing::warn!(%cluster, member, "giving up the Raft leadership: no entry commits");
+            });
         } else if serving.disk.is_stalled(&serving.cx) {
             // Hand over the leadership. A leader with a hanging disk applies nothing, and its
             // heartbeats would keep the other members from electing a new leader.

@@ -52,7 +52,16 @@ impl Cluster {
         Ok(())
     }
 
-    /// Restores all links between the members, and removes all limits of bandwidth.
+    /// Lets a member's links lose all envelopes above `max_bytes`, until [`heal`](Self::heal).
+    ///
+    /// A network with a wrong MTU behaves like this: heartbeats pass, and large writes do not.
+    pub fn limit_envelope_size(&self, member: &str, max_bytes: usize) -> Result<()> {
+        let position = self.position(member)?;
+        self.shared.world.lock().network.limit_size(position, max_bytes);
+        Ok(())
+    }
+
+    /// Restores all links between the members, and removes all limits of bandwidth and size.
     pub fn heal(&self) {
         self.shared.world.lock().network.heal();
     }

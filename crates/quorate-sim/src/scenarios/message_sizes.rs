@@ -97,6 +97,8 @@ fn a_member_with_smaller_envelopes_receives_a_snapshot() {
 #[test]
 fn a_large_write_passes_a_link_that_loses_envelopes() {
     let change = |config: Config| {
+        // One of the thousand pieces often needs five attempts, and the pauses between them double.
+        let config = config.request_timeout(Duration::from_secs(50));
         config.max_message_bytes(MIN_MESSAGE_BYTES).max_request_bytes(MAX_REQUEST_BYTES)
     };
     let faults = Faults::none().loss(100_000).duplicates(50_000);

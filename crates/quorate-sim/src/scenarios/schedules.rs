@@ -75,7 +75,8 @@ fn check_entries(delay: Duration, clients: usize) {
 
 /// Counts the log entries for each of two due times. The first `clients` runners use clients.
 fn count_entries(delay: Duration, runners: usize, clients: usize) -> [u64; 2] {
-    let test = ScheduleScenario::new(repetitions(5000).clamp(500, 5000), delay);
+    // Ten runners waste up to 300 entries until one has won, however many schedules are due.
+    let test = ScheduleScenario::new(repetitions(5000).clamp(1200, 5000), delay);
     let members = test.scenario.cluster.names();
     for number in 0..runners {
         let store = if number < clients {

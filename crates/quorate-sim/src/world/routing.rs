@@ -59,7 +59,7 @@ impl SendHandler<'_> {
         // Like a real transport, the receiver rejects envelopes that are too large for it.
         let fits = size <= self.machines[to].settings.max_message_bytes;
         let delivery = match self.network.draw_delivery(from, to) {
-            _ if !fits => Delivery::Lost,
+            _ if !fits || !self.network.passes(from, to, size) => Delivery::Lost,
             Delivery::Held if !self.network.holds_hellos && is_about_members(&envelope) => {
                 Delivery::Once(Duration::ZERO)
             }

@@ -41,7 +41,7 @@ use self::incoming::IncomingTransfer;
 pub use self::incoming::MAX_PENDING_CHUNKS;
 #[cfg(any(test, feature = "internals"))]
 pub use self::outgoing::MAX_PENDING_READS;
-use self::outgoing::OutgoingTransfer;
+pub use self::outgoing::OutgoingTransfer;
 #[cfg(any(test, feature = "internals"))]
 pub use self::records::MAX_READS_PER_MEMBER;
 use super::disk::DiskSpace;

@@ -25,7 +25,7 @@ pub struct OutgoingTransfer {
     /// fetched the snapshot's records.
     pub(super) files: Option<Arc<dyn ValueFiles>>,
     /// The receiver has stored all bytes before this offset.
-    acked: u64,
+    pub acked: u64,
     /// All bytes before this offset have been requested from the disk. `None` until the receiver
     /// has responded to the last offer.
     requested: Option<u64>,
@@ -42,6 +42,11 @@ impl OutgoingTransfer {
     #[cfg(any(test, feature = "internals"))]
     pub fn unacked_bytes(&self) -> u64 {
         self.requested.map_or(0, |requested| requested - self.acked)
+    }
+
+    /// Returns whether chunks were sent, and are not acknowledged yet.
+    pub fn awaits_ack(&self) -> bool {
+        self.pending_reads == 0 && self.requested.is_some_and(|requested| requested > self.acked)
     }
 
     fn offer(&self) -> EnvelopeBody {

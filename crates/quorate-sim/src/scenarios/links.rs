@@ -1,0 +1,209 @@
+//! Links that lose only large envelopes, are very slow, or are cut between two followers.
+
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use super::Scenario;
+use crate::{Builder, Cluster, Seed};
+use quorate::internals::repetitions;
+use quorate::members::MemberList;
+use quorate::{Config, Status};
+
+/// The election timeout.
+const SECOND: Duration = Duration::from_secs(1);
+
+const MTU: usize = 1_400;
+
+fn builder(seed: u64) -> Builder {
+    let defaults = |config: Config| {
+        let config = config.heartbeat_interval(SECOND / 10).election_timeout(SECOND);
+        config.max_message_bytes(64 << 10)
+    };
+    Builder::new(Seed::new(seed)).config(defaults)
+}
+
+fn status(cluster: &Cluster, name: &str) -> Status {
+    cluster.with_machine(name, |node| node.core().unwrap().status()).unwrap()
+}
+
+fn list(cluster: &Cluster, name: &str) -> MemberList {
+    cluster.with_machine(name, |node| node.core().unwrap().member_list()).unwrap()
+}
+
+fn start_large_put(cluster: &Cluster, name: &str, bytes: usize) {
+    let put = cluster.store(name).unwrap().put("large", vec![0; bytes]).timeout(SECOND * 100);
+    cluster.spawn(async move { drop(put.await) });
+}
+
+/// MEM-52
+#[test]
+fn a_leader_that_replicates_nothing_gives_way() {
+    for seed in 0..repetitions(200).max(20) {
+        let cluster = builder(seed).members(if seed % 2 == 0 { 3 } else { 5 }).build().unwrap();
+        let leader = cluster.wait_for_leader().unwrap();
+        cluster.run_for(SECOND).unwrap();
+        let names = cluster.names();
+        // In half of the runs, no link passes large envelopes.
+        for name in names.iter().filter(|name| **name == leader || seed % 4 >= 2) {
+            cluster.limit_envelope_size(name, MTU).unwrap();
+        }
+        start_large_put(&cluster, &leader, 3_000);
+        cluster.run_for(SECOND / 10).unwrap();
+
+        let other = names.iter().find(|name| **name != leader).unwrap();
+        let put = cluster.store(other).unwrap().put("small", "").timeout(SECOND * 10);
+        assert!(put.wait().is_ok(), "seed {seed}");
+        assert_ne!(cluster.leader(), Some(leader), "seed {seed}");
+        cluster.run_for(SECOND).unwrap();
+        assert!(status(&cluster, other).is_ready, "seed {seed}");
+    }
+}
+
+/// MEM-52: The second voter is down, or the two followers cannot elect one of themselves.
+#[test]
+fn no_member_is_ready_while_no_leader_can_commit() {
+    for is_down in [true, false] {
+        let Scenario { cluster, leader, others: [one, other] } = Scenario::of(builder(7));
+        if is_down {
+            cluster.crash(&other).unwrap();
+        } else {
+            cluster.cut(&one, &other).unwrap();
+        }
+        cluster.limit_envelope_size(&leader, MTU).unwrap();
+        let before = status(&cluster, &leader).raft.term;
+        start_large_put(&cluster, &leader, 3_000);
+        cluster.run_for(SECOND * 8).unwrap();
+
+        let is_ready =
+            |cluster: &Cluster| [&leader, &one].map(|name| status(cluster, name).is_ready);
+        let mut explained = 0;
+        for _ in 0..400 {
+            cluster.run_for(SECOND / 10).unwrap();
+            assert_eq!(is_ready(&cluster), [false; 2], "down: {is_down}");
+            let obstacle = status(&cluster, &one).obstacle.unwrap();
+            explained += usize::from(obstacle.contains("only small messages"));
+        }
+        assert!(explained >= 200, "down: {is_down}: {explained}");
+        assert_eq!(status(&cluster, &leader).raft.term == before, is_down);
+
+        cluster.heal();
+        assert!(cluster.run_until(SECOND * 7, |cluster| is_ready(cluster) == [true; 2]).unwrap());
+    }
+}
+
+/// MEM-51: The second write needs several pieces, of which the last one passes.
+#[test]
+fn a_follower_that_gets_only_small_envelopes_is_named_and_not_ready() {
+    for bytes in [3_000, (64 << 10) + 100] {
+        let Scenario { cluster, leader, others: [one, other] } = Scenario::of(builder(7));
+        cluster.limit_envelope_size(&one, MTU).unwrap();
+        start_large_put(&cluster, &leader, bytes);
+        cluster.run_for(SECOND * 9).unwrap();
+        assert!(list(&cluster, &other).named(&one).unwrap().is_stalled, "{bytes} bytes");
+        assert!(!status(&cluster, &one).is_ready && status(&cluster, &other).is_ready);
+        assert_eq!(cluster.leader(), Some(leader));
+
+        cluster.heal();
+        cluster.run_for(SECOND).unwrap();
+        assert!(status(&cluster, &one).is_ready);
+    }
+}
+
+/// MEM-51: An envelope takes more than four election timeouts, and the write needs several.
+#[test]
+fn slow_links_and_disks_cause_no_election() {
+    for (bytes, disk_stall) in
+        [(60_000, Duration::ZERO), (300_000, Duration::ZERO), (60_000, SECOND * 5)]
+    {
+        let Scenario { cluster, leader, others } = Scenario::of(builder(7));
+        let before = status(&cluster, &leader).raft.term;
+        cluster.limit_bandwidth(&leader, NonZeroU32::new(14_000).unwrap()).unwrap();
+        for name in &others {
+            cluster.stall_disk(name, disk_stall).unwrap();
+        }
+        start_large_put(&cluster, &leader, bytes);
+        while cluster.tasks() > 0 {
+            cluster.run_for(SECOND / 10).unwrap();
+            assert!(list(&cluster, &leader).members.iter().all(|member| !member.is_stalled));
+        }
+        assert_eq!(status(&cluster, &leader).raft.term, before, "{bytes} bytes");
+        assert!(cluster.store(&leader).unwrap().get("large").wait().unwrap().kv.is_some());
+    }
+}
+
+/// MEM-51: The acknowledgements of the followers wait behind their own large writes.
+#[test]
+fn followers_that_forward_over_slow_links_do_not_stall() {
+    let Scenario { cluster, leader, others } = Scenario::of(builder(7));
+    cluster.limit_bandwidth(&leader, NonZeroU32::new(20_000).unwrap()).unwrap();
+    for name in &others {
+        start_large_put(&cluster, name, 300_000);
+    }
+    cluster.run_for(SECOND / 10).unwrap();
+    start_large_put(&cluster, &leader, 1);
+    let has_stall =
+        |cluster: &Cluster| list(cluster, &leader).members.iter().any(|member| member.is_stalled);
+    assert!(!cluster.run_until(SECOND * 20, has_stall).unwrap());
+}
+
+/// MEM-51
+#[test]
+fn a_follower_that_gets_no_chunk_of_its_snapshot_stalls() {
+    let snapshots = |config: Config| {
+        let config = config.heartbeat_interval(SECOND / 10).election_timeout(SECOND);
+        config.snapshot_count(10).snapshot_catchup_entries(0)
+    };
+    let Scenario { cluster, leader, others: [one, _] } =
+        Scenario::of(Builder::new(Seed::new(7)).config(snapshots));
+    cluster.crash(&one).unwrap();
+    let store = cluster.store(&leader).unwrap();
+    for number in 0..200 {
+        store.put(format!("key {number}"), vec![0; 500]).wait().unwrap();
+    }
+    cluster.run_for(SECOND * 30).unwrap();
+    let before = status(&cluster, &leader).raft.first_index;
+    assert!(before.get() > 100, "{before}");
+    cluster.limit_envelope_size(&one, 400).unwrap();
+    cluster.start(&one).unwrap();
+    let is_stalled = |cluster: &Cluster| list(cluster, &leader).named(&one).unwrap().is_stalled;
+    assert!(cluster.run_until(SECOND * 15, is_stalled).unwrap());
+    cluster.heal();
+    assert!(cluster.run_until(SECOND * 15, |cluster| !is_stalled(cluster)).unwrap());
+}
+
+/// MEM-30, MEM-53
+#[test]
+fn the_leader_may_not_stop_while_the_followers_cannot_reach_each_other() {
+    let Scenario { cluster, leader, others: [one, other] } = Scenario::of(builder(7));
+    let members = cluster.members(&other).unwrap();
+    let may_stop = |name| members.may_stop(cluster.id(name).unwrap()).wait().unwrap();
+    let unheard = || list(&cluster, &one).named(&other).unwrap().unheard_voter;
+    cluster.cut(&one, &other).unwrap();
+    cluster.run_for(SECOND * 5).unwrap();
+    assert_eq!(unheard(), cluster.id(&one).ok());
+    assert!(!may_stop(&leader) && may_stop(&one));
+
+    cluster.heal();
+    cluster.run_for(SECOND * 3).unwrap();
+    assert!(unheard().is_none() && may_stop(&leader));
+
+    // A voter that is down, or has just returned, has no cut link.
+    cluster.crash(&one).unwrap();
+    let has_cut_link = |cluster: &Cluster| {
+        list(cluster, &leader).members.iter().any(|member| member.unheard_voter.is_some())
+    };
+    assert!(!cluster.run_until(SECOND * 10, has_cut_link).unwrap());
+    cluster.start(&one).unwrap();
+    assert!(!cluster.run_until(SECOND * 10, has_cut_link).unwrap());
+
+    // After a restart, the answer does not wait for the alarm.
+    for is_cut in [false, true] {
+        cluster.crash(&one).unwrap();
+        if is_cut {
+            cluster.cut(&other, &one).unwrap();
+        }
+        cluster.start(&one).unwrap();
+        cluster.run_for(SECOND / 2).unwrap();
+        assert_eq!(may_stop(&leader), !is_cut);
+    }
+}

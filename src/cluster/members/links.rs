@@ -1,0 +1,230 @@
+//! Links that work only in part, which heartbeats do not reveal.
+//!
+//! - If a link loses only large messages, a member answers heartbeats but acknowledges no entry. It
+//!   is then *stalled*. A leader whose quorum is stalled gives way to the other voters.
+//! - If the link between two followers is cut, one of them gets no reports from the other. They
+//!   could not elect a new leader, so the current one must not stop.
+//!
+//! Each follower sends a [`LinkReport`] once per election timeout. Times are counted in ticks and
+//! in these periods, so a pause of this process does not look like a fault of a link.
+
+use std::time::Duration;
+
+use crate::base::codec::impl_encode;
+use crate::base::entry::ConfState;
+use crate::base::ids::{Index, NodeId};
+use crate::base::time::Instant;
+use crate::base::vec_map::VecMap;
+use crate::cluster::consensus::Consensus;
+use crate::cluster::envelope::EnvelopeBody;
+use crate::cluster::replication::Context;
+use crate::cluster::replication::disk::DiskState;
+use crate::cluster::replication::snapshots::{OutgoingTransfer, Snapshots};
+
+/// After how many election timeouts without progress a member is stalled. An envelope may take
+/// five, its sync half of one until the disk counts as slow, and the report about either one more.
+const STALL_TIMEOUTS: u32 = 7;
+
+/// A follower blames the link after it has expected this many reports of a voter in vain.
+const MAX_MISSED_REPORTS: u32 = 4;
+
+/// For how many election timeouts a voter counts another one as heard.
+const HEARD_TIMEOUTS: u32 = 3;
+
+/// What a follower tells the leader about its links. A voter also sends it to the other voters,
+/// which only note that it has arrived.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LinkReport {
+    /// The members whose reports have recently arrived.
+    pub heard: Vec<NodeId>,
+    /// The voters that the leader hears, but whose reports have been missing for a while. Until
+    /// then, a voter is in neither list.
+    pub unheard: Vec<NodeId>,
+    /// The last entry from the current leader that has arrived, or 0.
+    pub received: Index,
+    /// Whether the sender has a reason for missing acknowledgements, other than a broken link: a
+    /// large message is still arriving, or its disk is slow or full.
+    pub is_busy: bool,
+}
+
+impl_encode!(struct LinkReport { heard, unheard, received, is_busy });
+
+/// What this member has observed about the links.
+#[derive(Debug, Default)]
+pub struct Links {
+    next_report_at: Instant,
+    /// Whether a member was added to `heard`, which causes an additional report.
+    has_new_link: bool,
+    /// See [`LinkReport::is_busy`]. It covers the time since the last report.
+    is_busy: bool,
+    /// On a follower: for how many further election timeouts each member counts as heard.
+    heard: VecMap<NodeId, u32>,
+    /// On a voter that follows: the election timeouts since the last report of each other voter.
+    missed_reports: VecMap<NodeId, u32>,
+    /// On the leader: the state of each follower.
+    followers: VecMap<NodeId, FollowerLinks>,
+}
+
+#[derive(Debug, Default)]
+struct FollowerLinks {
+    /// The last entry that the follower has acknowledged.
+    matched: Index,
+    /// How much of the current snapshot the follower has acknowledged.
+    stored_bytes: u64,
+    /// For how long the follower has lacked entries, and has made no progress.
+    idle_time: Duration,
+    report: LinkReport,
+}
+
+impl FollowerLinks {
+    fn is_stalled(&self, cx: &Context) -> bool {
+        self.idle_time >= cx.settings.election * STALL_TIMEOUTS
+    }
+}
+
+impl Links {
+    pub(super) fn on_leader_changed(&mut self) {
+        *self = Self::default();
+    }
+
+    pub fn on_report(&mut self, cx: &mut Context, from: NodeId, report: LinkReport) {
+        if !cx.is_leader() {
+            self.missed_reports.remove(&from);
+            if self.heard.insert(from, HEARD_TIMEOUTS).is_none() {
+                // A rolling restart waits until the leader knows that this link works.
+                self.has_new_link = true;
+            }
+            return;
+        }
+        let follower = self.followers.get_or_default(from);
+        // Acknowledgements wait behind the writes that the follower forwards.
+        let is_forwarding = cx.peers.take_bulk_arrival(from) && report.received > follower.matched;
+        if report.is_busy || is_forwarding {
+            follower.idle_time = Duration::ZERO;
+        }
+        follower.report = report;
+    }
+
+    /// Runs once per tick on a follower, and sends its report if that is due.
+    pub(super) fn report(
+        &mut self,
+        cx: &mut Context,
+        conf: &ConfState,
+        consensus: &Consensus,
+        disk: &DiskState,
+    ) {
+        let leader = cx.role.leader;
+        let is_receiving = leader.is_some_and(|leader| cx.peers.take_bulk_arrival(leader));
+        self.is_busy |= is_receiving || disk.is_overdue() || disk.is_full();
+        if cx.now >= self.next_report_at {
+            self.next_report_at = cx.now.after(cx.settings.election);
+            self.count_period(cx, conf);
+        } else if !self.has_new_link {
+            return;
+        }
+        self.has_new_link = false;
+
+        let unheard = self.missed_reports.iter().filter(|(_, count)| **count >= MAX_MISSED_REPORTS);
+        let report = EnvelopeBody::Links(LinkReport {
+            heard: self.heard.keys().copied().collect(),
+            unheard: unheard.map(|(id, _)| *id).collect(),
+            received: consensus.last_index_in_term(),
+            is_busy: std::mem::take(&mut self.is_busy),
+        });
+        for id in cx.peers.others() {
+            // This member may lag, and not know yet that a member that it hears has become a voter.
+            let is_peer = conf.is_voter(id) || self.heard.contains_key(&id);
+            if Some(id) == leader || (is_peer && conf.is_voter(cx.identity.node)) {
+                cx.send(id, &report);
+            }
+        }
+    }
+
+    /// Counts an election timeout toward the silence of the other followers.
+    fn count_period(&mut self, cx: &Context, conf: &ConfState) {
+        self.heard.retain(|_, periods| {
+            *periods -= 1;
+            *periods > 0
+        });
+        // A voter that the leader does not hear either is down, which says nothing about the link.
+        let is_expected = |id: &NodeId| {
+            let is_up = cx.has_contact() && cx.peers.by_id[id].absence < cx.settings.election;
+            let both_vote = conf.is_voter(*id) && conf.is_voter(cx.identity.node);
+            is_up && both_vote && Some(*id) != cx.role.leader
+        };
+        let count =
+            |id| (id, self.missed_reports.get(&id).map_or(1, |missed| missed.saturating_add(1)));
+        self.missed_reports =
+            cx.peers.others().into_iter().filter(is_expected).map(count).collect();
+    }
+
+    /// Runs once per tick on the leader, and measures for how long each follower makes no progress.
+    pub(super) fn watch_followers(
+        &mut self,
+        cx: &Context,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+    ) {
+        let status = consensus.status();
+        self.followers.retain(|id, _| cx.peers.is_member(*id));
+        for peer in status.peers {
+            let follower = self.followers.get_or_default(peer.id);
+            let was_stalled = follower.is_stalled(cx);
+            let transfer = snapshots.outgoing.get(&peer.id);
+            let stored_bytes = transfer.map_or(0, |transfer| transfer.acked);
+            let has_advanced =
+                peer.matched > follower.matched || stored_bytes > follower.stored_bytes;
+            follower.matched = peer.matched;
+            follower.stored_bytes = stored_bytes;
+            if cx.peers.is_lost(peer.id) {
+                *follower = FollowerLinks::default();
+            } else if has_advanced || peer.matched >= status.last_index {
+                follower.idle_time = Duration::ZERO;
+            } else if !peer.needs_snapshot || transfer.is_some_and(OutgoingTransfer::awaits_ack) {
+                // The time to write or to check a snapshot does not count.
+                follower.idle_time = follower.idle_time.saturating_add(cx.settings.tick);
+            }
+            if follower.is_stalled(cx) && !was_stalled {
+                let peer = cx.peers.name(peer.id);
+                cx.report(move |cluster, member| {
+                    tracing::warn!(%cluster, member, peer, "only small messages reach a member");
+                });
+            }
+        }
+    }
+
+    pub(super) fn is_stalled(&self, cx: &Context, id: NodeId) -> bool {
+        self.followers.get(&id).is_some_and(|follower| follower.is_stalled(cx))
+    }
+
+    /// Returns whether this leader hears a quorum, but replicates to none.
+    pub(super) fn is_quorum_stalled(&self, cx: &Context, conf: &ConfState) -> bool {
+        let is_heard = |id| !cx.peers.is_lost(id);
+        conf.is_quorum(is_heard) && !conf.is_quorum(|id| is_heard(id) && !self.is_stalled(cx, id))
+    }
+
+    /// Returns whether this leader cannot commit, and the other voters could elect another one.
+    pub fn must_give_way(&self, cx: &Context, conf: &ConfState) -> bool {
+        self.is_quorum_stalled(cx, conf)
+            && conf.is_quorum(|id| id != cx.identity.node && !cx.peers.is_lost(id))
+    }
+
+    /// Returns a voter that this leader hears, but the voter `id` does not.
+    pub(super) fn unheard_by(&self, id: NodeId, conf: &ConfState) -> Option<NodeId> {
+        let follower = self.followers.get(&id).filter(|_| conf.is_voter(id))?;
+        follower.report.unheard.iter().copied().find(|other| conf.is_voter(*other))
+    }
+
+    /// Returns whether one of the followers `voters` has working links to `quorum` of them, itself
+    /// included.
+    pub(super) fn can_elect(&self, voters: &[NodeId], quorum: usize) -> bool {
+        let hears = |one: NodeId, other: NodeId| {
+            self.followers.get(&one).is_some_and(|follower| follower.report.heard.contains(&other))
+        };
+        voters.iter().any(|candidate| {
+            let is_linked =
+                |voter: &&NodeId| hears(*candidate, **voter) && hears(**voter, *candidate);
+            voters.iter().filter(is_linked).count() + 1 >= quorum
+        })
+    }
+}

@@ -138,6 +138,9 @@ fn credentials() -> Command {
             .value_parser(value_parser!(PathBuf))
             .default_value("credentials"),
         flag("renew", "Also replaces the files of the names, or without names all files"),
+        option("rotate", "STEP", "Runs one of the three steps that replace the authorities")
+            .value_parser(value_parser!(crate::credentials::rotation::RotationStep))
+            .conflicts_with_all(["names", "renew"]),
         option("days", "N", "How long the new files are valid")
             .value_parser(value_parser!(u32).range(1..=36_500))
             .default_value("365"),

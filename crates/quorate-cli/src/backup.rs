@@ -1,5 +1,6 @@
 //! The command `backup`, which never replaces a file.
 
+use std::io::Seek;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
@@ -39,7 +40,11 @@ pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
         }
         Some(rescue?)
     } else {
-        Cluster::new(arguments)?.choose(out)?.admin.backup(file.as_file())?;
+        Cluster::new(arguments)?.on_node(out, |_, node| {
+            let mut file = file.as_file();
+            file.set_len(0).and_then(|()| file.rewind()).with_context(failed)?;
+            Ok(node.admin.backup(file)?)
+        })?;
         None
     };
 

@@ -56,7 +56,8 @@ pub(crate) fn delete(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
     let range = selected(arguments);
     // Count the keys for the confirmation prompt. Continue without a count if permission is denied,
     // because a client may be allowed to delete keys but not to read them.
-    match store.range(range.clone()).count_only().wait().map(|found| found.count) {
+    let count = store.range(range.clone()).count_only().timeout(cluster.timeout);
+    match count.wait().map(|found| found.count) {
         Ok(0) => {
             out.note("no such key exists");
             return Ok(false);
@@ -106,13 +107,13 @@ fn first_names(all: &[Bytes]) -> String {
 pub(crate) fn revoke(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
     let store = cluster.store(out)?;
     let lease = *arguments.get_one::<LeaseId>("lease").expect("it is required");
-    let found = store.time_to_live(lease).keys().wait()?;
+    let found = store.time_to_live(lease).keys().timeout(cluster.timeout).wait()?;
     if found.granted.is_none() {
         out.note("the lease does not exist, or this client may not see it");
         return Ok(false);
     }
     let mut locks = Vec::new();
-    cluster.choose(out)?.admin.query(&StateQuery::Locks, |row| {
+    cluster.query(&StateQuery::Locks, out, |_, row| {
         if let StateRow::Lock(entry) = row
             && entry.contender.lease == lease
         {

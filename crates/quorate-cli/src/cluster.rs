@@ -1,6 +1,7 @@
 //! Connects to a running cluster, and chooses the node for a request.
 
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, channel};
 use std::thread;
@@ -9,14 +10,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::ArgMatches;
 use quorate::admin::{Admin, NodeSummary};
-use quorate::{Error, ErrorKind, Store};
+use quorate::inspect::{StateQuery, StateRow};
+use quorate::{Error, ErrorKind, Store, WriteOutcome};
 use quorate_tcp::Tls;
 use quorate_tcp::internals::client_credentials;
 
+use crate::describe;
 use crate::output::Output;
 
-/// The pause between two attempts to reach a node that may be starting.
-const START_PAUSE: Duration = Duration::from_millis(100);
+/// The pause between two attempts.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The endpoints of a cluster.
 pub(crate) struct Cluster {
@@ -75,7 +78,7 @@ impl Cluster {
     pub(crate) fn store(&self, out: &mut Output) -> Result<Store> {
         // Asking the nodes first reports a wrong port or certificate at once, and shows whether
         // there is a quorum.
-        let node = self.choose(out)?;
+        let node = self.retry(out, |out| self.choose(out))?;
         if node.summary.data_age.is_some() {
             out.note("waiting for a quorum: `quorate status` says what is missing");
         }
@@ -84,6 +87,30 @@ impl Cluster {
             None => quorate_tcp::connect_without_tls(&self.endpoints),
         };
         Ok(connect.timeout(self.timeout).wait()?)
+    }
+
+    /// Repeats `attempt` until the timeout, as long as it fails for a reason that can pass.
+    ///
+    /// It never repeats a change that may have taken effect.
+    pub(crate) fn retry<T>(
+        &self,
+        out: &mut Output,
+        mut attempt: impl FnMut(&mut Output) -> Result<T>,
+    ) -> Result<T> {
+        let deadline = Instant::now() + self.timeout;
+        let mut is_first = true;
+        loop {
+            match attempt(out) {
+                Err(error) if can_retry(&error) && Instant::now() < deadline => {
+                    if std::mem::take(&mut is_first) {
+                        let limit = self.timeout.as_secs();
+                        out.note(format_args!("retrying for {limit} s: {}", describe(&error)));
+                    }
+                    thread::sleep(RETRY_PAUSE);
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Asks all nodes at once. The answers arrive in any order.
@@ -102,9 +129,21 @@ impl Cluster {
         Ok(answers)
     }
 
+    /// Runs `request` on a [chosen](Self::choose) node. Each retry chooses again.
+    pub(crate) fn on_node<T>(
+        &self,
+        out: &mut Output,
+        mut request: impl FnMut(&mut Output, ClusterNode) -> Result<T>,
+    ) -> Result<T> {
+        self.retry(out, |out| {
+            let node = self.choose(out)?;
+            request(out, node)
+        })
+    }
+
     /// Returns a node with current data. If there is none, warns and returns the most up-to-date
     /// node.
-    pub(crate) fn choose(&self, out: &mut Output) -> Result<ClusterNode> {
+    fn choose(&self, out: &mut Output) -> Result<ClusterNode> {
         let mut silent = Vec::new();
         let answers = self.ask_all()?.into_iter().inspect(|answer| {
             if let Err(FailedEndpoint { address, error }) = answer {
@@ -134,6 +173,28 @@ impl Cluster {
         Ok(node)
     }
 
+    /// Calls `visit` with each result of a query on a chosen node, until it breaks.
+    pub(crate) fn query(
+        &self,
+        query: &StateQuery,
+        out: &mut Output,
+        mut visit: impl FnMut(&mut Output, StateRow) -> ControlFlow<()>,
+    ) -> Result<()> {
+        let result = self.on_node(out, |out, node| {
+            let mut has_rows = false;
+            let result = node.admin.query(query, |row| {
+                has_rows = true;
+                visit(out, row)
+            });
+            match result {
+                Err(error) if !has_rows => Err(error.into()),
+                // Another attempt would repeat the rows.
+                result => Ok(result),
+            }
+        })?;
+        Ok(result?)
+    }
+
     pub(crate) fn choose_among(
         &self,
         answers: impl IntoIterator<Item = NodeAnswer>,
@@ -150,7 +211,10 @@ impl Cluster {
         }
         if let Some(name) = self.node.as_ref().filter(|_| !nodes.is_empty()) {
             let names: Vec<_> = nodes.iter().map(|node| &*node.summary.name).collect();
-            bail!("no node named {name:?} has answered, only {}", names.join(", "));
+            let text = format!("no node named {name:?} has answered, only {}", names.join(", "));
+            // If all endpoints have answered, the name is wrong.
+            ensure!(!failures.is_empty(), text);
+            return Err(Error::new(ErrorKind::Unavailable, text).into());
         }
         let newest = nodes.into_iter().max_by_key(|node| node.summary.store.applied);
         newest.ok_or_else(|| no_answer(failures))
@@ -158,20 +222,9 @@ impl Cluster {
 
     /// Like [`only_node`](Self::only_node), but waits up to the timeout for the node to start.
     pub(crate) fn wait_for_only_node(&self, out: &mut Output) -> Result<ClusterNode> {
-        let is_unreachable = |result: &Result<ClusterNode>| {
-            let error = result.as_ref().err().and_then(anyhow::Error::downcast_ref::<Error>);
-            error.is_some_and(|error| error.kind() == ErrorKind::Unavailable)
-        };
-        let begun = Instant::now();
-        let mut result = self.only_node();
-        if is_unreachable(&result) {
-            out.note("waiting for the node: its port for clients is by default its own port + 1");
-        }
-        while is_unreachable(&result) && begun.elapsed() < self.timeout {
-            thread::sleep(START_PAUSE);
-            result = self.only_node();
-        }
-        result
+        let hint = "the node's port for clients is by default its own port + 1";
+        let explain = |error| if can_retry(&error) { error.context(hint) } else { error };
+        self.retry(out, |_| self.only_node().map_err(explain))
     }
 
     /// Returns the node that `--node` names, or else the only one.
@@ -189,6 +242,15 @@ impl Cluster {
         );
         self.choose_among(answers)
     }
+}
+
+/// Returns whether the cluster was unreachable or busy, and nothing has changed.
+pub(crate) fn can_retry(error: &anyhow::Error) -> bool {
+    use ErrorKind::{Overloaded, Timeout, Unavailable};
+    error.downcast_ref::<Error>().is_some_and(|error| {
+        matches!(error.kind(), Unavailable | Timeout | Overloaded)
+            && error.outcome() != WriteOutcome::Unknown
+    })
 }
 
 /// Returns an error that lists why each address failed. If any node denied permission, the error

@@ -79,7 +79,7 @@ fn dispatch(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool
 }
 
 pub(crate) fn overview(cluster: &Cluster, out: &mut Output) -> Result<Overview> {
-    let overview = cluster.choose(out)?.admin.overview()?;
+    let overview = cluster.on_node(out, |_, node| Ok(node.admin.overview()?))?;
     for omitted in &overview.omitted {
         out.note(format_args!("warning: not searched: {omitted}"));
     }
@@ -126,7 +126,7 @@ fn query(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
     if arguments.contains_id("path") {
         load(arguments, INPUT, out)?.query(&query, |row| print(out, row))?;
     } else {
-        Cluster::new(arguments)?.choose(out)?.admin.query(&query, |row| print(out, row))?;
+        Cluster::new(arguments)?.query(&query, out, print)?;
     }
 
     let missing = if_missing.filter(|_| !exists);

@@ -1,7 +1,9 @@
 //! The command `credentials`, which creates and renews the files for TLS.
 //!
 //! The authorities do not expire in practice. A renewal keeps them, so old and new files work
-//! together, and can be replaced in any order.
+//! together, and can be replaced in any order. Only a rotation replaces them.
+
+pub(crate) mod rotation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
@@ -21,6 +23,7 @@ use rcgen::{
 use tempfile::NamedTempFile;
 use x509_cert::Certificate;
 use x509_cert::der::Decode;
+use x509_cert::ext::pkix::AuthorityKeyIdentifier;
 
 use crate::output::{Field, Output};
 
@@ -36,45 +39,33 @@ const CLOCK_MARGIN: Duration = Duration::from_secs(60 * 60);
 
 pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
     let dir: &PathBuf = arguments.get_one("dir").expect("it has a default");
-    let days: u32 = *arguments.get_one("days").expect("it has a default");
+    let lifetime = DAY * *arguments.get_one::<u32>("days").expect("it has a default");
     let named = arguments.get_many::<String>("names").into_iter().flatten();
     let named: BTreeSet<&str> = named.map(String::as_str).collect();
     let renews = arguments.get_flag("renew");
 
-    let keys = dir.join(AUTHORITIES_FILE);
-    let existing =
+    let bundles =
         read_bundles(dir, out).with_context(|| format!("cannot read {}", dir.display()))?;
-    if !keys.exists() {
-        // New authorities would sign files that the running members reject.
-        ensure!(
-            existing.is_empty() && !renews,
-            "{} is missing: restore it, or pass another --dir",
-            keys.display()
-        );
+    let folder = Folder { dir, bundles };
+    if let Some(step) = arguments.get_one("rotate") {
+        return rotation::run(*step, &folder, lifetime, out);
+    }
+    // If files exist, new authorities would sign files that the running members reject.
+    if !folder.keys().exists() && folder.bundles.is_empty() && !renews {
         create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-        let both = [Authority::create(MEMBERS_AUTHORITY)?, Authority::create(CLIENTS_AUTHORITY)?];
-        write(&keys, &both.concat(), FileChange::Created)?;
-        out.note(format_args!("keep {} secret: only this command needs it", keys.display()));
+        folder.create_authorities(out)?;
     }
-    let authorities = Authorities::read(&keys)
-        .with_context(|| format!("cannot use {} (restore it if it is damaged)", keys.display()))?;
-    let path_of = |name: &str| dir.join(format!("{name}.pem"));
-    for (name, sections) in &existing {
-        ensure!(
-            sections.contains(&authorities.members.certificate),
-            "{} does not belong to {}: keep one directory for each cluster",
-            path_of(name).display(),
-            keys.display()
-        );
+    let authorities = folder.authorities()?;
+    folder.check_trusts(&authorities.members.certificate, &folder.keys())?;
+    rotation::note_pending_step(&folder, &authorities, out);
+
+    if renews && let Some(name) = named.iter().find(|name| !folder.path(name).exists()) {
+        bail!("{} does not exist: correct the name, or omit --renew", folder.path(name).display());
     }
 
-    if renews && let Some(name) = named.iter().find(|name| !path_of(name).exists()) {
-        bail!("{} does not exist: correct the name, or omit --renew", path_of(name).display());
-    }
-
-    let known = existing.keys().map(String::as_str).chain([MEMBERS, OPERATOR]);
+    let known = folder.bundles.keys().map(String::as_str).chain([MEMBERS, OPERATOR]);
     let change_of = |name| {
-        if path_of(name).symlink_metadata().is_err() {
+        if folder.path(name).symlink_metadata().is_err() {
             FileChange::Created
         } else if renews && (named.is_empty() || named.contains(name)) {
             FileChange::Renewed
@@ -85,16 +76,82 @@ pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
     let changes: BTreeMap<_, _> =
         known.chain(named.iter().copied()).map(|name| (name, change_of(name))).collect();
     let renewed = changes.iter().filter(|(_, change)| **change == FileChange::Renewed);
-    let renewed = Vec::from_iter(renewed.map(|(name, _)| path_of(name).display().to_string()));
+    let renewed = Vec::from_iter(renewed.map(|(name, _)| folder.path(name).display().to_string()));
     if !renewed.is_empty() {
         out.confirm(format_args!("replace {}", renewed.join(", ")))?;
     }
 
     for (name, change) in changes {
-        let path = path_of(name);
         if change != FileChange::Kept {
-            write(&path, &authorities.issue(name, DAY * days)?, change)?;
+            write(&folder.path(name), &authorities.issue(name, lifetime)?, change)?;
         }
+        folder.list(name, change, out);
+    }
+    Ok(())
+}
+
+/// The directory with the files of one cluster.
+struct Folder<'a> {
+    dir: &'a Path,
+    /// The sections that the files had at the start, by the names of the files.
+    bundles: BTreeMap<String, Vec<Pem>>,
+}
+
+impl Folder<'_> {
+    fn keys(&self) -> PathBuf {
+        self.dir.join(AUTHORITIES_FILE)
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.join(format!("{name}.pem"))
+    }
+
+    /// Returns the certificates of the authorities in the members' file, the newest first.
+    fn trusted(&self) -> impl Iterator<Item = &Pem> {
+        self.bundles.get(MEMBERS).into_iter().flatten().filter(|section| is_authority(section))
+    }
+
+    fn create_authorities(&self, out: &mut Output) -> Result<()> {
+        let keys = self.keys();
+        let change = if keys.exists() { FileChange::Renewed } else { FileChange::Created };
+        let both = [Authority::create(MEMBERS_AUTHORITY)?, Authority::create(CLIENTS_AUTHORITY)?];
+        write(&keys, &both.concat(), change)?;
+        out.note(format_args!("keep {} secret: only this command needs it", keys.display()));
+        Ok(())
+    }
+
+    fn authorities(&self) -> Result<Authorities> {
+        let keys = self.keys();
+        let remedy = "restore it, replace it with `--rotate add`, or pass another --dir";
+        ensure!(keys.exists(), "{} is missing: {remedy}", keys.display());
+        let authorities = Authorities::read(&keys, self.trusted())
+            .with_context(|| format!("cannot use {} ({remedy})", keys.display()))?;
+        // Old keys from a backup would turn a rotation around, and keep the stolen files valid.
+        let mut older = self.trusted().filter(|section| section.tag() == MEMBERS_AUTHORITY).skip(1);
+        ensure!(
+            older.all(|section| *section != authorities.members.certificate),
+            "{} is from before the rotation: restore the newer file, or run `--rotate add` again",
+            keys.display()
+        );
+        Ok(authorities)
+    }
+
+    /// Fails unless all files trust `authority`, which is from the file `source`.
+    fn check_trusts(&self, authority: &Pem, source: &Path) -> Result<()> {
+        for (name, sections) in &self.bundles {
+            ensure!(
+                sections.contains(authority),
+                "{} does not belong to {}: keep one directory for each cluster",
+                self.path(name).display(),
+                source.display()
+            );
+        }
+        Ok(())
+    }
+
+    /// Prints the row of a file.
+    fn list(&self, name: &str, change: FileChange, out: &mut Output) {
+        let path = self.path(name);
         let file = Field::Text(path.display().to_string());
         let change = Field::Text(change.as_str().to_owned());
         let expiry = read_expiry(&path);
@@ -104,14 +161,21 @@ pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
         let expires = expiry.map_or(Field::Missing, |expiry| Field::Text(expiry.to_string()));
         out.row(vec![("file", file), ("change", change), ("expires", expires)]);
     }
-    Ok(())
+}
+
+fn is_authority(section: &Pem) -> bool {
+    [MEMBERS_AUTHORITY, CLIENTS_AUTHORITY].contains(&section.tag())
+}
+
+/// Returns the certificate of the holder of a file, or `None` if the file is damaged.
+fn own_certificate(sections: &[Pem]) -> Option<Certificate> {
+    let section = sections.iter().find(|section| section.tag() == "CERTIFICATE")?;
+    Certificate::from_der(section.contents()).ok()
 }
 
 /// Returns when the certificate in a file expires, or `None` if the file is damaged.
 fn read_expiry(path: &Path) -> Option<Timestamp> {
-    let sections = pem::parse_many(fs::read(path).ok()?).ok()?;
-    let section = sections.iter().find(|section| section.tag() == "CERTIFICATE")?;
-    let certificate = Certificate::from_der(section.contents()).ok()?;
+    let certificate = own_certificate(&pem::parse_many(fs::read(path).ok()?).ok()?)?;
     let since_epoch = certificate.tbs_certificate().validity().not_after.to_unix_duration();
     Timestamp::UNIX_EPOCH.checked_add(since_epoch).ok()
 }
@@ -133,6 +197,8 @@ pub(crate) fn parse_name(name: &str) -> Result<String> {
 enum FileChange {
     Created,
     Renewed,
+    /// The file has other authorities, but the same certificate.
+    Updated,
     Kept,
 }
 
@@ -141,6 +207,7 @@ impl FileChange {
         match self {
             Self::Created => "created",
             Self::Renewed => "renewed",
+            Self::Updated => "updated",
             Self::Kept => "kept",
         }
     }
@@ -149,14 +216,29 @@ impl FileChange {
 struct Authorities {
     members: Authority,
     clients: Authority,
+    /// The certificates of the authorities that a rotation is replacing.
+    previous: Vec<Pem>,
 }
 
 impl Authorities {
-    fn read(path: &Path) -> Result<Self> {
+    /// Reads the keys. `trusted` are the authorities that the members trust.
+    fn read<'a>(path: &Path, trusted: impl Iterator<Item = &'a Pem>) -> Result<Self> {
         let sections = pem::parse_many(fs::read(path)?)?;
         let members = Authority::find(&sections, MEMBERS_AUTHORITY)?;
         let clients = Authority::find(&sections, CLIENTS_AUTHORITY)?;
-        Ok(Self { members, clients })
+        let previous = trusted.filter(|authority| !sections.contains(authority)).cloned().collect();
+        Ok(Self { members, clients, previous })
+    }
+
+    fn signer(&self, name: &str) -> &Authority {
+        if name == MEMBERS { &self.members } else { &self.clients }
+    }
+
+    /// Returns the authorities that the file `name` must contain.
+    fn trusted_by(&self, name: &str) -> Vec<Pem> {
+        let all = [&self.members.certificate, &self.clients.certificate].into_iter();
+        let is_needed = |section: &&Pem| name == MEMBERS || section.tag() == MEMBERS_AUTHORITY;
+        all.chain(&self.previous).filter(is_needed).cloned().collect()
     }
 
     /// Returns the sections of the file `name`, with a new key.
@@ -168,17 +250,14 @@ impl Authorities {
         params.not_after = (now + lifetime).into();
         params.is_ca = IsCa::ExplicitNoCa;
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
-        let mut sections = vec![self.members.certificate.clone()];
-        let signer = if name == MEMBERS {
+        params.use_authority_key_identifier_extension = true;
+        if name == MEMBERS {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
             params.subject_alt_names.push(SanType::DnsName(ANY_MEMBER.try_into()?));
-            sections.push(self.clients.certificate.clone());
-            &self.members
-        } else {
-            &self.clients
-        };
+        }
         let key = new_key()?;
-        let certificate = params.signed_by(&key, &signer.issuer)?;
+        let certificate = params.signed_by(&key, &self.signer(name).issuer)?;
+        let mut sections = self.trusted_by(name);
         // The key is last, so that a file that is cut short is never valid.
         sections.push(Pem::new("CERTIFICATE", certificate.der().to_vec()));
         sections.push(Pem::new("PRIVATE KEY", key.serialize_der()));
@@ -210,6 +289,16 @@ impl Authority {
             certificate: find(label)?.clone(),
             issuer: Issuer::new(Self::params(label), key),
         })
+    }
+
+    /// Returns whether the certificate in a file names this authority as its signer.
+    fn has_issued(&self, sections: &[Pem]) -> bool {
+        let signer_of = |certificate: Certificate| {
+            let extension = certificate.tbs_certificate().get_extension::<AuthorityKeyIdentifier>();
+            extension.ok()??.1.key_identifier
+        };
+        let own = Self::params(self.certificate.tag()).key_identifier(self.issuer.key());
+        own_certificate(sections).and_then(signer_of).is_some_and(|signer| signer.as_bytes() == own)
     }
 
     /// Returns the fields of an authority. The name must never change, because a renewal takes it
@@ -276,11 +365,11 @@ fn write(path: &Path, sections: &[Pem], change: FileChange) -> Result<()> {
         let mut file = NamedTempFile::new_in(dir)?;
         file.write_all(pem::encode_many_config(sections, config).as_bytes())?;
         file.as_file().sync_all()?;
-        if change == FileChange::Renewed {
+        if change == FileChange::Created {
+            file.persist_noclobber(path)?;
+        } else {
             copy_access(path, file.as_file())?;
             file.persist(path)?;
-        } else {
-            file.persist_noclobber(path)?;
         }
         #[cfg(unix)]
         fs::File::open(dir)?.sync_all()?;

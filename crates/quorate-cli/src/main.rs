@@ -50,14 +50,7 @@ fn main() -> ExitCode {
                 Some(error) if error.outcome() == WriteOutcome::Unknown => UNKNOWN_OUTCOME,
                 Some(error) if error.is_corrupt() => FINDING,
                 Some(error) if error.kind() == ErrorKind::PermissionDenied => DENIED,
-                Some(error)
-                    if matches!(
-                        error.kind(),
-                        ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::Overloaded
-                    ) =>
-                {
-                    UNAVAILABLE
-                }
+                _ if cluster::can_retry(&error) => UNAVAILABLE,
                 _ => FAILURE,
             })
         }

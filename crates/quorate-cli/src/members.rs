@@ -6,9 +6,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ArgMatches;
-use quorate::WriteOutcome;
 use quorate::admin::{Alarm, MemberSummary, NodeSummary};
 use quorate::members::MemberRole;
+use quorate::{Error, ErrorKind, WriteOutcome};
 
 use crate::cluster::Cluster;
 use crate::output::{Field, Output};
@@ -17,16 +17,18 @@ use crate::rows;
 /// Prints the cluster status as seen by the chosen node, and lists all nodes. Returns whether
 /// every node answered and there is no alarm.
 pub(crate) fn status(cluster: &Cluster, out: &mut Output) -> Result<bool> {
-    let mut answers = Vec::from_iter(cluster.ask_all()?);
-    answers.sort_by_key(|answer| match answer {
-        Ok(node) => node.address,
-        Err(failure) => failure.address,
-    });
-    let nodes = answers.iter().map(rows::node).collect();
-    let have_answered = answers.iter().all(Result::is_ok);
-    // Collect every node's summary, because only the affected node reports a slow or full disk.
-    let summaries = Vec::from_iter(answers.iter().flatten().map(|node| node.summary.clone()));
-    let node = cluster.choose_among(answers)?;
+    let (node, nodes, summaries) = cluster.retry(out, |_| {
+        let mut answers = Vec::from_iter(cluster.ask_all()?);
+        answers.sort_by_key(|answer| match answer {
+            Ok(node) => node.address,
+            Err(failure) => failure.address,
+        });
+        let nodes = Vec::from_iter(answers.iter().map(rows::node));
+        // Collect every node's summary, because only the affected node reports a slow or full disk.
+        let summaries = Vec::from_iter(answers.iter().flatten().map(|node| node.summary.clone()));
+        Ok((cluster.choose_among(answers)?, nodes, summaries))
+    })?;
+    let have_answered = summaries.len() == nodes.len();
     let alarms = merge_alarms(&summaries);
 
     let mut row = rows::cluster_status(&node.summary, nodes);
@@ -99,8 +101,7 @@ pub(crate) fn found(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output)
 }
 
 pub(crate) fn members(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<()> {
-    let node = cluster.choose(out)?;
-    let summary = &node.summary;
+    let summary = &cluster.on_node(out, |_, node| Ok(node.summary))?;
     match arguments.subcommand() {
         None | Some(("list", _)) => {
             out.rows(summary.members.iter().map(rows::running_member));
@@ -108,7 +109,7 @@ pub(crate) fn members(cluster: &Cluster, arguments: &ArgMatches, out: &mut Outpu
         Some(("remove", arguments)) => {
             let MemberSummary { id, name, role, .. } = find(summary, arguments)?;
             out.confirm(format_args!("remove the {role} {name} ({id}), whose node then halts"))?;
-            node.admin.remove_member(*id)?;
+            cluster.on_node(out, |_, node| Ok(node.admin.remove_member(*id)?))?;
         }
         Some(("set-voters", arguments)) => {
             let count = usize::from(*arguments.get_one::<u8>("count").expect("it is required"));
@@ -116,7 +117,7 @@ pub(crate) fn members(cluster: &Cluster, arguments: &ArgMatches, out: &mut Outpu
             if count < before {
                 out.confirm(format_args!("reduce the number of voters from {before} to {count}"))?;
             }
-            node.admin.set_voters(count)?;
+            cluster.on_node(out, |_, node| Ok(node.admin.set_voters(count)?))?;
         }
         Some(("transfer", arguments)) => {
             let to = find(summary, arguments)?;
@@ -124,9 +125,13 @@ pub(crate) fn members(cluster: &Cluster, arguments: &ArgMatches, out: &mut Outpu
             let leads = |summary: &NodeSummary| {
                 summary.members.iter().any(|own| own.is_raft_leader && own.id == summary.id)
             };
-            let leader = cluster.ask_all()?.into_iter().flatten().find(|node| leads(&node.summary));
-            let leader = leader.context("no endpoint belongs to the Raft leader")?;
-            leader.admin.transfer_leader(to.id)?;
+            let missing =
+                || Error::new(ErrorKind::Unavailable, "no endpoint belongs to the Raft leader");
+            cluster.retry(out, |_| {
+                let mut nodes = cluster.ask_all()?.into_iter().flatten();
+                let leader = nodes.find(|node| leads(&node.summary)).ok_or_else(missing)?;
+                Ok(leader.admin.transfer_leader(to.id)?)
+            })?;
         }
         Some(_) => unreachable!("clap accepts no other command"),
     }

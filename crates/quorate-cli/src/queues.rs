@@ -1,5 +1,7 @@
 //! The command `queues`.
 
+use std::time::Duration;
+
 use anyhow::Result;
 use clap::ArgMatches;
 use quorate::queue::{JobInfo, JobState, Queue};
@@ -20,6 +22,7 @@ pub(crate) const STATES: [JobState; 5] =
 /// Runs the command. Returns false if a job could not be retried or cancelled.
 pub(crate) fn run(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
     let (command, arguments) = arguments.subcommand().unwrap_or(("counts", arguments));
+    let timeout = cluster.timeout;
     match command {
         "counts" => {
             let queues = overview(cluster, out)?.queues;
@@ -32,12 +35,14 @@ pub(crate) fn run(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -
         "list" => {
             let queue = open(cluster, arguments, out)?;
             for state in chosen_state(arguments).map_or(STATES.to_vec(), |state| vec![state]) {
-                for_each_job(&queue, state, |job| out.row(rows::job(job)))?;
+                for_each_job(&queue, state, timeout, |job| out.row(rows::job(job)))?;
             }
         }
-        "clear" => clear(&open(cluster, arguments, out)?, out)?,
-        "pause" | "resume" => set_paused(&open(cluster, arguments, out)?, command == "pause", out)?,
-        _ => return change_jobs(&open(cluster, arguments, out)?, command, arguments, out),
+        "clear" => clear(&open(cluster, arguments, out)?, timeout, out)?,
+        "pause" | "resume" => {
+            set_paused(&open(cluster, arguments, out)?, command == "pause", timeout, out)?;
+        }
+        _ => return change_jobs(&open(cluster, arguments, out)?, command, arguments, timeout, out),
     }
     Ok(true)
 }
@@ -54,21 +59,22 @@ fn chosen_state(arguments: &ArgMatches) -> Option<JobState> {
     STATES.into_iter().find(|state| name == state.name())
 }
 
-fn clear(queue: &Queue, out: &mut Output) -> Result<()> {
-    let counts = queue.counts().wait()?;
+fn clear(queue: &Queue, timeout: Duration, out: &mut Output) -> Result<()> {
+    let counts = queue.counts().timeout(timeout).wait()?;
     let jobs = counts.len() + counts.dead;
     let name = escape(queue.name());
     out.confirm(format_args!("delete all {jobs} jobs and all outcomes of the queue {name}"))?;
-    queue.clear().wait()?;
+    queue.clear().timeout(timeout).wait()?;
     out.record(vec![("jobs", Number(jobs))]);
     Ok(())
 }
 
-fn set_paused(queue: &Queue, is_paused: bool, out: &mut Output) -> Result<()> {
-    let has_changed = if is_paused { queue.pause() } else { queue.resume() }.wait()?;
+fn set_paused(queue: &Queue, is_paused: bool, timeout: Duration, out: &mut Output) -> Result<()> {
+    let change = if is_paused { queue.pause() } else { queue.resume() };
+    let has_changed = change.timeout(timeout).wait()?;
     out.record(vec![("paused", Flag(is_paused)), ("changed", Flag(has_changed))]);
     // A queue needs no setup, so a wrong name is no error.
-    if queue.counts().wait()?.is_empty() {
+    if queue.counts().timeout(timeout).wait()?.is_empty() {
         out.note("the queue is empty: if you expect jobs, check its name and `--scope`");
     }
     Ok(())
@@ -79,6 +85,7 @@ fn change_jobs(
     queue: &Queue,
     command: &str,
     arguments: &ArgMatches,
+    timeout: Duration,
     out: &mut Output,
 ) -> Result<bool> {
     let mut ids =
@@ -87,7 +94,7 @@ fn change_jobs(
     if arguments.get_flag("all") {
         let state = wanted.unwrap_or(JobState::Dead);
         wanted = Some(state);
-        for_each_job(queue, state, |job| {
+        for_each_job(queue, state, timeout, |job| {
             if command == "retry" && job.is_superseded {
                 out.note(format_args!("{} {}", job.id, retry_obstacle(job)));
             } else {
@@ -111,7 +118,7 @@ fn change_jobs(
     // Hold back an error until the number of changed jobs is printed.
     let mut changed = 0;
     let result = ids.iter().try_for_each(|id| {
-        let Some(job) = queue.info(id).wait()? else {
+        let Some(job) = queue.info(id).timeout(timeout).wait()? else {
             out.note(format_args!("{id} is not a job of this queue"));
             return Ok(());
         };
@@ -121,7 +128,8 @@ fn change_jobs(
             return Ok(());
         }
         let is_retry = command == "retry";
-        let has_changed = if is_retry { queue.retry(id) } else { queue.cancel(id) }.wait()?;
+        let change = if is_retry { queue.retry(id) } else { queue.cancel(id) };
+        let has_changed = change.timeout(timeout).wait()?;
         if has_changed {
             changed += 1;
         } else {
@@ -155,16 +163,17 @@ fn retry_obstacle(job: &JobInfo) -> &'static str {
 fn for_each_job(
     queue: &Queue,
     state: JobState,
+    timeout: Duration,
     mut visit: impl FnMut(&JobInfo) -> bool,
 ) -> Result<()> {
-    let mut page = queue.list(state).limit(PAGE_JOBS).wait()?;
+    let mut page = queue.list(state).limit(PAGE_JOBS).timeout(timeout).wait()?;
     while let Some(last) = page.last() {
         for job in &page {
             if !visit(job) {
                 return Ok(());
             }
         }
-        page = queue.list(state).limit(PAGE_JOBS).after(&last.id).wait()?;
+        page = queue.list(state).limit(PAGE_JOBS).after(&last.id).timeout(timeout).wait()?;
     }
     Ok(())
 }

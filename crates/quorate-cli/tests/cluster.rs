@@ -148,7 +148,7 @@ impl Deployment {
 fn an_operator_founds_inspects_steers_and_restores_a_cluster() {
     let mut cluster = Deployment::start();
     cluster.check("status", 1, "searching");
-    cluster.check("get color", 4, "has no data");
+    cluster.check("get color --timeout 2", 4, "has no data");
     cluster.check("found", 2, "exactly one node");
     cluster.check_as("worker", "found --node a", 3, "administration");
     cluster.check("found --node a", 0, "a has founded");
@@ -197,15 +197,15 @@ fn bad_connections_get_clear_errors(cluster: &Deployment) {
     cluster.check_as("stranger", "status", 3, "refuses the client");
     cluster.check_as("guest", "watch", 3, "may not read");
     let member_port = &cluster.member_ports[0];
-    cluster.check(&format!("status --endpoints {member_port}"), 4, member_port);
+    cluster.check(&format!("status --timeout 2 --endpoints {member_port}"), 4, member_port);
     // A server of gRPC, such as etcd, begins with the settings of HTTP/2.
     let other = TcpListener::bind("127.0.0.1:0").unwrap();
-    let line = format!("status --no-tls --endpoints {}", other.local_addr().unwrap());
+    let line = format!("status --timeout 2 --no-tls --endpoints {}", other.local_addr().unwrap());
     let settings = [0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 5, 0, 0, 64, 0];
     let server = std::thread::spawn(move || other.accept().unwrap().0.write_all(&settings));
     cluster.check(&line, 4, "port");
     server.join().unwrap().unwrap();
-    cluster.check("status --no-tls", 4, "TLS");
+    cluster.check("status --timeout 2 --no-tls", 4, "TLS");
     cluster.check("status --endpoints nowhere", 2, "HOST:PORT");
 }
 

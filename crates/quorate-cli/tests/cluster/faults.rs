@@ -1,11 +1,12 @@
 //! Paused processes, silent links and a proxy that restarts.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use std::{env, fs, thread};
+use std::{env, fs, io, thread};
 
 use quorate::internals::{ClientFrame, whole_frame};
 use quorate::{FormatRange, Lane};
@@ -108,6 +109,100 @@ fn commands_outlast_a_member_that_stalls_in_the_handshake() {
             command.succeeds();
         }
     }
+}
+
+/// Starts a proxy that drops two of every five connections, as if the other members were dead.
+fn start_unreliable_proxy(member: String) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let forward = |from: &TcpStream, to: &TcpStream| {
+        let [mut from, mut to] = [from, to].map(|socket| socket.try_clone().unwrap());
+        thread::spawn(move || io::copy(&mut from, &mut to).and(to.shutdown(Shutdown::Write)));
+    };
+    thread::spawn(move || {
+        let fronts = listener.incoming().flatten().enumerate();
+        for (_, front) in fronts.filter(|(number, _)| number % 5 >= 2) {
+            let back = TcpStream::connect(&member).unwrap();
+            forward(&front, &back);
+            forward(&back, &front);
+        }
+    });
+    address
+}
+
+#[test]
+fn commands_outlast_a_proxy_that_chooses_dead_members() {
+    let cluster = Deployment::start().founded();
+    for (line, expected) in [
+        ("put color red --json", r#""revision":2"#),
+        ("get color", "red"),
+        ("status", "quorum"),
+        ("schedules", "nothing was found"),
+        ("backup saved --json", r#""keys":1"#),
+        ("members set-voters 3", "retrying for 60 s"),
+        ("delete color --json --yes", r#""deleted":1"#),
+    ] {
+        let proxy = start_unreliable_proxy(cluster.endpoints[0].clone());
+        cluster.check(&format!("{line} --timeout 60 --endpoints {proxy}"), 0, expected);
+    }
+}
+
+/// Starts a proxy at `address`. Once `is_broken` is set, a connection passes nothing after its
+/// first large segment, like one on a network with a wrong MTU.
+fn start_narrow_proxy(address: &str, member: String, is_broken: Arc<AtomicBool>) {
+    const MAX_SEGMENT_BYTES: usize = 2_900;
+    let listener = TcpListener::bind(address).unwrap();
+    let forward = move |from: &TcpStream, to: &TcpStream| {
+        let [mut from, mut to] = [from, to].map(|socket| socket.try_clone().unwrap());
+        let is_broken = Arc::clone(&is_broken);
+        thread::spawn(move || {
+            let mut buffer = vec![0; 64 << 10];
+            while let bytes @ 1.. = from.read(&mut buffer)? {
+                if bytes > MAX_SEGMENT_BYTES && is_broken.load(Ordering::SeqCst) {
+                    return io::copy(&mut from, &mut io::sink()).map(drop);
+                }
+                to.write_all(&buffer[..bytes])?;
+            }
+            to.shutdown(Shutdown::Write)
+        });
+    };
+    thread::spawn(move || {
+        for front in listener.incoming().flatten() {
+            let Ok(back) = TcpStream::connect(&member) else { continue };
+            forward(&front, &back);
+            forward(&back, &front);
+        }
+    });
+}
+
+/// MEM-51, MEM-52
+#[test]
+fn writes_resume_after_a_large_one_has_blocked_the_links_of_the_raft_leader() {
+    let addresses = ports();
+    let cluster = Deployment::start_behind(&addresses, ports());
+    let is_broken = Arc::<AtomicBool>::default();
+    for (address, member) in addresses.iter().zip(&cluster.member_ports) {
+        start_narrow_proxy(address, member.clone(), Arc::clone(&is_broken));
+    }
+    let mut cluster = cluster.founded();
+    cluster.check("members transfer a", 0, "");
+    cluster.check(&format!("put before 1 --endpoints {}", cluster.endpoints[0]), 0, "revision");
+
+    is_broken.store(true, Ordering::SeqCst);
+    let large = "x".repeat(3_000);
+    let line = format!("put large {large} --timeout 4 --endpoints {}", cluster.endpoints[0]);
+    cluster.check(&line, 5, "");
+    let line = format!("put small 1 --timeout 60 --endpoints {}", cluster.endpoints[1]);
+    cluster.check(&line, 0, "revision");
+    cluster.processes.process("a").wait_for("giving up the Raft leadership");
+
+    // Without the third voter, an election cannot help.
+    cluster.processes.kill("a");
+    cluster.check("put small 2 --timeout 60", 0, "revision");
+    let b_leads = cluster.run("operator", "status --node b").1.contains("raft_leader    b");
+    let leader = &cluster.endpoints[if b_leads { 1 } else { 2 }];
+    cluster.check(&format!("put large {large} --timeout 4 --endpoints {leader}"), 5, "");
+    cluster.wait_for("status", "no write can commit", 1);
 }
 
 #[test]

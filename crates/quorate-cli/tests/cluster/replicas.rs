@@ -4,6 +4,8 @@
 
 #[path = "replicas/roles.rs"]
 mod roles;
+#[path = "replicas/rotation.rs"]
+mod rotation;
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -171,7 +173,7 @@ fn roles_make_their_last_writes_before_the_node_closes() {
 fn founding_waits_for_a_replica_that_starts() {
     let mut service = Service::new();
     let found = service.program("found --node a --timeout 60");
-    service.processes.start("found", found).wait_for("waiting for the node");
+    service.processes.start("found", found).wait_for("its own port + 1");
     service.start(0, "1");
     service.processes.take("found").succeeds();
 }
@@ -190,7 +192,8 @@ fn replicas_share_one_file_and_admit_only_allowed_clients() {
     }
     service.check("get from --credentials credentials/guest.pem", 3, "guest");
     service.check("credentials --dir other", 0, "created");
-    service.check("get from --credentials other/operator.pem", 4, "from the same directory");
+    let line = "get from --timeout 2 --credentials other/operator.pem";
+    service.check(line, 4, "from the same directory");
 
     // The port for members does not trust the second authority in their file.
     let line = format!("get from --timeout 2 --endpoints {}", service.addresses[0]);

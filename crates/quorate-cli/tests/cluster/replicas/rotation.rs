@@ -1,0 +1,120 @@
+//! Replaces the authorities with `quorate credentials --rotate`.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use quorate::Store;
+use quorate::client::ConnectionState;
+use quorate_tcp::Tls;
+
+use super::Service;
+use crate::{MINUTE, NAMES};
+
+const STEPS: [&str; 3] = ["add", "switch", "remove"];
+
+impl Service {
+    /// Replaces the file of one process with the current one from the folder.
+    fn distribute(&self, file: &str, holder: &str) {
+        let dir = self.processes.dir("credentials");
+        fs::copy(dir.join(file), dir.join("copy")).unwrap();
+        fs::rename(dir.join("copy"), dir.join(format!("{holder}.copy"))).unwrap();
+    }
+
+    fn connect_as(&self, holder: &str, endpoints: &[String], timeout: Duration) -> Option<Store> {
+        let file = self.processes.dir("credentials").join(format!("{holder}.copy"));
+        let tls = Tls::from_credentials(file).unwrap();
+        quorate_tcp::connect(endpoints, tls).timeout(timeout).wait().ok()
+    }
+}
+
+/// Each process gets its files at another time.
+#[test]
+fn a_rotation_keeps_the_cluster_running_and_locks_out_the_old_files() {
+    let mut service = Service::new();
+    for (at, name) in NAMES.into_iter().enumerate() {
+        service.distribute("members.pem", name);
+        let command = service.replica(at, &format!("{name}.copy"));
+        service.processes.start(name, command).wait_for("the replica is listening");
+    }
+    service.check("found --node a", 0, "has founded");
+    let [worker, thief] = ["worker", "thief"].map(|holder| {
+        service.distribute("worker.pem", holder);
+        service.connect_as(holder, &service.endpoints, MINUTE).unwrap()
+    });
+    let session = worker.session(MINUTE).timeout(MINUTE).wait().unwrap();
+    service.distribute("members.pem", "stolen");
+    fs::remove_file(service.processes.dir("credentials").join("authorities.key")).unwrap();
+
+    for step in STEPS {
+        service.check(&format!("credentials --rotate {step} --yes"), 0, "distribute these files");
+        // The thief trusts the new authorities too, so only the members can end its access.
+        if step == "add" {
+            service.distribute("worker.pem", "thief");
+        }
+        for holder in ["a", "worker", "b", "c"] {
+            service
+                .distribute(if holder == "worker" { "worker.pem" } else { "members.pem" }, holder);
+            worker.put(step, holder).timeout(MINUTE).wait().unwrap();
+            // A new connection makes both sides read their files.
+            for endpoint in service.endpoints.chunks(1) {
+                assert!(service.connect_as("worker", endpoint, MINUTE).is_some(), "{step}");
+            }
+        }
+    }
+
+    let deadline = Instant::now() + MINUTE;
+    while matches!(thief.connection_state(), ConnectionState::Connected) {
+        worker.put("after", "").timeout(MINUTE).wait().unwrap();
+        assert!(Instant::now() < deadline, "the thief keeps its connection");
+    }
+    assert!(service.connect_as("thief", &service.endpoints, Duration::from_secs(2)).is_none());
+    worker.keep_alive(session.lease()).timeout(MINUTE).wait().unwrap();
+    service.check("get remove", 0, "c");
+
+    service.processes.kill("c");
+    let command = service.replica(2, "stolen.copy");
+    service.processes.start("c", command).wait_for("do not belong");
+}
+
+#[test]
+fn the_steps_of_a_rotation_run_only_in_order_and_can_be_repeated() {
+    let service = Service::new();
+    let dir = service.processes.dir("credentials");
+    let first = service.files();
+    service.check("credentials --rotate add", 2, "pass --yes");
+    for step in ["switch", "remove"] {
+        service.check(&format!("credentials --rotate {step} --yes"), 2, "`--rotate add` first");
+    }
+    assert_eq!(service.files(), first);
+
+    // The first run is interrupted before it writes the file of the members.
+    service.check("credentials --rotate add --yes", 0, "run `--rotate switch`");
+    fs::write(dir.join("members.pem"), &first["members.pem"]).unwrap();
+    service.check("credentials --rotate switch --yes", 2, "`--rotate add` first");
+    service.check("credentials --rotate add --yes", 0, "updated");
+    let added = service.files();
+    service.check("credentials --rotate add --yes", 0, "updated");
+    assert_eq!(service.files(), added);
+    service.check("credentials late", 0, "run `--rotate switch`");
+    service.check("credentials --rotate remove --yes", 2, "`--rotate switch` first");
+    service.check("credentials --rotate switch --yes", 0, "renewed");
+    service.check("credentials", 0, "run `--rotate remove`");
+
+    // The old keys return from a backup, or the new files are stolen too.
+    let switched = service.files();
+    fs::write(dir.join("authorities.key"), &first["authorities.key"]).unwrap();
+    service.check("credentials --rotate switch --yes", 2, "from before the rotation");
+    fs::write(dir.join("authorities.key"), &switched["authorities.key"]).unwrap();
+    for step in STEPS {
+        service.check(&format!("credentials --rotate {step} --yes"), 0, "distribute these files");
+    }
+
+    let old = first.values().chain(switched.values());
+    let old = Vec::from_iter(old.flat_map(|text| pem::parse_many(text).unwrap()));
+    for (name, text) in service.files() {
+        let sections = pem::parse_many(text).unwrap();
+        assert!(sections.iter().all(|section| !old.contains(section)), "{name}");
+        let has_clients = sections.iter().any(|section| section.tag().contains("CLIENTS"));
+        assert_eq!(has_clients, ["members.pem", "authorities.key"].contains(&&*name), "{name}");
+    }
+}

@@ -21,11 +21,11 @@ use crate::cluster::replication::Context;
 use crate::cluster::replication::disk::DiskState;
 use crate::cluster::replication::snapshots::{OutgoingTransfer, Snapshots};
 
-/// After how many election timeouts without progress a member is stalled. An envelope may take
-/// five, its sync half of one until the disk counts as slow, and the report about either one more.
+/// After how many election timeouts without progress a member is stalled. This allows five for an
+/// envelope, half of one until a disk counts as slow, and one for the next report.
 const STALL_TIMEOUTS: u32 = 7;
 
-/// A follower blames the link after it has expected this many reports of a voter in vain.
+/// After this many periods without a report from a voter, a follower counts the link as cut.
 const MAX_MISSED_REPORTS: u32 = 4;
 
 /// For how many election timeouts a voter counts another one as heard.
@@ -97,7 +97,7 @@ impl Links {
             return;
         }
         let follower = self.followers.get_or_default(from);
-        // Acknowledgements wait behind the writes that the follower forwards.
+        // Forwarded writes delay the acknowledgements, because both use the bulk lane.
         let is_forwarding = cx.peers.take_bulk_arrival(from) && report.received > follower.matched;
         if report.is_busy || is_forwarding {
             follower.idle_time = Duration::ZERO;

@@ -131,7 +131,7 @@ fn slow_links_and_disks_cause_no_election() {
     }
 }
 
-/// MEM-51: The acknowledgements of the followers wait behind their own large writes.
+/// MEM-51: The large writes that the followers forward delay their acknowledgements.
 #[test]
 fn followers_that_forward_over_slow_links_do_not_stall() {
     let Scenario { cluster, leader, others } = Scenario::of(builder(7));

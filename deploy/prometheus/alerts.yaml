@@ -24,6 +24,14 @@ groups:
         expr: quorate_alarm{kind="diverged"} == 1
         labels: {severity: critical}
         annotations: {summary: The state of the member differs from that of a voter}
+      - alert: QuorateDirectoryLost
+        expr: quorate_alarm{kind="directory_lost"} == 1
+        labels: {severity: critical}
+        annotations: {summary: The data directory was deleted or replaced}
+      - alert: QuorateDisputed
+        expr: quorate_alarm{kind="disputed"} == 1
+        labels: {severity: critical}
+        annotations: {summary: Another node has another history of this cluster}
       - alert: QuorateCertificateExpired
         expr: quorate_alarm{kind="certificate_expired"} == 1
         labels: {severity: critical}

@@ -73,6 +73,8 @@ macro_rules! alarm_kinds {
 alarm_kinds! {
     /// The node has [halted](crate::Node::halted).
     Halted = "halted",
+    /// The data directory was deleted or replaced. The member's memory may have the only copy.
+    DirectoryLost = "directory_lost",
     /// The node is not ready. The remedy is its [obstacle](crate::Status::obstacle).
     NotReady = "not_ready",
     /// No quorum has confirmed the node in time for an overview or a summary.
@@ -81,6 +83,10 @@ alarm_kinds! {
     Unconfirmed = "unconfirmed",
     /// The state of the member is [wrong or in doubt](crate::CheckStatus::divergence_alarm).
     Diverged = "diverged",
+    /// Another node has rejected this member within five minutes, although a quorum confirms it.
+    ///
+    /// That node has another history of the same cluster, usually because it runs from a copy.
+    Disputed = "disputed",
     /// A certificate of the member, or an authority on which it depends, has expired.
     CertificateExpired = "certificate_expired",
     /// The disk of the member [has no room](crate::DiskStatus::is_full) for more data.

@@ -49,6 +49,8 @@ pub enum ClientFrame {
         cluster: ClusterId,
         seen: Revision,
         link: LinkIdentity,
+        /// The `cluster_token` that the member must have.
+        token: String,
     },
     /// Requests a pong. The pings of a link are numbered from 1.
     Ping {
@@ -90,7 +92,7 @@ pub enum ClientFrame {
 }
 
 impl_encode!(enum ClientFrame {
-    1: Hello { formats, cluster, seen, link },
+    1: Hello { formats, cluster, seen, link, token },
     2: Ping { number },
     3: OpenOrigin,
     4: Write(write),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::base::application_code::panic_text;
+use crate::config::ANY_TOKEN;
 
 /// A transport closes a link that has made no progress for this many election timeouts.
 pub(super) const IDLE_TIMEOUTS: u32 = 10;
@@ -40,6 +41,14 @@ pub trait Connector: Send + Sync + 'static {
     /// client pauses between the calls. From time to time, it also opens a short-lived second link,
     /// to look for a member with fewer clients.
     fn open(&self, link: Link);
+
+    /// Returns the [token](crate::Config::cluster_token) of the cluster that the client wants.
+    ///
+    /// A member with another token refuses the client, which then tries the next member. By
+    /// default, this returns "*", which matches every token.
+    fn cluster_token(&self) -> &str {
+        ANY_TOKEN
+    }
 }
 
 /// The library's end of a byte stream between a client and a member.

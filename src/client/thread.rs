@@ -45,7 +45,8 @@ pub fn connect(connector: impl Connector) -> Call<Store> {
     let host = Arc::new(ClientThread { clock, unparker, deferred_tasks: DeferredTasks::default() });
     // If no random id could be generated, use 0 as a placeholder. It is never sent, because `id?`
     // below fails the call before the thread starts.
-    let (client, store) = Client::create(Arc::clone(&host) as _, *id.as_ref().unwrap_or(&0));
+    let token = connector.cluster_token();
+    let (client, store) = Client::create(Arc::clone(&host) as _, *id.as_ref().unwrap_or(&0), token);
     Client::connect(&store, move || {
         id?;
         let builder = thread::Builder::new().name("quorate-client".to_owned());

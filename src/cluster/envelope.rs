@@ -3,8 +3,8 @@
 //! ```text
 //! 0        1       2          4          8          16       24     32
 //! format   kind    size       checksum   cluster    from     to     incarnation of the sender
-//!                                        40                              48
-//!                                        incarnation of the receiver     body ...
+//!          40                            48                   56                     64
+//!          incarnation of the receiver   boot of the sender   boot of the receiver   body ...
 //! ```
 //!
 //! `size` is the size of the largest envelope that the sender accepts, in KiB. The checksum covers
@@ -25,7 +25,7 @@ use crate::base::codec::{
     ByteReader, ByteWriter, Encode, FixedWidthWriter, Malformed, checksum, impl_encode,
 };
 use crate::base::format::Format;
-use crate::base::ids::{ClusterId, Incarnation, Index, NodeId, Term};
+use crate::base::ids::{BootId, ClusterId, Incarnation, Index, NodeId, Term};
 use crate::base::members::MAX_LISTED_MEMBERS;
 use crate::config::MIN_MESSAGE_BYTES;
 use crate::error::{Error, ErrorKind};
@@ -34,7 +34,7 @@ use crate::state_machine::encoded_sequence;
 use crate::transport::Lane;
 
 /// The length of the header, in bytes.
-pub const HEADER_BYTES: usize = 48;
+pub const HEADER_BYTES: usize = 64;
 /// The offset of the checksum. The checksum covers the bytes both before and after it.
 const CHECKSUM_OFFSET: usize = 4;
 /// The offset of the first byte that follows the checksum.
@@ -61,6 +61,7 @@ pub struct EnvelopeAddress {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub incarnation: Incarnation,
+    pub boot: BootId,
     /// The size of the largest envelope that the member accepts, in bytes.
     pub max_message_bytes: usize,
 }
@@ -74,6 +75,9 @@ pub struct Envelope {
     pub from_incarnation: Incarnation,
     /// The receiver's incarnation as the sender knows it; `Incarnation(0)` if it is unknown.
     pub to_incarnation: Incarnation,
+    pub from_boot: BootId,
+    /// The last boot that the receiver has announced, as far as the sender knows; 0 if none.
+    pub to_boot: BootId,
     /// The size of the largest envelope that the sender accepts, in bytes.
     pub max_message_bytes: usize,
     kind: u8,
@@ -164,6 +168,8 @@ impl Envelope {
         let receiver = NodeId::new(reader.u64("receiver").map_err(truncated)?);
         let from_incarnation = Incarnation::new(reader.u64("incarnation").map_err(truncated)?);
         let to_incarnation = Incarnation::new(reader.u64("incarnation").map_err(truncated)?);
+        let from_boot = BootId::new(reader.u64("boot").map_err(truncated)?);
+        let to_boot = BootId::new(reader.u64("boot").map_err(truncated)?);
 
         if cluster != to.cluster {
             let text = format!("it is from cluster {cluster}, this node is in {}", to.cluster);
@@ -188,6 +194,8 @@ impl Envelope {
             to: receiver,
             from_incarnation,
             to_incarnation,
+            from_boot,
+            to_boot,
             max_message_bytes,
             kind,
             body,
@@ -442,7 +450,13 @@ impl EnvelopeBody {
     }
 
     /// Encodes the body and the header of an envelope for `to`.
-    pub fn seal(&self, from: &EnvelopeAddress, to: NodeId, to_incarnation: Incarnation) -> Bytes {
+    pub fn seal(
+        &self,
+        from: &EnvelopeAddress,
+        to: NodeId,
+        to_incarnation: Incarnation,
+        to_boot: BootId,
+    ) -> Bytes {
         let mut out = BytesMut::with_capacity(HEADER_BYTES + self.size_hint());
         out.put_u8(if self.kind() == KIND_HELLO { Format::FIRST } else { from.format }.get());
         out.put_u8(self.kind());
@@ -455,6 +469,8 @@ impl EnvelopeBody {
         out.put_u64_le(to.get());
         out.put_u64_le(from.incarnation.get());
         out.put_u64_le(to_incarnation.get());
+        out.put_u64_le(from.boot.get());
+        out.put_u64_le(to_boot.get());
         self.encode(&mut out);
         let sum = envelope_checksum(&out);
         out[CHECKSUM_OFFSET..CHECKSUM_END].copy_from_slice(&sum.to_le_bytes());

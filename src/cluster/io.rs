@@ -94,6 +94,8 @@ pub enum DiskInput {
     /// The free space has changed. If the log and the snapshots are on different disks, this is the
     /// smaller of the two amounts.
     FreeBytes(u64),
+    /// The data directory was deleted or replaced. Log writes still succeed, but are not durable.
+    DirectoryLost,
 }
 
 /// An event that the `RaftReplica` handles. A node that is not a member discards most of them.
@@ -199,6 +201,8 @@ pub enum Output {
     /// Record on disk that this member's data directory is an old copy, then pass
     /// `MemberInput::Marked`.
     MarkOutdated(NodeId),
+    /// Record that the directory is a copy of a member that runs elsewhere. No input follows.
+    MarkCopy,
     /// Record that the state of this member has diverged, then pass `MemberInput::Marked`.
     MarkDiverged(NodeId),
     /// Remove the directory's "recently healed" marker, so that the node may heal again. To heal is

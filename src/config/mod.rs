@@ -43,6 +43,14 @@ impl fmt::Debug for VfsSetting {
     }
 }
 
+/// The `cluster_token` that matches every token.
+pub(crate) const ANY_TOKEN: &str = "*";
+
+/// Returns whether nodes or clients with these values of `cluster_token` may work together.
+pub(crate) fn tokens_match(one: &str, other: &str) -> bool {
+    one == other || [one, other].contains(&ANY_TOKEN)
+}
+
 impl Config {
     /// Sets a separate directory for the log, for example on a disk with fast syncs.
     /// It must not be the data directory itself. Default: a directory inside the data directory.
@@ -109,8 +117,9 @@ impl Config {
     /// Sets the cluster token, a label for the cluster. A node joins only a cluster whose members
     /// have the same label.
     ///
-    /// The label protects against seeds that lead to the wrong cluster. It is not a secret. It has
-    /// 1 to 255 bytes. The label "*" matches every label. Default: "quorate".
+    /// The label protects against seeds that lead to the wrong cluster, and a
+    /// [client](crate::client::Connector::cluster_token) can name it too. It is not a secret. It
+    /// has 1 to 255 bytes. The label "*" matches every label. Default: "quorate".
     #[must_use]
     pub fn cluster_token(mut self, token: impl Into<String>) -> Self {
         self.cluster_token = token.into();

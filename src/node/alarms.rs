@@ -36,6 +36,8 @@ const MIN_ZONES: usize = 3;
 pub(super) struct AlarmInput {
     members: MemberList,
     is_connected: bool,
+    is_directory_lost: bool,
+    disputed_by: Option<String>,
     current_as_of: Instant,
     last_slow_call: Option<(Instant, StageTimes)>,
     /// The keys of schedules whose cursors are in the future.
@@ -60,6 +62,8 @@ impl AlarmInput {
         Self {
             members: core.member_list(),
             is_connected: core.is_connected(),
+            is_directory_lost: core.is_directory_lost(),
+            disputed_by: core.disputed_by().map(str::to_owned),
             current_as_of: core.current_as_of(),
             last_slow_call: driver.last_slow_call(),
             schedules_ahead: ahead.take(MAX_OBJECTS).cloned().collect(),
@@ -94,6 +98,21 @@ impl AlarmInput {
             raise(AlarmKind::Halted, cause, "remove the cause, and restart the process");
         } else if let Some(obstacle) = &status.obstacle {
             raise(AlarmKind::NotReady, "this node is not ready", obstacle);
+        }
+        if self.is_directory_lost {
+            raise(
+                AlarmKind::DirectoryLost,
+                "the data directory of this member was deleted or replaced",
+                "its memory may have the only copy: run `quorate backup FILE` before you stop it, \
+                 unless it heals",
+            );
+        }
+        if let Some(address) = &self.disputed_by {
+            raise(
+                AlarmKind::Disputed,
+                &format!("the node at {address:?} rejects this member, but a quorum confirms it"),
+                "one of them runs from a copy: follow \"Two histories\" in the guide to operations",
+            );
         }
         if checks.divergence_alarm {
             raise(
@@ -234,6 +253,7 @@ fn member_alarms(list: &MemberList, own: &Status, election_timeout: Duration) ->
         match obstacle_of(member, list, own, election_timeout) {
             None => working.push(member),
             Some(_) if member.id == own.id => {}
+            Some(_) if member.promotion_delay == Some(PromotionDelay::Closed) => {}
             Some(obstacle) => {
                 let problem = format!("the member {:?} {obstacle}", member.name);
                 let remedy = if member.is_stalled {
@@ -315,7 +335,7 @@ pub(crate) fn obstacle_of(
     let is_heard = member.last_heard.is_some_and(|age| age < election_timeout);
     let delay = match member.promotion_delay {
         _ if member.is_disk_full => PromotionDelay::DiskFull,
-        Some(delay) if !member.has_final_role => delay,
+        Some(delay) if !member.has_final_role || delay == PromotionDelay::Closed => delay,
         _ if is_heard || [list.leader, Some(own.id)].contains(&Some(member.id)) => return None,
         _ => PromotionDelay::Unreachable,
     };

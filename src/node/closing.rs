@@ -81,6 +81,14 @@ impl NodeShared {
         self.shut_down(until)?;
         match self.halted.get() {
             Some(cause) if !cause.is_removed() => Err(self.shutdown_error()),
+            _ if self.log.has_lost_directory() => {
+                let text = format!(
+                    "the member has closed, but its data directory {} was deleted or replaced: \
+                     only other members and backups have its data",
+                    self.data_dir.display()
+                );
+                Err(Error::new(ErrorKind::DataLost, text))
+            }
             _ => Ok(()),
         }
     }

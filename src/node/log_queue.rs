@@ -52,6 +52,7 @@ pub(super) struct LogQueue {
 struct OpenLog {
     /// Keeps the data directory locked.
     storage: LogStorage,
+    must_check_directory: bool,
     /// The sender for [`LogQueue::closed`]. It is the last field, so it is dropped after the log.
     _open_signal: Sender<()>,
 }
@@ -76,6 +77,9 @@ struct PendingRelease {
 /// Otherwise the log could grow without limit on a disk that is always busy.
 const MAX_BATCHES_BEFORE_RELEASE: u32 = 1_000;
 
+/// How often the log checks that its directory still exists.
+const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
 struct LogQueueState {
     queue: Vec<LogWrite>,
     release: Option<PendingRelease>,
@@ -89,8 +93,12 @@ struct LogQueueState {
     /// for room.
     blocked_since: Option<Instant>,
     next_check: RoomCheck,
-    /// Whether the log thread must look for room on the disk now.
+    /// Whether the log thread must look for room on the disk, or check the directory, now.
     must_check: bool,
+    /// When the log last checked its directory.
+    directory_checked_at: Instant,
+    /// See [`LogQueue::has_lost_directory`].
+    is_directory_lost: bool,
     /// The time that the last batch took to write and sync.
     last_batch_duration: Duration,
     /// Whether the log thread must end.
@@ -115,12 +123,18 @@ impl LogQueue {
             queue: Vec::new(),
             release: release.map(|upto| PendingRelease { upto, batches: 0 }),
             stats: storage.stats(),
-            log: Some(Box::new(OpenLog { storage, _open_signal: open_signal })),
+            log: Some(Box::new(OpenLog {
+                storage,
+                must_check_directory: false,
+                _open_signal: open_signal,
+            })),
             busy_since: None,
             room: LogRoom::Enough,
             blocked_since: None,
             next_check: RoomCheck::default(),
             must_check: false,
+            directory_checked_at: Instant::default(),
+            is_directory_lost: false,
             last_batch_duration: Duration::ZERO,
             is_stopped: false,
             is_closing: false,
@@ -191,6 +205,21 @@ impl LogQueue {
         self.changed.notify_one();
     }
 
+    /// Wakes the log thread if the check of the directory is due. A busy log checks by itself.
+    pub(super) fn check_directory(&self, now: Instant) {
+        let mut state = self.state.lock();
+        if state.is_directory_check_due(now) && state.log.is_some() {
+            state.must_check = true;
+            drop(state);
+            self.changed.notify_one();
+        }
+    }
+
+    /// Returns whether the directory was deleted or replaced when the log closed.
+    pub(super) fn has_lost_directory(&self) -> bool {
+        self.state.lock().is_directory_lost
+    }
+
     /// Signals the log thread to end.
     pub(super) fn stop(&self) {
         self.state.lock().is_stopped = true;
@@ -225,6 +254,10 @@ impl LogQueue {
         drop(state);
 
         let Some(mut log) = log else { return };
+        if log.storage.check_directory() {
+            self.state.lock().is_directory_lost = true;
+            return;
+        }
         let Some(hard_state) = hard_state else { return };
         let written = log.storage.write_hard_state(&hard_state);
         drop(log);
@@ -271,7 +304,7 @@ impl LogQueue {
         let Some(mut log) = state.take_log(shared.clock.now()) else { return Ok(()) };
         let release = state.release.take().map(|pending| pending.upto);
         drop(state);
-        let room = run_contained(|| log.storage.housekeep(release));
+        let room = log.run(|storage| storage.housekeep(release));
         self.return_log(shared, log, room, |_, _| ())?;
         Ok(())
     }
@@ -293,7 +326,7 @@ impl LogQueue {
         let batch = std::mem::take(&mut state.queue);
         drop(state);
 
-        let room = run_contained(|| log.storage.write(&batch));
+        let room = log.run(|storage| storage.write(&batch));
         let duration = shared.clock.now().since(started);
         let ticket = batch.last().expect("`can_write` requires a queued write").ticket;
         let room = self.return_log(shared, log, room, |state, room| {
@@ -335,7 +368,7 @@ impl LogQueue {
             full_change = state.set_room(room);
             // Push the report before unlocking. Otherwise another thread could use the log and push
             // a newer report first.
-            if let Some(report) = log.storage.take_space_report() {
+            while let Some(report) = log.storage.take_report() {
                 shared.mailbox.push_report(report);
             }
             if let Some(is_full) = full_change {
@@ -359,16 +392,28 @@ impl LogQueue {
     }
 }
 
-/// Converts a panic of the storage code to an error.
-fn run_contained(use_log: impl FnOnce() -> Result<LogRoom>) -> Result<LogRoom> {
-    catch_unwind(AssertUnwindSafe(use_log))
-        .unwrap_or_else(|panic| Err(panic_error("a log write", &*panic)))
+impl OpenLog {
+    /// Uses the storage, after any due check of its directory. Converts a panic to an error.
+    fn run(&mut self, use_log: impl FnOnce(&mut LogStorage) -> Result<LogRoom>) -> Result<LogRoom> {
+        let run = || {
+            if self.must_check_directory {
+                self.storage.check_directory();
+            }
+            use_log(&mut self.storage)
+        };
+        catch_unwind(AssertUnwindSafe(run))
+            .unwrap_or_else(|panic| Err(panic_error("a log write", &*panic)))
+    }
 }
 
 impl LogQueueState {
     /// Takes the log for the calling thread, unless another thread uses it or it is closed.
     fn take_log(&mut self, now: Instant) -> Option<Box<OpenLog>> {
-        let log = self.log.take()?;
+        let mut log = self.log.take()?;
+        log.must_check_directory = self.is_directory_check_due(now);
+        if log.must_check_directory {
+            self.directory_checked_at = now;
+        }
         assert!(self.busy_since.is_none(), "one thread uses the log at a time");
         self.busy_since = Some(now);
         self.must_check = false;
@@ -379,6 +424,10 @@ impl LogQueueState {
     /// only if `must_check` is set.
     fn can_write(&self) -> bool {
         !self.queue.is_empty() && (self.blocked_since.is_none() || self.must_check)
+    }
+
+    fn is_directory_check_due(&self, now: Instant) -> bool {
+        now.since(self.directory_checked_at) >= DIRECTORY_CHECK_INTERVAL
     }
 
     fn is_release_overdue(&self) -> bool {

@@ -80,6 +80,10 @@ impl NodeRef {
         Backup::stream(writer, &snapshot, || pace.pause())
     }
 
+    pub(crate) fn cluster_token(&self) -> &str {
+        &self.0.cluster_token
+    }
+
     /// Creates the file for a backup of `bytes` bytes that an administrator uploads.
     pub(crate) fn start_upload(&self, bytes: u64) -> Result<BackupUpload<'_>> {
         self.0.check_open()?;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::shared::NodeShared;
 use crate::base::format::Format;
-use crate::base::ids::{Incarnation, NodeId};
+use crate::base::ids::{BootId, Incarnation, NodeId};
 use crate::base::sync::atomic::Ordering;
 use crate::cluster::envelope::{Envelope, EnvelopeAddress};
 use crate::cluster::io::{Input, ReplicaInput};
@@ -40,8 +40,9 @@ impl EnvelopeReceiver for NodeShared {
             format: Format::FIRST,
             cluster: self.ids.cluster(),
             node: self.ids.node(),
-            // A placeholder: the incarnation is checked later, in the event loop.
+            // Placeholders: the incarnation and the boot are checked later, in the event loop.
             incarnation: Incarnation::default(),
+            boot: BootId::default(),
             max_message_bytes: self.max_message_bytes,
         };
         let size = bytes.len();

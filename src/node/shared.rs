@@ -80,6 +80,7 @@ pub(super) struct NodeShared {
     /// and when it heals.
     pub(super) ids: Arc<SharedIds>,
     pub(super) max_message_bytes: usize,
+    pub(super) cluster_token: String,
     /// The name from the configuration.
     pub(super) name: String,
     pub(super) data_dir: PathBuf,
@@ -224,6 +225,7 @@ impl NodeShared {
         let shared = Arc::new(Self {
             ids: Arc::default(),
             max_message_bytes: config.max_message_bytes,
+            cluster_token: config.cluster_token.clone(),
             name: config.name,
             data_dir: config.data_dir,
             clock,

@@ -213,10 +213,11 @@ impl NodeShared {
     /// Reports to the core when a log sync exceeds `slow_disk_timeout`, and again when that sync
     /// ends.
     ///
-    /// If the disk is full, this also asks the log thread to check for room again.
+    /// This also asks the log thread to check its directory, and a full disk for room.
     fn check_disk(&self, is_overdue: &mut bool) {
         let now = self.clock.now();
         self.log.check_room(now);
+        self.log.check_directory(now);
         let busy_since = self.log.busy_since();
         let is_late = busy_since.is_some_and(|since| now.since(since) >= self.slow_disk_timeout);
         if is_late != *is_overdue {

@@ -245,12 +245,10 @@ impl PendingWrites {
     }
 
     /// Fails each caller's write that `fits` rejects, unless the write was already sent on `route`.
-    ///
-    /// The error reports a full disk, with `reason` as its text.
     pub fn refuse_unsent(
         &mut self,
         route: u64,
-        reason: &str,
+        error: &Error,
         fits: impl Fn(&Bytes) -> bool,
     ) -> Vec<(WriteOwner, Response)> {
         let is_refused = |pending: &mut PendingWrite| {
@@ -259,7 +257,7 @@ impl PendingWrites {
         let mut refused = Vec::new();
         for slot in self.window.iter_mut().skip(self.next_unsent) {
             let Some(pending) = slot.take_if(is_refused) else { continue };
-            let error = Error::full_disk(reason);
+            let error = error.clone();
             let is_unknown = pending.attempts > 0;
             let error = if is_unknown { error.with_unknown_outcome() } else { error };
             refused.push((pending.owner, Response::Failed(error)));

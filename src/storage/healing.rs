@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `data/outdated-<id>` | the data of this member is an old copy |
 //! | `data/diverged-<id>` | the state of this member differs from that of a majority |
+//! | `data/copy` | the data is a copy of a member that has run elsewhere |
 //! | `data/healed` | the member has replaced damaged or old data recently |
 //! | `<file>.aside-<cluster>` | a file of the log, the state or the identity that was set aside |
 //! | `data/setting-aside-<cluster>` | the renaming is incomplete, and the next open finishes it |
@@ -23,6 +24,7 @@ use crate::error::Result;
 const OUTDATED_PREFIX: &str = "outdated-";
 const DIVERGED_PREFIX: &str = "diverged-";
 const SETTING_ASIDE_PREFIX: &str = "setting-aside-";
+const COPY_FILE: &str = "copy";
 const HEALED_FILE: &str = "healed";
 
 impl LockedDirs {
@@ -42,6 +44,15 @@ impl LockedDirs {
 
     pub fn is_diverged(&self, id: NodeId) -> Result<bool> {
         self.has_mark(&format!("{DIVERGED_PREFIX}{id}"))
+    }
+
+    /// Records durably that the data is a copy of a member that has run elsewhere.
+    pub fn mark_copy(&self) -> Result<()> {
+        self.create_mark(COPY_FILE)
+    }
+
+    pub fn is_copy(&self) -> Result<bool> {
+        self.has_mark(COPY_FILE)
     }
 
     /// Records durably whether the member has healed recently.
@@ -192,7 +203,7 @@ pub(super) fn aside_suffix(cluster: &str) -> String {
 }
 
 fn is_member_mark(name: &str) -> bool {
-    name.starts_with(OUTDATED_PREFIX) || name.starts_with(DIVERGED_PREFIX)
+    name.starts_with(OUTDATED_PREFIX) || name.starts_with(DIVERGED_PREFIX) || name == COPY_FILE
 }
 
 pub(super) fn is_spare(name: &str) -> bool {

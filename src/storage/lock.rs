@@ -3,6 +3,8 @@
 use std::io;
 use std::path::Path;
 
+use parking_lot::Mutex;
+
 use crate::base::vfs::{Vfs, VfsLock};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -10,8 +12,9 @@ use crate::error::{Error, ErrorKind, Result};
 pub(super) const LOCK_FILE: &str = "lock";
 
 /// An exclusive lock on the directories of a node, held until this value is dropped.
+#[derive(Default)]
 pub struct DirLock {
-    _held: [VfsLock; 2],
+    held: Mutex<Option<[VfsLock; 2]>>,
 }
 
 impl std::fmt::Debug for DirLock {
@@ -20,9 +23,16 @@ impl std::fmt::Debug for DirLock {
     }
 }
 
-/// Locks the data directory and the log directory, which are always different.
-pub(super) fn acquire(vfs: &dyn Vfs, data_dir: &Path, wal_dir: &Path) -> Result<DirLock> {
-    Ok(DirLock { _held: [acquire_one(vfs, data_dir)?, acquire_one(vfs, wal_dir)?] })
+impl DirLock {
+    /// Locks the data directory and the log directory, which are always different.
+    ///
+    /// Releases the previous locks first, because they may still be on the same files.
+    pub(super) fn acquire(&self, vfs: &dyn Vfs, data_dir: &Path, wal_dir: &Path) -> Result<()> {
+        let mut held = self.held.lock();
+        *held = None;
+        *held = Some([acquire_one(vfs, data_dir)?, acquire_one(vfs, wal_dir)?]);
+        Ok(())
+    }
 }
 
 fn acquire_one(vfs: &dyn Vfs, dir: &Path) -> Result<VfsLock> {

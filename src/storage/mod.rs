@@ -285,20 +285,40 @@ impl LockedDirs {
     /// - `Io`: a call to the file system failed.
     pub fn lock(vfs: Arc<dyn Vfs>, options: StorageOptions) -> Result<Self> {
         let snapshot_dir = options.data_dir.join(SNAPSHOT_DIR);
-        create_dir(&*vfs, "data_dir", &options.data_dir)?;
-        check_contents(&*vfs, &options)?;
-        create_dir(&*vfs, "wal_dir", &options.wal_dir)?;
-        let lock = Arc::new(lock::acquire(&*vfs, &options.data_dir, &options.wal_dir)?);
         let snapshots =
             SnapshotStore::new(Arc::clone(&vfs), snapshot_dir.clone(), options.max_snapshots);
 
-        let dirs = Self { vfs, options, snapshot_dir, snapshots, lock };
+        let dirs = Self { vfs, options, snapshot_dir, snapshots, lock: Arc::default() };
+        dirs.create_and_lock()?;
         dirs.finish_setting_aside()?;
         let upload = dirs.options.data_dir.join(UPLOAD_FILE);
         if list(&*dirs.vfs, &dirs.options.data_dir)?.iter().any(|name| name == UPLOAD_FILE) {
             dirs.vfs.remove(&upload).map_err(io_context("remove", &upload))?;
         }
         Ok(dirs)
+    }
+
+    /// Creates the directories if they are missing, and locks the ones that the paths now name.
+    pub fn create_and_lock(&self) -> Result<()> {
+        let Self { vfs, options, .. } = self;
+        create_dir(&**vfs, "data_dir", &options.data_dir)?;
+        check_contents(&**vfs, options)?;
+        create_dir(&**vfs, "wal_dir", &options.wal_dir)?;
+        self.lock.acquire(&**vfs, &options.data_dir, &options.wal_dir)
+    }
+
+    /// Detaches `wal` if the data directory or the log directory was deleted or replaced.
+    ///
+    /// The operating system keeps the open files of a deleted directory, so writes and syncs still
+    /// succeed. A failed call proves nothing, unless it reports a missing file.
+    pub fn detach_if_lost(&self, wal: &mut Wal) {
+        let is_other_member = match identity::read(&*self.vfs, &self.options.data_dir) {
+            Ok(found) => found.is_none_or(|found| found.owner != wal.owner()),
+            Err(_) => false,
+        };
+        if is_other_member || wal.is_replaced() {
+            wal.detach();
+        }
     }
 
     /// Reads the identity file. Returns `None` if the directory has no data, or its creation was

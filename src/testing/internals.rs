@@ -36,7 +36,7 @@ pub use crate::cluster::io::{
 pub use crate::cluster::lifecycle::Core;
 pub use crate::cluster::members::{
     AcknowledgedEntry, Answer, Contact, Hello, HelloReply, JoinRequest, MemberInput, MemberPlan,
-    NodeReport, OldFiles, Probe, SearchInput, SearchMessage, SecretSeed, Verdict,
+    NodeReport, OldData, OldFiles, Probe, SearchInput, SearchMessage, SecretSeed, Verdict,
 };
 pub use crate::cluster::replication::RetentionPolicy;
 pub use crate::cluster::replication::inspect::{
@@ -225,7 +225,7 @@ pub fn decode_schedule(record: bytes::Bytes) -> Option<crate::schedule::Schedule
 }
 
 pub fn client_server(backend: &Arc<dyn Backend>) -> crate::client::ClientServer {
-    crate::client::ClientServer::new(Arc::clone(backend), None)
+    crate::client::ClientServer::new(Arc::clone(backend), crate::config::ANY_TOKEN, None)
 }
 
 pub fn members(backend: &Arc<dyn Backend>) -> crate::members::Members {

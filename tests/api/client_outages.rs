@@ -36,6 +36,39 @@ fn switchable_client(cluster: &LocalCluster) -> (Store, impl Fn(Accept) + use<>)
     })
 }
 
+/// A connector that names a token.
+struct TokenConnector(&'static str, LocalConnector);
+
+impl Connector for TokenConnector {
+    fn open(&self, link: Link) {
+        self.1.open(link);
+    }
+
+    fn cluster_token(&self) -> &str {
+        self.0
+    }
+}
+
+/// CFG-13
+#[test]
+fn a_client_skips_the_members_with_another_token() {
+    let clusters = [
+        open_with(1, |_, config| config.cluster_token("staging")),
+        open_with(1, |_, config| config.cluster_token("production")),
+    ];
+    let connect_to = |token| {
+        let servers = clusters.each_ref().map(|cluster| cluster.at(0).client_server());
+        let turns = Mutex::new(servers.into_iter().cycle());
+        let accept = move || turns.lock().next().unwrap().accept("worker", Access::all());
+        connect(TokenConnector(token, LocalConnector::new(accept)))
+    };
+    let client = connect_to("production").timeout(TIMEOUT).wait().unwrap();
+    client.put("k", "v").wait().unwrap();
+    assert!(value(&clusters[1].store_at(0), "k").is_some());
+    let error = connect_to("other").timeout(Duration::from_secs(1)).wait().unwrap_err();
+    assert_says(&error, "has the cluster_token");
+}
+
 /// ERR-35
 #[test]
 fn a_refused_client_fails_its_waiting_calls_and_works_again_later() {

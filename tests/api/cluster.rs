@@ -118,7 +118,7 @@ pub(crate) trait ClusterChecks {
     fn list(&self) -> MemberList;
 
     /// Waits until every running node lists `voters` members, all of them voters that have
-    /// announced a boot, and until it is one of them.
+    /// announced a boot, and until it is one of them. All have applied the last change then.
     fn settle(&self, voters: usize) -> MemberList;
 
     /// Waits until a member has applied every write that was acknowledged before this call.
@@ -184,6 +184,9 @@ impl ClusterChecks for LocalCluster {
         // This changes nothing, but waits for the last entry of the change before it.
         let leader = self.at(self.leader());
         succeed(|| leader.members().promote(leader.id()));
+        for member in self.running() {
+            succeed(|| self.at(member).members().list());
+        }
         self.list()
     }
 

@@ -37,6 +37,7 @@ impl Forger {
         let mut forger =
             Self { link, stream: LinkStream::default(), frames: VecDeque::new(), sequence: 0 };
         let welcome = forger.request(&ClientFrame::Hello {
+            token: "*".to_owned(),
             formats: FormatRange::SUPPORTED,
             cluster: ClusterId::default(),
             seen: Revision::default(),

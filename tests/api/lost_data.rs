@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use quorate::admin::AlarmKind;
 use quorate::members::MemberState;
 use quorate::{Config, ErrorKind, LocalCluster, Node, Outage, WriteOutcome};
 use tracing::Level;
@@ -12,13 +13,17 @@ use super::cluster::{ClusterChecks, TIMEOUT, assert_says, quick, value};
 use super::directories::contents;
 use super::log_events::logged;
 use super::replicas::{
-    add_voter, address, bare_config, found, name, summary, wait_for_halt, wait_for_obstacle,
-    warnings,
+    add_voter, address, bare_config, found, found_with, name, summary, wait_for_halt,
+    wait_for_obstacle, warnings,
 };
 
 /// Stops a node, and puts an earlier copy of its files in the place of its directory.
 fn restore(cluster: &LocalCluster, member: usize, copy: &BTreeMap<PathBuf, Vec<u8>>) {
     cluster.wipe(member).wait().unwrap();
+    write_files(copy);
+}
+
+fn write_files(copy: &BTreeMap<PathBuf, Vec<u8>>) {
     for (path, bytes) in copy {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, bytes).unwrap();
@@ -166,6 +171,90 @@ fn a_stray_copy_at_another_address_does_not_push_out_the_member() {
     cluster.store_at(member).put("k", "w").wait().unwrap();
     wait_for_obstacle(&cluster, stray, "and still responds");
     assert_eq!(summary(&cluster.list()), before);
+}
+
+/// Deletes the directory of a running node in one step.
+fn delete_directory(dir: &Path) {
+    let deleted = dir.with_extension("deleted");
+    fs::rename(dir, &deleted).unwrap();
+    fs::remove_dir_all(deleted).unwrap();
+}
+
+fn wait_for_lost_directory(cluster: &LocalCluster, member: usize) {
+    let node = cluster.at(member);
+    cluster.wait_until("the alarm is raised", || {
+        node.alarms().iter().any(|alarm| alarm.kind == AlarmKind::DirectoryLost)
+    });
+}
+
+/// `BST-30`: In the second case, a copy from the same boot takes the place of the directory.
+#[test]
+fn a_single_member_that_loses_its_directory_refuses_writes_and_keeps_its_data() {
+    for is_replaced in [false, true] {
+        let cluster = found(1);
+        let store = cluster.store_at(0);
+        let copy = contents(&cluster.dir(0));
+        store.put("k", "v").wait().unwrap();
+        delete_directory(&cluster.dir(0));
+        if is_replaced {
+            write_files(&copy);
+        }
+        wait_for_lost_directory(&cluster, 0);
+
+        let error = store.put("k", "w").wait().unwrap_err();
+        assert_eq!(
+            (error.kind(), error.outcome()),
+            (ErrorKind::Unavailable, WriteOutcome::NotApplied)
+        );
+        assert_says(&error, "back up the member");
+        assert_eq!(value(&store, "k").unwrap(), b"v");
+        assert_eq!(cluster.at(0).backup(cluster.path("backup")).wait().unwrap().keys, 1);
+        assert!(cluster.at(0).close(TIMEOUT).wait().unwrap_err().is_data_lost());
+        assert_eq!(cluster.dir(0).exists(), is_replaced);
+        assert!(!is_replaced || contents(&cluster.dir(0)) == copy);
+    }
+}
+
+/// `BST-30`: The log would otherwise fail to create its next segment, and halt the node.
+#[test]
+fn a_busy_member_notices_the_loss_of_its_directory_and_does_not_halt() {
+    let cluster = found_with(1, |config| config.segment_bytes(64 << 10));
+    delete_directory(&cluster.dir(0));
+    let put = |_| cluster.store_at(0).put("k", vec![0; 20 << 10]).wait().err();
+    assert_says(&(0..100).find_map(put).unwrap(), "deleted or replaced");
+    assert_eq!(cluster.at(0).status().halted, None);
+}
+
+/// `BST-30`
+#[test]
+fn close_fails_right_after_the_loss_of_the_directory() {
+    let cluster = found(1);
+    delete_directory(&cluster.dir(0));
+    assert_says(&cluster.at(0).close(TIMEOUT).wait().unwrap_err(), "deleted or replaced");
+}
+
+/// `BST-30`
+#[test]
+fn a_member_that_loses_its_directory_heals_once_the_others_have_a_quorum() {
+    let cluster = found(3);
+    let [_, other, member] = cluster.roles();
+    let old = cluster.id(member);
+    cluster.store_at(member).put("k", "v").wait().unwrap();
+    cluster.crash(other).wait().unwrap();
+    delete_directory(&cluster.dir(member));
+    wait_for_lost_directory(&cluster, member);
+    wait_for_obstacle(&cluster, member, "deleted or replaced");
+    let read = cluster.store_at(member).get("k").serializable().wait().unwrap();
+    assert_eq!(read.kv.unwrap().value(), b"v");
+    assert_eq!(cluster.at(member).backup(cluster.path("backup")).wait().unwrap().keys, 1);
+
+    cluster.start(other).wait().unwrap();
+    cluster.wait_until("the member has healed", || cluster.id(member) != old);
+    cluster.settle(3);
+    let alarms = cluster.at(member).alarms();
+    assert!(alarms.iter().all(|alarm| alarm.kind != AlarmKind::DirectoryLost), "{alarms:?}");
+    cluster.at(member).close(TIMEOUT).wait().unwrap();
+    assert!(cluster.dir(member).join("identity").exists());
 }
 
 /// Returns a copy of the files of `name`, and then lets that member acknowledge a write.

@@ -68,7 +68,7 @@ pub(crate) fn cluster_status(summary: &NodeSummary, nodes: Vec<Field>) -> Row {
         ("name", text(&summary.name)),
         ("term", Number(summary.term.get())),
         ("raft_leader", optional(leader, |member| text(&member.name))),
-        ("quorum", Flag(summary.data_age.is_none())),
+        ("quorum", Flag(summary.data_age.is_none() && !summary.is_stalled)),
         ("voters", Number(summary.target_voters as u64)),
         ("quota_bytes", Size(summary.quota_bytes)),
     ];

@@ -15,11 +15,12 @@ mod replicas;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 use std::{env, fs};
 
 use quorate::schedule::Schedule;
-use quorate::{Access, Config, Node, Store};
+use quorate::{Access, Bytes, Config, Inbox, Lane, Node, NodeId, Peer, Store, Transport};
 use quorate_tcp::internals::{ProcessCluster, TestAuthority, reserve_port};
 use quorate_tcp::{TcpTransport, Tls};
 use serde_json::Value;
@@ -27,7 +28,7 @@ use serde_json::Value;
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// The process of a member, which runs until its input ends.
+/// The process of a member, which runs until its input ends. A line names a member to cut off.
 #[test]
 #[ignore = "the other tests start it"]
 fn member() {
@@ -42,7 +43,9 @@ fn member() {
     let tls = Tls::from_pem_files(format!("{tls}/ca.pem"), certificate, key).unwrap();
     let config = Config::new(name, "data").address(address).seeds(seeds.split(',')).voters(3);
     let config = config.promotion_delay(Duration::from_millis(100));
-    let node = Node::open(config, TcpTransport::bind(own, tls.clone()).unwrap()).wait().unwrap();
+    let tcp = TcpTransport::bind(own, tls.clone()).unwrap();
+    let cut = Arc::<OnceLock<NodeId>>::default();
+    let node = Node::open(config, CuttableTransport { tcp, cut: Arc::clone(&cut) }).wait().unwrap();
     let access = |name: &str| match name {
         "operator" => Some(Access::all().administration()),
         "worker" => Some(Access::all()),
@@ -52,7 +55,36 @@ fn member() {
     let tls = tls.for_clients(clients_ca).unwrap();
     let _port = quorate_tcp::serve_clients(&node, clients, tls, access).unwrap();
     tracing::info!("listening for clients");
-    std::io::stdin().lines().for_each(drop);
+    for peer in std::io::stdin().lines() {
+        let members = node.members().list().wait().unwrap();
+        cut.set(members.named(&peer.unwrap()).unwrap().id).unwrap();
+    }
+}
+
+/// A transport that can lose all envelopes for one member.
+struct CuttableTransport {
+    tcp: TcpTransport,
+    cut: Arc<OnceLock<NodeId>>,
+}
+
+impl Transport for CuttableTransport {
+    fn start(&self, inbox: Inbox) {
+        self.tcp.start(inbox);
+    }
+
+    fn members_changed(&self, peers: &[Peer]) {
+        self.tcp.members_changed(peers);
+    }
+
+    fn send(&self, to: NodeId, lane: Lane, envelope: Bytes) {
+        if self.cut.get() != Some(&to) {
+            self.tcp.send(to, lane, envelope);
+        }
+    }
+
+    fn send_to(&self, address: &str, message: Bytes) {
+        self.tcp.send_to(address, message);
+    }
 }
 
 fn ports() -> [String; 3] {

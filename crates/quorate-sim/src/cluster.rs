@@ -161,7 +161,7 @@ impl Cluster {
             let rank = (is_open(core), status.raft.term);
             (status.raft.role == Role::Leader).then(|| (rank, node.name.clone()))
         };
-        world.machines.iter().filter_map(leads).max().map(|(_, name)| name)
+        world.machines.originals().filter_map(leads).max().map(|(_, name)| name)
     }
 
     /// Returns whether the process of a member is running.

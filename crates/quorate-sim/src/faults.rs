@@ -25,6 +25,10 @@ pub enum Fault {
     Partition,
     /// Envelopes from one member to another are lost. The opposite direction works.
     OneWay,
+    /// The link between two members is cut in both directions. Both reach all other members.
+    CutLink,
+    /// The links of a member lose large envelopes, as with a wrong MTU.
+    SizeLimit,
     /// Envelopes from one member to another take longer.
     SlowLink,
     /// A firewall rejects connections to a running member, so some members report it as gone.
@@ -79,9 +83,11 @@ pub enum Fault {
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 23] = [
         Self::Partition,
         Self::OneWay,
+        Self::CutLink,
+        Self::SizeLimit,
         Self::SlowLink,
         Self::FalseCrash,
         Self::Crash,
@@ -132,6 +138,8 @@ impl Fault {
         match self {
             Self::Partition => "partition",
             Self::OneWay => "one-way partition",
+            Self::CutLink => "cut link",
+            Self::SizeLimit => "size limit",
             Self::SlowLink => "slow link",
             Self::FalseCrash => "false crash",
             Self::Crash => "crash",
@@ -313,7 +321,7 @@ pub enum Profile {
     Swarm,
     /// No faults.
     Calm,
-    /// Lost, duplicated and delayed envelopes, slow links, partitions and false crashes.
+    /// Lost, duplicated and delayed envelopes, faulty links, partitions and false crashes.
     Network,
     /// Crashes of processes, and power failures.
     Crash,
@@ -384,7 +392,17 @@ impl Profile {
         }
 
         let groups: [(bool, &[Fault]); 5] = [
-            (network, &[Fault::Partition, Fault::OneWay, Fault::SlowLink, Fault::FalseCrash]),
+            (
+                network,
+                &[
+                    Fault::Partition,
+                    Fault::OneWay,
+                    Fault::CutLink,
+                    Fault::SizeLimit,
+                    Fault::SlowLink,
+                    Fault::FalseCrash,
+                ],
+            ),
             (crash, &[Fault::Crash, Fault::PowerLoss, Fault::Blackout]),
             (
                 disk,

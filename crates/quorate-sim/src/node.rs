@@ -34,6 +34,9 @@ pub(crate) struct SimNode {
     /// The id of the member that runs on this machine, or that ran on it last.
     pub(super) member: NodeId,
     pub(super) name: String,
+    /// Whether the machine belongs to a copy of the cluster. The checkers, the seeds and the random
+    /// faults know only the original.
+    pub(super) is_copy: bool,
     /// The addresses at which the machine receives envelopes.
     pub(super) addresses: Vec<String>,
     /// The member's configuration. Change it only through [`set_config`](Self::set_config), which
@@ -160,6 +163,7 @@ impl SimNode {
             id,
             member: id,
             name: settings.name.clone(),
+            is_copy: false,
             addresses: vec![address],
             config: config.vfs(Arc::new(disk.clone())),
             settings,

@@ -119,6 +119,7 @@ impl Node {
     /// Create one server for a node, and clone it: its limits apply to all its clients together.
     pub fn client_server(&self) -> ClientServer {
         let admin = AdminServer::new(self.monitor());
-        ClientServer::new(NodeRef::new(self).backend(), Some(Box::new(admin)))
+        let node = NodeRef::new(self);
+        ClientServer::new(node.backend(), node.cluster_token(), Some(Box::new(admin)))
     }
 }

@@ -32,6 +32,9 @@ pub struct NodeSummary {
     pub term: Term,
     /// `None` if a quorum has just confirmed the data. Otherwise the data is at least this old.
     pub data_age: Option<Duration>,
+    /// Whether no write can commit, although a quorum may still confirm reads: see
+    /// [`MemberList::is_stalled`](crate::members::MemberList::is_stalled).
+    pub is_stalled: bool,
     /// The revisions and sizes of the node's state.
     pub store: StateStatus,
     /// The limit of [`live_bytes`](StateStatus::live_bytes) on this node.
@@ -68,8 +71,8 @@ pub struct MemberSummary {
 }
 
 impl_encode!(struct NodeSummary {
-    name, id, cluster, state, is_ready, term, data_age, store, quota_bytes, target_voters, members,
-    alarms
+    name, id, cluster, state, is_ready, term, data_age, is_stalled, store, quota_bytes, target_voters,
+    members, alarms
 });
 impl_encode!(struct MemberSummary {
     id, name, address, role, is_raft_leader, zone, lag, obstacle
@@ -110,6 +113,7 @@ impl NodeSummary {
             is_ready: status.is_ready,
             term: status.raft.term,
             data_age,
+            is_stalled: list.is_stalled,
             store,
             quota_bytes: status.store.quota_bytes,
             target_voters: list.target_voters,

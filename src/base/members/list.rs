@@ -167,11 +167,13 @@ pub enum PromotionDelay {
     NeverVotes,
     /// Its disk has no room for data.
     DiskFull,
+    /// It is configured never to vote, and has closed. The other members raise no alarm about it.
+    Closed,
 }
 
 impl_encode!(enum PromotionDelay {
     1: NotStarted, 2: Manual, 3: Unreachable, 4: CatchingUp, 5: Stabilizing, 6: NotNeeded,
-    7: NeverVotes, 8: DiskFull
+    7: NeverVotes, 8: DiskFull, 9: Closed
 });
 
 impl fmt::Display for PromotionDelay {
@@ -185,6 +187,7 @@ impl fmt::Display for PromotionDelay {
             Self::NotNeeded => "is not needed as a voter",
             Self::NeverVotes => "is set never to vote",
             Self::DiskFull => "has no room on its disk",
+            Self::Closed => "has closed",
         })
     }
 }

@@ -160,6 +160,7 @@ impl ProbeLink {
             cluster: ClusterId::default(),
             seen: Revision::default(),
             link: LinkIdentity::default(),
+            token: client.update(|state| state.token.clone()).unwrap_or_default(),
         };
         let mut stream = LinkStream::default();
         stream.send(Lane::Bulk, &hello);

@@ -264,7 +264,7 @@ impl ClientConnection {
     }
 
     /// Returns the `Hello` frame for the current link, or `None` if it was already taken.
-    pub(super) fn take_hello(&mut self, cx: &ClientContext) -> Option<ClientFrame> {
+    pub(super) fn take_hello(&mut self, cx: &ClientContext, token: &str) -> Option<ClientFrame> {
         let link = self.link.as_mut()?;
         if link.has_greeted {
             return None;
@@ -277,6 +277,7 @@ impl ClientConnection {
             cluster: cx.info.cluster,
             seen: cx.info.revision,
             link: LinkIdentity { number: self.last_number, process },
+            token: token.to_owned(),
         };
         Some(hello)
     }

@@ -89,9 +89,10 @@ enum LinkProgress {
 }
 
 impl Client {
-    /// Creates a client and its first handle. `id` is the client's random id.
-    pub fn create(host: Arc<dyn ClientHost>, id: u64) -> (Arc<Self>, Store) {
-        let state = ClientState::new(host.now(), id);
+    /// Creates a client and its first handle. `id` is the client's random id, and `token` the
+    /// `cluster_token` that its members must have.
+    pub fn create(host: Arc<dyn ClientHost>, id: u64, token: &str) -> (Arc<Self>, Store) {
+        let state = ClientState::new(host.now(), id, token);
         let lease_releases = Arc::clone(&state.writes.leases.releases);
         let client = Arc::new(Self {
             host,

@@ -115,7 +115,7 @@ mod tests {
 
     /// Returns whether a client is ever refused by members that it tries in turn, twice a second.
     fn is_refused(refusing: usize, members: usize, attempts: usize) -> bool {
-        let mut cx = ClientState::new(Instant::default(), 1).cx;
+        let mut cx = ClientState::new(Instant::default(), 1, "*").cx;
         cx.info.cluster = ClusterId::new(1);
         let mut outage = ClientOutage::new(cx.now);
         for attempt in 0..attempts {

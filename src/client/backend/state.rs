@@ -53,6 +53,8 @@ const INVALID_FRAME: &str = "the member has sent an invalid frame";
 
 pub(super) struct ClientState {
     pub(super) cx: ClientContext,
+    /// The `cluster_token` that a member must have.
+    pub(super) token: String,
     pub(super) connection: ClientConnection,
     pub(super) balancer: ClientBalancer,
     pub(super) writes: ClientWrites,
@@ -123,7 +125,7 @@ pub(super) struct ClientWakeups {
 }
 
 impl ClientState {
-    pub(super) fn new(now: Instant, id: u64) -> Self {
+    pub(super) fn new(now: Instant, id: u64, token: &str) -> Self {
         let election_timeout = ASSUMED_ELECTION_TIMEOUT;
         let cx = ClientContext {
             now,
@@ -140,6 +142,7 @@ impl ClientState {
             last_id: 0,
         };
         Self {
+            token: token.to_owned(),
             connection: ClientConnection::new(now, usize::try_from(id >> 48).unwrap_or(0)),
             balancer: ClientBalancer::default(),
             writes: ClientWrites::new(cx.heartbeat()),
@@ -379,10 +382,11 @@ impl ClientState {
             MemberMessage::Refused(error) => {
                 // A refusal before any member has served the client means that the client is
                 // misconfigured. End the client at once, so that `connect` fails with the reason.
-                let is_refusal = error.kind() == ErrorKind::PermissionDenied
-                    || error.is_unsupported_format()
-                    || error.kind() == ErrorKind::Foreign;
-                if is_refusal && !cx.was_served() {
+                let is_misconfigured =
+                    error.kind() == ErrorKind::PermissionDenied || error.is_unsupported_format();
+                // Only this address may lead to another cluster, so the client tries the others.
+                let is_refusal = is_misconfigured || error.kind() == ErrorKind::Foreign;
+                if is_misconfigured && !cx.was_served() {
                     cx.end = Some(error);
                 } else {
                     self.fail_link(link, LinkFailure { reason: error.to_string(), is_refusal });
@@ -476,7 +480,7 @@ impl ClientState {
         }
         self.settle();
 
-        if let Some(hello) = self.connection.take_hello(&self.cx) {
+        if let Some(hello) = self.connection.take_hello(&self.cx, &self.token) {
             stream.send(Lane::Bulk, &hello);
         }
         if self.cx.route.is_some() {

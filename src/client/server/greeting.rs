@@ -13,6 +13,7 @@ use crate::base::time::Instant;
 use crate::client::frame::{MemberFrame, MemberMessage};
 use crate::client::link::{LinkEnd, LinkFailure};
 use crate::client::stream::LinkStream;
+use crate::config::tokens_match;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{BackendInfo, Request};
 use crate::transport::Lane;
@@ -40,7 +41,16 @@ impl ServedClient {
         formats: FormatRange,
         cluster: ClusterId,
         seen: Revision,
+        token: &str,
     ) -> Result<MemberMessage> {
+        if !tokens_match(&self.server.token, token) {
+            let text = format!(
+                "the member has the cluster_token {:?}, and the client has another one: correct \
+                 its endpoints or its token",
+                self.server.token
+            );
+            return Err(Error::new(ErrorKind::Foreign, text));
+        }
         self.store.check_open()?;
         self.server.backend.check_readable()?;
         let before = self.store.info();

@@ -196,9 +196,9 @@ impl MemberLink {
                     self.stage = LinkStage::Ended;
                 }
                 _ if lane == Lane::Urgent => return Err(Malformed { what: "urgent frame" }),
-                (LinkStage::New, ClientFrame::Hello { formats, cluster, seen, link }) => {
+                (LinkStage::New, ClientFrame::Hello { formats, cluster, seen, link, token }) => {
                     self.client.presence.lock().on_hello(link);
-                    self.greet(formats, cluster, seen);
+                    self.greet(formats, cluster, seen, token);
                 }
                 (LinkStage::New, ClientFrame::Administer { formats }) => {
                     match self.client.accept_administrator(formats, &mut self.stream) {
@@ -230,11 +230,14 @@ impl MemberLink {
         Ok(())
     }
 
-    fn greet(&mut self, formats: FormatRange, cluster: ClusterId, seen: Revision) {
+    fn greet(&mut self, formats: FormatRange, cluster: ClusterId, seen: Revision, token: String) {
         self.stage = LinkStage::Greeted(seen);
         let client = Arc::clone(&self.client);
         self.spawn(Lane::Bulk, 0, async move {
-            client.welcome(formats, cluster, seen).await.unwrap_or_else(MemberMessage::Refused)
+            client
+                .welcome(formats, cluster, seen, &token)
+                .await
+                .unwrap_or_else(MemberMessage::Refused)
         });
     }
 

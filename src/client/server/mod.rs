@@ -72,6 +72,8 @@ struct ClientServerShared {
     /// Serves administrators. `None` in the simulator, which has no threads.
     admin: Option<Box<dyn AdminAcceptor>>,
     backend: Arc<dyn Backend>,
+    /// The `cluster_token` of the node.
+    token: String,
     /// An unrestricted handle.
     store: Store,
     /// The number of open links.
@@ -87,11 +89,16 @@ struct ClientServerShared {
 }
 
 impl ClientServer {
-    pub(crate) fn new(backend: Arc<dyn Backend>, admin: Option<Box<dyn AdminAcceptor>>) -> Self {
+    pub(crate) fn new(
+        backend: Arc<dyn Backend>,
+        token: &str,
+        admin: Option<Box<dyn AdminAcceptor>>,
+    ) -> Self {
         let store = Store::new(Arc::clone(&backend));
         let shared = ClientServerShared {
             admin,
             backend,
+            token: token.to_owned(),
             store,
             links: AtomicU64::new(0),
             pending_requests: AtomicUsize::new(0),

@@ -19,6 +19,7 @@ fn address(cluster: u64, node: u64) -> EnvelopeAddress {
         cluster,
         node,
         incarnation,
+        boot: BootId::new(1),
         max_message_bytes: 1 << 20,
     }
 }
@@ -28,7 +29,7 @@ fn to() -> EnvelopeAddress {
 }
 
 fn sealed(body: &EnvelopeBody) -> Bytes {
-    body.seal(&address(1, 7), to().node, to().incarnation)
+    body.seal(&address(1, 7), to().node, to().incarnation, BootId::new(2))
 }
 
 fn bodies() -> Vec<EnvelopeBody> {
@@ -112,6 +113,7 @@ fn hellos() -> Vec<EnvelopeBody> {
         has_state: number == 1,
         format: Format::FIRST.next(),
         formats: FormatRange::new(Format::FIRST, Format::new(3).unwrap()).unwrap(),
+        is_admitted: number == 3,
         wants_reply: number == 2,
         view: view.clone(),
         reply: Some(HelloReply { boot: BootId::new(10), round: 11, verdict }),
@@ -152,6 +154,7 @@ fn a_sealed_envelope_opens_unchanged() {
         assert_eq!(opened.from, FROM);
         assert_eq!(opened.from_incarnation, Incarnation::new(107));
         assert_eq!(opened.to_incarnation, to().incarnation);
+        assert_eq!([opened.from_boot, opened.to_boot], [1, 2].map(BootId::new));
         assert_eq!(opened.max_message_bytes, 1 << 20);
         assert_eq!(format!("{:?}", opened.take_body().unwrap()), format!("{body:?}"));
     }
@@ -171,7 +174,12 @@ fn an_envelope_for_another_node_is_rejected() {
         let error = open(to, from).unwrap_err();
         assert!(error.is_invalid(), "{what}: {error}");
     }
-    let own = EnvelopeBody::ReadIndex { request: 5 }.seal(&to(), to().node, to().incarnation);
+    let own = EnvelopeBody::ReadIndex { request: 5 }.seal(
+        &to(),
+        to().node,
+        to().incarnation,
+        BootId::default(),
+    );
     assert!(Envelope::open(&to(), to().node, own).unwrap_err().is_invalid(), "from this node");
 }
 

@@ -114,7 +114,7 @@ impl Creation {
         CreatedMember { machine, snapshot }: CreatedMember,
     ) -> Result<Stage> {
         let MemberPlan { identity, ref genesis, .. } = self.member.plan;
-        let incarnation = identity.incarnation;
+        let MemberIdentity { node, incarnation, boot } = identity;
         let mut address = serving.cx.peers.address;
         // Replace the state only if the cluster has changed. Within the same cluster, readers keep
         // using the old state until the leader's snapshot arrives.
@@ -123,9 +123,10 @@ impl Creation {
             address.cluster = genesis.cluster;
             address.format = genesis.format;
         }
-        let address = EnvelopeAddress { node: identity.node, incarnation, ..address };
+        let address = EnvelopeAddress { node, incarnation, boot, ..address };
         let peers = Peers::of_new_member(address, self.member.view.clone());
         serving.cx = serving.cx.for_new_member(identity, peers);
+        serving.disk.is_directory_lost = false;
 
         let metadata = snapshot.as_ref().map(|file| file.metadata.clone()).unwrap_or_default();
         let hard_state = HardState::after(&metadata);
@@ -137,7 +138,7 @@ impl Creation {
 
         // Admit the member without asking the others. This process has just created the directory,
         // so it cannot be an old copy.
-        replica.admission.admit(&mut replica.consensus);
+        replica.admission.admit(&mut serving.cx, &mut replica.consensus);
         self.report(&serving.cx, healing);
         if let Some(request_id) = self.member.request_id {
             serving.cx.respond(request_id, Response::Done);

@@ -25,6 +25,8 @@ pub struct DirectoryState {
     pub cause: Option<SearchCause>,
     /// Whether the node has healed from a fault, and has not run for an hour since then.
     pub has_healed: bool,
+    /// Whether the directory is a copy of a member that has run elsewhere at the same time.
+    pub is_copy: bool,
     /// The number of damaged snapshots.
     pub damages: u64,
 }
@@ -38,6 +40,8 @@ pub enum SearchCause {
     Outdated,
     /// A copy of the data directory has taken over the member while this node was running.
     Superseded,
+    /// The data directory was deleted or replaced while this node was running.
+    DirectoryLost,
     Diverged,
     Removed,
     /// The node's cluster never opened, and the node leaves it, usually for another cluster.
@@ -50,6 +54,7 @@ impl fmt::Display for SearchCause {
             Self::Empty => f.write_str("its data directory is empty"),
             Self::Damaged(error) => write!(f, "its data directory is damaged ({error})"),
             Self::Outdated | Self::Superseded => f.write_str("its data directory is an old copy"),
+            Self::DirectoryLost => f.write_str("its data directory was deleted or replaced"),
             Self::Diverged => f.write_str("its state differs from that of a majority"),
             Self::Removed => f.write_str("its member was removed while it was away"),
             Self::Unopened => f.write_str("its own cluster has never opened"),
@@ -65,7 +70,7 @@ impl SearchCause {
         match self {
             Self::Damaged(_) | Self::Diverged => Some(ErrorKind::Corrupt),
             Self::Outdated | Self::Superseded => Some(ErrorKind::DataLost),
-            Self::Empty | Self::Removed | Self::Unopened => None,
+            Self::Empty | Self::DirectoryLost | Self::Removed | Self::Unopened => None,
         }
     }
 }
@@ -118,6 +123,7 @@ impl Healing {
         let (cause, mark) = match end {
             ReplicaEnd::Unsupported(error) => return Err(error),
             ReplicaEnd::Damaged(reason) => return Ok(SearchCause::Damaged(reason)),
+            ReplicaEnd::DirectoryLost => return Ok(SearchCause::DirectoryLost),
             ReplicaEnd::Diverged => (SearchCause::Diverged, Output::MarkDiverged(id)),
             ReplicaEnd::Outdated if serving.cx.is_announced => {
                 (SearchCause::Superseded, Output::MarkOutdated(id))
@@ -126,7 +132,7 @@ impl Healing {
             // The local state lists this member as the only voter, but a cluster never removes its
             // only voter. So this directory must be an old copy, and the member may have accepted
             // writes into that copy.
-            ReplicaEnd::Removed { may_return: true } if is_only_voter(serving) => {
+            ReplicaEnd::Removed { may_return: true } if serving.is_only_voter() => {
                 (SearchCause::Outdated, Output::MarkOutdated(id))
             }
             ReplicaEnd::Removed { may_return: true } if !serving.cx.is_closing => {
@@ -155,7 +161,7 @@ impl Healing {
             serving.watch_hub.set_diverged(true);
         }
         let objection = match self.healed_at {
-            _ if is_only_voter(serving) => Some(
+            _ if serving.is_only_voter() => Some(
                 "as the only voter, it may have accepted writes that no other member has: move the \
                  directory away, and keep it",
             ),
@@ -185,8 +191,4 @@ impl Healing {
             cx.push(Output::ForgetHealing);
         }
     }
-}
-
-fn is_only_voter(serving: &ServingState) -> bool {
-    serving.machine.conf().voters == [serving.cx.identity.node]
 }

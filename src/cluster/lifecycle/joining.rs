@@ -5,7 +5,7 @@
 //! | an unused invitation for the address | binds the node that answers there | the same |
 //! | a member with the name that responds | refuses | the same |
 //! | a silent member whose route has just changed | refuses, while it reconnects | the same |
-//! | a silent replacement of the node | replaces it after `remove_after` | refuses |
+//! | a silent replacement or original of the node | replaces it after `remove_after` | refuses |
 //! | a silent member with the name | replaces it | the same, if it has the address too |
 //! | none of these | adds a learner, if necessary in place of a silent one | refuses |
 //!
@@ -14,8 +14,9 @@
 use super::view::LifecycleView;
 use crate::base::ids::{Incarnation, NodeId};
 use crate::base::members::ClusterView;
+use crate::base::time::nanos;
 use crate::cluster::members::{
-    AcknowledgedEntry, Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, Probe,
+    AcknowledgedEntry, Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, OldData, Probe,
     outdated_proof, removal_proof,
 };
 use crate::cluster::replication::{Context, MemberIdentity};
@@ -41,10 +42,13 @@ pub(super) fn answer(
     let mut cluster_view = None;
     let mut change = None;
     let mut refusal = None;
+    let mut is_copy = false;
     if view.stage.has_state() {
         if let Some(join) = probe.join.filter(is_for_this_cluster) {
             cluster_view = cluster_view_for(view, from, join.incarnation);
             if cluster_view.is_none() && decides_joins(view) {
+                is_copy =
+                    view.members.iter().any(|member| is_original(view.cx, member, from, join));
                 match let_join(view, from, join) {
                     Ok(accepted) => change = Some(accepted),
                     Err(reason) => refusal = Some(shorten(&reason)),
@@ -62,6 +66,7 @@ pub(super) fn answer(
         sender,
         view: cluster_view,
         refusal,
+        is_copy,
         proofs,
         acknowledged: acknowledged_entry(view, from, &probe.sender),
     };
@@ -230,10 +235,11 @@ fn change_for(
         return Err(format!("the Raft leader reconnects to {name:?}: wait {reconnect_time:?}"));
     }
     // A replacement that has the node's own address cannot run any more.
-    if let Some(replacement) =
-        replaced.filter(|member| join.is_displaced && member.address != address)
-    {
-        check_gone(view.cx, replacement)?;
+    let is_replacement = |member: &Member| join.is_displaced && member.address != address;
+    let is_other =
+        |member: &&Member| is_replacement(member) || is_original(view.cx, member, from, join);
+    if let Some(other) = replaced.filter(is_other) {
+        check_gone(view.cx, other)?;
     }
     Ok(MemberChange::Invite(InviteCommand {
         name,
@@ -244,16 +250,33 @@ fn change_for(
     }))
 }
 
-/// Fails if `replacement` may only be restarting.
-fn check_gone(cx: &Context, replacement: &Member) -> Result<(), String> {
+/// Returns whether the node that asks to join has a copy of the data of `member`, and both have run
+/// at the same time.
+fn is_original(cx: &Context, member: &Member, from: &Contact, join: JoinRequest) -> bool {
+    let has_responded_within = |span| {
+        let last_heard = cx.peers.by_id.get(&member.id).and_then(|peer| peer.last_heard);
+        member.id == cx.identity.node || last_heard.is_some_and(|at| nanos(cx.now.since(at)) < span)
+    };
+    match join.old_data {
+        _ if member.name != from.name => false,
+        OldData::None => false,
+        // The last envelopes of a process can arrive after it has restarted.
+        OldData::Unusable { .. } if member.address == from.address => false,
+        OldData::Unusable { silent_nanos } => has_responded_within(silent_nanos),
+        OldData::Copy => true,
+    }
+}
+
+/// Fails if `member` may only be restarting.
+fn check_gone(cx: &Context, member: &Member) -> Result<(), String> {
     let limit = cx.settings.remove_after;
-    if cx.peers.by_id.get(&replacement.id).is_some_and(|peer| peer.absence >= limit) {
+    if cx.peers.by_id.get(&member.id).is_some_and(|peer| peer.absence >= limit) {
         return Ok(());
     }
     Err(format!(
-        "the member at {:?} has taken the place of this replica, and keeps it until it has been \
-         silent for {limit:?} (remove_after): stop this replica, or remove that member",
-        replacement.address
+        "the member at {:?} has the place of this replica, and keeps it until it has been silent \
+         for {limit:?} (remove_after): stop this replica, or remove that member",
+        member.address
     ))
 }
 

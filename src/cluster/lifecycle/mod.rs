@@ -102,16 +102,17 @@ impl Core {
         let ReplicationSettings { max_changes, max_origins, formats, max_message_bytes, .. } =
             settings;
         machine.set_limits(MachineLimits { max_changes, max_origins, formats });
-        let MemberIdentity { node, incarnation, .. } = identity;
+        let MemberIdentity { node, incarnation, boot } = identity;
         let format = formats.oldest();
-        let address = EnvelopeAddress { format, cluster, node, incarnation, max_message_bytes };
+        let address =
+            EnvelopeAddress { format, cluster, node, incarnation, boot, max_message_bytes };
         let peers = Peers::new(address, ClusterView::default());
         let healed_at = directory.has_healed.then_some(now);
         let mut core = Self {
             timekeeper: Timekeeper::new(now, settings.tick, settings.election_ticks),
             serving: ServingState::new(Context::new(settings, identity, peers, now), machine),
             stage: Stage::default(),
-            search: Search::new(seed, now),
+            search: Search::new(seed, now, directory.is_copy),
             healing: Healing { healed_at, ..Healing::default() },
             obstacle_log: ObstacleLog::default(),
         };
@@ -127,7 +128,7 @@ impl Core {
             StageHandler::new(&mut core).search(cause)?;
         } else if let Stage::Member(replica) = &mut core.stage {
             HelloHandler::new(&mut core.serving, replica).greet_all();
-            replica.admission.admit_if_confirmed(&core.serving.cx, &mut replica.consensus);
+            replica.admission.admit_if_confirmed(&mut core.serving.cx, &mut replica.consensus);
         }
         core.advance_search()?;
         core.check_running()?;
@@ -358,6 +359,17 @@ impl Core {
 
     fn close_delay(&self) -> Option<CloseDelay> {
         self.stage.replica()?.close_delay(&self.serving)
+    }
+
+    /// Returns the address of a node that has recently rejected this member, although a quorum
+    /// confirms it.
+    pub fn disputed_by(&self) -> Option<&str> {
+        self.stage.replica()?.admission.disputed_by(&self.serving.cx)
+    }
+
+    /// Returns whether the data directory has been deleted or replaced while this member ran.
+    pub fn is_directory_lost(&self) -> bool {
+        self.serving.disk.is_directory_lost
     }
 
     /// Returns the address at which the other nodes reach this one.

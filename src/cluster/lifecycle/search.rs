@@ -25,8 +25,8 @@ use crate::base::time::Instant;
 use crate::base::vec_map::VecMap;
 use crate::cluster::io::{Output, Response};
 use crate::cluster::members::{
-    AcknowledgedEntry, Answer, Contact, FoundRequest, JoinRequest, NodeReport, Probe, ReplicaEnd,
-    SearchInput, SearchMessage, SecretSeed, outdated_proof, removal_proof,
+    AcknowledgedEntry, Answer, Contact, FoundRequest, JoinRequest, NodeReport, OldData, Probe,
+    ReplicaEnd, SearchInput, SearchMessage, SecretSeed, outdated_proof, removal_proof,
 };
 use crate::cluster::replication::{Context, MemberIdentity};
 use crate::error::ErrorKind;
@@ -68,6 +68,11 @@ pub struct Search {
     /// so that requests do not pile up at a slow leader.
     next_request_at: Instant,
     pub(super) founding: Option<PendingFounding>,
+    /// Whether the directory is a copy of a member that has run elsewhere at the same time. A mark
+    /// in the directory keeps this across restarts.
+    pub(super) is_copy: bool,
+    /// From when on no envelope of this process can arrive in the name of its former member.
+    pub(super) silent_since: Instant,
 }
 
 /// The node that has sent a report, and whether it did so in a probe or in an answer.
@@ -103,7 +108,7 @@ pub(super) struct Prober {
 }
 
 impl Search {
-    pub fn new(seed: SecretSeed, now: Instant) -> Self {
+    pub fn new(seed: SecretSeed, now: Instant, is_copy: bool) -> Self {
         Self {
             seed,
             generation: 0,
@@ -119,6 +124,8 @@ impl Search {
             next_round_at: now,
             next_request_at: now,
             founding: None,
+            is_copy,
+            silent_since: now,
         }
     }
 
@@ -194,8 +201,8 @@ impl Search {
 pub(super) enum SearchOutcome {
     /// The node founds a cluster, or a leader has accepted the node.
     Create(Box<NewMember>),
-    /// Another node has proved that this member must end.
-    End(ReplicaEnd),
+    /// The node at `address` has proved that this member was removed or is an old copy.
+    Rejected { address: String, reason: ReplicaEnd },
     /// This node is the leader, and must request this membership change so that another node can
     /// join.
     Request(MemberChange),
@@ -308,13 +315,13 @@ impl<'a> SearchHandler<'a> {
         }
         let join = chosen.map(|(cluster, _)| {
             let MemberIdentity { node: id, incarnation, .. } = self.search.next_identity();
-            let is_displaced = self.view().is_displaced();
             JoinRequest {
                 cluster,
                 id,
                 incarnation,
                 formats: self.cx.settings.formats,
-                is_displaced,
+                is_displaced: self.view().is_displaced(),
+                old_data: self.view().old_data(),
             }
         });
         for (target, expected_name) in targets {
@@ -421,13 +428,19 @@ impl<'a> SearchHandler<'a> {
     }
 
     fn on_answer(&mut self, from: &Contact, answer: Answer) -> Option<SearchOutcome> {
-        let Answer { nonce, target, sender, view, refusal, proofs, acknowledged } = answer;
+        let Answer { nonce, target, sender, view, refusal, is_copy, proofs, acknowledged } = answer;
         if nonce != self.search.nonce(&target) {
             return None;
         }
+        // A copy of the whole cluster has the same secrets, but its view leads to other nodes.
+        let has_own_token = sender.accepts(&self.cx.settings.token);
+        let is_old_copy =
+            |member: MemberIdentity| self.cx.peers.is_old_copy(member.node, member.boot);
+        let view = view.filter(|_| has_own_token && !sender.member.is_some_and(is_old_copy));
+        let rejected = |reason| SearchOutcome::Rejected { address: from.address.clone(), reason };
         let is_genuine = view.as_ref().is_some_and(|view| self.cx.peers.is_genuine_offer(view));
         if is_genuine && acknowledged.is_some_and(|entry| self.lacks(entry)) {
-            return Some(SearchOutcome::End(ReplicaEnd::Outdated));
+            return Some(rejected(ReplicaEnd::Outdated));
         }
         let cluster = sender.cluster;
         let source = ReportSource { contact: from.clone(), target: Some(target.clone()) };
@@ -438,6 +451,10 @@ impl<'a> SearchHandler<'a> {
             if target == leader {
                 let soon = self.retry_at(self.cx.settings.heartbeat);
                 self.search.next_request_at = self.search.next_request_at.min(soon);
+            }
+            if is_copy && matches!(self.view().old_data(), OldData::Unusable { .. }) {
+                self.search.is_copy = true;
+                self.cx.push(Output::MarkCopy);
             }
             if let Some(reason) = refusal {
                 self.search.refusal = Some(Denial { received_at: self.cx.now, reason });
@@ -451,7 +468,7 @@ impl<'a> SearchHandler<'a> {
             self.learn_view(&view);
         }
         self.learn_route(from, &sender);
-        self.proved_end(&proofs).or_else(|| self.advance())
+        self.proved_end(&proofs).filter(|_| has_own_token).map(rejected).or_else(|| self.advance())
     }
 
     /// Adopts a newer view of this cluster, so that this node's hellos reach the current members.
@@ -467,10 +484,9 @@ impl<'a> SearchHandler<'a> {
         }
     }
 
-    /// Returns whether this member has no leader, and lacks an entry that it has acknowledged.
+    /// Returns whether this member lacks an entry that it has acknowledged.
     fn lacks(&self, AcknowledgedEntry { member, index, term }: AcknowledgedEntry) -> bool {
         member == self.cx.identity.node
-            && !self.cx.has_contact()
             && self.stage.replica().is_some_and(|replica| !replica.consensus.reaches(index, term))
     }
 
@@ -480,18 +496,19 @@ impl<'a> SearchHandler<'a> {
         self.cx.peers.view.members.is_empty() && !self.stage.has_state()
     }
 
-    /// Returns `SearchOutcome::End` if `proofs` show that this member was removed or is an old
-    /// copy.
+    /// Returns the reason to end if `proofs` show that this member was removed or is an old copy.
     ///
     /// The proofs are checked with the newest cluster secret that this member knows.
-    fn proved_end(&self, proofs: &[u64]) -> Option<SearchOutcome> {
-        let is_in_doubt = self.stage.is_member() && !self.cx.has_contact();
+    fn proved_end(&self, proofs: &[u64]) -> Option<ReplicaEnd> {
+        if !self.stage.is_member() {
+            return None;
+        }
         // A member that knows no secret accepts any proof. It cannot check one, but it also has no
         // data to lose.
-        if is_in_doubt && self.knows_nothing() && !proofs.is_empty() {
-            return Some(SearchOutcome::End(ReplicaEnd::Removed { may_return: true }));
+        if self.knows_nothing() && !proofs.is_empty() {
+            return Some(ReplicaEnd::Removed { may_return: true });
         }
-        let secret = *self.cx.peers.view.secrets.last().filter(|_| is_in_doubt)?;
+        let secret = *self.cx.peers.view.secrets.last()?;
         let MemberIdentity { node: id, boot, .. } = self.cx.identity;
         let ends = [
             (removal_proof(secret, id, false), ReplicaEnd::Removed { may_return: false }),
@@ -499,7 +516,7 @@ impl<'a> SearchHandler<'a> {
             (outdated_proof(secret, id, boot), ReplicaEnd::Outdated),
         ];
         let (_, end) = ends.into_iter().find(|(proof, _)| proofs.contains(proof))?;
-        Some(SearchOutcome::End(end))
+        Some(end)
     }
 
     /// Redirects a silent member's messages to the address from which it has just sent `report`.
@@ -510,11 +527,12 @@ impl<'a> SearchHandler<'a> {
         if self.cx.settings.autopilot
             && self.stage.is_member()
             && report.cluster == self.cx.peers.address.cluster
+            && report.accepts(&self.cx.settings.token)
             && id != self.cx.identity.node
             && peer
                 .is_some_and(|peer| peer.name == from.name && peer.incarnation == Some(incarnation))
             && !boot.contradicts(announced)
-            && !self.cx.is_responding(id)
+            && !self.cx.is_running(id)
         {
             self.cx.set_detour(id, Some(&from.address));
         }

@@ -68,6 +68,10 @@ impl<'a> StageHandler<'a> {
     }
 
     fn drop_replica(&mut self, end: ReplicaEnd) -> Result<()> {
+        let cx = &self.serving.cx;
+        if cx.was_admitted {
+            self.search.silent_since = cx.now.after(cx.settings.election);
+        }
         match self.healing.on_replica_ended(self.serving, end) {
             // A removed member that has no data of an open cluster searches like an empty node, and
             // so may join any cluster. Its old cluster may never answer again, because a cluster
@@ -98,7 +102,16 @@ impl<'a> StageHandler<'a> {
     pub(super) fn on_search_outcome(&mut self, outcome: SearchOutcome) -> Result<()> {
         match outcome {
             SearchOutcome::Create(member) => self.create(*member),
-            SearchOutcome::End(end) => self.drop_replica(end),
+            SearchOutcome::Rejected { address, reason } => {
+                let Stage::Member(replica) = self.stage else { unreachable!("it is a member") };
+                // Any node can answer a probe, so a member believes its leader instead.
+                if self.serving.cx.has_contact() {
+                    replica.admission.record_dispute(&self.serving.cx, &address);
+                } else {
+                    replica.admission.on_rejection(&self.serving.cx, &address, reason);
+                }
+                self.drop_ended_replica()
+            }
             SearchOutcome::Request(change) => {
                 let Stage::Member(replica) = self.stage else { unreachable!("this node leads") };
                 let command = Command::ChangeMembers(Box::new(change));
@@ -128,6 +141,7 @@ impl<'a> StageHandler<'a> {
         *self.stage = match result {
             Ok(created) => {
                 self.search.generation += 1;
+                self.search.is_copy = false;
                 self.search.restart();
                 creation.finish(self.serving, self.healing, self.search.seed, *created)?
             }

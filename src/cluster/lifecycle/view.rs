@@ -7,8 +7,9 @@ use super::healing::SearchCause;
 use super::search::Search;
 use crate::base::ids::ClusterId;
 use crate::base::members::MemberState;
+use crate::base::time::nanos;
 use crate::base::vec_map::{VecMap, VecSet};
-use crate::cluster::members::{Contact, NodeReport};
+use crate::cluster::members::{Contact, NodeReport, OldData};
 use crate::cluster::replication::Context;
 use crate::state_machine::Membership;
 
@@ -61,6 +62,17 @@ impl LifecycleView<'_> {
         matches!(directory.cause, SearchCause::Removed | SearchCause::Superseded)
     }
 
+    pub(super) fn old_data(&self) -> OldData {
+        let Stage::Searching(directory) = self.stage else { return OldData::None };
+        if self.is_empty() || directory.cause == SearchCause::Removed {
+            OldData::None
+        } else if self.search.is_copy {
+            OldData::Copy
+        } else {
+            OldData::Unusable { silent_nanos: nanos(self.cx.now.since(self.search.silent_since)) }
+        }
+    }
+
     /// Returns whether the state in memory belongs to the current member, not to its predecessor.
     pub(super) fn has_own_state(&self) -> bool {
         self.stage.is_member() && self.members.get(self.cx.identity.node).is_some()
@@ -97,7 +109,9 @@ impl LifecycleView<'_> {
         let is_silent = |id| self.cx.is_leader() && !self.cx.is_responding(id);
         let others =
             self.cx.peers.view.members.iter().filter(|member| member.id != self.cx.identity.node);
-        let members = others.filter(|member| !is_settled || is_silent(member.id));
+        let members = others.filter(|member| {
+            !is_settled || (is_silent(member.id) && !self.cx.peers.is_dormant(member.id))
+        });
         let mut targets: ProbeTargets =
             members.map(|member| (member.address.clone(), Some(member.name.clone()))).collect();
         if !is_settled {

@@ -13,8 +13,15 @@
 //! the members that have confirmed it make up at least half of the voters. An election needs that
 //! many voters anyway, except while several of five or more votes move at once. A reply that
 //! arrives after the admission can still end the replica.
+//!
+//! The last word belongs to a quorum. A running copy of the whole cluster has the same ids and
+//! secrets, and each group takes the other for outdated. So a member that a quorum has recently
+//! confirmed only reports a rejection, and both groups keep their data.
+
+use std::time::Duration;
 
 use super::hello::Verdict;
+use crate::base::entry::ConfState;
 use crate::base::ids::NodeId;
 use crate::base::time::Instant;
 use crate::base::vec_map::VecSet;
@@ -25,6 +32,13 @@ use crate::error::Error;
 use crate::requests::{PendingWrites, WriteOwner};
 use crate::state_machine::{Announcement, Candidacy, Command, CommandResponse, Rejection};
 
+/// For how many election timeouts after its last contact with a Raft leader a member still counts
+/// as confirmed. An ordinary election ends within that time.
+const CONFIRMED_TIMEOUTS: u32 = 3;
+
+/// For how long a member reports a rejection that it has ignored.
+const DISPUTE_MEMORY: Duration = Duration::from_secs(300);
+
 /// The reason why a replica must end.
 #[derive(Debug)]
 pub enum ReplicaEnd {
@@ -34,6 +48,8 @@ pub enum ReplicaEnd {
     Diverged,
     /// The member needs a damaged value that no other member has.
     Damaged(String),
+    /// The data directory was deleted or replaced.
+    DirectoryLost,
     Removed {
         /// Whether the node may join as a new member without an operator.
         may_return: bool,
@@ -50,13 +66,34 @@ pub struct Admission {
     pub(super) last_hello_at: Instant,
     /// Whether the write that announces this boot is pending.
     is_announcing: bool,
+    /// Whether this member must announce its boot again, only to add an entry to the log.
+    pub wants_entry: bool,
+    /// When this announced member last had contact with the leader of at least two voters.
+    quorum_seen_at: Option<Instant>,
+    dispute: Option<Dispute>,
     /// Why the replica must end. The core drops the replica when it finds a reason here.
     pub end: Option<ReplicaEnd>,
 }
 
+/// The last rejection that this member has ignored.
+#[derive(Debug)]
+struct Dispute {
+    /// The address of the node that has rejected this member.
+    address: String,
+    received_at: Instant,
+}
+
 impl Admission {
     pub fn new(now: Instant) -> Self {
-        Self { confirmed: Some(VecSet::new()), last_hello_at: now, is_announcing: false, end: None }
+        Self {
+            confirmed: Some(VecSet::new()),
+            last_hello_at: now,
+            is_announcing: false,
+            wants_entry: false,
+            quorum_seen_at: None,
+            dispute: None,
+            end: None,
+        }
     }
 
     pub fn is_admitted(&self) -> bool {
@@ -73,9 +110,58 @@ impl Admission {
         self.end.get_or_insert(reason);
     }
 
+    /// Records whether a quorum of at least two confirms this member. Runs once per tick.
+    pub fn tick(&mut self, cx: &Context, conf: &ConfState) {
+        if !conf.contains(cx.identity.node) || conf.voters.len() < 2 {
+            self.quorum_seen_at = None;
+        } else if cx.is_announced && cx.has_contact() {
+            self.quorum_seen_at = Some(cx.now);
+        }
+    }
+
+    fn has_quorum(&self, cx: &Context) -> bool {
+        let max_age = cx.settings.election * CONFIRMED_TIMEOUTS;
+        self.quorum_seen_at.is_some_and(|at| cx.now.since(at) < max_age)
+    }
+
+    /// Handles the claim of the node at `address` that this member was removed or is an old copy.
+    pub fn on_rejection(&mut self, cx: &Context, address: &str, reason: ReplicaEnd) {
+        if self.has_quorum(cx) {
+            self.record_dispute(cx, address);
+        } else {
+            self.end(reason);
+        }
+    }
+
+    /// Records a rejection that does not end this member.
+    pub fn record_dispute(&mut self, cx: &Context, address: &str) {
+        let address = address.to_owned();
+        if self.recent_dispute(cx).is_none() && self.has_quorum(cx) {
+            let address = address.clone();
+            cx.report(move |cluster, member| {
+                tracing::warn!(
+                    %cluster, member, address,
+                    "another node rejects this member, but a quorum confirms it"
+                );
+            });
+        }
+        self.dispute = Some(Dispute { address, received_at: cx.now });
+    }
+
+    fn recent_dispute(&self, cx: &Context) -> Option<&Dispute> {
+        self.dispute.as_ref().filter(|dispute| cx.now.since(dispute.received_at) < DISPUTE_MEMORY)
+    }
+
+    /// Returns the address of a node that has recently rejected this member, although a quorum
+    /// confirms it.
+    pub fn disputed_by(&self, cx: &Context) -> Option<&str> {
+        let dispute = self.recent_dispute(cx).filter(|_| self.has_quorum(cx) && cx.has_contact());
+        dispute.map(|dispute| &*dispute.address)
+    }
+
     /// Admits this node once at least half of the voters have confirmed it, counting the node
     /// itself.
-    pub fn admit_if_confirmed(&mut self, cx: &Context, consensus: &mut Consensus) {
+    pub fn admit_if_confirmed(&mut self, cx: &mut Context, consensus: &mut Consensus) {
         let Some(confirmed) = &self.confirmed else { return };
         let is_present = |id| id == cx.identity.node || confirmed.contains(&id);
         let voters = cx.peers.view.members.iter().filter(|member| member.is_voter);
@@ -84,11 +170,12 @@ impl Admission {
         // Require only half of the voters, not a majority. In a joint configuration with four
         // voters in total, two of them can be a quorum.
         if present > 0 && present * 2 >= count && (present == count || !confirmed.is_empty()) {
-            self.admit(consensus);
+            self.admit(cx, consensus);
         }
     }
 
-    pub fn admit(&mut self, consensus: &mut Consensus) {
+    pub fn admit(&mut self, cx: &mut Context, consensus: &mut Consensus) {
+        cx.was_admitted = true;
         if self.confirmed.take().is_some() {
             consensus.campaign_if_sole_voter();
         }
@@ -97,21 +184,24 @@ impl Admission {
     /// Handles the verdict in another member's reply to this node's hello.
     pub(super) fn on_verdict(
         &mut self,
-        cx: &Context,
+        cx: &mut Context,
         consensus: &mut Consensus,
         from: NodeId,
+        address: &str,
         verdict: &Verdict,
     ) {
         match *verdict {
             Verdict::Unknown => {}
-            Verdict::Removed { may_return } => self.end(ReplicaEnd::Removed { may_return }),
-            Verdict::Outdated => self.end(ReplicaEnd::Outdated),
+            Verdict::Removed { may_return } => {
+                self.on_rejection(cx, address, ReplicaEnd::Removed { may_return });
+            }
+            Verdict::Outdated => self.on_rejection(cx, address, ReplicaEnd::Outdated),
             Verdict::Welcome { acknowledged: (index, term), .. }
                 if !consensus.reaches(index, term) =>
             {
-                self.end(ReplicaEnd::Outdated);
+                self.on_rejection(cx, address, ReplicaEnd::Outdated);
             }
-            Verdict::Welcome { is_from_leader: true, .. } => self.admit(consensus),
+            Verdict::Welcome { is_from_leader: true, .. } => self.admit(cx, consensus),
             Verdict::Welcome { .. } => {
                 if let Some(confirmed) = &mut self.confirmed {
                     confirmed.insert(from);
@@ -126,6 +216,7 @@ impl Admission {
         if self.is_announcing || !self.is_admitted() || cx.role.leader.is_none() {
             return;
         }
+        self.wants_entry = false;
         let settings = &cx.settings;
         let stop_stage = cx.stop_stage();
         let zone = settings.zone.clone();

@@ -25,7 +25,7 @@ use crate::base::ids::{BootId, Incarnation, Index, NodeId, Term};
 use crate::base::members::{ClusterView, fits};
 use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::{Envelope, EnvelopeBody};
-use crate::cluster::replication::{Context, RaftReplica, ServingState};
+use crate::cluster::replication::{Context, MemberIdentity, RaftReplica, ServingState};
 use crate::state_machine::StateMachine;
 
 /// The introduction of a node. The envelope contains its id and its incarnation.
@@ -45,6 +45,8 @@ pub struct Hello {
     pub round: u64,
     /// Whether the sender has any replicated state yet.
     pub has_state: bool,
+    /// Whether the sender takes part in consensus.
+    pub is_admitted: bool,
     /// The format of the sender's replicated state.
     pub format: Format,
     /// The formats that the program of the sender supports.
@@ -55,7 +57,8 @@ pub struct Hello {
 }
 
 impl_encode!(struct Hello {
-    name, address, claims_address, boot, round, has_state, format, formats, wants_reply, view, reply
+    name, address, claims_address, boot, round, has_state, is_admitted, format, formats,
+    wants_reply, view, reply
 });
 
 impl Hello {
@@ -159,8 +162,8 @@ impl<'a> HelloHandler<'a> {
         let incarnation = envelope.from_incarnation;
         let reply = hello.reply.take();
         let is_reply = reply.is_some();
-        let own = (self.cx.identity.node, self.cx.identity.boot);
-        let reply = reply.filter(|reply| (envelope.to, reply.boot) == own);
+        let MemberIdentity { node, boot, .. } = self.cx.identity;
+        let reply = reply.filter(|reply| (envelope.to, reply.boot) == (node, boot));
         let is_verified =
             verify_sender(self.cx, self.machine.members(), from, &hello, reply.is_some());
         let reply = reply.filter(|_| is_verified);
@@ -171,7 +174,7 @@ impl<'a> HelloHandler<'a> {
             if let Some(reply) = reply
                 && reply.verdict.is_rejection()
             {
-                self.on_reply(from, &reply);
+                self.on_reply(from, &hello, &reply);
             }
             return;
         }
@@ -187,14 +190,18 @@ impl<'a> HelloHandler<'a> {
 
         if is_genuine && self.is_overtaken_by(&hello) {
             self.admission.end(ReplicaEnd::Outdated);
-        } else if is_genuine {
-            self.learn_from(from, &hello);
+        } else if is_genuine && !self.cx.peers.is_old_copy(from, hello.boot) {
+            // A sender for which this node is an old copy may be part of a copy of the cluster. Its
+            // view would then lead this node away from the members that can confirm it.
+            if envelope.to != node || !boot.contradicts(envelope.to_boot) {
+                self.learn_from(from, &hello);
+            }
             // Learn the format only from a verified sender. An unsupported format halts this node,
             // and a stranger must not be able to cause that.
             if is_verified && let Err(error) = learn_format(self.cx, from, &hello) {
                 self.admission.end(ReplicaEnd::Unsupported(error));
             } else if let Some(reply) = reply {
-                self.on_reply(from, &reply);
+                self.on_reply(from, &hello, &reply);
             }
         }
 
@@ -206,9 +213,9 @@ impl<'a> HelloHandler<'a> {
         }
     }
 
-    fn on_reply(&mut self, from: NodeId, reply: &HelloReply) {
+    fn on_reply(&mut self, from: NodeId, hello: &Hello, reply: &HelloReply) {
         self.changes.on_reply(from, reply.round);
-        self.admission.on_verdict(self.cx, self.consensus, from, &reply.verdict);
+        self.admission.on_verdict(self.cx, self.consensus, from, &hello.address, &reply.verdict);
     }
 
     fn reply(&mut self, from: NodeId, hello: &Hello, is_verified: bool, asks_back: bool) {
@@ -226,7 +233,7 @@ impl<'a> HelloHandler<'a> {
         // The outdated node may run at another address than the recorded one, so send the verdict
         // to the address in its hello. Do not do so while the real member responds, because the
         // detour would divert that member's messages.
-        if verdict == Verdict::Outdated && !self.cx.is_responding(from) {
+        if verdict == Verdict::Outdated && !self.cx.is_running(from) {
             self.cx.set_detour(from, Some(&hello.address));
         }
         let reply = Some(HelloReply { boot, round, verdict });
@@ -258,9 +265,17 @@ impl<'a> HelloHandler<'a> {
         self.cx.update_peers(self.machine.members());
         let announced =
             self.machine.members().get(from).map(|member| member.boot).unwrap_or_default();
-        if !hello.boot.contradicts(announced) {
-            let is_moving = hello.claims_address && hello.boot != announced;
+        let is_moving = hello.claims_address && hello.boot != announced;
+        let is_running = self.cx.is_running(from);
+        let Some(peer) = self.cx.peers.by_id.get_mut(&from) else { return };
+        let is_rival = is_moving && !hello.is_admitted && peer.route() != hello.address;
+        if !(is_rival && is_running) {
             self.cx.set_detour(from, is_moving.then_some(&hello.address));
+        } else if peer.rival_boot != hello.boot {
+            // Either the member has just moved, or the sender is a copy. A new entry decides that:
+            // if the member still runs, it acknowledges the entry, and the copy is then outdated.
+            peer.rival_boot = hello.boot;
+            self.admission.wants_entry = true;
         }
     }
 
@@ -307,6 +322,7 @@ fn send_hello(
         boot: cx.identity.boot,
         round: if is_beside_trial { 0 } else { cx.peers.trial_count },
         has_state: consensus.has_state(),
+        is_admitted: cx.was_admitted,
         format: cx.format,
         formats: settings.formats,
         wants_reply,

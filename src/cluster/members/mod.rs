@@ -37,7 +37,7 @@ pub use self::hello::{HelloReply, Verdict};
 pub use self::links::LinkReport;
 pub use self::plan::{CreatedMember, FoundRequest, MemberPlan, OldFiles, SecretSeed};
 pub use self::probe::{
-    AcknowledgedEntry, Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, Probe,
+    AcknowledgedEntry, Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, OldData, Probe,
     SearchInput, SearchMessage, outdated_proof, removal_proof,
 };
 pub use self::report::{CloseDelay, ProgressReport, ReportedMembers};

@@ -20,7 +20,7 @@ use crate::base::format::FormatRange;
 use crate::base::ids::{BootId, ClusterId, Incarnation, Index, NodeId, Term};
 use crate::base::members::{ClusterView, MAX_LISTED_MEMBERS, MAX_SECRETS, fits};
 use crate::cluster::replication::MemberIdentity;
-use crate::config::MIN_MESSAGE_BYTES;
+use crate::config::{MIN_MESSAGE_BYTES, tokens_match};
 use crate::error::{Error, Result};
 
 /// The first byte of each search message, in all formats. A checksum of the rest follows.
@@ -29,9 +29,6 @@ const HEADER_BYTES: usize = 5;
 
 /// The maximum total number of list items in one search message.
 const MAX_LIST_ITEMS: usize = 2 * MAX_LISTED_MEMBERS;
-
-/// The wildcard `cluster_token`, which matches every token.
-const ANY_TOKEN: &str = "*";
 
 /// The maximum length of the reason for a refusal, in bytes.
 pub const MAX_REASON_BYTES: usize = 12 << 10;
@@ -111,6 +108,20 @@ pub struct JoinRequest {
     /// Whether the sender has lost its place in the cluster, and not its data. If a member has the
     /// sender's name, that member is then the sender's replacement, and not its predecessor.
     pub is_displaced: bool,
+    pub old_data: OldData,
+}
+
+/// What a node that asks to join has of the member with its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OldData {
+    None,
+    /// Data that the node cannot use. The node has sent no envelope for `silent_nanos`. If the
+    /// member has responded within that time, it is another process, and the data is a copy.
+    Unusable {
+        silent_nanos: u64,
+    },
+    /// A copy, as a leader has told the node.
+    Copy,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -125,6 +136,8 @@ pub struct Answer {
     pub view: Option<ClusterView>,
     /// Why the leader does not accept the join now.
     pub refusal: Option<String>,
+    /// Whether the node that asks to join has a copy of the data of a member that runs elsewhere.
+    pub is_copy: bool,
     /// Proves that the member that sent the probe must end. Empty if that member may keep running.
     ///
     /// Contains a [`removal_proof`] or an [`outdated_proof`] for each secret of the cluster.
@@ -149,8 +162,9 @@ impl_encode!(struct NodeReport {
     token, is_empty, is_healing, cluster, is_open, leader, member, never_votes
 });
 impl_encode!(struct Probe { nonce, target, expected_name, sender, join });
-impl_encode!(struct JoinRequest { cluster, id, incarnation, formats, is_displaced });
-impl_encode!(struct Answer { nonce, target, sender, view, refusal, proofs, acknowledged });
+impl_encode!(struct JoinRequest { cluster, id, incarnation, formats, is_displaced, old_data });
+impl_encode!(enum OldData { 0: None, 1: Unusable { silent_nanos }, 2: Copy });
+impl_encode!(struct Answer { nonce, target, sender, view, refusal, is_copy, proofs, acknowledged });
 impl_encode!(struct AcknowledgedEntry { member, index, term });
 
 impl SearchMessage {
@@ -239,7 +253,7 @@ impl NodeReport {
 
     /// Returns whether the sender may be in the same cluster as a node that has `token`.
     pub fn accepts(&self, token: &str) -> bool {
-        self.token == token || [&*self.token, token].contains(&ANY_TOKEN)
+        tokens_match(&self.token, token)
     }
 
     fn is_valid(&self) -> bool {

@@ -66,7 +66,7 @@ pub enum CloseDelay {
     /// voters.
     VotesMove,
     /// The other members do not know that the member is closing. They could still choose it as a
-    /// voter, or count on its vote.
+    /// voter, count on its vote, or raise an alarm about it.
     Unannounced,
     /// The member votes, and another closing member may not yet know that no vote can move.
     StaleViews,
@@ -136,6 +136,7 @@ impl<'a> ReportedMembers<'a> {
         match self.reported_delay(member) {
             _ if !member.learner => None,
             _ if member.incarnation.is_none() => Some(PromotionDelay::NotStarted),
+            _ if member.has_closed() => Some(PromotionDelay::Closed),
             _ if !self.cx.has_contact() => Some(PromotionDelay::Unreachable),
             // The report has no delay for `member`. It may be from before `member` became a
             // learner.
@@ -170,7 +171,9 @@ impl<'a> ReportedMembers<'a> {
             return Some(CloseDelay::VotesMove);
         }
         if own.learner {
-            return (own.is_candidate() && cx.has_contact()).then_some(CloseDelay::Unannounced);
+            let is_expected =
+                own.is_candidate() || (own.candidacy.never_votes && !own.has_closed());
+            return (is_expected && cx.has_contact()).then_some(CloseDelay::Unannounced);
         }
         let is_surplus = members.voter_count() > members.target_voters();
         let has_standby = members.iter().any(|other| self.can_take_vote(other));

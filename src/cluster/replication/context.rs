@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::inbound::DroppedEnvelopes;
 use super::log_cache::KEPT_QUEUE_ITEMS;
-use super::peers::{Detour, Peers};
+use super::peers::{Detour, PeerInfo, Peers};
 use super::repair::RepairCounts;
 use super::settings::ReplicationSettings;
 use crate::base::application_code::log_event;
@@ -123,6 +123,9 @@ pub struct Context {
     pub leader_heard_at: Option<Instant>,
     /// This member's address, from the latest member list that contained this member.
     pub recorded_address: String,
+    /// Whether this boot has ever been [admitted](crate::cluster::members::Admission) as this
+    /// member.
+    pub was_admitted: bool,
     /// Whether the log contains the entry with which this member announces its current boot.
     pub is_announced: bool,
     /// Whether the host has [begun to stop](crate::Node::begin_stop) the node.
@@ -160,6 +163,7 @@ impl Context {
             role: RoleInfo { role: RaftRole::Follower, term: Term::default(), leader: None },
             leader_heard_at: None,
             recorded_address: String::new(),
+            was_admitted: false,
             is_announced: false,
             is_open: true,
             is_stopping: false,
@@ -233,6 +237,15 @@ impl Context {
         last_heard.is_some_and(|at| self.now.since(at) < self.settings.election)
     }
 
+    /// Returns whether this member or its leader has heard from a member within an election
+    /// timeout. Followers do not hear from each other.
+    pub fn is_running(&self, id: NodeId) -> bool {
+        let is_reported = |peer: &PeerInfo| {
+            !self.is_leader() && self.has_contact() && peer.absence < self.settings.election
+        };
+        self.is_responding(id) || self.peers.by_id.get(&id).is_some_and(is_reported)
+    }
+
     /// Redirects a member's messages to `address` for a limited time. `None` ends this detour.
     ///
     /// A member with a new address repeats its hellos until the log records that address. Each
@@ -304,10 +317,12 @@ impl Context {
         self.peers.send(to, body, &mut self.outputs);
     }
 
-    /// Sends a short message without the incarnation of this member.
+    /// Sends a short message without the incarnation and the boot of this member.
     pub fn send_anonymously(&mut self, to: NodeId, body: &EnvelopeBody) {
-        let from = EnvelopeAddress { incarnation: Incarnation::default(), ..self.peers.address };
-        let envelope = body.seal(&from, to, Incarnation::default());
+        let incarnation = Incarnation::default();
+        let boot = BootId::default();
+        let from = EnvelopeAddress { incarnation, boot, ..self.peers.address };
+        let envelope = body.seal(&from, to, incarnation, boot);
         self.push(Output::Send { to, lane: body.lane(), envelope });
     }
 
@@ -404,6 +419,7 @@ pub mod tests {
             cluster: ClusterId::new(7),
             node,
             incarnation,
+            boot: BootId::new(3),
             max_message_bytes,
         };
         let leader = Some(NodeId::new(2));

@@ -78,6 +78,8 @@ pub enum DiskSpace {
 /// The state of the disks, as far as this member knows it.
 #[derive(Debug, Default)]
 pub struct DiskState {
+    /// Whether the data directory was deleted or replaced while this member ran.
+    pub is_directory_lost: bool,
     /// `None` if the free space is unknown.
     pub free_bytes: Option<u64>,
     pub space: DiskSpace,
@@ -105,6 +107,13 @@ pub struct DiskState {
 }
 
 impl DiskState {
+    pub fn set_directory_lost(&mut self, cx: &Context) {
+        self.is_directory_lost = true;
+        cx.report(move |cluster, member| {
+            tracing::error!(%cluster, member, "the data directory was deleted or replaced");
+        });
+    }
+
     /// Records that the running log sync is overdue, or that it has completed.
     pub fn set_overdue(&mut self, cx: &Context, is_overdue: bool) {
         if is_overdue && !self.is_sync_overdue {

@@ -34,8 +34,8 @@ use crate::state_machine::StateMachine;
 /// The numbers of dropped envelopes, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DroppedEnvelopes {
-    /// The sender is not a member, or the sender or the receiver has an unexpected incarnation. An
-    /// incarnation is the random id of a data directory.
+    /// The sender is not a member, or the sender or the receiver has an unexpected incarnation or
+    /// boot. An incarnation is the random id of a data directory.
     pub identity: u64,
     /// The body cannot be decoded, or this sender may not send it.
     pub malformed: u64,
@@ -180,6 +180,7 @@ impl<'a> EnvelopeHandler<'a> {
         let own = self.cx.identity.node;
         let peers = &mut self.cx.peers;
         if envelope.is_hello() {
+            peers.wake(envelope.from);
             envelope.from != own
                 && (!peers.is_member(envelope.from) || peers.is_verified(envelope.from))
         } else {

@@ -20,7 +20,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use twox_hash::XxHash3_64;
 
 use super::disk::DiskReport;
-use crate::base::ids::{Incarnation, Index, NodeId, Term};
+use crate::base::ids::{BootId, Incarnation, Index, NodeId, Term};
 use crate::base::members::{ClusterView, ViewMember};
 use crate::base::time::Instant;
 use crate::base::vec_map::VecMap;
@@ -29,7 +29,7 @@ use crate::cluster::envelope::{
 };
 use crate::cluster::io::Output;
 use crate::config::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES};
-use crate::state_machine::Membership;
+use crate::state_machine::{Member, Membership};
 use crate::transport::Peer;
 
 /// The maximum number of strangers in the peer list. A stranger is a node that is not a member, as
@@ -58,6 +58,15 @@ pub struct PeerInfo {
     /// The random id of the member's data directory. `None` until the member is bound to a
     /// directory.
     pub incarnation: Option<Incarnation>,
+    /// The last boot that the member has announced, according to the state of this member.
+    announced_boot: BootId,
+    /// The last boot that has asked for the member's route while the member was running.
+    pub rival_boot: BootId,
+    /// Whether the member never votes and has announced its close. The cluster does not miss it.
+    pub has_closed: bool,
+    /// Whether the member [has closed](Self::has_closed) and is silent. The transport then does not
+    /// know the member, and so does not try to connect to it.
+    is_dormant: bool,
     /// For a stranger, the time at which this member forgets it again.
     forget_at: Option<Instant>,
     /// See [`UNVERIFIED_TICKS`].
@@ -222,6 +231,24 @@ impl Peers {
             peer.address.clone_from(&member.address);
             peer.incarnation = member.incarnation;
             peer.forget_at = None;
+            // After a healing, the state of the former member remains until a snapshot arrives.
+            // That state can be from another history.
+            let known = members.get(self.address.node).and(members.get(member.id));
+            peer.announced_boot = known.map(|member| member.boot).unwrap_or_default();
+            peer.has_closed = known.is_some_and(Member::has_closed);
+        }
+    }
+
+    /// Returns whether the log of this member proves that `boot` is from an old copy of the member
+    /// `id`.
+    pub fn is_old_copy(&self, id: NodeId, boot: BootId) -> bool {
+        self.by_id.get(&id).is_some_and(|peer| boot.contradicts(peer.announced_boot))
+    }
+
+    /// Lets a dormant member return. Its hellos count once the transport has listed it again.
+    pub fn wake(&mut self, id: NodeId) {
+        if let Some(peer) = self.by_id.get_mut(&id).filter(|peer| peer.is_dormant) {
+            peer.absence = Duration::ZERO;
         }
     }
 
@@ -271,22 +298,32 @@ impl Peers {
         }
     }
 
-    /// Counts a tick, and forgets expired strangers and detours. Returns whether any has expired.
-    pub fn expire_routes(&mut self, now: Instant) -> bool {
-        let mut has_expired = false;
+    /// Counts a tick, forgets expired strangers and detours, and finds the dormant members.
+    ///
+    /// Returns whether any route has changed.
+    pub fn update_routes(&mut self, now: Instant, election: Duration) -> bool {
+        let mut has_changed = false;
         self.by_id.retain(|_, peer| {
             peer.unverified_ticks = peer.unverified_ticks.saturating_sub(1);
+            let is_dormant = peer.has_closed && peer.absence >= election;
+            if is_dormant || peer.is_dormant {
+                peer.unverified_ticks = UNVERIFIED_TICKS;
+            }
+            has_changed |= is_dormant != peer.is_dormant;
+            peer.is_dormant = is_dormant;
+
             let is_forgotten = peer.forget_at.is_some_and(|at| at <= now);
             let expired_detour = peer.detour.take_if(|detour| detour.until <= now);
-            has_expired |= is_forgotten || expired_detour.is_some();
+            has_changed |= is_forgotten || expired_detour.is_some();
             !is_forgotten
         });
-        has_expired
+        has_changed
     }
 
     /// Passes the list of the other nodes to the transport, if it has changed.
     pub fn publish(&mut self, out: &mut VecDeque<Output>) {
-        let others = self.by_id.iter().filter(|(_, peer)| !self.leads_back(peer));
+        let others =
+            self.by_id.iter().filter(|(_, peer)| !peer.is_dormant && !self.leads_back(peer));
         let others = others.map(|(id, peer)| {
             let trial = self.trial.as_ref().filter(|trial| trial.member == *id);
             Peer::new(*id, &peer.name, trial.map_or(peer.route(), |trial| &trial.address))
@@ -309,6 +346,10 @@ impl Peers {
     /// node.
     pub fn is_verified(&self, id: NodeId) -> bool {
         self.by_id.get(&id).is_some_and(|peer| peer.unverified_ticks == 0 && !self.leads_back(peer))
+    }
+
+    pub fn is_dormant(&self, id: NodeId) -> bool {
+        self.by_id.get(&id).is_some_and(|peer| peer.is_dormant)
     }
 
     pub fn has_member_at(&self, name: &str, address: &str) -> bool {
@@ -337,16 +378,21 @@ impl Peers {
         others.copied().filter(|id| self.is_member(*id)).collect()
     }
 
-    /// Returns whether a known member sent `envelope`, and both incarnations in it are as expected.
+    /// Returns whether a known member sent `envelope`, with the expected incarnations and boots.
     ///
     /// An incarnation is the random id of a data directory. A member with an unexpected incarnation
     /// has lost its disk, and could vote twice in one term.
+    ///
+    /// A running copy of the whole cluster has the same incarnations, but has announced other
+    /// boots. Its log has other entries at the same indexes and terms, which Raft cannot detect.
     pub fn check_sender(&mut self, envelope: &Envelope, now: Instant) -> bool {
         let is_verified = self.is_verified(envelope.from);
         let Some(peer) = self.by_id.get_mut(&envelope.from) else { return false };
         if !is_verified
             || peer.incarnation != Some(envelope.from_incarnation)
             || envelope.to_incarnation != self.address.incarnation
+            || envelope.from_boot.contradicts(peer.announced_boot)
+            || self.address.boot.contradicts(envelope.to_boot)
         {
             return false;
         }
@@ -402,7 +448,12 @@ impl Peers {
 
     /// Sends a message, in pieces if it is too large for one envelope.
     pub fn send(&mut self, to: NodeId, body: &EnvelopeBody, out: &mut VecDeque<Output>) {
-        let incarnation = self.by_id.get(&to).and_then(|peer| peer.incarnation);
+        if self.is_dormant(to) {
+            return;
+        }
+        let peer = self.by_id.get(&to);
+        let boot = peer.map(|peer| peer.announced_boot).unwrap_or_default();
+        let incarnation = peer.and_then(|peer| peer.incarnation);
         if incarnation.is_none() && !matches!(body, EnvelopeBody::Hello(_)) {
             // An invited member accepts only hellos until it is bound to its data directory.
             return;
@@ -410,7 +461,7 @@ impl Peers {
         let incarnation = incarnation.unwrap_or_default();
         let lane = body.lane();
         let max_bytes = self.max_envelope_bytes(to);
-        let envelope = body.seal(&self.address, to, incarnation);
+        let envelope = body.seal(&self.address, to, incarnation, boot);
         if envelope.len() <= max_bytes {
             out.push_back(Output::Send { to, lane, envelope });
             return;
@@ -418,7 +469,7 @@ impl Peers {
         let key = body.large_message_key();
         let encoded = envelope.slice(HEADER_BYTES..);
         for piece in cut(body.kind(), key, &encoded, max_bytes, self.cut_count) {
-            let envelope = EnvelopeBody::Piece(piece).seal(&self.address, to, incarnation);
+            let envelope = EnvelopeBody::Piece(piece).seal(&self.address, to, incarnation, boot);
             out.push_back(Output::Send { to, lane, envelope });
         }
         self.cut_count = self.cut_count.wrapping_add(1);

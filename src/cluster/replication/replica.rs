@@ -219,6 +219,9 @@ impl RaftReplica {
             DiskInput::Overdue(_) => self.consensus.set_disk_overdue(serving.disk.is_overdue()),
             DiskInput::Full(_) => SnapshotHandler::new(serving, self).report_disk(),
             DiskInput::FreeBytes(_) => SnapshotHandler::new(serving, self).check_space(),
+            // The only voter cannot heal. It goes on serving reads, and proposes nothing.
+            DiskInput::DirectoryLost if serving.is_only_voter() => {}
+            DiskInput::DirectoryLost => self.admission.end(ReplicaEnd::DirectoryLost),
         }
     }
 
@@ -300,6 +303,7 @@ impl RaftReplica {
             }
             CrashHandler::new(serving, self).tick();
         }
+        self.admission.tick(&serving.cx, serving.machine.conf());
         if self.vote_delay(serving).is_some() {
             self.health.record_movable_vote(&serving.cx);
         }
@@ -319,13 +323,17 @@ impl RaftReplica {
             resign(&serving.cx, &serving.machine, &mut self.consensus);
         }
 
-        let has_expired_routes = serving.cx.peers.expire_routes(serving.cx.now);
-        if has_expired_routes {
+        let has_new_routes =
+            serving.cx.peers.update_routes(serving.cx.now, serving.cx.settings.election);
+        if has_new_routes {
             serving.cx.publish_peers();
         }
         HelloHandler::new(serving, self).tick();
-        RepairHandler::new(serving, self).tick();
-        SnapshotHandler::new(serving, self).tick();
+        // The path of a lost directory can lead to the files of another node.
+        if !serving.disk.is_directory_lost {
+            RepairHandler::new(serving, self).tick();
+            SnapshotHandler::new(serving, self).tick();
+        }
         StateCheckHandler::new(serving, self).tick();
         SnapshotHandler::new(serving, self).report_disk();
 
@@ -391,10 +399,11 @@ impl RaftReplica {
         let has_advanced =
             own.is_some_and(|own| own.candidacy.stop_stage < serving.cx.stop_stage());
         let is_awaited = || serving.cx.is_stopping || self.vote_delay(serving).is_some();
-        if !serving.cx.is_announced || (has_advanced && is_awaited()) {
+        if !serving.cx.is_announced || self.admission.wants_entry || (has_advanced && is_awaited())
+        {
             self.admission.announce(&mut serving.cx, &mut serving.writes);
         }
-        self.admission.admit_if_confirmed(&serving.cx, &mut self.consensus);
+        self.admission.admit_if_confirmed(&mut serving.cx, &mut self.consensus);
         ChangeHandler::new(serving, self).advance();
         CrashHandler::new(serving, self).end_tied_leases();
         WriteHandler::new(serving, self).start_lease_clock();
@@ -402,7 +411,8 @@ impl RaftReplica {
 
     /// Takes a snapshot of the published state if one is due.
     pub fn finish_iteration(&mut self, serving: &mut ServingState) {
-        if serving.cx.due == DueWork::All && serving.cx.owns(&serving.machine) {
+        let has_files = serving.cx.owns(&serving.machine) && !serving.disk.is_directory_lost;
+        if serving.cx.due == DueWork::All && has_files {
             self.snapshots.take_if_due(&mut serving.cx, &serving.machine);
         }
     }

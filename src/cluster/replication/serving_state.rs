@@ -102,7 +102,13 @@ impl ServingState {
             DiskInput::Overdue(is_overdue) => self.disk.set_overdue(&self.cx, is_overdue),
             DiskInput::Full(is_full) => self.disk.set_full(&self.cx, is_full),
             DiskInput::FreeBytes(bytes) => self.disk.free_bytes = Some(bytes),
+            DiskInput::DirectoryLost => self.disk.set_directory_lost(&self.cx),
         }
+    }
+
+    /// Returns whether the state lists this member as the only voter.
+    pub fn is_only_voter(&self) -> bool {
+        self.machine.conf().voters == [self.cx.identity.node]
     }
 
     /// Handles a `ReplicaInput` while the node has no replica.

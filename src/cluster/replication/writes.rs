@@ -24,6 +24,7 @@ use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::{Envelope, EnvelopeBody, HEADER_BYTES};
 use crate::cluster::io::{RequestId, Response};
 use crate::config::MAX_REQUEST_BYTES;
+use crate::error::{Error, ErrorKind};
 use crate::requests::{AgentContext, PendingWrite, PendingWrites, WriteOwner};
 use crate::state_machine::queue::{VALUE_LOST, VALUE_TOO_LARGE};
 use crate::state_machine::{
@@ -225,12 +226,18 @@ impl<'a> WriteHandler<'a> {
         if self.machine.unfinished_since().is_none() {
             self.writes.resume_postponed(self.machine.members().pending().is_some());
         }
+        if self.disk.is_directory_lost {
+            let text = "the data directory of the only voter was deleted or replaced: back up the \
+                        member before you stop it";
+            let error = Error::new(ErrorKind::Unavailable, text);
+            return self.writes.refuse_unsent(route, &error, |_| false);
+        }
         let Some((room, reason)) = self.disk.refusal(self.cx) else { return Vec::new() };
         let fits = |payload: &Bytes| {
             decode_command(payload.clone())
                 .is_ok_and(|(_, command)| room.allows(&command, self.machine))
         };
-        self.writes.refuse_unsent(route, reason, fits)
+        self.writes.refuse_unsent(route, &Error::full_disk(reason), fits)
     }
 
     /// Sends the unsent writes to the leader, or proposes them if this member leads.
@@ -293,7 +300,7 @@ impl<'a> WriteHandler<'a> {
             return Proposal::Empty;
         }
 
-        if self.consensus.propose(batch).is_err() {
+        if self.disk.is_directory_lost || self.consensus.propose(batch).is_err() {
             self.lease_clock.on_rejected(self.cx.now.after(self.cx.settings.tick));
             return Proposal::Rejected;
         }

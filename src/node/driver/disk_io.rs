@@ -17,8 +17,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::ValueFiles;
 use crate::state_machine::StateSnapshot;
 use crate::storage::{
-    DirLock, IncomingSnapshot, LockedDirs, LogRoom, RecordList, SnapshotHeader, SnapshotInfo,
-    SnapshotStore, Wal, WalStats, unless_exhausted,
+    IncomingSnapshot, LockedDirs, LogRoom, RecordList, SnapshotHeader, SnapshotInfo, SnapshotStore,
+    Wal, WalStats, unless_exhausted,
 };
 
 /// The maximum number of queued snapshot jobs. The core normally stays far below it.
@@ -57,7 +57,9 @@ pub struct LogStorage {
     free_bytes: u64,
     /// The free space that was last reported to the core.
     reported_bytes: u64,
-    _lock: Arc<DirLock>,
+    /// Whether the core still has to learn that the directory is lost.
+    has_unreported_loss: bool,
+    dirs: Arc<LockedDirs>,
 }
 
 /// Creates a member's `LogStorage` and `SnapshotWorker`, which share one snapshot store.
@@ -66,6 +68,7 @@ pub(super) fn disk_io(
     dirs: LockedDirs,
     config: &Config,
 ) -> (LogStorage, SnapshotWorker) {
+    let dirs = Arc::new(dirs);
     let log = LogStorage {
         stats: wal.as_ref().map(Wal::stats).unwrap_or_default(),
         wal: Arc::new(Mutex::new(wal)),
@@ -75,7 +78,8 @@ pub(super) fn disk_io(
         unmeasured_bytes: u64::MAX,
         free_bytes: u64::MAX,
         reported_bytes: u64::MAX,
-        _lock: Arc::clone(&dirs.lock),
+        has_unreported_loss: false,
+        dirs: Arc::clone(&dirs),
     };
     let worker = SnapshotWorker::new(Arc::clone(&log.wal), Arc::clone(&log.staging), dirs, config);
     (log, worker)
@@ -136,6 +140,9 @@ impl LogStorage {
 
     /// Prepares the log for `bytes` more bytes, and measures the free space if that is due.
     fn make_room(&mut self, wal: &mut Wal, bytes: u64) -> Result<LogRoom> {
+        if wal.is_rotation_due() {
+            self.detach_if_lost(wal);
+        }
         let room = wal.prepare(bytes)?;
         self.unmeasured_bytes = self.unmeasured_bytes.saturating_add(bytes);
         if self.unmeasured_bytes >= self.margin_bytes / MEASUREMENTS_PER_MARGIN {
@@ -155,9 +162,27 @@ impl LogStorage {
         self.unmeasured_bytes = 0;
     }
 
-    /// Returns an input that tells the core the free space, if that has changed since the last
-    /// call.
-    pub fn take_space_report(&mut self) -> Option<Input> {
+    /// Checks whether the data directory was deleted or replaced, and returns true if so.
+    pub fn check_directory(&mut self) -> bool {
+        let shared_wal = Arc::clone(&self.wal);
+        let mut wal = shared_wal.lock();
+        let Some(wal) = wal.as_mut() else { return false };
+        self.detach_if_lost(wal);
+        wal.is_detached()
+    }
+
+    fn detach_if_lost(&mut self, wal: &mut Wal) {
+        if !wal.is_detached() {
+            self.dirs.detach_if_lost(wal);
+            self.has_unreported_loss = wal.is_detached();
+        }
+    }
+
+    /// Returns the next input that tells the core about a lost directory or the free space.
+    pub fn take_report(&mut self) -> Option<Input> {
+        if std::mem::take(&mut self.has_unreported_loss) {
+            return Some(Input::Disk(DiskInput::DirectoryLost));
+        }
         let reported = std::mem::replace(&mut self.reported_bytes, self.free_bytes);
         (reported != self.free_bytes).then_some(Input::Disk(DiskInput::FreeBytes(self.free_bytes)))
     }
@@ -173,6 +198,7 @@ impl LogStorage {
         // Never release more than the oldest snapshot covers. `release` can still refer to the
         // former member's log if the node has just healed (replaced its data with a new member's).
         if let Some(upto) = release.min(self.snapshots.oldest_index()) {
+            self.detach_if_lost(wal);
             wal.release(upto)?;
         }
         if release.is_some() {

@@ -106,6 +106,7 @@ pub fn open(
     let directory = DirectoryState {
         cause,
         has_healed: dirs.has_healed()?,
+        is_copy: dirs.is_copy()?,
         damages: dirs.snapshots.broken_count(),
     };
     let recovered = RecoveredMember { identity, cluster, machine, log, directory, seed };

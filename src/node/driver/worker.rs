@@ -26,7 +26,7 @@ pub struct SnapshotWorker {
     snapshots: SnapshotStore,
     staging: Staging,
     wal: SharedWal,
-    dirs: LockedDirs,
+    dirs: Arc<LockedDirs>,
     name: String,
     /// The number of bytes that values may take in memory.
     value_budget: u64,
@@ -46,7 +46,12 @@ pub struct SnapshotWorker {
 }
 
 impl SnapshotWorker {
-    pub(super) fn new(wal: SharedWal, staging: Staging, dirs: LockedDirs, config: &Config) -> Self {
+    pub(super) fn new(
+        wal: SharedWal,
+        staging: Staging,
+        dirs: Arc<LockedDirs>,
+        config: &Config,
+    ) -> Self {
         // Each snapshot appends about `snapshot_log_bytes` to the history files, and may rewrite
         // the same amount again. Hence the factor 2.
         let max_old_bytes =
@@ -128,6 +133,14 @@ impl SnapshotWorker {
                 }
                 Ok(Some(MemberInput::Marked.into()))
             }
+            Output::MarkCopy => {
+                // A failure is tolerable: after a restart, the leader tells this node again if the
+                // original still runs.
+                if let Err(error) = self.dirs.mark_copy() {
+                    tracing::debug!(%error, "cannot mark the data directory as a copy");
+                }
+                Ok(None)
+            }
             Output::MarkDiverged(id) => {
                 // A failure is tolerable: after a restart, a state check must then detect the
                 // divergence again.
@@ -169,7 +182,9 @@ impl SnapshotWorker {
         };
         let mut wal = self.wal.lock();
         // Close the files of the former member.
-        *wal = None;
+        if wal.take().is_some_and(|old| old.is_detached()) {
+            self.dirs.create_and_lock()?;
+        }
         *self.staging.lock() = None;
         self.catch_up = None;
 

@@ -157,6 +157,13 @@ impl Member {
         let has_announced = self.formats.is_some();
         self.learner && !self.stays_learner && has_announced && self.candidacy.is_willing()
     }
+
+    /// Returns whether the member never votes, and has announced its close.
+    ///
+    /// Such a replica often has no volume and never returns, so its silence is no fault.
+    pub fn has_closed(&self) -> bool {
+        self.learner && self.candidacy.never_votes && self.candidacy.is_closing()
+    }
 }
 
 /// The members by id. The list is the same on all members that have applied the same entries.

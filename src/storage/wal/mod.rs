@@ -154,6 +154,8 @@ pub struct Wal {
     pending: WalState,
     /// Whether the disk has little space. The log then has short segments, and no spare files.
     is_low_on_space: bool,
+    /// See [`detach`](Self::detach).
+    is_detached: bool,
     syncs: u64,
     rotations: u64,
     reused_files: u64,
@@ -230,6 +232,7 @@ impl Wal {
             pending: state.clone(),
             synced: state,
             is_low_on_space: false,
+            is_detached: false,
             syncs: 0,
             rotations: 0,
             reused_files: 0,
@@ -344,6 +347,40 @@ impl Wal {
         free
     }
 
+    pub(super) fn owner(&self) -> Identity {
+        self.config.owner
+    }
+
+    /// Returns whether the path of the current segment leads to no file, or to a file that lacks
+    /// the last synced records.
+    pub(super) fn is_replaced(&self) -> bool {
+        let result = self.current.differs_from_path(&*self.config.vfs);
+        result.unwrap_or_else(|error| error.kind() == std::io::ErrorKind::NotFound)
+    }
+
+    /// Stops using the directory, whose path may now lead to the files of another node.
+    ///
+    /// The log still accepts records, which are not durable. The writes that have begun can then
+    /// end, and the node need not halt.
+    pub(super) fn detach(&mut self) {
+        self.is_detached = true;
+        self.sealed.clear();
+        self.spares.clear();
+        self.next = None;
+        self.has_unsynced_names = false;
+    }
+
+    pub fn is_detached(&self) -> bool {
+        self.is_detached
+    }
+
+    /// Returns whether the next [`prepare`](Self::prepare) creates a segment.
+    pub fn is_rotation_due(&self) -> bool {
+        let max_bytes = if self.is_low_on_space { LOW_SPACE_SEGMENT_BYTES } else { u64::MAX };
+        let is_full = self.current.position() >= max_bytes.min(self.config.segment_bytes);
+        is_full && self.is_synced() && !self.is_detached
+    }
+
     /// Returns the size and the counters of the log.
     pub fn stats(&self) -> WalStats {
         let sealed: u64 = self.sealed.iter().map(|segment| segment.end).sum();
@@ -388,9 +425,7 @@ impl Wal {
     /// there is no room for the next segment, the log continues in the current one.
     fn rotate_if_full(&mut self) -> Result<bool> {
         if self.next.is_none() {
-            let max_bytes = if self.is_low_on_space { LOW_SPACE_SEGMENT_BYTES } else { u64::MAX };
-            let max_bytes = max_bytes.min(self.config.segment_bytes);
-            if self.current.position() < max_bytes || !self.is_synced() {
+            if !self.is_rotation_due() {
                 return Ok(true);
             }
             let (sequence, chain) = self.current.next();

@@ -418,6 +418,17 @@ impl Segment {
         self.writer.synced_end()
     }
 
+    /// Returns whether the file that now has this segment's path ends with other records.
+    pub(super) fn differs_from_path(&self, vfs: &dyn Vfs) -> io::Result<bool> {
+        let sector_bytes = SECTOR_BYTES as u64;
+        let offset = (self.synced_end() - 1) / sector_bytes * sector_bytes;
+        let last_sector = |file: &dyn VfsFile| {
+            let mut sector = [0; SECTOR_BYTES];
+            file.read_at(offset, &mut sector).map(|_| sector)
+        };
+        Ok(last_sector(&*vfs.open(&self.path, OpenMode::Read)?)? != last_sector(&*self.file)?)
+    }
+
     /// Adds an entry. Entries with lower indexes may follow it, and replace it.
     pub(super) fn put_entry(&mut self, entry: &Entry) {
         self.put(|out, chain| record::put_entry(out, chain, entry));

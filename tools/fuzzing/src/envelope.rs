@@ -18,7 +18,8 @@ use super::input::CaseReader;
 use super::members::{VOTERS, address, frame};
 use super::search;
 use quorate::internals::{
-    Core, Envelope, EnvelopeAddress, EnvelopeBody, ErrorKind, HEADER_BYTES, Incarnation, RaftRole,
+    BootId, Core, Envelope, EnvelopeAddress, EnvelopeBody, ErrorKind, HEADER_BYTES, Incarnation,
+    RaftRole,
 };
 use quorate::{Error, NodeId, Term};
 
@@ -63,7 +64,7 @@ fn check_body(envelope: &Envelope, kind: u8, bytes: &[u8]) {
 fn check_round_trip(body: &EnvelopeBody, kind: u8, bytes: &[u8]) {
     let me = address(VOTERS[0]);
     let you = address(VOTERS[1]);
-    let sealed = body.seal(&you, me.node, me.incarnation);
+    let sealed = body.seal(&you, me.node, me.incarnation, BootId::default());
     assert_eq!((sealed[1], &sealed[HEADER_BYTES..]), (kind, bytes), "{body:?}");
     let mut opened = Envelope::open(&me, you.node, sealed).unwrap();
     assert_eq!(format!("{:?}", opened.take_body().unwrap()), format!("{body:?}"));

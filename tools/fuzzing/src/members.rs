@@ -3,8 +3,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use quorate::internals::{
-    ConfState, EnvelopeAddress, Genesis, HEADER_BYTES, Incarnation, MIN_MESSAGE_BYTES, Member,
-    SnapshotMetadata, checksum,
+    BootId, ConfState, EnvelopeAddress, Genesis, HEADER_BYTES, Incarnation, MIN_MESSAGE_BYTES,
+    Member, SnapshotMetadata, checksum,
 };
 use quorate::{ClusterId, Format, Index, NodeId, Term};
 
@@ -26,6 +26,7 @@ pub(super) fn address(node: NodeId) -> EnvelopeAddress {
         cluster,
         node,
         incarnation,
+        boot: BootId::new(1),
         max_message_bytes: MIN_MESSAGE_BYTES,
     }
 }
@@ -68,6 +69,8 @@ pub(super) fn frame(
     covered.put_u64_le(to.get());
     covered.put_u64_le(from.incarnation.get());
     covered.put_u64_le(to_incarnation.get());
+    covered.put_u64_le(from.boot.get());
+    covered.put_u64_le(BootId::default().get());
     covered.put_slice(body);
     let mut out = BytesMut::new();
     out.put_slice(&[1, kind, 0, 0]);

@@ -203,6 +203,18 @@ fn writes_resume_after_a_large_one_has_blocked_the_links_of_the_raft_leader() {
     let leader = &cluster.endpoints[if b_leads { 1 } else { 2 }];
     cluster.check(&format!("put large {large} --timeout 4 --endpoints {leader}"), 5, "");
     cluster.wait_for("status", "no write can commit", 1);
+    cluster.wait_for("status --json", r#""quorum":false"#, 1);
+}
+
+/// MEM-53
+#[test]
+fn a_cut_link_between_the_followers_is_an_alarm() {
+    let mut cluster = Deployment::start().founded();
+    cluster.check("members transfer a", 0, "");
+    cluster.processes.process("b").send_line("c");
+    cluster.processes.process("c").send_line("b");
+    cluster.wait_for("status --node a", r#"between the voters "b" and "c" is cut"#, 1);
+    cluster.check("put still works --timeout 60", 0, "revision");
 }
 
 #[test]

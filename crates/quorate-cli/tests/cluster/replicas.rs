@@ -2,6 +2,8 @@
 
 #![expect(clippy::print_stdout, reason = "a replica reports to its test")]
 
+#[path = "replicas/copies.rs"]
+mod copies;
 #[path = "replicas/roles.rs"]
 mod roles;
 #[path = "replicas/rotation.rs"]
@@ -11,7 +13,7 @@ use std::collections::BTreeMap;
 use std::future::pending;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{env, fs};
 
 use quorate::Access;
@@ -90,6 +92,20 @@ impl Service {
         let out = self.program(line).output().unwrap();
         let text = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
         assert!(out.status.code() == Some(code) && text.contains(expected), "{line}: {text}");
+    }
+
+    /// Repeats a command until its output meets a condition.
+    #[track_caller]
+    fn wait_for(&self, line: &str, is_expected: impl Fn(&str) -> bool) {
+        let deadline = Instant::now() + MINUTE;
+        loop {
+            let out = self.program(line).output().unwrap();
+            let text = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
+            if is_expected(&text) {
+                return;
+            }
+            assert!(Instant::now() < deadline, "{line}: {text}");
+        }
     }
 
     fn command(&self, kind: &str, file: &str) -> Command {

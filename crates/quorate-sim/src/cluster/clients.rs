@@ -51,7 +51,7 @@ impl Cluster {
         let host =
             Arc::clone(&world.clients.get(position).expect("the client was just added").host);
         drop(world);
-        let (client, store) = Client::create(host, id);
+        let (client, store) = Client::create(host, id, "*");
         spawn_host(&self.shared, client, position);
         (position, Client::connect(&store, || Ok(())))
     }

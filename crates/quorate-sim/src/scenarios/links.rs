@@ -1,12 +1,16 @@
 //! Links that lose only large envelopes, are very slow, or are cut between two followers.
 
 use std::num::NonZeroU32;
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
 use super::Scenario;
+use crate::rng::SimRng;
 use crate::{Builder, Cluster, Seed};
 use quorate::internals::repetitions;
-use quorate::members::MemberList;
+use quorate::members::{MemberInfo, MemberList};
 use quorate::{Config, Status};
 
 /// The election timeout.
@@ -205,5 +209,79 @@ fn the_leader_may_not_stop_while_the_followers_cannot_reach_each_other() {
         cluster.start(&one).unwrap();
         cluster.run_for(SECOND / 2).unwrap();
         assert_eq!(may_stop(&leader), !is_cut);
+    }
+}
+
+/// Returns the largest number of members among which all links pass all envelopes.
+fn largest_clique(cluster: &Cluster) -> u32 {
+    let world = cluster.shared.world.lock();
+    let count = world.machines.len();
+    let works = |from, to| !world.network.is_cut(from, to) && world.network.passes(from, to, 3_000);
+    let is_clique = |set: &u32| {
+        let members = (0..count).filter(|position| set >> position & 1 == 1);
+        members.clone().all(|from| members.clone().all(|to| from == to || works(from, to)))
+    };
+    (0..1 << count).filter(is_clique).map(u32::count_ones).max().unwrap()
+}
+
+/// MEM-51, MEM-52, MEM-53: Random links are cut or lose large envelopes, and stay so.
+#[test]
+fn writes_resume_if_a_majority_is_connected_and_no_failure_is_silent() {
+    for seed in 0..repetitions(1_000) {
+        let mut rng = SimRng::for_component(Seed::new(seed), "links");
+        let cluster = builder(seed).members(if seed % 2 == 0 { 3 } else { 5 }).build().unwrap();
+        cluster.wait_for_leader().unwrap();
+        cluster.run_for(SECOND).unwrap();
+        let names = cluster.names();
+        for _ in 0..=rng.position(names.len()) {
+            let from = rng.position(names.len());
+            let to = (from + 1 + rng.position(names.len() - 1)) % names.len();
+            let [from, to] = [&names[from], &names[to]];
+            match rng.position(3) {
+                0 => cluster.limit_envelope_size(from, MTU),
+                1 => cluster.cut(from, to),
+                _ => cluster.cut(from, to).and(cluster.cut(to, from)),
+            }
+            .unwrap();
+        }
+
+        // Each member writes again and again, and records its last success.
+        let written_at = Arc::new(Mutex::new(vec![Duration::ZERO; names.len()]));
+        for (position, name) in names.iter().enumerate() {
+            let store = cluster.store(name).unwrap();
+            let clock = cluster.clock();
+            let written_at = Arc::clone(&written_at);
+            cluster.spawn(async move {
+                loop {
+                    if store.put("large", vec![0; 3_000]).timeout(SECOND * 2).await.is_ok() {
+                        written_at.lock()[position] = clock.now();
+                    }
+                    clock.sleep(SECOND).await;
+                }
+            });
+        }
+        cluster.run_for(SECOND * 30).unwrap();
+        let since = cluster.clock().now();
+        let has_warning = |cluster: &Cluster| {
+            names.iter().any(|name| {
+                let members = list(cluster, name).members;
+                let is_heard =
+                    |member: &MemberInfo| member.last_heard.is_some_and(|age| age < SECOND);
+                let has_alarm = |member: &MemberInfo| !is_heard(member) || member.is_stalled;
+                !status(cluster, name).is_ready || members.iter().any(has_alarm)
+            })
+        };
+        let mut warnings = 0;
+        for _ in 0..10 {
+            cluster.run_for(SECOND).unwrap();
+            warnings += u32::from(has_warning(&cluster));
+        }
+
+        let writers = written_at.lock().iter().filter(|at| **at > since).count();
+        let majority = names.len() / 2 + 1;
+        let is_connected = largest_clique(&cluster) as usize >= majority;
+        assert!(writers >= majority || !is_connected, "seed {seed}: {writers} members can write");
+        assert!(writers == names.len() || warnings >= 5, "seed {seed}: {warnings} warnings");
+        cluster.settle().unwrap();
     }
 }

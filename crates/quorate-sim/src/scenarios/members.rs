@@ -2,6 +2,7 @@
 
 mod autopilot;
 mod changes;
+mod copies;
 mod disks;
 mod divergence;
 mod founding;

@@ -8,12 +8,13 @@ use parking_lot::Mutex;
 
 use super::Scenario;
 use crate::rng::SimRng;
+use crate::selftest::workload::loops::TransparentError;
 use crate::{Builder, Cluster, Seed};
 use quorate::election::Observed;
 use quorate::internals::repetitions;
 use quorate::lock::LockGuard;
 use quorate::role::{RoleHandle, RoleLoop};
-use quorate::{Access, Config, Error, Result, Store};
+use quorate::{Access, Config, Error, ErrorKind, Result, Store};
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -205,6 +206,36 @@ fn an_ordinary_raft_election_stops_no_work_with_the_shortest_ttl() {
             assert_eq!(work.times().asked_at, None, "seed {seed}");
         }
     }
+}
+
+/// REC-74: An election begins up to two election timeouts after the last heartbeat.
+#[test]
+fn the_shortest_session_always_has_time_for_an_election_before_its_warning() {
+    let timeouts = |config: Config| config.heartbeat_interval(MS * 20).election_timeout(SECOND);
+    let scenario = Scenario::of(builder(7).config(timeouts));
+    let store = scenario.store(&scenario.others[0]);
+    let session = scenario.wait(store.session(Duration::ZERO)).unwrap();
+    for _ in 0..500 {
+        scenario.run(MS * 10);
+        let left = session.remaining();
+        assert!(left >= session.ttl() / 8 + SECOND * 2, "{left:?}");
+    }
+}
+
+/// REC-70
+#[test]
+fn a_holder_outlasts_an_error_of_the_store_in_a_transparent_wrapper() {
+    let scenario = Scenario::of(builder(7));
+    let attempts = Arc::new(Mutex::new(0));
+    let hold = scenario.store(&scenario.leader).lock("l").hold(async move |_| {
+        let mut attempts = attempts.lock();
+        *attempts += 1;
+        match *attempts {
+            1 => Err(TransparentError(Error::new(ErrorKind::Unavailable, "no quorum"))),
+            later => Ok(later),
+        }
+    });
+    assert_eq!(scenario.wait(hold).unwrap(), Some(2));
 }
 
 /// REC-60

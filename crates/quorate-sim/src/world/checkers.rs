@@ -103,7 +103,9 @@ impl Checkers {
         node: &SimNode,
         check: impl Fn(&mut dyn Checker) -> CheckOutcome,
     ) {
-        if let Some(message) = self.first_violation(check) {
+        if !node.is_copy
+            && let Some(message) = self.first_violation(check)
+        {
             cx.fail(format!("{}: {message}", node.name));
         }
     }
@@ -199,6 +201,9 @@ impl<'a> CheckHandler<'a> {
     }
 
     fn notify(&mut self, node: &SimNode, event: &MemberEvent<'_>) {
+        if node.is_copy {
+            return;
+        }
         self.cx.coverage.on_event(self.cx.now, event);
         let clocks = self.clocks();
         self.checkers.check(self.cx, node, |checker| checker.on_event(event, clocks));

@@ -102,6 +102,10 @@ impl FaultHandler<'_> {
                 self.world.network.slow(from, to, Duration::ZERO);
                 (Fault::SlowLink, self.links().link_name(from, to))
             }
+            ActiveFault::SizeLimit(position) => {
+                self.world.network.limit_size(position, usize::MAX);
+                (Fault::SizeLimit, self.world.machines.name(position))
+            }
             ActiveFault::SlowDisk(position) => {
                 self.world.machines[position].disk_delay = Duration::ZERO;
                 (Fault::SlowDisk, self.world.machines.name(position))
@@ -133,6 +137,8 @@ impl FaultHandler<'_> {
         match fault {
             Fault::Partition => self.links().partition(duration),
             Fault::OneWay => self.links().cut_one_way(position, duration),
+            Fault::CutLink => self.links().cut_both_ways(position, duration),
+            Fault::SizeLimit => Some(self.links().limit_size(position, duration)),
             Fault::SlowLink => self.links().slow_link(position, duration),
             Fault::FalseCrash => {
                 self.links().report_gone_at_random(position, 600_000);

@@ -14,6 +14,9 @@ const CONNECTION_ATTEMPTS_MS: [u64; 3] = [10, 30, 70];
 /// The maximum delay of a late report that a member is gone.
 const MAX_REPORT_DELAY: Duration = Duration::from_secs(3);
 
+/// The lowest random limit for the size of envelopes. Heartbeats and votes are smaller.
+const MIN_SIZE_LIMIT: usize = 200;
+
 /// Cuts and slows links, and breaks the connections between members.
 ///
 /// A method that begins a fault returns a description for the event log, or `None` if there are too
@@ -52,6 +55,21 @@ impl LinkFaultHandler<'_> {
         let to = self.draw_other_position(from)?;
         self.cut(Fault::OneWay, vec![(from, to)], duration);
         Some(self.link_name(from, to))
+    }
+
+    /// Cuts the links in both directions between a machine and a random other machine.
+    pub(super) fn cut_both_ways(&mut self, one: usize, duration: Duration) -> Option<String> {
+        let other = self.draw_other_position(one)?;
+        self.cut(Fault::CutLink, vec![(one, other), (other, one)], duration);
+        Some(format!("{} and back", self.link_name(one, other)))
+    }
+
+    /// Makes the links of a machine lose the envelopes above a random size.
+    pub(super) fn limit_size(&mut self, position: usize, duration: Duration) -> String {
+        let max_bytes = MIN_SIZE_LIMIT + self.cx.rng.position(2 * MIN_SIZE_LIMIT);
+        self.network.limit_size(position, max_bytes);
+        self.cx.schedule(duration, SimEvent::EndFault(ActiveFault::SizeLimit(position)));
+        format!("{} passes {max_bytes} bytes", self.machines.name(position))
     }
 
     /// Adds a random delay to the link from a machine to a random other machine.

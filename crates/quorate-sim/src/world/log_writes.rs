@@ -134,7 +134,7 @@ impl LogHandler<'_> {
     fn update_disk_space(&mut self, position: usize, room: LogRoom) {
         let Some(running) = self.machines.running_mut(position) else { return };
         running.space_check_at = self.cx.after(SPACE_CHECK_INTERVAL);
-        if let Some(report) = running.log.take_space_report() {
+        while let Some(report) = running.log.take_report() {
             running.backend.mailbox.push_report(report);
         }
 

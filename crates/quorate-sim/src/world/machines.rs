@@ -14,7 +14,7 @@ use crate::checker::{has_final_role, is_open};
 use crate::node::{RunningProcess, SEED_NAME, SimNode};
 use quorate::client::ClientServer;
 use quorate::internals::{
-    Backend, Core, EnvelopeAddress, ErrorInternals, Incarnation, RaftRole, client_server,
+    Backend, BootId, Core, EnvelopeAddress, ErrorInternals, Incarnation, RaftRole, client_server,
 };
 use quorate::members::MemberState;
 use quorate::{ClusterId, Config, Error, Format, NodeId, Result};
@@ -80,6 +80,7 @@ impl Machines {
             cluster: ClusterId::default(),
             node: node.id,
             incarnation: Incarnation::default(),
+            boot: BootId::default(),
             max_message_bytes: node.settings.max_message_bytes,
         };
         cx.trace.add_member(node.name.clone(), address);
@@ -240,7 +241,8 @@ impl Machines {
 
     /// Returns the machine that has the data of a member and can run it.
     pub(crate) fn machine_of(&self, id: NodeId) -> Option<&SimNode> {
-        self.iter().find(|node| node.member == id && node.can_run() && !self.lost.contains(&id))
+        self.originals()
+            .find(|node| node.member == id && node.can_run() && !self.lost.contains(&id))
     }
 
     /// Returns the position of the machine with this address. If several machines have the address,
@@ -252,16 +254,22 @@ impl Machines {
 
     // ---- the whole cluster
 
-    /// Returns the positions of the machines that are not retired.
+    /// Returns the machines that do not belong to a copy of the cluster.
+    pub(crate) fn originals(&self) -> impl Iterator<Item = &SimNode> {
+        self.iter().filter(|node| !node.is_copy)
+    }
+
+    /// Returns the positions of the original machines that are not retired.
     pub(crate) fn positions_in_use(&self) -> Vec<usize> {
-        (0..self.nodes.len()).filter(|position| !self.nodes[*position].is_retired()).collect()
+        let is_in_use = |node: &SimNode| !node.is_retired() && !node.is_copy;
+        (0..self.nodes.len()).filter(|position| is_in_use(&self.nodes[*position])).collect()
     }
 
     /// Returns the running member that has applied the most entries.
     ///
     /// Members of an open cluster take precedence over all others.
     pub(crate) fn newest(&self) -> Option<&Core> {
-        let cores = self.iter().filter_map(SimNode::core);
+        let cores = self.originals().filter_map(SimNode::core);
         cores.max_by_key(|core| (is_open(core), core.machine().applied().0))
     }
 
@@ -271,7 +279,7 @@ impl Machines {
         let is_member = move |node: &&SimNode| {
             members.is_none_or(|list| !list.is_removed(node.member) || list.may_return(node.member))
         };
-        self.iter().filter(is_member).filter_map(|node| Some((node.id, node.core()?)))
+        self.originals().filter(is_member).filter_map(|node| Some((node.id, node.core()?)))
     }
 
     /// Returns whether the voters that still have their data and are able to run form a quorum.

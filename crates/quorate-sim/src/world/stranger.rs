@@ -23,7 +23,7 @@ use crate::rng::SimRng;
 use quorate::internals::{
     AcknowledgedEntry, Answer, BootId, ClusterView, Contact, Core, Envelope, EnvelopeAddress,
     EnvelopeBody, Hello, HelloReply, Incarnation, JoinRequest, MemberIdentity, NEXT_RELEASE,
-    NodeReport, Probe, SearchMessage, TRIAL_FORMAT, Verdict, ViewMember, checksum,
+    NodeReport, OldData, Probe, SearchMessage, TRIAL_FORMAT, Verdict, ViewMember, checksum,
 };
 use quorate::{Index, NodeId, Term};
 
@@ -146,6 +146,7 @@ impl Stranger {
         let stranger_entry = view_entry(node, incarnation);
         let claimed = if rng.chance(300_000) { imitated } else { &stranger_entry };
         let hello = Hello {
+            is_admitted: true,
             format: newest.format(),
             formats: NEXT_RELEASE,
             name: claimed.name.clone(),
@@ -163,7 +164,15 @@ impl Stranger {
             }),
         };
         let from = EnvelopeAddress { node, incarnation, ..own };
-        Some((node, EnvelopeBody::Hello(Box::new(hello)).seal(&from, own.node, own.incarnation)))
+        Some((
+            node,
+            EnvelopeBody::Hello(Box::new(hello)).seal(
+                &from,
+                own.node,
+                own.incarnation,
+                BootId::default(),
+            ),
+        ))
     }
 
     /// Forges the report in which a member describes itself. The forgery is delivered because the
@@ -207,6 +216,7 @@ impl Stranger {
             id,
             incarnation,
             is_displaced: false,
+            old_data: OldData::None,
         };
         let join = self.rng.chance(700_000).then_some(join);
         self.searches[0] += 1;
@@ -234,6 +244,7 @@ impl Stranger {
         let incarnation = probe.join.map_or(Incarnation::new(1), |join| join.incarnation);
         let entry = view_entry(NodeId::new(1), incarnation);
         let answer = Answer {
+            is_copy: true,
             nonce: if knows_nonce { probe.nonce } else { self.rng.number() },
             target: probe.target.clone(),
             sender,

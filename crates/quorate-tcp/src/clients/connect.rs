@@ -1,6 +1,7 @@
 //! The side of a client: chooses an address, and connects.
 
 use std::ffi::OsString;
+use std::fmt;
 use std::future::poll_fn;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -25,6 +26,9 @@ use crate::runtime::ChosenRuntime;
 use crate::scoped_task::ScopedTask;
 use crate::socket::SocketTarget;
 use crate::tls::{PeerCertificate, Tls, client_credentials, wait_for_distrust};
+
+/// The `cluster_token` that matches every token.
+const ANY_TOKEN: &str = "*";
 
 /// Connects to a cluster as a client, and returns its [`Store`].
 ///
@@ -64,13 +68,14 @@ use crate::tls::{PeerCertificate, Tls, client_credentials, wait_for_distrust};
 /// - [`Io`](ErrorKind::Io) if the threads cannot be started, or if the process is a fork of one
 ///   that had clients.
 pub fn connect(seeds: impl IntoIterator<Item: AsRef<str>>, tls: Tls) -> Connect {
-    Connect(TcpConnector::new(seeds, Some(tls)).map(quorate::client::connect))
+    Connect::new(TcpConnector::new(seeds, Some(tls)))
 }
 
 /// Connects like [`connect`], with the variables that the program `quorate` also reads.
 ///
 /// - `QUORATE_ENDPOINTS` has the members' ports for clients, as `HOST:PORT,..`.
 /// - `QUORATE_CREDENTIALS` has the path of this client's [file](Tls::from_credentials).
+/// - `QUORATE_CLUSTER_TOKEN` is optional, and has the [token](Connect::cluster_token).
 ///
 /// ```no_run
 /// # async fn example() -> quorate::Result<()> {
@@ -83,7 +88,7 @@ pub fn connect(seeds: impl IntoIterator<Item: AsRef<str>>, tls: Tls) -> Connect 
 ///
 /// The errors of [`connect`], and [`ErrorKind::Config`] if a variable is missing or invalid.
 pub fn connect_from_env() -> Connect {
-    Connect(TcpConnector::from_env().map(quorate::client::connect))
+    Connect::new(TcpConnector::from_env())
 }
 
 /// Connects to a cluster that [serves clients without TLS](crate::serve_clients_without_tls).
@@ -97,7 +102,7 @@ pub fn connect_from_env() -> Connect {
 /// # }
 /// ```
 pub fn connect_without_tls(seeds: impl IntoIterator<Item: AsRef<str>>) -> Connect {
-    Connect(TcpConnector::new(seeds, None).map(quorate::client::connect))
+    Connect::new(TcpConnector::new(seeds, None))
 }
 
 /// Returns an [`Admin`] for each address that the ports for clients in `endpoints` resolve to.
@@ -144,7 +149,14 @@ pub fn administer(
         let fixed = Some(FixedTarget { address, host });
         let runtime = all.dialer.runtime.clone();
         let dialer = ClientDialer { resolvers: Vec::new(), fixed, tls: tls.cloned(), runtime };
-        (address, Admin::new(TcpConnector { _certificates: None, dialer: Arc::new(dialer) }))
+        (
+            address,
+            Admin::new(TcpConnector {
+                _certificates: None,
+                dialer: Arc::new(dialer),
+                token: ANY_TOKEN.to_owned(),
+            }),
+        )
     };
     Ok(nodes.into_iter().map(admin).collect())
 }
@@ -160,14 +172,34 @@ pub fn administer(
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
-pub struct Connect(quorate::Result<Call<Store>>);
+pub struct Connect {
+    /// `None` once the call has started.
+    connector: Option<quorate::Result<TcpConnector>>,
+    timeout: Option<Duration>,
+    call: Option<Call<Store>>,
+}
 
 impl Connect {
+    fn new(connector: quorate::Result<TcpConnector>) -> Self {
+        Self { connector: Some(connector), timeout: None, call: None }
+    }
+
     /// Sets the time limit for the first connection. The default is 10 seconds.
-    pub fn timeout(self, timeout: Duration) -> Self {
-        Self(self.0.map(|call| call.timeout(timeout)))
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
+        self
+    }
+
+    /// Makes the client use only members that have this [token](quorate::Config::cluster_token).
+    ///
+    /// This protects against an address that leads to another cluster with the same credentials,
+    /// such as a copy for staging. The default is "*", which matches every token.
+    pub fn cluster_token(mut self, token: impl Into<String>) -> Self {
+        if let Some(Ok(connector)) = &mut self.connector {
+            connector.token = token.into();
+        }
+        self
     }
 
     /// Blocks the thread until a member has accepted the client.
@@ -175,8 +207,21 @@ impl Connect {
     /// # Errors
     ///
     /// The errors of [`connect`].
-    pub fn wait(self) -> quorate::Result<Store> {
-        self.0?.wait()
+    pub fn wait(mut self) -> quorate::Result<Store> {
+        self.take_call()?.wait()
+    }
+
+    /// Takes out the call, and creates it if it has not started.
+    fn take_call(&mut self) -> quorate::Result<Call<Store>> {
+        let Some(connector) = self.connector.take() else {
+            let text = "future polled after completion";
+            return self.call.take().ok_or_else(|| Error::new(ErrorKind::Invalid, text));
+        };
+        let call = quorate::client::connect(connector?);
+        Ok(match self.timeout {
+            Some(timeout) => call.timeout(timeout),
+            None => call,
+        })
     }
 }
 
@@ -184,16 +229,21 @@ impl Future for Connect {
     type Output = quorate::Result<Store>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        match &mut self.0 {
-            Ok(call) => Pin::new(call).poll(context),
-            Err(error) => Poll::Ready(Err(Error::new(error.kind(), error.to_string()))),
-        }
+        let call = self.take_call()?;
+        Pin::new(self.call.insert(call)).poll(context)
+    }
+}
+
+impl fmt::Debug for Connect {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Connect").field("timeout", &self.timeout).finish_non_exhaustive()
     }
 }
 
 struct TcpConnector {
     _certificates: Option<ScopedTask>,
     dialer: Arc<ClientDialer>,
+    token: String,
 }
 
 impl TcpConnector {
@@ -206,7 +256,9 @@ impl TcpConnector {
         })?;
         let remedy = "the file of this client, which `quorate credentials NAME` creates";
         let tls = read_variable("QUORATE_CREDENTIALS", remedy, client_credentials)?;
-        Self::new([endpoints], Some(tls))
+        let token = std::env::var_os("QUORATE_CLUSTER_TOKEN").filter(|token| !token.is_empty());
+        let token = token.map_or(ANY_TOKEN.into(), |token| token.to_string_lossy().into_owned());
+        Ok(Self { token, ..Self::new([endpoints], Some(tls))? })
     }
 
     fn new(seeds: impl IntoIterator<Item: AsRef<str>>, tls: Option<Tls>) -> quorate::Result<Self> {
@@ -233,6 +285,7 @@ impl TcpConnector {
         Ok(Self {
             _certificates: monitor.map(|monitor| ScopedTask::spawn(&runtime.handle, monitor)),
             dialer: Arc::new(ClientDialer { resolvers, fixed: None, tls, runtime }),
+            token: ANY_TOKEN.to_owned(),
         })
     }
 }
@@ -242,6 +295,10 @@ impl Connector for TcpConnector {
         // Detach the task, which ends with its link. It may outlive the connector, so that it can
         // write the link's last bytes.
         self.dialer.runtime.handle.spawn(Arc::clone(&self.dialer).run(link));
+    }
+
+    fn cluster_token(&self) -> &str {
+        &self.token
     }
 }
 

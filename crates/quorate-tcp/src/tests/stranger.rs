@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate::internals::{
-    Envelope, EnvelopeAddress, EnvelopeBody, Hello, HelloReply, Incarnation, Verdict,
+    BootId, Envelope, EnvelopeAddress, EnvelopeBody, Hello, HelloReply, Incarnation, Verdict,
 };
 use quorate::members::MemberState;
 use quorate::{ClusterId, Format, Inbox, Lane, Node, NodeId, Peer, Transport};
@@ -63,6 +63,7 @@ fn address(cluster: ClusterId, node: NodeId) -> EnvelopeAddress {
         cluster,
         node,
         incarnation,
+        boot: BootId::new(1),
         max_message_bytes: MAX_MESSAGE_BYTES,
     }
 }
@@ -127,8 +128,12 @@ fn no_verdict_of_a_stranger_with_a_valid_certificate_halts_a_member() {
     stranger.transport.members_changed(&[Peer::new(status.id, "m1", &addresses[0])]);
     let own = address(status.cluster, id);
     let send = |hello: Hello| {
-        let envelope =
-            EnvelopeBody::Hello(Box::new(hello)).seal(&own, status.id, Incarnation::default());
+        let envelope = EnvelopeBody::Hello(Box::new(hello)).seal(
+            &own,
+            status.id,
+            Incarnation::default(),
+            BootId::default(),
+        );
         stranger.transport.send(status.id, Lane::Urgent, envelope);
     };
     let address = stranger.address().to_string();

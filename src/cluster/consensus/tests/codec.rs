@@ -6,7 +6,7 @@ use raft::eraftpb::MessageType::*;
 use super::*;
 use crate::base::codec::Malformed;
 use crate::base::format::Format;
-use crate::base::ids::{ClusterId, Incarnation};
+use crate::base::ids::{BootId, ClusterId, Incarnation};
 use crate::cluster::envelope::{EnvelopeAddress, EnvelopeBody};
 use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::transport::Lane;
@@ -108,10 +108,17 @@ fn raft_messages_and_changes_of_the_configuration_match_their_fixtures() {
         cluster: ClusterId::new(1),
         node: NodeId::new(2),
         incarnation: Incarnation::new(3),
+        boot: BootId::new(1),
         max_message_bytes: 1 << 20,
     };
-    let seal =
-        |message| EnvelopeBody::Raft(message).seal(&from, NodeId::new(4), Incarnation::new(5));
+    let seal = |message| {
+        EnvelopeBody::Raft(message).seal(
+            &from,
+            NodeId::new(4),
+            Incarnation::new(5),
+            BootId::default(),
+        )
+    };
     assert_fixture("raft-messages", one_message_of_each_kind().into_iter().map(seal));
 
     let [a, b, c] = [7, 8, u64::MAX].map(NodeId::new);

@@ -54,6 +54,7 @@ fn refusal(leader: &Core, from: &Contact) -> String {
         id: NodeId::new(5),
         incarnation: Incarnation::new(6),
         is_displaced: false,
+        old_data: OldData::None,
     });
     let sender = NodeReport { token, is_empty: true, ..NodeReport::default() };
     let (answer, _) = answer(&leader.view(), from, &Probe { sender, join, ..Probe::default() });
@@ -99,6 +100,7 @@ fn a_node_takes_an_invitation_only_after_it_has_answered_at_the_address() {
         id: NodeId::new(5),
         incarnation: Incarnation::new(6),
         is_displaced: false,
+        old_data: OldData::None,
     });
     let sender = NodeReport { token, is_empty: true, ..NodeReport::default() };
     let request = Probe { sender: sender.clone(), join, ..Probe::default() };

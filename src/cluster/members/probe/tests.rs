@@ -35,6 +35,7 @@ fn largest_probe() -> Probe {
         id,
         incarnation,
         is_displaced: true,
+        old_data: OldData::Unusable { silent_nanos: 7 },
     });
     let target = "s".repeat(MAX_ADDRESS_BYTES);
     let expected_name = Some("n".repeat(MAX_NAME_BYTES));
@@ -217,10 +218,18 @@ fn probes_and_answers_match_their_fixture() {
         target: "seed:1".into(),
         expected_name: Some("name".into()),
         sender: report(true, false),
-        join: Some(JoinRequest { cluster, id, incarnation, formats, is_displaced: true }),
+        join: Some(JoinRequest {
+            cluster,
+            id,
+            incarnation,
+            formats,
+            is_displaced: true,
+            old_data: OldData::Copy,
+        }),
     };
     let member = ViewMember { id, name: "a".into(), ..ViewMember::default() };
     let answer = Answer {
+        is_copy: true,
         nonce: 6,
         target: "seed:1".into(),
         sender: report(false, true),

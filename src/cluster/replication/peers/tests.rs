@@ -141,6 +141,7 @@ fn an_invalid_piece_is_rejected() {
 #[test]
 fn only_envelopes_between_bound_directories_are_accepted() {
     let address = |node, incarnation| EnvelopeAddress {
+        boot: BootId::new(1),
         format: Format::FIRST,
         cluster: ClusterId::new(7),
         node: NodeId::new(node),
@@ -157,6 +158,7 @@ fn only_envelopes_between_bound_directories_are_accepted() {
             &sender,
             receiver.node,
             Incarnation::new(meant),
+            BootId::default(),
         );
         peers.check_sender(&Envelope::open(&receiver, sender.node, sealed).unwrap(), NOW)
     };
@@ -183,7 +185,7 @@ fn a_node_counts_only_after_the_transport_has_known_it_for_a_tick() {
         |peers: &Peers| Vec::from_iter((2..=7).filter(|id| peers.is_verified(NodeId::new(*id))));
     let pass_ticks = |peers: &mut Peers| {
         for _ in 0..2 {
-            assert!(!peers.expire_routes(NOW));
+            assert!(!peers.update_routes(NOW, Duration::MAX));
         }
     };
     for id in [5, 6] {
@@ -219,7 +221,7 @@ fn few_strangers_are_remembered_and_only_for_a_while() {
     for id in 10..100 {
         peers.add_stranger(Peer::new(NodeId::new(id), "d", "d:1"), later);
     }
-    assert!(!peers.expire_routes(NOW));
+    assert!(!peers.update_routes(NOW, Duration::MAX));
     assert_eq!((peers.by_id.len(), peers.others().len()), (MAX_STRANGERS, 0));
-    assert!(peers.expire_routes(later) && peers.by_id.is_empty());
+    assert!(peers.update_routes(later, Duration::MAX) && peers.by_id.is_empty());
 }

@@ -140,12 +140,13 @@ impl Forger {
             boot: BootId::new(input.number()),
             round: input.number(),
             has_state: input.flag(),
+            is_admitted: true,
             wants_reply: input.flag(),
             view,
             reply: input.flag().then_some(HelloReply { boot, round: 0, verdict }),
         };
         let body = EnvelopeBody::Hello(Box::new(hello));
-        parts(&body.seal(core.address(), STRANGER, Incarnation::default())).1
+        parts(&body.seal(core.address(), STRANGER, Incarnation::default(), BootId::default())).1
     }
 
     /// Writes commands that a follower forwards to the leader.

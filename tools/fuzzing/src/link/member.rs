@@ -220,6 +220,7 @@ impl ForgedClient {
                     cluster,
                     seen: Revision::new(input.number()),
                     link: LinkIdentity::default(),
+                    token: "*".to_owned(),
                 }
             }
             6 => ClientFrame::Ping { number: input.number() },

@@ -6,7 +6,7 @@ use super::super::input::CaseReader;
 use super::super::members::CLUSTER;
 use quorate::internals::{
     Answer, BootId, ClusterView, Contact, Core, Incarnation, Input, JoinRequest, MemberIdentity,
-    MemberInput, NodeReport, Probe, SearchInput, SearchMessage, ViewMember,
+    MemberInput, NodeReport, OldData, Probe, SearchInput, SearchMessage, ViewMember,
 };
 use quorate::{ClusterId, FormatRange, Index, NodeId};
 
@@ -51,6 +51,7 @@ impl ForgedSearch {
                 id,
                 incarnation,
                 is_displaced: shape & 8 != 0,
+                old_data: if shape & 16 == 0 { OldData::None } else { OldData::Copy },
             });
             let expected_name = (shape & 4 != 0).then(|| TEXTS[usize::from(shape >> 6)].to_owned());
             SearchMessage::Probe(Probe {
@@ -71,6 +72,7 @@ impl ForgedSearch {
             let target = asked.map_or(other, |probe| &probe.target).to_owned();
             SearchMessage::Answer(Answer {
                 nonce,
+                is_copy: shape & 16 != 0,
                 target,
                 sender,
                 view,

@@ -118,3 +118,26 @@ fn the_steps_of_a_rotation_run_only_in_order_and_can_be_repeated() {
         assert_eq!(has_clients, ["members.pem", "authorities.key"].contains(&&*name), "{name}");
     }
 }
+
+/// The thief runs as the member "c", and trusts the new authorities too.
+#[test]
+#[ignore = "it is slow"]
+fn slow_rotation_ends_the_open_connections_of_a_member_with_an_old_file() {
+    let mut service = Service::new();
+    for (at, name) in NAMES.into_iter().enumerate() {
+        service.distribute("members.pem", name);
+        let command = service.replica(at, &format!("{name}.copy"));
+        service.processes.start(name, command).wait_for("the replica is listening");
+    }
+    service.check("found --node a", 0, "has founded");
+    service.wait_for("members --json", |text| text.matches(r#""role":"voter""#).count() == 3);
+    let line = format!("status --endpoints {}", service.endpoints[0]);
+    for step in STEPS {
+        service.wait_for(&line, |text| text.contains("raft_leader") && !text.contains("respond"));
+        service.check(&format!("credentials --rotate {step} --yes"), 0, "distribute these files");
+        for holder in NAMES.into_iter().filter(|holder| *holder != "c" || step == "add") {
+            service.distribute("members.pem", holder);
+        }
+    }
+    service.wait_for(&line, |text| text.contains(r#""c" does not respond"#));
+}

@@ -7,10 +7,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::{ELECTION, HEARTBEAT, MemberScenario, is_joint};
+use crate::node::SimNode;
 use crate::rng::SimRng;
 use crate::{Builder, MemoryDisk, Seed};
 use quorate::internals::{Core, repetitions, with_name};
-use quorate::members::{MemberRole, MemberState};
+use quorate::members::{MemberRole, MemberState, PromotionDelay};
 use quorate::{Config, ErrorKind};
 
 impl MemberScenario {
@@ -496,7 +497,7 @@ fn a_replaced_replica_waits_until_its_replacement_has_been_silent_for_long() {
         scenario.restart("c");
         scenario.lead("b");
         scenario.advance(ELECTION * 10);
-        scenario.assert_obstacle("c", "has taken the place of this replica");
+        scenario.assert_obstacle("c", "has the place of this replica");
         scenario.start("new").unwrap();
         scenario.await_ready("new");
         assert_eq!(scenario.list("a").named("c").unwrap().id, id);
@@ -583,27 +584,46 @@ fn a_standby_stays_ready_while_the_leadership_moves() {
 
 /// MEM-39: the copy receives no verdict, as if its connections were still being established.
 #[test]
-fn a_member_and_its_running_copy_leave_the_transport_time_to_connect() {
+fn a_running_member_keeps_its_route() {
     let scenario = MemberScenario::new(3);
     scenario.advance(ELECTION);
     scenario.start_copy_of_c();
     for member in ["a", "b", "c"] {
         scenario.cut(member, "copy").unwrap();
     }
-    for member in ["a", "b"] {
-        let routes = || {
-            let peers =
-                scenario.with_machine(member, |node| node.running().unwrap().queues.peers.clone());
-            peers.unwrap()
-        };
-        let wait_for_change = || {
-            let before = routes();
-            scenario.wait_until(|| routes() != before);
-            scenario.clock().now()
-        };
-        let changes = [(); 4].map(|()| wait_for_change());
-        assert!(changes.windows(2).all(|pair| pair[1] > pair[0] + ELECTION), "{changes:?}");
+    let routes = || {
+        let peers = |node: &mut SimNode| node.running().unwrap().queues.peers.clone();
+        ["a", "b"].map(|member| scenario.with_machine(member, peers).unwrap())
+    };
+    let before = routes();
+    assert!(!scenario.run_until(ELECTION * 10, |_| routes() != before).unwrap());
+}
+
+/// MEM-55
+#[test]
+fn a_closed_replica_that_never_votes_gets_no_connections_and_can_return() {
+    let scenario = MemberScenario::new(3);
+    scenario.join("d", "d").unwrap();
+    scenario.configure("d", |config| config.may_vote(false)).unwrap();
+    scenario.await_ready("d");
+    let id = scenario.id_of("d");
+    scenario.block_on(scenario.0.clone().close("d", ELECTION * 5)).unwrap().unwrap();
+    scenario.advance(ELECTION * 2);
+    let probes = || scenario.inspect("a", |core| core.inspector().counters().probes);
+    let before = probes();
+    scenario.advance(ELECTION * 5);
+    assert_eq!(probes(), before);
+    for name in ["a", "b", "c"] {
+        let is_peer = |node: &mut SimNode| node.running().unwrap().queues.peers.contains_key(&id);
+        assert!(!scenario.with_machine(name, is_peer).unwrap(), "{name}");
+        let delay = scenario.list(name).get(id).unwrap().promotion_delay;
+        assert_eq!(delay, Some(PromotionDelay::Closed), "{name}");
     }
+
+    scenario.start_and_wait("d");
+    scenario.advance(ELECTION);
+    assert!(scenario.satisfies("d", |core| core.status().is_ready));
+    assert_eq!(scenario.id_of("d"), id);
 }
 
 /// BST-16: another copy has the route of `c`, so no reply to a hello reaches the old one.
@@ -678,6 +698,6 @@ fn a_host_that_a_copy_has_superseded_waits_and_then_takes_its_place_again() {
 
     scenario.switch_off("copy").unwrap();
     scenario.advance(ELECTION * 20);
-    scenario.assert_obstacle("c", "has taken the place of this replica");
+    scenario.assert_obstacle("c", "has the place of this replica");
     scenario.await_voter("c");
 }

@@ -4,7 +4,7 @@ use super::{ELECTION, MemberScenario, with_snapshots, without_autopilot};
 use crate::rng::{Seed, SimRng};
 use crate::world::stranger::Stranger;
 use quorate::NodeId;
-use quorate::internals::{Core, EnvelopeAddress, EnvelopeBody, Hello};
+use quorate::internals::{BootId, Core, EnvelopeAddress, EnvelopeBody, Hello};
 use quorate::members::MemberState;
 
 fn attack(scenario: &MemberScenario) {
@@ -166,7 +166,12 @@ fn a_stranger_cannot_block_an_unknown_id_at_a_member_without_a_leader() {
     let name = "a".to_owned();
     let address = "a".to_owned();
     let hello = EnvelopeBody::Hello(Box::new(Hello { name, address, ..Hello::default() }));
-    let hello = hello.seal(&EnvelopeAddress { node, ..victim }, victim.node, victim.incarnation);
+    let hello = hello.seal(
+        &EnvelopeAddress { node, ..victim },
+        victim.node,
+        victim.incarnation,
+        BootId::default(),
+    );
     for _ in 0..2 {
         scenario.advance(ELECTION);
         let is_accepted = scenario.shared.world.lock().deliveries().deliver_from_stranger(

@@ -6,7 +6,7 @@ use super::{ELECTION, HEARTBEAT, MemberScenario, without_autopilot};
 use crate::world::stop::{InterruptedIo, PowerFailure};
 use crate::{Builder, Seed};
 use quorate::internals::{
-    Core, EntryKind, EnvelopeBody, Hello, NEXT_RELEASE, RELEASE_AFTER_NEXT, TRIAL_FORMAT,
+    BootId, Core, EntryKind, EnvelopeBody, Hello, NEXT_RELEASE, RELEASE_AFTER_NEXT, TRIAL_FORMAT,
     encoded_raise, with_formats,
 };
 use quorate::members::MemberState;
@@ -104,8 +104,12 @@ impl MemberScenario {
         });
         change(&mut hello);
         let receiver = self.inspect(to, |core| *core.address());
-        let envelope =
-            EnvelopeBody::Hello(Box::new(hello)).seal(&sender, receiver.node, receiver.incarnation);
+        let envelope = EnvelopeBody::Hello(Box::new(hello)).seal(
+            &sender,
+            receiver.node,
+            receiver.incarnation,
+            BootId::default(),
+        );
         let position = self.position(to).unwrap();
         self.shared.world.lock().deliveries().deliver(sender.node, position, envelope);
     }

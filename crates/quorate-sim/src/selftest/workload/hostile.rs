@@ -205,6 +205,7 @@ impl RawLink {
             received: VecDeque::new(),
         };
         raw.send(&ClientFrame::Hello {
+            token: "*".to_owned(),
             formats: FormatRange::SUPPORTED,
             cluster: ClusterId::default(),
             seen: Revision::default(),

@@ -97,6 +97,7 @@ fn the_frames_of_a_client_match_their_fixture() {
             cluster: CLUSTER,
             seen: REVISION,
             link: LinkIdentity::default(),
+            token: "token".to_owned(),
         },
         ClientFrame::Ping { number: 1 },
         ClientFrame::OpenOrigin,

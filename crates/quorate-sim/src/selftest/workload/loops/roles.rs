@@ -194,7 +194,7 @@ impl TurnTaker {
 
 /// Wraps an error as `#[error(transparent)]` does: the wrapped error is not among the sources.
 #[derive(Debug)]
-pub(super) struct TransparentError(pub(super) Error);
+pub(crate) struct TransparentError(pub(crate) Error);
 
 impl From<Error> for TransparentError {
     fn from(error: Error) -> Self {

@@ -590,8 +590,9 @@ pub mod txn {
 #[cfg(feature = "serde")]
 pub mod typed {
     pub use crate::api::{
-        Codec, CodecError, Json, Typed, TypedBatch, TypedCache, TypedEvent, TypedListing,
-        TypedRangeResponse, TypedRead, TypedStore, TypedTransaction, TypedWatch, TypedWatcher,
+        Codec, CodecError, DecodeError, Json, Typed, TypedBatch, TypedCache, TypedEvent,
+        TypedListing, TypedRangeResponse, TypedRead, TypedStore, TypedTransaction, TypedWatch,
+        TypedWatcher,
     };
 }
 

@@ -51,6 +51,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: The live keys take three quarters of the quota}
+      - alert: QuorateClientLeases
+        expr: max by (cluster, kind) (quorate_alarm{kind="client_leases"}) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: The leases of a client are near their limit}
       - alert: QuorateDiskDamaged
         expr: quorate_alarm{kind="disk_damaged"} == 1
         labels: {severity: warning}
@@ -79,6 +84,11 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: The cluster has fewer members than intended voters}
+      - alert: QuorateTooFewVoters
+        expr: max by (cluster, kind) (quorate_alarm{kind="too_few_voters"}) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: The cluster intends fewer voters than its members are set to}
       - alert: QuorateZoneAtRisk
         expr: max by (cluster, kind) (quorate_alarm{kind="zone_at_risk"}) == 1
         for: 10m
@@ -112,6 +122,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: A queue has ready jobs that no worker takes}
+      - alert: QuorateStuckJobs
+        expr: max by (cluster, kind) (quorate_alarm{kind="stuck_jobs"}) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: The workers of a queue hang in their jobs}
       - alert: QuorateDeadJobs
         expr: max by (cluster, kind) (quorate_alarm{kind="dead_jobs"}) == 1
         for: 5m

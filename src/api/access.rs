@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::error::{Error, Result};
 use crate::mvcc::{IntoBytes, KeyRange, RangeSet};
 use crate::state_machine::lease::LeaseFilter;
-use crate::state_machine::queue::JobCommand;
+use crate::state_machine::queue::{JobCommand, NewJob};
 use crate::state_machine::reserved::{ReservedKey, ReservedKind};
 use crate::state_machine::txn::{CompareTarget, DeleteCommand, OpCommand, PutCommand, TxnCommand};
 use crate::state_machine::{Command, Restriction};
@@ -335,7 +335,14 @@ impl Access {
     /// Checks the access for a job queue command. An enqueue only writes the keys of the queue,
     /// while all other commands also read them.
     fn check_job(&self, job: &JobCommand) -> Result<()> {
-        self.check_write(&KeyRange::prefix(&job.queue), job.new_job().is_none())
+        self.check_write(&KeyRange::prefix(&job.queue), job.new_job().is_none())?;
+        if job.new_job().is_some_and(NewJob::has_scheduled_name)
+            && let Some(queue) = ReservedKey::parse(&job.queue)
+        {
+            let schedules = [queue.scope, &ReservedKind::Schedule.prefix()].concat();
+            self.check_write(&KeyRange::prefix(schedules), false)?;
+        }
+        Ok(())
     }
 
     fn check_put(&self, put: &PutCommand) -> Result<()> {
@@ -349,13 +356,37 @@ impl Access {
                 _ => self.check_read(&compare.range)?,
             }
         }
-        txn.success.iter().chain(&txn.failure).try_for_each(|op| match op {
+        txn.success.iter().chain(&txn.failure).try_for_each(|op| self.check_op(op))
+    }
+
+    /// Checks an operation of this access in a transaction that has the access `txn`.
+    ///
+    /// The state machine checks only the conditions and the leases of the transaction's access. An
+    /// operation that would need other checks there is refused.
+    pub(super) fn check_foreign_op(&self, op: &OpCommand, txn: Option<&Self>) -> Result<()> {
+        if txn == Some(self) {
+            return Ok(());
+        }
+        self.check_op(op)?;
+        let is_checked = |condition| txn.is_some_and(|txn| txn.conditions.contains(condition));
+        let names_lease = matches!(op, OpCommand::Put(put) if put.lease.get() != 0);
+        if !self.conditions.iter().all(is_checked) || (names_lease && !self.owns_all_leases()) {
+            return Err(Error::invalid(
+                "an operation has a restriction that its transaction cannot check: create both \
+                 through the same restricted handle",
+            ));
+        }
+        Ok(())
+    }
+
+    fn check_op(&self, op: &OpCommand) -> Result<()> {
+        match op {
             OpCommand::Range(query) => self.check_read(&query.range),
             OpCommand::Put(put) => self.check_put(put),
             OpCommand::Delete(DeleteCommand { range, prev }) => self.check_write(range, *prev),
             OpCommand::Txn(txn) => self.check_txn(txn),
             OpCommand::Job(job) => self.check_job(job),
-        })
+        }
     }
 
     /// Returns what the state machine must check before it applies the command.
@@ -394,5 +425,21 @@ impl Access {
             ),
             None => format!("this restricted handle may not {action}"),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state_machine::queue::JobChange;
+
+    /// SCH-5: A client can send commands that the library would not build.
+    #[test]
+    fn only_a_writer_of_the_schedules_may_enqueue_a_run() {
+        let queue = ReservedKind::Queue.directory(b"q").unwrap();
+        let job = NewJob { id: "schedule/a@1000".into(), ..NewJob::default() };
+        let run = Command::Job(JobCommand { queue, change: JobChange::Enqueue(job) });
+        assert!(Access::none().queue("q").check_command(&run).is_err());
+        assert!(Access::none().queue("q").schedules().check_command(&run).is_ok());
     }
 }

@@ -60,7 +60,7 @@ impl KeyDeletion {
         // `to_command` fails only for an empty key, and then there is nothing to delete.
         let Ok(txn) = self.txn().call.to_command() else { return };
         let key_exists = !matches!(self.age, KeyAge::CreatedAfter(_));
-        let pending = PendingDeletion { command: Command::Txn(txn), key_exists };
+        let pending = PendingDeletion::new(Command::Txn(txn), key_exists);
         self.store.backend().lease_releases().delete_later(pending);
     }
 
@@ -78,10 +78,19 @@ impl Store {
     /// If the write fails, the backend repeats it until it is applied. The command must be valid,
     /// because nothing checks it before it reaches the log.
     pub(crate) fn write_in_background(&self, command: Command) {
-        let request = Request::Write(command.encode());
+        self.repeat_in_background(PendingDeletion::new(command, true));
+    }
+
+    /// Like [`write_in_background`](Self::write_in_background), under the fences of this handle.
+    pub(crate) fn write_fenced_in_background(&self, command: Command) {
+        let fences = self.scope().fences().map(|fence| fence.identity.clone()).collect();
+        self.repeat_in_background(PendingDeletion { command, key_exists: true, fences });
+    }
+
+    fn repeat_in_background(&self, pending: PendingDeletion) {
+        let request = Request::Write(pending.encode());
         let (submission, receiver) = Submission::new(request, self.limits().request_timeout);
         let backend = Arc::clone(self.backend());
-        let pending = PendingDeletion { command, key_exists: true };
         if backend.submit(submission, SubmitMode::Async).is_err() {
             backend.lease_releases().delete_later(pending);
             return;
@@ -97,7 +106,7 @@ impl Store {
 
     /// Makes the backend submit `command` later, once no earlier write can still take effect.
     pub(crate) fn write_after_pending(&self, command: Command) {
-        let pending = PendingDeletion { command, key_exists: false };
+        let pending = PendingDeletion::new(command, false);
         self.backend().lease_releases().delete_later(pending);
     }
 

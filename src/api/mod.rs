@@ -96,7 +96,7 @@ pub use transact::{Isolation, Transact, TransactResponse, Transaction};
 pub use txn::{Compare, IntoOps, Op, OpResponse, Operand, Txn, TxnOp, TxnResponse};
 #[cfg(feature = "serde")]
 pub use typed::{
-    Codec, CodecError, Json, Typed, TypedBatch, TypedCache, TypedEvent, TypedListing,
+    Codec, CodecError, DecodeError, Json, Typed, TypedBatch, TypedCache, TypedEvent, TypedListing,
     TypedRangeResponse, TypedRead, TypedStore, TypedTransaction, TypedWatch, TypedWatcher,
 };
 pub use watch::{

@@ -33,10 +33,6 @@ impl Store {
         self.with_scope(self.scope.with_fence(None))
     }
 
-    pub(crate) fn is_fenced(&self) -> bool {
-        self.scope.fence().is_some()
-    }
-
     /// Returns whether both handles use the same node or client.
     pub(crate) fn shares_backend_with(&self, other: &Self) -> bool {
         std::ptr::addr_eq(Arc::as_ptr(&self.backend), Arc::as_ptr(&other.backend))

@@ -5,6 +5,7 @@
 //! requests.
 
 mod cache;
+mod finite;
 mod read;
 #[cfg(test)]
 mod tests;
@@ -80,12 +81,20 @@ pub trait Codec<T> {
 }
 
 /// The codec for JSON, which people and other programs can read.
+///
+/// A number comes back with the same bits. The codec refuses a value that contains a NaN or an
+/// infinity, and any value that it could not decode again. JSON has only one `null`, so
+/// `Some(None)` and `Some(())` come back as `None`.
 #[derive(Clone, Copy, Debug)]
 pub enum Json {}
 
 impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
     fn encode(value: &T) -> Result<Vec<u8>, CodecError> {
-        Ok(serde_json::to_vec(value)?)
+        finite::check_finite(value)?;
+        let bytes = serde_json::to_vec(value)?;
+        // The parser has limits that the writer lacks, such as a depth of 128.
+        serde_json::from_slice::<T>(&bytes)?;
+        Ok(bytes)
     }
 
     fn decode(bytes: &[u8]) -> Result<T, CodecError> {
@@ -151,6 +160,47 @@ pub struct Typed<T> {
     pub kv: KeyValue,
 }
 
+/// A key of a range whose value cannot be decoded.
+///
+/// It converts into an [`Error`], so `?` ends a function at the first such key.
+///
+/// ```no_run
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// for port in store.typed::<u16>().range(..).await? {
+///     match port {
+///         Ok(port) => println!("{}", port.value),
+///         Err(invalid) => println!("skipped {}", invalid.kv.key().escape_ascii()),
+///     }
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug, serde::Serialize, thiserror::Error)]
+#[error("{error}")]
+#[non_exhaustive]
+pub struct DecodeError {
+    /// The key, and the bytes that are no valid value.
+    pub kv: KeyValue,
+    /// An error of the kind [`Undecodable`](ErrorKind::Undecodable).
+    #[serde(skip)]
+    pub error: Error,
+}
+
+/// Only the keys and their bytes are compared, because they determine the error.
+impl PartialEq for DecodeError {
+    fn eq(&self, other: &Self) -> bool {
+        self.kv == other.kv
+    }
+}
+
+impl Eq for DecodeError {}
+
+impl From<DecodeError> for Error {
+    fn from(invalid: DecodeError) -> Self {
+        invalid.error
+    }
+}
+
 /// The response to [`TypedStore::range`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
@@ -159,7 +209,7 @@ pub struct TypedRangeResponse<T> {
     /// The member that has responded, and its current revision.
     pub header: Header,
     /// The keys with their decoded values, in the requested order. The default order is ascending.
-    pub kvs: Vec<Typed<T>>,
+    pub kvs: Vec<Result<Typed<T>, DecodeError>>,
     /// Whether the limit has cut off some keys.
     pub more: bool,
     /// The number of keys in the range, regardless of the limit and the filters.
@@ -171,8 +221,8 @@ pub struct TypedRangeResponse<T> {
 }
 
 impl<T> IntoIterator for TypedRangeResponse<T> {
-    type Item = Typed<T>;
-    type IntoIter = std::vec::IntoIter<Typed<T>>;
+    type Item = Result<Typed<T>, DecodeError>;
+    type IntoIter = std::vec::IntoIter<Self::Item>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.kvs.into_iter()
@@ -202,9 +252,8 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
 
     /// Reads the keys of `range` and decodes their values.
     ///
-    /// If one value cannot be decoded, the whole read fails. To skip such values, use an untyped
-    /// read and [`decode`](Self::decode) the values one by one. Also use an untyped read for
-    /// [`keys_only`](RangeRead::keys_only), because there are no values to decode.
+    /// A value that cannot be decoded is a [`DecodeError`] in the response, and hides no other key.
+    /// Use an untyped read for [`keys_only`](RangeRead::keys_only), which has no values to decode.
     pub fn range(&self, range: impl Into<KeyRange>) -> TypedRead<RangeRead, TypedRangeResponse<T>> {
         TypedRead::new(self.store.range(range).skip_reserved(), decode_range::<T, C>)
     }
@@ -226,7 +275,21 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
         TypedRead::new(cache, |cache| cache.map(TypedCache::new))
     }
 
-    /// Encodes a value, for example for a [condition](crate::Compare::value).
+    /// Encodes a value, for example for an untyped request.
+    ///
+    /// Do not compare the bytes in a condition, because equal values can have different bytes, for
+    /// example if they contain a `HashMap`. Compare the revision instead:
+    ///
+    /// ```no_run
+    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// let visits = store.typed::<u64>();
+    /// if let Some(old) = visits.get("visits").await? {
+    ///     let unchanged = quorate::Compare::mod_revision("visits").equals(old.kv.mod_revision());
+    ///     store.txn().when(unchanged).then(visits.put("visits", old.value + 1)).await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///
@@ -280,7 +343,14 @@ pub(crate) fn decode_value<T, C: Codec<T>>(bytes: &[u8], what: fmt::Arguments<'_
 }
 
 fn decode<T, C: Codec<T>>(kv: KeyValue) -> Result<Typed<T>> {
-    Ok(Typed { value: decode_kv::<T, C>(&kv)?, kv })
+    Ok(decode_item::<T, C>(kv)?)
+}
+
+fn decode_item<T, C: Codec<T>>(kv: KeyValue) -> Result<Typed<T>, DecodeError> {
+    match decode_kv::<T, C>(&kv) {
+        Ok(value) => Ok(Typed { value, kv }),
+        Err(error) => Err(DecodeError { kv, error }),
+    }
 }
 
 fn decode_kv<T, C: Codec<T>>(kv: &KeyValue) -> Result<T> {
@@ -295,7 +365,7 @@ fn decode_get<T, C: Codec<T>>(response: Result<GetResponse>) -> Result<Option<Ty
 
 fn decode_range<T, C: Codec<T>>(response: Result<RangeResponse>) -> Result<TypedRangeResponse<T>> {
     let RangeResponse { header, kvs, more, count } = response?;
-    let kvs = kvs.into_iter().map(decode::<T, C>).collect::<Result<_>>()?;
+    let kvs = kvs.into_iter().map(decode_item::<T, C>).collect();
     Ok(TypedRangeResponse { header, kvs, more, count })
 }
 

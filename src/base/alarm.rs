@@ -95,6 +95,8 @@ alarm_kinds! {
     DiskStalled = "disk_stalled",
     /// The live keys take at least three quarters of the [quota](crate::Config::quota_bytes).
     Quota = "quota",
+    /// The leases of one client name have reached three quarters of their limit.
+    ClientLeases = "client_leases",
     /// The node has found [damage](crate::DiskStatus::damages) since it was opened.
     DiskDamaged = "disk_damaged",
     /// The node has [replaced its member](crate::Status::healings) since it was opened.
@@ -107,6 +109,9 @@ alarm_kinds! {
     LinkCut = "link_cut",
     /// The cluster has fewer members than its intended number of [voters](crate::Config::voters).
     TooFewMembers = "too_few_members",
+    /// The cluster intends fewer voters than the [setting](crate::Config::voters) of this node,
+    /// although it has more members.
+    TooFewVoters = "too_few_voters",
     /// The loss of one [zone](crate::Config::zone) would stop a cluster that has at least three.
     ZoneAtRisk = "zone_at_risk",
     /// A certificate of the member, or an authority on which it depends, expires soon.
@@ -121,6 +126,11 @@ alarm_kinds! {
     ScheduleAhead = "schedule_ahead",
     /// A queue that is not paused has had ready jobs, and no claimed one, for a minute.
     UnclaimedJobs = "unclaimed_jobs",
+    /// A queue has ready jobs, but its workers hang in jobs that have no time limit.
+    ///
+    /// No claim has begun or ended for five minutes, and for four times as long as the slowest job
+    /// that the member has seen succeed.
+    StuckJobs = "stuck_jobs",
     /// A queue has dead jobs.
     DeadJobs = "dead_jobs",
 }

@@ -103,9 +103,8 @@ pub enum EnvelopeBody {
     ChunkAck { transfer: u64, stored_bytes: u64, stage: TransferStage },
     /// Asks for the records at these positions, for a catch-up or a repair.
     FetchRecords { request: u64, positions: PositionList },
-    /// The requested records in order, as many as fit, each with its length in front. A record that
-    /// the sender does not have is empty.
-    Records { request: u64, records: Bytes },
+    /// The response to `FetchRecords`.
+    Records { request: u64, records: FetchedRecords },
     /// A part of a message. A message is cut into pieces if it is too large for one envelope.
     Piece(MessagePiece),
     /// Reports a full disk. A follower sends it to the leader about its own disk. The leader sends
@@ -125,6 +124,19 @@ pub enum EnvelopeBody {
     /// A follower's report on its links.
     Links(LinkReport),
 }
+
+/// The records with which a member answers a request of another member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FetchedRecords {
+    /// The requested records in order, as many as fit, each with its length in front. A record that
+    /// the sender does not have is empty, and one whose value it cannot read is a stub.
+    pub items: Bytes,
+    /// False if the sender may be able to supply a missing value later, because its disk has
+    /// reported an error or because it has not applied that revision yet.
+    pub is_final: bool,
+}
+
+impl_encode!(struct FetchedRecords { items, is_final });
 
 /// The stage of a snapshot transfer, as its receiver reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -482,7 +494,8 @@ impl EnvelopeBody {
         match self {
             Self::Raft(message) => message.size_hint(),
             Self::Forward(writes) => 4 + writes.iter().map(|write| write.len() + 4).sum::<usize>(),
-            Self::Chunk { bytes, .. } | Self::Records { records: bytes, .. } => 20 + bytes.len(),
+            Self::Chunk { bytes, .. } => 20 + bytes.len(),
+            Self::Records { records, .. } => 20 + records.items.len(),
             Self::Piece(piece) => MessagePiece::HEADER_BYTES + piece.bytes.len(),
             _ => 128,
         }

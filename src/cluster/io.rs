@@ -11,14 +11,16 @@ use bytes::{Bytes, BytesMut};
 
 pub use super::consensus::EntryBlocks;
 use super::consensus::Ticket;
-use super::envelope::Envelope;
+use super::envelope::{Envelope, FetchedRecords};
 use super::members::{MemberInput, MemberPlan};
 use crate::base::entry::{Entry, HardState, SnapshotMetadata};
 use crate::base::format::Format;
 use crate::base::ids::{Index, LeaseId, NodeId};
 use crate::base::time::Instant;
 use crate::error::Result;
-use crate::mvcc::{MissingValues, MvccReader, PinnedHistory, PositionList, ValueFiles};
+use crate::mvcc::{
+    KeyValues, MissingValues, MvccReader, PinnedHistory, Position, PositionList, ValueFiles,
+};
 pub use crate::requests::RequestId;
 pub use crate::requests::Response;
 use crate::requests::{LeaseOpening, ManagedLease};
@@ -141,7 +143,7 @@ pub enum SnapshotInput {
     /// A staged snapshot is invalid.
     StageFailed { hash: u64, reason: String },
     /// The records that a `ReadRecords` requested, or `None` if they currently cannot be read.
-    RecordsRead { to: NodeId, request: u64, records: Option<Bytes> },
+    RecordsRead { to: NodeId, request: u64, records: Option<FetchedRecords> },
 }
 
 impl From<SnapshotInput> for Input {
@@ -247,6 +249,17 @@ impl ValueRead {
         response: Response,
     ) -> Box<Self> {
         Box::new(Self { id: 0, files, reader, response })
+    }
+
+    /// Returns the positions of the values that are not read yet.
+    pub fn missing(&mut self) -> Vec<Position> {
+        let mut missing = Vec::new();
+        self.response.for_each_kv(&mut |kv| {
+            if kv.lacks_value() {
+                missing.push(kv.record().position());
+            }
+        });
+        missing
     }
 
     /// Reads the values, and returns the report for the replica. Blocks.

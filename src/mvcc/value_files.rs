@@ -48,7 +48,7 @@ pub trait ValueFiles: Any + fmt::Debug + Send + Sync {
     /// Replaces each stub in `records` by the record with its value. Blocks on disk reads.
     ///
     /// `records` must be sorted by position. If some values cannot be read, the call still replaces
-    /// the other stubs, and returns the first error.
+    /// the other stubs, and returns an error (see [`combine_reads`]).
     fn read(&self, records: &mut [Record], pattern: ReadPattern) -> Result<()>;
 
     /// Returns the damage that any thread has found since the last call. Touches no file.
@@ -80,6 +80,17 @@ pub struct FileDamage {
     pub ranges: Vec<Range<Position>>,
     /// A description of newly found damage, if there is any.
     pub new: Option<String>,
+}
+
+/// Combines the results of two reads of the same values.
+///
+/// An error that may pass takes precedence over corruption. So a result is corrupt only if the
+/// bytes of all its missing values were read, and are wrong.
+pub fn combine_reads(first: Result<()>, second: Result<()>) -> Result<()> {
+    match (first, second) {
+        (Err(first), Err(second)) if first.is_corrupt() && !second.is_corrupt() => Err(second),
+        (first, second) => first.and(second),
+    }
 }
 
 /// A result that contains keys and values.
@@ -255,7 +266,7 @@ impl MvccReader {
             return Err(Error::new(ErrorKind::TooLarge, text));
         }
 
-        let cause = files.read(&mut records, ReadPattern::Random).err();
+        let mut read = files.read(&mut records, ReadPattern::Random);
         // Look in memory for the values that could not be read. A repair may have restored them.
         for stub in records.iter_mut().filter(|record| record.is_stub()) {
             let restored = self.record_at(stub.position());
@@ -267,11 +278,10 @@ impl MvccReader {
         // saved it, so try the newest files too.
         let newest = self.index.files.read().clone();
         if let Some(newest) = newest
-            && cause.is_some()
+            && read.is_err()
             && !std::ptr::addr_eq(&*newest, files)
         {
-            // If this fails too, `check_whole` reports the remaining stubs with the first error.
-            let _ = newest.read(&mut records, ReadPattern::Random);
+            read = combine_reads(read, newest.read(&mut records, ReadPattern::Random));
         }
 
         result.for_each_kv(&mut |kv| {
@@ -280,7 +290,7 @@ impl MvccReader {
                 kv.set_record(records[at.expect("each stub was collected")].clone());
             }
         });
-        cause.map_or(Ok(()), |cause| check_whole(&records, cause))
+        read.or_else(|cause| check_whole(&records, cause))
     }
 
     /// Returns the record at a position, unless it is freed or not written yet.

@@ -17,7 +17,7 @@ use crate::base::status::Status;
 use crate::base::time::Instant;
 use crate::mvcc::RangeSet;
 use crate::requests::{StageTimes, WaitStage};
-use crate::state_machine::queue::JobState;
+use crate::state_machine::queue::{JobState, QueueCounts};
 use crate::state_machine::reserved::ReservedKey;
 
 /// How long the alarm about a slow call or a missing confirmation stays raised.
@@ -44,8 +44,12 @@ pub(super) struct AlarmInput {
     schedules_ahead: Vec<Bytes>,
     /// The directories of queues, with the numbers of their dead jobs.
     dead_jobs: Vec<(Bytes, u64)>,
-    /// The directories of queues that no worker serves, with the numbers of their ready jobs.
-    unclaimed_jobs: Vec<(Bytes, u64)>,
+    /// The directories of queues that no worker serves, with the numbers of their jobs.
+    unclaimed_jobs: Vec<(Bytes, QueueCounts)>,
+    /// The names of clients whose leases are near their limit, with the percentage in use.
+    large_owners: Vec<(Bytes, usize)>,
+    /// This node's setting for the number of voters, if the autopilot moves the votes.
+    wanted_voters: Option<usize>,
     role_alarms: Vec<Alarm>,
 }
 
@@ -56,9 +60,12 @@ impl AlarmInput {
         let ahead = core.machine().mvcc().schedules_ahead(node.wall_clock.now());
         let ahead = ahead.filter(|key| readable.contains(key));
         let jobs = core.machine().jobs();
-        let with_count = |state| move |queue: &Bytes| (queue.clone(), jobs.counts(queue).of(state));
-        let dead = jobs.queues_with_dead_jobs(readable).map(with_count(JobState::Dead));
-        let unclaimed = jobs.unclaimed_queues(readable).map(with_count(JobState::Ready));
+        let with_counts = |queue: &Bytes| (queue.clone(), jobs.counts(queue));
+        let dead = jobs.queues_with_dead_jobs(readable).map(with_counts);
+        let dead = dead.map(|(queue, counts)| (queue, counts.of(JobState::Dead)));
+        let unclaimed = jobs.unclaimed_queues(readable).map(with_counts);
+        // The name of a client belongs to no range, so only a caller that reads everything sees it.
+        let owners = core.machine().leases().large_owners().take_while(|_| readable.is_all());
         Self {
             members: core.member_list(),
             is_connected: core.is_connected(),
@@ -69,6 +76,8 @@ impl AlarmInput {
             schedules_ahead: ahead.take(MAX_OBJECTS).cloned().collect(),
             dead_jobs: dead.take(MAX_OBJECTS).collect(),
             unclaimed_jobs: unclaimed.take(MAX_OBJECTS).collect(),
+            large_owners: owners.take(MAX_OBJECTS).collect(),
+            wanted_voters: core.wanted_voters(),
             role_alarms: node.roles.alarms(node.clock.now(), |key| readable.contains(key)),
         }
     }
@@ -81,6 +90,7 @@ impl AlarmInput {
         let slow_call = slow_call_alarm(now, self.last_slow_call);
         alarms.extend(slow_call.or_else(|| self.unconfirmed_alarm(node, now, status)));
         alarms.extend(member_alarms(&self.members, status, node.limits.election_timeout));
+        alarms.extend(self.voters_alarm());
         alarms.extend(self.object_alarms());
         alarms.sort_by(|a, b| (a.kind, &a.problem).cmp(&(b.kind, &b.problem)));
         // Two ports can report the same certificate.
@@ -171,9 +181,35 @@ impl AlarmInput {
         })
     }
 
-    /// Returns the alarms about roles, schedules and queues.
+    /// Returns an alarm if a cluster has grown, but still has the voters of its bootstrap.
+    fn voters_alarm(&self) -> Option<Alarm> {
+        let target = self.members.target_voters;
+        let setting = self.wanted_voters?;
+        (target > 0 && target < setting.min(self.members.members.len())).then(|| {
+            let problem = format!(
+                "the cluster intends {target} voters, but this node's setting is {setting}"
+            );
+            let remedy = format!(
+                "only the bootstrap uses the setting: run `quorate members set-voters {setting}`, \
+                 or correct the setting"
+            );
+            Alarm::new(AlarmKind::TooFewVoters, problem, remedy)
+        })
+    }
+
+    /// Returns the alarms about roles, clients, schedules and queues.
     fn object_alarms(&self) -> Vec<Alarm> {
         let mut alarms = self.role_alarms.clone();
+        for (owner, percent) in &self.large_owners {
+            let problem = format!(
+                "the leases of the client \"{}\" take {percent} % of the limit for its keys with \
+                 a TTL",
+                owner.escape_ascii()
+            );
+            let remedy =
+                "attach many keys to one lease, shorten their TTL, or use more client names";
+            alarms.push(Alarm::new(AlarmKind::ClientLeases, problem, remedy));
+        }
         for key in &self.schedules_ahead {
             let name = shown_name(key);
             let problem = format!("the schedule {name:?} has its cursor in the future");
@@ -184,16 +220,9 @@ impl AlarmInput {
             );
             alarms.push(Alarm::new(AlarmKind::ScheduleAhead, problem, remedy));
         }
-        for (queue, jobs) in &self.unclaimed_jobs {
-            let name = shown_name(queue);
-            let problem = format!("the queue {name:?} has ready jobs that no worker takes: {jobs}");
-            let remedy = format!(
-                "start a worker, check its queue and scope with `quorate queues workers`, or run \
-                 `quorate queues pause {}`",
-                arguments_for(queue)
-            );
-            alarms.push(Alarm::new(AlarmKind::UnclaimedJobs, problem, remedy));
-        }
+        alarms.extend(
+            self.unclaimed_jobs.iter().map(|(queue, counts)| idle_queue_alarm(queue, counts)),
+        );
         for (queue, jobs) in &self.dead_jobs {
             let problem = format!("the queue {:?} has dead jobs: {jobs}", shown_name(queue));
             let remedy = format!(
@@ -204,6 +233,27 @@ impl AlarmInput {
         }
         alarms
     }
+}
+
+/// Returns the alarm for a queue whose ready jobs no worker takes.
+fn idle_queue_alarm(queue: &Bytes, counts: &QueueCounts) -> Alarm {
+    let name = shown_name(queue);
+    let ready = counts.of(JobState::Ready);
+    let arguments = arguments_for(queue);
+    if counts.of(JobState::Claimed) > 0 {
+        let problem = format!("the queue {name:?} has ready jobs behind jobs that hang: {ready}");
+        let remedy = format!(
+            "find the jobs with `quorate queues list {arguments} --state claimed`, restart their \
+             workers, and give the workers a time_limit"
+        );
+        return Alarm::new(AlarmKind::StuckJobs, problem, remedy);
+    }
+    let problem = format!("the queue {name:?} has ready jobs that no worker takes: {ready}");
+    let remedy = format!(
+        "start a worker, check its queue and scope with `quorate queues workers`, or run \
+         `quorate queues pause {arguments}`"
+    );
+    Alarm::new(AlarmKind::UnclaimedJobs, problem, remedy)
 }
 
 /// Returns the arguments with which the program selects a queue or a schedule.

@@ -161,8 +161,12 @@ impl Backup {
             ErrorKind::Corrupt => Error::invalid(format!("invalid content of a backup: {error}")),
             _ => error,
         })?;
-        let renamed = vfs.rename(temp, path).and_then(|()| vfs.sync_dir(parent_dir(path)));
-        renamed.map_err(|error| Error::io(format!("cannot create {}", path.display()), error))?;
+        let shown = path.display();
+        vfs.rename(temp, path)
+            .map_err(|error| Error::io(format!("cannot create {shown}"), error))?;
+        vfs.sync_dir(parent_dir(path)).map_err(|error| {
+            Error::io(format!("{shown} exists, but the sync of its directory has failed"), error)
+        })?;
         Ok(backup)
     }
 

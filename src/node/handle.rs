@@ -452,10 +452,10 @@ impl Node {
     ///    that was given up with [`orphan`](crate::Session::orphan) keeps its lease. In the same
     ///    time, a voter hands its vote over, if a
     ///    [standby](crate::guides::life_of_a_member#voters-and-standbys) can take it. If the last
-    ///    standby has just gone, a voter waits about an election timeout for the other voters to
-    ///    learn of it. After [`begin_stop`](Self::begin_stop), it can also wait for other members
-    ///    that stop. This step leaves 1.5 election timeouts for the next one, but between a tenth
-    ///    and a half of the timeout.
+    ///    standby has just gone or been promoted, a voter waits about an election timeout for the
+    ///    other voters to learn of it. After [`begin_stop`](Self::begin_stop), it can also wait for
+    ///    other members that stop. This step leaves 1.5 election timeouts for the next one, but
+    ///    between a tenth and a half of the timeout.
     /// 4. All remaining calls fail, the log records what this member has applied, all threads are
     ///    joined, all files are closed, and the transport is dropped.
     ///

@@ -113,6 +113,11 @@ pub enum Outage {
 /// They apply to envelopes that are sent afterwards. `drop_every` and `duplicate_every` select
 /// every n-th envelope, counted from the call of [`LocalNetwork::set_faults`]. 1 selects all
 /// envelopes, 0 selects none.
+///
+/// ```
+/// let slow = quorate::LinkFaults::default().delay(std::time::Duration::from_millis(50));
+/// assert_eq!(slow.drop_every(3).drop_every, 3);
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LinkFaults {
@@ -128,6 +133,32 @@ pub struct LinkFaults {
     /// Delivers every n-th envelope twice, counting only the envelopes that are not dropped. 0
     /// duplicates none.
     pub duplicate_every: u64,
+}
+
+impl LinkFaults {
+    /// Drops all envelopes.
+    #[must_use]
+    pub fn cut(self) -> Self {
+        Self { is_cut: true, ..self }
+    }
+
+    /// Sets the time that each envelope takes.
+    #[must_use]
+    pub fn delay(self, delay: Duration) -> Self {
+        Self { delay, ..self }
+    }
+
+    /// Drops every `n`-th envelope.
+    #[must_use]
+    pub fn drop_every(self, n: u64) -> Self {
+        Self { drop_every: n, ..self }
+    }
+
+    /// Delivers every `n`-th envelope twice.
+    #[must_use]
+    pub fn duplicate_every(self, n: u64) -> Self {
+        Self { duplicate_every: n, ..self }
+    }
 }
 
 /// The numbers of envelopes sent and dropped on a link.

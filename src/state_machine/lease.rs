@@ -102,14 +102,41 @@ pub struct LeaseTable {
     by_id: BTreeMap<LeaseId, Lease>,
     /// All leases in order of `until`. For a fresh lease, the number is [`FRESH`].
     by_expiry: BTreeSet<(u64, LeaseId)>,
-    /// The total size of each owner's leases, by client name. An owner without leases has no entry.
-    owner_bytes: BTreeMap<Bytes, usize>,
+    owner_bytes: OwnerSizes,
     /// The implicit leases that have no key. `remove_abandoned` removes them after each entry.
     abandoned: BTreeSet<LeaseId>,
     pub(super) processes: ProcessTable,
     pub(super) hold_times: HoldTimes,
     /// True while a command is unfinished (`unfinished.rs`). Ticks then delete no leases.
     is_expiry_paused: bool,
+}
+
+/// The total size of each owner's leases, by client name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct OwnerSizes {
+    /// An owner without leases has no entry.
+    bytes: BTreeMap<Bytes, usize>,
+    /// The owners that have reached three quarters of [`MAX_IMPLICIT_OWNER_BYTES`].
+    large: BTreeSet<Bytes>,
+}
+
+impl OwnerSizes {
+    fn get(&self, owner: &[u8]) -> usize {
+        self.bytes.get(owner).copied().unwrap_or(0)
+    }
+
+    fn set(&mut self, owner: &Bytes, bytes: usize) {
+        if bytes == 0 {
+            self.bytes.remove(owner);
+        } else {
+            self.bytes.insert(owner.clone(), bytes);
+        }
+        if bytes >= MAX_IMPLICIT_OWNER_BYTES / 4 * 3 {
+            self.large.insert(owner.clone());
+        } else {
+            self.large.remove(owner);
+        }
+    }
 }
 
 /// A part of the list of leases.
@@ -190,9 +217,9 @@ impl LeaseTable {
     pub fn restore(clock: LeaseClock, leases: impl IntoIterator<Item = (LeaseId, Lease)>) -> Self {
         let by_id: BTreeMap<_, _> = leases.into_iter().collect();
         let by_expiry = by_id.iter().map(|(id, lease)| (lease.expiry_key(), *id)).collect();
-        let mut owner_bytes = BTreeMap::new();
+        let mut owner_bytes = OwnerSizes::default();
         for lease in by_id.values().filter(|lease| !lease.owner.is_empty()) {
-            *owner_bytes.entry(lease.owner.clone()).or_default() += lease.bytes();
+            owner_bytes.set(&lease.owner, owner_bytes.get(&lease.owner) + lease.bytes());
         }
         // `attach` takes out the leases that have a key.
         let abandoned =
@@ -224,6 +251,13 @@ impl LeaseTable {
             Some((*id, String::from_utf8_lossy(owner).into_owned()))
         };
         leases.iter().filter_map(named).collect()
+    }
+
+    /// Returns the owners that are near [`MAX_IMPLICIT_OWNER_BYTES`], with the percentage in use.
+    pub fn large_owners(&self) -> impl Iterator<Item = (Bytes, usize)> {
+        let percent =
+            |owner: &Bytes| self.owner_bytes.get(owner) / (MAX_IMPLICIT_OWNER_BYTES / 100);
+        self.owner_bytes.large.iter().map(move |owner| (owner.clone(), percent(owner)))
     }
 
     pub fn get(&self, id: LeaseId) -> Option<&Lease> {
@@ -340,11 +374,11 @@ impl LeaseTable {
         let owner = Bytes::copy_from_slice(owner);
         let lease = Lease { owner, ..Lease::new(ttl, index, None, scope) };
         if !lease.owner.is_empty() {
-            let bytes = self.owner_bytes.get(&lease.owner).unwrap_or(&0) + lease.bytes();
+            let bytes = self.owner_bytes.get(&lease.owner) + lease.bytes();
             if bytes > MAX_OWNER_BYTES {
                 return Err(Rejection::OwnerFull(bytes));
             }
-            self.owner_bytes.insert(lease.owner.clone(), bytes);
+            self.owner_bytes.set(&lease.owner, bytes);
         }
         self.by_id.insert(id, lease);
         self.start_ttl(id, term);
@@ -360,7 +394,7 @@ impl LeaseTable {
     /// Fails if another implicit lease of `owner` would take the space for its sessions.
     pub(super) fn check_implicit_room(&self, owner: &[u8]) -> Result<(), Rejection> {
         match self.owner_bytes.get(owner) {
-            Some(&bytes) if bytes >= MAX_IMPLICIT_OWNER_BYTES => Err(Rejection::OwnerFull(bytes)),
+            bytes if bytes >= MAX_IMPLICIT_OWNER_BYTES => Err(Rejection::OwnerFull(bytes)),
             _ => Ok(()),
         }
     }
@@ -451,11 +485,8 @@ impl LeaseTable {
             return false;
         }
         let lease = entry.remove();
-        if let Entry::Occupied(mut bytes) = self.owner_bytes.entry(lease.owner.clone()) {
-            *bytes.get_mut() -= lease.bytes();
-            if *bytes.get() == 0 {
-                bytes.remove();
-            }
+        if !lease.owner.is_empty() {
+            self.owner_bytes.set(&lease.owner, self.owner_bytes.get(&lease.owner) - lease.bytes());
         }
         self.processes.untie(id);
         self.abandoned.remove(&id);

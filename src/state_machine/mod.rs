@@ -514,6 +514,11 @@ impl StateMachine {
         }
     }
 
+    /// Returns the last millisecond of the lease that expires first, among those that hold a job.
+    pub fn first_worker_expiry(&self) -> Option<u64> {
+        self.jobs.claim_leases().filter_map(|lease| self.state.leases.get(lease)?.until).min()
+    }
+
     pub fn attributes(&self) -> &AttributeTable {
         &self.state.attributes
     }

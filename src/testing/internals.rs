@@ -49,8 +49,8 @@ pub use crate::mvcc::watch::{
     CursorOutput, EventCursor, Notifier, NotifyBudget, ReadStep, WatchHub, WatchSource, WatchSpec,
 };
 pub use crate::mvcc::{
-    EventFilter, GcLimits, LongRead, Mvcc, MvccReader, Query, RangePage, RangeScan, RangeSet,
-    Record, RevisionBounds, RevisionPin,
+    EventFilter, GcLimits, LongRead, Mvcc, MvccReader, Position, Query, RangePage, RangeScan,
+    RangeSet, Record, RevisionBounds, RevisionPin,
 };
 pub use crate::node::driver::{
     Driver, LogStorage, MAX_SNAPSHOT_JOBS, Mailbox, OpenedMember, SnapshotWorker, create,

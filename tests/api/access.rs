@@ -21,6 +21,8 @@ test_both! {
     a_lease_gives_no_access_to_other_keys,
     a_nested_handle_never_has_more_access,
     a_write_depends_on_an_attribute,
+    an_operation_keeps_the_access_of_its_handle,
+    a_producer_cannot_name_the_jobs_of_a_schedule,
 }
 
 const TTL: Duration = Duration::from_secs(600);
@@ -374,4 +376,39 @@ fn a_client_neither_releases_nor_takes_over_the_lease_of_another_party() {
     assert!(whole.get(held.key.clone()).wait().unwrap().kv.is_some());
     whole.revoke(lease).wait().unwrap();
     assert_denied(attempts![client.grant(TTL).id(lease)], "a chosen id");
+}
+
+/// TXN-24
+fn an_operation_keeps_the_access_of_its_handle(via: Via) {
+    let (_cluster, store) = via.open_single();
+    let commit = |op: Op| store.txn().then(Op::txn().then(op)).wait().map_err(|error| error.kind());
+    let none = store.restricted(Access::none());
+    let enqueue = || none.queue("q").enqueue("job");
+    let denied: [Op; 4] =
+        [enqueue().into(), none.put("k", "").into(), none.get("k").into(), none.delete("k").into()];
+    for op in denied {
+        assert_eq!(commit(op).unwrap_err(), ErrorKind::PermissionDenied);
+    }
+    let schedule = quorate::schedule::Schedule::every("s", TIMEOUT, enqueue());
+    let declared = store.schedules().declare(schedule).wait();
+    assert_eq!(declared.unwrap_err().kind(), ErrorKind::PermissionDenied);
+
+    let writer = Access::none().write(KeyRange::key("k"));
+    let lease = store.grant(TIMEOUT).wait().unwrap().id;
+    let conditional = store.restricted(writer.clone().only_while("version", None));
+    let writer = store.restricted(writer);
+    for op in [conditional.put("k", ""), writer.put("k", "").lease(lease)] {
+        assert_eq!(commit(op.into()).unwrap_err(), ErrorKind::Invalid);
+    }
+    assert_eq!(store.header().unwrap().revision, Revision::new(1));
+    commit(writer.put("k", "").into()).unwrap();
+}
+
+/// SCH-5
+fn a_producer_cannot_name_the_jobs_of_a_schedule(via: Via) {
+    let (_cluster, store) = via.open_single();
+    let enqueue = || store.queue("q").enqueue("");
+    for request in [enqueue().ordering_key("schedule/a"), enqueue().id("schedule/a@1000")] {
+        assert!(request.wait().unwrap_err().is_invalid());
+    }
 }

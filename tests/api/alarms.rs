@@ -102,8 +102,7 @@ fn a_missing_confirmation_is_an_alarm_until_the_next_one() {
     let cluster = open_with(3, |_, config| config.slow_call_threshold(TIMEOUT));
     let [leader, follower, other] = cluster.roles();
     for to in [leader, other] {
-        let mut faults = LinkFaults::default();
-        faults.is_cut = true;
+        let faults = LinkFaults::default().cut();
         cluster.network().set_faults(cluster.id(follower), cluster.id(to), faults);
     }
     cluster.at(follower).monitor().overview().wait().unwrap();
@@ -118,8 +117,7 @@ fn a_missing_confirmation_is_an_alarm_until_the_next_one() {
 fn a_cut_link_between_the_followers_is_an_alarm_that_names_both() {
     let cluster = open(3);
     let [leader, one, other] = cluster.roles();
-    let mut faults = LinkFaults::default();
-    faults.is_cut = true;
+    let faults = LinkFaults::default().cut();
     for (from, to) in [(one, other), (other, one)] {
         cluster.network().set_faults(cluster.id(from), cluster.id(to), faults);
     }
@@ -284,4 +282,14 @@ fn a_cursor_in_the_future_is_an_alarm_wherever_its_record_is() -> Result<()> {
     store().schedules().reset("a").wait()?;
     wait_for_no_alarm(&cluster, added, AlarmKind::ScheduleAhead);
     Ok(())
+}
+
+/// ALM-15
+#[test]
+fn a_cluster_that_has_outgrown_its_one_voter_is_an_alarm() {
+    let cluster = open(3);
+    succeed(|| cluster.at(0).members().set_voters(1));
+    wait_for_alarm(&cluster, 0, AlarmKind::TooFewVoters);
+    succeed(|| cluster.at(0).members().set_voters(3));
+    wait_for_no_alarm(&cluster, 0, AlarmKind::TooFewVoters);
 }

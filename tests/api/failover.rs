@@ -33,8 +33,7 @@ fn a_role_that_ends_on_a_crash_is_free_at_once() {
         let (sender, held) = std::sync::mpsc::channel();
         let others = [(leader + 1) % 3, (leader + 2) % 3];
         for to in others {
-            let mut faults = LinkFaults::default();
-            faults.delay = delay;
+            let faults = LinkFaults::default().delay(delay);
             cluster.network().set_faults(cluster.id(leader), cluster.id(to), faults);
         }
         let store = cluster.store_at(leader);
@@ -64,8 +63,7 @@ fn a_crash_ends_a_session_although_the_next_election_is_late() {
     let store = cluster.store_at(leader);
     let session = store.session(Duration::from_secs(3_600)).end_on_crash().wait().unwrap();
     let _guard = store.lock("l").acquire(&session).wait().unwrap();
-    let mut cut = LinkFaults::default();
-    cut.is_cut = true;
+    let cut = LinkFaults::default().cut();
     for (from, to) in [(others[0], others[1]), (others[1], others[0])] {
         // The read makes the member learn of the leader's boot.
         cluster.store_at(from).get("k").wait().unwrap();

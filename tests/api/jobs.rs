@@ -408,7 +408,7 @@ async fn a_good_job_waits_for_one_attempt_of_each_failing_job(via: Via) -> Resul
         Ok(())
     });
     worker.backoff(Duration::ZERO, Duration::ZERO).until(jobs.outcome(&good)).await?;
-    assert_eq!(jobs.outcome(&good).await?, Outcome::Done("30".into()));
+    assert_eq!(result_of(jobs.outcome(&good).await?), "30");
     Ok(())
 }
 
@@ -456,7 +456,7 @@ async fn a_handler_awaits_the_result_of_its_job(via: Via) -> Result<()> {
         job.ack_with(format!("{} {}", job.value_str()?, job.metadata()["trace"])).await.map(drop)
     });
     worker.until(drained(&jobs)).await?;
-    assert_eq!(handler.await??, Outcome::Done("text 7".into()));
+    assert_eq!(result_of(handler.await??), "text 7");
     Ok(())
 }
 
@@ -476,10 +476,16 @@ async fn a_full_store_pauses_resumes_and_records_outcomes(via: Via) -> Result<()
     let job = claim.await?;
     assert_eq!(job.ack_with(vec![7; 20_000]).await.unwrap_err().kind(), ErrorKind::NoSpace);
     job.ack_with(vec![7; 128]).await?;
-    assert_eq!(jobs.outcome(&first).await?, Outcome::Done(vec![7; 128].into()));
+    assert_eq!(result_of(jobs.outcome(&first).await?), vec![7; 128]);
 
     let pause = |number| stores[0].queue(format!("{number:3000}")).pause().wait();
     assert_eq!((0..100).find_map(|number| pause(number).err()).unwrap().kind(), ErrorKind::NoSpace);
     assert!(stores[0].lock("l".repeat(3_500)).try_acquire(&session).await?.is_some());
     Ok(())
+}
+
+#[track_caller]
+pub(crate) fn result_of(outcome: Outcome) -> bytes::Bytes {
+    let Outcome::Done { result, .. } = outcome else { panic!("the job is not done: {outcome:?}") };
+    result
 }

@@ -149,8 +149,7 @@ fn a_leader_with_slow_links_is_found() -> anyhow::Result<()> {
     let cluster = LocalCluster::open_with(2, slow).wait()?;
     let a = cluster.node(0)?.id();
     let b = cluster.node(1)?.id();
-    let mut faults = LinkFaults::default();
-    faults.delay = Duration::from_millis(160);
+    let faults = LinkFaults::default().delay(Duration::from_millis(160));
     cluster.network().set_faults(a, b, faults);
     cluster.network().set_faults(b, a, faults);
     cluster.wait_leader(TIMEOUT).wait()?;

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use futures_executor::block_on;
 use quorate::backup::BackupReader;
-use quorate::queue::{Job, JobState, Outcome, Queue};
+use quorate::queue::{Job, JobState, Queue};
 use quorate::{Backup, Session};
 
 use super::cluster::{ClusterChecks, TIMEOUT, open_restored};
+use super::jobs::result_of;
 use super::jobs::take;
 use super::values_on_disk::{evict, on_disk};
 use super::via::{Via, test_both};
@@ -94,7 +95,7 @@ fn a_restore_keeps_the_jobs_in_all_states_with_their_delays(via: Via) {
         let blocked = jobs.enqueue("again").id("blocked").wait().unwrap();
         assert!(jobs.cancel("delayed").wait().unwrap());
         assert_eq!(block_on(take(&jobs)).unwrap(), b"blocked");
-        assert_eq!(jobs.outcome(&blocked).wait().unwrap(), Outcome::Done("".into()));
+        assert_eq!(result_of(jobs.outcome(&blocked).wait().unwrap()), "");
     }
 }
 
@@ -133,6 +134,6 @@ fn long_ordering_keys_errors_and_results_outlast_evictions_and_restarts(via: Via
     let restarted = via.store(&cluster, 2).queue("jobs");
     let info = restarted.info(&last.id).timeout(TIMEOUT).wait().unwrap().unwrap();
     assert_eq!((info.state, info.last_error), (JobState::Delayed, Some(long.clone())));
-    assert_eq!(restarted.outcome(&kept).wait().unwrap(), Outcome::Done(long.into()));
+    assert_eq!(result_of(restarted.outcome(&kept).wait().unwrap()), long);
     cluster.assert_equal_hashes();
 }

@@ -15,6 +15,8 @@ test_both! {
     a_typed_queue_delivers_values,
     a_job_that_cannot_be_decoded_is_not_lost,
     a_typed_cache_decodes_reads_and_changes,
+    an_undecodable_value_hides_no_other_key_of_a_range,
+    a_transaction_reads_and_keeps_the_lease_of_a_key,
     typed_requests_have_options_and_are_operations_of_transactions,
 }
 
@@ -91,11 +93,14 @@ async fn typed_requests_have_options_and_are_operations_of_transactions(
 
     assert_eq!(sizes.get("a").at(first).serializable().await?.unwrap().value, small);
     let last = sizes.range(..).order(Order::Descending).limit(1).timeout(TIMEOUT).await?;
-    assert_eq!((last.kvs[0].kv.key_str()?, last.more), ("b", true));
+    assert_eq!((last.kvs[0].clone()?.kv.key_str()?, last.more), ("b", true));
 
     let sum = store.transact(async |tx| -> quorate::Result<_> {
         let all = tx.typed::<Resize>().range("sizes/".."sizes0").await?;
-        tx.typed::<u32>().put("sum", all.iter().map(|(_, size)| size.width).sum::<u32>())?;
+        tx.typed::<u32>().put(
+            "sum",
+            all.into_iter().flat_map(|(_, size)| size).map(|size| size.width).sum::<u32>(),
+        )?;
         tx.typed::<u32>().get("sum").await
     });
     assert_eq!(sum.await?.value, Some(10));
@@ -106,5 +111,42 @@ async fn typed_requests_have_options_and_are_operations_of_transactions(
     assert!(store.txn().then(maps.put("map", &map)).await.unwrap_err().is_invalid());
     assert!(maps.queue("maps").enqueue(&map).await.unwrap_err().is_invalid());
     assert_eq!(store.range("map".."mb").await?.count, 0);
+    Ok(())
+}
+
+async fn an_undecodable_value_hides_no_other_key_of_a_range(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let numbers = store.typed::<u8>();
+    store.txn().then((numbers.put("a", 1), store.put("b", "two"), numbers.put("c", 3))).await?;
+    for items in [numbers.range(..).await?.kvs, numbers.cache(..).await?.range(..)?] {
+        assert_eq!(Vec::from_iter(items.iter().flatten().map(|item| item.value)), [1, 3]);
+        assert_eq!(items[1].as_ref().unwrap_err().kv.key(), b"b");
+    }
+    let read = store.transact(async |tx| tx.typed::<u8>().range(..).await).await?.value;
+    assert_eq!(
+        Vec::from_iter(read.into_iter().map(|(_, value)| value.ok())),
+        [Some(1), None, Some(3)]
+    );
+    Ok(())
+}
+
+async fn a_transaction_reads_and_keeps_the_lease_of_a_key(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let session = store.session(TIMEOUT).await?;
+    let lease = session.lease();
+    store.put("leased", "0").lease(lease).await?;
+    let update = store.transact(async move |tx| {
+        tx.put_leased("new", "0", lease)?;
+        let mut leases = Vec::new();
+        for key in ["leased", "new", "plain"] {
+            tx.typed::<u8>().put_keeping_lease(key, 1).await?;
+            leases.push(tx.lease(key).await?);
+        }
+        Ok::<_, quorate::Error>(leases)
+    });
+    assert_eq!(update.await?.value, [Some(lease), Some(lease), None]);
+    assert_eq!(store.get("leased").await?.kv.unwrap().value(), b"1");
+    session.close().await?;
+    assert_eq!(store.range(..).await?.count, 1);
     Ok(())
 }

@@ -12,7 +12,7 @@ use quorate::{
     SortBy, Store, WriteOutcome,
 };
 
-use super::cluster::{ClusterChecks, TIMEOUT, hasty, open_with, prepare, value};
+use super::cluster::{ClusterChecks, SOON, TIMEOUT, hasty, open_with, prepare, value};
 use super::faults::FaultyDisk;
 use super::jobs::take;
 
@@ -216,8 +216,9 @@ fn keys_counts_hashes_and_compactions_read_no_file() {
     let revision = store.delete(key(0)..key(100)).wait().unwrap().header.revision;
     store.compact(revision).physical().wait().unwrap();
     store.hash().wait().unwrap();
-    // A lack of file descriptors fails a read, but is no damage.
-    assert_eq!(store.get(key(150)).wait().unwrap_err().kind(), ErrorKind::Io);
+    // A lack of file descriptors delays a read, but is no damage.
+    let error = store.get(key(150)).timeout(SOON).wait().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
     faults.exhaust_files(false);
     assert_eq!(value(&store, key(150)).unwrap(), value_of(150));
     assert_eq!(cluster.at(0).status().disk.damages, 0);
@@ -293,8 +294,6 @@ fn damage_file(path: &Path, number: usize, rng: &mut fastrand::Rng) -> bool {
 fn many_damages_are_repaired_and_no_wrong_value_is_returned() {
     const KEYS: usize = 2000;
     let cluster = cold_cluster(3, KEYS, |config| {
-        // A repair gives up on a member that does not respond within the election timeout.
-        let config = config.election_timeout(Duration::from_secs(2));
         config.scrub_interval(Duration::from_millis(10)).max_snapshots(1)
     });
     let mut rng = fastrand::Rng::with_seed(36);
@@ -507,4 +506,46 @@ fn a_lost_value_costs_the_other_jobs_of_its_batch_no_attempt() {
         let failures = |number| queue.info(key(number)).wait().unwrap().unwrap().failures;
         assert_eq!([0, 1, 2].map(failures), [0, 2, 0]);
     }
+}
+
+/// JOB-10
+#[test]
+fn a_lack_of_file_descriptors_costs_no_job_an_attempt() {
+    let (disk, faults) = FaultyDisk::new();
+    let cluster = open_with(1, move |_, config| hasty(on_disk(config)).vfs(disk.clone()));
+    let queue = cluster.store_at(0).queue("q");
+    for number in 0..5 {
+        queue.enqueue(value_of(number)).wait().unwrap();
+    }
+    evict(&cluster, &[0]);
+    faults.exhaust_files(true);
+    let worker = queue.work(async |_| anyhow::Ok(())).concurrency(5).max_attempts(1);
+    let handle = worker.handle();
+    let thread = std::thread::spawn(move || worker.wait());
+    let counts = || queue.counts().wait().unwrap();
+    cluster.wait_until("the end of a claim", || counts().delayed + counts().dead > 0);
+    faults.exhaust_files(false);
+    cluster.wait_until("the end of all jobs", || counts().is_empty());
+    handle.stop();
+    thread.join().unwrap().unwrap();
+    assert_eq!(counts().dead, 0);
+}
+
+/// JOB-10
+#[test]
+fn a_lost_reason_hides_no_job_of_a_list() {
+    let cluster = open_with(1, |_, config| hasty(on_disk(config)));
+    let store = cluster.store_at(0);
+    let queue = store.queue("q");
+    let session = store.session(TIMEOUT).wait().unwrap();
+    let reason = |number| String::from_utf8(value_of(number)).unwrap();
+    for number in 0..2 {
+        queue.enqueue("").wait().unwrap();
+        queue.claim(&session).wait().unwrap().reject(reason(number)).wait().unwrap();
+        evict(&cluster, &[0]);
+    }
+    damage_value(&cluster.dir(0), 0);
+    let dead = queue.list(quorate::queue::JobState::Dead).wait().unwrap();
+    assert!(dead[0].last_error.as_ref().unwrap().contains("corrupt"), "{dead:?}");
+    assert_eq!(dead[1].last_error, Some(reason(1)));
 }

@@ -23,6 +23,7 @@ test_both! {
     async:
     a_blocked_thread_keeps_its_slot_after_its_claim_or_its_session,
     a_blocking_job_overlaps_neither_its_retry_nor_its_key,
+    the_next_job_of_a_key_waits_for_a_closure_that_has_acknowledged,
     a_stopped_or_dropped_worker_releases_its_blocked_jobs,
     a_thread_outlasts_errors_and_panics,
     work_that_awaits_blocks_or_polls_learns_of_its_cancellation,
@@ -251,6 +252,34 @@ async fn a_stopped_or_dropped_worker_releases_its_blocked_jobs(via: Via) -> Resu
         assert!(timeout(TIMEOUT, attempts.0.recv()).await?.is_none(), "the closure is dropped");
     }
     wait_for_job(&jobs, "a", JobState::Done, 0).await;
+    Ok(())
+}
+
+/// JOB-8: If the second job were postponed, its closure would have a later claim.
+async fn the_next_job_of_a_key_waits_for_a_closure_that_has_acknowledged(via: Via) -> Result<()> {
+    let (_cluster, store) = via.open_single();
+    let jobs = store.queue("q");
+    for id in ["1", "2"] {
+        jobs.enqueue("").id(id).ordering_key("k").await?;
+    }
+    let (resume, resumed) = std::sync::mpsc::channel::<()>();
+    let resumed = Mutex::new(resumed);
+    let (started, mut tokens) = mpsc::unbounded_channel();
+    let worker = jobs.work_blocking(move |job| {
+        started.send(job.token())?;
+        job.ack().wait()?;
+        // The test ends the wait by dropping the sender.
+        let _ = resumed.lock().recv();
+        anyhow::Ok(())
+    });
+    tokio::spawn(worker.concurrency(4));
+    tokens.recv().await;
+    wait_for_job(&jobs, "2", JobState::Claimed, 0).await;
+    // This write gives the worker time to postpone the job.
+    let claimed_before = store.put("k", "").await?.header.revision;
+    assert!(tokens.is_empty(), "the closures overlap");
+    drop(resume);
+    assert!(tokens.recv().await < Some(claimed_before));
     Ok(())
 }
 

@@ -179,7 +179,8 @@ fn queues() -> Command {
             .arg(state.clone()),
         of_jobs("retry", "Runs dead or delayed jobs now"),
         of_jobs("cancel", "Deletes jobs, also running ones").visible_alias("delete"),
-        of_queue("clear", "Deletes all jobs and outcomes, and frees all ids"),
+        of_queue("clear", "Deletes all jobs and outcomes, and frees all ids")
+            .arg(flag("outcomes", "Only the outcomes of jobs that have ended")),
         of_queue("pause", "Stops new claims; running jobs continue"),
         of_queue("resume", "Allows claims again"),
     ])

@@ -52,7 +52,9 @@ pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
     let backup = Backup::read(file.path()).wait()?;
     file.persist_noclobber(&output).map_err(|failure| failure.error).with_context(failed)?;
     #[cfg(unix)]
-    std::fs::File::open(&dir).and_then(|dir| dir.sync_all()).with_context(failed)?;
+    std::fs::File::open(&dir).and_then(|dir| dir.sync_all()).with_context(|| {
+        format!("{} exists, but the sync of its directory has failed", output.display())
+    })?;
 
     out.record(rows::backup(&backup, rescue.as_ref()));
     if rescue.is_some_and(|rescue| rescue.is_history_lost) {

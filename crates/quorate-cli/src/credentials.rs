@@ -371,11 +371,14 @@ fn write(path: &Path, sections: &[Pem], change: FileChange) -> Result<()> {
             copy_access(path, file.as_file())?;
             file.persist(path)?;
         }
-        #[cfg(unix)]
-        fs::File::open(dir)?.sync_all()?;
         std::io::Result::Ok(())
     };
-    attempt().with_context(|| format!("cannot write {}", path.display()))
+    attempt().with_context(|| format!("cannot write {}", path.display()))?;
+    #[cfg(unix)]
+    fs::File::open(dir).and_then(|dir| dir.sync_all()).with_context(|| {
+        format!("{} is written, but the sync of its directory has failed", path.display())
+    })?;
+    Ok(())
 }
 
 /// Gives `to` the owner and the mode of `from`, so that the same processes can read it.

@@ -38,6 +38,9 @@ pub(crate) fn run(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -
                 for_each_job(&queue, state, timeout, |job| out.row(rows::job(job)))?;
             }
         }
+        "clear" if arguments.get_flag("outcomes") => {
+            clear_outcomes(&open(cluster, arguments, out)?, timeout, out)?;
+        }
         "clear" => clear(&open(cluster, arguments, out)?, timeout, out)?,
         "pause" | "resume" => {
             set_paused(&open(cluster, arguments, out)?, command == "pause", timeout, out)?;
@@ -66,6 +69,13 @@ fn clear(queue: &Queue, timeout: Duration, out: &mut Output) -> Result<()> {
     out.confirm(format_args!("delete all {jobs} jobs and all outcomes of the queue {name}"))?;
     queue.clear().timeout(timeout).wait()?;
     out.record(vec![("jobs", Number(jobs))]);
+    Ok(())
+}
+
+fn clear_outcomes(queue: &Queue, timeout: Duration, out: &mut Output) -> Result<()> {
+    out.confirm(format_args!("delete the outcomes of the queue {}", escape(queue.name())))?;
+    queue.clear_outcomes().timeout(timeout).wait()?;
+    out.record(vec![("jobs", Number(0))]);
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! A simulated member: the real replica and storage without threads, on a simulated machine.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::local_clock::LocalClock;
 use quorate::client::ClientServer;
 use quorate::internals::{
     Core, DirLock, Driver, LogStorage, LogWrite, MAX_SNAPSHOT_JOBS, MemberPlan, OldFiles, Output,
-    Settings, SnapshotWorker, stuck_worker_error,
+    Position, Settings, SnapshotWorker, stuck_worker_error,
 };
 use quorate::members::MemberState;
 use quorate::{Config, Error, ErrorKind, Format, Index, Lane, NodeId, Result};
@@ -72,6 +72,8 @@ pub(crate) struct SimNode {
     /// Whether reads of values may fail, because a disk of this machine was once damaged, failed a
     /// read, or had its files set aside.
     pub(super) may_fail_reads: bool,
+    /// The time until which all reads of values fail, although the disk still has them.
+    pub(super) unreadable_until: u64,
     /// The most recent error with which the installed release stopped because it does not support a
     /// format.
     pub(super) format_error: Option<String>,
@@ -135,6 +137,8 @@ pub(super) struct OutputQueues {
     pub(super) value_reads: Vec<Output>,
     /// The number of reads in `value_reads` whose completion is not scheduled yet.
     pub(super) new_value_reads: usize,
+    /// The positions of the values that a read has failed to load.
+    pub(super) unread_values: BTreeSet<Position>,
     pub(super) sends: Vec<OutgoingEnvelope>,
     pub(super) searches: Vec<OutgoingSearch>,
     /// The addresses of the other members, as a transport knows them.
@@ -180,6 +184,7 @@ impl SimNode {
             is_damaged: false,
             has_io_faults: false,
             may_fail_reads: false,
+            unreadable_until: 0,
             format_error: None,
         }
     }
@@ -327,5 +332,13 @@ impl OutputQueues {
             job => self.jobs.push_back(job),
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+impl SimNode {
+    /// Returns the output queues of a process that must be running.
+    pub(super) fn queues_mut(&mut self) -> &mut OutputQueues {
+        &mut self.running_mut().expect("the process runs").queues
     }
 }

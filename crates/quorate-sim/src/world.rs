@@ -236,6 +236,9 @@ impl World {
         }
         self.cx.record(TraceEvent::Iterated { node: position, term, applied });
         self.checks().notify_iterated(position);
+        if responses.has_corruption() {
+            self.values().check_loss(position);
+        }
 
         let Some(running) = self.machines.running_mut(position) else { return };
         let core = &running.driver.core;

@@ -144,6 +144,7 @@ fn describe_job(command: &JobCommand) -> String {
         JobChange::Cancel { id } => format!("cancel job {}", quote(id)),
         JobChange::Retry { id } => format!("retry job {}", quote(id)),
         JobChange::Clear => "delete jobs".to_owned(),
+        JobChange::ClearOutcomes { receipts } => format!("delete {} outcomes", receipts.len()),
         JobChange::SetPaused(true) => "pause claims".to_owned(),
         JobChange::SetPaused(false) => "resume claims".to_owned(),
         JobChange::Register { lease, .. } => format!("register a worker with lease {lease}"),

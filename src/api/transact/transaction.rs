@@ -65,6 +65,9 @@ pub struct Transaction {
 /// A write that is applied when the transaction commits.
 enum BufferedWrite {
     Put(Bytes, LeaseId),
+    /// A put that keeps the lease of the key. It does not name the lease, which may belong to
+    /// another client, or be meant to end with its key.
+    Update(Bytes),
     Delete,
 }
 
@@ -96,7 +99,9 @@ impl Transaction {
     pub async fn get(&mut self, key: impl IntoBytes) -> Result<Option<Bytes>> {
         let key = self.store.scope().full_key(key.into_bytes())?;
         match self.writes.get(&key) {
-            Some(BufferedWrite::Put(value, _)) => Ok(Some(value.clone())),
+            Some(BufferedWrite::Put(value, _) | BufferedWrite::Update(value)) => {
+                Ok(Some(value.clone()))
+            }
             Some(BufferedWrite::Delete) => Ok(None),
             None => Ok(self.read_key(key).await?.map(|kv| kv.value_bytes())),
         }
@@ -112,6 +117,23 @@ impl Transaction {
     pub async fn mod_revision(&mut self, key: impl IntoBytes) -> Result<Revision> {
         let key = self.store.scope().full_key(key.into_bytes())?;
         Ok(self.read_key(key).await?.map(|kv| kv.mod_revision()).unwrap_or_default())
+    }
+
+    /// Returns the lease of a key, including the writes of this transaction.
+    ///
+    /// Returns `None` if the key has no lease or does not exist.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Get`](crate::kv::Get).
+    pub async fn lease(&mut self, key: impl IntoBytes) -> Result<Option<LeaseId>> {
+        let key = self.store.scope().full_key(key.into_bytes())?;
+        let lease = match self.writes.get(&key) {
+            Some(BufferedWrite::Put(_, lease)) => Some(*lease),
+            Some(BufferedWrite::Delete) => None,
+            Some(BufferedWrite::Update(_)) | None => self.read_key(key).await?.map(|kv| kv.lease()),
+        };
+        Ok(lease.filter(|lease| lease.get() != 0))
     }
 
     /// Returns the keys and values of a range, in order, including the writes of this transaction.
@@ -146,7 +168,7 @@ impl Transaction {
         // Apply the buffered writes to the result.
         for (key, write) in self.writes.iter().filter(|(key, _)| range.contains(key)) {
             match write {
-                BufferedWrite::Put(value, _) => {
+                BufferedWrite::Put(value, _) | BufferedWrite::Update(value) => {
                     result.insert(key.clone(), value.clone());
                 }
                 BufferedWrite::Delete => {
@@ -174,6 +196,9 @@ impl Transaction {
 
     /// Writes a key when the transaction commits.
     ///
+    /// Like every put, this detaches the key from its lease. To update a key that must end with its
+    /// session, use [`put_keeping_lease`](Self::put_keeping_lease).
+    ///
     /// # Errors
     ///
     /// [`is_invalid`](crate::Error::is_invalid) for an empty key.
@@ -195,6 +220,38 @@ impl Transaction {
     ) -> Result<()> {
         let key = self.store.scope().full_key(key.into_bytes())?;
         self.writes.insert(key, BufferedWrite::Put(value.into_bytes(), lease));
+        Ok(())
+    }
+
+    /// Like [`put`](Self::put), but the key keeps its [lease](Self::lease), if it has one.
+    ///
+    /// The key counts as read.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Get`](crate::kv::Get). The commit can fail like a put with
+    /// [`ignore_lease`](crate::kv::Put::ignore_lease).
+    ///
+    /// ```no_run
+    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// store.transact(async |tx| tx.put_keeping_lease("members/me", "busy").await).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn put_keeping_lease(
+        &mut self,
+        key: impl IntoBytes,
+        value: impl IntoBytes,
+    ) -> Result<()> {
+        let key = key.into_bytes();
+        let value = value.into_bytes();
+        let lease = self.lease(key.clone()).await?;
+        let key = self.store.scope().full_key(key)?;
+        let write = match (self.writes.get(&key), lease) {
+            (Some(BufferedWrite::Update(_)) | None, Some(_)) => BufferedWrite::Update(value),
+            (_, lease) => BufferedWrite::Put(value, lease.unwrap_or_default()),
+        };
+        self.writes.insert(key, write);
         Ok(())
     }
 
@@ -333,6 +390,9 @@ impl Transaction {
         let success = self.writes.into_iter().map(|(key, write)| match write {
             BufferedWrite::Put(value, lease) => {
                 OpCommand::Put(PutCommand { lease, ..PutCommand::new(key, value) })
+            }
+            BufferedWrite::Update(value) => {
+                OpCommand::Put(PutCommand { ignore_lease: true, ..PutCommand::new(key, value) })
             }
             BufferedWrite::Delete => {
                 OpCommand::Delete(DeleteCommand { range: KeyRange::key(key), prev: false })

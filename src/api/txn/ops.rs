@@ -180,11 +180,8 @@ impl Op {
 
     /// Converts the operation to a command, for a transaction that runs on `txn_store`.
     pub(in crate::api) fn to_command(&self, txn_store: &Store) -> Result<OpCommand> {
-        if let Some(store) = &self.store {
-            check_handle(store, txn_store)?;
-        }
         let scope = self.store.as_ref().unwrap_or(txn_store).scope();
-        Ok(match &self.kind {
+        let command = match &self.kind {
             OpKind::Put(put) => put.to_command(scope)?,
             OpKind::Get(GetQuery { key, at }) => {
                 let range = KeyRange::key(scope.full_key(key.clone())?);
@@ -201,12 +198,16 @@ impl Op {
             OpKind::Txn(txn) => OpCommand::Txn(txn.to_command(txn_store)?),
             OpKind::Job(job) => OpCommand::Job(job.clone()),
             OpKind::Failed(error) => return Err(error.clone()),
-        })
+        };
+        if let Some(store) = &self.store {
+            check_handle(store, txn_store, &command)?;
+        }
+        Ok(command)
     }
 }
 
 /// Checks that a request built from `store` may be used in a transaction on `txn_store`.
-pub(crate) fn check_handle(store: &Store, txn_store: &Store) -> Result<()> {
+pub(crate) fn check_handle(store: &Store, txn_store: &Store, op: &OpCommand) -> Result<()> {
     if !store.shares_backend_with(txn_store) {
         return Err(Error::invalid(
             "an operation belongs to a different node than its transaction",
@@ -220,7 +221,8 @@ pub(crate) fn check_handle(store: &Store, txn_store: &Store) -> Result<()> {
              the store of the same guard",
         ));
     }
-    Ok(())
+    let txn_access = txn_store.scope().access().map(AsRef::as_ref);
+    store.scope().access().map_or(Ok(()), |access| access.check_foreign_op(op, txn_access))
 }
 
 /// Defines the options of one kind of operation.

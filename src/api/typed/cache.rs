@@ -4,7 +4,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Deref;
 
-use super::{Codec, Json, Typed, decode};
+use super::{Codec, DecodeError, Json, Typed, decode, decode_item};
 use crate::api::{Cache, CacheChange, CacheSubscription};
 use crate::error::Result;
 use crate::mvcc::KeyRange;
@@ -46,9 +46,9 @@ impl<T, C: Codec<T>> TypedCache<T, C> {
     ///
     /// # Errors
     ///
-    /// [`Undecodable`](crate::ErrorKind::Undecodable), and the errors of [`Cache::range`].
-    pub fn range(&self, range: impl Into<KeyRange>) -> Result<Vec<Typed<T>>> {
-        self.cache.range(range)?.into_iter().map(decode::<T, C>).collect()
+    /// The errors of [`Cache::range`]. A value that cannot be decoded is an error only in its item.
+    pub fn range(&self, range: impl Into<KeyRange>) -> Result<Vec<Result<Typed<T>, DecodeError>>> {
+        Ok(self.cache.range(range)?.into_iter().map(decode_item::<T, C>).collect())
     }
 
     /// Adds a function that is called for every change, like [`Cache::on_change`].

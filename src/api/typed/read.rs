@@ -22,8 +22,8 @@ use crate::mvcc::{Order, SortBy};
 ///
 /// # Errors
 ///
-/// The errors of the untyped read, and [`Undecodable`](crate::ErrorKind::Undecodable) if a value
-/// cannot be decoded.
+/// The errors of the untyped read, and [`Undecodable`](crate::ErrorKind::Undecodable) if the
+/// value of a get cannot be decoded.
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {

@@ -1,12 +1,15 @@
 use std::collections::BTreeMap;
 
 use futures_executor::block_on;
+use proptest::collection::{btree_map, vec};
+use proptest::prelude::*;
 use serde::Deserialize;
 
 use super::*;
 use crate::api::tests::fake::{FakeMode, fake_node};
 use crate::base::ids::Revision;
 use crate::error::{ErrorKind, WriteOutcome};
+use crate::testing::effort::proptest_cases;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct TypedTestJob {
@@ -34,7 +37,7 @@ fn typed_values_round_trip() {
     assert!(block_on(jobs.get("c")).unwrap().is_none());
     let all = jobs.range(..).wait().unwrap();
     assert_eq!((all.count, all.more, all.header.revision), (2, false, Revision::new(3)));
-    let tries: Vec<_> = all.kvs.iter().map(|job| job.value.tries).collect();
+    let tries: Vec<_> = all.kvs.iter().flatten().map(|job| job.value.tries).collect();
     assert_eq!(tries, [1, 2]);
     assert_eq!(
         store.get("a").wait().unwrap().kv.unwrap().value(),
@@ -66,7 +69,7 @@ fn a_decoding_error_names_the_key_and_the_revision() {
     store.put("jobs/2", "{\"command\":7}").wait().unwrap();
     for error in [
         jobs.get("2").wait().unwrap_err(),
-        jobs.range(..).wait().unwrap_err(),
+        jobs.range(..).wait().unwrap().kvs.remove(1).unwrap_err().into(),
         block_on(jobs.get("2")).unwrap_err(),
     ] {
         assert_eq!(error.kind(), ErrorKind::Undecodable);
@@ -144,4 +147,59 @@ impl Codec<std::rc::Rc<u8>> for RcCodec {
     fn decode(bytes: &[u8]) -> Result<std::rc::Rc<u8>, CodecError> {
         bytes.first().copied().map(std::rc::Rc::new).ok_or_else(|| "empty".into())
     }
+}
+
+/// A value with each kind of part that JSON can represent.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum Nested {
+    Unit,
+    Float(Option<f64>),
+    Numbers(f32, i64, u128),
+    Text { text: String, letter: char, flag: bool },
+    List(Vec<Nested>),
+    Map(BTreeMap<i32, Nested>),
+}
+
+fn nested_values() -> impl Strategy<Value = Nested> {
+    let double = any::<u64>().prop_map(f64::from_bits).prop_filter("finite", |x| x.is_finite());
+    let single = any::<u32>().prop_map(f32::from_bits).prop_filter("finite", |x| x.is_finite());
+    let leaf = prop_oneof![
+        Just(Nested::Unit),
+        proptest::option::of(double).prop_map(Nested::Float),
+        (single, any::<i64>(), any::<u128>()).prop_map(|(a, b, c)| Nested::Numbers(a, b, c)),
+        (vec(any::<char>(), 0..8), any::<char>(), any::<bool>()).prop_map(
+            |(text, letter, flag)| { Nested::Text { text: String::from_iter(text), letter, flag } }
+        ),
+    ];
+    leaf.prop_recursive(4, 64, 8, |inner| {
+        prop_oneof![
+            vec(inner.clone(), 0..8).prop_map(Nested::List),
+            btree_map(any::<i32>(), inner, 0..8).prop_map(Nested::Map),
+        ]
+    })
+}
+
+proptest! {
+    #![proptest_config(proptest_cases(2_000))]
+
+    /// The `Debug` text of a float identifies its bits, unlike `==`, which equates 0 and -0.
+    #[test]
+    fn a_value_returns_as_it_was_written(value in nested_values()) {
+        let values = store().typed::<Nested>();
+        values.put("k", &value).wait().unwrap();
+        let read = values.get("k").wait().unwrap().unwrap().value;
+        prop_assert_eq!(format!("{read:?}"), format!("{value:?}"));
+    }
+}
+
+#[test]
+fn a_value_that_would_not_return_is_refused() {
+    let values = store().typed::<Nested>();
+    let deep = (0..100).fold(Nested::Unit, |inner, _| Nested::List(vec![inner]));
+    let in_map = Nested::Map([(1, Nested::Float(Some(f64::NEG_INFINITY)))].into());
+    for value in [Nested::Float(Some(f64::NAN)), Nested::Numbers(f32::INFINITY, 0, 0), in_map, deep]
+    {
+        assert!(values.put("k", &value).wait().unwrap_err().is_invalid(), "{value:?}");
+    }
+    assert!(values.get("k").wait().unwrap().is_none());
 }

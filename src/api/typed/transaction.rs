@@ -63,10 +63,11 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
     ///
     /// # Errors
     ///
-    /// [`Undecodable`](crate::ErrorKind::Undecodable), and the errors of [`Transaction::range`].
-    pub async fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, T)>> {
+    /// The errors of [`Transaction::range`]. A value that cannot be decoded is an error only in its
+    /// item, of the kind [`Undecodable`](crate::ErrorKind::Undecodable).
+    pub async fn range(&mut self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, Result<T>)>> {
         let pairs = self.tx.read_range(range.into(), true).await?.into_iter();
-        pairs.map(|(key, value)| Self::decode(&key, &value).map(|value| (key, value))).collect()
+        Ok(pairs.map(|(key, value)| (key.clone(), Self::decode(&key, &value))).collect())
     }
 
     /// Writes a key when the transaction commits.
@@ -90,6 +91,20 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
         lease: LeaseId,
     ) -> Result<()> {
         self.tx.put_leased(key, encode::<T, C>(value.borrow())?, lease)
+    }
+
+    /// Like [`put`](Self::put), but the key keeps its lease.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`put`](Self::put) and [`Transaction::put_keeping_lease`].
+    pub async fn put_keeping_lease(
+        &mut self,
+        key: impl IntoBytes,
+        value: impl Borrow<T>,
+    ) -> Result<()> {
+        let value = encode::<T, C>(value.borrow())?;
+        self.tx.put_keeping_lease(key, value).await
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<T> {

@@ -6,7 +6,7 @@ use std::ops::{Deref, DerefMut};
 use std::task::Waker;
 use std::time::Duration;
 
-use super::{Codec, Json, Typed, TypedRead, decode, decode_kv};
+use super::{Codec, DecodeError, Json, Typed, TypedRead, decode_item, decode_kv};
 use crate::api::watch::{Pull, PullResult, WatchEndState, impl_stream};
 use crate::api::{
     Header, ListAndWatch, Listing, Next, Store, Watch, WatchBatch, WatchEnd, WatchIter, Watcher,
@@ -81,7 +81,7 @@ impl<T, C: Codec<T>> TypedWatch<T, C> {
     pub fn list(self) -> TypedRead<ListAndWatch, TypedListing<T>> {
         TypedRead::new(self.watch.list(), |listing| {
             let Listing { header, kvs, watcher } = listing?;
-            let kvs = kvs.into_iter().map(decode::<T, C>).collect();
+            let kvs = kvs.into_iter().map(decode_item::<T, C>).collect();
             let watcher = TypedWatcher { watcher, decode: decode_kv::<T, C> };
             Ok(TypedListing { header, kvs, watcher })
         })
@@ -94,9 +94,8 @@ impl<T, C: Codec<T>> TypedWatch<T, C> {
 pub struct TypedListing<T> {
     /// The member that has responded, and the revision of the listing.
     pub header: Header,
-    /// The keys of the range with their decoded values, in ascending order. If a value cannot be
-    /// decoded, its item is an error of the kind [`Undecodable`](crate::ErrorKind::Undecodable).
-    pub kvs: Vec<Result<Typed<T>>>,
+    /// The keys of the range with their decoded values, in ascending order.
+    pub kvs: Vec<Result<Typed<T>, DecodeError>>,
     /// A watcher that delivers every event after the revision in `header`.
     pub watcher: TypedWatcher<T>,
 }

@@ -30,7 +30,7 @@ impl fmt::Display for EnvelopeBody {
             }
             Self::FetchRecords { positions, .. } => write!(f, "fetch {} records", positions.len()),
             Self::Records { records, .. } => {
-                write!(f, "records: {}", crate::base::codec::byte_strings(records).count())
+                write!(f, "records: {}", crate::base::codec::byte_strings(&records.items).count())
             }
             Self::DiskFull { allows_cleanup: false } => f.write_str("disk full"),
             Self::DiskFull { allows_cleanup: true } => f.write_str("disk nearly full"),

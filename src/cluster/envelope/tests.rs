@@ -74,7 +74,10 @@ fn bodies_with_parts() -> [EnvelopeBody; 4] {
         MessagePiece { kind: 2, total_bytes: 1027, piece_bytes: 1024, hash: 5, number: 1, bytes };
     [
         EnvelopeBody::FetchRecords { request: 5, positions },
-        EnvelopeBody::Records { request: 5, records: Bytes::from_static(b"records") },
+        EnvelopeBody::Records {
+            request: 5,
+            records: FetchedRecords { items: Bytes::from_static(b"records"), is_final: true },
+        },
         EnvelopeBody::Piece(piece),
         EnvelopeBody::Progress(progress_report()),
     ]

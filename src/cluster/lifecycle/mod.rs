@@ -316,6 +316,12 @@ impl Core {
         [tick, leases.managed.next_due()].into_iter().flatten().fold(next, Instant::min)
     }
 
+    /// Returns this node's setting for the number of voters, unless the autopilot is off.
+    pub fn wanted_voters(&self) -> Option<usize> {
+        let settings = &self.serving.cx.settings;
+        settings.autopilot.then_some(settings.voters)
+    }
+
     /// Returns the member list from this node's state.
     pub fn member_list(&self) -> MemberList {
         ReportedMembers::new(&self.serving, self.stage.replica()).list()

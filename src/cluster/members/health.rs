@@ -127,12 +127,12 @@ impl MemberHealth {
         self.next_report_at = Instant::default();
         // The next leader may have an old member list, and needs a quorum to commit the new one.
         if self.expects_stale_views(cx) {
-            self.record_movable_vote(cx);
+            self.restart_wait_for_stale_views(cx);
         }
     }
 
-    /// Records that a vote can move now. The other members may believe so for an election timeout.
-    pub fn record_movable_vote(&mut self, cx: &Context) {
+    /// Restarts the time for which other members may believe that a vote can move.
+    pub fn restart_wait_for_stale_views(&mut self, cx: &Context) {
         self.stale_views_until = cx.now.after(cx.settings.election);
     }
 

@@ -1,5 +1,6 @@
 //! The leader's progress report about all members, and what a member concludes from it.
 
+use std::cell::OnceCell;
 use std::time::Duration;
 
 use super::MemberHealth;
@@ -78,17 +79,23 @@ pub enum CloseDelay {
 pub struct ReportedMembers<'a> {
     cx: &'a Context,
     members: &'a Membership,
-    report: ProgressReport,
+    serving: &'a ServingState,
+    replica: Option<&'a RaftReplica>,
+    /// Built on first use, because most ticks need no report.
+    report: OnceCell<ProgressReport>,
 }
 
 impl<'a> ReportedMembers<'a> {
-    pub fn new(serving: &'a ServingState, replica: Option<&RaftReplica>) -> Self {
-        let cx = &serving.cx;
-        let machine = &serving.machine;
-        let members = machine.members();
-        let report = replica
-            .map(|replica| replica.health.report(cx, machine, &replica.consensus, &serving.disk));
-        Self { cx, members, report: report.unwrap_or_default() }
+    pub fn new(serving: &'a ServingState, replica: Option<&'a RaftReplica>) -> Self {
+        let members = serving.machine.members();
+        Self { cx: &serving.cx, members, serving, replica, report: OnceCell::new() }
+    }
+
+    fn report(&self) -> &ProgressReport {
+        let ServingState { cx, machine, disk, .. } = self.serving;
+        let build =
+            |replica: &RaftReplica| replica.health.report(cx, machine, &replica.consensus, disk);
+        self.report.get_or_init(|| self.replica.map(build).unwrap_or_default())
     }
 
     pub fn list(&self) -> MemberList {
@@ -97,13 +104,13 @@ impl<'a> ReportedMembers<'a> {
             version: members.version(),
             leader: cx.role.leader,
             target_voters: members.target_voters(),
-            is_stalled: self.report.is_stalled,
+            is_stalled: self.report().is_stalled,
             members: members.iter().map(|member| self.info(member)).collect(),
         }
     }
 
     fn info(&self, member: &Member) -> MemberInfo {
-        let progress = self.report.members.get(&member.id);
+        let progress = self.report().members.get(&member.id);
         let received_at = self.cx.leader_heard_at.filter(|_| !self.cx.is_leader());
         let age = received_at.map(|at| self.cx.now.since(at)).unwrap_or_default();
         let silence = progress.and_then(|progress| progress.silence).map(Duration::from_nanos);
@@ -147,7 +154,7 @@ impl<'a> ReportedMembers<'a> {
 
     /// See [`MemberInfo::has_final_role`].
     pub fn has_final_role(&self, member: &Member) -> bool {
-        let is_spare = self.report.members.get(&member.id).is_some_and(|progress| {
+        let is_spare = self.report().members.get(&member.id).is_some_and(|progress| {
             // `None` means that the report is from when `member` was still a voter. That counts as
             // spare too.
             use PromotionDelay::{NeverVotes, NotNeeded};
@@ -156,8 +163,8 @@ impl<'a> ReportedMembers<'a> {
         self.members.has_final_role(member) && (is_spare || !member.is_standby)
     }
 
-    /// Returns why this member must go on running, although its node is closing.
-    pub fn close_delay(&self) -> Option<CloseDelay> {
+    /// Returns why a possible or pending move of votes delays a close of this member.
+    pub fn vote_delay(&self) -> Option<CloseDelay> {
         let Self { cx, members, .. } = self;
         let own = members.get(cx.identity.node).filter(|_| cx.settings.autopilot && cx.is_open)?;
         let change = members.pending().map(|pending| &pending.change);
@@ -194,7 +201,7 @@ impl<'a> ReportedMembers<'a> {
         let others = Vec::from_iter(members.iter().filter(is_other));
         // A voter that has just crashed still counts as reachable, but acknowledges nothing.
         let stays = |other: &&&Member| {
-            let progress = self.report.members.get(&other.id);
+            let progress = self.report().members.get(&other.id);
             let is_current =
                 progress.is_some_and(|known| known.acknowledged.0 >= members.version());
             is_current && !other.learner && !other.candidacy.is_closing()
@@ -211,23 +218,26 @@ impl<'a> ReportedMembers<'a> {
     }
 
     fn is_reachable(&self, member: &Member) -> bool {
-        let progress = self.report.members.get(&member.id);
+        let progress = self.report().members.get(&member.id);
         let absence = progress.map_or(0, |progress| progress.absence);
         member.incarnation.is_some() && Duration::from_nanos(absence) < self.cx.settings.election
     }
 
     fn can_take_vote(&self, member: &Member) -> bool {
+        if !(member.is_standby && member.is_candidate()) {
+            return false;
+        }
         // A standby that has been silent only briefly can still take a vote. A rolling deployment
         // considers such a standby ready, and so continues to close voters.
         let max_absence = self.cx.settings.election * STALL_TIMEOUTS;
-        let is_fit = self.report.members.get(&member.id).is_some_and(|progress| {
+        let is_fit = self.report().members.get(&member.id).is_some_and(|progress| {
             !progress.is_disk_full && Duration::from_nanos(progress.absence) < max_absence
         });
-        let is_outdated = self.report.version < self.members.version();
-        member.is_standby && member.is_candidate() && (is_fit || is_outdated)
+        let is_outdated = self.report().version < self.members.version();
+        is_fit || is_outdated
     }
 
     fn reported_delay(&self, member: &Member) -> Option<PromotionDelay> {
-        self.report.members.get(&member.id)?.promotion_delay
+        self.report().members.get(&member.id)?.promotion_delay
     }
 }

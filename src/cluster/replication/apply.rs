@@ -23,7 +23,7 @@ use super::context::Context;
 use super::lease_clock::LeaseTicker;
 use super::log_cache::KEPT_QUEUE_ITEMS;
 use super::snapshots::Snapshots;
-use super::writes::{DeliveryFailure, fail_claimed_jobs};
+use super::writes::{DeliveryFailure, return_claimed_jobs};
 use crate::base::entry::{ConfState, Entry, EntryKind};
 use crate::base::ids::{LeaseId, Revision, Term};
 use crate::base::time::Instant;
@@ -243,7 +243,7 @@ impl<'a> ApplyHandler<'a> {
         if applied.client.is_some()
             && let Err(cause) = check_response_size(least_response_bytes(&mut response), max_bytes)
         {
-            fail_claimed_jobs(
+            return_claimed_jobs(
                 self.cx,
                 self.writes,
                 self.machine,

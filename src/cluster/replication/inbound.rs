@@ -25,7 +25,7 @@ use super::state_checks::HashReport;
 use crate::base::application_code::log_event;
 use crate::base::ids::NodeId;
 use crate::cluster::consensus::{self, Consensus, Message, StepError};
-use crate::cluster::envelope::{Envelope, EnvelopeBody};
+use crate::cluster::envelope::{Envelope, EnvelopeBody, FetchedRecords};
 use crate::cluster::members::{Admission, Hello, LinkReport, ProgressReport, ReplicaEnd};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::PositionList;
@@ -51,7 +51,7 @@ pub enum ReplicaMessage {
     Crash(CrashReport),
     Forward(Vec<Bytes>),
     FetchRecords { request: u64, positions: PositionList },
-    Records { request: u64, records: Bytes },
+    Records { request: u64, records: FetchedRecords },
     Hash { report: HashReport, wants_reply: bool },
 }
 

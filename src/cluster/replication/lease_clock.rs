@@ -12,13 +12,15 @@
 //!
 //! A new leader measures from the moment at which it applied the last tick. It never counts too
 //! much time, because it applied that tick after the old leader had proposed it. It may count too
-//! little, and leases then last longer than their TTL. Two periods are not counted:
+//! little, and leases then last longer than their TTL. Three periods are not counted:
 //! - The time between the proposal of the last tick and its application on the new leader. It is
 //!   usually short. If the new leader was restarted or has installed a snapshot since that tick, it
 //!   can be up to [`TICK_INTERVAL`] plus the duration of the election.
 //! - The part of a period without ticks that exceeds the maximum of one tick
 //!   ([`MAX_TICK_ADVANCE`]). Without this maximum, a leader that continues after an hour's
 //!   stop would end all leases at once.
+//! - The part of an outage that would leave a worker with running jobs less than [`WORKER_GRACE`].
+//!   The worker has lost its session, but can then release its jobs before they lose an attempt.
 //!
 //! Time is left out at most once for each change of the leader. An orderly change leaves out almost
 //! nothing, because a leader proposes a tick before it hands over, and a member requests a tick
@@ -47,6 +49,9 @@ const TICK_INTERVAL: u32 = 10;
 /// The most that one tick may advance the lease clock, in election timeouts. It covers one
 /// `TICK_INTERVAL` and an election.
 const MAX_TICK_ADVANCE: u32 = 2 * TICK_INTERVAL;
+
+/// How long a worker has to return after an outage, in election timeouts.
+const WORKER_GRACE: u32 = 2;
 
 /// The state that decides when to propose a tick. See the module documentation.
 #[derive(Debug)]
@@ -97,12 +102,25 @@ impl LeaseTicker {
     }
 
     /// Starts the ticks of a leader that has applied everything from before its term.
-    pub fn start(&mut self, term: Term, demand: &TickDemand) {
-        if self.leader_clock.is_none() {
-            let clock = demand.clock.now;
-            let at = self.applied_at;
-            self.leader_clock = Some(LeaderClock { term, clock, at, in_flight: 0 });
+    ///
+    /// `first_worker_expiry` returns the last millisecond of the first lease that holds a job.
+    pub fn start(
+        &mut self,
+        now: Instant,
+        term: Term,
+        demand: &TickDemand,
+        first_worker_expiry: impl FnOnce() -> Option<u64>,
+    ) {
+        if self.leader_clock.is_some() {
+            return;
         }
+        let clock = demand.clock.now;
+        let countable = first_worker_expiry().map_or(Duration::MAX, |until| {
+            let remaining = Duration::from_millis(until.saturating_sub(clock));
+            remaining.saturating_sub(self.election * WORKER_GRACE)
+        });
+        let at = self.applied_at.after(now.since(self.applied_at).saturating_sub(countable));
+        self.leader_clock = Some(LeaderClock { term, clock, at, in_flight: 0 });
     }
 
     /// Returns how many milliseconds to advance the lease clock before the next batch of entries.

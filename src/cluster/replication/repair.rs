@@ -11,23 +11,26 @@
 //! memory has the only good copy on this member. If no peer has a value, the damaged file stays as
 //! it is, and the next read or scrub tries again.
 //!
+//! This module alone tells a value that *cannot be read now* from one that is *lost*. A value is
+//! lost if this member has read wrong bytes for it, and every other member has answered that it
+//! lacks the value too. An error of the operating system, a member that is unreachable, and a
+//! member that cannot tell yet all leave the question open.
+//!
 //! Damage that is reported during a repair waits for the next repair. Readers and the scrub
 //! therefore cannot prolong a repair by reporting the same blocks again and again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-
-use bytes::Bytes;
 
 use super::RaftReplica;
 use super::ServingState;
 use super::context::Context;
 use super::snapshots::Snapshots;
-use super::value_reads::{AwaitedRepair, ValueReads};
+use super::value_reads::{ReadFailure, ValueReads};
 use crate::base::codec::byte_strings;
 use crate::base::ids::{BootId, NodeId};
 use crate::base::time::Instant;
-use crate::cluster::envelope::{EnvelopeBody, MAX_FETCHED_RECORDS};
+use crate::cluster::envelope::{EnvelopeBody, FetchedRecords, MAX_FETCHED_RECORDS};
 use crate::cluster::io::Output;
 use crate::error::Error;
 use crate::mvcc::{Mvcc, Position, Record};
@@ -58,21 +61,26 @@ pub struct Repair {
     unsaved_bytes: usize,
     /// Whether the repair is paused until a snapshot has saved the restored values.
     is_paused: bool,
-    /// Whether a peer has failed to respond during the current repair. That peer may have the only
-    /// good copy of a value.
-    has_silent_peer: bool,
-    /// The final value of `has_silent_peer` in the last repair that restored or lost a value.
-    had_silent_peer: bool,
     /// The number of values that the current repair has restored.
     restored: u64,
-    /// The number of values in the current repair that no peer had.
-    lost: u64,
-    /// The sum of `lost` over all repairs, including the current one.
-    losses: u64,
+    /// The number of values that the current repair has added to `lost`.
+    newly_lost: u64,
+    /// The values that no other member supplies. Each of them has a stub in a damaged file, so the
+    /// size of the index bounds this map.
+    lost: BTreeMap<Position, Loss>,
     /// The number of the latest step of the scrub, which is the slow check of all history files.
     scrub_step: u64,
     /// When the last step of the scrub ended. `None` while a step runs.
     scrubbed_at: Option<Instant>,
+}
+
+/// Why no other member supplies a value.
+#[derive(Clone, Copy, Debug)]
+enum Loss {
+    /// All other members have answered that they lack it.
+    Damaged,
+    /// The leader has freed the record, so the state of the cluster no longer needs it.
+    Freed,
 }
 
 /// Ranges of damaged record positions, as a map from each range's start to its end.
@@ -100,16 +108,34 @@ pub struct RepairCounts {
 /// A running fetch of the missing values in one range of positions. It asks one peer at a time.
 #[derive(Debug)]
 struct RepairFetch {
-    positions: Range<Position>,
+    /// The positions whose values are not restored. A restored value never returns to this set,
+    /// even if it is evicted again.
+    missing: BTreeSet<Position>,
     /// The members that may still supply the values. The current request went to the last member in
     /// this list.
     peers: Vec<NodeId>,
-    /// The positions in the current request.
+    /// The positions for which that member has not answered yet, in ascending order.
     asked: Vec<Position>,
     sent_at: Instant,
-    /// Whether the leader has responded that it has freed all records that are still missing. The
-    /// leader's state then needs none of them.
-    is_freed: bool,
+    /// Whether each member so far has given a final answer.
+    is_conclusive: bool,
+    /// The positions whose records the leader has freed.
+    freed: BTreeSet<Position>,
+}
+
+impl RepairFetch {
+    fn next_peer(&mut self) {
+        self.peers.pop();
+        self.asked = self.missing.iter().copied().collect();
+    }
+
+    /// Returns why a missing value is lost, or `None` if a member may still have it.
+    fn loss(&self, position: Position) -> Option<Loss> {
+        if self.freed.contains(&position) {
+            return Some(Loss::Freed);
+        }
+        self.is_conclusive.then_some(Loss::Damaged)
+    }
 }
 
 impl Repair {
@@ -125,11 +151,9 @@ impl Repair {
             needs_snapshot: false,
             unsaved_bytes: 0,
             is_paused: false,
-            has_silent_peer: false,
-            had_silent_peer: false,
             restored: 0,
-            lost: 0,
-            losses: 0,
+            newly_lost: 0,
+            lost: BTreeMap::new(),
             // Start the scrub at a step that depends on the boot id. Otherwise a member that
             // restarts often would only ever check its first files.
             scrub_step: boot.get() % (1 << 31),
@@ -143,10 +167,15 @@ impl Repair {
         self.ended + u64::from(self.is_running) + u64::from(!self.reported.is_empty())
     }
 
-    /// Returns whether waiting for another repair is useless. `error` is the error of a read that
-    /// was retried and failed again.
-    fn is_hopeless(&self, error: &Error) -> bool {
-        !self.had_silent_peer && !self.has_silent_peer && !error.is_exhausted()
+    /// Returns whether a value is lost, after this member has failed to read it with `error`.
+    fn is_lost(&self, position: Position, error: &Error) -> bool {
+        match self.lost.get(&position) {
+            Some(Loss::Damaged) => error.is_corrupt(),
+            // The member would otherwise wait for a bad sector forever, although it can heal
+            // without any loss.
+            Some(Loss::Freed) => !error.is_exhausted(),
+            None => false,
+        }
     }
 
     /// Starts the next step of the scrub if it is due. Runs once per tick.
@@ -165,17 +194,17 @@ impl Repair {
         self.scrubbed_at = Some(now);
     }
 
-    /// Asks the current peer for the values that are still missing in the fetch's range.
+    /// Asks the current peer for the values for which it has not answered yet.
     ///
     /// Ends the fetch if no value is missing, or if no peer is left to ask.
-    fn ask(&mut self, cx: &mut Context, mvcc: &Mvcc) {
+    fn ask(&mut self, cx: &mut Context) {
         let Some(fetch) = &mut self.fetch else { return };
-        let records = mvcc.records_in(&fetch.positions, MAX_FETCHED_RECORDS);
-        fetch.asked =
-            records.iter().filter(|record| record.is_stub()).map(Record::position).collect();
         let Some(&to) = fetch.peers.last().filter(|_| !fetch.asked.is_empty()) else {
-            self.lost += fetch.asked.len() as u64;
-            self.losses += fetch.asked.len() as u64;
+            for &position in &fetch.missing {
+                if let Some(loss) = fetch.loss(position) {
+                    self.newly_lost += u64::from(self.lost.insert(position, loss).is_none());
+                }
+            }
             self.fetch = None;
             return;
         };
@@ -197,29 +226,29 @@ impl Repair {
         // respond, and finally the members that count as lost.
         let mut peers = cx.peers.others();
         peers.sort_by_key(|id| (Some(*id) == cx.role.leader, !cx.peers.is_lost(*id)));
+        let stubs = records.iter().filter(|record| record.is_stub());
+        let asked: Vec<_> = stubs.map(Record::position).collect();
         self.fetch = Some(RepairFetch {
-            positions: start..cut,
+            missing: asked.iter().copied().collect(),
             peers,
-            asked: Vec::new(),
+            asked,
             sent_at: cx.now,
-            is_freed: false,
+            is_conclusive: true,
+            freed: BTreeSet::new(),
         });
-        self.ask(cx, mvcc);
+        self.ask(cx);
     }
 
     fn report_end(&mut self, cx: &mut Context) {
         let restored = std::mem::take(&mut self.restored);
-        let lost = std::mem::take(&mut self.lost);
-        if restored + lost > 0 {
-            self.had_silent_peer = std::mem::take(&mut self.has_silent_peer);
-        }
+        let lost = std::mem::take(&mut self.newly_lost);
         cx.counters.repairs.restored_values += restored;
         if restored > 0 {
             cx.report(move |cluster, member| {
                 tracing::info!(%cluster, member, restored, "restored values from other members");
             });
         }
-        if lost > 0 && self.needs_snapshot {
+        if lost > 0 {
             cx.report(move |cluster, member| {
                 tracing::error!(
                     %cluster, member, lost, "no member has supplied the damaged values"
@@ -255,12 +284,16 @@ impl<'a> RepairHandler<'a> {
         }
     }
 
-    /// Starts the repair of the damage that a read has found.
-    pub fn on_read_failed(&mut self, error: &Error) -> AwaitedRepair {
-        // Evaluate the last repair first, because `collect_damage` starts the next repair.
-        let is_hopeless = self.repair.is_hopeless(error);
+    /// Starts the repair of the damage that a read has found. `missing` lists the values that the
+    /// read still lacks.
+    pub fn on_read_failed(&mut self, mut missing: Vec<Position>, error: &Error) -> ReadFailure {
         self.collect_damage();
-        AwaitedRepair { count: self.repair.awaited(), is_hopeless, losses: self.repair.losses }
+        missing.retain(|position| self.repair.is_lost(*position, error));
+        if missing.is_empty() {
+            ReadFailure::Passing { awaited_repairs: self.repair.awaited() }
+        } else {
+            ReadFailure::Lost(missing)
+        }
     }
 
     /// Collects the damage that other threads have found in the history files, and starts repairing
@@ -302,9 +335,9 @@ impl<'a> RepairHandler<'a> {
         if let Some(fetch) = &mut repair.fetch
             && cx.now.since(fetch.sent_at) >= cx.settings.election
         {
-            fetch.peers.pop();
-            repair.has_silent_peer |= !fetch.is_freed;
-            repair.ask(cx, machine.mvcc());
+            fetch.is_conclusive = false;
+            fetch.next_peer();
+            repair.ask(cx);
         }
 
         if repair.unsaved_bytes >= MAX_UNSAVED_REPAIR_BYTES && !snapshots.is_saving_repair() {
@@ -324,13 +357,16 @@ impl<'a> RepairHandler<'a> {
             repair.is_running = false;
             repair.ended += 1;
             repair.report_end(cx);
+            if !machine.mvcc().files().is_some_and(|files| files.is_damaged()) {
+                repair.lost.clear();
+            }
             snapshots.is_repair_unsaved |= std::mem::take(&mut repair.needs_snapshot);
             repair.unsaved_bytes = 0;
         }
     }
 
     /// Handles records that another member has sent for a repair.
-    pub fn on_records(&mut self, from: NodeId, request: u64, records: &Bytes) {
+    pub fn on_records(&mut self, from: NodeId, request: u64, records: &FetchedRecords) {
         let Self { cx, repair, machine, .. } = self;
         let Some(fetch) = &mut repair.fetch else { return };
         if fetch.peers.last() != Some(&from) || request != repair.last_request {
@@ -339,27 +375,32 @@ impl<'a> RepairHandler<'a> {
 
         let mut answered = 0;
         let mut restored = 0;
-        let mut freed = 0;
-        for record in byte_strings(records).take(fetch.asked.len()) {
+        for (position, record) in fetch.asked.iter().zip(byte_strings(&records.items)) {
             answered += 1;
-            freed += u64::from(record.is_empty());
             if machine.reload(record) {
                 restored += 1;
                 repair.unsaved_bytes += record.len();
+                repair.lost.remove(position);
+                fetch.missing.remove(position);
+            } else if record.is_empty() && records.is_final && Some(from) == cx.role.leader {
+                fetch.freed.insert(*position);
             }
         }
-        fetch.is_freed |=
-            Some(from) == cx.role.leader && restored + freed == fetch.asked.len() as u64;
+        fetch.is_conclusive &= records.is_final && answered > 0;
         repair.restored += restored;
         repair.needs_snapshot |= restored > 0;
 
-        // Move on to the next peer, unless this response restored values and was cut short by the
-        // size limit. In that case, ask the same peer for the rest.
-        if restored == 0 || answered == fetch.asked.len() {
-            fetch.peers.pop();
+        // If the size limit has cut the response short, ask the same peer for the rest.
+        fetch.asked.drain(..answered);
+        if fetch.asked.is_empty() || answered == 0 {
+            fetch.next_peer();
         }
-        repair.ask(cx, machine.mvcc());
+        repair.ask(cx);
         self.advance_repair();
-        self.values.resume(self.repair.ended);
+        // The other reads wait for the next tick. A read that keeps failing would otherwise be
+        // repeated as fast as the peers answer.
+        if restored > 0 {
+            self.values.resume(self.repair.ended);
+        }
     }
 }

@@ -169,14 +169,11 @@ impl RaftReplica {
         let own = serving.machine.members().get(serving.cx.identity.node);
         let is_voter = own.is_some_and(|own| !own.learner);
         let is_needed = is_voter && self.health.expects_stale_views(&serving.cx);
-        self.vote_delay(serving)
+        let members = ReportedMembers::new(serving, Some(self));
+        members
+            .vote_delay()
             .or(is_needed.then_some(CloseDelay::StaleViews))
-            .or_else(|| ReportedMembers::new(serving, Some(self)).stop_delay(&self.health))
-    }
-
-    /// Returns why a possible or pending move of votes would delay a close.
-    fn vote_delay(&self, serving: &ServingState) -> Option<CloseDelay> {
-        ReportedMembers::new(serving, Some(self)).close_delay()
+            .or_else(|| members.stop_delay(&self.health))
     }
 
     // ---- inputs
@@ -258,7 +255,7 @@ impl RaftReplica {
                 self.snapshots.on_fetch(&mut serving.cx, mvcc, from, request, positions);
             }
             ReplicaMessage::Records { request, records } => {
-                self.snapshots.on_records(&mut serving.cx, from, request, &records);
+                self.snapshots.on_records(&mut serving.cx, from, request, &records.items);
                 RepairHandler::new(serving, self).on_records(from, request, &records);
             }
         }
@@ -268,14 +265,14 @@ impl RaftReplica {
     fn on_values_read(
         &mut self,
         serving: &mut ServingState,
-        read: Box<ValueRead>,
+        mut read: Box<ValueRead>,
         result: Result<()>,
     ) {
-        let repair = match &result {
-            Ok(()) => None,
-            Err(error) => Some(RepairHandler::new(serving, self).on_read_failed(error)),
-        };
-        match ValueHandler::new(serving).on_read(read, result, repair) {
+        let result = result.map_err(|error| {
+            let failure = RepairHandler::new(serving, self).on_read_failed(read.missing(), &error);
+            (error, failure)
+        });
+        match ValueHandler::new(serving).on_read(read, result) {
             Some(ValueOutcome::Lost(error)) => {
                 let reason = format!("a committed entry cannot be applied: {error}");
                 self.admission.end(ReplicaEnd::Damaged(reason));
@@ -304,8 +301,8 @@ impl RaftReplica {
             CrashHandler::new(serving, self).tick();
         }
         self.admission.tick(&serving.cx, serving.machine.conf());
-        if self.vote_delay(serving).is_some() {
-            self.health.record_movable_vote(&serving.cx);
+        if ReportedMembers::new(serving, Some(self)).vote_delay().is_some() {
+            self.health.restart_wait_for_stale_views(&serving.cx);
         }
         HealthHandler::new(serving, self).tick(awaits_other_cluster);
         if !serving.cx.is_leader() {
@@ -398,7 +395,10 @@ impl RaftReplica {
         let own = serving.machine.members().get(serving.cx.identity.node);
         let has_advanced =
             own.is_some_and(|own| own.candidacy.stop_stage < serving.cx.stop_stage());
-        let is_awaited = || serving.cx.is_stopping || self.vote_delay(serving).is_some();
+        let is_awaited = || {
+            serving.cx.is_stopping
+                || ReportedMembers::new(serving, Some(self)).vote_delay().is_some()
+        };
         if !serving.cx.is_announced || self.admission.wants_entry || (has_advanced && is_awaited())
         {
             self.admission.announce(&mut serving.cx, &mut serving.writes);

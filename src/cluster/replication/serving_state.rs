@@ -8,7 +8,7 @@ use super::disk::DiskState;
 use super::leadership::{LeaderHistory, refuse_transfer};
 use super::reads::{PendingReads, ReadWaiter};
 use super::retention::Retention;
-use super::value_reads::{ValueHandler, ValueReads};
+use super::value_reads::{ReadFailure, ValueHandler, ValueReads};
 use super::writes::accept_write;
 use crate::base::sync::atomic::{Ordering, fence};
 use crate::base::time::Instant;
@@ -121,7 +121,10 @@ impl ServingState {
                 refuse_transfer(&mut self.cx, request_id);
             }
             ReplicaInput::ValuesRead { read, result } => {
-                let outcome = ValueHandler::new(self).on_read(read, result, None);
+                // Only a replica can ask the other members, so a failed read waits for the next one.
+                let failure = ReadFailure::Passing { awaited_repairs: 0 };
+                let result = result.map_err(|error| (error, failure));
+                let outcome = ValueHandler::new(self).on_read(read, result);
                 assert!(outcome.is_none(), "the reads of a replica end with it");
             }
             ReplicaInput::Snapshot(report) => {

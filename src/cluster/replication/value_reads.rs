@@ -1,6 +1,6 @@
 //! Reads of values that are not in memory. Other threads run them, so the event loop never waits.
 //!
-//! | waiter | what waits | if a value cannot be read or repaired |
+//! | waiter | what waits | if a value is lost |
 //! |---|---|---|
 //! | a caller | its read, or the response to its applied write | the request fails |
 //! | the next entry | that entry and all later ones | the member heals, or halts |
@@ -8,7 +8,8 @@
 //!
 //! A new write may need existing values. They are read before the write is proposed, because a
 //! logged write would stop all members if no member could read such a value. A failed read starts a
-//! repair (`repair.rs`), and is repeated after that repair.
+//! repair (`repair.rs`), which also decides whether a value is lost. Until it is, the read is
+//! repeated after each repair, up to its deadline. Only a claim gives up earlier.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,12 +20,12 @@ use super::client_responses::ClientResponses;
 use super::context::Context;
 #[cfg(any(test, feature = "internals"))]
 use super::inspect::BoundedSize;
-use super::writes::{DeliveryFailure, fail_claimed_jobs, queue_write};
+use super::writes::{DeliveryFailure, queue_write, return_claimed_jobs};
 use crate::base::entry::{Entry, EntryPages};
 use crate::base::time::Instant;
 use crate::cluster::io::{Output, RequestId, Response, ValueRead};
 use crate::error::{Error, ErrorKind, Result};
-use crate::mvcc::{KeyValues, MissingValues};
+use crate::mvcc::{KeyValues, MissingValues, Position};
 use crate::requests::{AgentContext, PendingWrites};
 use crate::state_machine::{
     COMMAND_HEADER_BYTES, ClientWrite, CommandResponse, StateMachine, StubSearch, decode_request,
@@ -33,12 +34,6 @@ use crate::state_machine::{
 /// The maximum number of disk reads that run at the same time. One of these slots is reserved for
 /// the next committed log entry.
 pub const MAX_VALUE_READS: usize = 8;
-
-/// How often a read is repeated after repairs that have lost no value.
-///
-/// Such a read has met other damage: a snapshot can save a restored value in a file that is damaged
-/// too, and the value is then evicted again.
-const MAX_REPETITIONS: u32 = 3;
 
 /// The reads that have not ended. See the module documentation.
 #[derive(Debug, Default)]
@@ -76,20 +71,8 @@ struct PendingValues {
     /// When the waiter times out. `None` for a committed log entry, which waits as long as it
     /// takes.
     deadline: Option<Instant>,
-    failures: u32,
-    /// [`AwaitedRepair::losses`] at the last failure.
-    losses: u64,
-}
-
-impl PendingValues {
-    /// Records a failure of the read, and returns whether to repeat the read after `repair`.
-    fn record_failure(&mut self, repair: AwaitedRepair) -> bool {
-        let is_new_damage = self.failures == 0 || self.losses == repair.losses;
-        self.failures = self.failures.saturating_add(1);
-        self.losses = repair.losses;
-        let may_wait = matches!(self.waiter, ValueWaiter::Entry) && !repair.is_hopeless;
-        may_wait || (is_new_damage && self.failures <= MAX_REPETITIONS)
-    }
+    /// Why the last attempt has failed, if one has.
+    last_error: Option<Error>,
 }
 
 #[derive(Debug)]
@@ -120,7 +103,7 @@ impl ValueReads {
         }
         self.last_id += 1;
         read.id = self.last_id;
-        self.waiters.insert(read.id, PendingValues { waiter, deadline, failures: 0, losses: 0 });
+        self.waiters.insert(read.id, PendingValues { waiter, deadline, last_error: None });
         self.enqueue(read);
         self.last_id
     }
@@ -184,8 +167,7 @@ impl ValueReads {
         }
         for id in late {
             let pending = self.waiters.remove(&id).expect("the waiter was just found");
-            let text = "the deadline passed before the values were read from the disk";
-            pending.waiter.fail(cx, Error::new(ErrorKind::Timeout, text));
+            pending.waiter.fail(cx, deadline_error(pending.last_error));
         }
         self.queued.retain(|read| self.waiters.contains_key(&read.id));
         self.parked.retain(|parked| self.waiters.contains_key(&parked.read.id));
@@ -221,15 +203,24 @@ impl ValueWaiter {
     }
 }
 
-/// The repair for which a failed read can wait.
-#[derive(Clone, Copy, Debug)]
-pub struct AwaitedRepair {
-    /// The value that the count of ended repairs reaches when this repair ends.
-    pub count: u64,
-    /// Whether it is useless to wait for this repair if the read has already failed once before.
-    pub is_hopeless: bool,
-    /// How often the repairs of this replica have given up on a value so far.
-    pub losses: u64,
+/// Returns the error for a read whose deadline has passed, although no value is known to be lost.
+fn deadline_error(last_error: Option<Error>) -> Error {
+    let text = "the deadline passed before the values were read from the disk";
+    match last_error {
+        None => Error::new(ErrorKind::Timeout, text),
+        // The disk may have a bad sector. The caller can then at least read the other keys.
+        Some(error) if error.kind() == ErrorKind::Io && !error.is_exhausted() => error,
+        Some(error) => Error::new(ErrorKind::Timeout, text).because(error),
+    }
+}
+
+/// What a failed read means.
+#[derive(Debug)]
+pub enum ReadFailure {
+    /// The values cannot be read now. The read is repeated when this many repairs have ended.
+    Passing { awaited_repairs: u64 },
+    /// No member has the values at these positions.
+    Lost(Vec<Position>),
 }
 
 /// The result of a read that the replica has started for itself.
@@ -339,25 +330,45 @@ impl<'a> ValueHandler<'a> {
         }
     }
 
-    /// Handles a finished read. `repair` is `Some` if the read failed and the node has a replica.
+    /// Handles a finished read.
     pub fn on_read(
         &mut self,
         read: Box<ValueRead>,
-        result: Result<()>,
-        repair: Option<AwaitedRepair>,
+        result: Result<(), (Error, ReadFailure)>,
     ) -> Option<ValueOutcome> {
         self.values.running -= 1;
         let pending = self.values.waiters.get_mut(&read.id)?;
-        if let Some(repair) = repair
-            && result.as_ref().is_err_and(|error| error.kind() != ErrorKind::TooLarge)
-            && pending.record_failure(repair)
-        {
-            debug_assert!(
-                self.values.parked.back().is_none_or(|last| last.awaited_repairs <= repair.count),
-                "the parked reads are ordered by the repair that they await"
-            );
-            self.values.parked.push_back(ParkedRead { awaited_repairs: repair.count, read });
-            return None;
+        let is_claim = matches!(pending.waiter, ValueWaiter::AppliedWrite(_))
+            && matches!(read.response, Response::Applied(CommandResponse::Claimed(_)));
+        let mut lost = Vec::new();
+        let result = match result {
+            Ok(()) => Ok(()),
+            Err((error, _)) if error.kind() == ErrorKind::TooLarge => Err(error),
+            Err((error, ReadFailure::Lost(positions))) => {
+                lost = positions;
+                Err(error)
+            }
+            // A claim waits for only one repair, because the time limits of its jobs are running.
+            Err((error, ReadFailure::Passing { .. }))
+                if is_claim && pending.last_error.is_some() =>
+            {
+                let text = "the jobs are postponed, because their values cannot be read now";
+                Err(Error::new(ErrorKind::Timeout, text).because(error))
+            }
+            Err((error, ReadFailure::Passing { awaited_repairs })) => {
+                let parked = &mut self.values.parked;
+                debug_assert!(
+                    parked.back().is_none_or(|last| last.awaited_repairs <= awaited_repairs),
+                    "the parked reads are ordered by the repair that they await"
+                );
+                pending.last_error = Some(error);
+                parked.push_back(ParkedRead { awaited_repairs, read });
+                return None;
+            }
+        };
+        if is_claim && result.is_err() {
+            let failure = DeliveryFailure::Unreadable { lost: &lost };
+            return_claimed_jobs(self.cx, self.writes, self.machine, &read.response, failure);
         }
 
         let pending = self.values.waiters.remove(&read.id).expect("the waiter was just found");
@@ -370,13 +381,7 @@ impl<'a> ValueHandler<'a> {
             (ValueWaiter::Entry, result, _) => {
                 return Some(ValueOutcome::Lost(result.expect_err("an entry reads only values")));
             }
-            (waiter, Err(error), response) => {
-                if matches!(waiter, ValueWaiter::AppliedWrite(_)) {
-                    let failure = DeliveryFailure::ValueLost;
-                    fail_claimed_jobs(self.cx, self.writes, self.machine, &response, failure);
-                }
-                waiter.fail(self.cx, error);
-            }
+            (waiter, Err(error), _) => waiter.fail(self.cx, error),
             (
                 ValueWaiter::Read(request_id) | ValueWaiter::AppliedWrite(request_id),
                 _,

@@ -25,6 +25,7 @@ use crate::cluster::envelope::{Envelope, EnvelopeBody, HEADER_BYTES};
 use crate::cluster::io::{RequestId, Response};
 use crate::config::MAX_REQUEST_BYTES;
 use crate::error::{Error, ErrorKind};
+use crate::mvcc::Position;
 use crate::requests::{AgentContext, PendingWrite, PendingWrites, WriteOwner};
 use crate::state_machine::queue::{VALUE_LOST, VALUE_TOO_LARGE};
 use crate::state_machine::{
@@ -84,32 +85,38 @@ pub fn note_logged_writes(cx: &Context, writes: &mut PendingWrites, entries: &[E
 
 /// Why a member cannot deliver the response to a claim.
 #[derive(Clone, Copy)]
-pub enum DeliveryFailure {
+pub enum DeliveryFailure<'a> {
     /// The response has one job, which is too large for a client.
     TooLarge,
-    /// The values that the response still lacks are damaged.
-    ValueLost,
+    /// The response still lacks values. No member has those at the positions in `lost`.
+    Unreadable { lost: &'a [Position] },
 }
 
-/// If `response` contains claimed jobs, counts a failed attempt for those that cause `failure`.
+/// If `response` contains claimed jobs, ends the claims of those that cause `failure`.
 ///
 /// Otherwise the consumer would just release such a job, which would then stay at the head of its
-/// queue and block the queue.
-pub fn fail_claimed_jobs(
+/// queue and block the queue. A job whose value may be readable later spends no attempt.
+pub fn return_claimed_jobs(
     cx: &mut Context,
     writes: &mut PendingWrites,
     machine: &StateMachine,
     response: &Response,
-    failure: DeliveryFailure,
+    failure: DeliveryFailure<'_>,
 ) {
     let Response::Applied(CommandResponse::Claimed(claimed)) = response else { return };
+    let view = machine.mvcc().view();
     for job in &claimed.jobs {
-        let reason = match failure {
-            DeliveryFailure::TooLarge => VALUE_TOO_LARGE,
-            DeliveryFailure::ValueLost if job.value.lacks_value() => VALUE_LOST,
-            DeliveryFailure::ValueLost => continue,
+        let command = match failure {
+            DeliveryFailure::TooLarge => job.failure(VALUE_TOO_LARGE.into(), &view),
+            DeliveryFailure::Unreadable { .. } if !job.value.lacks_value() => continue,
+            DeliveryFailure::Unreadable { lost }
+                if lost.contains(&job.value.record().position()) =>
+            {
+                job.failure(VALUE_LOST.into(), &view)
+            }
+            DeliveryFailure::Unreadable { .. } => job.postponement(cx.settings.election, &view),
         };
-        if let Some(command) = job.failure(reason.into(), &machine.mvcc().view()) {
+        if let Some(command) = command {
             writes.push_internal(cx, WriteOwner::Internal, Command::Job(command).encode());
         }
     }
@@ -162,7 +169,8 @@ impl<'a> WriteHandler<'a> {
     pub fn start_lease_clock(&mut self) {
         let Self { cx, machine, .. } = self;
         if cx.is_leader() && cx.is_open && machine.applied().1 == cx.role.term {
-            self.lease_clock.start(cx.role.term, &machine.tick_demand());
+            let demand = machine.tick_demand();
+            self.lease_clock.start(cx.now, cx.role.term, &demand, || machine.first_worker_expiry());
         }
     }
 

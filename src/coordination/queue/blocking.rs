@@ -8,26 +8,34 @@
 //! - The worker claims a job only for a thread that exists and is idle.
 //! - No two threads of a worker run the same job, or jobs with the same ordering key.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fmt::Display;
+use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use tracing::{Dispatch, Span, dispatcher};
 
 use super::job::Job;
 use super::{Queue, WorkerOptions};
+use crate::api::Store;
+use crate::api::retry::pause;
 use crate::base::application_code::contain_panic;
 use crate::base::log_limit::LogLimit;
 use crate::base::sync::channel::{self, Sender};
 use crate::base::sync::{Mutex, oneshot, thread};
-use crate::base::waker_set::WakerSet;
-use crate::coordination::role::{RoleLoop, panic_failure};
+use crate::base::waker_set::{WakerSet, WakerSlot};
+use crate::coordination::role::{RoleLoop, panic_failure, run_unless};
 use crate::error::{Error, Result};
 
 /// How long a job is postponed while an earlier closure of its series has not returned.
 const OVERLAP_DELAY: Duration = Duration::from_secs(1);
+
+/// How long a claimed job waits for a closure that has ended its own claim, but has not returned.
+const MAX_OVERLAP_WAIT: Duration = Duration::from_secs(10);
 
 impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     /// Runs a worker like [`work`](Self::work), for a plain closure that may block.
@@ -40,7 +48,8 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     /// steps. If the claim or the session is lost, the closure keeps its thread until it returns,
     /// and its result is discarded. Until then, this worker [postpones](Job::postpone) a retry of
     /// that job and the next job of its ordering key, a second at a time. *Another* worker runs
-    /// them.
+    /// them. If a closure has ended its claim itself, the next job of its key starts as soon as the
+    /// closure returns.
     ///
     /// After the [`grace`](RoleLoop::grace) period of a stop, or if it is dropped, the worker
     /// releases its jobs and ends without waiting for their closures. Each thread ends when its
@@ -71,11 +80,11 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     {
         let work = Arc::new(work);
         let threads = Arc::new(WorkThreads::default());
-        self.worker(Some(Arc::clone(&threads)), move || {
+        self.worker(Some(Arc::clone(&threads)), move |time_limit| {
             let thread = threads.reserve();
             let threads = Arc::clone(&threads);
             let work = Arc::clone(&work);
-            async move |job: Job<T>| threads.run(thread, job, work).await
+            async move |job: Job<T>| threads.run(thread, job, time_limit, work).await
         })
     }
 }
@@ -96,8 +105,9 @@ struct WorkThreadsState {
     started: usize,
     /// The channel to each idle thread.
     idle: Vec<Sender<ThreadTask>>,
-    /// The jobs whose closures have not returned.
-    running: BTreeSet<JobSeries>,
+    /// The jobs whose closures have not returned. The reference is dead if the worker no longer
+    /// awaits the closure, because its claim is lost.
+    running: BTreeMap<JobSeries, Weak<()>>,
 }
 
 /// Identifies the attempts that must not overlap.
@@ -135,23 +145,56 @@ impl WorkThreads {
         BusyThread { threads: Arc::downgrade(self), sender, series: None }
     }
 
+    /// Records that a closure of `series` runs. Returns false if an earlier one is in the way.
+    ///
+    /// Waits up to `max_wait` for an earlier closure that has ended its claim itself, because such
+    /// a closure is usually about to return.
+    async fn begin_series(
+        &self,
+        series: &JobSeries,
+        awaited: &Arc<()>,
+        store: &Store,
+        max_wait: Duration,
+    ) -> bool {
+        let try_begin = || match self.state.lock().running.entry(series.clone()) {
+            Entry::Vacant(entry) => {
+                entry.insert(Arc::downgrade(awaited));
+                Poll::Ready(true)
+            }
+            Entry::Occupied(earlier) if earlier.get().strong_count() == 0 => Poll::Ready(false),
+            Entry::Occupied(_) => Poll::Pending,
+        };
+        if let Poll::Ready(has_begun) = try_begin() {
+            return has_begun;
+        }
+        let mut waker = WakerSlot::new(&self.wakers);
+        let wait = poll_fn(|context| {
+            waker.set(context.waker());
+            try_begin()
+        });
+        run_unless(pause(store, max_wait), wait).await.unwrap_or(false)
+    }
+
     /// Runs `work` on a thread, in the current span.
     async fn run<T: ?Sized + Send + Sync + 'static, E: Display>(
         self: Arc<Self>,
         mut busy: BusyThread,
         job: Job<T>,
+        time_limit: Option<Duration>,
         work: Arc<impl Fn(Job<T>) -> Result<(), E> + Send + Sync + 'static>,
     ) -> Result<(), String> {
         let series = match job.ordering_key() {
             Some(key) => JobSeries::OrderingKey(key.to_vec()),
             None => JobSeries::Id(job.id().to_owned()),
         };
-        let would_overlap = !self.state.lock().running.insert(series.clone());
-        if would_overlap {
-            if self.overlap_log.allows(job.store().now()) {
-                tracing::warn!(job = job.id(), "a job waits for a closure that has lost its claim");
+        let awaited = Arc::new(());
+        // The wait is short, because the time limit would otherwise use up attempts that never ran.
+        let max_wait = time_limit.map_or(MAX_OVERLAP_WAIT, |limit| MAX_OVERLAP_WAIT.min(limit / 8));
+        let store = job.store().clone();
+        if !self.begin_series(&series, &awaited, &store, max_wait).await {
+            if self.overlap_log.allows(store.now()) {
+                tracing::warn!(job = job.id(), "a job waits for a closure whose claim has ended");
             }
-            // If the job waited here, its time limit would use up attempts that never ran.
             return job.postpone(OVERLAP_DELAY).await.map_err(|error| error.to_string());
         }
         busy.series = Some(series);

@@ -13,8 +13,11 @@ use crate::api::txn::check_handle;
 use crate::api::{EnqueueResponse, IntoBytes, Op, Store, Transaction};
 use crate::base::wall_clock::wall_time;
 use crate::error::{Error, Result};
-use crate::state_machine::queue::{JobChange, JobCommand, KeyCondition, KeyTerms, NewJob};
+use crate::state_machine::queue::{
+    JobChange, JobCommand, KeyCondition, KeyTerms, NewJob, SCHEDULED_PREFIX,
+};
 use crate::state_machine::reserved::ReservedKey;
+use crate::state_machine::txn::OpCommand;
 use crate::state_machine::{Command, CommandResponse};
 
 const DEFAULT_ID_WINDOW: Duration = Duration::from_secs(300);
@@ -43,6 +46,7 @@ impl<T: ?Sized> Queue<T> {
             ordering_key: None,
             coalesces: false,
             schedule_terms: None,
+            is_scheduled: false,
             has_start_time: false,
             outcome_ttl: None,
             metadata: JobMetadata::new(),
@@ -100,6 +104,8 @@ struct EnqueueMethod {
     coalesces: bool,
     /// The ordering key of a schedule's run. Only such a job can coalesce and have an id.
     schedule_terms: Option<Box<KeyTerms>>,
+    /// Whether the job is a run of a schedule.
+    is_scheduled: bool,
     /// Whether the delay was computed from a time, and so is right only for an enqueue now.
     has_start_time: bool,
     outcome_ttl: Option<Duration>,
@@ -117,8 +123,8 @@ impl Enqueue {
     /// An id stands for one piece of work. To run work again after each change of an object, use
     /// [`coalesce`](Self::coalesce): with an id, the later changes would be dropped as duplicates.
     ///
-    /// An id has 1 to 256 bytes, and does not begin with "~". By default the cluster generates an
-    /// id, which is never used again.
+    /// An id has 1 to 256 bytes, and does not begin with "~" or "schedule/". By default the cluster
+    /// generates an id, which is never used again.
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.call.method_mut().id = Some(id.into().into());
         self
@@ -134,7 +140,8 @@ impl Enqueue {
 
     /// Prevents workers from claiming the job before `delay` has passed.
     ///
-    /// The cluster measures the delay, and counts no time while it has no majority.
+    /// The cluster measures the delay, and counts no time while it has no majority. A delayed
+    /// job holds up the later jobs of its [ordering key](Self::ordering_key).
     pub fn delay(mut self, delay: Duration) -> Self {
         self.call.method_mut().job.delay = millis(delay);
         self
@@ -153,7 +160,8 @@ impl Enqueue {
     ///
     /// The first job of a key holds back the others until it is done, dead or cancelled, also
     /// during its delay and its backoff, and whatever their priorities. The next job then goes to
-    /// the end of the queue, so the keys take turns. A key has 1 to 256 bytes.
+    /// the end of the queue, so the keys take turns. A key has 1 to 256 bytes, and does not begin
+    /// with "schedule/".
     ///
     /// The work of a claim that was lost may still run when the next job starts. Its writes through
     /// [`Job::store`](super::Job::store) fail, and other systems can compare
@@ -239,6 +247,7 @@ impl Enqueue {
         let method = request.call.method_mut();
         method.metadata = metadata;
         method.schedule_terms = terms.map(Box::new);
+        method.is_scheduled = true;
         method.job = NewJob { priority, delay, max_len, ..NewJob::default() };
         request
     }
@@ -246,11 +255,12 @@ impl Enqueue {
     /// Converts this request to a schedule's job template. The queue must be in the scope of
     /// `store`.
     pub(in crate::coordination) fn to_template(&self, store: &Store) -> Result<JobTemplate> {
-        // Each run of the schedule is a transaction of `store`.
-        check_handle(self.call.store(), store)?;
         let method = self.call.method();
         method.check_repeatable()?;
-        let directory = method.command()?.queue;
+        let command = method.command()?;
+        let directory = command.queue.clone();
+        // Each run of the schedule is a transaction of `store`.
+        check_handle(self.call.store(), store, &OpCommand::Job(command))?;
         let queue = ReservedKey::parse(&directory).expect("`command` has checked it").name;
         if store.queue(&queue).directory()? != directory {
             return Err(Error::invalid("the queue is not in the scope of the schedules"));
@@ -285,6 +295,12 @@ impl EnqueueMethod {
             outcome_ttl: self.outcome_ttl.map(|ttl| ttl_millis("outcome", ttl)).transpose()?,
             ..self.job
         };
+        if job.has_scheduled_name() && !self.is_scheduled {
+            return Err(Error::invalid(format!(
+                "only a schedule can use an id or an ordering key that begins with \
+                 {SCHEDULED_PREFIX:?}: choose another name"
+            )));
+        }
         let command = JobCommand { queue, change: JobChange::Enqueue(job) };
         command.check()?;
         Ok(command)
@@ -303,6 +319,7 @@ impl EnqueueMethod {
             queue: _,
             value: _,
             schedule_terms: _,
+            is_scheduled: _,
             metadata: _,
             job: _,
         } = self;

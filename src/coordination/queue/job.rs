@@ -367,10 +367,22 @@ impl HeldClaim {
     }
 
     /// Ends the claim without waiting, unless this process has ended it already.
-    pub(super) fn end_in_background(&self, change: impl FnOnce() -> JobChange) {
+    fn end_in_background(&self, change: impl FnOnce() -> JobChange) {
         let had_ended = self.mark_ended();
         if !had_ended {
             self.store.write_in_background(Command::Job(self.command(change())));
+        }
+    }
+
+    /// Acknowledges the job without waiting, unless this process has ended the claim already.
+    ///
+    /// The ack has the fences of the worker's handle. If one of them is lost, the worker ends its
+    /// session, which releases the job.
+    pub(super) fn ack_in_background(&self) {
+        let had_ended = self.mark_ended();
+        if !had_ended {
+            let ack = JobChange::Ack { claim: self.to_ref(), result: Bytes::new() };
+            self.fence.store.write_fenced_in_background(Command::Job(self.command(ack)));
         }
     }
 
@@ -518,8 +530,9 @@ impl Ack {
     ///
     /// The operations therefore take effect exactly once, however often the job is delivered.
     ///
-    /// The id of this job stays in use, so an enqueue with that id is a duplicate. To run the job
-    /// again later, [`postpone`](Job::postpone) it instead.
+    /// The id of this job stays in use for its [window](super::Enqueue::id_window), so an enqueue
+    /// with that id is a duplicate unless the window is zero. To run the job again later,
+    /// [`postpone`](Job::postpone) it instead.
     pub fn then(mut self, ops: impl IntoOps) -> Self {
         self.call.txn = self.call.txn.then(ops);
         self

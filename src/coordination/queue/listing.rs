@@ -16,6 +16,9 @@ use crate::state_machine::queue::{JobKey, JobPart, JobRecord, JobState};
 const DEFAULT_LIMIT: usize = 100;
 const MAX_LIMIT: usize = 1000;
 
+/// Stands for a reason that no member can read, so that the job can still be listed.
+const LOST_REASON: &str = "the reason is unknown, because its stored text is corrupt";
+
 /// The numbers of the jobs of a queue at one revision, returned by [`Queue::counts`].
 ///
 /// ```no_run
@@ -130,7 +133,9 @@ impl<T: ?Sized> Queue<T> {
         let queue = self.untyped();
         let options = ListOptions { after: None, limit: DEFAULT_LIMIT };
         let call = LazyCall::new(options, move |ListOptions { after, limit }| {
-            queue.read(async move |reader| reader.list(state, after, limit).await)
+            queue.read(async move |reader| {
+                repeat_if_compacted(|| reader.list(state, after.as_deref(), limit)).await
+            })
         });
         ListJobs { call }
     }
@@ -142,10 +147,7 @@ impl<T: ?Sized> Queue<T> {
     /// The errors of [`Get`](crate::kv::Get).
     pub fn info(&self, id: impl Into<String>) -> Call<Option<JobInfo>> {
         let id = id.into();
-        self.read(async move |reader| {
-            let (record, revision) = reader.find_record(&id).await?;
-            Ok(reader.describe(Vec::from_iter(record), revision).await?.pop())
-        })
+        self.read(async move |reader| repeat_if_compacted(|| reader.info(&id)).await)
     }
 
     /// Returns the value of a job that is not done. The read is linearizable.
@@ -160,12 +162,8 @@ impl<T: ?Sized> Queue<T> {
         let id = id.into();
         let decode = self.decode;
         self.read(async move |reader| {
-            let (Some(record), revision) = reader.find_record(&id).await? else { return Ok(None) };
-            let key = JobKey { queue: &reader.queue, id: id.as_bytes() }.of(JobPart::Value);
-            let Some(stored) = reader.get_at(key, revision).await? else { return Ok(None) };
-            let metadata_bytes = JobRecord::of(&record).options.metadata_bytes;
-            let (_, value) = metadata::split(stored.value(), metadata_bytes)?;
-            decode(value).map(Some)
+            let value = repeat_if_compacted(|| reader.value(&id)).await?;
+            value.map(|value| decode(&value)).transpose()
         })
     }
 
@@ -179,6 +177,16 @@ impl<T: ?Sized> Queue<T> {
         Call::new(&self.store.unfenced(), async move |context| {
             steps(QueueReader { context, queue: queue? }).await
         })
+    }
+}
+
+/// Runs `read` again whenever a compaction has overtaken the revision of its first request.
+async fn repeat_if_compacted<R, F: Future<Output = Result<R>>>(read: impl Fn() -> F) -> Result<R> {
+    loop {
+        match read().await {
+            Err(error) if error.is_compacted() => {}
+            result => return result,
+        }
     }
 }
 
@@ -261,14 +269,37 @@ impl QueueReader {
         Ok((found, read.header.revision))
     }
 
+    async fn info(&self, id: &str) -> Result<Option<JobInfo>> {
+        let (record, revision) = self.find_record(id).await?;
+        Ok(self.describe(Vec::from_iter(record), revision).await?.pop())
+    }
+
+    /// Returns the value of a job, without its metadata.
+    async fn value(&self, id: &str) -> Result<Option<Bytes>> {
+        let (Some(record), revision) = self.find_record(id).await? else { return Ok(None) };
+        let key = JobKey { queue: &self.queue, id: id.as_bytes() }.of(JobPart::Value);
+        let Some(stored) = self.get_at(key, revision).await? else { return Ok(None) };
+        let metadata_bytes = JobRecord::of(&record).options.metadata_bytes;
+        let (_, value) = metadata::split(stored.value(), metadata_bytes)?;
+        Ok(Some(Bytes::copy_from_slice(value)))
+    }
+
+    /// Reads a key at `revision`. This also works after a compaction if the key has not changed.
     async fn get_at(&self, key: Bytes, revision: Revision) -> Result<Option<KeyValue>> {
-        Ok(self.context.run(self.context.store.get(key).at(revision).serializable()).await?.kv)
+        let get = || self.context.store.get(key.clone()).serializable();
+        match self.context.run(get().at(revision)).await {
+            Err(error) if error.is_compacted() => {
+                let newest = self.context.run(get()).await?.kv;
+                newest.filter(|kv| kv.mod_revision() <= revision).map(Some).ok_or(error)
+            }
+            read => Ok(read?.kv),
+        }
     }
 
     async fn list(
         &self,
         state: JobState,
-        after: Option<String>,
+        after: Option<&str>,
         limit: usize,
     ) -> Result<Vec<JobInfo>> {
         if !(1..=MAX_LIMIT).contains(&limit) {
@@ -309,8 +340,11 @@ impl QueueReader {
         let record = JobRecord::of(kv);
         let mut last_error = None;
         if record.attempts > 0 {
-            let found = self.get_at(record.error_key(job), revision).await?;
-            last_error = found.map(|kv| String::from_utf8_lossy(kv.value()).into_owned());
+            last_error = match self.get_at(record.error_key(job), revision).await {
+                Ok(found) => found.map(|kv| String::from_utf8_lossy(kv.value()).into_owned()),
+                Err(error) if error.is_corrupt() => Some(LOST_REASON.to_owned()),
+                Err(error) => return Err(error),
+            };
         }
         Ok(JobInfo {
             id: String::from_utf8_lossy(job.id).into_owned(),

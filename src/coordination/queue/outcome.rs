@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::Queue;
+use super::{Queue, change_jobs};
 use crate::api::call::Call;
-use crate::api::{EnqueueResponse, KeyValue, Op, Store, Txn, TxnResponse};
+use crate::api::{EnqueueResponse, KeyRange, KeyValue, Op, Store, Txn, TxnResponse};
 use crate::error::{Error, ErrorKind, Result};
-use crate::state_machine::queue::{JobEnding, JobKey, JobPart, OutcomeRecord};
+use crate::state_machine::queue::{
+    CLEARED_KEYS, JobChange, JobEnding, JobKey, JobPart, MAX_ID_BYTES, OutcomeRecord,
+};
 
 /// How a job has ended, returned by [`Queue::outcome`].
 ///
@@ -21,8 +23,8 @@ use crate::state_machine::queue::{JobEnding, JobKey, JobPart, OutcomeRecord};
 ///
 /// let job = jobs.enqueue("report 7").keep_outcome(Duration::from_secs(3600)).await?;
 /// match jobs.outcome(&job).timeout(Duration::from_secs(30)).await? {
-///     Outcome::Done(pdf) => println!("the report has {} bytes", pdf.len()),
-///     Outcome::Dead(error) => println!("the report has failed: {error}"),
+///     Outcome::Done { result, .. } => println!("the report has {} bytes", result.len()),
+///     Outcome::Dead { reason, .. } => println!("the report has failed: {reason}"),
 ///     other => println!("there is no report: {other:?}"),
 /// }
 /// # Ok(())
@@ -32,11 +34,19 @@ use crate::state_machine::queue::{JobEnding, JobKey, JobPart, OutcomeRecord};
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum Outcome {
-    /// The job is done, with the result of [`Job::ack_with`](super::Job::ack_with). After a plain
-    /// ack, the result is empty.
-    Done(#[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))] Bytes),
-    /// The job has become a dead letter, with this reason for its last failure.
-    Dead(String),
+    /// The job is done.
+    #[non_exhaustive]
+    Done {
+        /// The result of [`Job::ack_with`](super::Job::ack_with). It is empty after a plain ack.
+        #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
+        result: Bytes,
+    },
+    /// The job has become a dead letter.
+    #[non_exhaustive]
+    Dead {
+        /// The reason for its last failure.
+        reason: String,
+    },
     /// The job was [cancelled](Queue::cancel) before it was done or dead.
     Cancelled,
 }
@@ -44,6 +54,9 @@ pub enum Outcome {
 /// Names the outcome of one enqueue. Unlike the id of the job, it never names a later job.
 ///
 /// A receipt converts to text and back, so another request or process can ask for the outcome.
+///
+/// A receipt is no secret: it consists of the job's id and a revision, and is easy to guess. A
+/// service that accepts receipts from its users must check that the job belongs to the user.
 ///
 /// ```no_run
 /// # use quorate::queue::{EnqueueResponse, Queue};
@@ -91,7 +104,7 @@ impl<T: ?Sized> Queue<T> {
     /// # Errors
     ///
     /// - [`KeyNotFound`](ErrorKind::KeyNotFound) if the outcome has expired or was never
-    ///   kept, or if the queue was [cleared](Self::clear)
+    ///   kept, or if the [queue](Self::clear) or its [outcomes](Self::clear_outcomes) were cleared
     /// - [`Timeout`](ErrorKind::Timeout) after a [`timeout`](Call::timeout), which applies to the
     ///   whole wait
     /// - the errors of [`Get`](crate::kv::Get)
@@ -112,6 +125,43 @@ impl<T: ?Sized> Queue<T> {
         Call::new(&self.store, async move |context| {
             let reader = reader?;
             reader.decode(&context.run(reader.read()).await?)
+        })
+    }
+
+    /// Deletes the outcomes of all jobs that have ended, before they expire.
+    ///
+    /// This frees space in a full store. All jobs stay, and those that have not ended will still
+    /// have their outcomes.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Get`](crate::kv::Get) and [`Delete`](crate::kv::Delete). Some outcomes may
+    /// then be deleted already.
+    pub fn clear_outcomes(&self) -> Call<()> {
+        let queue = self.untyped();
+        Call::new(&self.store, async move |context| {
+            let directory = queue.directory()?;
+            let all = KeyRange::prefix(JobPart::Outcome.prefix(&queue.scoped_directory()?));
+            let end = all.end().expect("the range of the outcomes has an end");
+            // Leave half of a request to the name of the queue and to the fences.
+            let limit = context.store.limits().max_request_bytes / (4 * MAX_ID_BYTES);
+            let mut start = all.start().to_vec();
+            loop {
+                let read = context.store.range(&start[..]..end).limit(limit.clamp(1, CLEARED_KEYS));
+                let page = context.run(read).await?;
+                let ended = page.kvs.iter().filter(|kv| OutcomeRecord::of(kv).ending.is_some());
+                let receipt =
+                    |kv: &KeyValue| Bytes::copy_from_slice(&kv.key()[all.start().len()..]);
+                let receipts: Vec<_> = ended.map(receipt).collect();
+                let change = || JobChange::ClearOutcomes { receipts: receipts.clone() };
+                while !receipts.is_empty()
+                    && change_jobs(&context, directory.clone(), change()).await?
+                {}
+                match page.kvs.last().filter(|_| page.more) {
+                    Some(last) => start = [last.key(), b"\0"].concat(),
+                    None => return Ok(()),
+                }
+            }
         })
     }
 }
@@ -161,8 +211,10 @@ impl OutcomeReader {
         };
         let result = read.get(1)?.kv.as_ref().map_or(&[][..], KeyValue::value);
         Ok(OutcomeRecord::of(record).ending.map(|ending| match ending {
-            JobEnding::Done => Outcome::Done(Bytes::copy_from_slice(result)),
-            JobEnding::Dead => Outcome::Dead(String::from_utf8_lossy(result).into_owned()),
+            JobEnding::Done => Outcome::Done { result: Bytes::copy_from_slice(result) },
+            JobEnding::Dead => {
+                Outcome::Dead { reason: String::from_utf8_lossy(result).into_owned() }
+            }
             JobEnding::Cancelled => Outcome::Cancelled,
         }))
     }

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
@@ -22,7 +21,7 @@ use super::consumer::{Consumer, ReceivedBatch, ReceivedJob};
 use super::job::{HeldClaim, PendingEnd};
 use crate::api::retry::{Retry, pause};
 use crate::error::{Error, ErrorKind, Result};
-use crate::state_machine::queue::{ClaimRef, JobAck, JobChange, MAX_BATCH_JOBS, SMALL_CLAIM_BYTES};
+use crate::state_machine::queue::{ClaimRef, JobAck, MAX_BATCH_JOBS, SMALL_CLAIM_BYTES};
 
 /// The maximum number of commands in flight, besides a standing claim. Several keep the worker, the
 /// link and the disk busy at the same time. Many would let one worker take a whole backlog.
@@ -241,14 +240,6 @@ impl Drop for PendingAck {
         if claim.fence.session_ref.is_lost() {
             claim.log_loss();
         }
-        // An ack in the background would bypass the fence of the worker's handle.
-        if claim.fence.store.is_fenced() {
-            claim.release_in_background();
-        } else {
-            claim.end_in_background(|| JobChange::Ack {
-                claim: claim.to_ref(),
-                result: Bytes::new(),
-            });
-        }
+        claim.ack_in_background();
     }
 }

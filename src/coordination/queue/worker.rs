@@ -101,10 +101,10 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
         F: AsyncFn(Job<T>) -> Result<(), E> + Clone,
         E: Display,
     {
-        self.worker(None, move || work.clone())
+        self.worker(None, move |_| work.clone())
     }
 
-    /// Creates a worker. `new_work` returns the work for one job.
+    /// Creates a worker. `new_work` returns the work for one job, and receives its time limit.
     ///
     /// `W` is the error type of the caller's closure, which `new_work` may have converted.
     pub(super) fn worker<S, F, E, W>(
@@ -113,7 +113,7 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
         new_work: S,
     ) -> RoleLoop<impl Future<Output = Result<()>> + use<T, S, F, E, W>, WorkerOptions<W>>
     where
-        S: Fn() -> F + Clone,
+        S: Fn(Option<Duration>) -> F + Clone,
         F: AsyncFnOnce(Job<T>) -> Result<(), E>,
         E: Display,
     {
@@ -188,7 +188,7 @@ struct Worker<T: ?Sized> {
 impl<T: ?Sized> Worker<T> {
     async fn serve<F: AsyncFnOnce(Job<T>) -> Result<(), E>, E: Display>(
         self,
-        new_work: impl Fn() -> F,
+        new_work: impl Fn(Option<Duration>) -> F,
     ) -> Result<()> {
         let Self { queue, tenure, failure_log, .. } = &self;
         let WorkerSettings { concurrency, claims } = self.settings;
@@ -210,7 +210,7 @@ impl<T: ?Sized> Worker<T> {
             let _ = future::join3(registration, summaries, self.start_threads()).await;
             future::pending().await
         };
-        let jobs = self.run_jobs(&consumer, new_work);
+        let jobs = self.run_jobs(&consumer, || new_work(claims.time_limit));
         let run = async { future::select(pin!(upkeep), pin!(jobs)).await.factor_first().0 };
         run_fenced(&queue.store, run).await
     }

@@ -33,6 +33,8 @@ const MAX_MISSED_RUNS: u16 = 1000;
 /// - The pattern is invalid or never matches, or the zone is unknown.
 /// - The job has one of the options `id`, `id_window`, `ordering_key`, `coalesce`, `at` and
 ///   `keep_outcome`.
+/// - The job has a `delay`, although each run replaces the run that waits. A delay needs
+///   [`allow_overlap`](Self::allow_overlap) or [`MissedRuns::UpTo`].
 /// - The value has more than 64 KiB, or the queue belongs to another scope than the schedules.
 /// - The job was built from the handle of another node or client, or has a fence that the handle of
 ///   the schedules lacks.
@@ -173,6 +175,12 @@ fn check_limits(definition: &ScheduleDefinition) -> Result<()> {
     let ScheduleDefinition { timing, job, missed_runs, .. } = definition;
     if Timetable::new(timing)?.next_after(0).is_none() {
         return Err(Error::invalid(format!("{timing} is never due")));
+    }
+    if job.delay > 0 && definition.coalesces() && !definition.allows_overlap {
+        return Err(Error::invalid(
+            "a run replaces a waiting run, and would start before its own delay: remove delay, or \
+             use allow_overlap or MissedRuns::UpTo",
+        ));
     }
     if job.value.len() > MAX_VALUE_BYTES {
         return Err(Error::invalid(format!(

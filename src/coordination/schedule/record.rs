@@ -17,12 +17,10 @@ use crate::coordination::queue::{
     Enqueue, Job, JobTemplate, KeyCondition, KeyTerms, OrderingKeyBusy,
 };
 use crate::error::{Error, ErrorKind, Result};
+use crate::state_machine::queue::SCHEDULED_PREFIX;
 
 /// The maximum lateness that [`MissedRuns::Skip`] allows for a run, in milliseconds.
 const MAX_LATENESS: u64 = 60_000;
-
-/// The start of the id of each run, and of its ordering key.
-const JOB_ID_PREFIX: &str = "schedule/";
 
 /// A schedule's settings, as the program has declared them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,7 +138,7 @@ impl ScheduleRecord {
         self.last_job = Some(id.clone());
         let definition = &self.definition;
         let terms = (!definition.allows_overlap).then(|| KeyTerms {
-            key: format!("{JOB_ID_PREFIX}{name}").into(),
+            key: format!("{SCHEDULED_PREFIX}{name}").into(),
             coalesces: definition.coalesces(),
             condition,
         });
@@ -189,7 +187,7 @@ pub(super) enum RunWrite {
 }
 
 pub(super) fn job_id(name: &str, due: u64) -> String {
-    format!("{JOB_ID_PREFIX}{name}@{due}")
+    format!("{SCHEDULED_PREFIX}{name}@{due}")
 }
 
 /// Returns the id of a triggered job. The revision makes it unique, whatever the clock shows.
@@ -210,7 +208,7 @@ impl<T: ?Sized> Job<T> {
     /// # }
     /// ```
     pub fn due_time(&self) -> Option<SystemTime> {
-        let (_, time) = self.id().strip_prefix(JOB_ID_PREFIX)?.rsplit_once('@')?;
+        let (_, time) = self.id().strip_prefix(SCHEDULED_PREFIX)?.rsplit_once('@')?;
         time.split('+').next()?.parse().ok().filter(|time| *time <= MAX_TIME).map(to_system_time)
     }
 }

@@ -410,6 +410,7 @@ fn an_invalid_schedule_is_refused() {
         (with_job(bench.job().id_window(second)), "id window"),
         (with_job(bench.job().ordering_key("k")), "remove ordering_key"),
         (with_job(bench.job().coalesce()), "and coalesce"),
+        (with_job(bench.job().delay(second)), "remove delay"),
         (with_job(bench.job().at(to_system_time(0))), "replace at"),
         (with_job(bench.job().keep_outcome(second)), "remove keep_outcome"),
         (with_job(queue.enqueue(vec![0; 65_537])), "limit 65536"),

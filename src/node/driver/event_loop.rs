@@ -654,6 +654,14 @@ impl Responses {
         }
     }
 
+    /// Returns whether a request fails because no member has one of its values.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn has_corruption(&self) -> bool {
+        let is_corrupt =
+            |response: &Response| matches!(response, Response::Failed(error) if error.is_corrupt());
+        self.responses.iter().any(|(_, response)| is_corrupt(response))
+    }
+
     /// Drops all requests without a response, as if the process had been killed.
     #[cfg(any(test, feature = "internals"))]
     pub fn drop_silently(self) {

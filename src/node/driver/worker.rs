@@ -6,6 +6,7 @@ use super::directory::{create_member, first_state};
 use super::disk_io::{
     AMPLE_MARGINS, SharedWal, Staging, snapshot_file, snapshot_head, snapshot_sections,
 };
+use crate::cluster::envelope::FetchedRecords;
 use crate::cluster::envelope::MAX_FETCHED_RECORDS;
 use crate::cluster::io::{Input, Output, RecordsRead, ReplicaInput, SnapshotFile, SnapshotInput};
 use crate::cluster::members::{MemberInput, MemberPlan};
@@ -410,6 +411,7 @@ fn read_records(read: RecordsRead) -> Input {
     let RecordsRead { to, request, positions, files, reader, max_bytes } = read;
     let positions: Vec<_> = positions.iter().collect();
     let records = encode_records(files.as_deref(), &reader, &positions, max_bytes);
+    let records = records.map(|(items, is_final)| FetchedRecords { items, is_final });
     SnapshotInput::RecordsRead { to, request, records }.into()
 }
 

@@ -241,7 +241,7 @@ fn a_cut_has_a_direction_and_isolation_has_both() {
 #[test]
 fn drops_and_repeats_follow_their_counts() {
     let nodes = TestNetwork::new();
-    let every = LinkFaults { drop_every: 3, duplicate_every: 2, ..LinkFaults::default() };
+    let every = LinkFaults::default().drop_every(3).duplicate_every(2);
     nodes.network.set_faults(A, B, every);
     nodes.send(A, B, &["1", "2", "3", "4", "5", "6"]);
     // Envelopes 3 and 6 are dropped. Every second one of the others is duplicated.

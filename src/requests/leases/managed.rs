@@ -29,7 +29,7 @@ use crate::base::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::base::time::Instant;
 use crate::base::waker_set::WakerSet;
 use crate::error::{Error, ErrorKind, Result};
-use crate::state_machine::{Command, CommandResponse, LeaseKeys};
+use crate::state_machine::{Command, CommandResponse, KeyIdentity, LeaseKeys, Restriction};
 
 #[cfg(test)]
 mod tests;
@@ -183,6 +183,20 @@ pub struct PendingDeletion {
     /// Whether the key is known to exist. If false, a write that is still in progress may create
     /// the key, and the deletion must not be applied before that write.
     pub key_exists: bool,
+    /// The command has no effect unless these keys still exist.
+    pub fences: Vec<KeyIdentity>,
+}
+
+impl PendingDeletion {
+    /// Creates a deletion without fences.
+    pub fn new(command: Command, key_exists: bool) -> Self {
+        Self { command, key_exists, fences: Vec::new() }
+    }
+
+    pub fn encode(&self) -> BytesMut {
+        let restriction = Restriction { fences: self.fences.clone(), ..Restriction::default() };
+        self.command.encode_with(&restriction)
+    }
 }
 
 /// Returns the error for sessions of a backend that is closing.
@@ -227,7 +241,7 @@ impl LeaseReleases {
 
     /// Makes the agent delete a key, at its next tick or later.
     pub fn delete_later(&self, pending: PendingDeletion) {
-        let encoded = pending.command.encode().freeze();
+        let encoded = pending.encode().freeze();
         let bytes = encoded.len();
         let mut deletions = self.deletions.lock();
         if deletions.insert(encoded, pending).is_none() {
@@ -432,7 +446,7 @@ impl ManagedLease {
     /// Makes the agent revoke an [ended](ManagedLease::end) lease, and retry until that commits.
     pub fn revoke_later(&self) {
         let command = self.id.revocation();
-        self.releases.delete_later(PendingDeletion { command, key_exists: true });
+        self.releases.delete_later(PendingDeletion::new(command, true));
     }
 }
 

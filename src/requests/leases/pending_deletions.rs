@@ -82,7 +82,7 @@ impl PendingDeletions {
     /// `next_sequence` is the sequence number of the next write.
     pub fn add_reported(&mut self, next_sequence: u64) {
         for pending in self.releases.take_deletions() {
-            let deletion = pending.command.encode().freeze();
+            let deletion = pending.encode().freeze();
             if self.known.insert(deletion.clone()) {
                 let min_oldest_sequence = if pending.key_exists { 0 } else { next_sequence };
                 self.waiting.insert((min_oldest_sequence, deletion));

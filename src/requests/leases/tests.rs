@@ -139,7 +139,7 @@ impl Deletions {
 
     fn report(&self, key: &str, since: u64, key_exists: bool) {
         let command = deletion(key, since);
-        self.holder.releases.delete_later(PendingDeletion { command, key_exists });
+        self.holder.releases.delete_later(PendingDeletion::new(command, key_exists));
     }
 
     /// Reports deletions of existing keys, and returns all that may be proposed now.

@@ -136,6 +136,7 @@ fn queue_samples() -> Vec<Command> {
         JobChange::Cancel { id: id.clone() },
         JobChange::Retry { id: id.clone() },
         JobChange::Clear,
+        JobChange::ClearOutcomes { receipts: vec![id.clone()] },
         JobChange::SetPaused(true),
         JobChange::Register {
             lease,

@@ -507,3 +507,19 @@ fn implicit_leases_leave_room_for_the_sessions_of_their_owner() {
     grant(&mut leases);
     leases.check_implicit_room(b"other").unwrap();
 }
+
+/// ALM-14
+#[test]
+fn an_owner_is_reported_before_its_puts_with_a_ttl_fail() {
+    let mut table = LeaseTable::default();
+    let scope = vec![b's'; 100_000];
+    let mut last = 0;
+    while table.large_owners().count() == 0 {
+        last += 1;
+        table.grant(LeaseId::new(last), Index::new(last), 9, &scope, b"app", Term::new(1)).unwrap();
+    }
+    assert_eq!(Vec::from_iter(table.large_owners()), [(Bytes::from("app"), 75)]);
+    assert!(table.check_implicit_room(b"app").is_ok());
+    table.remove_without_keys(LeaseId::new(last));
+    assert_eq!(table.large_owners().count(), 0);
+}

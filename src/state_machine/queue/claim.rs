@@ -12,6 +12,8 @@
 //! with a spent tag is rejected. It therefore runs at most once, whichever members have it, and
 //! never after its worker has given it up.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::record::{JobKey, JobPart, JobRecord, JobState, RetryPolicy};
@@ -225,10 +227,31 @@ impl ClaimResponse {
 impl ClaimedJob {
     /// Returns the command with which a member fails a job that it cannot pass to its consumer.
     pub fn failure(&self, reason: Bytes, view: &MvccView<'_>) -> Option<JobCommand> {
+        self.end_claim(view, |claim, _| JobChange::Fail { claim, reason, is_permanent: false })
+    }
+
+    /// Like [`failure`](Self::failure), without an attempt.
+    ///
+    /// The job waits for as long as after a failure, but at least for `min_delay`.
+    pub fn postponement(&self, min_delay: Duration, view: &MvccView<'_>) -> Option<JobCommand> {
+        self.end_claim(view, |claim, record| {
+            let failed = JobRecord { attempts: record.attempts.saturating_add(1), ..record };
+            let backoff = failed.claim.unwrap_or_default().policy.backoff(&failed);
+            let min_delay = u64::try_from(min_delay.as_millis()).unwrap_or(u64::MAX);
+            JobChange::Release { claim, delay: backoff.max(min_delay) }
+        })
+    }
+
+    fn end_claim(
+        &self,
+        view: &MvccView<'_>,
+        change: impl FnOnce(ClaimRef, JobRecord) -> JobChange,
+    ) -> Option<JobCommand> {
         let (job, _) = JobKey::parse(self.value.key())?;
-        let lease = view.get(&job.of(JobPart::State(JobState::Claimed)))?.lease();
-        let claim = ClaimRef { id: Bytes::copy_from_slice(job.id), token: self.token, lease };
-        let change = JobChange::Fail { claim, reason, is_permanent: false };
+        let stored = view.get(&job.of(JobPart::State(JobState::Claimed)))?;
+        let id = Bytes::copy_from_slice(job.id);
+        let claim = ClaimRef { id, token: self.token, lease: stored.lease() };
+        let change = change(claim, JobRecord::of(&stored));
         Some(JobCommand { queue: Bytes::copy_from_slice(job.queue), change })
     }
 }

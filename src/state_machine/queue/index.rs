@@ -187,6 +187,9 @@ impl JobIndex {
         let queue = self.queues.get_mut(job.queue).expect("the record is in the index");
         queue.counts.remove(state, stored.record);
         self.totals.remove(state, stored.record);
+        if state == JobState::Claimed {
+            self.unclaimed.forget(job.queue);
+        }
         if state == JobState::Dead && queue.counts.of(state) == 0 {
             self.with_dead_letters.remove(job.queue);
         }
@@ -267,6 +270,15 @@ impl JobIndex {
     /// Returns the earliest deadline, and the key of its record.
     pub(in crate::state_machine) fn first_deadline(&self) -> Option<(u64, &[u8])> {
         self.deadlines.first().map(|((deadline, _), key)| (*deadline, &**key))
+    }
+
+    /// Returns each lease that holds a claim, without visiting all claims.
+    pub(in crate::state_machine) fn claim_leases(&self) -> impl Iterator<Item = LeaseId> {
+        let lease_of = |(claim, _): (&ClaimOrder, _)| claim.lease;
+        std::iter::successors(self.claims.last_key_value().map(lease_of), move |lease| {
+            let first = ClaimOrder { lease: *lease, tag: 0, written_at: Position::default() };
+            self.claims.range(..first).next_back().map(lease_of)
+        })
     }
 
     /// Returns the key of a claim record that was created by the request with `lease` and `tag`.

@@ -46,9 +46,7 @@ pub use self::claim::{
     ClaimCommand, ClaimResponse, ClaimedJob, JobAck, MAX_BATCH_BYTES, MAX_BATCH_JOBS,
     SMALL_CLAIM_BYTES,
 };
-pub use self::index::JobIndex;
-#[cfg(feature = "metrics")]
-pub use self::index::QueueCounts;
+pub use self::index::{JobIndex, QueueCounts};
 pub use self::record::{
     JobEnding, JobKey, JobPart, JobRecord, JobState, OutcomeRecord, RetryPolicy, WorkerRecord,
     receipt,
@@ -83,6 +81,10 @@ pub const SHORT_REASON_BYTES: usize = 128;
 
 /// The first character of generated ids. No other id starts with it.
 const GENERATED_ID_PREFIX: u8 = b'~';
+
+/// The start of the id of each run of a schedule, and of its ordering key. Any other job with such
+/// a name could hold up the schedule.
+pub const SCHEDULED_PREFIX: &str = "schedule/";
 
 /// The maximum number of keys that one [`JobChange::Clear`] visits. For each of them, it removes
 /// all keys of that job.
@@ -120,6 +122,8 @@ pub enum JobChange {
     Retry { id: Bytes },
     /// Deletes some of the jobs: see [`CLEARED_KEYS`].
     Clear,
+    /// Deletes the outcomes with these receipts whose jobs have ended, as far as one entry can.
+    ClearOutcomes { receipts: Vec<Bytes> },
     /// Stops or allows new claims.
     SetPaused(bool),
     /// Shows a worker to operators until its lease ends. Does nothing if the lease has ended.
@@ -215,6 +219,7 @@ impl_encode!(enum JobChange {
     9: Clear,
     10: SetPaused(is_paused),
     11: Register { lease, worker },
+    12: ClearOutcomes { receipts },
 });
 impl_encode!(struct NewJob {
     id, value, metadata_bytes, priority, delay, id_window, max_len, ordering, outcome_ttl
@@ -237,6 +242,10 @@ impl JobCommand {
             JobChange::Fail { reason, .. } => check_len("reason", reason, MAX_REASON_BYTES),
             JobChange::Extend { time_limit, .. } => check_span("time limit", *time_limit),
             JobChange::Release { delay, .. } => check_span("delay", *delay),
+            JobChange::ClearOutcomes { receipts } if receipts.len() > CLEARED_KEYS => {
+                let count = receipts.len();
+                Err(Error::invalid(format!("too many outcomes: {count} (limit {CLEARED_KEYS})")))
+            }
             JobChange::Register { lease, .. } if lease.get() == 0 => {
                 Err(Error::invalid("a worker needs a lease"))
             }
@@ -306,6 +315,12 @@ impl NewJob {
             ));
         }
         check_span("delay", self.delay)
+    }
+
+    /// Returns whether the id or the ordering key is one that only a schedule may use.
+    pub fn has_scheduled_name(&self) -> bool {
+        let key = self.ordering.as_ref().map(|terms| &terms.key);
+        key.into_iter().chain([&self.id]).any(|name| name.starts_with(SCHEDULED_PREFIX.as_bytes()))
     }
 
     fn coalesces(&self) -> bool {

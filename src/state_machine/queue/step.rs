@@ -67,6 +67,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
             JobChange::Cancel { id } => self.cancel(JobKey { queue, id }),
             JobChange::Retry { id } => self.retry(JobKey { queue, id }),
             JobChange::Clear => self.clear(queue),
+            JobChange::ClearOutcomes { receipts } => self.clear_outcomes(queue, receipts),
             JobChange::SetPaused(is_paused) => self.set_paused(queue, *is_paused),
             JobChange::Register { lease, worker } => self.register(queue, *lease, *worker),
             JobChange::Unclaim { lease, tag } => self.unclaim(queue, *lease, *tag),
@@ -299,6 +300,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
 
     fn ack(&mut self, job: JobKey<'_>, record: JobRecord, result: &[u8]) {
         self.index.attempts.record(self.now, job, &record, AttemptResult::Done);
+        self.index.record_duration(job.queue, self.now.saturating_sub(record.since));
         self.delete_data(job, &record);
         self.put_outcome(job, &record, Some(JobEnding::Done), result);
         self.pass_turn(job.queue, &record);
@@ -433,6 +435,23 @@ impl<'s, 'a> JobStep<'s, 'a> {
             }
         }
         cleared > 0
+    }
+
+    /// Deletes the outcomes of jobs that have ended. Returns false if there is none.
+    fn clear_outcomes(&mut self, queue: &[u8], receipts: &[Bytes]) -> bool {
+        let mut has_changed = false;
+        for receipt in receipts {
+            if has_changed && self.step.is_full() {
+                break;
+            }
+            let key = JobKey { queue, id: receipt }.buffered(JobPart::Outcome);
+            let stored = self.step.view().get(&key);
+            if stored.is_some_and(|kv| OutcomeRecord::of(&kv).ending.is_some()) {
+                self.clear_key(&key);
+                has_changed = true;
+            }
+        }
+        has_changed
     }
 
     /// Deletes a key, and the other keys of its job or its outcome.

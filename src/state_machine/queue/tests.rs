@@ -495,3 +495,28 @@ fn replacements_do_not_hide_that_no_worker_takes_a_job() {
     let all = crate::mvcc::RangeSet::of(&KeyRange::all());
     assert_eq!(tester.0.jobs().unclaimed_queues(&all).count(), 1);
 }
+
+/// ALM-12
+#[test]
+fn a_queue_is_stuck_only_if_its_claim_is_unlimited_and_unusually_old() {
+    const MINUTE: u64 = 60_000;
+    let all = crate::mvcc::RangeSet::of(&KeyRange::all());
+    for (time_limit, slowest, alarm_after) in
+        [(0, 0, Some(5)), (0, 2 * MINUTE, Some(8)), (99 * MINUTE, 0, None)]
+    {
+        let mut tester = QueueTester::new(100);
+        for id in ["a", "b"] {
+            tester.apply(&Command::Job(job(new_job(id, 0))));
+        }
+        tester.apply(&claim_command(time_limit));
+        let jobs = tester.0.jobs_mut();
+        jobs.record_duration(&directory("", "q"), slowest);
+        let has_alarm = |minutes: &u64| {
+            jobs.find_unclaimed(minutes * MINUTE);
+            jobs.unclaimed_queues(&all).count() == 1
+        };
+        assert_eq!((0..20).find(has_alarm), alarm_after);
+        tester.apply(&Command::Job(job(JobChange::Cancel { id: "a".into() })));
+        assert_eq!(tester.0.jobs().unclaimed_queues(&all).count(), 0);
+    }
+}

@@ -1,6 +1,6 @@
 //! One history file: where its blocks are, how they are read, and which of them are damaged.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::base::codec::ByteReader;
 use crate::base::ids::Revision;
 use crate::base::vfs::VfsFile;
 use crate::error::{Error, Result};
-use crate::mvcc::{FileDamage, Position, Record};
+use crate::mvcc::{FileDamage, Position, Record, combine_reads};
 
 /// Two blocks are fetched with a single read if at most this many bytes are between them.
 const MAX_GAP_BYTES: u64 = 8 << 10;
@@ -55,8 +55,11 @@ pub(super) struct HistoryFile {
 
 #[derive(Default)]
 struct KnownDamage {
-    /// The offsets of the blocks and stubs that could not be read.
-    offsets: BTreeSet<u64>,
+    /// The offsets of the blocks and stubs that could not be read, each with the number of its
+    /// latest failure.
+    offsets: BTreeMap<u64, u64>,
+    /// The number of failures so far.
+    failures: u64,
     /// The indexes of the blocks that failed to be read since the last `take_damage`.
     unreported: BTreeSet<usize>,
     /// The message of the first newly found damage since the last `take_damage`.
@@ -65,9 +68,27 @@ struct KnownDamage {
 
 impl KnownDamage {
     fn add(&mut self, offset: u64, error: &Error) {
-        if self.offsets.insert(offset) {
+        if self.mark(offset) {
             self.new.get_or_insert_with(|| error.to_string());
         }
+    }
+
+    /// Marks an offset as damaged. Returns whether the mark is new.
+    fn mark(&mut self, offset: u64) -> bool {
+        self.failures += 1;
+        self.offsets.insert(offset, self.failures).is_none()
+    }
+
+    /// Removes the mark of an offset that a read has found intact. Returns whether it has done so.
+    ///
+    /// `failures` is the count from before that read. A later failure has seen newer bytes, so its
+    /// mark stays. Otherwise the restored value would be evicted again.
+    fn clear(&mut self, offset: u64, failures: u64) -> bool {
+        let is_older = self.offsets.get(&offset).is_some_and(|failure| *failure <= failures);
+        if is_older {
+            self.offsets.remove(&offset);
+        }
+        is_older
     }
 }
 
@@ -115,7 +136,7 @@ impl HistoryFile {
     /// Visits the records at `positions`, which must be in ascending order. Skips the positions
     /// that are not in the file.
     ///
-    /// If a block is damaged, this records the damage and continues. It returns the first error.
+    /// If a block is damaged, this records the damage and continues. It returns an error at the end.
     pub(super) fn read(
         &self,
         handle: Result<Arc<dyn VfsFile>>,
@@ -136,7 +157,7 @@ impl HistoryFile {
             let checked = bytes.as_deref().map_err(Error::clone);
             let checked = checked.and_then(|bytes| self.check_block(bytes, block));
             let is_intact = checked.is_ok();
-            result = result.and(checked);
+            result = combine_reads(result, checked);
             for item in frame_items(bytes.unwrap_or_default()) {
                 let position = Record::encoded_position(item);
                 let found = position
@@ -184,6 +205,7 @@ impl HistoryFile {
         let GroupSpan { blocks, stubs } = &self.groups[group];
         let first_at =
             |offset| self.blocks.partition_point(|block| u64::from(block.offset) < offset);
+        let failures = self.damage.lock().failures;
         let file = match self.claim.open_direct() {
             Ok(file) => file,
             Err(error) => {
@@ -199,16 +221,20 @@ impl HistoryFile {
             if bytes.and_then(|bytes| self.check_block(bytes, block)).is_ok() {
                 // The block is intact, so any earlier read failure was temporary. Clear its damage
                 // mark.
-                self.damage.lock().offsets.remove(&span.start);
-            } else if self.is_intact_in_cache(block) {
+                self.damage.lock().clear(span.start, failures);
+                continue;
+            }
+            let failures = self.damage.lock().failures;
+            if self.is_intact_in_cache(block) {
                 // The block is damaged on the device, but intact in the page cache, so no value is
                 // lost yet. Mark the group's stubs as damaged instead of the block. The file then
                 // still counts as damaged, so the next snapshot rewrites it, and reads this block
                 // from the cache.
                 let mut damage = self.damage.lock();
-                damage.offsets.remove(&span.start);
-                damage.unreported.remove(&block);
-                damage.offsets.insert(stubs.start);
+                if damage.clear(span.start, failures) {
+                    damage.unreported.remove(&block);
+                    damage.mark(stubs.start);
+                }
             }
         }
 
@@ -285,7 +311,9 @@ impl HistoryFile {
         let damage = self.damage.lock();
         let offset = |block: usize| self.blocks[block].offset.into();
         !damage.offsets.is_empty()
-            && self.block_of(position).is_some_and(|block| damage.offsets.contains(&offset(block)))
+            && self
+                .block_of(position)
+                .is_some_and(|block| damage.offsets.contains_key(&offset(block)))
     }
 
     pub(super) fn file_bytes(&self) -> u64 {
@@ -301,7 +329,7 @@ impl HistoryFile {
         let damage = self.damage.lock();
         let block_at =
             |at: &u64| self.blocks.binary_search_by_key(at, |block| block.offset.into()).ok();
-        damage.offsets.iter().filter_map(block_at).map(|block| self.positions(block)).collect()
+        damage.offsets.keys().filter_map(block_at).map(|block| self.positions(block)).collect()
     }
 }
 
@@ -336,5 +364,23 @@ impl ReadWindow {
             self.bytes = read.inspect_err(|error| history.note(span.start, error))?;
         }
         Ok(&self.bytes[span_len(&(self.offset..span.start))..][..span_len(span)])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// DUR-28
+    #[test]
+    fn a_scrub_clears_only_the_marks_that_are_older_than_its_read() {
+        let mut damage = KnownDamage::default();
+        damage.mark(1);
+        damage.mark(2);
+        let before_read = damage.failures;
+        damage.mark(2);
+        damage.mark(3);
+        assert_eq!([1, 2, 3].map(|offset| damage.clear(offset, before_read)), [true, false, false]);
+        assert!(damage.offsets.keys().eq(&[2, 3]));
     }
 }

@@ -13,7 +13,9 @@ use super::file::{HistoryFile, RecordVisitor};
 use crate::base::codec::put_bytes;
 use crate::base::ids::Revision;
 use crate::error::{Error, Result};
-use crate::mvcc::{FileDamage, MvccReader, Position, ReadPattern, Record, ValueFiles};
+use crate::mvcc::{
+    FileDamage, MvccReader, Position, ReadPattern, Record, ValueFiles, combine_reads,
+};
 
 /// The history files of one snapshot.
 pub struct HistoryFiles {
@@ -83,7 +85,7 @@ impl HistoryFiles {
                 flow
             });
             first = end;
-            result = result.and(read);
+            result = combine_reads(result, read);
         }
         result
     }
@@ -108,13 +110,17 @@ impl HistoryFiles {
 ///
 /// The result always has the first item, and then as many items as fit into `max_bytes`. A record
 /// is taken from the files if possible, or else from memory, where it may be a stub. An item is
-/// empty if this member lacks the record. Returns `None` if the process has too many open files.
+/// empty if this member lacks the record.
+///
+/// Also returns whether this member will never have more of these values. Returns `None` if the
+/// process has too many open files.
 pub fn encode_records(
     files: Option<&dyn ValueFiles>,
     reader: &MvccReader,
     positions: &[Position],
     max_bytes: usize,
-) -> Option<Bytes> {
+) -> Option<(Bytes, bool)> {
+    let mut is_final = positions.last().is_none_or(|(main, _)| *main <= reader.revision());
     let mut out = BytesMut::new();
     let mut next = 0;
     // `next` is the index of the first entry of `positions` that is not encoded yet. `add(end,
@@ -148,13 +154,15 @@ pub fn encode_records(
             });
         // Give up only if resources are exhausted. The files have already recorded any other error
         // as damage.
-        if read.is_err_and(|error| error.is_exhausted()) {
-            return None;
+        match read {
+            Err(error) if error.is_exhausted() => return None,
+            Err(error) => is_final &= error.is_corrupt(),
+            Ok(()) => {}
         }
     }
     // Add the remaining records from memory, as far as they fit.
     let _ = add(positions.len(), None);
-    Some(out.freeze())
+    Some((out.freeze(), is_final))
 }
 
 impl ValueFiles for HistoryFiles {

@@ -135,7 +135,7 @@ impl SavedStore {
         for _ in 0..responses {
             let wanted: Vec<Position> = catch_up.wanted(50).iter().collect();
             let records =
-                encode_records(Some(&*self.files()), &self.mvcc.reader(), &wanted, 2000).unwrap();
+                encode_records(Some(&*self.files()), &self.mvcc.reader(), &wanted, 2000).unwrap().0;
             catch_up.add(&records).unwrap();
             let count = crate::base::codec::byte_strings(&records).count();
             if count == 0 {

@@ -61,6 +61,8 @@ pub(super) struct PlannedFaults {
     pub(super) syncs_until_failure: Option<u64>,
     /// The number of reads that succeed before one fails; `None` if none is to fail.
     pub(super) reads_until_failure: Option<u64>,
+    /// Whether all reads fail.
+    pub(super) is_unreadable: bool,
     /// The maximum total size of all files in bytes; `None` for no limit.
     pub(super) capacity: Option<u64>,
 }

@@ -48,7 +48,7 @@ impl VfsFile for OpenFile {
             let span = offset..offset.saturating_add(buf.len() as u64);
             let is_bad = state.file(self.slot)?.bad_byte.is_some_and(|at| span.contains(&at));
             let is_planned = count_down(&mut state.faults.reads_until_failure);
-            if is_planned || is_bad {
+            if is_planned || is_bad || state.faults.is_unreadable {
                 FaultEffect::Fails.result()?;
             }
             let bytes = state.files.get(self.slot).map_or(&[][..], |file| file.contents.bytes());

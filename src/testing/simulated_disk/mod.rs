@@ -209,6 +209,11 @@ impl MemoryDisk {
         self.state.lock().faults.reads_until_failure = Some(after);
     }
 
+    /// Makes all reads fail, or ends that fault.
+    pub fn set_unreadable(&self, is_unreadable: bool) {
+        self.state.lock().faults.is_unreadable = is_unreadable;
+    }
+
     /// Simulates the end of the process: no data is lost, and no further data becomes durable.
     pub fn kill(&self) {
         let mut state = self.state.lock();

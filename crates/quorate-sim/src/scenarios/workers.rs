@@ -429,3 +429,87 @@ fn the_stop_of_a_worker_does_not_overtake_its_acks() {
         assert!(counts.is_empty(), "{client:?}: {counts:?}");
     }
 }
+
+/// LSE-16: The outage is longer than the TTL, so the worker loses its session.
+#[test]
+fn a_worker_that_outlives_an_outage_spends_no_attempt() {
+    for seed in 0..12 {
+        for (client, survives) in [(None, true), (Some("worker"), true), (Some("worker"), false)] {
+            let scenario = Scenario::of(Builder::new(Seed::new(seed)));
+            let store = scenario.endpoint("a", client);
+            scenario.wait(store.queue("q").enqueue("").id("a")).unwrap();
+            scenario.start(store.queue("q").work(|_| pending::<Result<()>>()).max_attempts(1));
+            scenario.run(SECOND);
+            for member in ["b", "c"] {
+                scenario.cluster.crash(member).unwrap();
+            }
+            if !survives {
+                scenario.cluster.crash_client("worker").unwrap();
+            }
+            scenario.run(SECOND * 15);
+            for member in ["b", "c"] {
+                scenario.cluster.start(member).unwrap();
+            }
+            scenario.run(SECOND * 20);
+            let expected = if survives { (JobState::Claimed, 0) } else { (JobState::Dead, 1) };
+            assert_eq!(scenario.job_state("a"), expected, "seed {seed}, {client:?}");
+        }
+    }
+}
+
+/// JOB-8: The jobs finish during an outage that is longer than the request timeout.
+#[test]
+fn the_acks_of_a_fenced_worker_are_repeated_under_its_fence() {
+    for client in [None, Some("worker")] {
+        let builder =
+            Builder::new(Seed::new(7)).config(|config| config.request_timeout(SECOND * 2));
+        let scenario = Scenario::of(builder);
+        let store = scenario.endpoint("a", client);
+        let session = scenario.wait(store.session(HOUR)).unwrap();
+        let guard = scenario.wait(store.lock("l").acquire(&session)).unwrap();
+        scenario.add_jobs("a", 50);
+        let runs = Attempts::default();
+        let recorded = Arc::clone(&runs);
+        let clock = scenario.cluster.clock();
+        let worker = guard.store().queue("q").work(move |job: Job| {
+            recorded.lock().push(job.attempt());
+            let work = clock.sleep(SECOND * 2);
+            async move {
+                work.await;
+                Result::<()>::Ok(())
+            }
+        });
+        scenario.start(worker.concurrency(50).ttl(HOUR));
+        scenario.run(SECOND);
+        scenario.cluster.isolate("a").unwrap();
+        scenario.cluster.isolate("b").unwrap();
+        scenario.run(SECOND * 8);
+        scenario.cluster.heal();
+        scenario.run(SECOND * 20);
+        assert!(scenario.wait(store.queue("q").counts()).unwrap().is_empty());
+        assert_eq!(runs.lock().len(), 50, "{client:?}");
+    }
+}
+
+/// JOB-10
+#[test]
+fn a_list_outlasts_compactions() {
+    let scenario = Scenario::for_workers();
+    let store = scenario.store("a");
+    scenario.add_jobs("a", 3);
+    let worker = store.queue("q").work(|_| ready(Err::<(), _>("broken"))).max_attempts(1);
+    scenario.start(worker);
+    let queue = scenario.client("reader", "b").queue("q");
+    scenario.run(SECOND);
+    scenario.set_delay(MILLISECOND * 20);
+    scenario.cluster.spawn(async move {
+        loop {
+            let revision = store.put("k", "").await.unwrap().header.revision;
+            store.compact(revision).await.unwrap();
+        }
+    });
+    for _ in 0..20 {
+        let dead = scenario.wait(queue.list(JobState::Dead)).unwrap();
+        assert_eq!(Vec::from_iter(dead.into_iter().flat_map(|job| job.last_error)), ["broken"; 3]);
+    }
+}

@@ -303,10 +303,7 @@ impl ClusterScript {
         let sessions = self.sessions.lock();
         let open =
             sessions.iter().find(|open| open.number == opened_by).ok_or("no such session")?;
-        open.session
-            .managed_lease()
-            .releases
-            .delete_later(PendingDeletion { command, key_exists: true });
+        open.session.managed_lease().releases.delete_later(PendingDeletion::new(command, true));
         Ok(())
     }
 }

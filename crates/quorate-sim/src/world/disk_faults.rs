@@ -19,6 +19,9 @@ const MAX_FREE_BYTES: u64 = 64 << 10;
 
 const SECTOR_BYTES: usize = 512;
 
+/// After a failed read, a member cannot read its values for up to this many election timeouts.
+const MAX_UNREADABLE_ELECTIONS: u32 = 3;
+
 /// Slows, fails and damages disks.
 ///
 /// A method that begins a fault returns a description for the event log.
@@ -59,6 +62,9 @@ impl DiskFaultHandler<'_> {
             Fault::FailedRead => {
                 node.may_fail_reads = true;
                 node.disk.fail_read(disk_ops);
+                let longest = node.settings.election_timeout * MAX_UNREADABLE_ELECTIONS;
+                let span = self.cx.rng.duration(Duration::ZERO, longest);
+                node.unreadable_until = self.cx.after(span);
             }
             _ => {
                 let free_bytes = disk_ops * MAX_FREE_BYTES / MAX_OPS_BEFORE_FAILURE;

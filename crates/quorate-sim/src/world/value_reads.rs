@@ -9,7 +9,7 @@ use super::events::ProcessEvent;
 use super::fault_state::FaultState;
 use super::machines::Machines;
 use crate::coverage::RarePath;
-use quorate::internals::{Input, Output, ReplicaInput};
+use quorate::internals::{Input, Mvcc, Output, Position, ReplicaInput};
 
 /// The duration of a read from a healthy disk.
 const READ_LATENCY: Range<Duration> = Duration::from_micros(20)..Duration::from_micros(500);
@@ -56,6 +56,8 @@ impl ValueHandler<'_> {
             self.machines.schedule_at(self.cx, position, blocked_until, ProcessEvent::ValuesRead);
             return;
         }
+        let disk = node.disk.clone();
+        let is_unreadable = self.cx.now < node.unreadable_until;
         let Some(running) = node.running_mut() else { return };
         let reads = &mut running.queues.value_reads;
         if reads.is_empty() {
@@ -65,9 +67,12 @@ impl ValueHandler<'_> {
         let index = if self.cx.is_manual { 0 } else { self.cx.rng.position(reads.len()) };
         let read = reads.remove(index);
         let Output::ReadValues(read) = read else { unreachable!("the queue has only reads") };
-        let report = read.run();
-        let error = match &report {
-            Input::Replica(ReplicaInput::ValuesRead { result: Err(error), .. }) => {
+        disk.set_unreadable(is_unreadable);
+        let mut report = read.run();
+        disk.set_unreadable(false);
+        let error = match &mut report {
+            Input::Replica(ReplicaInput::ValuesRead { read, result: Err(error) }) => {
+                running.queues.unread_values.extend(read.missing());
                 Some(error.to_string())
             }
             _ => None,
@@ -83,5 +88,26 @@ impl ValueHandler<'_> {
             self.cx.coverage.hit(RarePath::ValuesRead);
         }
         self.machines.schedule_iteration(self.cx, position);
+    }
+
+    /// Checks a member that has just failed a call as corrupt (`DUR-29`). A job loses an attempt to
+    /// its value only together with such a call.
+    pub(super) fn check_loss(&mut self, position: usize) {
+        let node = &self.machines[position];
+        let Some(running) = node.running() else { return };
+        let listed = running.driver.core.machine().members();
+        let others = self.machines.iter().filter(|other| listed.get(other.member).is_some());
+        let stores: Vec<_> =
+            others.filter_map(|other| Some((other, other.core()?.machine().mvcc()))).collect();
+        let may_be_lost = |&(main, sub): &Position| {
+            let has_record =
+                |mvcc: &Mvcc| !mvcc.records_in(&((main, sub)..(main, sub + 1)), 1).is_empty();
+            let is_freed =
+                stores.iter().any(|(_, mvcc)| mvcc.revision() >= main && !has_record(mvcc));
+            is_freed || stores.iter().all(|(other, mvcc)| other.is_damaged || !has_record(mvcc))
+        };
+        if !running.queues.unread_values.iter().any(may_be_lost) {
+            self.cx.fail(format!("{} reports a value as lost that an intact disk has", node.name));
+        }
     }
 }

@@ -20,7 +20,7 @@ fn leader_clock() -> (LeaseTicker, TickDemand) {
     let mut clock = LeaseTicker::new(at(0), Duration::from_secs(1));
     assert_eq!(clock.next_due(&demand), None, "no leader yet");
     assert_eq!(clock.advance_for_batch(at(9), &demand, true), None, "no leader yet");
-    clock.start(term(), &demand);
+    clock.start(at(9), term(), &demand, || None);
     (clock, demand)
 }
 
@@ -66,4 +66,17 @@ fn a_tick_adds_at_most_twenty_election_timeouts() {
     assert_eq!(advance(&clock, 3_600_000), Some(20_000));
     clock.on_proposed(at(3_600_000), 20_000);
     assert_eq!(advance(&clock, 3_600_007), Some(7), "time above the maximum never counts");
+}
+
+/// LSE-16
+#[test]
+fn the_first_tick_leaves_a_worker_two_election_timeouts() {
+    let (_, demand) = leader_clock();
+    for (outage, until, advance) in
+        [(1500, 9000, 1500), (15_000, 9000, 6000), (15_000, 2500, 0), (15_000, 0, 0)]
+    {
+        let mut clock = LeaseTicker::new(at(0), Duration::from_secs(1));
+        clock.start(at(outage), term(), &demand, || Some(until));
+        assert_eq!(clock.advance_for_batch(at(outage), &demand, false), Some(advance));
+    }
 }

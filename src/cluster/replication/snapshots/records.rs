@@ -11,7 +11,7 @@ use super::Snapshots;
 use super::incoming::IncomingState;
 use crate::base::ids::NodeId;
 use crate::base::time::Instant;
-use crate::cluster::envelope::{EnvelopeBody, HEADER_BYTES};
+use crate::cluster::envelope::{EnvelopeBody, FetchedRecords, HEADER_BYTES};
 use crate::cluster::io::{Output, RecordsRead};
 use crate::cluster::replication::context::Context;
 use crate::mvcc::{Mvcc, PositionList};
@@ -101,7 +101,7 @@ impl Snapshots {
         cx: &mut Context,
         to: NodeId,
         request: u64,
-        records: Option<Bytes>,
+        records: Option<FetchedRecords>,
     ) {
         let was_pending = self.reading.remove(&(to, request));
         if was_pending && let Some(records) = records {

@@ -98,7 +98,7 @@ fn too_many_pending_deletions_reject_new_entries() {
     let add_pending_deletion = |key: usize| {
         let range = KeyRange::key(key.to_string());
         let command = Command::Delete(DeleteCommand { range, prev: false });
-        let pending_deletion = PendingDeletion { command, key_exists: true };
+        let pending_deletion = PendingDeletion::new(command, true);
         node.managed_leases()[0].releases.delete_later(pending_deletion);
     };
     for key in 1..MAX_PENDING_DELETIONS {

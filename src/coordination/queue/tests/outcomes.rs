@@ -27,13 +27,13 @@ fn only_the_end_of_a_job_is_its_outcome() {
     assert!(notify_and_poll(&node, &mut waiting).is_none());
     claim(&queue, &session).reject("last").wait().unwrap();
     let dead = notify_and_poll(&node, &mut waiting).unwrap().unwrap();
-    assert_eq!(dead, Outcome::Dead("last".into()));
+    assert_eq!(dead, Outcome::Dead { reason: "last".into() });
 
     queue.retry("a").wait().unwrap();
     node.tick(OUTCOME_TTL * 2);
     assert_eq!(outcome(&queue, &job), None);
     claim(&queue, &session).ack().wait().unwrap();
-    assert_eq!(outcome(&queue, &job), Some(Outcome::Done(Bytes::new())));
+    assert_eq!(outcome(&queue, &job), Some(Outcome::Done { result: Bytes::new() }));
 }
 
 /// JOB-19: in bullmq 6.9.0, a late waiter receives the result of the next job with the id.
@@ -52,7 +52,7 @@ fn an_outcome_belongs_to_one_enqueue_and_its_duplicates() {
     let second = acked.enqueue(0).unwrap();
     for (job, result) in [(&first, "1"), (&duplicate, "1"), (second, "2"), (&late, "2")] {
         let receipt = Receipt::new(Receipt::from(job).to_string());
-        assert_eq!(queue.outcome(receipt).wait().unwrap(), Outcome::Done(result.into()));
+        assert_eq!(queue.outcome(receipt).wait().unwrap(), Outcome::Done { result: result.into() });
     }
 }
 
@@ -81,7 +81,7 @@ fn a_cancellation_starts_no_job_and_ends_no_later_one() {
     let next = request(&queue).wait().unwrap();
     claim(&queue, &session).ack().wait().unwrap();
     assert_eq!(outcome(&queue, &delayed), Some(Outcome::Cancelled));
-    assert_eq!(outcome(&queue, &next), Some(Outcome::Done(Bytes::new())));
+    assert_eq!(outcome(&queue, &next), Some(Outcome::Done { result: Bytes::new() }));
 }
 
 /// JOB-19
@@ -110,4 +110,22 @@ fn no_call_waits_for_an_outcome_that_cannot_come() {
         ErrorKind::KeyNotFound
     );
     assert_eq!(all_keys(&queue.store), [""; 0]);
+}
+
+/// JOB-19
+#[test]
+fn outcomes_can_be_deleted_without_the_jobs() {
+    let (_node, queue, session) = open_queue();
+    let enqueue = || queue.enqueue("").keep_outcome(OUTCOME_TTL).wait().unwrap();
+    let jobs = Vec::from_iter((0..600).map(|_| enqueue()));
+    let (ended, waiting) = jobs.split_at(599);
+    for _ in ended {
+        claim(&queue, &session).ack_with("result").wait().unwrap();
+    }
+    queue.clear_outcomes().wait().unwrap();
+    for job in ended {
+        assert_eq!(queue.try_outcome(job).wait().unwrap_err().kind(), ErrorKind::KeyNotFound);
+    }
+    claim(&queue, &session).ack_with("last").wait().unwrap();
+    assert_eq!(outcome(&queue, &waiting[0]), Some(Outcome::Done { result: "last".into() }));
 }

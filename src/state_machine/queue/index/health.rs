@@ -15,6 +15,12 @@ use crate::state_machine::queue::record::{JobKey, JobOrder, JobPart, JobRecord, 
 /// How long a queue must have ready jobs and no claim for an alarm.
 const UNCLAIMED_MS: u64 = 60_000;
 
+/// How long the claims of a queue with ready jobs must stay unchanged for an alarm, at least.
+const STUCK_MS: u64 = 300_000;
+
+/// A claim is also not stuck before it has lasted this many times as long as the slowest job.
+const STUCK_FACTOR: u64 = 4;
+
 /// The number of queues that one call of [`JobIndex::find_unclaimed`] visits.
 const VISITED_QUEUES: usize = 1024;
 
@@ -30,6 +36,8 @@ pub struct QueueCounts {
     /// The ordering keys that have an unfinished job.
     pub ordering_keys: u64,
     pub workers: u64,
+    /// The claims that have a time limit.
+    limited_claims: u64,
 }
 
 impl QueueCounts {
@@ -46,6 +54,9 @@ impl QueueCounts {
         if state == JobState::Delayed && record.attempts > 0 {
             change(&mut self.retrying);
         }
+        if state == JobState::Claimed && record.until != 0 {
+            change(&mut self.limited_claims);
+        }
         // Exactly one unfinished job of each key is not blocked.
         if record.ordering_key().is_some() && state.is_unfinished() && state != JobState::Blocked {
             change(&mut self.ordering_keys);
@@ -57,7 +68,8 @@ impl QueueCounts {
     }
 }
 
-/// The queues that have claimable jobs, but no claim. This is local to a member.
+/// The queues that have claimable jobs, and in which no claim begins or ends. This is local to a
+/// member.
 ///
 /// A healthy queue is in that state for a moment before each job. So a periodic search adds the
 /// queues, and a transition only removes them.
@@ -65,8 +77,10 @@ impl QueueCounts {
 pub(super) struct UnclaimedQueues {
     /// When the search has first found each queue, by the lease clock.
     found_at: BTreeMap<Bytes, u64>,
-    /// The queues that were found at least [`UNCLAIMED_MS`] ago.
+    /// The queues that have been in that state for long enough to raise an alarm.
     overdue: BTreeSet<Bytes>,
+    /// The duration of the slowest successful attempt, for the queues in which it matters.
+    slowest: BTreeMap<Bytes, u64>,
     /// The directory at which the search continues.
     cursor: Bytes,
 }
@@ -79,23 +93,38 @@ impl UnclaimedQueues {
 }
 
 impl JobIndex {
+    /// Records the duration of a successful attempt, so that a slow queue does not count as stuck.
+    pub(in crate::state_machine::queue) fn record_duration(&mut self, queue: &[u8], millis: u64) {
+        if millis > STUCK_MS / STUCK_FACTOR {
+            let slowest = self.unclaimed.slowest.entry(Bytes::copy_from_slice(queue)).or_default();
+            *slowest = millis.max(*slowest);
+        }
+    }
+
     /// Continues the search for queues whose jobs no worker takes.
     pub fn find_unclaimed(&mut self, now: u64) {
-        let UnclaimedQueues { found_at, overdue, cursor } = &mut self.unclaimed;
+        let UnclaimedQueues { found_at, overdue, slowest, cursor } = &mut self.unclaimed;
+        slowest.retain(|directory, _| self.queues.contains_key(directory));
         let mut rest = self.queues.range(cursor.clone()..);
         for (directory, queue) in rest.by_ref().take(VISITED_QUEUES) {
-            if queue.is_paused || queue.ready.is_empty() || queue.counts.of(JobState::Claimed) > 0 {
+            // A claim with a time limit ends even if its work hangs.
+            if queue.is_paused || queue.ready.is_empty() || queue.counts.limited_claims > 0 {
                 continue;
             }
+            let patience = match (queue.counts.of(JobState::Claimed), slowest.get(directory)) {
+                (0, _) => UNCLAIMED_MS,
+                (_, None) => STUCK_MS,
+                (_, Some(millis)) => millis.saturating_mul(STUCK_FACTOR),
+            };
             let since = *found_at.entry(directory.clone()).or_insert(now);
-            if now.saturating_sub(since) >= UNCLAIMED_MS {
+            if now.saturating_sub(since) >= patience {
                 overdue.insert(directory.clone());
             }
         }
         *cursor = rest.next().map(|(directory, _)| directory.clone()).unwrap_or_default();
     }
 
-    /// Returns the readable queues that have had claimable jobs and no claim for a minute.
+    /// Returns the readable queues whose claimable jobs no worker has taken for too long.
     pub fn unclaimed_queues<'a>(
         &'a self,
         readable: &'a RangeSet,

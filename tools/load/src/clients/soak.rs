@@ -16,7 +16,7 @@ use serde_json::json;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use super::ClientBench;
-use super::generator::{ClientResult, connect_to_all, print_time, run_task};
+use super::generator::{ClientResult, LoadClient, connect_to_all, print_time, run_task};
 use super::servers::{ClientSettings, ServerCluster};
 use crate::cluster::cluster_dir;
 use crate::jobs::loads::job_runtime;
@@ -147,8 +147,8 @@ fn process_usage(name: &str, process: u32, begun: Instant) -> ResultRecord {
     record
 }
 
-async fn connect(settings: &ClientSettings) -> BoxResult<Store> {
-    Ok(quorate_tcp::connect(&settings.addresses, settings.tls()?).await?)
+async fn connect(settings: &ClientSettings) -> ClientResult<Store> {
+    <Store as LoadClient>::connect(&settings.addresses, settings.tls()?).await
 }
 
 /// Returns a name that has never been used, so that state which outlives its name accumulates.

@@ -276,7 +276,7 @@ impl OutcomeRead {
     ) -> CheckOutcome {
         let versions = &jobs.outcome_history(&self.receipt)[self.first_version..];
         let is_correct = match result {
-            Ok(actual) => versions.iter().flatten().any(|version| version.to_public() == *actual),
+            Ok(actual) => versions.iter().flatten().any(|version| version.matches(actual.as_ref())),
             Err(error) => error.kind() != ErrorKind::KeyNotFound || versions.contains(&None),
         };
         if is_correct {
@@ -287,12 +287,15 @@ impl OutcomeRead {
 }
 
 impl ReferenceOutcome {
-    fn to_public(&self) -> Option<Outcome> {
-        Some(match self.ending? {
-            JobEnding::Done => Outcome::Done(self.result.clone()),
-            JobEnding::Dead => Outcome::Dead(String::from_utf8_lossy(&self.result).into_owned()),
-            JobEnding::Cancelled => Outcome::Cancelled,
-        })
+    fn matches(&self, actual: Option<&Outcome>) -> bool {
+        match (self.ending, actual) {
+            (Some(JobEnding::Done), Some(Outcome::Done { result, .. })) => *result == self.result,
+            (Some(JobEnding::Dead), Some(Outcome::Dead { reason, .. })) => {
+                *reason == String::from_utf8_lossy(&self.result)
+            }
+            (Some(JobEnding::Cancelled), Some(Outcome::Cancelled)) | (None, None) => true,
+            _ => false,
+        }
     }
 }
 

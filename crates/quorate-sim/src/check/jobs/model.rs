@@ -334,6 +334,7 @@ impl ReferenceJobs {
             }
             JobChange::Retry { id } => self.retry(&JobName::new(queue, id), at),
             JobChange::Clear => self.clear(queue, handled, at),
+            JobChange::ClearOutcomes { receipts } => self.clear_outcomes(queue, receipts, handled),
             JobChange::SetPaused(true) => self.paused.insert(queue.clone()),
             JobChange::SetPaused(false) => self.resume(queue),
         };
@@ -496,6 +497,19 @@ impl ReferenceJobs {
         let has_changed = !jobs.is_empty() || !outcomes.is_empty();
         for name in outcomes {
             self.remove_outcome(name);
+        }
+        has_changed
+    }
+
+    /// Removes the named outcomes that have ended, as far as the state machine has got.
+    fn clear_outcomes(&mut self, queue: &[u8], receipts: &[Bytes], handled: &QueueChanges) -> bool {
+        let mut has_changed = false;
+        for name in receipts.iter().map(|receipt| JobName::new(queue, receipt)) {
+            let has_ended = self.outcomes.get(&name).is_some_and(|kept| kept.ending.is_some());
+            if has_ended && (!has_changed || handled.deleted_outcomes.contains(&name)) {
+                self.remove_outcome(name);
+                has_changed = true;
+            }
         }
         has_changed
     }

@@ -10,7 +10,7 @@ use quorate::{Compare, Config, ErrorKind, Op, Result, WriteOutcome};
 
 use super::{ELECTION, HEARTBEAT, MemberScenario, with_snapshots};
 use crate::coverage::RarePath;
-use crate::node::{HISTORY, OutputQueues, SimNode};
+use crate::node::{HISTORY, SimNode};
 use crate::rng::SimRng;
 use crate::world::stop::{InterruptedIo, PowerFailure};
 use crate::{Builder, Seed};
@@ -20,10 +20,6 @@ const VALUE_BYTES: usize = 2_000;
 
 fn on_disk(config: Config) -> Config {
     with_snapshots(config).value_memory_bytes(0)
-}
-
-fn queues(node: &mut SimNode) -> &mut OutputQueues {
-    &mut node.running_mut().unwrap().queues
 }
 
 fn value(letter: u8) -> Vec<u8> {
@@ -170,7 +166,7 @@ fn a_comparison_waits_for_the_repair_of_its_value() {
 /// a new file, which is then damaged too.
 #[test]
 fn a_read_waits_for_further_repairs_if_its_restored_value_is_damaged_again() {
-    for (damages, succeeds) in [(2, true), (3, true), (4, false)] {
+    for damages in 2..6 {
         let scenario = MemberScenario::with(3, on_disk);
         scenario.put_value("k", b'x');
         scenario.evict_all();
@@ -184,20 +180,86 @@ fn a_read_waits_for_further_repairs_if_its_restored_value_is_damaged_again() {
         });
 
         for repairs in 1..damages {
-            let has_read = |node: &mut SimNode| !queues(node).value_reads.is_empty();
+            let has_read = |node: &mut SimNode| !node.queues_mut().value_reads.is_empty();
             scenario.wait_until(|| scenario.count(RarePath::ValueRestored) == repairs);
             scenario.wait_until(|| scenario.with_machine("c", has_read).unwrap());
             let read =
-                scenario.with_machine("c", |node| queues(node).value_reads.remove(0)).unwrap();
+                scenario.with_machine("c", |node| node.queues_mut().value_reads.remove(0)).unwrap();
             scenario.evict_all();
             scenario.damage_value("c", b'x');
-            scenario.with_machine("c", |node| queues(node).execute(read)).unwrap().unwrap();
+            scenario.with_machine("c", |node| node.queues_mut().execute(read)).unwrap().unwrap();
         }
         scenario.wait_until(|| result.lock().is_some());
-        match result.lock().take().unwrap() {
-            Ok(got) => assert!(succeeds && *got.kv.unwrap().value() == value(b'x'), "{damages}"),
-            Err(error) => assert!(!succeeds && error.kind() == ErrorKind::Corrupt, "{error}"),
+        assert_eq!(*result.lock().take().unwrap().unwrap().kv.unwrap().value(), value(b'x'));
+    }
+}
+
+/// Returns three members of which only `b` has an intact copy of the value of "k".
+fn with_one_good_copy() -> MemberScenario {
+    let scenario = MemberScenario::with(3, on_disk);
+    scenario.lead("a");
+    scenario.put_value("k", b'x');
+    scenario.evict_all();
+    for name in ["a", "c"] {
+        scenario.damage_value(name, b'x');
+    }
+    scenario
+}
+
+/// DUR-29
+#[test]
+fn a_read_waits_for_the_member_with_the_good_copy() {
+    let scenario = with_one_good_copy();
+    let get = |timeout| scenario.store("c").unwrap().get("k").timeout(timeout);
+    scenario.pause("b", ELECTION * 8).unwrap();
+    let error = scenario.block_on(get(ELECTION * 4)).unwrap().unwrap_err();
+    assert!(error.kind() == ErrorKind::Timeout && !error.is_corrupt(), "{error}");
+    assert!(error.to_string().contains("\"k\""), "{error}");
+    let got = scenario.block_on(get(ELECTION * 20)).unwrap().unwrap();
+    assert_eq!(*got.kv.unwrap().value(), value(b'x'));
+}
+
+/// DUR-29: A member whose disk reports an error may still have the value.
+#[test]
+fn a_read_waits_for_a_member_that_cannot_read_its_copy_now() {
+    let scenario = with_one_good_copy();
+    let (path, at) = scenario.find_value("b", b'x').pop().unwrap();
+    scenario.disk("b").fail_byte(&path, at as u64).unwrap();
+    for name in ["b", "c"] {
+        scenario.with_machine(name, |node| node.may_fail_reads = true).unwrap();
+        assert!(!scenario.get_value(name, "k").unwrap_err().is_corrupt());
+    }
+    scenario.disk("b").clear_faults();
+    assert_eq!(scenario.get_value("c", "k").unwrap(), value(b'x'));
+}
+
+/// JOB-10
+#[test]
+fn a_job_whose_value_cannot_be_read_now_spends_no_attempt() {
+    for members in [1, 3] {
+        let scenario = MemberScenario::with(members, on_disk);
+        let queue = scenario.store("a").unwrap().queue("q");
+        for letter in b'a'..b'f' {
+            scenario.block_on(queue.enqueue(value(letter))).unwrap().unwrap();
         }
+        scenario.evict_all();
+        for name in scenario.names() {
+            scenario.with_machine(&name, |node| node.may_fail_reads = true).unwrap();
+            for (path, at) in (b'a'..b'f').flat_map(|letter| scenario.find_value(&name, letter)) {
+                scenario.disk(&name).fail_byte(&path, at as u64).unwrap();
+            }
+        }
+        let worker = queue.work(async |_| Ok::<_, String>(())).concurrency(2).max_attempts(1);
+        scenario.spawn(async move { worker.time_limit(ELECTION * 3).await.unwrap() });
+        scenario.advance(ELECTION * 12);
+        let counts = || scenario.block_on(queue.counts()).unwrap().unwrap();
+        assert!(!counts().is_empty() && counts().dead == 0, "{:?}", counts());
+
+        for name in scenario.names() {
+            scenario.disk(&name).clear_faults();
+        }
+        scenario.advance(ELECTION * 60);
+        assert_eq!((counts().len(), counts().dead), (0, 0));
     }
 }
 

@@ -317,7 +317,7 @@ async fn a_loop_iterates_over_a_range(via: Via) -> anyhow::Result<()> {
         seen.push(kv.value_str()?.parse()?);
     }
     for kv in store.typed::<u8>().range(..).await? {
-        seen.push(kv.value);
+        seen.push(kv?.value);
     }
     assert_eq!(seen, [1, 2, 1, 2]);
     Ok(())

@@ -259,8 +259,8 @@ async fn typed_reads_skip_reserved_keys(via: Via) -> anyhow::Result<()> {
     let page = |order, limit| sizes.range(..).order(order).limit(limit);
     let all = page(Order::Ascending, 2).await?;
     let last = page(Order::Descending, 1).await?;
-    assert_eq!((all.kvs[1].value, all.more, all.count), (3, false, 2));
-    assert_eq!((last.kvs[0].value, last.more, last.count), (3, true, 4));
+    assert_eq!((all.kvs[1].clone()?.value, all.more, all.count), (3, false, 2));
+    assert_eq!((last.kvs[0].clone()?.value, last.more, last.count), (3, true, 4));
     assert_eq!(sizes.range(..).count_only().await?.count, 2);
     assert_eq!(store.txn().then(sizes.range(..)).await?.range(0)?.kvs.len(), 2);
     let read = store.transact(async |tx| tx.typed::<u32>().range(..).await);

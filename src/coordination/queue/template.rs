@@ -19,7 +19,7 @@ pub(in crate::coordination) struct JobTemplate {
     pub(super) metadata: JobMetadata,
     pub(super) priority: i16,
     /// The delay before the job becomes ready, in milliseconds.
-    pub(super) delay: u64,
+    pub(in crate::coordination) delay: u64,
     pub(super) max_len: Option<u64>,
 }
 

@@ -510,6 +510,9 @@ fn a_list_outlasts_compactions() {
     });
     for _ in 0..20 {
         let dead = scenario.wait(queue.list(JobState::Dead)).unwrap();
-        assert_eq!(Vec::from_iter(dead.into_iter().flat_map(|job| job.last_error)), ["broken"; 3]);
+        assert_eq!(
+            Vec::from_iter(dead.into_iter().filter_map(|job| job.last_error)),
+            ["broken"; 3]
+        );
     }
 }

@@ -147,8 +147,9 @@ fn process_usage(name: &str, process: u32, begun: Instant) -> ResultRecord {
     record
 }
 
-async fn connect(settings: &ClientSettings) -> ClientResult<Store> {
-    <Store as LoadClient>::connect(&settings.addresses, settings.tls()?).await
+async fn connect(settings: &ClientSettings) -> BoxResult<Store> {
+    let connected = <Store as LoadClient>::connect(&settings.addresses, settings.tls()?).await;
+    connected.map_err(|error| error as _)
 }
 
 /// Returns a name that has never been used, so that state which outlives its name accumulates.

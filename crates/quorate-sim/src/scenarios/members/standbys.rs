@@ -599,6 +599,32 @@ fn a_running_member_keeps_its_route() {
     assert!(!scenario.run_until(ELECTION * 10, |_| routes() != before).unwrap());
 }
 
+/// MEM-39: neither copy receives a verdict, as if their connections were still being established.
+#[test]
+fn two_starting_copies_leave_the_transport_time_to_connect() {
+    let scenario = MemberScenario::new(3);
+    scenario.lead("a");
+    scenario.advance(ELECTION);
+    scenario.switch_off("c").unwrap();
+    for copy in ["copy", "other"] {
+        scenario.start_as_c(copy, scenario.copy_disk("c").unwrap());
+        for member in ["a", "b"] {
+            scenario.cut(member, copy).unwrap();
+        }
+    }
+    scenario.cut("copy", "other").unwrap();
+    scenario.cut("other", "copy").unwrap();
+    let routes =
+        || scenario.with_machine("a", |node| node.running().unwrap().queues.peers.clone()).unwrap();
+    let wait_for_change = || {
+        let before = routes();
+        scenario.wait_until(|| routes() != before);
+        scenario.clock().now()
+    };
+    let changes = [(); 4].map(|()| wait_for_change());
+    assert!(changes.windows(2).all(|pair| pair[1] > pair[0] + ELECTION), "{changes:?}");
+}
+
 /// MEM-55
 #[test]
 fn a_closed_replica_that_never_votes_gets_no_connections_and_can_return() {

@@ -30,6 +30,7 @@ groups:
         annotations: {summary: The data directory was deleted or replaced}
       - alert: QuorateDisputed
         expr: quorate_alarm{kind="disputed"} == 1
+        for: 1m
         labels: {severity: critical}
         annotations: {summary: Another node has another history of this cluster}
       - alert: QuorateCertificateExpired

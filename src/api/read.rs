@@ -35,8 +35,9 @@ use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCom
 /// - [`Overloaded`](crate::ErrorKind::Overloaded) if too many requests are pending, or
 ///   [`Timeout`](crate::ErrorKind::Timeout) if the Raft leader does not respond in time. Reads that
 ///   need neither the leader nor a value from the disk do not fail with these errors.
-/// - [`is_corrupt`](crate::Error::is_corrupt) or [`Io`](crate::ErrorKind::Io) if a value cannot
-///   be read from the disk, and no other member supplies it. The error names the key.
+/// - [`is_corrupt`](crate::Error::is_corrupt) if no member has a value any more, or
+///   [`Io`](crate::ErrorKind::Io) if none could supply it before the timeout. The error names the
+///   key.
 /// - [`Closed`](crate::ErrorKind::Closed) or [`Halted`](crate::ErrorKind::Halted) if the node
 ///   has shut down.
 ///

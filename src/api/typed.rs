@@ -179,7 +179,7 @@ pub struct Typed<T> {
 #[error("{error}")]
 #[non_exhaustive]
 pub struct DecodeError {
-    /// The key, and the bytes that are no valid value.
+    /// The key, and its invalid bytes.
     pub kv: KeyValue,
     /// An error of the kind [`Undecodable`](ErrorKind::Undecodable).
     #[serde(skip)]

@@ -117,9 +117,12 @@ impl Config {
     /// Sets the cluster token, a label for the cluster. A node joins only a cluster whose members
     /// have the same label.
     ///
-    /// The label protects against seeds that lead to the wrong cluster, and a
-    /// [client](crate::client::Connector::cluster_token) can name it too. It is not a secret. It
-    /// has 1 to 255 bytes. The label "*" matches every label. Default: "quorate".
+    /// The label protects against seeds that lead to the wrong cluster, and against copies of the
+    /// data directories. A [client](crate::client::Connector::cluster_token) can name it too. It is
+    /// not a secret. It has 1 to 255 bytes. Default: "quorate".
+    ///
+    /// The label "*" matches every label. Members with different labels ignore each other, so to
+    /// change the label of a running cluster, first restart all members with "*".
     #[must_use]
     pub fn cluster_token(mut self, token: impl Into<String>) -> Self {
         self.cluster_token = token.into();

@@ -241,10 +241,11 @@ fn idle_queue_alarm(queue: &Bytes, counts: &QueueCounts) -> Alarm {
     let ready = counts.of(JobState::Ready);
     let arguments = arguments_for(queue);
     if counts.of(JobState::Claimed) > 0 {
-        let problem = format!("the queue {name:?} has ready jobs behind jobs that hang: {ready}");
+        let problem =
+            format!("the queue {name:?} has {ready} ready jobs, but its running jobs do not end");
         let remedy = format!(
-            "find the jobs with `quorate queues list {arguments} --state claimed`, restart their \
-             workers, and give the workers a time_limit"
+            "find the jobs with `quorate queues list {arguments} --state claimed`, and restart \
+             their workers if they hang; with a time_limit, slow jobs raise no alarm"
         );
         return Alarm::new(AlarmKind::StuckJobs, problem, remedy);
     }

@@ -585,7 +585,9 @@ impl NodeShared {
     pub(super) fn intact_snapshot(&self) -> Result<StateSnapshot> {
         let snapshot = self.with_core(|core| {
             self.watch_hub.check_not_diverged()?;
-            Ok::<_, Error>(StateSnapshot::for_backup(core.machine()))
+            let mut snapshot = StateSnapshot::for_backup(core.machine());
+            snapshot.is_repairable = core.machine().members().len() > 1;
+            Ok::<_, Error>(snapshot)
         })?;
         if snapshot.metadata().index.get() == 0 {
             let text = "this node has no data yet: back up a member that is ready";

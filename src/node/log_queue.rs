@@ -205,7 +205,7 @@ impl LogQueue {
         self.changed.notify_one();
     }
 
-    /// Wakes the log thread if the check of the directory is due. A busy log checks by itself.
+    /// Wakes the log thread if the check of the directory is due. A busy thread needs no wake-up.
     pub(super) fn check_directory(&self, now: Instant) {
         let mut state = self.state.lock();
         if state.is_directory_check_due(now) && state.log.is_some() {

@@ -34,7 +34,7 @@ use crate::base::codec::{self, ByteReader, Encode, Malformed, decode_all};
 use crate::base::entry::{Section, SnapshotMetadata};
 use crate::base::format::Format;
 use crate::base::ids::{COUNTER_LIMIT, ClusterId, Revision};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{Mvcc, PinnedHistory, Record, RecordPages};
 
 /// The maximum length of a section.
@@ -70,6 +70,8 @@ pub struct StateSnapshot {
     history: PinnedHistory,
     /// The number of live keys.
     keys: usize,
+    /// Whether other members may be able to restore a value that cannot be read here.
+    pub is_repairable: bool,
 }
 
 impl fmt::Debug for StateSnapshot {
@@ -129,6 +131,7 @@ impl StateSnapshot {
             head: seal_head(state.format, &head),
             history,
             keys: machine.mvcc.stats().keys,
+            is_repairable: false,
         }
     }
 
@@ -170,7 +173,15 @@ impl StateSnapshot {
     ///
     /// This blocks for the values that are not in memory, and fails if one cannot be read.
     pub fn records(&self) -> impl Iterator<Item = Result<Record>> {
-        self.history.whole(self.history.records())
+        self.history.whole(self.history.records()).map(|record| {
+            record.map_err(|error| {
+                if !(self.is_repairable && error.is_corrupt()) {
+                    return error;
+                }
+                let text = "repeat the call after the repair, or use another member";
+                Error::new(ErrorKind::Io, text).because(error)
+            })
+        })
     }
 
     /// Returns the sections of a backup. Each one is serialized when the iterator reaches it.

@@ -546,6 +546,6 @@ fn a_lost_reason_hides_no_job_of_a_list() {
     }
     damage_value(&cluster.dir(0), 0);
     let dead = queue.list(quorate::queue::JobState::Dead).wait().unwrap();
-    assert!(dead[0].last_error.as_ref().unwrap().contains("corrupt"), "{dead:?}");
+    assert!(dead[0].last_error.as_ref().unwrap().contains("cannot be read"), "{dead:?}");
     assert_eq!(dead[1].last_error, Some(reason(1)));
 }

@@ -75,7 +75,7 @@ fn clear(queue: &Queue, timeout: Duration, out: &mut Output) -> Result<()> {
 fn clear_outcomes(queue: &Queue, timeout: Duration, out: &mut Output) -> Result<()> {
     out.confirm(format_args!("delete the outcomes of the queue {}", escape(queue.name())))?;
     queue.clear_outcomes().timeout(timeout).wait()?;
-    out.record(vec![("jobs", Number(0))]);
+    out.note("the outcomes are deleted");
     Ok(())
 }
 

@@ -176,8 +176,8 @@ impl MessageChecker<'_> {
         if committed_range.contains(&index) && !log.match_term(index, term) {
             return Err(StepError::Fatal(format!(
                 "entry {index} is committed here with term {}, but member {}, the Raft leader of \
-                 term {}, has it with term {term}: the logs have diverged: a copy of the cluster \
-                 may be running, or directories were restored from old copies; keep this \
+                 term {}, has it with term {term}: the logs have diverged, because a copy of the \
+                 cluster runs or directories were restored from old copies; keep this \
                  directory, and follow \"Two histories\" in the guide to operations",
                 log.term(index).expect("the index is in the log"),
                 message.from,

@@ -71,7 +71,7 @@ pub struct Search {
     /// Whether the directory is a copy of a member that has run elsewhere at the same time. A mark
     /// in the directory keeps this across restarts.
     pub(super) is_copy: bool,
-    /// From when on no envelope of this process can arrive in the name of its former member.
+    /// The time after which no envelope of this process arrives in the name of its former member.
     pub(super) silent_since: Instant,
 }
 
@@ -214,11 +214,14 @@ pub(super) struct SearchHandler<'a> {
     members: &'a Membership,
     search: &'a mut Search,
     stage: &'a Stage,
+    is_directory_lost: bool,
 }
 
 impl<'a> SearchHandler<'a> {
     pub(super) fn new(Core { serving, search, stage, .. }: &'a mut Core) -> Self {
-        Self { cx: &mut serving.cx, members: serving.machine.members(), search, stage }
+        let is_directory_lost = serving.disk.is_directory_lost;
+        let members = serving.machine.members();
+        Self { cx: &mut serving.cx, members, search, stage, is_directory_lost }
     }
 
     fn view(&self) -> LifecycleView<'_> {
@@ -454,7 +457,9 @@ impl<'a> SearchHandler<'a> {
             }
             if is_copy && matches!(self.view().old_data(), OldData::Unusable { .. }) {
                 self.search.is_copy = true;
-                self.cx.push(Output::MarkCopy);
+                if !self.is_directory_lost {
+                    self.cx.push(Output::MarkCopy);
+                }
             }
             if let Some(reason) = refusal {
                 self.search.refusal = Some(Denial { received_at: self.cx.now, reason });

@@ -14,9 +14,9 @@
 //! many voters anyway, except while several of five or more votes move at once. A reply that
 //! arrives after the admission can still end the replica.
 //!
-//! The last word belongs to a quorum. A running copy of the whole cluster has the same ids and
-//! secrets, and each group takes the other for outdated. So a member that a quorum has recently
-//! confirmed only reports a rejection, and both groups keep their data.
+//! A running copy of the whole cluster has the same ids and secrets, and each group takes the other
+//! for outdated. So a member that a quorum has recently confirmed only reports a rejection, and
+//! both groups keep their data.
 
 use std::time::Duration;
 

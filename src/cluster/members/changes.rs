@@ -144,18 +144,21 @@ pub struct ChangeHandler<'a> {
     consensus: &'a mut Consensus,
     changes: &'a mut ChangeCoordinator,
     links: &'a Links,
+    is_directory_lost: bool,
 }
 
 impl<'a> ChangeHandler<'a> {
     pub fn new(serving: &'a mut ServingState, replica: &'a mut RaftReplica) -> Self {
-        let ServingState { cx, machine, .. } = serving;
+        let ServingState { cx, machine, disk, .. } = serving;
+        let is_directory_lost = disk.is_directory_lost;
         let RaftReplica { consensus, changes, health, .. } = replica;
-        Self { cx, machine, consensus, changes, links: &health.links }
+        Self { cx, machine, consensus, changes, links: &health.links, is_directory_lost }
     }
 
     /// Takes the next step of the pending change, if this member leads.
     pub fn advance(&mut self) {
-        let pending = self.machine.members().pending().filter(|_| self.cx.is_leader());
+        let may_propose = self.cx.is_leader() && !self.is_directory_lost;
+        let pending = self.machine.members().pending().filter(|_| may_propose);
         let Some(pending) = pending.cloned() else {
             self.changes.end_attempt(self.cx);
             return;

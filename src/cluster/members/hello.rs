@@ -1,7 +1,7 @@
 //! Hellos: the only messages that nodes exchange before they trust each other.
 //!
-//! A node sends hellos to all members while it is not admitted, and while it hears nothing from a
-//! leader. The leader sends them to silent members. A healthy cluster therefore sends none.
+//! A node sends hellos to all members until its boot is announced, and while it hears nothing from
+//! a leader. The leader sends them to silent members. A healthy cluster therefore sends none.
 //!
 //! ```text
 //!   c ── hello: boot 8, at 10.0.0.9, my view ─────────────────────────────► a
@@ -12,7 +12,12 @@
 //! current leader. The reply goes to the address that the hello names. A member that has moved is
 //! therefore admitted only if it is reachable there.
 //!
+//! A member accepts other envelopes only from a boot that the log has announced, or whose hello it
+//! has accepted. So the checks of a hello keep a copy of the cluster out.
+//!
 //! This file describes hellos between members. `strangers.rs` describes hellos from other nodes.
+
+use twox_hash::XxHash3_64;
 
 use super::admission::{Admission, ReplicaEnd};
 use super::changes::ChangeCoordinator;
@@ -26,6 +31,7 @@ use crate::base::members::{ClusterView, fits};
 use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::{Envelope, EnvelopeBody};
 use crate::cluster::replication::{Context, MemberIdentity, RaftReplica, ServingState};
+use crate::config::ANY_TOKEN;
 use crate::state_machine::StateMachine;
 
 /// The introduction of a node. The envelope contains its id and its incarnation.
@@ -45,8 +51,8 @@ pub struct Hello {
     pub round: u64,
     /// Whether the sender has any replicated state yet.
     pub has_state: bool,
-    /// Whether the sender takes part in consensus.
-    pub is_admitted: bool,
+    /// The hash of the sender's `cluster_token`, or 0 if that matches every token.
+    pub token_hash: u64,
     /// The format of the sender's replicated state.
     pub format: Format,
     /// The formats that the program of the sender supports.
@@ -57,7 +63,7 @@ pub struct Hello {
 }
 
 impl_encode!(struct Hello {
-    name, address, claims_address, boot, round, has_state, is_admitted, format, formats,
+    name, address, claims_address, boot, round, has_state, token_hash, format, formats,
     wants_reply, view, reply
 });
 
@@ -131,7 +137,7 @@ impl<'a> HelloHandler<'a> {
         // A member that is no longer in the Raft configuration sends hellos often, because a reply
         // tells it when it may stop.
         let is_leaving = !self.machine.conf().contains(self.cx.identity.node);
-        let is_urgent = is_leaving || !self.admission.is_admitted();
+        let is_urgent = is_leaving || !self.admission.is_admitted() || !self.cx.is_announced;
         let interval = if is_urgent { settings.retry_interval() } else { settings.election };
         if self.cx.now.since(self.admission.last_hello_at) < interval {
             return;
@@ -158,6 +164,11 @@ impl<'a> HelloHandler<'a> {
     /// Handles a hello, and replies if the sender asks for a reply. Adopts only the information for
     /// which the sender can be trusted.
     pub fn on_hello(&mut self, envelope: &Envelope, mut hello: Hello) {
+        let own_token = token_hash(&self.cx.settings.token);
+        if hello.token_hash != own_token && hello.token_hash != 0 && own_token != 0 {
+            self.cx.counters.dropped.identity += 1;
+            return;
+        }
         let from = envelope.from;
         let incarnation = envelope.from_incarnation;
         let reply = hello.reply.take();
@@ -257,6 +268,19 @@ impl<'a> HelloHandler<'a> {
     /// Adopts the hello's view if that view is newer. Routes messages for the sender to the address
     /// that the hello claims.
     fn learn_from(&mut self, from: NodeId, hello: &Hello) {
+        let is_running = self.cx.is_running(from);
+        if let Some(peer) = self.cx.peers.by_id.get_mut(&from)
+            && is_running
+            && !peer.accepts(hello.boot)
+            && peer.route() != hello.address
+        {
+            // Either the member has just moved, or the sender is a copy. A new entry decides that:
+            // if the member still runs, it acknowledges the entry, and the copy is then outdated.
+            let is_new = std::mem::replace(&mut peer.rival_boot, hello.boot) != hello.boot;
+            self.admission.wants_entry |= is_new && self.cx.is_leader();
+            return;
+        }
+
         // While this member is in contact with its leader, accept views only from the leader.
         // Another member may have adopted the view of a removed member.
         if self.cx.role.leader == Some(from) || !self.cx.has_contact() {
@@ -266,17 +290,9 @@ impl<'a> HelloHandler<'a> {
         let announced =
             self.machine.members().get(from).map(|member| member.boot).unwrap_or_default();
         let is_moving = hello.claims_address && hello.boot != announced;
-        let is_running = self.cx.is_running(from);
         let Some(peer) = self.cx.peers.by_id.get_mut(&from) else { return };
-        let is_rival = is_moving && !hello.is_admitted && peer.route() != hello.address;
-        if !(is_rival && is_running) {
-            self.cx.set_detour(from, is_moving.then_some(&hello.address));
-        } else if peer.rival_boot != hello.boot {
-            // Either the member has just moved, or the sender is a copy. A new entry decides that:
-            // if the member still runs, it acknowledges the entry, and the copy is then outdated.
-            peer.rival_boot = hello.boot;
-            self.admission.wants_entry = true;
-        }
+        peer.greeted_boot = Some(hello.boot);
+        self.cx.set_detour(from, is_moving.then_some(&hello.address));
     }
 
     fn verdict(&mut self, id: NodeId, hello: &Hello) -> Verdict {
@@ -295,6 +311,11 @@ impl<'a> HelloHandler<'a> {
             },
         }
     }
+}
+
+/// Returns the value of [`Hello::token_hash`] for a token.
+pub(super) fn token_hash(token: &str) -> u64 {
+    if token == ANY_TOKEN { 0 } else { XxHash3_64::oneshot(token.as_bytes()).max(1) }
 }
 
 /// Sends a hello that asks for a reply.
@@ -322,7 +343,7 @@ fn send_hello(
         boot: cx.identity.boot,
         round: if is_beside_trial { 0 } else { cx.peers.trial_count },
         has_state: consensus.has_state(),
-        is_admitted: cx.was_admitted,
+        token_hash: token_hash(&settings.token),
         format: cx.format,
         formats: settings.formats,
         wants_reply,

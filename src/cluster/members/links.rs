@@ -23,7 +23,7 @@ use crate::cluster::replication::snapshots::{OutgoingTransfer, Snapshots};
 
 /// After how many election timeouts without progress a member is stalled. This allows five for an
 /// envelope, half of one until a disk counts as slow, and one for the next report.
-const IDLE_TIMEOUTS: u32 = 7;
+const NO_PROGRESS_TIMEOUTS: u32 = 7;
 
 /// After this many periods without a report from a voter, a follower counts the link as cut.
 const MAX_MISSED_REPORTS: u32 = 4;
@@ -78,7 +78,7 @@ struct FollowerLinks {
 
 impl FollowerLinks {
     fn is_stalled(&self, cx: &Context) -> bool {
-        self.idle_time >= cx.settings.election * IDLE_TIMEOUTS
+        self.idle_time >= cx.settings.election * NO_PROGRESS_TIMEOUTS
     }
 }
 

@@ -19,7 +19,7 @@
 //! Probes are separate from this (`cluster/lifecycle/joining.rs`). With the autopilot, they let any
 //! node that the transport authenticates become a member.
 
-use super::hello::{Hello, HelloReply};
+use super::hello::{Hello, HelloReply, token_hash};
 use crate::base::ids::NodeId;
 use crate::cluster::envelope::EnvelopeBody;
 use crate::cluster::replication::context::Context;
@@ -67,6 +67,7 @@ pub(super) fn reject_stranger(
     let rejection = Hello {
         name: cx.settings.name.clone(),
         address: cx.recorded_address.clone(),
+        token_hash: token_hash(&cx.settings.token),
         reply: Some(reply),
         ..Hello::default()
     };

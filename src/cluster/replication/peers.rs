@@ -60,6 +60,8 @@ pub struct PeerInfo {
     pub incarnation: Option<Incarnation>,
     /// The last boot that the member has announced, according to the state of this member.
     announced_boot: BootId,
+    /// The boot of the last hello that this member has accepted.
+    pub greeted_boot: Option<BootId>,
     /// The last boot that has asked for the member's route while the member was running.
     pub rival_boot: BootId,
     /// Whether the member never votes and has announced its close. The cluster does not miss it.
@@ -123,6 +125,11 @@ pub struct LastAppend {
 }
 
 impl PeerInfo {
+    /// Returns whether the log or an accepted hello has introduced this boot of the member.
+    pub fn accepts(&self, boot: BootId) -> bool {
+        boot == self.announced_boot || self.greeted_boot == Some(boot)
+    }
+
     pub fn is_at(&self, name: &str, address: &str) -> bool {
         self.address == address && self.name == name
     }
@@ -391,6 +398,7 @@ impl Peers {
         if !is_verified
             || peer.incarnation != Some(envelope.from_incarnation)
             || envelope.to_incarnation != self.address.incarnation
+            || !peer.accepts(envelope.from_boot)
             || envelope.from_boot.contradicts(peer.announced_boot)
             || self.address.boot.contradicts(envelope.to_boot)
         {

@@ -216,9 +216,18 @@ impl RaftReplica {
             DiskInput::Overdue(_) => self.consensus.set_disk_overdue(serving.disk.is_overdue()),
             DiskInput::Full(_) => SnapshotHandler::new(serving, self).report_disk(),
             DiskInput::FreeBytes(_) => SnapshotHandler::new(serving, self).check_space(),
-            // The only voter cannot heal. It goes on serving reads, and proposes nothing.
-            DiskInput::DirectoryLost if serving.is_only_voter() => {}
-            DiskInput::DirectoryLost => self.admission.end(ReplicaEnd::DirectoryLost),
+            DiskInput::DirectoryLost => self.check_directory(serving),
+        }
+    }
+
+    /// Ends this replica if its directory is lost, because it must not vote or acknowledge then.
+    ///
+    /// The only voter cannot heal. It goes on serving reads, and proposes nothing. A change of the
+    /// voters that is already in its log can end that exception.
+    fn check_directory(&mut self, serving: &ServingState) {
+        let is_alone = serving.is_only_voter() && serving.machine.conf().voters_outgoing.is_empty();
+        if serving.disk.is_directory_lost && !is_alone {
+            self.admission.end(ReplicaEnd::DirectoryLost);
         }
     }
 
@@ -300,6 +309,7 @@ impl RaftReplica {
             }
             CrashHandler::new(serving, self).tick();
         }
+        self.check_directory(serving);
         self.admission.tick(&serving.cx, serving.machine.conf());
         if ReportedMembers::new(serving, Some(self)).vote_delay().is_some() {
             self.health.restart_wait_for_stale_views(&serving.cx);

@@ -35,6 +35,10 @@ use crate::state_machine::{
 /// the next committed log entry.
 pub const MAX_VALUE_READS: usize = 8;
 
+/// For how many election timeouts a failing read is repeated, at most. A caller without a timeout,
+/// such as a cache, then continues with the other keys.
+const MAX_FAILING_TIMEOUTS: u32 = 60;
+
 /// The reads that have not ended. See the module documentation.
 #[derive(Debug, Default)]
 pub struct ValueReads {
@@ -208,9 +212,9 @@ fn deadline_error(last_error: Option<Error>) -> Error {
     let text = "the deadline passed before the values were read from the disk";
     match last_error {
         None => Error::new(ErrorKind::Timeout, text),
-        // The disk may have a bad sector. The caller can then at least read the other keys.
-        Some(error) if error.kind() == ErrorKind::Io && !error.is_exhausted() => error,
-        Some(error) => Error::new(ErrorKind::Timeout, text).because(error),
+        Some(error) if error.is_exhausted() => Error::new(ErrorKind::Timeout, text).because(error),
+        // The fault concerns only some values, so the caller can still read the other keys.
+        Some(error) => Error::new(ErrorKind::Io, "no member can supply a value now").because(error),
     }
 }
 
@@ -219,7 +223,7 @@ fn deadline_error(last_error: Option<Error>) -> Error {
 pub enum ReadFailure {
     /// The values cannot be read now. The read is repeated when this many repairs have ended.
     Passing { awaited_repairs: u64 },
-    /// No member has the values at these positions.
+    /// The values at these positions are lost.
     Lost(Vec<Position>),
 }
 
@@ -338,8 +342,12 @@ impl<'a> ValueHandler<'a> {
     ) -> Option<ValueOutcome> {
         self.values.running -= 1;
         let pending = self.values.waiters.get_mut(&read.id)?;
-        let is_claim = matches!(pending.waiter, ValueWaiter::AppliedWrite(_))
-            && matches!(read.response, Response::Applied(CommandResponse::Claimed(_)));
+        let claimed = match (&pending.waiter, &read.response) {
+            (ValueWaiter::AppliedWrite(_), Response::Applied(CommandResponse::Claimed(batch))) => {
+                batch.jobs.first()
+            }
+            _ => None,
+        };
         let mut lost = Vec::new();
         let result = match result {
             Ok(()) => Ok(()),
@@ -348,9 +356,12 @@ impl<'a> ValueHandler<'a> {
                 lost = positions;
                 Err(error)
             }
-            // A claim waits for only one repair, because the time limits of its jobs are running.
+            // A claim holds up the other jobs of its batch, so it waits for only one repair. It
+            // does not wait at all if time limits are running.
             Err((error, ReadFailure::Passing { .. }))
-                if is_claim && pending.last_error.is_some() =>
+                if claimed.is_some_and(|job| {
+                    pending.last_error.is_some() || job.has_time_limit(&self.machine.mvcc().view())
+                }) =>
             {
                 let text = "the jobs are postponed, because their values cannot be read now";
                 Err(Error::new(ErrorKind::Timeout, text).because(error))
@@ -361,12 +372,22 @@ impl<'a> ValueHandler<'a> {
                     parked.back().is_none_or(|last| last.awaited_repairs <= awaited_repairs),
                     "the parked reads are ordered by the repair that they await"
                 );
+                if let (None, Some(deadline)) = (&pending.last_error, &mut pending.deadline) {
+                    let longest = self.cx.settings.election * MAX_FAILING_TIMEOUTS;
+                    *deadline = self.cx.now.after(longest).min(*deadline);
+                    self.cx.deadlines.add(*deadline);
+                } else if pending.last_error.is_none() {
+                    let reason = error.to_string();
+                    self.cx.report(move |cluster, member| {
+                        tracing::warn!(%cluster, member, reason, "a committed entry waits for a value");
+                    });
+                }
                 pending.last_error = Some(error);
                 parked.push_back(ParkedRead { awaited_repairs, read });
                 return None;
             }
         };
-        if is_claim && result.is_err() {
+        if claimed.is_some() && result.is_err() {
             let failure = DeliveryFailure::Unreadable { lost: &lost };
             return_claimed_jobs(self.cx, self.writes, self.machine, &read.response, failure);
         }

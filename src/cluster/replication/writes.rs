@@ -88,7 +88,7 @@ pub fn note_logged_writes(cx: &Context, writes: &mut PendingWrites, entries: &[E
 pub enum DeliveryFailure<'a> {
     /// The response has one job, which is too large for a client.
     TooLarge,
-    /// The response still lacks values. No member has those at the positions in `lost`.
+    /// The response still lacks values. Those at the positions in `lost` are lost.
     Unreadable { lost: &'a [Position] },
 }
 

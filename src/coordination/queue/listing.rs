@@ -9,7 +9,7 @@ use super::{Queue, metadata};
 use crate::api::call::{Call, CallContext, LazyCall, impl_call, unexpected_response};
 use crate::api::{KeyRange, KeyValue, Op, client_names};
 use crate::base::ids::{LeaseId, Revision};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{Lookup, Request};
 use crate::state_machine::queue::{JobKey, JobPart, JobRecord, JobState};
 
@@ -17,7 +17,10 @@ const DEFAULT_LIMIT: usize = 100;
 const MAX_LIMIT: usize = 1000;
 
 /// Stands for a reason that no member can read, so that the job can still be listed.
-const LOST_REASON: &str = "the reason is unknown, because its stored text is corrupt";
+const UNREADABLE_REASON: &str = "the reason is unknown, because its stored text cannot be read";
+
+/// How often a read begins, at most, if compactions overtake it while its jobs change.
+const MAX_READS: usize = 20;
 
 /// The numbers of the jobs of a queue at one revision, returned by [`Queue::counts`].
 ///
@@ -182,12 +185,13 @@ impl<T: ?Sized> Queue<T> {
 
 /// Runs `read` again whenever a compaction has overtaken the revision of its first request.
 async fn repeat_if_compacted<R, F: Future<Output = Result<R>>>(read: impl Fn() -> F) -> Result<R> {
-    loop {
+    for _ in 1..MAX_READS {
         match read().await {
             Err(error) if error.is_compacted() => {}
             result => return result,
         }
     }
+    read().await
 }
 
 /// Reads whether the queue with this directory, without the prefix of the scope, is paused.
@@ -339,10 +343,12 @@ impl QueueReader {
         };
         let record = JobRecord::of(kv);
         let mut last_error = None;
-        if record.attempts > 0 {
+        if record.attempts > 0 && state != JobState::Done {
             last_error = match self.get_at(record.error_key(job), revision).await {
                 Ok(found) => found.map(|kv| String::from_utf8_lossy(kv.value()).into_owned()),
-                Err(error) if error.is_corrupt() => Some(LOST_REASON.to_owned()),
+                Err(error) if error.is_corrupt() || error.kind() == ErrorKind::Io => {
+                    Some(UNREADABLE_REASON.to_owned())
+                }
                 Err(error) => return Err(error),
             };
         }

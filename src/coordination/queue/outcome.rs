@@ -55,7 +55,7 @@ pub enum Outcome {
 ///
 /// A receipt converts to text and back, so another request or process can ask for the outcome.
 ///
-/// A receipt is no secret: it consists of the job's id and a revision, and is easy to guess. A
+/// A receipt is easy to guess, because it consists of the job's id and a revision. A
 /// service that accepts receipts from its users must check that the job belongs to the user.
 ///
 /// ```no_run

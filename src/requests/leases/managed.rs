@@ -175,6 +175,7 @@ pub const MAX_PENDING_DELETION_BYTES: usize = 64 << 20;
 /// A deletion that the agent executes because a holder could not complete it.
 ///
 /// The key to delete is attached to a lease, but the caller that created the key no longer uses it.
+/// The release, the failure and the ack of a job count too, because they delete its claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingDeletion {
     /// Deletes the key only if it is still the one that the holder created. Applying the command

@@ -242,13 +242,22 @@ impl ClaimedJob {
         })
     }
 
+    /// Returns whether the claim of this job exists, and has a time limit.
+    pub fn has_time_limit(&self, view: &MvccView<'_>) -> bool {
+        self.stored_claim(view).is_some_and(|(_, stored)| JobRecord::of(&stored).until != 0)
+    }
+
+    fn stored_claim(&self, view: &MvccView<'_>) -> Option<(JobKey<'_>, KeyValue)> {
+        let (job, _) = JobKey::parse(self.value.key())?;
+        Some((job, view.get(&job.of(JobPart::State(JobState::Claimed)))?))
+    }
+
     fn end_claim(
         &self,
         view: &MvccView<'_>,
         change: impl FnOnce(ClaimRef, JobRecord) -> JobChange,
     ) -> Option<JobCommand> {
-        let (job, _) = JobKey::parse(self.value.key())?;
-        let stored = view.get(&job.of(JobPart::State(JobState::Claimed)))?;
+        let (job, stored) = self.stored_claim(view)?;
         let id = Bytes::copy_from_slice(job.id);
         let claim = ClaimRef { id, token: self.token, lease: stored.lease() };
         let change = change(claim, JobRecord::of(&stored));

@@ -112,7 +112,7 @@ impl HistoryFiles {
 /// is taken from the files if possible, or else from memory, where it may be a stub. An item is
 /// empty if this member lacks the record.
 ///
-/// Also returns whether this member will never have more of these values. Returns `None` if the
+/// Also returns whether this answer is final for the missing values. Returns `None` if the
 /// process has too many open files.
 pub fn encode_records(
     files: Option<&dyn ValueFiles>,

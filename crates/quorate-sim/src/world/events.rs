@@ -61,18 +61,12 @@ pub(crate) enum ProcessEvent {
 #[derive(Clone, Debug)]
 pub(crate) enum ActiveFault {
     /// Links are cut. `heal_count` is the network's heal count when the cut began.
-    CutLinks {
-        fault: Fault,
-        links: Vec<(usize, usize)>,
-        heal_count: u64,
-    },
+    CutLinks { fault: Fault, links: Vec<(usize, usize)>, heal_count: u64 },
     /// The link from one member to another has an additional delay.
-    SlowLink {
-        from: usize,
-        to: usize,
-    },
-    /// A disk has an additional delay.
+    SlowLink { from: usize, to: usize },
+    /// The links of a member lose large envelopes.
     SizeLimit(usize),
+    /// A disk has an additional delay.
     SlowDisk(usize),
     /// The size of a disk is limited.
     FullDisk(usize),

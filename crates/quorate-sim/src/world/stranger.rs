@@ -146,7 +146,7 @@ impl Stranger {
         let stranger_entry = view_entry(node, incarnation);
         let claimed = if rng.chance(300_000) { imitated } else { &stranger_entry };
         let hello = Hello {
-            is_admitted: true,
+            token_hash: 0,
             format: newest.format(),
             formats: NEXT_RELEASE,
             name: claimed.name.clone(),

@@ -71,7 +71,7 @@ pub fn connect(seeds: impl IntoIterator<Item: AsRef<str>>, tls: Tls) -> Connect 
     Connect::new(TcpConnector::new(seeds, Some(tls)))
 }
 
-/// Connects like [`connect`], with the variables that the program `quorate` also reads.
+/// Connects like [`connect`], with settings from the environment. The CLI also reads the first two.
 ///
 /// - `QUORATE_ENDPOINTS` has the members' ports for clients, as `HOST:PORT,..`.
 /// - `QUORATE_CREDENTIALS` has the path of this client's [file](Tls::from_credentials).

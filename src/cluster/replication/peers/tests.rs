@@ -153,6 +153,9 @@ fn only_envelopes_between_bound_directories_are_accepted() {
     let member = |id, incarnation| Member { id: NodeId::new(id), incarnation, ..Member::default() };
     peers.update(&Membership::new([member(2, Some(Incarnation::new(9))), member(3, None)]));
     peers.add_stranger(Peer::new(NodeId::new(4), "d", "d:1"), NOW);
+    for peer in peers.by_id.values_mut() {
+        peer.greeted_boot = Some(BootId::new(1));
+    }
     let mut accepts = |sender: EnvelopeAddress, meant| {
         let sealed = EnvelopeBody::DiskFull { allows_cleanup: false }.seal(
             &sender,
@@ -163,6 +166,8 @@ fn only_envelopes_between_bound_directories_are_accepted() {
         peers.check_sender(&Envelope::open(&receiver, sender.node, sealed).unwrap(), NOW)
     };
     assert!(accepts(address(2, 9), 5));
+    let other_boot = EnvelopeAddress { boot: BootId::new(2), ..address(2, 9) };
+    assert!(!accepts(other_boot, 5), "no hello has introduced this boot");
     assert!(!accepts(address(2, 8), 5), "the sender has lost its disk");
     assert!(!accepts(address(2, 9), 6), "the receiver has lost its disk");
     for (other, what) in [(3, "only invited"), (4, "removed"), (5, "unknown")] {

@@ -140,7 +140,7 @@ impl Forger {
             boot: BootId::new(input.number()),
             round: input.number(),
             has_state: input.flag(),
-            is_admitted: true,
+            token_hash: 0,
             wants_reply: input.flag(),
             view,
             reply: input.flag().then_some(HelloReply { boot, round: 0, verdict }),

@@ -154,3 +154,40 @@ fn two_histories_both_keep_their_data_when_a_copy_gets_a_freed_address() {
     }
     assert_eq!(disputes, runs);
 }
+
+/// BST-29: Two copies have elected a leader, and still take the original `c` for their third voter.
+#[test]
+fn a_part_of_a_copy_does_not_lead_an_original() {
+    for seed in 0..repetitions(200) {
+        let run = CopyScenario::new(seed);
+        let cluster = &run.cluster;
+        cluster.switch_off("copy-c").unwrap();
+        for (original, copy) in ORIGINALS.into_iter().flat_map(|one| COPIES.map(|copy| (one, copy)))
+        {
+            cluster.cut(original, copy).unwrap();
+            cluster.cut(copy, original).unwrap();
+        }
+        cluster.await_ready("copy-a copy-b");
+        cluster.put("copy-a", 3);
+        cluster.heal();
+        cluster.advance(ELECTION * 10);
+        cluster.put("c", 1);
+        run.assert_unharmed();
+    }
+}
+
+/// BST-24: The copy is current, and its original is down.
+#[test]
+fn a_copy_with_another_token_takes_no_place() {
+    let run = CopyScenario::new(7);
+    let cluster = &run.cluster;
+    for machine in COPIES.into_iter().chain(["c"]) {
+        cluster.switch_off(machine).unwrap();
+    }
+    cluster.configure("copy-c", |config| config.cluster_token("staging").seeds(ORIGINALS)).unwrap();
+    cluster.start_and_wait("copy-c");
+    cluster.advance(ELECTION * 10);
+    assert_eq!(cluster.list("a").get(run.ids[2]).unwrap().address, "c");
+    cluster.start_and_wait("c");
+    run.assert_unharmed();
+}

@@ -213,7 +213,7 @@ fn a_read_waits_for_the_member_with_the_good_copy() {
     let get = |timeout| scenario.store("c").unwrap().get("k").timeout(timeout);
     scenario.pause("b", ELECTION * 8).unwrap();
     let error = scenario.block_on(get(ELECTION * 4)).unwrap().unwrap_err();
-    assert!(error.kind() == ErrorKind::Timeout && !error.is_corrupt(), "{error}");
+    assert!(error.kind() == ErrorKind::Io, "{error}");
     assert!(error.to_string().contains("\"k\""), "{error}");
     let got = scenario.block_on(get(ELECTION * 20)).unwrap().unwrap();
     assert_eq!(*got.kv.unwrap().value(), value(b'x'));

@@ -45,7 +45,7 @@ macro_rules! guides {
 guides! {
     administration "guides/" "administration" "alarms" "find-a-fault" "slow-calls"
         "the-page-and-the-probes" "the-right-to-administer";
-    backups "guides/" "backups" "lost-quorum" "restore";
+    backups "guides/" "backups" "lost-quorum" "rescue-a-stopped-member" "restore";
     clients "guides/" "clients";
     data_model "guides/" "data-model";
     differences_from_etcd "reference/" "differences-from-etcd";
@@ -59,7 +59,8 @@ guides! {
     locks_and_elections "guides/" "locks-and-elections" "guarantees-and-their-limits"
         "keeping-a-role" "sessions" "takeover-after-a-crash";
     metrics "reference/" "metrics" "log-events";
-    operations "guides/" "operations" "diverged-members" "full-disk" "lost-values";
+    operations "guides/" "operations"
+        "deleted-directory" "diverged-members" "full-disk" "lost-values" "two-histories";
     program "reference/" "program" "commands-for-a-cluster";
     running_a_cluster "guides/" "running-a-cluster" "building" "certificates" "credentials"
         "settings" "the-first-start";

@@ -195,7 +195,8 @@ fn a_failed_read_that_is_no_damage_replaces_no_schedule() {
     store.schedules().declare(schedule()).wait().unwrap();
     evict(&cluster, &[0]);
     faults.exhaust_files(true);
-    assert_eq!(store.schedules().declare(schedule()).wait().unwrap_err().kind(), ErrorKind::Io);
+    let error = store.schedules().declare(schedule()).timeout(SOON).wait().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Timeout);
     faults.exhaust_files(false);
 }
 

@@ -282,8 +282,8 @@ async fn typed_reads_skip_reserved_keys(via: Via) -> anyhow::Result<()> {
     }
     store.delete(&b"\xffz"[..]).await?;
     put_reserved_keys(&store).await?;
-    let inside = sizes.range(KeyRange::prefix(&b"\xffquorate/"[..])).await.unwrap_err();
-    assert_eq!(inside.kind(), ErrorKind::Undecodable, "{inside}");
+    let inside = sizes.range(KeyRange::prefix(&b"\xffquorate/"[..])).await?;
+    assert_eq!(inside.kvs[0].as_ref().unwrap_err().error.kind(), ErrorKind::Undecodable);
 
     let cache = sizes.cache(..).await?;
     let mut listing = sizes.watch(..).list().await?;
@@ -398,6 +398,6 @@ async fn states_are_json_with_readable_keys(via: Via) -> anyhow::Result<()> {
     let session = store.session(MINUTE).await?;
     jobs.claim(&session).await?.ack_with("sent").await?;
     let receipt: Receipt = serde_json::from_value(to_value(Receipt::from(&job))?)?;
-    assert_eq!(to_value(jobs.outcome(receipt).await?)?, json!({ "done": "sent" }));
+    assert_eq!(to_value(jobs.outcome(receipt).await?)?, json!({ "done": { "result": "sent" } }));
     Ok(())
 }

@@ -71,8 +71,8 @@ pub struct MemberSummary {
 }
 
 impl_encode!(struct NodeSummary {
-    name, id, cluster, state, is_ready, term, data_age, is_stalled, store, quota_bytes, target_voters,
-    members, alarms
+    name, id, cluster, state, is_ready, term, data_age, is_stalled, store, quota_bytes,
+    target_voters, members, alarms
 });
 impl_encode!(struct MemberSummary {
     id, name, address, role, is_raft_leader, zone, lag, obstacle

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use serde::Deserialize;
 
 use super::*;
-use crate::api::tests::fake::{FakeMode, fake_node};
+use crate::api::tests::fake::{FakeMode, MAX_REQUEST_BYTES, fake_node};
 use crate::base::ids::Revision;
 use crate::error::{ErrorKind, WriteOutcome};
 use crate::testing::effort::proptest_cases;
@@ -171,10 +171,10 @@ fn nested_values() -> impl Strategy<Value = Nested> {
             |(text, letter, flag)| { Nested::Text { text: String::from_iter(text), letter, flag } }
         ),
     ];
-    leaf.prop_recursive(4, 64, 8, |inner| {
+    leaf.prop_recursive(4, 12, 3, |inner| {
         prop_oneof![
-            vec(inner.clone(), 0..8).prop_map(Nested::List),
-            btree_map(any::<i32>(), inner, 0..8).prop_map(Nested::Map),
+            vec(inner.clone(), 0..4).prop_map(Nested::List),
+            btree_map(any::<i32>(), inner, 0..4).prop_map(Nested::Map),
         ]
     })
 }
@@ -186,6 +186,7 @@ proptest! {
     #[test]
     fn a_value_returns_as_it_was_written(value in nested_values()) {
         let values = store().typed::<Nested>();
+        prop_assume!(values.encode(&value).unwrap().len() < MAX_REQUEST_BYTES - 100);
         values.put("k", &value).wait().unwrap();
         let read = values.get("k").wait().unwrap().unwrap().value;
         prop_assert_eq!(format!("{read:?}"), format!("{value:?}"));

@@ -116,7 +116,7 @@ fn hellos() -> Vec<EnvelopeBody> {
         has_state: number == 1,
         format: Format::FIRST.next(),
         formats: FormatRange::new(Format::FIRST, Format::new(3).unwrap()).unwrap(),
-        token_hash: number as u64,
+        token_hash: u32::try_from(number).unwrap(),
         wants_reply: number == 2,
         view: view.clone(),
         reply: Some(HelloReply { boot: BootId::new(10), round: 11, verdict }),

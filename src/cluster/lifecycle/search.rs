@@ -439,7 +439,9 @@ impl<'a> SearchHandler<'a> {
         let has_own_token = sender.accepts(&self.cx.settings.token);
         let is_old_copy =
             |member: MemberIdentity| self.cx.peers.is_old_copy(member.node, member.boot);
-        let view = view.filter(|_| has_own_token && !sender.member.is_some_and(is_old_copy));
+        let is_from_copy = sender.cluster == self.cx.peers.address.cluster
+            && sender.member.is_some_and(is_old_copy);
+        let view = view.filter(|_| has_own_token && !is_from_copy);
         let rejected = |reason| SearchOutcome::Rejected { address: from.address.clone(), reason };
         let is_genuine = view.as_ref().is_some_and(|view| self.cx.peers.is_genuine_offer(view));
         if is_genuine && acknowledged.is_some_and(|entry| self.lacks(entry)) {

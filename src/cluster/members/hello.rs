@@ -17,14 +17,12 @@
 //!
 //! This file describes hellos between members. `strangers.rs` describes hellos from other nodes.
 
-use twox_hash::XxHash3_64;
-
 use super::admission::{Admission, ReplicaEnd};
 use super::changes::ChangeCoordinator;
 use super::health::note_acknowledged;
 use super::strangers::{reject_stranger, verify_sender};
 use super::upgrade::learn_format;
-use crate::base::codec::impl_encode;
+use crate::base::codec::{checksum, impl_encode};
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{BootId, Incarnation, Index, NodeId, Term};
 use crate::base::members::{ClusterView, fits};
@@ -52,7 +50,7 @@ pub struct Hello {
     /// Whether the sender has any replicated state yet.
     pub has_state: bool,
     /// The hash of the sender's `cluster_token`, or 0 if that matches every token.
-    pub token_hash: u64,
+    pub token_hash: u32,
     /// The format of the sender's replicated state.
     pub format: Format,
     /// The formats that the program of the sender supports.
@@ -157,6 +155,15 @@ impl<'a> HelloHandler<'a> {
     pub fn greet_all(&mut self) {
         self.admission.last_hello_at = self.cx.now;
         for id in self.cx.peers.others() {
+            greet(self.cx, self.consensus, id);
+        }
+    }
+
+    /// Greets a member whose envelopes have an unknown boot, so that its reply introduces the boot.
+    pub fn ask_for_hello(&mut self, id: NodeId) {
+        let Some(peer) = self.cx.peers.by_id.get_mut(&id) else { return };
+        if self.cx.now >= peer.next_greeting_at {
+            peer.next_greeting_at = self.cx.now.after(self.cx.settings.retry_interval());
             greet(self.cx, self.consensus, id);
         }
     }
@@ -314,8 +321,8 @@ impl<'a> HelloHandler<'a> {
 }
 
 /// Returns the value of [`Hello::token_hash`] for a token.
-pub(super) fn token_hash(token: &str) -> u64 {
-    if token == ANY_TOKEN { 0 } else { XxHash3_64::oneshot(token.as_bytes()).max(1) }
+pub(super) fn token_hash(token: &str) -> u32 {
+    if token == ANY_TOKEN { 0 } else { checksum(0, token.as_bytes()).max(1) }
 }
 
 /// Sends a hello that asks for a reply.

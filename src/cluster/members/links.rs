@@ -205,8 +205,11 @@ impl Links {
 
     /// Returns whether this leader cannot commit, and the other voters could elect another one.
     pub fn must_give_way(&self, cx: &Context, conf: &ConfState) -> bool {
-        self.is_quorum_stalled(cx, conf)
-            && conf.is_quorum(|id| id != cx.identity.node && !cx.peers.is_lost(id))
+        // The link to a voter may be cut only for this leader.
+        let is_reported =
+            |id| self.followers.values().any(|follower| follower.report.heard.contains(&id));
+        let is_up = |id| !cx.peers.is_lost(id) || is_reported(id);
+        self.is_quorum_stalled(cx, conf) && conf.is_quorum(|id| id != cx.identity.node && is_up(id))
     }
 
     /// Returns a voter that this leader hears, but the voter `id` does not.

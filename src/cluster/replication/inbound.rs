@@ -46,13 +46,24 @@ pub struct DroppedEnvelopes {
 /// An accepted message that the replica itself must handle, because it concerns several components.
 pub enum ReplicaMessage {
     Hello(Box<Hello>),
+    /// A dropped envelope from a boot of a member that no hello has introduced.
+    UnknownBoot,
     Progress(ProgressReport),
     Links(LinkReport),
     Crash(CrashReport),
     Forward(Vec<Bytes>),
-    FetchRecords { request: u64, positions: PositionList },
-    Records { request: u64, records: FetchedRecords },
-    Hash { report: HashReport, wants_reply: bool },
+    FetchRecords {
+        request: u64,
+        positions: PositionList,
+    },
+    Records {
+        request: u64,
+        records: FetchedRecords,
+    },
+    Hash {
+        report: HashReport,
+        wants_reply: bool,
+    },
 }
 
 /// Checks and dispatches envelopes. See the module documentation.
@@ -83,7 +94,8 @@ impl<'a> EnvelopeHandler<'a> {
         }
         if !self.check_identities(envelope) {
             self.cx.counters.dropped.identity += 1;
-            return Ok(None);
+            let is_unknown = !envelope.is_hello() && self.cx.peers.is_unknown_boot(envelope);
+            return Ok(is_unknown.then_some(ReplicaMessage::UnknownBoot));
         }
         let Ok(body) = envelope.take_body() else {
             self.cx.counters.dropped.malformed += 1;

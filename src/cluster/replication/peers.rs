@@ -62,6 +62,8 @@ pub struct PeerInfo {
     announced_boot: BootId,
     /// The boot of the last hello that this member has accepted.
     pub greeted_boot: Option<BootId>,
+    /// When this member may next ask the member to introduce an unknown boot.
+    pub next_greeting_at: Instant,
     /// The last boot that has asked for the member's route while the member was running.
     pub rival_boot: BootId,
     /// Whether the member never votes and has announced its close. The cluster does not miss it.
@@ -250,6 +252,13 @@ impl Peers {
     /// `id`.
     pub fn is_old_copy(&self, id: NodeId, boot: BootId) -> bool {
         self.by_id.get(&id).is_some_and(|peer| boot.contradicts(peer.announced_boot))
+    }
+
+    /// Returns whether `envelope` may come from a restart that this member has missed.
+    pub fn is_unknown_boot(&self, envelope: &Envelope) -> bool {
+        let Envelope { from, from_boot, .. } = *envelope;
+        let is_unknown = self.by_id.get(&from).is_some_and(|peer| !peer.accepts(from_boot));
+        is_unknown && self.is_member(from) && !self.is_old_copy(from, from_boot)
     }
 
     /// Lets a dormant member return. Its hellos count once the transport has listed it again.

@@ -240,6 +240,7 @@ impl RaftReplica {
             ReplicaMessage::Hello(hello) => {
                 HelloHandler::new(serving, self).on_hello(&envelope, *hello);
             }
+            ReplicaMessage::UnknownBoot => HelloHandler::new(serving, self).ask_for_hello(from),
             ReplicaMessage::Progress(report) => {
                 HealthHandler::new(serving, self).on_progress(from, report);
             }

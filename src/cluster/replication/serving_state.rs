@@ -121,7 +121,7 @@ impl ServingState {
                 refuse_transfer(&mut self.cx, request_id);
             }
             ReplicaInput::ValuesRead { read, result } => {
-                // Only a replica can ask the other members, so a failed read waits for the next one.
+                // Only a replica can ask other members, so a failed read waits for the next one.
                 let failure = ReadFailure::Passing { awaited_repairs: 0 };
                 let result = result.map_err(|error| (error, failure));
                 let outcome = ValueHandler::new(self).on_read(read, result);

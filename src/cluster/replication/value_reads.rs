@@ -379,7 +379,9 @@ impl<'a> ValueHandler<'a> {
                 } else if pending.last_error.is_none() {
                     let reason = error.to_string();
                     self.cx.report(move |cluster, member| {
-                        tracing::warn!(%cluster, member, reason, "a committed entry waits for a value");
+                        tracing::warn!(
+                            %cluster, member, reason, "a committed entry waits for a value"
+                        );
                     });
                 }
                 pending.last_error = Some(error);

@@ -56,7 +56,9 @@ use crate::api::kv::write_error;
 use crate::api::typed::{Codec, TypedStore, decode_value, encode};
 use crate::error::{Error, Result};
 use crate::state_machine::queue::{JobChange, JobCommand, check_directory};
-pub(super) use crate::state_machine::queue::{KeyCondition, KeyTerms, OrderingKeyBusy};
+pub(super) use crate::state_machine::queue::{
+    KeyCondition, KeyTerms, OrderingKeyBusy, SCHEDULED_PREFIX,
+};
 use crate::state_machine::reserved::ReservedKind;
 use crate::state_machine::{Command, CommandResponse};
 

@@ -14,10 +14,9 @@ use crate::base::ids::Revision;
 use crate::base::schedule_cursor::{RECORD_VERSION, is_ahead};
 use crate::base::wall_clock::{MAX_TIME, to_system_time};
 use crate::coordination::queue::{
-    Enqueue, Job, JobTemplate, KeyCondition, KeyTerms, OrderingKeyBusy,
+    Enqueue, Job, JobTemplate, KeyCondition, KeyTerms, OrderingKeyBusy, SCHEDULED_PREFIX,
 };
 use crate::error::{Error, ErrorKind, Result};
-use crate::state_machine::queue::SCHEDULED_PREFIX;
 
 /// The maximum lateness that [`MissedRuns::Skip`] allows for a run, in milliseconds.
 const MAX_LATENESS: u64 = 60_000;

@@ -324,7 +324,7 @@ fn only_the_restriction_of_a_request_has_a_limit() {
 fn a_command_shows_whether_it_uses_leases() {
     let uses =
         |commands: Vec<Command>| commands.iter().map(Command::uses_leases).collect::<Vec<_>>();
-    assert_eq!(uses(queue_samples()).iter().position(|uses| *uses), Some(14), "only the claim");
+    assert_eq!(uses(queue_samples()).iter().position(|uses| *uses), Some(15), "only the claim");
     assert_eq!(uses(txn_samples()), [true, false, false, false, false]);
     let Command::Put(leased) = put(b"k", b"", 7, false) else { unreachable!() };
     let in_failure = |op| TxnCommand { failure: vec![op], ..TxnCommand::default() };

@@ -136,7 +136,7 @@ impl HistoryFile {
     /// Visits the records at `positions`, which must be in ascending order. Skips the positions
     /// that are not in the file.
     ///
-    /// If a block is damaged, this records the damage and continues. It returns an error at the end.
+    /// If a block is damaged, this records the damage, continues, and fails at the end.
     pub(super) fn read(
         &self,
         handle: Result<Arc<dyn VfsFile>>,

@@ -233,17 +233,23 @@ fn writes_resume_if_a_majority_is_connected_and_no_failure_is_silent() {
         cluster.wait_for_leader().unwrap();
         cluster.run_for(SECOND).unwrap();
         let names = cluster.names();
+        let mut faults = Vec::new();
         for _ in 0..=rng.position(names.len()) {
             let from = rng.position(names.len());
             let to = (from + 1 + rng.position(names.len() - 1)) % names.len();
             let [from, to] = [&names[from], &names[to]];
-            match rng.position(3) {
-                0 => cluster.limit_envelope_size(from, MTU),
-                1 => cluster.cut(from, to),
-                _ => cluster.cut(from, to).and(cluster.cut(to, from)),
-            }
-            .unwrap();
+            let (fault, result) = match rng.position(3) {
+                0 => (format!("MTU of {from}"), cluster.limit_envelope_size(from, MTU)),
+                1 => (format!("cut {from} to {to}"), cluster.cut(from, to)),
+                _ => (
+                    format!("cut {from} and {to}"),
+                    cluster.cut(from, to).and(cluster.cut(to, from)),
+                ),
+            };
+            result.unwrap();
+            faults.push(fault);
         }
+        let case = format!("seed {seed}, Raft leader {:?}, {faults:?}", cluster.leader());
 
         // Each member writes again and again, and records its last success.
         let written_at = Arc::new(Mutex::new(vec![Duration::ZERO; names.len()]));
@@ -280,8 +286,8 @@ fn writes_resume_if_a_majority_is_connected_and_no_failure_is_silent() {
         let writers = written_at.lock().iter().filter(|at| **at > since).count();
         let majority = names.len() / 2 + 1;
         let is_connected = largest_clique(&cluster) as usize >= majority;
-        assert!(writers >= majority || !is_connected, "seed {seed}: {writers} members can write");
-        assert!(writers == names.len() || warnings >= 5, "seed {seed}: {warnings} warnings");
+        assert!(writers >= majority || !is_connected, "{case}: {writers} members can write");
+        assert!(writers == names.len() || warnings >= 5, "{case}: {warnings} warnings");
         cluster.settle().unwrap();
     }
 }

@@ -99,9 +99,9 @@ pub enum ErrorKind {
     ///
     /// A running node reports `Halted` instead. [`Error::is_removed`] tests for both.
     Removed,
-    /// The data directory is an old copy, and the member cannot heal by itself.
+    /// The data directory is an old copy or was deleted, and the member cannot heal by itself.
     ///
-    /// A running node reports `Halted` instead. [`Error::is_data_lost`] tests for both.
+    /// A node that this has halted reports `Halted`. [`Error::is_data_lost`] tests for both.
     DataLost,
     /// The node is closed or closing, or the client is disconnected.
     Closed,
@@ -353,7 +353,7 @@ impl Error {
         self.root_kind() == ErrorKind::Removed
     }
 
-    /// Returns whether the data directory is an old copy, and the member cannot heal by itself.
+    /// Returns whether the data directory is an old copy or was deleted, and the member cannot heal.
     ///
     /// A member cannot heal if its own data lists it as the only voter, or if it has already healed
     /// within the last hour. Find out why the directory went back in time. Then move the directory

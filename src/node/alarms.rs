@@ -20,7 +20,7 @@ use crate::requests::{StageTimes, WaitStage};
 use crate::state_machine::queue::{JobState, QueueCounts};
 use crate::state_machine::reserved::ReservedKey;
 
-/// How long the alarm about a slow call or a missing confirmation stays raised.
+/// How long the alarm about a slow call, a missing confirmation or a stall stays raised.
 const EVENT_AGE: Duration = Duration::from_secs(60);
 
 /// The maximum number of queues or schedules that the alarms of one kind name.
@@ -38,6 +38,7 @@ pub(super) struct AlarmInput {
     is_connected: bool,
     is_directory_lost: bool,
     disputed_by: Option<String>,
+    stalled_at: Option<Instant>,
     current_as_of: Instant,
     last_slow_call: Option<(Instant, StageTimes)>,
     /// The keys of schedules whose cursors are in the future.
@@ -71,6 +72,7 @@ impl AlarmInput {
             is_connected: core.is_connected(),
             is_directory_lost: core.is_directory_lost(),
             disputed_by: core.disputed_by().map(str::to_owned),
+            stalled_at: core.stalled_at(),
             current_as_of: core.current_as_of(),
             last_slow_call: driver.last_slow_call(),
             schedules_ahead: ahead.take(MAX_OBJECTS).cloned().collect(),
@@ -90,6 +92,7 @@ impl AlarmInput {
         let slow_call = slow_call_alarm(now, self.last_slow_call);
         alarms.extend(slow_call.or_else(|| self.unconfirmed_alarm(node, now, status)));
         alarms.extend(member_alarms(&self.members, status, node.limits.election_timeout));
+        alarms.extend(self.past_stall_alarm(now));
         alarms.extend(self.voters_alarm());
         alarms.extend(self.object_alarms());
         alarms.sort_by(|a, b| (a.kind, &a.problem).cmp(&(b.kind, &b.problem)));
@@ -178,6 +181,16 @@ impl AlarmInput {
         (status.is_ready && is_current).then(|| {
             let remedy = "check the other members, the network and the disks";
             Alarm::new(AlarmKind::Unconfirmed, "no quorum has confirmed this node in time", remedy)
+        })
+    }
+
+    /// Returns an alarm about a stall that has just ended. If all links lose large messages, each
+    /// new leader works until the next large write, so the cluster looks healthy most of the time.
+    fn past_stall_alarm(&self, now: Instant) -> Option<Alarm> {
+        let is_recent = now.since(self.stalled_at?) < EVENT_AGE;
+        (is_recent && !self.members.is_stalled).then(|| {
+            let problem = "within the last minute, only small messages reached a quorum of voters";
+            Alarm::new(AlarmKind::MemberUnavailable, problem, STALL_REMEDY)
         })
     }
 

@@ -204,7 +204,7 @@ fn a_single_member_that_loses_its_directory_refuses_writes_and_keeps_its_data() 
         let error = store.put("k", "w").wait().unwrap_err();
         assert_eq!(
             (error.kind(), error.outcome()),
-            (ErrorKind::Unavailable, WriteOutcome::NotApplied)
+            (ErrorKind::DataLost, WriteOutcome::NotApplied)
         );
         assert_says(&error, "back up the member");
         assert_eq!(value(&store, "k").unwrap(), b"v");

@@ -222,7 +222,10 @@ impl ClientWrites {
             // The member has refused to open an origin. Fail the callers' waiting writes too,
             // because it would refuse them for the same reason.
             Response::Failed(error)
-                if matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::Overloaded) =>
+                if matches!(
+                    error.kind(),
+                    ErrorKind::NoSpace | ErrorKind::Overloaded | ErrorKind::DataLost
+                ) =>
             {
                 let refusal = || Error::new(error.kind(), error.to_string());
                 self.fail_where(cx, |write| {

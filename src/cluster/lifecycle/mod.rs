@@ -322,6 +322,11 @@ impl Core {
         settings.autopilot.then_some(settings.voters)
     }
 
+    /// Returns when no write could last commit, because only small messages reached a quorum.
+    pub fn stalled_at(&self) -> Option<Instant> {
+        self.stage.replica()?.health.stalled_at
+    }
+
     /// Returns the member list from this node's state.
     pub fn member_list(&self) -> MemberList {
         ReportedMembers::new(&self.serving, self.stage.replica()).list()

@@ -40,6 +40,8 @@ const MAX_FAILURES: usize = 16;
 pub struct MemberHealth {
     /// The last report of any leader, including this member.
     last_report: ProgressReport,
+    /// When this member last made or received a report that a quorum has stalled.
+    pub stalled_at: Option<Instant>,
     pub links: Links,
     /// See [`Autopilot::awaits_other_cluster`].
     awaits_other_cluster: bool,
@@ -129,6 +131,13 @@ impl MemberHealth {
         if self.expects_stale_views(cx) {
             self.restart_wait_for_stale_views(cx);
         }
+    }
+
+    fn set_report(&mut self, cx: &Context, report: ProgressReport) {
+        if report.is_stalled {
+            self.stalled_at = Some(cx.now);
+        }
+        self.last_report = report;
     }
 
     /// Restarts the time for which other members may believe that a vote can move.
@@ -305,7 +314,7 @@ impl<'a> HealthHandler<'a> {
             self.health.next_report_at = self.cx.now.after(interval);
             note_acknowledged(self.cx, self.consensus);
             let Self { cx, machine, consensus, disk, health, .. } = self;
-            health.last_report = health.report(cx, machine, consensus, disk);
+            health.set_report(cx, health.report(cx, machine, consensus, disk));
             let report = EnvelopeBody::Progress(health.last_report.clone());
             for id in self.cx.peers.others() {
                 self.cx.send(id, &report);
@@ -407,7 +416,7 @@ impl<'a> HealthHandler<'a> {
         if own.is_some_and(|(index, term)| !self.consensus.reaches(index, term)) {
             self.admission.end(ReplicaEnd::Outdated);
         }
-        self.health.last_report = report;
+        self.health.set_report(self.cx, report);
         self.cx.leader_heard_at = Some(self.cx.now);
     }
 }

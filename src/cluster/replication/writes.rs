@@ -237,7 +237,7 @@ impl<'a> WriteHandler<'a> {
         if self.disk.is_directory_lost {
             let text = "the data directory of the only voter was deleted or replaced: back up the \
                         member before you stop it";
-            let error = Error::new(ErrorKind::Unavailable, text);
+            let error = Error::new(ErrorKind::DataLost, text);
             return self.writes.refuse_unsent(route, &error, |_| false);
         }
         let Some((room, reason)) = self.disk.refusal(self.cx) else { return Vec::new() };

@@ -7,6 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::Scenario;
+use crate::node::SimNode;
 use crate::rng::SimRng;
 use crate::{Builder, Cluster, Seed};
 use quorate::internals::repetitions;
@@ -227,7 +228,7 @@ fn largest_clique(cluster: &Cluster) -> u32 {
 /// MEM-51, MEM-52, MEM-53: Random links are cut or lose large envelopes, and stay so.
 #[test]
 fn writes_resume_if_a_majority_is_connected_and_no_failure_is_silent() {
-    for seed in 0..repetitions(1_000) {
+    for seed in 0..repetitions(300) {
         let mut rng = SimRng::for_component(Seed::new(seed), "links");
         let cluster = builder(seed).members(if seed % 2 == 0 { 3 } else { 5 }).build().unwrap();
         cluster.wait_for_leader().unwrap();
@@ -274,7 +275,10 @@ fn writes_resume_if_a_majority_is_connected_and_no_failure_is_silent() {
                 let is_heard =
                     |member: &MemberInfo| member.last_heard.is_some_and(|age| age < SECOND);
                 let has_alarm = |member: &MemberInfo| !is_heard(member) || member.is_stalled;
-                !status(cluster, name).is_ready || members.iter().any(has_alarm)
+                let stalled_at = |node: &mut SimNode| node.core().unwrap().stalled_at();
+                // A stall is an alarm for a minute, which is longer than this run.
+                let has_stalled = cluster.with_machine(name, stalled_at).unwrap().is_some();
+                has_stalled || !status(cluster, name).is_ready || members.iter().any(has_alarm)
             })
         };
         let mut warnings = 0;

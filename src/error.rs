@@ -353,7 +353,7 @@ impl Error {
         self.root_kind() == ErrorKind::Removed
     }
 
-    /// Returns whether the data directory is an old copy or was deleted, and the member cannot heal.
+    /// Returns whether the data directory is an old copy or is gone, and the member cannot heal.
     ///
     /// A member cannot heal if its own data lists it as the only voter, or if it has already healed
     /// within the last hour. Find out why the directory went back in time. Then move the directory

@@ -1,5 +1,6 @@
 //! Stores whose values are on disk: every way to read them, damage, catch-up and disk space.
 
+use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -302,16 +303,20 @@ fn many_damages_are_repaired_and_no_wrong_value_is_returned() {
         // One member always has each value.
         let spared = rng.usize(..3);
         let mut damaged = Vec::new();
+        let mut originals = BTreeMap::new();
         for member in (0..3).filter(|member| *member != spared) {
             let files = history_files(&cluster.dir(member));
             for _ in 0..rng.usize(1..200) {
                 let path = &files[rng.usize(..files.len())];
+                originals.entry(path.clone()).or_insert_with(|| fs::read(path).ok());
                 if damage_file(path, damages + damaged.len(), &mut rng) {
                     damaged.push((member, path.clone()));
                 }
             }
         }
         damages += damaged.len();
+        // A second change of the same bit undoes the first one, and such a file needs no rewrite.
+        damaged.retain(|(_, path)| fs::read(path).ok() != originals[path]);
         // Sometimes a reader finds the damage, and otherwise the scrub.
         let read_all = |member| {
             let read = cluster.store_at(member).range(KeyRange::prefix("key/")).serializable();

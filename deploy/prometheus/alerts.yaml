@@ -52,6 +52,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: The live keys take three quarters of the quota}
+      - alert: QuorateMemory
+        expr: max by (cluster, kind) (quorate_alarm{kind="memory"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: The keys exceed the budget for the memory}
       - alert: QuorateClientLeases
         expr: max by (cluster, kind) (quorate_alarm{kind="client_leases"}) == 1
         for: 10m

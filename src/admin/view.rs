@@ -315,7 +315,7 @@ pub(super) fn describe_owners(
         let client_address = lease.and_then(|lease| text(&lease.address));
         *address = client_address.or_else(|| text(member?.address.as_bytes()));
 
-        let start = machine.leases().hold_times().start_of(&contender.key).filter(|_| *is_holder);
+        let start = machine.leases().wait_queues().start_of(&contender.key).filter(|_| *is_holder);
         *held = start.zip(clock_ms).map(|(start, now_ms)| HoldTime {
             duration: Duration::from_millis(now_ms.saturating_sub(start.clock_ms)),
             is_lower_bound: start.is_restored,

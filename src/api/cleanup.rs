@@ -81,10 +81,11 @@ impl Store {
         self.repeat_in_background(PendingDeletion::new(command, true));
     }
 
-    /// Like [`write_in_background`](Self::write_in_background), under the fences of this handle.
-    pub(crate) fn write_fenced_in_background(&self, command: Command) {
-        let fences = self.scope().fences().map(|fence| fence.identity.clone()).collect();
-        self.repeat_in_background(PendingDeletion { command, key_exists: true, fences });
+    /// Like [`write_in_background`](Self::write_in_background), under the fences and the conditions
+    /// of this handle.
+    pub(crate) fn write_restricted_in_background(&self, command: Command) {
+        let restriction = self.scope().restriction(&command);
+        self.repeat_in_background(PendingDeletion { command, key_exists: true, restriction });
     }
 
     fn repeat_in_background(&self, pending: PendingDeletion) {

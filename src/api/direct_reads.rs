@@ -119,7 +119,7 @@ impl Store {
     }
 
     /// Returns whether only a request can tell that a key is gone. A node reads the key directly.
-    pub(super) fn needs_key_monitor(&self) -> bool {
+    pub(crate) fn needs_key_monitor(&self) -> bool {
         self.is_client()
     }
 

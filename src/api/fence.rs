@@ -80,7 +80,8 @@ pub(crate) struct Fence {
     /// Whether the key is known to be gone or is being deleted. Never becomes false again.
     is_removed: AtomicBool,
     /// The tasks to wake when `is_removed` becomes true, or when the response to `lookup` arrives.
-    removal_wakers: Arc<WakerSet>,
+    /// Most claims of jobs end before a task waits for them, and never need the set.
+    removal_wakers: Mutex<Option<Arc<WakerSet>>>,
     /// On a client, the request that completes when the key is gone. `None` on a node, and if the
     /// holder watches the key.
     lookup: Option<Mutex<KeyLookup>>,
@@ -164,7 +165,7 @@ impl Fence {
             key,
             identity,
             is_removed: AtomicBool::new(false),
-            removal_wakers: Arc::default(),
+            removal_wakers: Mutex::default(),
             lookup: None,
             is_watched_by_holder: true,
         })
@@ -173,8 +174,15 @@ impl Fence {
     /// Records that the key is gone. The caller must hold no lock: see [`WakerSet::wake`].
     pub(crate) fn mark_removed(&self) {
         if !self.is_removed.swap(true, Ordering::SeqCst) {
-            self.removal_wakers.wake();
+            let wakers = self.removal_wakers.lock().clone();
+            if let Some(wakers) = wakers {
+                wakers.wake();
+            }
         }
+    }
+
+    fn removal_wakers(&self) -> Arc<WakerSet> {
+        Arc::clone(self.removal_wakers.lock().get_or_insert_default())
     }
 
     fn is_removed(&self) -> bool {
@@ -209,7 +217,7 @@ impl Fence {
             return false;
         }
         let exists = match &self.lookup {
-            Some(lookup) => lookup.lock().is_pending(&self.removal_wakers),
+            Some(lookup) => lookup.lock().is_pending(|| self.removal_wakers()),
             None if self.is_watched_by_holder => true,
             None => {
                 let Ok(reader) = self.store.reader() else { return false };
@@ -268,7 +276,7 @@ impl Fence {
     ///
     /// The key must have existed at `revision`.
     pub(crate) fn changed_after(self: &Arc<Self>, revision: Revision) -> Result<FenceChanged> {
-        let removal_waker = WakerSlot::new(&self.removal_wakers);
+        let removal_waker = WakerSlot::new(&self.removal_wakers());
         let watcher = if self.lookup.is_none() && !self.is_watched_by_holder {
             Some(self.store.watch(self.key.clone()).from_revision(revision.next()).start()?)
         } else {
@@ -359,9 +367,9 @@ impl fmt::Debug for Fence {
 
 impl KeyLookup {
     /// Returns whether the request has no response yet. If so, the response will wake `wakers`.
-    fn is_pending(&mut self, wakers: &Arc<WakerSet>) -> bool {
+    fn is_pending(&mut self, wakers: impl FnOnce() -> Arc<WakerSet>) -> bool {
         let Self::Pending(response) = self else { return matches!(self, Self::NotStarted) };
-        let waker = Waker::from(Arc::clone(wakers));
+        let waker = Waker::from(wakers());
         let Poll::Ready(result) = Pin::new(response).poll(&mut Context::from_waker(&waker)) else {
             return true;
         };

@@ -372,11 +372,9 @@ pub(crate) fn encode_command(store: &Store, command: &Command) -> Result<BytesMu
     let scope = store.scope();
     scope.check_command(command)?;
 
-    let mut restriction =
-        scope.access().map(|access| access.restriction(command)).unwrap_or_default();
-    if !matches!(command, Command::Grant { .. } | Command::Renew { .. }) {
+    let restriction = scope.restriction(command);
+    if !restriction.fences.is_empty() {
         scope.check_fences()?;
-        restriction.fences.extend(scope.fences().map(|fence| fence.identity.clone()));
     }
     let payload = command.encode_with(&restriction);
 

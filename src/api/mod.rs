@@ -51,6 +51,7 @@ mod store_backend;
 #[cfg(test)]
 pub(crate) mod tests;
 mod transact;
+mod turns;
 pub(crate) mod txn;
 #[cfg(feature = "serde")]
 pub(crate) mod typed;
@@ -59,7 +60,7 @@ pub(crate) mod watch;
 pub(crate) use self::members::changed_member;
 pub use access::Access;
 // Re-exported because `coordination/` does not import from `mvcc` directly.
-pub(crate) use crate::mvcc::{Event, IntoBytes, KeyRange, KeyValue, Order, SortBy, decode_text};
+pub(crate) use crate::mvcc::{Event, IntoBytes, KeyRange, KeyValue, SortBy, decode_text};
 pub use attributes::Attributes;
 pub(crate) use attributes::attributes_changed;
 use cache::CacheCall;
@@ -93,6 +94,7 @@ pub use session::{OpenSession, Session};
 pub(crate) use session::{SessionRef, map_missing_lease, session_lease};
 pub use store::Store;
 pub use transact::{Isolation, Transact, TransactResponse, Transaction};
+pub(crate) use turns::{read_turn, turn_query, wait_for_turn};
 pub use txn::{Compare, IntoOps, Op, OpResponse, Operand, Txn, TxnOp, TxnResponse};
 #[cfg(feature = "serde")]
 pub use typed::{
@@ -109,5 +111,6 @@ pub(crate) use crate::state_machine::reserved::{
     ReservedKey, ReservedKind, escape_name, unescape_name,
 };
 pub(crate) use crate::state_machine::{
-    SHARD_COUNT_KEY, Sharing, entry_suffix, is_entry_name, is_reader,
+    EntryRole, PRIORITY_MARKER, SHARD_COUNT_KEY, Sharing, Turn, TurnQuery, entry_suffix,
+    is_entry_name, is_reader,
 };

@@ -16,9 +16,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::api::{Access, Fence};
 use crate::error::{Error, Result};
 use crate::mvcc::{Event, KeyRange, KeyValue, RangeSet};
-use crate::state_machine::Command;
 use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::txn::TxnCommand;
+use crate::state_machine::{Command, Restriction};
 
 /// The key prefix of a handle, its access and its fence.
 ///
@@ -126,6 +126,17 @@ impl Scope {
     /// Fails unless the handle may propose the command.
     pub(crate) fn check_command(&self, command: &Command) -> Result<()> {
         self.access().map_or(Ok(()), |access| access.check_command(command))
+    }
+
+    /// Returns the conditions that the state machine checks before it applies a command of the
+    /// handle. A lease is granted and renewed without the fences.
+    pub(super) fn restriction(&self, command: &Command) -> Restriction {
+        let mut restriction =
+            self.access().map(|access| access.restriction(command)).unwrap_or_default();
+        if !matches!(command, Command::Grant { .. } | Command::Renew { .. }) {
+            restriction.fences.extend(self.fences().map(|fence| fence.identity.clone()));
+        }
+        restriction
     }
 
     /// Fails unless the handle may maintain the store. The error message says "may not", followed

@@ -95,6 +95,8 @@ alarm_kinds! {
     DiskStalled = "disk_stalled",
     /// The live keys take at least three quarters of the [quota](crate::Config::quota_bytes).
     Quota = "quota",
+    /// The keys of the store exceed the [budget](crate::Config::memory_bytes) for the memory.
+    Memory = "memory",
     /// The leases of one client name have reached three quarters of their limit.
     ClientLeases = "client_leases",
     /// The node has found [damage](crate::DiskStatus::damages) since it was opened.
@@ -104,6 +106,7 @@ alarm_kinds! {
     /// A call was [slow](crate::Config::slow_call_threshold) within the last minute.
     SlowCall = "slow_call",
     /// Another member is silent or stalled, has a full disk, or does not have its final role yet.
+    /// After a stall, the alarm lasts for another minute.
     MemberUnavailable = "member_unavailable",
     /// Two voters cannot reach each other, although both reach the Raft leader.
     LinkCut = "link_cut",

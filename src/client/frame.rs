@@ -223,6 +223,7 @@ impl Encode for Response {
             Self::MemberNames(names) => put(10, names, out),
             Self::Clock(now) => put(11, now, out),
             Self::ClientNames(names) => put(12, names, out),
+            Self::Turn(turn) => put(13, turn, out),
             Self::Lease(_)
             | Self::Opened(_)
             | Self::Pinned(_)
@@ -250,6 +251,7 @@ impl Encode for Response {
             10 => Encode::decode_from(reader, what).map(Self::MemberNames),
             11 => Encode::decode_from(reader, what).map(Self::Clock),
             12 => Encode::decode_from(reader, what).map(Self::ClientNames),
+            13 => Encode::decode_from(reader, what).map(Self::Turn),
             _ => Err(Malformed { what }),
         }
     }

@@ -5,6 +5,7 @@
 
 #[cfg(feature = "serde")]
 mod file;
+mod memory;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -23,9 +24,6 @@ pub use self::validation::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, check_text};
 
 /// The number of Raft ticks in a heartbeat interval.
 pub const TICKS_PER_HEARTBEAT: u32 = 2;
-
-/// The default of [`Config::retain_bytes`].
-const DEFAULT_RETAIN_BYTES: u64 = 64 << 20;
 
 /// The default of [`Config::voters`] for a node with seeds.
 const DEFAULT_VOTERS: usize = 3;
@@ -223,16 +221,11 @@ impl Config {
         self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("wal"))
     }
 
-    /// Returns the size at which the history is compacted, or `None` if all history is kept.
-    pub(crate) fn max_history_bytes(&self) -> Option<u64> {
-        (!self.retain_all).then(|| self.retain_bytes.unwrap_or(DEFAULT_RETAIN_BYTES))
-    }
-
     /// Returns the size limit for unprocessed envelopes, and for uncommitted entries.
     ///
     /// Envelopes and entries can contain writes of other members, which may have a larger
     /// `max_request_bytes`. The limit is therefore at least the size of the largest write.
     pub(crate) fn max_received_bytes(&self) -> usize {
-        self.max_pending_bytes.max(MAX_REQUEST_BYTES)
+        self.effective_max_pending_bytes().max(MAX_REQUEST_BYTES)
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use super::VfsSetting;
 #[cfg(feature = "serde")]
 use super::file::FileValue;
+use super::memory::MIN_MEMORY_BYTES;
 #[cfg(feature = "serde")]
 use super::validation::is_size;
 use super::validation::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, check_range};
@@ -279,6 +280,32 @@ define_config! {
     /// Default: no limit. Minimum: 1.
     max_format(u8): Option<u8> = None, range (1, u8::MAX);
 
+    /// Sets a budget for the memory of this node, which lowers the defaults of five settings.
+    ///
+    /// | setting | at most this part of the budget |
+    /// |---|---|
+    /// | [`value_memory_bytes`](Self::value_memory_bytes) | 1/4 |
+    /// | [`retain_bytes`](Self::retain_bytes) | 1/8 |
+    /// | [`max_watch_history_bytes`](Self::max_watch_history_bytes) | 1/8 |
+    /// | [`snapshot_log_bytes`](Self::snapshot_log_bytes) | 1/8 |
+    /// | [`max_pending_bytes`](Self::max_pending_bytes) | 1/16, but two of the largest writes |
+    ///
+    /// A budget never changes a setting that you have set. With a small one, the history is
+    /// compacted sooner, more values are read from the disk, and a burst of writes can fail with
+    /// [`Overloaded`](crate::ErrorKind::Overloaded). The budget never limits the data. All keys
+    /// stay in memory, and the node raises an [alarm](crate::admin::AlarmKind::Memory) if they
+    /// alone exceed the budget.
+    ///
+    /// The Raft leader compacts the history of all members, so use the same budget on all of them.
+    /// Default: none. In a container, a `Replica` of `quorate-tcp` takes a third of the memory
+    /// limit. Minimum: 8 MiB.
+    ///
+    /// ```
+    /// let config = quorate::Config::new("a", "/var/lib/app/a").memory_bytes(40 << 20);
+    /// assert!(config.validate().is_ok());
+    /// ```
+    memory_bytes(u64): Option<u64> = None, range (MIN_MEMORY_BYTES, u64::MAX);
+
     /// Sets the number of applied log entries after which the member takes a snapshot.
     ///
     /// The member postpones this snapshot until the log is as large as the last snapshot file. With
@@ -294,7 +321,7 @@ define_config! {
     /// the last snapshot reach this size. This limits the disk space of the log, the memory for
     /// values that no snapshot has saved, and the memory for entries that another member lacks.
     /// Default: 32 MiB. Minimum: 1 KiB.
-    snapshot_log_bytes(u64): u64 = 32 << 20, range (1 << 10, u64::MAX);
+    snapshot_log_bytes(u64): Option<u64> = None, range (1 << 10, u64::MAX);
 
     /// Sets how many log entries before a snapshot stay in memory, for members that lag slightly.
     ///
@@ -326,7 +353,7 @@ define_config! {
     ///
     /// Default: 256 MiB. With 0, each value of more than 64 bytes is removed from memory once a
     /// snapshot has saved it.
-    value_memory_bytes(u64): u64 = 256 << 20;
+    value_memory_bytes(u64): Option<u64> = None;
 
     /// Sets how long the member takes to check all its history files once for damage.
     ///
@@ -388,7 +415,7 @@ define_config! {
     /// envelopes that are not processed yet have a separate limit of the same size, but at least 64
     /// MiB. Further envelopes are dropped.
     /// Default: 64 MiB. Minimum: [`max_request_bytes`](Self::max_request_bytes). Maximum: 2 GiB.
-    max_pending_bytes(usize): usize = 64 << 20, range (0, 1 << 31);
+    max_pending_bytes(usize): Option<usize> = None, range (0, 1 << 31);
 
     /// Sets the maximum number of unacknowledged append messages to each member. These are the
     /// messages that carry log entries.
@@ -481,5 +508,5 @@ define_config! {
     /// does not count. The member measures the size in steps of about 1% of its whole history.
     ///
     /// Default: 64 MiB.
-    max_watch_history_bytes(u64): u64 = 64 << 20;
+    max_watch_history_bytes(u64): Option<u64> = None;
 }

@@ -301,7 +301,7 @@ fn derived_values_depend_on_the_settings() {
     assert_eq!(valid_config().request_timeout(ms(9)).effective_request_timeout(), ms(9));
     let uneven = valid_config().heartbeat_interval(ms(7)).election_timeout(ms(36));
     assert_eq!(uneven.election_ticks(), 11, "rounded up from 10.3");
-    assert!(valid_config().max_append_bytes() <= valid_config().max_pending_bytes);
+    assert!(valid_config().max_append_bytes() <= valid_config().effective_max_pending_bytes());
     assert_eq!(valid_config().effective_wal_dir(), PathBuf::from("data/wal"));
     assert_eq!(valid_config().wal_dir("log").effective_wal_dir(), PathBuf::from("log"));
 }
@@ -324,4 +324,31 @@ fn validation_does_not_access_the_disk() {
     let config = Config::new("a", &dir).found_if_all_empty(true).snapshot_count(0);
     assert!(config.validate().is_err());
     assert!(!dir.exists());
+}
+
+/// CFG-45
+#[test]
+fn a_budget_lowers_only_the_defaults() {
+    let limits_in_kib = |config: &Config| {
+        config.validate().unwrap();
+        let limits = [
+            config.effective_value_memory_bytes(),
+            config.max_history_bytes().unwrap(),
+            config.effective_max_watch_history_bytes(),
+            config.effective_snapshot_log_bytes(),
+            config.effective_max_pending_bytes() as u64,
+        ];
+        limits.map(|bytes| bytes >> 10)
+    };
+    let defaults = [256 << 10, 64 << 10, 64 << 10, 32 << 10, 64 << 10];
+    assert_eq!(limits_in_kib(&valid_config()), defaults);
+    assert_eq!(limits_in_kib(&valid_config().memory_bytes(u64::MAX)), defaults);
+
+    let small = valid_config().memory_bytes(8 << 20);
+    assert_eq!(limits_in_kib(&small), [2_048, 1_024, 1_024, 1_024, 1_920]);
+    assert_eq!(limits_in_kib(&small.clone().max_request_bytes(64 << 20))[4], 64 << 10);
+    assert_eq!(small.clone().retain_all(true).max_history_bytes(), None);
+    let explicit = small.value_memory_bytes(1 << 30).retain_bytes(1 << 30);
+    let explicit = explicit.max_watch_history_bytes(1 << 30).snapshot_log_bytes(1 << 30);
+    assert_eq!(limits_in_kib(&explicit.max_pending_bytes(1 << 30)), [1 << 20; 5]);
 }

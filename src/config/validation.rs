@@ -31,7 +31,12 @@ impl Config {
         // accepted.
         let largest_write = self.max_request_bytes as u64;
         let reason = " (max_request_bytes)";
-        check_min("max_pending_bytes", self.max_pending_bytes as u64, largest_write, reason)?;
+        check_min(
+            "max_pending_bytes",
+            self.effective_max_pending_bytes() as u64,
+            largest_write,
+            reason,
+        )?;
         check_min("quota_bytes", self.quota_bytes, largest_write, reason)?;
 
         if self.map_history_files && self.vfs.0.is_some() {

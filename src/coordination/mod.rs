@@ -11,8 +11,8 @@
 //! ```
 //!
 //! These types are built on the requests of `api/`. A lock, for example, is a key that is attached
-//! to the lease of a session, and a caller that waits for the lock watches the keys of earlier
-//! callers. A call therefore consists of several requests, one after the other (`api/call.rs`).
+//! to the lease of a session, and a caller that waits for the lock asks its member for its
+//! turn. A call therefore consists of several requests, one after the other (`api/call.rs`).
 //!
 //! This module reaches the store only through a `Store`, so every type works on a client as it does
 //! on a node.

@@ -19,6 +19,9 @@ use super::{Mvcc, Position, Record, RecordPages, ValueFiles};
 /// The maximum number of records that are copied while the history is locked.
 const STEP_RECORDS: usize = 64;
 
+/// The memory that a record takes beyond its [size](Record::size), as measured with a million keys.
+const INDEX_BYTES_PER_RECORD: usize = 90;
+
 /// The progress of eviction.
 #[derive(Default)]
 pub(super) struct Eviction {
@@ -56,6 +59,13 @@ impl Mvcc {
     /// Returns the size of the values that are in memory and are large enough to be evicted.
     pub fn value_bytes(&self) -> u64 {
         self.index.sizes.values() as u64
+    }
+
+    /// Estimates the memory that no eviction can free: that of the keys, the small values and the
+    /// index.
+    pub fn key_memory_bytes(&self) -> u64 {
+        (self.index.sizes.pinned() + self.index.history.read().len() * INDEX_BYTES_PER_RECORD)
+            as u64
     }
 
     /// Returns the total size of all evictable values that were ever written. It never decreases.

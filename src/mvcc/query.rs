@@ -106,6 +106,11 @@ impl Query {
         self.range.check()
     }
 
+    /// Returns the maximum number of keys in the result.
+    pub(super) fn max_keys(&self) -> usize {
+        if self.limit == 0 { usize::MAX } else { self.limit }
+    }
+
     /// Returns the field that a scan must sort by. A single key needs no sort.
     pub(super) fn sorts_by(&self) -> SortBy {
         if self.range.single().is_some() { SortBy::Key } else { self.sort }

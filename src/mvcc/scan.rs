@@ -58,7 +58,8 @@ pub struct RangeScan {
     matches: usize,
     /// The result so far. A sort fills it from the last key to the first.
     kvs: Vec<KeyValue>,
-    /// The keys that a sort has not added to `heap` yet.
+    /// The keys that a sort by value has not added to `heap` yet. Comparing large values takes too
+    /// long to do it during the walk, which locks the index.
     unsorted: Vec<SortedKey>,
     /// In a sort by value, the keys that wait for their values from disk. Their `rank` is not yet
     /// valid.
@@ -81,7 +82,7 @@ impl RangeScan {
         at: ReadPoint,
         budget: &mut usize,
     ) -> Result<Option<RangePage>, IndexReplaced> {
-        let limit = if query.limit == 0 { usize::MAX } else { query.limit };
+        let limit = query.max_keys();
         while !self.is_complete() {
             if *budget == 0 || (self.unsorted.is_empty() && !self.stubs.is_empty()) {
                 return Ok(None);
@@ -252,8 +253,11 @@ impl ScanVisitor<'_> {
                 for key in kvs.zip(first..).map(|(kv, nth)| SortedKey::new(kv, nth, query)) {
                     if key.lacks_value() {
                         scan.stubs.push(key);
-                    } else {
+                    } else if query.sort == SortBy::Value {
                         scan.unsorted.push(key);
+                    } else {
+                        *self.budget = self.budget.saturating_sub(key.cost());
+                        scan.add_to_heap(key, query.max_keys());
                     }
                 }
             }
@@ -348,3 +352,24 @@ impl PartialEq for SortedKey {
 }
 
 impl Eq for SortedKey {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::ids::LeaseId;
+    use crate::mvcc::{KeyRange, Mvcc};
+
+    #[test]
+    fn a_sort_keeps_only_the_best_keys_between_its_steps() {
+        let mut mvcc = Mvcc::new();
+        for key in 0..1_000_u32 {
+            mvcc.begin().put(&key.to_be_bytes(), b"", LeaseId::new(0));
+        }
+        let query = Query { limit: 2, sort: SortBy::CreateRevision, ..Query::new(KeyRange::all()) };
+        let mut scan = RangeScan::default();
+        let at = mvcc.revision().into();
+        while scan.step(&mvcc.index, &query, at, &mut 300).ok().unwrap().is_none() {
+            assert!(scan.unsorted.len() + scan.heap.len() <= 2);
+        }
+    }
+}

@@ -24,6 +24,8 @@ pub(super) struct RecordSizes {
     readable: AtomicUsize,
     /// The size of the values that are in memory and can be evicted.
     values: AtomicUsize,
+    /// The size of the values that can be evicted, or are evicted already.
+    large_values: AtomicUsize,
     /// See [`Mvcc::set_allowance`](super::Mvcc::set_allowance). No other field includes it.
     allowance: AtomicUsize,
 }
@@ -49,6 +51,11 @@ impl RecordSizes {
         self.values.load(Ordering::Relaxed)
     }
 
+    /// Returns the size of all records without the values that need not be in memory.
+    pub(super) fn pinned(&self) -> usize {
+        self.all().saturating_sub(self.large_values.load(Ordering::Relaxed))
+    }
+
     /// Adds `added` bytes to the size of the evictable values, and subtracts `removed` bytes.
     pub(super) fn change_values(&self, added: usize, removed: usize) {
         let values = (self.values() + added).checked_sub(removed);
@@ -65,7 +72,9 @@ impl RecordSizes {
 
     /// Counts a new record.
     pub(super) fn add(&self, record: &Record) {
-        self.change_values(record.evictable_bytes(), 0);
+        let large = record.large_value_bytes();
+        increase(&self.large_values, large);
+        self.change_values(if record.is_stub() { 0 } else { large }, 0);
         let bytes = record.size();
         increase(&self.all, bytes);
         increase(&self.readable, bytes);
@@ -76,13 +85,15 @@ impl RecordSizes {
 
     /// Moves an overwritten or deleted record's size from the live keys to the history.
     pub(super) fn supersede(&self, record: &Record) {
-        subtract(&self.live, record);
+        decrease(&self.live, record.size());
     }
 
     /// Counts a record as freed. It must be garbage.
     pub(super) fn remove(&self, record: &Record) {
-        self.change_values(0, record.evictable_bytes());
-        subtract(&self.all, record);
+        let large = record.large_value_bytes();
+        decrease(&self.large_values, large);
+        self.change_values(0, if record.is_stub() { 0 } else { large });
+        decrease(&self.all, record.size());
     }
 
     /// Sets the size of the readable history after a compaction. All older history is garbage.
@@ -98,11 +109,12 @@ impl RecordSizes {
 
     /// Swaps all sizes with `other`, when two stores swap their contents.
     pub(super) fn swap(&self, other: &Self) {
-        let Self { all, live, readable, values, allowance } = self;
+        let Self { all, live, readable, values, large_values, allowance } = self;
         exchange(all, &other.all);
         exchange(live, &other.live);
         exchange(readable, &other.readable);
         exchange(values, &other.values);
+        exchange(large_values, &other.large_values);
         exchange(allowance, &other.allowance);
     }
 }
@@ -116,8 +128,8 @@ fn exchange(ours: &AtomicUsize, theirs: &AtomicUsize) {
     ours.store(their_size, Ordering::Relaxed);
 }
 
-fn subtract(size: &AtomicUsize, record: &Record) {
-    let left = size.load(Ordering::Relaxed).checked_sub(record.size());
+fn decrease(size: &AtomicUsize, bytes: usize) {
+    let left = size.load(Ordering::Relaxed).checked_sub(bytes);
     size.store(left.expect("the record was counted"), Ordering::Relaxed);
 }
 

@@ -40,6 +40,7 @@ pub(super) struct AlarmInput {
     disputed_by: Option<String>,
     stalled_at: Option<Instant>,
     current_as_of: Instant,
+    key_memory_bytes: u64,
     last_slow_call: Option<(Instant, StageTimes)>,
     /// The keys of schedules whose cursors are in the future.
     schedules_ahead: Vec<Bytes>,
@@ -74,6 +75,7 @@ impl AlarmInput {
             disputed_by: core.disputed_by().map(str::to_owned),
             stalled_at: core.stalled_at(),
             current_as_of: core.current_as_of(),
+            key_memory_bytes: core.machine().mvcc().key_memory_bytes(),
             last_slow_call: driver.last_slow_call(),
             schedules_ahead: ahead.take(MAX_OBJECTS).cloned().collect(),
             dead_jobs: dead.take(MAX_OBJECTS).collect(),
@@ -92,6 +94,7 @@ impl AlarmInput {
         let slow_call = slow_call_alarm(now, self.last_slow_call);
         alarms.extend(slow_call.or_else(|| self.unconfirmed_alarm(node, now, status)));
         alarms.extend(member_alarms(&self.members, status, node.limits.election_timeout));
+        alarms.extend(self.memory_alarm(node.memory_budget));
         alarms.extend(self.past_stall_alarm(now));
         alarms.extend(self.voters_alarm());
         alarms.extend(self.object_alarms());
@@ -99,6 +102,18 @@ impl AlarmInput {
         // Two ports can report the same certificate.
         alarms.dedup();
         alarms
+    }
+
+    fn memory_alarm(&self, budget: Option<u64>) -> Option<Alarm> {
+        let budget = budget.filter(|budget| self.key_memory_bytes > *budget)?;
+        let problem = format!(
+            "the keys take about {} MiB of memory (memory_bytes is {} MiB)",
+            self.key_memory_bytes >> 20,
+            budget >> 20
+        );
+        let remedy = "give the process more memory and raise memory_bytes, or find the largest \
+                      prefixes with `quorate usage` and delete keys";
+        Some(Alarm::new(AlarmKind::Memory, problem, remedy))
     }
 
     fn own_alarms(&self, status: &Status) -> Vec<Alarm> {

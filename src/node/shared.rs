@@ -81,6 +81,7 @@ pub(super) struct NodeShared {
     pub(super) ids: Arc<SharedIds>,
     pub(super) max_message_bytes: usize,
     pub(super) cluster_token: String,
+    pub(super) memory_budget: Option<u64>,
     /// The name from the configuration.
     pub(super) name: String,
     pub(super) data_dir: PathBuf,
@@ -226,6 +227,7 @@ impl NodeShared {
             ids: Arc::default(),
             max_message_bytes: config.max_message_bytes,
             cluster_token: config.cluster_token.clone(),
+            memory_budget: config.memory_bytes,
             name: config.name,
             data_dir: config.data_dir,
             clock,

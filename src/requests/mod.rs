@@ -17,6 +17,7 @@
 //! | `quota.rs` | the check that rejects a write if the store is full |
 //! | `writes.rs` | the writes whose outcome is not known yet |
 //! | `timers.rs` | the timers of callers, and the deadlines of requests |
+//! | `turns.rs` | the callers that wait for their turn in a wait queue |
 //! | `leases/mod.rs` | the writes that the agent makes for leases |
 //! | `leases/managed.rs` | what the holder of a lease shares with the agent that renews it |
 //! | `leases/renewals.rs` | when the agent renews each lease |
@@ -34,6 +35,7 @@ mod slow_calls;
 #[cfg(test)]
 mod tests;
 mod timers;
+mod turns;
 mod writes;
 
 use std::sync::Arc;
@@ -57,6 +59,7 @@ pub use self::request::{
 };
 pub use self::slow_calls::{SlowCallLog, StageClock, StageMark, StageTimes, WaitStage};
 pub use self::timers::{Deadlines, Timers};
+pub use self::turns::TurnWaiters;
 pub use self::writes::{PendingWrite, PendingWrites, WriteOwner};
 use crate::base::format::Format;
 use crate::base::time::Instant;

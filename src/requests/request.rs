@@ -14,7 +14,7 @@ use crate::mvcc::{KeyRange, KeyValue, KeyValues, MissingValues, PinnedHistory};
 use crate::requests::{LeaseOpened, LeaseOpening, LeaseState};
 use crate::state_machine::lease::{LeaseFilter, LeasePage};
 use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
-use crate::state_machine::{COMMAND_HEADER_BYTES, CommandResponse, KeyIdentity};
+use crate::state_machine::{COMMAND_HEADER_BYTES, CommandResponse, KeyIdentity, Turn, TurnQuery};
 
 /// A request from a handle to its backend.
 #[derive(Debug)]
@@ -148,6 +148,9 @@ pub enum Lookup {
     /// The request names keys instead of leases, because a client could guess the ID of a lease.
     /// The member checks that the client may read the keys.
     ClientNames(Vec<Bytes>),
+    /// Returns the turn of an entry in its wait queue. For an entry that does not exist yet, the
+    /// result is linearizable.
+    Turn(TurnQuery),
 
     // On a node, the caller's task runs the following lookups: see `Store::look_up`.
     /// Runs a read-only transaction.
@@ -165,6 +168,15 @@ pub enum Lookup {
     AwaitRevision(Revision),
     /// Waits until no key has this identity.
     AwaitKeyGone(KeyIdentity),
+    /// Waits until the turn of an existing entry is not [`Turn::Waiting`], and returns it.
+    AwaitTurn(TurnQuery),
+    /// Waits until a claim of a lease may have ended after a revision. A second request for the
+    /// same lease completes the first.
+    AwaitClaimEnd {
+        lease: LeaseId,
+        filter: LeaseFilter,
+        after: Revision,
+    },
     /// Waits until the queue with this directory (key prefix) has a ready job for the consumer
     /// with this lease.
     AwaitJob(Bytes, LeaseId),
@@ -190,6 +202,9 @@ impl_encode!(enum Lookup {
     11: Clock,
     12: ClientNames(keys),
     13: StandingClaim(command),
+    14: Turn(query),
+    15: AwaitTurn(query),
+    16: AwaitClaimEnd { lease, filter, after },
 });
 
 /// The maximum number of leases for which a member looks up client names in one step.
@@ -203,6 +218,8 @@ impl Lookup {
             self,
             Self::AwaitRevision(_)
                 | Self::AwaitKeyGone(_)
+                | Self::AwaitTurn(_)
+                | Self::AwaitClaimEnd { .. }
                 | Self::AwaitJob(..)
                 | Self::StandingClaim(_)
         )
@@ -244,6 +261,7 @@ pub enum Response {
     /// In milliseconds.
     Clock(u64),
     ClientNames(Vec<(LeaseId, String)>),
+    Turn(Turn),
 }
 
 impl Response {

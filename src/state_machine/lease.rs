@@ -69,10 +69,10 @@ use bytes::Bytes;
 
 use super::clock::{LeaseClock, MAX_CLOCK_MS};
 use super::command_response::Rejection;
-use super::hold_times::HoldTimes;
 use super::processes::ProcessTable;
+use super::wait_queues::WaitQueues;
 use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
-use crate::base::ids::{Index, LeaseId, Term};
+use crate::base::ids::{Index, LeaseId, Revision, Term};
 use crate::mvcc::{KeyValue, RangeSet, STEP_KEYS};
 
 /// The maximum TTL of a lease, in milliseconds: 9,000,000,000 seconds.
@@ -106,7 +106,7 @@ pub struct LeaseTable {
     /// The implicit leases that have no key. `remove_abandoned` removes them after each entry.
     abandoned: BTreeSet<LeaseId>,
     pub(super) processes: ProcessTable,
-    pub(super) hold_times: HoldTimes,
+    pub(super) wait_queues: WaitQueues,
     /// True while a command is unfinished (`unfinished.rs`). Ticks then delete no leases.
     is_expiry_paused: bool,
 }
@@ -235,8 +235,8 @@ impl LeaseTable {
         &self.processes
     }
 
-    pub fn hold_times(&self) -> &HoldTimes {
-        &self.hold_times
+    pub fn wait_queues(&self) -> &WaitQueues {
+        &self.wait_queues
     }
 
     pub fn is_empty(&self) -> bool {
@@ -335,7 +335,7 @@ impl LeaseTable {
     /// These leases have at most `max_keys` keys in total, unless the first lease alone has more.
     pub(super) fn tick(&mut self, term: Term, advance: u64, max_keys: usize) -> Vec<LeaseId> {
         self.clock.advance(term, advance);
-        self.hold_times.set_clock(self.clock.now);
+        self.wait_queues.set_clock(self.clock.now);
         while let Some((FRESH, id)) = self.by_expiry.last().copied() {
             self.start_ttl(id, term);
         }
@@ -474,7 +474,7 @@ impl LeaseTable {
     /// store.
     pub(super) fn pop_key(&mut self, id: LeaseId) -> Option<Box<[u8]>> {
         let key = self.by_id.get_mut(&id)?.keys.pop_first()?;
-        self.hold_times.remove(&key);
+        self.wait_queues.remove(&key);
         Some(key)
     }
 
@@ -527,11 +527,12 @@ impl LeaseTable {
         }
     }
 
-    /// Attaches `key` to `lease` after a put. `before` is the key's previous version.
+    /// Attaches `key` to `lease` after a put at `revision`. `before` is the key's previous version.
     pub(super) fn update_attachment(
         &mut self,
         key: &[u8],
         lease: LeaseId,
+        revision: Revision,
         before: Option<&KeyValue>,
     ) {
         if before.is_some_and(|before| before.lease() == lease) {
@@ -539,7 +540,7 @@ impl LeaseTable {
         }
         self.detach(before);
         if lease != LeaseId::new(0) {
-            self.hold_times.add(key, lease);
+            self.wait_queues.add(key, lease, before.map_or(revision, KeyValue::create_revision));
             let lease = self.by_id.get_mut(&lease).expect("the put was validated");
             lease.keys.insert(key.into());
         }
@@ -553,7 +554,7 @@ impl LeaseTable {
         };
         let lease = self.by_id.get_mut(&before.lease()).expect("the lease of a live key exists");
         lease.keys.remove(before.key());
-        self.hold_times.remove(before.key());
+        self.wait_queues.remove(before.key());
         if lease.is_implicit && lease.keys.is_empty() {
             self.abandoned.insert(before.lease());
         }

@@ -74,7 +74,6 @@ mod cost;
 mod dedup;
 mod execute;
 mod fingerprint;
-mod hold_times;
 mod holder_keys;
 pub mod lease;
 mod lease_keys;
@@ -90,6 +89,7 @@ mod state_snapshot;
 mod tests;
 pub mod txn;
 mod unfinished;
+mod wait_queues;
 
 use std::fmt;
 use std::sync::Arc;
@@ -112,7 +112,6 @@ pub use command::{
 pub use command_response::{CommandResponse, Rejection};
 pub use cost::{SMALL_WRITE_BYTES, STEP_COST, write_cost};
 pub use dedup::MAX_WINDOW;
-pub use hold_times::{Sharing, entry_suffix, is_reader};
 pub use holder_keys::{SHARD_COUNT_KEY, is_entry_name};
 pub use lease_keys::LeaseKeys;
 pub use members::{
@@ -124,6 +123,10 @@ pub use processes::LeaseProcess;
 pub use restriction::{ClientStamp, KeyIdentity, Restriction};
 pub use state_snapshot::{StateSnapshot, decode_sections, encode_sections};
 pub use unfinished::{KEYS_PER_CHANGE, MAX_CHANGES};
+pub use wait_queues::{
+    EntryRole, PRIORITY_MARKER, Sharing, Turn, TurnQuery, entry_priority, entry_suffix, is_reader,
+    queue_directory,
+};
 
 use crate::base::codec::impl_encode;
 use crate::base::entry::{ConfState, Entry, EntryKind, Section, SnapshotMetadata};
@@ -405,10 +408,10 @@ impl StateMachine {
         Ok(applied)
     }
 
-    /// Sets the time since the last tick, for the next entries. It affects only `hold_times.rs`.
+    /// Sets the time since the last tick, for the next entries. It affects only `wait_queues.rs`.
     pub fn set_time_since_tick(&mut self, elapsed_ms: u64) {
         let leases = &mut self.state.leases;
-        leases.hold_times.set_clock(leases.clock().now.saturating_add(elapsed_ms));
+        leases.wait_queues.set_clock(leases.clock().now.saturating_add(elapsed_ms));
     }
 
     /// Returns the number of keys that the last call of `apply` has examined on this member.
@@ -498,6 +501,11 @@ impl StateMachine {
 
     pub fn jobs_mut(&mut self) -> &mut JobIndex {
         &mut self.jobs
+    }
+
+    /// Returns whether a command that takes several log entries has begun, and has not ended.
+    pub fn has_unfinished_command(&self) -> bool {
+        self.unfinished.is_some()
     }
 
     /// Returns the state from which the leader decides when to propose the next tick.

@@ -26,9 +26,9 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 
 use super::client_origins::ClientOrigins;
-use super::hold_times::HoldTimes;
 use super::lease::LeaseTable;
 use super::queue::{JobIndex, JobKey};
+use super::wait_queues::WaitQueues;
 use super::{BackupHead, CommandProgress, DedupWindows, MachineState, Membership, StateMachine};
 use crate::base::codec::{self, ByteReader, Encode, Malformed, decode_all};
 use crate::base::entry::{Section, SnapshotMetadata};
@@ -343,12 +343,12 @@ fn derive_indexes(mvcc: &Mvcc, leases: &mut LeaseTable) -> Result<JobIndex> {
         if kv.lease().get() != 0 {
             is_consistent &= leases.attach(kv.key(), kv.lease());
         }
-        if HoldTimes::tracks(kv.key(), kv.lease()) {
+        if WaitQueues::tracks(kv.key(), kv.lease()) {
             entries.push(kv.clone());
         }
         jobs.insert(&kv);
     });
-    leases.hold_times = HoldTimes::restore(leases.clock().now, entries);
+    leases.wait_queues = WaitQueues::restore(leases.clock().now, entries);
     let cause = "a key names a lease that does not exist or has another scope";
     if is_consistent { Ok(jobs) } else { Err(damaged(cause)) }
 }

@@ -360,7 +360,7 @@ impl<'a> ChangeStep<'a> {
     pub(super) fn put(&mut self, key: &[u8], value: &[u8], lease: LeaseId) -> Option<KeyValue> {
         let before = self.write.put(key, value, lease);
         self.left = self.left.saturating_sub(1);
-        self.leases.update_attachment(key, lease, before.as_ref());
+        self.leases.update_attachment(key, lease, self.write.revision(), before.as_ref());
         if let Some(before) = before.as_ref().filter(|before| before.lease() != LeaseId::new(0)) {
             self.detached.push(before.clone());
         }

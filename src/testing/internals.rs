@@ -80,6 +80,7 @@ pub use crate::state_machine::{
     CLIENT_WINDOW, COMMAND_HEADER_BYTES, ClientStamp, KeyIdentity, MAX_ORIGINS, MachineLimits,
     Rejection, Restriction, decode_proposal, decode_request,
 };
+pub use crate::state_machine::{EntryRole, TurnQuery};
 pub use crate::storage::{
     Bootstrap, DirLock, InitialSnapshot, LogRoom, OpenedStorage, SnapshotFileId, SnapshotHeader,
     SnapshotInfo, StorageOptions, WalStats, has_data, open_with_entries as open_storage,

@@ -293,3 +293,23 @@ fn a_cluster_that_has_outgrown_its_one_voter_is_an_alarm() {
     succeed(|| cluster.at(0).members().set_voters(3));
     wait_for_no_alarm(&cluster, 0, AlarmKind::TooFewVoters);
 }
+
+/// ALM-16
+#[test]
+fn keys_that_outgrow_the_budget_are_an_alarm_and_values_are_not() -> Result<()> {
+    let cluster = open_with(1, |_, config| config.memory_bytes(8 << 20));
+    let store = cluster.store_at(0);
+    for number in 0..12 {
+        store.put(format!("value/{number}"), vec![0; 900_000]).wait()?;
+    }
+    assert_eq!(problems(&cluster, 0, AlarmKind::Memory), [""; 0]);
+    for number in 0..300 {
+        store.put(format!("key/{number:030000}"), "").wait()?;
+    }
+    wait_for_alarm(&cluster, 0, AlarmKind::Memory);
+    store.delete(KeyRange::prefix("key/")).wait()?;
+    // No compaction removes the deletions of the newest revision.
+    store.put("later", "").wait()?;
+    wait_for_no_alarm(&cluster, 0, AlarmKind::Memory);
+    Ok(())
+}

@@ -10,9 +10,10 @@ use futures_executor::block_on;
 use quorate::client::{ClientServer, Link, LocalConnector, connect};
 use quorate::internals::{
     Announcement, COMMAND_HEADER_BYTES, ClaimCommand, ClientFrame, ClientStamp, Command,
-    CommandResponse, Encode, EventFilter, Freshness, KeyIdentity, LinkIdentity, LinkStream, Lookup,
-    MAX_WINDOW_BYTES, MemberChange, MemberFrame, MemberMessage, OpCommand, PutCommand, Query,
-    Rejection, RelayedWrite, Response, Restriction, TxnCommand, whole_frame,
+    CommandResponse, Encode, EntryRole, EventFilter, Freshness, KeyIdentity, LinkIdentity,
+    LinkStream, Lookup, MAX_WINDOW_BYTES, MemberChange, MemberFrame, MemberMessage, OpCommand,
+    PutCommand, Query, Rejection, RelayedWrite, Response, Restriction, TurnQuery, TxnCommand,
+    whole_frame,
 };
 use quorate::{
     Access, ClusterId, ErrorKind, FormatRange, Index, KeyRange, Lane, LeaseId, Revision,
@@ -283,10 +284,13 @@ fn a_lookup_neither_writes_nor_reveals_other_keys() {
     let range = KeyRange::all();
     let from = Revision::new(1);
     let filter = EventFilter::default();
+    let turn = TurnQuery { key: "other/1".into(), token: Some(from), role: EntryRole::Waiter };
     for frame in [
         lookup(2, &Lookup::AwaitKeyGone(key)),
         lookup(3, &Lookup::AwaitJob(queue_directory("other/"), LeaseId::default())),
         ClientFrame::Watch { id: 4, range, from, filter, include_prev: true },
+        lookup(5, &Lookup::Turn(turn.clone())),
+        lookup(6, &Lookup::AwaitTurn(turn)),
     ] {
         assert_eq!(
             response(forger.request(&frame)).unwrap_err().kind(),

@@ -150,18 +150,17 @@ fn leases_are_listed_in_pages() {
 
 /// SEL-17
 #[test]
-fn a_lock_in_etcds_layout_refuses_a_name_with_too_many_keys_below_it() {
+fn only_the_listing_of_a_lock_in_etcds_layout_reads_the_keys_below_its_name() {
     let (cluster, _) = filled(1);
     for store in [cluster.store_at(0), cluster.connect(&[0], "worker", Access::all())] {
         let session = store.session(Duration::from_secs(3600)).wait().unwrap();
-        let error = store.lock("jobs").etcd_layout().acquire(&session).wait().unwrap_err();
+        let lock = store.lock("jobs").etcd_layout();
+        let error = lock.contenders().wait().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::TooLarge, "{error}");
         assert!(error.to_string().contains("65536"), "{error}");
         let election = store.election("jobs").etcd_layout();
-        assert_eq!(
-            election.campaign(&session, "a").wait().unwrap_err().kind(),
-            ErrorKind::TooLarge
-        );
-        drop(store.lock("jobs").acquire(&session).wait().unwrap());
+        assert_eq!(election.leader().wait().unwrap_err().kind(), ErrorKind::TooLarge);
+        drop(election.campaign(&session, "a").wait().unwrap());
+        drop(lock.acquire(&session).wait().unwrap());
     }
 }

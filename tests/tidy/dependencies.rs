@@ -78,7 +78,11 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
     ),
     (
         &["std::fs"],
-        &["src/base/vfs/disk.rs", "crates/quorate-tcp/src/tls/files.rs"],
+        &[
+            "src/base/vfs/disk.rs",
+            "crates/quorate-tcp/src/replica/memory.rs",
+            "crates/quorate-tcp/src/tls/files.rs",
+        ],
         "use Vfs for file access, so that tests can inject faults",
     ),
     (

@@ -138,6 +138,28 @@ fn a_waiter_acquires_a_lock_whose_release_was_compacted() {
     assert!(!acquired.expect("the lock is free").unwrap().is_lost());
 }
 
+/// REC-8
+#[test]
+fn a_waiter_acquires_a_lock_whose_release_was_in_a_snapshot() {
+    let short_log = |config: Config| config.snapshot_count(3).snapshot_catchup_entries(0);
+    let scenario = Scenario::of(Builder::new(Seed::new(7)).config(short_log));
+    let [one, other] = &scenario.others;
+    let own_session = scenario.session(one);
+    let other_session = scenario.session(other);
+    let guard = scenario.lock(one, &own_session);
+    let acquired = scenario.start(scenario.store(other).lock("l").acquire(&other_session));
+
+    scenario.cluster.isolate(other).unwrap();
+    assert!(scenario.wait(guard.release()).unwrap());
+    for _ in 0..20 {
+        scenario.wait(scenario.store(one).put("k", vec![0; 1_000])).unwrap();
+    }
+    assert!(acquired.lock().is_none());
+    scenario.cluster.heal();
+    scenario.run(Duration::from_secs(2));
+    assert!(acquired.lock().take().expect("the lock is free").is_ok());
+}
+
 /// REC-21
 #[test]
 fn a_failed_resignation_can_be_retried() {

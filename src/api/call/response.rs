@@ -13,9 +13,9 @@ use crate::base::vec_map::VecMap;
 use crate::error::{Error, Result};
 use crate::mvcc::KeyValue;
 use crate::requests::{ChunkPage, LeaseOpened, LeaseState, Response};
-use crate::state_machine::CommandResponse;
 use crate::state_machine::lease::LeasePage;
 use crate::state_machine::txn::TxnCommandResponse;
+use crate::state_machine::{CommandResponse, Turn};
 
 /// A type that can be extracted from one variant of `Response`.
 pub(crate) trait FromResponse: Sized + Unpin {
@@ -48,6 +48,7 @@ impl_from_response! {
     ChunkPage: Response::Chunk(page) => page;
     VecMap<NodeId, String>: Response::MemberNames(names) => names;
     Vec<(LeaseId, String)>: Response::ClientNames(names) => names;
+    Turn: Response::Turn(turn) => turn;
     u64: Response::Clock(now) => now;
     Vec<KeyValue>: Response::Values(kvs) => kvs;
 }

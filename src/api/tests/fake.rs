@@ -21,7 +21,7 @@ use crate::mvcc::{GcLimits, MvccReader};
 use crate::requests::{
     Backend, BackendInfo, LeaseInfo, LeaseOpened, LeaseOpening, LeaseReleases, LeaseState, Limits,
     LocalData, Lookup, ManagedLease, ManagedLeaseId, PendingDeletion, Request, Response,
-    ResponseSender, Scheduler, Submission, SubmitMode, UnclaimedLease, deadline,
+    ResponseSender, Scheduler, Submission, SubmitMode, TurnWaiters, UnclaimedLease, deadline,
 };
 use crate::state_machine::lease::{Lease, LeaseFilter};
 use crate::state_machine::{
@@ -95,6 +95,7 @@ struct FakeNodeState {
     contact_watchers: Vec<ResponseSender>,
     /// The consumers that wait for a job. They are woken in turn, for as long as a job is ready.
     job_waiters: Vec<FakeWaiter>,
+    turn_waiters: TurnWaiters,
     /// Responses to send after the lock is released, because receivers may submit new requests.
     responses: Vec<(ResponseSender, Result<Response>)>,
     /// The sequence number of the last write, which is its log index minus 1.
@@ -141,6 +142,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
         timers: Vec::new(),
         contact_watchers: Vec::new(),
         job_waiters: Vec::new(),
+        turn_waiters: TurnWaiters::default(),
         responses: Vec::new(),
         last_sequence: 0,
         log: Vec::new(),
@@ -254,7 +256,7 @@ impl FakeNode {
     /// Does the background work of a real node: deletes abandoned keys.
     pub(crate) fn clean_up(&self) {
         for deletion in self.take_keys_to_delete() {
-            self.apply_write(&deletion.command);
+            self.state.lock().apply(deletion.encode());
         }
     }
 
@@ -318,6 +320,7 @@ impl FakeNode {
 
     /// Notifies watchers of the applied changes. `now` must not decrease between calls.
     pub(crate) fn notify_watchers(&self, now: Instant) {
+        self.send_responses();
         let no_limit = NotifyBudget { records: usize::MAX, watchers: usize::MAX };
         while self.watch_hub.advance(now, no_limit, true) {}
     }
@@ -342,6 +345,11 @@ impl FakeNodeState {
             && lookup.waits()
         {
             let (queue, standing_claim) = match (**lookup).clone() {
+                Lookup::AwaitTurn(query) => {
+                    self.responses.extend(self.turn_waiters.add(query, response).map(to_result));
+                    self.resolve_turns();
+                    return;
+                }
                 Lookup::AwaitJob(queue, _) => (queue, None),
                 Lookup::StandingClaim(body) => {
                     (decode_standing_claim(body.clone()).unwrap().0.queue, Some(body))
@@ -401,6 +409,7 @@ impl FakeNodeState {
             Lookup::Leases { filter, after } => {
                 Response::Leases((revision, machine.leases().page(&filter, after)))
             }
+            Lookup::Turn(query) => Response::Turn(machine.turn(&query)),
             Lookup::Clock => Response::Clock(machine.leases().clock().now),
             Lookup::Hash(_) => Response::Pinned(Box::new(machine.mvcc().pin_history())),
             Lookup::Attributes(range) => Response::Attributes(machine.attributes().list(&range)),
@@ -477,7 +486,14 @@ impl FakeNodeState {
             return self.apply(entry.data.into());
         }
         self.wake_job_waiters();
+        self.resolve_turns();
         applied.response
+    }
+
+    fn resolve_turns(&mut self) {
+        self.turn_waiters.on_changes(self.machine.take_changed_entries());
+        let respond = |sender, response| self.responses.push(to_result((sender, response)));
+        self.turn_waiters.resolve(&self.machine, respond);
     }
 
     fn wake_job_waiters(&mut self) {
@@ -499,6 +515,10 @@ impl FakeNodeState {
     }
 }
 
+fn to_result((sender, response): (ResponseSender, Response)) -> (ResponseSender, Result<Response>) {
+    (sender, response.into_result())
+}
+
 /// Returns the name of a request in the log of the calls.
 fn describe(request: &Request) -> String {
     match request {
@@ -517,6 +537,8 @@ fn describe(request: &Request) -> String {
             Lookup::Leases { .. } => "list leases".to_owned(),
             Lookup::Attributes(_) => "attributes".to_owned(),
             Lookup::AwaitJob(..) | Lookup::Clock => format!("{lookup:?}"),
+            Lookup::Turn(_) => "turn".to_owned(),
+            Lookup::AwaitTurn(_) => "wait for the turn".to_owned(),
             Lookup::StandingClaim(_) => "standing claim".to_owned(),
             Lookup::Hash(_) => "pin".to_owned(),
             other => panic!("`submit` does not accept {other:?}"),

@@ -14,10 +14,10 @@ use crate::requests::{
     ChunkQuery, Freshness, KeyHash, Lookup, MAX_NAMED_LEASES, MAX_RESPONSE_BYTES, Request, Response,
 };
 use crate::requests::{LeaseInfo, LeaseState};
-use crate::state_machine::LeaseKeys;
 use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::queue::check_directory;
 use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCommandResponse};
+use crate::state_machine::{LeaseKeys, queue_directory};
 
 /// The maximum size of the keys and values in a chunk.
 const MAX_CHUNK_BYTES: usize = 1 << 20;
@@ -44,6 +44,15 @@ impl ServedClient {
             Lookup::AwaitJob(ref queue, _) => {
                 check_directory(queue)?;
                 self.store.scope().check_read(&KeyRange::prefix(queue))?;
+                self.store.start(Request::lookup(lookup), timeout)?.await
+            }
+            Lookup::Turn(ref query) | Lookup::AwaitTurn(ref query) => {
+                self.store.scope().check_read(&KeyRange::prefix(queue_directory(&query.key)))?;
+                self.store.start(Request::lookup(lookup), timeout)?.await
+            }
+            Lookup::AwaitClaimEnd { lease, after, .. } => {
+                let filter = self.store.scope().lease_filter();
+                let lookup = Lookup::AwaitClaimEnd { lease, filter, after };
                 self.store.start(Request::lookup(lookup), timeout)?.await
             }
             Lookup::StandingClaim(claim) => Box::pin(self.relay_standing_claim(claim)).await,

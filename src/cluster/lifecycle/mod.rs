@@ -35,6 +35,8 @@ mod view;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use self::healing::Healing;
 pub use self::healing::{DirectoryState, SearchCause};
 use self::obstacle::{ObstacleLog, obstacle};
@@ -559,6 +561,11 @@ impl Core {
 
     pub fn jobs_mut(&mut self) -> &mut JobIndex {
         self.serving.machine.jobs_mut()
+    }
+
+    /// See [`StateMachine::take_changed_entries`].
+    pub fn take_changed_entries(&mut self) -> Option<Vec<Bytes>> {
+        self.serving.machine.take_changed_entries()
     }
 
     /// Writes a key to this member's state only, to simulate a bug that makes the states diverge.

@@ -28,7 +28,7 @@ fn every_field_is_read() {
         "retain_revisions": 11, "retain_time": "1h", "retain_bytes": "256MiB",
         "retain_all": true, "max_pinned_revisions": 12, "quota_bytes": "8GiB",
         "max_watch_history_bytes": "3MiB", "value_memory_bytes": "5MiB", "scrub_interval": "2h",
-        "map_history_files": true
+        "map_history_files": true, "memory_bytes": "40MiB"
     }"#;
     let expected = Config::new("b", "d")
         .wal_dir("w")
@@ -66,6 +66,7 @@ fn every_field_is_read() {
         .value_memory_bytes(5 << 20)
         .scrub_interval(Duration::from_secs(7_200))
         .map_history_files(true)
+        .memory_bytes(40 << 20)
         .quota_bytes(8 << 30);
     assert_eq!(format!("{:?}", parse(text).unwrap()), format!("{expected:?}"));
     expected.retain_all(false).validate().unwrap();

@@ -1,18 +1,16 @@
 //! The leadership of an elected candidate.
 
-use std::future::poll_fn;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use super::{is_outranked, outranking_events};
 use crate::api::call::{Call, Notice};
 use crate::api::response::PutResponse;
 use crate::api::retry::LoopMonitor;
-use crate::api::{IntoBytes, Session};
+use crate::api::{EntryRole, IntoBytes, Session};
 use crate::coordination::guard::LockGuard;
 use crate::coordination::role::{StopCause, run_unless};
-use crate::coordination::wait_queue::{ReadMode, Selection, WaitQueue, WaitQueueEntry, leave};
-use crate::error::{Error, ErrorKind, Result};
+use crate::coordination::wait_queue::{WaitQueue, leave};
+use crate::error::{Error, ErrorKind};
 
 /// The leadership of an elected candidate.
 ///
@@ -117,13 +115,12 @@ impl Leadership {
     pub fn outranked(&self) -> Notice {
         let stop = self.guard.stop().cloned();
         let entry = Arc::clone(self.guard.entry());
-        let queue = self.queue.clone();
         let priority = self.priority;
         Notice::new(&self.queue.store, async move {
             let label = format!("leader {}", entry.key.escape_ascii());
             let mut retry = LoopMonitor::new(&entry.fenced_store(), label).retry();
             let outranked = async {
-                while let Err(error) = wait_until_outranked(&entry, &queue, priority).await {
+                while let Err(error) = entry.wait_turn(EntryRole::Leader(priority)).await {
                     retry.pause_after(error).await?;
                 }
                 Ok::<_, Error>(())
@@ -135,24 +132,6 @@ impl Leadership {
                 stop.raise(StopCause::Outranked);
             }
         })
-    }
-}
-
-async fn wait_until_outranked(
-    entry: &WaitQueueEntry,
-    queue: &WaitQueue,
-    priority: u32,
-) -> Result<()> {
-    let newer = [(&queue.directory, Selection::Newer(entry.token()))];
-    loop {
-        let view = entry.inspect(&newer, ReadMode::Waiting).await?;
-        let next = view.revision.next();
-        if is_outranked(&view.into_entries(), priority) {
-            return Ok(());
-        }
-        let (watch, is_outranking) = outranking_events(queue, priority);
-        let mut watcher = watch.from_revision(next).start()?;
-        poll_fn(|context| watcher.poll_event(context, &is_outranking)).await?;
     }
 }
 

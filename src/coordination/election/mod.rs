@@ -39,14 +39,15 @@ pub use self::observe::{Observed, Observer};
 use super::guard::LockGuard;
 use super::role::run_unless;
 use super::wait_queue::{
-    ContenderQuery, Contenders, EnterOptions, LeasedKey, ReadMode, Selection, Sharing, WaitQueue,
-    WaitQueueChanged, WaitQueueEntry, is_wait_queue_entry, key_range, wait_with_lease,
+    ContenderQuery, Contenders, EnterOptions, LeasedKey, ReadMode, Sharing, WaitQueue,
+    WaitQueueEntry, entry_suffix, wait_with_lease,
 };
 use crate::api::call::{Call, CallContext};
 use crate::api::retry::{LoopMonitor, pause};
 use crate::api::watch::Reflector;
 use crate::api::{
-    Event, IntoBytes, KeyValue, ReservedKind, Session, SessionRef, Store, Watch, decode_text,
+    EntryRole, IntoBytes, KeyValue, PRIORITY_MARKER, ReservedKind, Session, SessionRef, Store,
+    Turn, decode_text,
 };
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;
@@ -55,11 +56,8 @@ use crate::error::{Error, ErrorKind, Result, WriteOutcome};
 /// The default of [`Election::preempt_delay`], as a multiple of the TTL of the session.
 const PREEMPT_DELAY_TTLS: u32 = 10;
 
-/// The start of the suffix of a key whose priority displaces other candidates.
-const PRIORITY_MARKER: &str = "-p";
-
-/// The start of the suffix of a key whose priority does not displace other candidates yet.
-const DELAYED_MARKER: &str = "-w";
+/// Takes the place of [`PRIORITY_MARKER`] while a priority does not displace other candidates yet.
+const DELAYED_MARKER: char = 'w';
 
 /// An election, in which one candidate leads at a time.
 ///
@@ -296,7 +294,7 @@ impl Election {
             }
             // Take the priority from the candidate's key, because this handle may have a different
             // priority.
-            let priority = priority_of(&key).max(number_after(DELAYED_MARKER, &key));
+            let priority = own_priority(&key);
             let guard = LockGuard::new(WaitQueueEntry::new(&queue.store, session_ref, key, token)?);
             Ok(Leadership::new(guard, queue, priority))
         })
@@ -348,28 +346,22 @@ async fn campaign(
     let mut guard = queue.enter(session_ref, &options, context).await?;
     loop {
         let entry = guard.entry();
-        let queries = [
-            (&queue.directory, Selection::Predecessor(entry.token())),
-            (&queue.directory, Selection::Newer(entry.token())),
-        ];
-        let view = entry.inspect(&queries, ReadMode::Waiting).await?;
-        let Some(predecessor) = view.entries[0].first().map(key_range) else { break };
-        let revision = view.revision;
-        if preempts_at.is_some_and(|at| at <= store.now()) {
-            preempts_at = None;
-            options.suffix = priority_suffix(PRIORITY_MARKER, priority);
-        } else if !is_outranked(&view.into_entries(), priority) {
-            let changed = WaitQueueChanged::new(entry, revision)?.or_left(predecessor)?;
-            let (watch, is_outranking) = outranking_events(&queue, priority);
-            let changed = changed.or_event(watch, is_outranking)?;
-            match preempts_at {
-                None => changed.await?,
-                Some(at) => {
-                    let delay = pause(store, at.since(store.now()));
-                    run_unless(changed, delay).await.unwrap_or_else(|changed| changed)?;
+        let turn = entry.wait_turn(EntryRole::Candidate(priority));
+        let turn = match preempts_at {
+            None => turn.await?,
+            Some(at) => match run_unless(turn, pause(store, at.since(store.now()))).await {
+                Err(turn) => turn?,
+                Ok(paused) => {
+                    paused?;
+                    entry.turn(&CallContext::without_timeout(store.clone())).await?
                 }
-            }
-            continue;
+            },
+        };
+        if turn == Turn::Granted {
+            break;
+        }
+        if preempts_at.take_if(|at| *at <= store.now()).is_some() {
+            options.suffix = priority_suffix(PRIORITY_MARKER, priority);
         }
 
         // The delay has passed, or a newer candidate has a higher priority. So move to the end of
@@ -394,39 +386,13 @@ async fn campaign(
     Ok(Leadership::new(guard, queue, priority))
 }
 
-/// Returns whether one of the `newer` candidates has a higher priority.
-fn is_outranked(newer: &[KeyValue], priority: u32) -> bool {
-    newer.iter().any(|kv| priority_of(kv.key()) > priority)
+fn priority_suffix(marker: char, priority: u32) -> String {
+    if priority == 0 { String::new() } else { format!("-{marker}{priority}") }
 }
 
-/// Returns a watch and a predicate that detect a new candidate with a higher priority.
-///
-/// The predicate ignores other events, such as new values, because each match makes the caller read
-/// the whole queue again.
-fn outranking_events(queue: &WaitQueue, priority: u32) -> (Watch, impl Fn(&Event) -> bool + use<>) {
-    let directory = queue.directory.clone();
-    let is_outranking = move |event: &Event| {
-        let kv = event.kv();
-        kv.version() == 1 && priority_of(kv.key()) > priority && is_wait_queue_entry(&directory, kv)
-    };
-    (queue.store.watch(queue.range()).no_deletes(), is_outranking)
-}
-
-fn priority_suffix(marker: &str, priority: u32) -> String {
-    if priority == 0 { String::new() } else { format!("{marker}{priority}") }
-}
-
-/// Returns the priority with which a key displaces other candidates.
-fn priority_of(key: &[u8]) -> u32 {
-    number_after(PRIORITY_MARKER, key)
-}
-
-/// Parses the number in a key's suffix, such as `-p5`. Returns 0 if there is none.
-fn number_after(marker: &str, key: &[u8]) -> u32 {
-    let digit_count = key.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
-    let (before, digits) = key.split_at(key.len() - digit_count);
-    if !before.ends_with(marker.as_bytes()) {
-        return 0;
-    }
-    std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok()).unwrap_or_default()
+/// Returns the priority in the key of a candidate, even if its delay has not passed.
+fn own_priority(key: &[u8]) -> u32 {
+    let number =
+        entry_suffix(key).and_then(|text| text.strip_prefix([PRIORITY_MARKER, DELAYED_MARKER]));
+    number.and_then(|number| number.parse().ok()).unwrap_or_default()
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_core::stream::Stream;
 use futures_executor::block_on;
 
-use super::priority_of;
+use super::own_priority;
 use crate::api::Session;
 use crate::api::tests::fake::stepping::{
     notify_and_poll, open_session, poll_once, reserved, responding_node,
@@ -331,11 +331,11 @@ fn the_priority_is_parsed_from_the_end_of_the_key() {
         ("e/1f-a-7-p4294967295", u32::MAX),
         ("e/1f-a-7-p99999999999", 0),
         ("e/1f-a-7-p", 0),
-        ("-p7", 7),
+        ("e/1f-a-7-w5", 5),
         ("7", 0),
         ("", 0),
     ] {
-        assert_eq!(priority_of(key.as_bytes()), priority, "{key}");
+        assert_eq!(own_priority(key.as_bytes()), priority, "{key}");
     }
 }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::guard::LockGuard;
 use super::role::{HolderOptions, RoleLoop, Tenure, TenureError, WorkError, keep_role};
 use super::wait_queue::{
-    Blockers, ContenderQuery, Contenders, LeasedKey, LockRule, Sharing, wait_with_lease,
+    ContenderQuery, Contenders, LeasedKey, LockRule, Sharing, wait_with_lease,
 };
 use crate::api::call::Call;
 use crate::api::{ReservedKind, Session, Store};
@@ -204,7 +204,6 @@ impl Lock {
 
     /// Returns the rule of a lock: each caller waits for the entry directly before its own.
     fn rule(&self) -> Result<LockRule> {
-        let own = self.name.directory()?;
-        Ok(LockRule::new(&self.store, own.clone(), Blockers::Predecessor(vec![own])))
+        Ok(LockRule::new(&self.store, self.name.directory()?))
     }
 }

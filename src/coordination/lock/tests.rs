@@ -200,7 +200,10 @@ fn a_try_that_is_too_late_deletes_its_entry() {
     let requests = node.take_held();
     node.set_mode(FakeMode::RespondAtOnce);
     let guard = acquired(&store, &sessions[0]);
+    node.set_mode(FakeMode::Hold);
     node.hold(requests);
+    node.respond();
+    assert!(poll_once(&mut trying).is_none(), "it asks for its turn");
     node.respond();
     // The attempt ends even if its entry cannot be deleted now. The node deletes it later.
     node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));

@@ -9,8 +9,9 @@ use bytes::Bytes;
 
 use super::batch_limit::BatchLimit;
 use super::claim::ClaimOptions;
+use super::claim_watch::ClaimWatch;
 use super::failure_log::FailureLog;
-use super::job::{HeldClaim, Job};
+use super::job::{ClaimOwner, HeldClaim, Job};
 use super::{Queue, metadata, millis};
 use crate::api::call::{
     CallContext, FromResponse, MethodCall, PlainMethod, on_response, unexpected_response,
@@ -32,7 +33,7 @@ pub(super) struct Consumer {
     template: ClaimCommand,
     batch_limit: Mutex<BatchLimit>,
     /// `None` unless this consumer belongs to a worker.
-    failure_log: Option<Arc<FailureLog>>,
+    worker: Option<Arc<ClaimOwner>>,
 }
 
 /// A [`ClaimResponse`] whose claims this process holds.
@@ -69,7 +70,12 @@ impl Consumer {
         template.check()?;
         context.store.scope().check_command(&Command::Claim(template.clone()))?;
         let batch_limit = Mutex::new(BatchLimit::new(options.time_limit));
-        Ok(Self { context, session_ref, template, batch_limit, failure_log })
+        let worker = failure_log.map(|failure_log| {
+            let store = &context.store;
+            let watch = store.needs_key_monitor().then(|| ClaimWatch::start(store, template.lease));
+            Arc::new(ClaimOwner { failure_log, watch })
+        });
+        Ok(Self { context, session_ref, template, batch_limit, worker })
     }
 
     /// Waits until it is this consumer's turn to claim a ready job.
@@ -157,8 +163,8 @@ impl Consumer {
         let mut jobs = Vec::with_capacity(claimed_jobs.len());
         for claimed in claimed_jobs {
             let session_ref = self.session_ref.clone();
-            let log = self.failure_log.clone();
-            let claim = HeldClaim::new(&self.context.store, session_ref, &claimed, log)?;
+            let claim =
+                HeldClaim::new(&self.context.store, session_ref, &claimed, self.worker.clone())?;
             jobs.push(ReceivedJob { claim: Arc::new(claim), claimed });
         }
         Ok(ReceivedBatch { acks, jobs, ready })

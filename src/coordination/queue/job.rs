@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use super::claim_watch::ClaimWatch;
 use super::failure_log::FailureLog;
 use super::metadata::JobMetadata;
 use super::{change_jobs, millis};
@@ -16,6 +17,7 @@ use crate::api::{
     Compare, Fence, IntoBytes, IntoOps, Op, SessionRef, Store, Txn, TxnResponse, decode_text,
 };
 use crate::base::ids::Revision;
+use crate::base::sync::OnceLock;
 use crate::base::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::coordination::role::{StopSignal, run_unless};
 use crate::error::{Error, ErrorKind, Result};
@@ -117,7 +119,7 @@ impl<T: ?Sized> Job<T> {
 
     /// Returns the id, which is the same in all attempts with the same value.
     pub fn id(&self) -> &str {
-        &self.claim.id
+        self.claim.id()
     }
 
     /// Returns the number of this attempt: 1, plus the number of failures so far.
@@ -153,20 +155,21 @@ impl<T: ?Sized> Job<T> {
     /// If the job is tried again, the new attempt repeats these writes. To write exactly once, use
     /// [`Ack::then`].
     pub fn store(&self) -> &Store {
-        &self.claim.store
+        self.claim.store()
     }
 
     /// Returns whether the claim has ended, as far as this process and its member know.
     pub fn is_lost(&self) -> bool {
         // Work that never yields has no other way to learn of a loss. If the client has no room for
         // the request now, the next call tries again.
+        self.claim.watch();
         let _ = self.claim.fence.monitor();
         self.claim.fence.is_lost()
     }
 
     /// Waits until the claim has ended.
     pub fn lost(&self) -> Notice {
-        self.claim.fence.lost()
+        self.claim.lost()
     }
 
     /// Returns the time until which the session of the claim is valid without another renewal.
@@ -209,7 +212,7 @@ impl<T: ?Sized> Job<T> {
     pub fn ack_with(&self, result: impl IntoBytes) -> Ack {
         let claim = Arc::clone(&self.claim);
         let change = JobChange::Ack { claim: claim.to_ref(), result: result.into_bytes() };
-        let txn = claim.store.txn().then(Op::of_job(claim.command(change)));
+        let txn = claim.store().txn().then(Op::of_job(claim.command(change)));
         Ack { call: AckCall { claim, txn, ending: None } }
     }
 
@@ -291,20 +294,29 @@ impl<T: ?Sized> fmt::Debug for Job<T> {
 /// job fails.
 pub(super) struct HeldClaim {
     pub(super) fence: Arc<Fence>,
-    /// A handle whose writes commit only while the claim is held.
-    store: Store,
+    /// A handle whose writes commit only while the claim is held. Most jobs never need it.
+    fenced_store: OnceLock<Store>,
     /// The directory of the queue, with the prefix of the scope.
     queue: Bytes,
-    pub(super) id: String,
+    pub(super) id: Bytes,
     attempt: u32,
-    /// The log of the worker, if a worker holds the claim.
-    failure_log: Option<Arc<FailureLog>>,
+    /// `None` unless a worker holds the claim.
+    worker: Option<Arc<ClaimOwner>>,
+    /// Whether the claim was added to the watch of its worker.
+    is_watched: AtomicBool,
     has_logged: AtomicBool,
     /// The number of pending requests that end the claim.
     ending: AtomicUsize,
     /// Whether this process has ended the claim, or has asked its backend to end it in the
     /// background.
     has_ended: AtomicBool,
+}
+
+/// What the claims of one worker share.
+pub(super) struct ClaimOwner {
+    pub(super) failure_log: Arc<FailureLog>,
+    /// `None` on a node, where a fence reads its key directly.
+    pub(super) watch: Option<ClaimWatch>,
 }
 
 /// A guard that keeps `HeldClaim::ending` incremented while a request to end the claim is pending.
@@ -318,22 +330,61 @@ impl HeldClaim {
         store: &Store,
         session_ref: SessionRef,
         claimed: &ClaimedJob,
-        failure_log: Option<Arc<FailureLog>>,
+        worker: Option<Arc<ClaimOwner>>,
     ) -> Result<Self> {
         let (job, _) = JobKey::parse(claimed.value.key()).ok_or_else(unexpected_response)?;
-        let key = store.scope().strip_key(&job.of(JobPart::State(JobState::Claimed)));
-        let fence = Arc::new(Fence::unmonitored(store, session_ref, key, claimed.token)?);
+        // The key, the directory and the id share one allocation.
+        let full_key = job.shared(JobPart::State(JobState::Claimed));
+        let key = store.scope().strip_key(&full_key);
+        let fence = if worker.as_ref().is_some_and(|worker| worker.watch.is_some()) {
+            Fence::watched_by_holder(store, session_ref, key, claimed.token)?
+        } else {
+            Fence::unmonitored(store, session_ref, key, claimed.token)?
+        };
         Ok(Self {
-            store: fence.fenced_store(),
-            fence,
-            queue: Bytes::copy_from_slice(job.queue),
-            id: String::from_utf8_lossy(job.id).into_owned(),
+            fence: Arc::new(fence),
+            fenced_store: OnceLock::new(),
+            queue: full_key.slice(..job.queue.len()),
+            id: full_key.slice(full_key.len() - job.id.len()..),
             attempt: u32::from(claimed.attempts) + 1,
-            failure_log,
+            worker,
+            is_watched: AtomicBool::new(false),
             has_logged: AtomicBool::new(false),
             ending: AtomicUsize::new(0),
             has_ended: AtomicBool::new(false),
         })
+    }
+
+    fn store(&self) -> &Store {
+        self.fenced_store.get_or_init(|| self.fence.fenced_store())
+    }
+
+    fn id(&self) -> &str {
+        // Only a converted backup can have an id that is not text.
+        str::from_utf8(&self.id).unwrap_or("\u{fffd}")
+    }
+
+    fn claim_watch(&self) -> Option<&ClaimWatch> {
+        self.worker.as_ref()?.watch.as_ref()
+    }
+
+    /// Lets the worker of a client watch this claim. Jobs that end at once never need that.
+    fn watch(&self) {
+        let Some(watch) = self.claim_watch() else { return };
+        let was_watched = self.is_watched.swap(true, Ordering::SeqCst);
+        if !was_watched {
+            watch.add(&self.fence);
+            // Another thread may have ended the claim just before it was added.
+            if self.has_ended() {
+                watch.remove(&self.fence);
+            }
+        }
+    }
+
+    /// Returns a future that completes when the claim has ended.
+    pub(super) fn lost(&self) -> Notice {
+        self.watch();
+        self.fence.lost()
     }
 
     /// Returns a call that ends the claim with `change`.
@@ -343,7 +394,7 @@ impl HeldClaim {
         // held a lock or led an election. It must be able to give the job back after it has lost
         // the lock or the leadership.
         let is_release = matches!(change, JobChange::Release { delay: 0, .. });
-        let store = if is_release { self.store.unfenced() } else { self.store.clone() };
+        let store = if is_release { self.fence.store.unfenced() } else { self.store().clone() };
         Call::new(&store, async move |context: CallContext| {
             let _ending = PendingEnd::new(&claim);
             if let JobChange::Fail { reason, .. } = &change {
@@ -370,19 +421,19 @@ impl HeldClaim {
     fn end_in_background(&self, change: impl FnOnce() -> JobChange) {
         let had_ended = self.mark_ended();
         if !had_ended {
-            self.store.write_in_background(Command::Job(self.command(change())));
+            self.fence.store.write_in_background(Command::Job(self.command(change())));
         }
     }
 
     /// Acknowledges the job without waiting, unless this process has ended the claim already.
     ///
-    /// The ack has the fences of the worker's handle. If one of them is lost, the worker ends its
-    /// session, which releases the job.
+    /// The ack has the fences and the conditions of the worker's handle. If one is lost, the
+    /// worker ends its session, which releases the job.
     pub(super) fn ack_in_background(&self) {
         let had_ended = self.mark_ended();
         if !had_ended {
             let ack = JobChange::Ack { claim: self.to_ref(), result: Bytes::new() };
-            self.fence.store.write_fenced_in_background(Command::Job(self.command(ack)));
+            self.fence.store.write_restricted_in_background(Command::Job(self.command(ack)));
         }
     }
 
@@ -398,10 +449,10 @@ impl HeldClaim {
 
     /// Logs that this attempt of a worker has failed. Only the first call has an effect.
     pub(super) fn log_failure(&self, reason: &str) {
-        let Some(log) = &self.failure_log else { return };
+        let Some(worker) = &self.worker else { return };
         let had_logged = self.has_logged.swap(true, Ordering::SeqCst);
         if !had_logged {
-            log.record(self.store.now(), &self.id, self.attempt, reason);
+            worker.failure_log.record(self.fence.store.now(), self.id(), self.attempt, reason);
         }
     }
 
@@ -419,6 +470,11 @@ impl HeldClaim {
     pub(super) fn mark_ended(&self) -> bool {
         let had_ended = self.has_ended.swap(true, Ordering::SeqCst);
         self.fence.mark_removed();
+        if let Some(watch) = self.claim_watch()
+            && self.is_watched.load(Ordering::SeqCst)
+        {
+            watch.remove(&self.fence);
+        }
         had_ended
     }
 
@@ -434,7 +490,7 @@ impl HeldClaim {
     pub(super) fn to_ref(&self) -> ClaimRef {
         let token = self.fence.token();
         let lease = self.fence.session_ref.lease();
-        ClaimRef { id: Bytes::copy_from_slice(self.id.as_bytes()), token, lease }
+        ClaimRef { id: self.id.clone(), token, lease }
     }
 
     pub(super) fn failure(&self, reason: &str, is_permanent: bool) -> JobChange {

@@ -170,6 +170,17 @@ impl<T: ?Sized> Queue<T> {
         })
     }
 
+    /// Returns whether a job is neither done nor dead, as far as this member knows.
+    pub(in crate::coordination) fn is_unfinished(&self, id: String) -> Call<bool> {
+        self.read(async move |QueueReader { context, queue }| {
+            let job = JobKey { queue: &queue, id: id.as_bytes() };
+            let count = |part| Op::range(job.of(part)).count_only();
+            let counts = [JobPart::Value, JobPart::State(JobState::Dead)].map(count);
+            let found = context.run(context.store.txn().then(counts).serializable()).await?;
+            Ok(found.range(0)?.count > found.range(1)?.count)
+        })
+    }
+
     pub(super) fn read<R, F: Future<Output = Result<R>> + Send + 'static>(
         &self,
         steps: impl FnOnce(QueueReader) -> F + Send + 'static,
@@ -184,7 +195,9 @@ impl<T: ?Sized> Queue<T> {
 }
 
 /// Runs `read` again whenever a compaction has overtaken the revision of its first request.
-async fn repeat_if_compacted<R, F: Future<Output = Result<R>>>(read: impl Fn() -> F) -> Result<R> {
+pub(super) async fn repeat_if_compacted<R, F: Future<Output = Result<R>>>(
+    read: impl Fn() -> F,
+) -> Result<R> {
     for _ in 1..MAX_READS {
         match read().await {
             Err(error) if error.is_compacted() => {}

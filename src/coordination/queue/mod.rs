@@ -21,6 +21,7 @@
 mod batch_limit;
 mod blocking;
 mod claim;
+mod claim_watch;
 mod consumer;
 mod enqueue;
 mod failure_log;

@@ -137,6 +137,13 @@ impl<T: ?Sized> Queue<T> {
     ///
     /// The errors of [`Get`](crate::kv::Get) and [`Delete`](crate::kv::Delete). Some outcomes may
     /// then be deleted already.
+    ///
+    /// ```no_run
+    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// store.queue("mail").clear_outcomes().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn clear_outcomes(&self) -> Call<()> {
         let queue = self.untyped();
         Call::new(&self.store, async move |context| {

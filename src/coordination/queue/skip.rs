@@ -5,6 +5,7 @@
 
 use std::future::poll_fn;
 
+use super::listing::repeat_if_compacted;
 use super::{JobInfo, Queue};
 use crate::api::call::Call;
 use crate::state_machine::queue::JobState;
@@ -42,12 +43,18 @@ impl<T: ?Sized> Queue<T> {
         let id = id.into();
         let retry = self.retry(&id);
         let skip = self.read(async move |reader| {
-            loop {
+            let find = || async {
                 let (Some(record), revision) = reader.find_record(&id).await? else {
                     return Ok(None);
                 };
-                let watch = reader.context.store.watch(record.key());
-                let job = reader.describe(vec![record], revision).await?.remove(0);
+                let changes =
+                    reader.context.store.watch(record.key()).from_revision(revision.next());
+                Ok(Some((reader.describe(vec![record], revision).await?.remove(0), changes)))
+            };
+            loop {
+                let Some((job, changes)) = repeat_if_compacted(find).await? else {
+                    return Ok(None);
+                };
                 match job.state {
                     JobState::Delayed => {
                         retry.await?;
@@ -55,7 +62,7 @@ impl<T: ?Sized> Queue<T> {
                     }
                     JobState::Dead | JobState::Done => return Ok(None),
                     JobState::Blocked | JobState::Ready | JobState::Claimed => {
-                        let mut watcher = watch.from_revision(revision.next()).start()?;
+                        let mut watcher = changes.start()?;
                         poll_fn(|context| watcher.poll_event(context, &|_| true)).await?;
                     }
                 }

@@ -302,7 +302,8 @@ impl<T: ?Sized> Worker<T> {
         let span = tracing::info_span!("job", %queue, id = job.id(), attempt = job.attempt());
         let work = async move { work(job).await.map_err(|error| format!("{error:#}")) };
         let claim = &held.claim;
-        match run_unless_lost(claim, work.instrument(span)).await? {
+        let work = pin!(Some(work.instrument(span)));
+        match run_unless_lost(claim, Contained::new(work)).await? {
             Ok(()) if claim.has_ended() => None,
             Ok(()) => {
                 held.is_armed = false;
@@ -334,9 +335,8 @@ impl<T: ?Sized> UnstartedJob<T> {
 /// Runs the work of a job. If the claim is lost first, drops `work` and returns `None`.
 async fn run_unless_lost(
     claim: &HeldClaim,
-    work: impl Future<Output = Result<(), String>>,
+    mut work: Contained<'_, impl Future<Output = Result<(), String>>>,
 ) -> Option<Result<(), String>> {
-    let mut work = Contained::new(work);
     let mut lost = None;
     poll_fn(|context| {
         // Stop if the claim is lost. If `work` has ended the claim itself, let it continue.
@@ -351,7 +351,7 @@ async fn run_unless_lost(
         }
         // Create the `lost` future only after `work` has returned `Pending`. It needs a
         // watcher, which would be wasted on a job that completes at its first poll.
-        let lost = lost.get_or_insert_with(|| claim.fence.lost().fuse());
+        let lost = lost.get_or_insert_with(|| claim.lost().fuse());
         ready!(Pin::new(lost).poll(context));
         if claim.is_ending() { Poll::Pending } else { Poll::Ready(None) }
     })

@@ -72,8 +72,10 @@ impl Tenure {
         let _warning = self.stop_before_expiry();
         let promise = self.promise_progress();
         let own_guard = guard.share(&self.stop, promise.as_ref());
-        let work = Contained::new(async move { work(own_guard).await });
-        guard.run_while_held(work).await?.map_err(TenureError::Work)
+        let work = Some(async move { work(own_guard).await });
+        // Keep the work out of this future, which the application may have on its stack.
+        let mut work = Box::pin(work);
+        guard.run_while_held(Contained::new(work.as_mut())).await?.map_err(TenureError::Work)
     }
 
     /// Asks the work to stop if the session is about to expire, until the result is dropped.

@@ -29,28 +29,29 @@ pub(in crate::coordination) fn panic_failure(panic: &(dyn Any + Send)) -> String
 }
 
 /// The future of some work. It catches the panics of the work, also those of its destructors.
-pub(in crate::coordination) struct Contained<F>(Option<Pin<Box<F>>>);
+pub(in crate::coordination) struct Contained<'a, F>(Pin<&'a mut Option<F>>);
 
-impl<F> Contained<F> {
-    pub(in crate::coordination) fn new(work: F) -> Self {
-        Self(Some(Box::pin(work)))
+impl<'a, F> Contained<'a, F> {
+    /// `work` must be `Some`. The caller pins it, which saves an allocation for each job.
+    pub(in crate::coordination) fn new(work: Pin<&'a mut Option<F>>) -> Self {
+        Self(work)
     }
 }
 
-impl<F: Future<Output = Result<T, E>>, T, E> Future for Contained<F> {
+impl<F: Future<Output = Result<T, E>>, T, E> Future for Contained<'_, F> {
     type Output = Result<T, WorkFailure<E>>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let work = self.0.as_mut().expect("only `drop` takes the work");
-        match catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(context))) {
+        let work = self.0.as_mut().as_pin_mut().expect("only `drop` takes the work");
+        match catch_unwind(AssertUnwindSafe(|| work.poll(context))) {
             Ok(polled) => polled.map_err(WorkFailure::Error),
             Err(panic) => Poll::Ready(Err(WorkFailure::Panic(panic))),
         }
     }
 }
 
-impl<F> Drop for Contained<F> {
+impl<F> Drop for Contained<'_, F> {
     fn drop(&mut self) {
-        contain_panic("a destructor in the work of a role", || self.0 = None);
+        contain_panic("a destructor in the work of a role", || self.0.set(None));
     }
 }

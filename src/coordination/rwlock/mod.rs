@@ -10,7 +10,7 @@ mod tests;
 use bytes::Bytes;
 
 use super::guard::LockGuard;
-use super::wait_queue::{Blockers, ContenderQuery, Contenders, LockRule, Sharing};
+use super::wait_queue::{ContenderQuery, Contenders, LockRule, Sharing};
 use crate::api::call::Call;
 use crate::api::{ReservedKind, Session, Store};
 use crate::coordination::name::ObjectName;
@@ -91,18 +91,10 @@ impl RwLock {
     }
 
     fn read_rule(&self) -> Result<LockRule> {
-        let (readers, writers) = self.directories()?;
-        Ok(LockRule::new(&self.store, readers, Blockers::Predecessor(vec![writers])))
+        Ok(LockRule::new(&self.store, self.name.key("read/")?))
     }
 
     fn write_rule(&self) -> Result<LockRule> {
-        let (readers, writers) = self.directories()?;
-        let blockers = Blockers::Predecessor(vec![readers, writers.clone()]);
-        Ok(LockRule::new(&self.store, writers, blockers))
-    }
-
-    /// Returns the directories of the readers and of the writers.
-    fn directories(&self) -> Result<(Bytes, Bytes)> {
-        Ok((self.name.key("read/")?, self.name.key("write/")?))
+        Ok(LockRule::new(&self.store, self.name.key("write/")?))
     }
 }

@@ -5,7 +5,7 @@
 //! runner holds back after a due time, unless it has written the record last. If many schedules
 //! are due, they outlast that delay, so a runner that loses also slows down: see [`Pace`].
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::future::{Future, Pending, pending, poll_fn};
 use std::pin::Pin;
@@ -26,7 +26,7 @@ use crate::api::watch::{Pull, RangeUpdate, Reflector};
 use crate::api::{KeyValue, Store, run_fenced};
 use crate::base::codec::checksum;
 use crate::base::ids::Revision;
-use crate::base::log_limit::LogLimit;
+use crate::base::log_limit::{LOG_PAUSE, LogLimit};
 use crate::base::time::Instant;
 use crate::base::wall_clock::WallClock;
 use crate::coordination::queue::KeyCondition;
@@ -222,22 +222,12 @@ impl RunnerContext<'_> {
                 schedules.apply(update, self.monitor);
             }
 
-            let mut due = Vec::new();
-            let mut wait = MAX_WAIT;
             let now = store.now();
             let wall_time = self.clock.now();
-            for schedule in schedules.0.values_mut() {
-                let mut left = schedule.time_left(now, wall_time, self.rank);
-                if !schedule.has_written_last {
-                    left = left.max(pace.not_before.since(now));
-                }
-                match left {
-                    Duration::ZERO => due.push(schedule),
-                    left => wait = wait.min(left),
-                }
-            }
-
-            if due.is_empty() {
+            schedules.update_agenda(now, wall_time, self.rank);
+            let mut batch = schedules.take_due(now, &pace);
+            if batch.is_empty() {
+                let wait = schedules.time_left(now, wall_time, &pace).min(MAX_WAIT);
                 let next_update = poll_fn(|context| reflector.poll_item(context));
                 match run_unless(next_update, pause(store, wait)).await {
                     Ok(waited) => waited?,
@@ -246,12 +236,11 @@ impl RunnerContext<'_> {
                 continue;
             }
 
-            // Run the schedules that have waited longest first, so that frequent schedules cannot
-            // starve the others.
-            due.sort_by_key(|schedule| schedule.not_before);
-            let batch = due.into_iter().take(pace.batch_size);
-            let outcomes = join_all(batch.map(|schedule| schedule.run(self))).await;
+            let outcomes = join_all(batch.iter_mut().map(|(_, schedule)| schedule.run(self))).await;
             pace.adapt(store.now(), &outcomes);
+            for (key, schedule) in batch {
+                schedules.add(key, schedule);
+            }
         }
     }
 }
@@ -307,9 +296,29 @@ enum RunOutcome {
     StillDue,
 }
 
-/// The schedules by their keys.
+/// The schedules, and an agenda that orders them. A run therefore examines no other schedule.
 #[derive(Default)]
-struct WatchedSchedules(BTreeMap<Bytes, WatchedSchedule>);
+struct WatchedSchedules {
+    by_key: BTreeMap<Bytes, WatchedSchedule>,
+    /// The key of each schedule that has an [`AgendaTime`].
+    agenda: BTreeSet<(AgendaTime, Bytes)>,
+    /// The wall time of the last update of the agenda.
+    wall_time: u64,
+    /// When all schedules are examined again, which repeats their warnings.
+    next_review: Instant,
+}
+
+/// When the runner must look at a schedule again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum AgendaTime {
+    /// The schedule is due at this wall time. A new or changed schedule has the time 0.
+    Upcoming(u64),
+    /// The schedule is due, and this runner has written its record last. The value is the time of
+    /// the next attempt.
+    Own(Instant),
+    /// Like `Own`, for a record that another runner has written. [`Pace`] can delay the attempt.
+    Shared(Instant),
+}
 
 impl WatchedSchedules {
     fn apply(&mut self, update: RangeUpdate, monitor: &Arc<LoopMonitor>) {
@@ -318,7 +327,7 @@ impl WatchedSchedules {
                 for event in &batch {
                     let is_deletion = event.kv().version() == 0;
                     if is_deletion {
-                        self.0.remove(event.key());
+                        self.remove(event.key());
                     } else {
                         self.insert(event.kv(), monitor);
                     }
@@ -327,7 +336,7 @@ impl WatchedSchedules {
             // Leave out the damaged records. The reflector reports them, and lists again when one
             // of them is readable.
             RangeUpdate::Listed(contents) => {
-                self.0.clear();
+                *self = Self::default();
                 for kv in &contents.kvs {
                     self.insert(kv, monitor);
                 }
@@ -337,11 +346,88 @@ impl WatchedSchedules {
 
     fn insert(&mut self, kv: &KeyValue, monitor: &Arc<LoopMonitor>) {
         let mut schedule = WatchedSchedule::new(kv, monitor.retry());
-        if let Some(before) = self.0.remove(kv.key()) {
+        if let Some(before) = self.remove(kv.key()) {
             schedule.log = before.log;
             schedule.has_written_last = before.replaced_at == Some(kv.mod_revision());
         }
-        self.0.insert(Bytes::copy_from_slice(kv.key()), schedule);
+        self.add(Bytes::copy_from_slice(kv.key()), schedule);
+    }
+
+    /// Adds a schedule, which the next update of the agenda examines.
+    fn add(&mut self, key: Bytes, mut schedule: WatchedSchedule) {
+        let time = *schedule.agenda_time.insert(AgendaTime::Upcoming(0));
+        self.agenda.insert((time, key.clone()));
+        self.by_key.insert(key, schedule);
+    }
+
+    fn remove(&mut self, key: &[u8]) -> Option<WatchedSchedule> {
+        let (key, schedule) = self.by_key.remove_entry(key)?;
+        if let Some(time) = schedule.agenda_time {
+            self.agenda.remove(&(time, key));
+        }
+        Some(schedule)
+    }
+
+    /// Examines the schedules that are new, or whose due time has come.
+    fn update_agenda(&mut self, now: Instant, wall_time: u64, rank: u32) {
+        // After a step back of the clock, a schedule may no longer be due, or may be ahead.
+        let keys: Vec<Bytes> = if wall_time < self.wall_time || now >= self.next_review {
+            self.next_review = now.after(LOG_PAUSE);
+            self.by_key.keys().cloned().collect()
+        } else {
+            let last = AgendaTime::Upcoming(wall_time);
+            let reached = self.agenda.iter().take_while(|(time, _)| *time <= last);
+            reached.map(|(_, key)| key.clone()).collect()
+        };
+        self.wall_time = wall_time;
+        for key in keys {
+            let schedule = self.by_key.get_mut(&key).expect("the agenda has only known keys");
+            let time = schedule.next_agenda_time(now, wall_time, rank);
+            let before = std::mem::replace(&mut schedule.agenda_time, time);
+            if before != time {
+                if let Some(before) = before {
+                    self.agenda.remove(&(before, key.clone()));
+                }
+                self.agenda.extend(time.map(|time| (time, key)));
+            }
+        }
+    }
+
+    /// Returns the due schedules of one kind with the times of their attempts, earliest first.
+    fn attempts(&self, kind: fn(Instant) -> AgendaTime) -> impl Iterator<Item = (Instant, &Bytes)> {
+        let later = self.agenda.range((kind(Instant::default()), Bytes::new())..);
+        later.map_while(move |(time, key)| match *time {
+            AgendaTime::Own(at) | AgendaTime::Shared(at) if kind(at) == *time => Some((at, key)),
+            _ => None,
+        })
+    }
+
+    /// Removes and returns the next batch.
+    ///
+    /// It has the schedules that have waited longest, so that frequent schedules cannot starve the
+    /// others.
+    fn take_due(&mut self, now: Instant, pace: &Pace) -> Vec<(Bytes, WatchedSchedule)> {
+        let due = |kind| self.attempts(kind).take_while(|(at, _)| *at <= now).take(pace.batch_size);
+        let mut attempts = Vec::from_iter(due(AgendaTime::Own));
+        if pace.not_before <= now {
+            attempts.extend(due(AgendaTime::Shared));
+        }
+        attempts.sort_unstable();
+        let keys = attempts.into_iter().take(pace.batch_size).map(|(_, key)| key.clone());
+        let keys = Vec::from_iter(keys);
+        keys.into_iter().filter_map(|key| Some((key.clone(), self.remove(&key)?))).collect()
+    }
+
+    /// Returns the time until the next due time or the next attempt.
+    fn time_left(&self, now: Instant, wall_time: u64, pace: &Pace) -> Duration {
+        let upcoming = match self.agenda.first() {
+            Some((AgendaTime::Upcoming(due), _)) => Duration::from_millis(due - wall_time),
+            _ => Duration::MAX,
+        };
+        let own = self.attempts(AgendaTime::Own).next().map(|(at, _)| at);
+        let shared =
+            self.attempts(AgendaTime::Shared).next().map(|(at, _)| at.max(pace.not_before));
+        own.into_iter().chain(shared).map(|at| at.since(now)).fold(upcoming, Duration::min)
     }
 }
 
@@ -360,6 +446,10 @@ struct WatchedSchedule {
     replaced_at: Option<Revision>,
     /// The time of the next attempt. Set when the runner notices that the schedule is due.
     not_before: Option<Instant>,
+    /// `None` if the schedule is not in the agenda.
+    agenda_time: Option<AgendaTime>,
+    /// Whether a run of this version of the record has found an unfinished job of the schedule.
+    is_waiting: bool,
     retry: Retry,
     /// Each schedule has its own limit, so that one failing schedule does not hide another.
     log: LogLimit,
@@ -405,18 +495,20 @@ impl WatchedSchedule {
             has_written_last: false,
             replaced_at: None,
             not_before: None,
+            agenda_time: None,
+            is_waiting: false,
             retry,
             log: LogLimit::default(),
         }
     }
 
-    /// Returns the time until the next attempt, and logs a warning if the schedule cannot run.
-    fn time_left(&mut self, now: Instant, wall_time: u64, rank: u32) -> Duration {
+    /// Returns when to look at the schedule again, and logs a warning if it cannot run.
+    fn next_agenda_time(&mut self, now: Instant, wall_time: u64, rank: u32) -> Option<AgendaTime> {
         let parsed = match &self.parsed {
             Ok(parsed) => parsed,
             Err(error) => {
                 self.report(now, error);
-                return Duration::MAX;
+                return None;
             }
         };
         let record = &parsed.record;
@@ -426,17 +518,18 @@ impl WatchedSchedule {
             tracing::warn!(%schedule, ?ahead, "the cursor of a schedule is in the future");
         }
 
-        let Some(due) = self.next_due else { return Duration::MAX };
+        let due = self.next_due?;
         if wall_time < due {
             self.not_before = None;
-            return Duration::from_millis(due - wall_time);
+            return Some(AgendaTime::Upcoming(due));
         }
         // The runner that last wrote the record tries at once. The other runners wait for a time
         // that depends on their rank. Otherwise every runner would propose a transaction for every
         // due time.
         let hold_back = || parsed.hold_back(due, rank);
         let first_attempt = || if self.has_written_last { now } else { now.after(hold_back()) };
-        self.not_before.get_or_insert_with(first_attempt).since(now)
+        let at = *self.not_before.get_or_insert_with(first_attempt);
+        Some(if self.has_written_last { AgendaTime::Own(at) } else { AgendaTime::Shared(at) })
     }
 
     /// Handles the next due time. If that fails, the runner retries after a pause.
@@ -475,6 +568,14 @@ impl WatchedSchedule {
         if record == *before {
             return Ok(RunOutcome::StillDue);
         }
+        // A write that finds the earlier job again would cost a log entry, so read first. If the
+        // runner may not read the queue, the write decides.
+        if let Some(id) = record.last_job.as_ref().filter(|_| self.is_waiting) {
+            let queue = context.store.queue(record.definition.job.queue.clone());
+            if let Ok(true) = queue.is_unfinished(id.clone()).await {
+                return Ok(RunOutcome::StillDue);
+            }
+        }
         let name = &self.name;
         let coalesces = record.definition.coalesces();
         self.replaced_at = if let Some(due) = due {
@@ -488,7 +589,10 @@ impl WatchedSchedule {
                     record.write(context, name, self.revision, None).await?
                 }
                 // The cursor stays, so the runner tries again after its pause.
-                RunWrite::KeyBusy => return Ok(RunOutcome::StillDue),
+                RunWrite::KeyBusy => {
+                    self.is_waiting = true;
+                    return Ok(RunOutcome::StillDue);
+                }
             }
         } else {
             record.write(context, name, self.revision, None).await?

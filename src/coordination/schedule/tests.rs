@@ -282,6 +282,10 @@ fn a_waiting_run_is_replaced_or_holds_back_the_cursor() {
             bench.run_at(hour * HOUR, &mut runner);
         }
         assert_eq!((bench.jobs(), bench.counts("a")), (ids("a", [hour]), (runs, 0)));
+        bench.node.take_log();
+        bench.run_at(14 * HOUR + 60_000, &mut runner);
+        let log = bench.node.take_log();
+        assert!(!log.iter().any(|call| call.starts_with("write")), "{policy:?}: {log:?}");
     }
 }
 

@@ -1,10 +1,7 @@
 //! Semaphores: a limited number of callers can hold a permit at a time.
 //!
 //! A semaphore with n permits is a wait queue (`wait_queue/`) in which the first n entries hold a
-//! permit. Every other entry waits until fewer than n entries are before it. A waiting entry
-//! watches only the n entries directly before it, because it cannot get a permit while they all
-//! exist. An entry that leaves thus wakes at most n others. If n is large, each waiting entry
-//! watches the whole queue instead (`wait_queue/rule.rs`).
+//! permit. Every other entry waits until fewer than n entries are before it.
 //!
 //! All callers must specify the same number of permits. The key of each entry ends with that
 //! number. A caller fails, and leaves the queue again, if an earlier entry has a different number.
@@ -18,7 +15,7 @@ mod tests;
 use bytes::Bytes;
 
 use super::guard::LockGuard;
-use super::wait_queue::{Blockers, ContenderQuery, Contenders, LockRule, Sharing};
+use super::wait_queue::{ContenderQuery, Contenders, LockRule, Sharing};
 use crate::api::call::Call;
 use crate::api::{ReservedKind, Session, Store};
 use crate::coordination::name::ObjectName;
@@ -34,9 +31,6 @@ use crate::error::{Error, Result};
 /// that holds a permit or waits for one has specified a different number. To change the number,
 /// wait until no caller holds a permit or waits for one. While a call fails, others that are made
 /// at the same time may fail too, and can retry.
-///
-/// With more than 32 permits, every release wakes all waiting callers on all members. That works
-/// well with dozens of waiting callers, but not with many thousands.
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store, session: quorate::Session) -> quorate::Result<()> {
@@ -103,6 +97,6 @@ impl Semaphore {
         if permits == 0 {
             return Err(Error::invalid("the number of permits is 0: it must be at least 1"));
         }
-        Ok(LockRule::new(&self.store, self.name.directory()?, Blockers::Permits(permits)))
+        Ok(LockRule::new(&self.store, self.name.directory()?).with_permits(permits))
     }
 }

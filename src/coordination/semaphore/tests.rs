@@ -4,8 +4,6 @@ use crate::api::tests::fake::stepping::{notify_and_poll, open_session, reserved,
 use crate::api::{Op, Store};
 use crate::base::sync::wake_signal::WakeSignal;
 use crate::base::time::Instant;
-use crate::coordination::LockGuard;
-use crate::coordination::wait_queue::MAX_WATCHED_KEYS;
 use crate::mvcc::KeyRange;
 
 fn count(store: &Store) -> u64 {
@@ -53,42 +51,26 @@ fn a_different_number_of_permits_is_rejected() {
     drop(notify_and_poll(&node, &mut other).unwrap().unwrap());
 }
 
+/// REC-8
 #[test]
-fn a_release_wakes_only_the_callers_that_it_may_unblock() {
-    let (node, store) = responding_node();
-    let semaphore = store.semaphore("s", 2);
-    let session = open_session(&store);
-    let mut holders = Vec::from([(); 2].map(|()| block_on(semaphore.acquire(&session)).unwrap()));
-    let mut waiting = Vec::from([(); 6].map(|()| (semaphore.acquire(&session), WakeSignal::new())));
-    for (call, signal) in &mut waiting {
-        assert!(signal.poll(call).is_none());
-    }
-    // Release the second holder, then the first, and so on.
-    for (at, woken) in [(1, 2), (0, 1), (1, 2), (0, 1)] {
-        drop(holders.remove(at));
-        node.notify_watchers(Instant::default());
-        let was_woken = waiting.iter().map(|(_, signal)| signal.take_count() > 0);
-        assert!(was_woken.enumerate().all(|(at, was_woken)| was_woken == (at < woken)));
-        let (mut next, signal) = waiting.remove(0);
-        holders.push(signal.poll(&mut next).expect("a permit is free").unwrap());
-        for (call, signal) in &mut waiting[..woken - 1] {
+fn a_release_wakes_only_the_next_caller() {
+    for permits in [2, 64] {
+        let (node, store) = responding_node();
+        let semaphore = store.semaphore("s", permits);
+        let session = open_session(&store);
+        let acquire = || semaphore.acquire(&session);
+        let mut holders = Vec::from_iter((0..permits).map(|_| block_on(acquire()).unwrap()));
+        let mut waiting = Vec::from([(); 6].map(|()| (acquire(), WakeSignal::new())));
+        for (call, signal) in &mut waiting {
             assert!(signal.poll(call).is_none());
-            signal.take_count();
         }
-    }
-}
-
-#[test]
-fn with_many_permits_every_release_wakes_all_waiters() {
-    let (node, store) = responding_node();
-    let semaphore = store.semaphore("s", MAX_WATCHED_KEYS + 1);
-    let session = open_session(&store);
-    let mut holders: Vec<LockGuard> =
-        (0..=MAX_WATCHED_KEYS).map(|_| block_on(semaphore.acquire(&session)).unwrap()).collect();
-    let mut waiting = [(); 2].map(|()| semaphore.acquire(&session));
-    assert!(waiting.iter_mut().all(|request| notify_and_poll(&node, request).is_none()));
-    for request in &mut waiting {
-        drop(holders.remove(7));
-        holders.push(notify_and_poll(&node, request).unwrap().unwrap());
+        for at in [1, 0, 1, 0] {
+            drop(holders.remove(at));
+            node.notify_watchers(Instant::default());
+            let was_woken = waiting.iter().map(|(_, signal)| signal.take_count() > 0);
+            assert!(was_woken.enumerate().all(|(at, was_woken)| was_woken == (at == 0)));
+            let (mut next, signal) = waiting.remove(0);
+            holders.push(signal.poll(&mut next).expect("a permit is free").unwrap());
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! A worker's state for one shard that it owns, and the runs of the user's work for that shard.
 
 use std::fmt;
+use std::pin::pin;
 
 use futures_util::future::{AbortHandle, AbortRegistration, Abortable};
 
@@ -158,6 +159,7 @@ impl ShardRun {
         let Self { shard, abort, promise: _promise } = self;
         let index = shard.index;
         let work = async move { work(shard).await.map_err(|error| format!("{error:#}")) };
+        let work = pin!(Some(work));
         let unless_aborted = Abortable::new(Contained::new(work), abort).await;
         let failure = unless_aborted.ok().and_then(Result::err);
         let failure = failure.map(|failure| failure.text(String::clone));

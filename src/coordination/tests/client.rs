@@ -84,6 +84,10 @@ impl Backend for FakeClient {
                 let read = LongRead::default().step(txn, self.node.reader()?, usize::MAX);
                 read.map(|response| Response::Keys(response.unwrap()))
             }
+            Lookup::Turn(_) | Lookup::AwaitTurn(_) if !state.holds_reads => {
+                drop(state);
+                return self.node.submit(submission, mode);
+            }
             Lookup::MemberNames => {
                 Ok(Response::MemberNames([(MEMBER, "a".to_owned())].into_iter().collect()))
             }
@@ -152,38 +156,31 @@ impl Scheduler for FakeClient {
 }
 
 #[test]
-fn a_hand_over_needs_one_read_without_a_timeout() {
+fn a_hand_over_needs_no_read() {
     let (client, store, _) = connect();
     let session = open_session(&store);
     let lock = store.rw_lock("l");
     let reader = lock.read(&session).wait().unwrap();
     let mut writer = lock.write(&session);
     assert!(poll_once(&mut writer).is_none());
-    client.take_reads();
     assert!(reader.release().wait().unwrap());
     let writer = client.notify_and_poll(&mut writer).unwrap().unwrap();
-    assert_eq!(client.take_reads(), [Duration::MAX]);
+    assert_eq!(client.take_reads(), []);
     drop(writer);
     assert_eq!(client.waiting(), 0);
 }
 
 #[test]
 fn a_turn_is_not_granted_to_an_entry_that_is_gone() {
-    for max_txn_ops in [1, 2, 6] {
-        let (client, store, member) = connect();
-        client.state.lock().max_txn_ops = Some(max_txn_ops);
-        let session = open_session(&store);
-        let lock = store.rw_lock("l");
-        let _first = lock.write(&session).wait().unwrap();
-        let mut second = lock.write(&session);
-        assert!(poll_once(&mut second).is_none());
-        // The member has not reported the loss yet.
-        member.delete(KeyRange::prefix(reserved("#"))).wait().unwrap();
-        assert_eq!(
-            client.notify_and_poll(&mut second).unwrap().unwrap_err().kind(),
-            ErrorKind::Lost
-        );
-    }
+    let (client, store, member) = connect();
+    let session = open_session(&store);
+    let lock = store.rw_lock("l");
+    let _first = lock.write(&session).wait().unwrap();
+    let mut second = lock.write(&session);
+    assert!(poll_once(&mut second).is_none());
+    // The member has not reported the loss yet.
+    member.delete(KeyRange::prefix(reserved("#"))).wait().unwrap();
+    assert_eq!(client.notify_and_poll(&mut second).unwrap().unwrap_err().kind(), ErrorKind::Lost);
 }
 
 #[test]
@@ -237,11 +234,15 @@ fn a_key_whose_loss_cannot_be_detected_is_deleted() {
 
 #[test]
 fn contenders_on_a_client_have_no_member() {
-    let (_, store, member) = connect();
+    let (client, store, member) = connect();
     let sessions = [&member, &store].map(open_session);
     let _guard = member.lock("l").acquire(&sessions[0]).wait().unwrap();
     let mut waiter = store.lock("l").acquire(&sessions[1]);
     assert!(poll_once(&mut waiter).is_none());
+    // The read of a read-write lock then needs two transactions.
+    client.state.lock().max_txn_ops = Some(1);
+    let _writer = store.rw_lock("l").write(&sessions[1]).wait().unwrap();
+    assert_eq!(store.rw_lock("l").contenders().wait().unwrap().holders.len(), 1);
     let contenders = store.lock("l").contenders().wait().unwrap();
     assert_eq!(contenders, member.lock("l").contenders().wait().unwrap());
     assert_eq!(contenders.holders[0].member_name.as_deref(), Some("a"));

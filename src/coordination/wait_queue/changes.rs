@@ -4,9 +4,9 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use super::{WaitQueueEntry, is_entry_of_any_wait_queue};
+use super::WaitQueueEntry;
 use crate::api::watch::{Watch, Watcher};
-use crate::api::{Event, FenceChanged, KeyRange, Store};
+use crate::api::{Event, FenceChanged};
 use crate::base::ids::Revision;
 use crate::error::Result;
 
@@ -14,7 +14,6 @@ use crate::error::Result;
 ///
 /// It does not detect the end of the session: see [`FenceChanged`].
 pub(in crate::coordination) struct WaitQueueChanged {
-    store: Store,
     own_key: FenceChanged,
     /// Only changes after this revision count.
     revision: Revision,
@@ -31,16 +30,7 @@ impl WaitQueueChanged {
     /// Creates a future that completes when the key of `entry` changes after `revision`.
     pub(in crate::coordination) fn new(entry: &WaitQueueEntry, revision: Revision) -> Result<Self> {
         let own_key = entry.changed_after(revision)?;
-        Ok(Self { store: entry.store.clone(), own_key, revision, watchers: Vec::new() })
-    }
-
-    /// Makes the future also complete when the key in `blocker` is no longer a wait queue entry.
-    ///
-    /// This covers more than deletion: a key that is overwritten without its lease may exist
-    /// forever, but it no longer blocks other entries.
-    pub(in crate::coordination) fn or_left(self, blocker: KeyRange) -> Result<Self> {
-        let watch = self.store.watch(blocker);
-        self.or_event(watch, |event| !is_entry_of_any_wait_queue(event.kv()))
+        Ok(Self { own_key, revision, watchers: Vec::new() })
     }
 
     /// Makes the future also complete when `watch` delivers an event that satisfies `is_relevant`.

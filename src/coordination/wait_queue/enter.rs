@@ -89,8 +89,7 @@ impl WaitQueue {
         self.store.check_pending_deletions()?;
         let lease = session_ref.lease();
         let seen_revision = self.store.info().revision;
-        let name = format!("{lease}-{}{}", self.store.unique_name(), options.suffix);
-        let key = Bytes::from([&self.directory[..], name.as_bytes()].concat());
+        let key = self.new_key(lease, options);
 
         // If the write fails or the call is dropped, delete any key that the write has created.
         let store = self.store.clone();
@@ -118,6 +117,12 @@ impl WaitQueue {
             replaced.mark_deleted();
         }
         LockGuard::created(&self.store, session_ref.clone(), key, done.header.revision).map(Some)
+    }
+
+    /// Returns a key for an entry that this member or client has not used yet.
+    pub(super) fn new_key(&self, lease: LeaseId, options: &EnterOptions) -> Bytes {
+        let name = format!("{lease}-{}{}", self.store.unique_name(), options.suffix);
+        [&self.directory[..], name.as_bytes()].concat().into()
     }
 
     fn build_txn(&self, key: &Bytes, lease: LeaseId, options: &EnterOptions) -> Txn {

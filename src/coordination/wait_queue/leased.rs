@@ -13,20 +13,14 @@
 //!   since. If so, it writes the key again before it returns, so that the other call cannot delete
 //!   the key. Calls that enter after that do not wait, so they delete nothing.
 
-use std::future::poll_fn;
-use std::task::Poll;
-
 use bytes::Bytes;
 
 use super::view::WaitQueueReader;
-use super::{
-    ContenderQuery, ReadMode, Selection, Sharing, WaitQueue, is_entry_of_any_wait_queue,
-    is_wait_queue_entry, key_range,
-};
+use super::{ContenderQuery, ReadMode, Selection, Sharing, WaitQueue, is_wait_queue_entry};
 use crate::api::call::{Call, CallContext};
 use crate::api::{
-    Compare, Event, Header, KeyAge, KeyDeletion, KeyRange, KeyValue, Op, ReservedKey, Store,
-    TrackedTxn, TxnResponse, run_fenced,
+    Compare, EntryRole, Header, KeyAge, KeyDeletion, KeyValue, Op, ReservedKey, Store, TrackedTxn,
+    Turn, TxnResponse, read_turn, run_fenced, turn_query, wait_for_turn,
 };
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;
@@ -149,40 +143,25 @@ impl LeasedEntry {
 
     /// Waits until this entry is the oldest in the queue. Fails if its key is gone.
     async fn wait_turn(mut self, context: &CallContext) -> Result<LeasedKey> {
-        let WaitQueue { store, directory } = self.queue.clone();
+        let store = self.queue.store.clone();
         let key = self.key.clone();
         let create_revision = self.create_revision;
-        loop {
-            let reader =
-                WaitQueueReader { store: &store, own_key: Some(&key), mode: ReadMode::Waiting };
-            let mut view =
-                reader.read(&[(&directory, Selection::Predecessor(create_revision))]).await?;
-            let Some(own) = view.own.take().filter(|kv| self.matches(kv)) else {
-                self.is_settled = true;
-                return Err(lost_error(&key));
-            };
-            let revision = view.revision;
-            let Some(blocker) = view.into_entries().first().map(key_range) else {
-                self.is_settled = true;
-                if own.mod_revision() != self.entered_at {
-                    self.write_again(context).await?;
-                }
-                let header = Header::new(&store, revision);
-                return Ok(LeasedKey { header, key, create_revision });
-            };
-
-            self.is_settled = false;
-            let watch = |range: KeyRange| store.watch(range).from_revision(revision.next()).start();
-            let mut own = watch(KeyRange::key(key.clone()))?;
-            let mut blocker = watch(blocker)?;
-            let is_lost = |event: &Event| !self.matches(event.kv());
-            let has_left = |event: &Event| !is_entry_of_any_wait_queue(event.kv());
-            poll_fn(|context| match own.poll_event(context, &is_lost) {
-                Poll::Pending => blocker.poll_event(context, &has_left),
-                ready @ Poll::Ready(_) => ready,
-            })
-            .await?;
+        let query = turn_query(&store, key.clone(), Some(create_revision), EntryRole::Waiter)?;
+        if self.is_settled {
+            let unlimited = CallContext::without_timeout(store.clone());
+            self.is_settled = read_turn(&unlimited, query.clone()).await? != Turn::Waiting;
         }
+        let turn = wait_for_turn(&store, query).await?;
+
+        let reader =
+            WaitQueueReader { store: &store, own_key: Some(&key), mode: ReadMode::Waiting };
+        let view = reader.read(&[]).await?;
+        self.is_settled = true;
+        let own = view.own.filter(|kv| turn == Turn::Granted && self.matches(kv));
+        if own.ok_or_else(|| lost_error(&key))?.mod_revision() != self.entered_at {
+            self.write_again(context).await?;
+        }
+        Ok(LeasedKey { header: Header::new(&store, view.revision), key, create_revision })
     }
 
     /// Writes the key again. Fails if the key is already gone.

@@ -8,16 +8,16 @@
 //! revisions. Each kind of entry waits for certain earlier entries to leave:
 //!
 //! ```text
-//!   lock, election     waits for the entry directly before it
-//!   reader             .. for the newest writer before it
-//!   writer             .. for the newest reader or writer before it
-//!   semaphore          .. for the n entries directly before it, unless there are fewer than n
+//!   lock, election     waits for all entries before it
+//!   reader             .. for the writers before it
+//!   writer             .. for the readers and the writers before it
+//!   semaphore          .. until fewer than n entries are before it
 //! ```
 //!
-//! Only entering and leaving a queue are writes. To find out whose turn it is, a caller reads one
-//! member's state, which may be out of date. This is safe if the state has the caller's entry,
-//! because a new entry always has a higher create revision than the existing ones. So an entry that
-//! is first stays first until its key is deleted.
+//! Only entering and leaving a queue are writes. To find out whose turn it is, a caller asks one
+//! member (`turn.rs`), whose state may be out of date. This is safe if the state has the caller's
+//! entry, because a new entry always has a higher create revision than the existing ones. So an
+//! entry that is first stays first until its key is deleted.
 //!
 //! # Invariants
 //!
@@ -48,6 +48,7 @@ mod entry;
 mod leased;
 pub(super) mod listing;
 mod rule;
+mod turn;
 mod view;
 
 #[cfg(test)]
@@ -62,9 +63,7 @@ pub(super) use self::enter::EnterOptions;
 pub(super) use self::entry::{WaitQueueEntry, leave};
 pub use self::leased::LeasedKey;
 pub(super) use self::leased::{hold_key, wait_with_lease};
-#[cfg(test)]
-pub(super) use self::rule::MAX_WATCHED_KEYS;
-pub(super) use self::rule::{Blockers, LockRule};
+pub(super) use self::rule::LockRule;
 use self::view::WaitQueueReader;
 pub(super) use self::view::{ReadMode, Selection, key_range};
 use crate::api::{KeyRange, KeyValue, Store, is_entry_name};

@@ -8,9 +8,7 @@ use bytes::Bytes;
 
 use super::is_wait_queue_entry;
 use crate::api::call::CallContext;
-use crate::api::{
-    KeyRange, KeyValue, Op, OpResponse, Order, RangeResponse, ReservedKey, SortBy, Store,
-};
+use crate::api::{KeyRange, KeyValue, Op, OpResponse, RangeResponse, ReservedKey, SortBy, Store};
 use crate::base::ids::Revision;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -22,10 +20,6 @@ const PAGE_GROWTH: usize = 16;
 /// examines all of them.
 const MAX_KEYS: usize = 65_536;
 
-/// A create revision that is later than that of any real entry. A query with this revision returns
-/// the entries that a new entry would wait for.
-pub(in crate::coordination) const END_OF_QUEUE: Revision = Revision::new(u64::MAX);
-
 /// The directory of a wait queue, and the entries to read from it.
 pub(in crate::coordination) type EntryQuery<'a> = (&'a Bytes, Selection);
 
@@ -36,12 +30,8 @@ pub(in crate::coordination) enum Selection {
     All,
     /// The oldest entry, with its value.
     First,
-    /// The newest entry before a revision.
-    Predecessor(Revision),
     /// All entries before a revision.
     Older(Revision),
-    /// All entries after a revision.
-    Newer(Revision),
     /// Like `Older`, but reads the queue as it was at the given revision. The read fails if that
     /// revision is compacted.
     OlderAt(Revision),
@@ -53,7 +43,6 @@ pub(in crate::coordination) enum Selection {
 #[derive(Clone, Copy)]
 pub(in crate::coordination) enum ReadMode<'a> {
     Linearizable(&'a CallContext),
-    Serializable(&'a CallContext),
     /// Serializable and without a timeout, for a call that waits for other clients.
     Waiting,
 }
@@ -98,7 +87,7 @@ impl WaitQueueReader<'_> {
             for ((directory, selection), mut page) in queries.iter().zip(pages) {
                 check_key_count(directory, page.count)?;
                 page.kvs.retain(|kv| is_wait_queue_entry(directory, kv));
-                if matches!(selection, Selection::First | Selection::Predecessor(_)) {
+                if matches!(selection, Selection::First) {
                     if page.kvs.is_empty() && page.more {
                         page_keys *= PAGE_GROWTH;
                         continue 'read;
@@ -126,7 +115,6 @@ impl WaitQueueReader<'_> {
             let txn = self.store.unfenced().txn().then(std::mem::replace(&mut ranges, rest));
             let done = match self.mode {
                 ReadMode::Linearizable(context) => context.run(txn).await?,
-                ReadMode::Serializable(context) => context.run(txn.serializable()).await?,
                 ReadMode::Waiting => txn.serializable().timeout(Duration::MAX).await?,
             };
             revision.get_or_insert(done.header.revision);
@@ -140,7 +128,7 @@ impl WaitQueueReader<'_> {
 }
 
 impl Selection {
-    /// Returns the range read for this selection. `First` and `Predecessor` read `page_keys` keys.
+    /// Returns the range read for this selection. `First` reads `page_keys` keys.
     pub(super) fn to_range(self, directory: &Bytes, page_keys: usize) -> Op {
         let all = Op::range(KeyRange::prefix(directory.clone()));
         let all = all.sort_by(SortBy::CreateRevision).limit(MAX_KEYS);
@@ -150,11 +138,7 @@ impl Selection {
         match self {
             Self::All => all,
             Self::First => all.limit(page_keys),
-            Self::Predecessor(position) => {
-                older(all, position).order(Order::Descending).limit(page_keys)
-            }
             Self::Older(position) => older(all, position),
-            Self::Newer(position) => all.keys_only().min_create_revision(position.next()),
             Self::OlderAt(position) => older(all, position).at(position),
         }
     }

@@ -19,13 +19,15 @@ use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::MissingValues;
 use crate::requests::{
-    LeaseState, Limits, Lookup, MAX_NAMED_LEASES, ManagedLease, Request, StageTimes, Timers,
+    LeaseState, Limits, Lookup, MAX_NAMED_LEASES, ManagedLease, Request, ResponseSender,
+    StageTimes, Timers, TurnWaiters,
 };
 use crate::state_machine::{
-    Command, CommandResponse, KEYS_PER_CHANGE, LeaseKeys, MAX_CHANGES, MemberChange,
+    Command, CommandResponse, KEYS_PER_CHANGE, LeaseKeys, MAX_CHANGES, MemberChange, TurnQuery,
     decode_standing_claim,
 };
 
+use super::claim_waiters::ClaimWaiters;
 use super::job_reports::JobReports;
 use super::job_waiters::{JobWaiter, JobWaiters, StandingClaim};
 use super::mailbox::{Mailbox, MailboxBatch, PendingRequest};
@@ -73,6 +75,8 @@ pub struct Driver {
     member_watchers: Timers<u64>,
     /// Callers that wait for the attributes to reach a version.
     attribute_watchers: Timers<u64>,
+    turn_waiters: TurnWaiters,
+    claim_waiters: ClaimWaiters,
     job_waiters: JobWaiters,
     job_reports: JobReports,
     slow: SlowRequests,
@@ -117,6 +121,8 @@ impl Driver {
             max_disconnection: limits.election_timeout / 2,
             member_watchers: Timers::default(),
             attribute_watchers: Timers::default(),
+            turn_waiters: TurnWaiters::default(),
+            claim_waiters: ClaimWaiters::default(),
             job_waiters: JobWaiters::new(limits.election_timeout),
             job_reports: JobReports::default(),
             slow: SlowRequests::new(limits.slow_call_threshold),
@@ -193,7 +199,7 @@ impl Driver {
         Ok(std::mem::take(&mut self.responses))
     }
 
-    /// Responds to expired timers, and to consumers whose job queue now has a ready job.
+    /// Responds to expired timers, and to the callers whose event has happened.
     fn finish_waits(&mut self, now: Instant) {
         let version = self.core.machine().members().version();
         let attributes_version = self.core.machine().attributes_version().get();
@@ -212,6 +218,17 @@ impl Driver {
             for watcher in self.contact_watchers.take_all() {
                 self.responses.push(PendingRequest::timer(watcher), Response::Done);
             }
+        }
+
+        self.turn_waiters.on_changes(self.core.take_changed_entries());
+        // A diverged state must grant no lock. Its waiters are examined when it is replaced.
+        if self.core.watch_hub().check_not_diverged().is_ok() {
+            self.turn_waiters.resolve(self.core.machine(), |waiter, turn| {
+                self.responses.push(PendingRequest::timer(waiter), turn);
+            });
+        }
+        for waiter in self.claim_waiters.end_iteration(self.core.jobs_mut().take_claim_ends()) {
+            self.responses.push(PendingRequest::timer(waiter), Response::Done);
         }
         let arrivals = self.core.jobs_mut().take_arrivals();
         for waiter in self.job_waiters.end_iteration(now, arrivals, self.core.machine()) {
@@ -313,6 +330,8 @@ impl Driver {
             .chain(self.contact_watchers.take_all())
             .chain(self.member_watchers.take_all())
             .chain(self.attribute_watchers.take_all())
+            .chain(self.turn_waiters.take_all())
+            .chain(self.claim_waiters.take_all())
             .chain(self.job_waiters.take_all());
         let admitted = self.pending_requests.drain(..).flatten().chain(compactions);
         let admitted = admitted
@@ -363,7 +382,7 @@ impl Driver {
 
     /// Registers a request, and returns the input for the core.
     ///
-    /// Returns `None` for a timer or a job waiter, which the driver handles without the core.
+    /// Returns `None` for a timer or a wait, which the driver handles without the core.
     fn register_request(
         &mut self,
         mut pending: PendingRequest,
@@ -391,10 +410,12 @@ impl Driver {
                 deadline,
             }),
             Request::Lookup(lookup) => match **lookup {
-                Lookup::Lease { .. } => Input::Request(RequestInput::Read { request_id, deadline }),
+                Lookup::Lease { .. } | Lookup::Turn(TurnQuery { token: None, .. }) => {
+                    Input::Request(RequestInput::Read { request_id, deadline })
+                }
                 Lookup::Hash(_) => Input::Request(RequestInput::Pin { request_id }),
-                Lookup::AwaitJob(..) | Lookup::StandingClaim(_) => {
-                    self.add_job_waiter(pending, mailbox);
+                _ if lookup.waits() => {
+                    self.add_waiter(pending, mailbox);
                     return None;
                 }
                 _ => Input::Request(RequestInput::Inspect { request_id }),
@@ -477,35 +498,59 @@ impl Driver {
         }
     }
 
-    /// Makes a consumer wait until its queue has a ready job.
+    /// Makes a caller wait for a turn, for the end of a claim, or for a ready job.
     ///
     /// Like a timer, the wait no longer counts as a pending request, and has a separate limit.
-    fn add_job_waiter(&mut self, pending: PendingRequest, mailbox: &Mailbox) {
+    fn add_waiter(&mut self, pending: PendingRequest, mailbox: &Mailbox) {
         mailbox.mark_completed(1, pending.bytes);
         let PendingRequest { request, response, share, timeout, .. } = pending;
         let Request::Lookup(lookup) = request else { unreachable!("a waiter has a lookup") };
-        let (queue, waiter) = match *lookup {
-            Lookup::AwaitJob(queue, lease) => (queue, JobWaiter::Plain { lease, response }),
+        let machine = self.core.machine();
+        let refusal = match *lookup {
+            Lookup::AwaitTurn(query) if query.token.is_some() => {
+                self.turn_waiters.add(query, response)
+            }
+            Lookup::AwaitClaimEnd { lease, filter, after } => {
+                if machine.leases().find(lease, &filter).is_none() {
+                    Some((response, Response::Done))
+                } else {
+                    self.claim_waiters.add(lease, after, response, machine);
+                    None
+                }
+            }
+            Lookup::AwaitJob(queue, lease) => {
+                self.add_job_waiter(&queue, JobWaiter::Plain { lease, response })
+            }
             Lookup::StandingClaim(body) => match decode_standing_claim(body.clone()) {
                 Ok((command, _)) => {
+                    let queue = command.queue.clone();
                     let claim = StandingClaim { command, body, share, timeout, response };
-                    (claim.command.queue.clone(), JobWaiter::Standing(Box::new(claim)))
+                    self.add_job_waiter(&queue, JobWaiter::Standing(Box::new(claim)))
                 }
-                Err(error) => {
-                    self.responses.push(PendingRequest::timer(response), Response::Failed(error));
-                    return;
-                }
+                Err(error) => Some((response, Response::Failed(error))),
             },
-            other => unreachable!("not a waiter: {other:?}"),
+            _ => Some((response, Response::Failed(unknown_lookup_error()))),
         };
-        if self.job_waiters.has_job_for(&queue, &waiter, self.core.machine()) {
+        if let Some((waiter, response)) = refusal {
+            self.responses.push(PendingRequest::timer(waiter), response);
+        }
+    }
+
+    /// Makes a consumer wait until its queue has a ready job. Returns the response that refuses it
+    /// if there are too many.
+    fn add_job_waiter(
+        &mut self,
+        queue: &[u8],
+        waiter: JobWaiter,
+    ) -> Option<(ResponseSender, Response)> {
+        if self.job_waiters.has_job_for(queue, &waiter, self.core.machine()) {
             self.job_waiters.wake(waiter);
         } else if let Err(error) = self.job_waiters.check_room() {
-            let refused = PendingRequest::timer(waiter.into_response());
-            self.responses.push(refused, Response::Failed(error));
+            return Some((waiter.into_response(), Response::Failed(error)));
         } else {
-            self.job_waiters.add(&queue, waiter);
+            self.job_waiters.add(queue, waiter);
         }
+        None
     }
 
     /// Handles the response of the core to a request.
@@ -613,6 +658,7 @@ fn look_up(core: &Core, request: &Request) -> Result<Response> {
             Response::Leases((revision, machine.leases().page(filter, *after)))
         }
         Lookup::Attributes(range) => Response::Attributes(machine.attributes().list(range)),
+        Lookup::Turn(query) => Response::Turn(machine.turn(query)),
         Lookup::Clock => Response::Clock(core.estimate_clock()),
         Lookup::ClientNames(keys) => {
             let view = machine.mvcc().view();
@@ -622,8 +668,12 @@ fn look_up(core: &Core, request: &Request) -> Result<Response> {
         Lookup::MemberNames => Response::MemberNames(
             core.member_list().members.into_iter().map(|member| (member.id, member.name)).collect(),
         ),
-        _ => return Err(Error::invalid("the event loop does not run this lookup")),
+        _ => return Err(unknown_lookup_error()),
     })
+}
+
+fn unknown_lookup_error() -> Error {
+    Error::invalid("the event loop does not run this lookup")
 }
 
 impl Responses {

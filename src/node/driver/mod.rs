@@ -22,6 +22,7 @@
 //! This module starts no threads and reads no clock. The event loop holds locks only for short
 //! queue operations.
 
+mod claim_waiters;
 mod directory;
 mod disk_io;
 mod event_loop;

@@ -77,9 +77,9 @@ pub fn open(
     }
 
     let cluster = check_identity(config, &dirs)?;
-    let max_newest_bytes = config.snapshot_log_bytes / NEWEST_LOG_DIVISOR;
+    let max_newest_bytes = config.effective_snapshot_log_bytes() / NEWEST_LOG_DIVISOR;
     let history = dirs.snapshots.history();
-    let budget = config.value_memory_bytes;
+    let budget = config.effective_value_memory_bytes();
     let mut recovery =
         StateRecovery::new(cluster, machine_limits, max_newest_bytes, history, budget);
     let (mut storage, cause) = match dirs.open(&config.name, &mut recovery, read_ahead) {
@@ -123,7 +123,7 @@ pub fn open(
         limits: limits(config),
         mailbox: Mailbox::new(MailboxLimits {
             max_requests: config.max_pending_requests,
-            max_request_bytes: config.max_pending_bytes,
+            max_request_bytes: config.effective_max_pending_bytes(),
             max_envelope_bytes: config.max_received_bytes(),
         }),
         driver: Driver::new(core, limits(config)),
@@ -168,7 +168,7 @@ fn found(dirs: &LockedDirs, config: &Config, plan: &MemberPlan) -> Result<()> {
 
 fn create_in(dirs: &LockedDirs, config: &Config, plan: &MemberPlan) -> Result<()> {
     let state = first_state(dirs.snapshots.vfs(), plan)?;
-    create_member(dirs, &config.name, plan, state.as_ref(), config.value_memory_bytes)?;
+    create_member(dirs, &config.name, plan, state.as_ref(), config.effective_value_memory_bytes())?;
     Ok(())
 }
 
@@ -236,7 +236,7 @@ fn limits(config: &Config) -> Limits {
         quota_bytes: config.quota_bytes,
         quota_includes_history: config.retain_all,
         max_pending_requests: config.max_pending_requests,
-        max_pending_bytes: config.max_pending_bytes,
+        max_pending_bytes: config.effective_max_pending_bytes(),
         request_timeout: config.effective_request_timeout(),
         election_timeout: config.election_timeout,
         min_ttl: config.min_ttl(),
@@ -256,15 +256,15 @@ fn replica_settings(config: &Config, machine_limits: MachineLimits) -> Replicati
         max_inflight: config.max_inflight_appends,
         max_uncommitted_bytes: config.max_received_bytes() as u64,
         snapshot_count: config.snapshot_count,
-        snapshot_log_bytes: config.snapshot_log_bytes,
+        snapshot_log_bytes: config.effective_snapshot_log_bytes(),
         disk_margin_bytes: config.disk_margin_bytes(),
         snapshot_catchup_entries: config.snapshot_catchup_entries,
-        value_memory_bytes: config.value_memory_bytes,
+        value_memory_bytes: config.effective_value_memory_bytes(),
         scrub_interval: config.scrub_interval,
         max_message_bytes: config.max_message_bytes,
         max_request_bytes: config.max_request_bytes,
         max_pinned_revisions: config.max_pinned_revisions,
-        max_watch_history_bytes: config.max_watch_history_bytes,
+        max_watch_history_bytes: config.effective_max_watch_history_bytes(),
         retention: RetentionPolicy {
             revisions: config.retain_revisions,
             time: config.retain_time,

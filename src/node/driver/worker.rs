@@ -56,14 +56,14 @@ impl SnapshotWorker {
         // Each snapshot appends about `snapshot_log_bytes` to the history files, and may rewrite
         // the same amount again. Hence the factor 2.
         let max_old_bytes =
-            config.snapshot_log_bytes.saturating_mul(2 * config.max_snapshots as u64);
+            config.effective_snapshot_log_bytes().saturating_mul(2 * config.max_snapshots as u64);
         let worker = Self {
             snapshots: dirs.snapshots.clone(),
             staging,
             wal,
             dirs,
             name: config.name.clone(),
-            value_budget: config.value_memory_bytes,
+            value_budget: config.effective_value_memory_bytes(),
             max_old_bytes: max_old_bytes.max(MIN_OLD_BYTES),
             margin_bytes: config.disk_margin_bytes(),
             catch_up: None,

@@ -29,7 +29,7 @@ use crate::base::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::base::time::Instant;
 use crate::base::waker_set::WakerSet;
 use crate::error::{Error, ErrorKind, Result};
-use crate::state_machine::{Command, CommandResponse, KeyIdentity, LeaseKeys, Restriction};
+use crate::state_machine::{Command, CommandResponse, LeaseKeys, Restriction};
 
 #[cfg(test)]
 mod tests;
@@ -184,19 +184,18 @@ pub struct PendingDeletion {
     /// Whether the key is known to exist. If false, a write that is still in progress may create
     /// the key, and the deletion must not be applied before that write.
     pub key_exists: bool,
-    /// The command has no effect unless these keys still exist.
-    pub fences: Vec<KeyIdentity>,
+    /// The conditions without which the command has no effect.
+    pub restriction: Restriction,
 }
 
 impl PendingDeletion {
-    /// Creates a deletion without fences.
+    /// Creates a deletion without conditions.
     pub fn new(command: Command, key_exists: bool) -> Self {
-        Self { command, key_exists, fences: Vec::new() }
+        Self { command, key_exists, restriction: Restriction::default() }
     }
 
     pub fn encode(&self) -> BytesMut {
-        let restriction = Restriction { fences: self.fences.clone(), ..Restriction::default() };
-        self.command.encode_with(&restriction)
+        self.command.encode_with(&self.restriction)
     }
 }
 

@@ -3,6 +3,7 @@
 //! Only the state machine sees every attempt, because a worker that has died reports nothing. The
 //! list is local to a member, and affects no command.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::record::{JobKey, JobRecord};
@@ -18,7 +19,7 @@ pub struct AttemptLog {
 #[derive(Debug)]
 pub struct EndedAttempt {
     /// The directory of the queue.
-    pub queue: Box<[u8]>,
+    pub queue: Arc<[u8]>,
     pub result: AttemptResult,
     /// How long the claim has lasted.
     pub duration: Duration,
@@ -48,7 +49,10 @@ impl AttemptLog {
     ) {
         if self.is_enabled {
             let duration = Duration::from_millis(now.saturating_sub(claim.since));
-            self.ended.push(EndedAttempt { queue: job.queue.into(), result, duration });
+            // The attempts of a batch share one copy of the directory.
+            let same = self.ended.last().filter(|last| *last.queue == *job.queue);
+            let queue = same.map_or_else(|| job.queue.into(), |last| Arc::clone(&last.queue));
+            self.ended.push(EndedAttempt { queue, result, duration });
         }
     }
 }

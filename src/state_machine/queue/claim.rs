@@ -142,7 +142,7 @@ impl StateMachine {
             bytes += batch_bytes(&job.value);
             jobs.push(job);
         }
-        self.jobs.shares.count_claims(queue, lease, jobs.len());
+        self.jobs.shares.count_claims(queue, lease, jobs.len(), &self.state.leases);
         Ok(ClaimResponse { acks, jobs, ready: self.jobs.claimable_count(queue) })
     }
 

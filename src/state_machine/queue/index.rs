@@ -5,19 +5,25 @@ mod health;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 pub use self::health::QueueCounts;
-use self::health::UnclaimedQueues;
+use self::health::StuckQueueSearch;
 use super::allowance::ErrorAllowance;
 use super::attempts::AttemptLog;
 use super::ordering::OrderingIndex;
 use super::record::{JobKey, JobOrder, JobPart, JobRecord, JobState, OutcomeRecord, WorkerRecord};
 use super::shares::WorkerShares;
-use crate::base::ids::LeaseId;
+use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyValue, Position};
 
-/// A set of job ids or keys, sorted by an associated value of type `K`.
-type SortedBy<K> = BTreeSet<(K, Box<[u8]>)>;
+/// The id of a job. A generated id needs no allocation.
+type JobId = SmallVec<[u8; 24]>;
+
+/// A time of the lease clock, and the position that orders the records with the same time.
+type Deadline = (u64, Position);
+
+type ReadyJobs = BTreeSet<(JobOrder, JobId)>;
 
 /// Indexes the queues, the deadlines and the claims. Each index entry corresponds to a live key, so
 /// the store's quota also bounds the size of the index.
@@ -28,16 +34,18 @@ pub struct JobIndex {
     /// The directories of the queues that have dead letters.
     with_dead_letters: BTreeSet<Bytes>,
     /// The keys of the records that have a deadline. Jobs with equal deadlines keep their order.
-    deadlines: SortedBy<(u64, Position)>,
-    /// The keys of the claim records.
-    claims: BTreeMap<ClaimOrder, Box<[u8]>>,
+    deadlines: BTreeSet<(Deadline, Box<[u8]>)>,
+    /// The keys of the claim records. A short key needs no allocation.
+    claims: BTreeMap<ClaimOrder, SmallVec<[u8; 64]>>,
     allowance: ErrorAllowance,
     /// The number of jobs that have become claimable since [`take_arrivals`](Self::take_arrivals),
     /// for the queues that have ready jobs. It is local to this member, and affects no command.
     arrivals: BTreeMap<Bytes, usize>,
+    /// See [`take_claim_ends`](Self::take_claim_ends). Nothing is collected before its first call.
+    claim_ends: Option<BTreeMap<LeaseId, Revision>>,
     /// The sums of the counts of all queues.
     totals: QueueCounts,
-    unclaimed: UnclaimedQueues,
+    unclaimed: StuckQueueSearch,
     pub(super) shares: WorkerShares,
     pub attempts: AttemptLog,
 }
@@ -53,7 +61,7 @@ struct ClaimOrder {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct QueueIndex {
     /// The ids of the ready jobs.
-    ready: SortedBy<JobOrder>,
+    ready: ReadyJobs,
     ordering: OrderingIndex,
     counts: QueueCounts,
     is_paused: bool,
@@ -78,7 +86,7 @@ impl<'a> StoredRecord<'a> {
         Self { key: kv.key(), record, lease: kv.lease(), written_at: kv.record().position() }
     }
 
-    fn deadline(&self, state: JobState) -> Option<(u64, Position)> {
+    fn deadline(&self, state: JobState) -> Option<Deadline> {
         Some((self.record.deadline(state)?, self.record.order.position))
     }
 
@@ -131,7 +139,7 @@ impl JobIndex {
             self.deadlines.insert((deadline, stored.key.into()));
         }
         if let Some(claim) = stored.claim(state) {
-            self.claims.insert(claim, stored.key.into());
+            self.claims.insert(claim, SmallVec::from_slice(stored.key));
         }
         let queue = entry(&mut self.queues, job.queue);
         queue.counts.add(state, stored.record);
@@ -144,7 +152,7 @@ impl JobIndex {
         }
         queue.ordering.insert(job.id, state, stored.record, stored.written_at);
         if state == JobState::Ready {
-            queue.ready.insert((stored.record.order, job.id.into()));
+            queue.ready.insert((stored.record.order, JobId::from_slice(job.id)));
             *entry(&mut self.arrivals, job.queue) += 1;
         }
     }
@@ -195,7 +203,7 @@ impl JobIndex {
         }
         queue.ordering.remove(state, stored.record, stored.written_at);
         if state == JobState::Ready {
-            queue.ready.remove(&(stored.record.order, job.id.into()));
+            queue.ready.remove(&(stored.record.order, JobId::from_slice(job.id)));
             if queue.ready.is_empty() {
                 self.arrivals.remove(job.queue);
                 self.unclaimed.forget(job.queue);
@@ -232,6 +240,24 @@ impl JobIndex {
         std::mem::take(&mut self.arrivals)
     }
 
+    /// Notes that a key was deleted at `revision`. A key with a lease counts as a claim, because
+    /// any other one is deleted here only when its lease ends.
+    pub(super) fn note_deletion(&mut self, before: &KeyValue, revision: Revision) {
+        if let Some(ends) = &mut self.claim_ends
+            && before.lease() != LeaseId::new(0)
+        {
+            ends.insert(before.lease(), revision);
+        }
+    }
+
+    /// Returns the leases of the claims that have ended since the last call, each with the revision
+    /// of its last end.
+    ///
+    /// The first call returns `None`, because any claim of an earlier state can have ended.
+    pub fn take_claim_ends(&mut self) -> Option<BTreeMap<LeaseId, Revision>> {
+        self.claim_ends.replace(BTreeMap::new())
+    }
+
     /// Returns whether any queue has a job that is not done, or keeps an outcome.
     pub(in crate::state_machine) fn has_jobs(&self) -> bool {
         self.allowance.has_jobs()
@@ -252,7 +278,7 @@ impl JobIndex {
         self.claimable(queue)?.first().map(|(_, id)| &**id)
     }
 
-    fn claimable(&self, queue: &[u8]) -> Option<&SortedBy<JobOrder>> {
+    fn claimable(&self, queue: &[u8]) -> Option<&ReadyJobs> {
         self.queues.get(queue).filter(|queue| !queue.is_paused).map(|queue| &queue.ready)
     }
 
@@ -285,7 +311,7 @@ impl JobIndex {
     pub(super) fn find_claim(&self, lease: LeaseId, tag: u64) -> Option<&[u8]> {
         let first = ClaimOrder { lease, tag, written_at: Position::default() };
         let (found, key) = self.claims.range(first..).next()?;
-        (found.lease == lease && found.tag == tag).then_some(key)
+        (found.lease == lease && found.tag == tag).then_some(&key[..])
     }
 }
 
@@ -299,6 +325,7 @@ impl PartialEq for JobIndex {
             allowance,
             totals,
             arrivals: _,
+            claim_ends: _,
             unclaimed: _,
             shares: _,
             attempts: _,
@@ -310,7 +337,7 @@ impl PartialEq for JobIndex {
     }
 }
 
-fn outcome_deadline(kv: &KeyValue) -> Option<(u64, Position)> {
+fn outcome_deadline(kv: &KeyValue) -> Option<Deadline> {
     Some((OutcomeRecord::of(kv).deadline()?, Position::default()))
 }
 

@@ -165,6 +165,11 @@ impl<'a> JobKey<'a> {
         Bytes::copy_from_slice(&self.buffered(part))
     }
 
+    /// Like [`of`](Self::of), but cloning or slicing the result allocates nothing.
+    pub fn shared(self, part: JobPart) -> Bytes {
+        Bytes::from_owner(self.buffered(part))
+    }
+
     pub(super) fn buffered(self, part: JobPart) -> KeyBuffer {
         let name = part.name();
         let mut key = KeyBuffer::from_elem(0, self.queue.len() + name.len() + self.id.len());

@@ -4,6 +4,9 @@
 //! the enqueues. So a member leaves new jobs to workers with fewer claims, if these have the
 //! slots for them (`node/driver/job_waiters.rs`). All members count the same claims, and so agree
 //! without a message. The counts are not part of the state, and affect no command.
+//!
+//! A worker falls behind only while it has a free slot. Otherwise a slow worker would receive all
+//! jobs after a burst, until it had as many as the fast ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +15,7 @@ use bytes::Bytes;
 use super::MAX_BATCH_JOBS;
 use crate::base::ids::LeaseId;
 use crate::state_machine::StateMachine;
+use crate::state_machine::lease::LeaseTable;
 
 /// A worker leaves jobs to another one if it leads by more than this many claims.
 const MAX_LEAD: u64 = 64;
@@ -58,14 +62,31 @@ impl WorkerShares {
         }
     }
 
-    pub(super) fn count_claims(&mut self, queue: &[u8], lease: LeaseId, jobs: usize) {
+    pub(super) fn count_claims(
+        &mut self,
+        queue: &[u8],
+        lease: LeaseId,
+        jobs: usize,
+        leases: &LeaseTable,
+    ) {
         let Some(shares) = self.0.get_mut(queue) else { return };
         let Some(worker) = shares.workers.get_mut(&lease) else { return };
         shares.by_claimed.remove(&(worker.claimed, lease));
         let least = shares.most_claimed.saturating_sub(MAX_LAG);
-        worker.claimed = worker.claimed.max(least) + jobs as u64;
-        shares.by_claimed.insert((worker.claimed, lease));
-        shares.most_claimed = shares.most_claimed.max(worker.claimed);
+        let claimed = worker.claimed.max(least) + jobs as u64;
+        worker.claimed = claimed;
+        shares.by_claimed.insert((claimed, lease));
+        shares.most_claimed = shares.most_claimed.max(claimed);
+
+        let behind = shares.by_claimed.range(..(claimed, LeaseId::new(0))).take(MAX_EXAMINED);
+        let is_busy = |(_, other): &(u64, LeaseId)| {
+            free_slots(leases, *other, shares.workers[other].slots) == 0
+        };
+        for (before, other) in Vec::from_iter(behind.copied().filter(is_busy)) {
+            shares.by_claimed.remove(&(before, other));
+            shares.by_claimed.insert((claimed, other));
+            shares.workers.get_mut(&other).expect("both maps have each worker").claimed = claimed;
+        }
     }
 
     /// Returns the leases and slots of some workers that `lease` leads by more than `MAX_LEAD`.
@@ -79,14 +100,17 @@ impl WorkerShares {
     }
 }
 
+/// Returns how many of its `slots` the worker with `lease` has free.
+fn free_slots(leases: &LeaseTable, lease: LeaseId, slots: usize) -> usize {
+    // The keys of a worker's lease are its registration and its claims.
+    leases.get(lease).map_or(0, |lease| (slots + 1).saturating_sub(lease.keys().len()))
+}
+
 impl StateMachine {
     /// Returns the free slots of the workers that have claimed far fewer jobs than `lease`.
     pub fn slots_of_lagging_workers(&self, queue: &[u8], lease: LeaseId) -> usize {
-        let free_slots = |(other, slots): (LeaseId, usize)| {
-            // The keys of a worker's lease are its registration and its claims.
-            (slots + 1).checked_sub(self.leases().get(other)?.keys().len())
-        };
-        self.jobs.shares.lagging(queue, lease).filter_map(free_slots).sum()
+        let lagging = self.jobs.shares.lagging(queue, lease);
+        lagging.map(|(other, slots)| free_slots(self.leases(), other, slots)).sum()
     }
 
     /// Returns whether a worker with slots for several batches has far fewer claims than `lease`.

@@ -587,6 +587,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
         accepts: impl FnOnce(&KeyValue) -> bool,
     ) -> Option<JobRecord> {
         let before = self.step.delete_key_if(&job.buffered(JobPart::State(state)), accepts)?;
+        self.index.note_deletion(&before, self.step.revision());
         let record = JobRecord::of(&before);
         self.index.remove_record(job, state, &StoredRecord::new(&before, &record));
         Some(record)
@@ -595,6 +596,7 @@ impl<'s, 'a> JobStep<'s, 'a> {
     /// Deletes a key. If the key held a job's state record, returns that record.
     fn delete(&mut self, key: &[u8]) -> Option<JobRecord> {
         let before = self.step.delete_key_if(key, |_| true)?;
+        self.index.note_deletion(&before, self.step.revision());
         self.index.remove(&before)
     }
 

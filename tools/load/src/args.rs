@@ -15,6 +15,8 @@ Workloads:
   put get-lin get-ser get-under-writes range count txn-cas delete load disk
   watch-same watch-distinct watch-same-paced watch-distinct-paced watch-idle
   lease lease-expiry idle-sessions mutex jobs idle-jobs failover
+  lock-burst lock-hand-over semaphore-hand-over election-hand-over
+  scheduled-runs waiting-schedules slow-jobs uneven-workers
   join member-changes (with --members 3) resize (with --members 1)
   rest soak (not together with others)
   noisy (with --features tcp)
@@ -159,6 +161,9 @@ pub(crate) struct LoadOptions {
     /// The number of log entries between two snapshots [default: the library's default]
     #[arg(long)]
     pub(crate) snapshot_count: Option<u64>,
+    /// The budget for the memory of each member [default: none]
+    #[arg(long, value_name = "MIB")]
+    pub(crate) memory_mib: Option<u32>,
     /// The memory for values [default: the library's default, and 64 for soak]
     #[arg(long, value_name = "MIB", default_value_if("workloads", "soak", "64"))]
     pub(crate) value_memory_mib: Option<u32>,
@@ -331,6 +336,9 @@ impl LoadOptions {
         let mut config = config.quota_bytes(quota).map_history_files(self.map_history_files);
         if let Some(count) = self.snapshot_count {
             config = config.snapshot_count(count);
+        }
+        if let Some(mib) = self.memory_mib {
+            config = config.memory_bytes(u64::from(mib) << 20);
         }
         if let Some(mib) = self.value_memory_mib {
             config = config.value_memory_bytes(u64::from(mib) << 20);

@@ -18,6 +18,7 @@ use crate::histogram::LatencyHistogram;
 use crate::pacer::Pacer;
 use crate::report::{MeasurementSummary, Meter, ResultRecord};
 use crate::stalls::{PeriodUnion, StallDetector};
+use crate::waiting::WaitingLoad;
 use crate::watching::WatchPlan;
 use crate::workloads::{CountWorkload, Deletes, Gets, Puts, RANGE, Ranges, deletable_key, key};
 
@@ -93,7 +94,10 @@ impl Bench {
             "join" => self.joins(),
             "member-changes" => self.member_changes(),
             "resize" => self.resizes(),
-            _ => Err(format!("unknown workload {workload}").into()),
+            _ => match WaitingLoad::named(workload) {
+                Some(load) => self.waiting(workload, load),
+                None => Err(format!("unknown workload {workload}").into()),
+            },
         }
     }
 

@@ -40,7 +40,8 @@
 //! has its own process. The CPU time includes the followers; the memory and the syncs do not.
 //! `--via clients` has its own workloads, which `clients/mod.rs` describes. `rest.rs` and `soak.rs`
 //! describe the workloads that measure memory and disk use. `clients/noisy.rs` describes `noisy`,
-//! and `jobs.rs` describes `jobs` and `idle-jobs`.
+//! and `jobs.rs` describes `jobs` and `idle-jobs`. `waiting.rs` describes the workloads in which
+//! many callers, schedules or jobs wait.
 
 #![expect(
     clippy::disallowed_methods,
@@ -77,6 +78,7 @@ mod soak;
 mod stalls;
 #[cfg(feature = "tcp")]
 mod tcp;
+mod waiting;
 mod watching;
 mod workloads;
 

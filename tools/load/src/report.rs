@@ -87,6 +87,7 @@ impl Meter {
         record.set("ops_per_s", summary.ops as f64 / elapsed);
         record.set("rss_mb", rss);
         record.set("rss_anon_mb", anon);
+        record.set("peak_rss_mb", machine::peak_rss_mb());
         record.set("load1", self.load1);
         record.set("own_cpu", own / all);
         record.set("others_cpu", (cpu.busy - self.cpu.busy - own) / all);

@@ -338,14 +338,14 @@ fn snapshots_and_timers_reach_the_node() {
 
 #[test]
 fn the_settings_of_history_files_reach_the_node() {
-    let defaults =
-        ["value_memory_bytes: 268435456", "scrub_interval: 3600s", "map_history_files: false"];
+    assert_config("", &["value_memory_bytes: Some(268435456)"]);
+    let defaults = ["scrub_interval: 3600s", "map_history_files: false"];
     assert_config("", &defaults);
     let library = format!("{:?}", Config::new("a", "d"));
     assert!(defaults.iter().all(|field| library.contains(field)), "{library}");
     assert_config(
         "--value-memory-bytes 0 --scrub-interval 90s --map-history-files",
-        &["value_memory_bytes: 0,", "scrub_interval: 90s", "map_history_files: true"],
+        &["value_memory_bytes: Some(0)", "scrub_interval: 90s", "map_history_files: true"],
     );
     let values = read_yaml("scrub-interval: 2000000000", "").unwrap();
     assert_eq!(values.duration("scrub-interval").unwrap(), Duration::from_secs(2));

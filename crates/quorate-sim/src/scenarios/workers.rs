@@ -516,3 +516,69 @@ fn a_list_outlasts_compactions() {
         );
     }
 }
+
+/// JOB-26
+#[test]
+fn a_slow_worker_does_not_make_up_for_a_burst() {
+    let scenario = Scenario::new();
+    let clock = scenario.cluster.clock();
+    let slow = scenario.store("a").queue("q").work(move |_| {
+        let sleep = clock.sleep(SECOND);
+        async {
+            sleep.await;
+            Result::<()>::Ok(())
+        }
+    });
+    scenario.start(slow.concurrency(100).ttl(HOUR));
+    let fast = scenario.spawn_worker(&scenario.store("a"), 100);
+    scenario.add_jobs("a", 2_000);
+    scenario.run(SECOND * 5);
+    fast.lock().clear();
+    for _ in 0..200 {
+        scenario.add_jobs("a", 1);
+        scenario.run(MILLISECOND * 20);
+    }
+    let jobs = fast.lock().len();
+    assert!(jobs >= 95, "{jobs}");
+}
+
+/// JOB-27: A request for each job would exceed the limit of the client's waits.
+#[test]
+fn a_client_with_many_running_jobs_takes_locks_and_notices_cancellations() {
+    const JOBS: usize = 17_000;
+    let scenario = Scenario::new();
+    scenario.add_jobs("a", JOBS - 2);
+    let queue = scenario.store("a").queue("q");
+    for id in ["a", "b"] {
+        scenario.wait(queue.enqueue("").id(id)).unwrap();
+    }
+    let client = scenario.client("worker", "b");
+    let work = Arc::new(());
+    for _ in 0..5 {
+        let work = Arc::downgrade(&work);
+        let worker = client.queue("q").work(move |_| {
+            let running = work.upgrade();
+            async move {
+                let _running = running;
+                pending::<Result<()>>().await
+            }
+        });
+        scenario.start(worker.concurrency(JOBS / 5).ttl(HOUR));
+    }
+    let wait_for_running = |jobs: usize, limit| {
+        let has_jobs = |_: &_| Arc::strong_count(&work) == jobs + 1;
+        assert!(scenario.cluster.run_until(limit, has_jobs).unwrap(), "{jobs} jobs");
+    };
+    wait_for_running(JOBS, SECOND * 30);
+    let session = scenario.wait(client.session(HOUR)).unwrap();
+    drop(scenario.wait(client.lock("l").acquire(&session)).unwrap());
+
+    assert!(scenario.wait(queue.cancel("a")).unwrap());
+    wait_for_running(JOBS - 1, SECOND);
+    // The second claim ends while the client has no link.
+    scenario.run(SECOND);
+    scenario.cluster.pause_client("worker", SECOND).unwrap();
+    scenario.cluster.reset_connection("worker").unwrap();
+    assert!(scenario.wait(queue.cancel("b")).unwrap());
+    wait_for_running(JOBS - 2, SECOND * 3);
+}

@@ -4,11 +4,13 @@
 //! |---|---|
 //! | `settings.rs` | the settings, their checks, and the default addresses |
 //! | `environment.rs` | reads the settings from variables |
+//! | `memory.rs` | the default budget for the memory, in a container |
 //! | `roles.rs` | the work that a replica runs and stops |
 //! | `signals.rs` | SIGTERM and Ctrl-C |
 //! | `supervisor.rs` | the first readiness, and the beginning of the stop |
 
 mod environment;
+mod memory;
 mod roles;
 mod settings;
 mod signals;
@@ -17,12 +19,14 @@ mod supervisor;
 mod tests;
 
 use std::panic::resume_unwind;
+use std::path::Path;
 use std::sync::Arc;
 use std::{fmt, io};
 
 use futures_util::FutureExt;
 use quorate::{Error, ErrorKind, Node, Result, Store};
 
+use self::memory::with_default_budget;
 pub use self::roles::{Roles, Task};
 pub use self::settings::ReplicaSettings;
 use self::settings::name_directory;
@@ -104,6 +108,7 @@ impl Replica {
         let signal_task = stop_on_signal(&runtime, &name, &supervisor)?;
         let (tls, clients_tls) = settings.load_certificates()?;
         let ReplicaSettings { node: config, access, .. } = settings;
+        let config = with_default_budget(config, Path::new("/"));
 
         // A large node opens slowly, so first bind the three ports that do not need the node.
         let transport = ports.members.bind(|addresses| TcpTransport::bind(addresses, tls))?;

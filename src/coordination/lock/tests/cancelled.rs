@@ -130,11 +130,11 @@ fn a_write_that_times_out_is_repeated() {
     assert!(log.len() == 1 && log[0].starts_with("write, 5s"), "{log:?}");
     node.set_response(FakeResponse::Normal);
     node.respond();
+    node.set_mode(FakeMode::RespondAtOnce);
     let guard = notify_and_poll(&node, &mut acquire).unwrap().unwrap();
     assert!(node.take_keys_to_delete().is_empty(), "no other key was created");
 
     // `try_acquire` does not repeat its read after a timeout.
-    node.set_mode(FakeMode::RespondAtOnce);
     drop(guard);
     node.set_response(FakeResponse::Fail(ErrorKind::Timeout));
     assert_eq!(
@@ -176,9 +176,12 @@ fn a_cancelled_call_does_not_delete_the_key_of_its_repetition() {
     drop(cancelled);
     assert!(poll_once(&mut repeated).is_none());
     node.respond();
-    poll_once(&mut repeated).unwrap().unwrap();
-    node.respond();
+    // A deletion that the cancelled call has started is still held, and is applied last.
+    let deletions = node.take_held();
     node.set_mode(FakeMode::RespondAtOnce);
+    poll_once(&mut repeated).unwrap().unwrap();
+    node.hold(deletions);
+    node.respond();
     assert_eq!(keys(&store).len(), 1);
 }
 

@@ -229,3 +229,29 @@ fn a_worker_that_cannot_work_ends_with_the_reason() {
     drop(guard);
     assert_eq!(poll_once(&mut fenced).unwrap().unwrap_err().kind(), ErrorKind::Lost);
 }
+
+/// JOB-8
+#[test]
+fn an_ack_is_repeated_under_the_fence_and_the_conditions_of_its_worker() {
+    for change in ["none", "fence", "condition"] {
+        let (node, queue, session) = open_queue();
+        enqueue(&queue, "a");
+        let store = queue.store();
+        let guard = store.lock("l").acquire(&session).wait().unwrap();
+        let restricted = guard.store().restricted(crate::Access::all().only_while("frozen", None));
+        let worker = restricted.queue("q").work(async |_| {
+            node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
+            anyhow::Ok(())
+        });
+        let mut worker = worker.ttl(LONG_TTL);
+        run(&node, &mut worker);
+        node.set_mode(FakeMode::RespondAtOnce);
+        match change {
+            "fence" => drop(guard),
+            "condition" => store.attributes().put("frozen", "1").wait().unwrap(),
+            _ => {}
+        }
+        node.clean_up();
+        assert_eq!(state(&queue, "a").0 == JobState::Done, change == "none", "{change}");
+    }
+}

@@ -3,6 +3,7 @@
 mod jobs;
 mod scans;
 mod shares;
+mod turns;
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::JobIndex;
+use super::{JobId, JobIndex};
 use crate::mvcc::{KeyRange, MvccView, RangeSet};
 use crate::state_machine::queue::record::{JobKey, JobOrder, JobPart, JobRecord, JobState};
 
@@ -68,13 +68,13 @@ impl QueueCounts {
     }
 }
 
-/// The queues that have claimable jobs, and in which no claim begins or ends. This is local to a
-/// member.
+/// The search for queues that have claimable jobs, and in which no claim begins or ends. It is
+/// local to a member.
 ///
 /// A healthy queue is in that state for a moment before each job. So a periodic search adds the
 /// queues, and a transition only removes them.
 #[derive(Debug, Default)]
-pub(super) struct UnclaimedQueues {
+pub(super) struct StuckQueueSearch {
     /// When the search has first found each queue, by the lease clock.
     found_at: BTreeMap<Bytes, u64>,
     /// The queues that have been in that state for long enough to raise an alarm.
@@ -85,7 +85,7 @@ pub(super) struct UnclaimedQueues {
     cursor: Bytes,
 }
 
-impl UnclaimedQueues {
+impl StuckQueueSearch {
     pub(super) fn forget(&mut self, queue: &[u8]) {
         self.found_at.remove(queue);
         self.overdue.remove(queue);
@@ -103,7 +103,7 @@ impl JobIndex {
 
     /// Continues the search for queues whose jobs no worker takes.
     pub fn find_unclaimed(&mut self, now: u64) {
-        let UnclaimedQueues { found_at, overdue, slowest, cursor } = &mut self.unclaimed;
+        let StuckQueueSearch { found_at, overdue, slowest, cursor } = &mut self.unclaimed;
         slowest.retain(|directory, _| self.queues.contains_key(directory));
         let mut rest = self.queues.range(cursor.clone()..);
         for (directory, queue) in rest.by_ref().take(VISITED_QUEUES) {
@@ -168,12 +168,12 @@ impl JobIndex {
         view: &MvccView<'_>,
     ) -> Option<(&[u8], Duration)> {
         let ready = &self.queues.get(queue)?.ready;
-        let first_of_priority = |(order, _): &(JobOrder, Box<[u8]>)| {
+        let first_of_priority = |(order, _): &(JobOrder, JobId)| {
             let start = JobOrder { priority: order.priority, ..JobOrder::default() };
-            ready.range((start, Box::default())..).next()
+            ready.range((start, JobId::new())..).next()
         };
         let firsts = std::iter::successors(first_of_priority(ready.last()?), |(order, _)| {
-            first_of_priority(ready.range(..(*order, Box::default())).next_back()?)
+            first_of_priority(ready.range(..(*order, JobId::new())).next_back()?)
         });
         let (_, id) = firsts.take(SEARCHED_PRIORITIES).min_by_key(|(order, _)| order.position)?;
         let stored = view.get(&JobKey { queue, id }.of(JobPart::State(JobState::Ready)))?;

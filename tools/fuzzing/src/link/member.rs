@@ -21,8 +21,9 @@ use crate::store::{RevisionWindow, StepDecoder};
 use quorate::client::Link;
 use quorate::internals::{
     ACKNOWLEDGE_ALL, COMMAND_HEADER_BYTES, ChunkQuery, ClientFrame, Command, CommandResponse,
-    EventFilter, Freshness, KeyIdentity, LeaseFilter, LinkIdentity, LinkStream, Lookup,
-    MAX_WINDOW_BYTES, MemberFrame, MemberMessage, OpCommand, RelayedWrite, Response, TxnCommand,
+    EntryRole, EventFilter, Freshness, KeyIdentity, LeaseFilter, LinkIdentity, LinkStream, Lookup,
+    MAX_WINDOW_BYTES, MemberFrame, MemberMessage, OpCommand, RelayedWrite, Response, TurnQuery,
+    TxnCommand,
 };
 use quorate::{Access, ClusterId, FormatRange, Index, KeyRange, LeaseId, Revision};
 
@@ -312,6 +313,16 @@ fn lookup(input: &mut CaseReader<'_>) -> Option<Lookup> {
         10 => {
             let name: &[u8] = if flag { b"/" } else { b"\xffquorate/queue/q/" };
             Lookup::AwaitJob([&draw.key(), name].concat().into(), LeaseId::default())
+        }
+        13 | 14 => {
+            let roles = [EntryRole::Waiter, EntryRole::Candidate(0), EntryRole::Leader(u32::MAX)];
+            let role = roles[usize::from(kind) % roles.len()];
+            let query = TurnQuery { key: draw.key(), token: flag.then_some(revision), role };
+            if kind & 0x80 == 0 { Lookup::Turn(query) } else { Lookup::AwaitTurn(query) }
+        }
+        15 => {
+            let filter = LeaseFilter::default();
+            Lookup::AwaitClaimEnd { lease: draw.lease(), filter, after: revision }
         }
         12 => {
             let claim = Command::Claim(claim_command(&mut draw));

@@ -13,6 +13,18 @@ use crate::{MINUTE, NAMES};
 const STEPS: [&str; 3] = ["add", "switch", "remove"];
 
 impl Service {
+    /// Starts a cluster in which each replica has its own copy of the credentials.
+    fn start_with_copies() -> Self {
+        let mut service = Self::new();
+        for (at, name) in NAMES.into_iter().enumerate() {
+            service.distribute("members.pem", name);
+            let command = service.replica(at, &format!("{name}.copy"));
+            service.processes.start(name, command).wait_for("the replica is listening");
+        }
+        service.check("found --node a", 0, "has founded");
+        service
+    }
+
     /// Replaces the file of one process with the current one from the folder.
     fn distribute(&self, file: &str, holder: &str) {
         let dir = self.processes.dir("credentials");
@@ -30,13 +42,7 @@ impl Service {
 /// Each process gets its files at another time.
 #[test]
 fn a_rotation_keeps_the_cluster_running_and_locks_out_the_old_files() {
-    let mut service = Service::new();
-    for (at, name) in NAMES.into_iter().enumerate() {
-        service.distribute("members.pem", name);
-        let command = service.replica(at, &format!("{name}.copy"));
-        service.processes.start(name, command).wait_for("the replica is listening");
-    }
-    service.check("found --node a", 0, "has founded");
+    let mut service = Service::start_with_copies();
     let [worker, thief] = ["worker", "thief"].map(|holder| {
         service.distribute("worker.pem", holder);
         service.connect_as(holder, &service.endpoints, MINUTE).unwrap()
@@ -123,13 +129,7 @@ fn the_steps_of_a_rotation_run_only_in_order_and_can_be_repeated() {
 #[test]
 #[ignore = "it is slow"]
 fn slow_rotation_ends_the_open_connections_of_a_member_with_an_old_file() {
-    let mut service = Service::new();
-    for (at, name) in NAMES.into_iter().enumerate() {
-        service.distribute("members.pem", name);
-        let command = service.replica(at, &format!("{name}.copy"));
-        service.processes.start(name, command).wait_for("the replica is listening");
-    }
-    service.check("found --node a", 0, "has founded");
+    let service = Service::start_with_copies();
     service.wait_for("members --json", |text| text.matches(r#""role":"voter""#).count() == 3);
     let line = format!("status --endpoints {}", service.endpoints[0]);
     for step in STEPS {

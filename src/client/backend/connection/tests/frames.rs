@@ -17,6 +17,7 @@ use crate::state_machine::lease::{LeaseFilter, LeasePage, LeaseTerms};
 use crate::state_machine::queue::{ClaimResponse, ClaimedJob, JobEffect, JobResponse, JobState};
 use crate::state_machine::txn::{OpCommandResponse, TxnCommand, TxnCommandResponse};
 use crate::state_machine::{CommandResponse, KeyIdentity, LeaseKeys, MemberRejection, Rejection};
+use crate::state_machine::{EntryRole, Turn, TurnQuery};
 use crate::transport::Lane;
 
 const REVISION: Revision = Revision::new(300);
@@ -55,6 +56,7 @@ fn lookups() -> Vec<Lookup> {
         keys_only: true,
     };
     let key = KeyIdentity { key: "key".into(), create_revision: EARLIER, lease: LEASE };
+    let turn = |token, role| TurnQuery { key: "key".into(), token, role };
     vec![
         Lookup::Lease { lease: LEASE, filter, with_keys: true },
         Lookup::Leases { filter: LeaseFilter::default(), after: LEASE },
@@ -69,6 +71,10 @@ fn lookups() -> Vec<Lookup> {
         Lookup::Clock,
         Lookup::ClientNames(vec!["key".into()]),
         Lookup::StandingClaim("claim".into()),
+        Lookup::Turn(turn(None, EntryRole::Waiter)),
+        Lookup::AwaitTurn(turn(Some(EARLIER), EntryRole::Candidate(1))),
+        Lookup::AwaitTurn(turn(Some(EARLIER), EntryRole::Leader(2))),
+        Lookup::AwaitClaimEnd { lease: LEASE, filter: LeaseFilter::default(), after: REVISION },
     ]
 }
 
@@ -276,6 +282,11 @@ fn responses() -> Vec<Response> {
         Response::MemberNames([(MEMBER, "name".to_owned())].into_iter().collect()),
         Response::Clock(7),
         Response::ClientNames(vec![(LEASE, "name".to_owned())]),
+        Response::Turn(Turn::Waiting),
+        Response::Turn(Turn::Granted),
+        Response::Turn(Turn::Outranked),
+        Response::Turn(Turn::Gone),
+        Response::Turn(Turn::OtherPermits(3)),
     ];
     responses.extend(errors().into_iter().map(Response::Failed));
     responses.extend(command_responses().into_iter().map(Response::Applied));

@@ -1,0 +1,51 @@
+//! The limits on memory, and how [`Config::memory_bytes`] lowers their defaults.
+
+use super::Config;
+
+/// The least [`Config::memory_bytes`].
+pub(super) const MIN_MEMORY_BYTES: u64 = 8 << 20;
+
+impl Config {
+    /// Returns the [`memory_bytes`](Self::memory_bytes), if they are set.
+    ///
+    /// ```
+    /// let config = quorate::Config::new("a", "data");
+    /// assert_eq!(config.get_memory_bytes(), None);
+    /// assert_eq!(config.memory_bytes(40 << 20).get_memory_bytes(), Some(40 << 20));
+    /// ```
+    pub fn get_memory_bytes(&self) -> Option<u64> {
+        self.memory_bytes
+    }
+
+    /// Returns a setting, or else its default, lowered to the budget divided by `divisor`.
+    fn within_budget(&self, setting: Option<u64>, default: u64, divisor: u64) -> u64 {
+        let share = self.memory_bytes.map_or(default, |budget| budget / divisor);
+        setting.unwrap_or(default.min(share))
+    }
+
+    pub(crate) fn effective_value_memory_bytes(&self) -> u64 {
+        self.within_budget(self.value_memory_bytes, 256 << 20, 4)
+    }
+
+    pub(crate) fn effective_snapshot_log_bytes(&self) -> u64 {
+        self.within_budget(self.snapshot_log_bytes, 32 << 20, 8)
+    }
+
+    /// Returns the size at which the history is compacted, or `None` if all history is kept.
+    pub(crate) fn max_history_bytes(&self) -> Option<u64> {
+        (!self.retain_all).then(|| self.within_budget(self.retain_bytes, 64 << 20, 8))
+    }
+
+    pub(crate) fn effective_max_watch_history_bytes(&self) -> u64 {
+        self.within_budget(self.max_watch_history_bytes, 64 << 20, 8)
+    }
+
+    /// Returns the limit of the pending requests. A budget leaves room for two of the largest.
+    pub(crate) fn effective_max_pending_bytes(&self) -> usize {
+        const DEFAULT: usize = 64 << 20;
+        let share =
+            usize::try_from(self.within_budget(None, DEFAULT as u64, 16)).unwrap_or(DEFAULT);
+        let least = self.max_request_bytes.saturating_mul(2).min(DEFAULT);
+        self.max_pending_bytes.unwrap_or(share.max(least))
+    }
+}

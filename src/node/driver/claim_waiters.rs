@@ -1,0 +1,81 @@
+//! Tracks the workers on clients that wait for the end of one of their claims.
+//!
+//! A worker has one such request, however many jobs it runs (`coordination/queue/claim_watch.rs`).
+//! The request names a revision, so that it can be repeated on any member. A member knows when a
+//! claim of a lease has last ended only from its first request for that lease on. It assumes that
+//! a claim has ended just before.
+
+use std::collections::BTreeMap;
+
+use crate::base::ids::{LeaseId, Revision};
+use crate::requests::ResponseSender;
+use crate::state_machine::StateMachine;
+
+/// With fewer leases than this, it is not worthwhile to search for those that have ended.
+const MIN_SWEEP_LEN: usize = 64;
+
+/// The leases for which a worker has asked. Their number is at most twice that of all leases.
+#[derive(Default)]
+pub(super) struct ClaimWaiters {
+    leases: BTreeMap<LeaseId, WatchedLease>,
+    /// The number of leases at which those that have ended are removed.
+    sweep_at: usize,
+    woken: Vec<ResponseSender>,
+}
+
+struct WatchedLease {
+    /// No claim of the lease has ended after this revision.
+    last_end: Revision,
+    /// The waiting request, and the revision after which an end counts for it.
+    waiter: Option<(Revision, ResponseSender)>,
+}
+
+impl ClaimWaiters {
+    /// Adds a request for a lease that exists.
+    pub(super) fn add(
+        &mut self,
+        lease: LeaseId,
+        after: Revision,
+        response: ResponseSender,
+        machine: &StateMachine,
+    ) {
+        if self.leases.len() >= self.sweep_at.max(MIN_SWEEP_LEN) {
+            self.leases.retain(|lease, _| machine.leases().get(*lease).is_some());
+            self.sweep_at = 2 * self.leases.len();
+        }
+        // An unfinished command can have ended claims at the next revision.
+        let revision = machine.mvcc().revision();
+        let last_end = if machine.has_unfinished_command() { revision.next() } else { revision };
+        let watched = self.leases.entry(lease).or_insert(WatchedLease { last_end, waiter: None });
+        self.woken.extend(watched.waiter.replace((after, response)).map(|(_, earlier)| earlier));
+        self.woken.extend(watched.take_woken());
+    }
+
+    /// Returns the requests that are complete. `ends` is the result of `JobIndex::take_claim_ends`.
+    pub(super) fn end_iteration(
+        &mut self,
+        ends: Option<BTreeMap<LeaseId, Revision>>,
+    ) -> Vec<ResponseSender> {
+        let Some(ends) = ends else { return self.take_all() };
+        for (lease, revision) in ends {
+            if let Some(watched) = self.leases.get_mut(&lease) {
+                watched.last_end = watched.last_end.max(revision);
+                self.woken.extend(watched.take_woken());
+            }
+        }
+        std::mem::take(&mut self.woken)
+    }
+
+    pub(super) fn take_all(&mut self) -> Vec<ResponseSender> {
+        let Self { leases, mut woken, .. } = std::mem::take(self);
+        woken.extend(leases.into_values().filter_map(|watched| Some(watched.waiter?.1)));
+        woken
+    }
+}
+
+impl WatchedLease {
+    fn take_woken(&mut self) -> Option<ResponseSender> {
+        let (_, response) = self.waiter.take_if(|(after, _)| self.last_end > *after)?;
+        Some(response)
+    }
+}

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::stopped::{HoldTime, LockEntry, PrefixUsage, StoredKey};
+use crate::api::Store;
 use crate::base::codec::impl_encode;
 use crate::base::ids::Revision;
 use crate::coordination::{is_entry_of_any_wait_queue, list_contenders};
@@ -81,6 +82,8 @@ pub(super) struct StateView {
     pub(super) max_bytes: usize,
     /// The backup file from which values are read, if the state was loaded from a backup.
     pub(super) backup: Option<(Arc<ReadOnlyVfs>, PathBuf)>,
+    /// The store of a running node, if a value that cannot be read should wait for its repair.
+    pub(super) repairing: Option<Store>,
 }
 
 impl StateView {
@@ -90,7 +93,15 @@ impl StateView {
         let history = machine.mvcc().pin_history();
         let pin = reader.pin(None)?;
         let readable = RangeSet::of(&KeyRange::all());
-        Ok(Self { reader, pin, history, readable, max_bytes: usize::MAX, backup: None })
+        Ok(Self {
+            reader,
+            pin,
+            history,
+            readable,
+            max_bytes: usize::MAX,
+            backup: None,
+            repairing: None,
+        })
     }
 
     /// Calls `visit` with each result of a query, until `visit` returns `Break`.
@@ -246,6 +257,8 @@ impl StateView {
         records: Vec<Record>,
     ) -> impl Iterator<Item = Result<Record>> + use<> {
         let backup = self.backup.clone();
+        let repairing = self.repairing.clone();
+        let compacted = self.history.compacted().unwrap_or_default();
         let mut in_backup = None;
         // Look in the pinned files first, and then in the node's current files. A running node may
         // have evicted more values since the state was pinned, and those are only in the current
@@ -276,7 +289,11 @@ impl StateView {
                 return Ok(record);
             }
             let missing = || Error::corrupt("the files do not have it");
-            read(&record).and_then(|whole| whole.ok_or_else(missing)).map_err(|cause| {
+            let whole = read(&record).or_else(|error| match &repairing {
+                Some(store) => read_repaired(store, &record, compacted),
+                None => Err(error),
+            });
+            whole.and_then(|whole| whole.ok_or_else(missing)).map_err(|cause| {
                 let key = record.key().escape_ascii();
                 let revision = record.main();
                 let text = format!("cannot read the value of \"{key}\" at revision {revision}");
@@ -284,6 +301,14 @@ impl StateView {
             })
         })
     }
+}
+
+/// Reads the value of `stub` as a caller of the store does, which waits for a repair.
+fn read_repaired(store: &Store, stub: &Record, compacted: Revision) -> Result<Option<Record>> {
+    // A version that has survived a compaction is readable at the compacted revision.
+    let get = store.get(Bytes::copy_from_slice(stub.key())).at(stub.main().max(compacted));
+    let found = get.serializable().timeout(store.limits().request_timeout).wait()?.kv;
+    Ok(found.and_then(|kv| stub.with_value(kv.record().as_bytes())))
 }
 
 /// Converts the keys of [contenders](is_contender) to entries that describe their owners.

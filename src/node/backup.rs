@@ -7,6 +7,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use super::blocking_call::BlockingCall;
+use crate::base::codec::impl_encode;
 use crate::base::entry::Section;
 use crate::base::format::FormatRange;
 use crate::base::ids::{ClusterId, Incarnation, Index, Revision};
@@ -40,6 +41,8 @@ pub struct Backup {
     /// A hash of the whole file. Equal files have equal hashes.
     pub hash: u64,
 }
+
+impl_encode!(struct Backup { cluster, applied, revision, compacted, keys, file_bytes, hash });
 
 impl Backup {
     /// Reads a backup file and verifies that a cluster can start from it.

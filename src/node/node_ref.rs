@@ -20,6 +20,7 @@ use crate::cluster::lifecycle::Core;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::RangeSet;
 use crate::requests::Backend;
+use crate::state_machine::StateSnapshot;
 use crate::storage::UPLOAD_FILE;
 
 /// An uploaded backup needs this many times its size in free disk space. The space is for the
@@ -78,6 +79,11 @@ impl NodeRef {
         let snapshot = self.0.intact_snapshot()?;
         let pace = SnapshotPace::for_backup(&self.0);
         Backup::stream(writer, &snapshot, || pace.pause())
+    }
+
+    /// Returns the state that a backup would contain now.
+    pub(crate) fn intact_snapshot(&self) -> Result<StateSnapshot> {
+        self.0.intact_snapshot()
     }
 
     pub(crate) fn cluster_token(&self) -> &str {

@@ -31,11 +31,11 @@ fn connector(node: &Node, name: &'static str, access: Access) -> LocalConnector 
     LocalConnector::new(move || server.accept(name, access.clone()))
 }
 
-fn admin(node: &Node, access: Access) -> Admin {
+pub(crate) fn admin(node: &Node, access: Access) -> Admin {
     Admin::new(connector(node, "operator", access)).timeout(TIMEOUT)
 }
 
-fn rows(admin: &Admin, query: &StateQuery) -> Result<Vec<StateRow>> {
+pub(crate) fn rows(admin: &Admin, query: &StateQuery) -> Result<Vec<StateRow>> {
     let mut rows = Vec::new();
     admin.query(query, |row| {
         rows.push(row);
@@ -62,6 +62,7 @@ fn each_administrative_request_needs_the_right() {
         let before = admin.summary().unwrap();
         let results = [
             admin.backup(&mut backup),
+            admin.salvage(&mut backup).map(drop),
             admin.found(),
             admin.found_from(UnreadBackup, 9),
             admin.remove_member(node.id()),

@@ -7,12 +7,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_executor::block_on;
+use quorate::inspect::{StateQuery, StateRow};
 use quorate::internals::repetitions;
 use quorate::{
-    Access, Compare, Config, ErrorKind, KeyRange, KeyValue, LocalCluster, Op, Order, Revision,
-    SortBy, Store, WriteOutcome,
+    Access, Backup, Compare, Config, ErrorKind, KeyRange, KeyValue, LocalCluster, Op, Order,
+    Revision, SortBy, Store, WriteOutcome,
 };
 
+use super::administration::{admin, rows};
 use super::cluster::{ClusterChecks, SOON, TIMEOUT, hasty, open_with, prepare, value};
 use super::faults::FaultyDisk;
 use super::jobs::take;
@@ -270,6 +272,42 @@ fn a_read_and_an_entry_wait_for_the_repair_of_their_value() {
     cluster.assert_equal_hashes();
     let status = cluster.at(follower).status();
     assert!(status.disk.restored_values >= 2 && status.healings == 0, "{status:#?}");
+}
+
+/// `DUR-28`.
+#[test]
+fn the_queries_of_an_administrator_wait_for_a_repair() {
+    let cluster = cold_cluster(3, 200, |config| config);
+    let admin = admin(&cluster.at(1), Access::all());
+    let queries =
+        [(10, StateQuery::Get(key(10).into(), None)), (150, StateQuery::History(key(150).into()))];
+    for (number, query) in queries {
+        damage_value(&cluster.dir(1), number);
+        let found = rows(&admin, &query).unwrap();
+        let [StateRow::Version(version)] = &found[..] else { panic!("{found:?}") };
+        assert_eq!(version.value, value_of(number));
+    }
+}
+
+/// `BST-30`.
+#[test]
+fn a_running_member_salvages_the_keys_whose_values_are_not_lost() {
+    let cluster = cold_cluster(1, 3, |config| config);
+    let store = cluster.store_at(0);
+    store.put("small", "v").wait().unwrap();
+    store.delete(key(0)).wait().unwrap();
+    let admin = admin(&cluster.at(0), Access::all().administration());
+    assert!(!admin.salvage(Vec::new()).unwrap().is_history_lost);
+
+    for file in history_files(&cluster.dir(0)) {
+        fs::remove_file(file).unwrap();
+    }
+    assert!(admin.backup(Vec::new()).unwrap_err().is_corrupt());
+    let rescue = admin.salvage(fs::File::create(cluster.path("saved")).unwrap()).unwrap();
+    let lost = Vec::from_iter(rescue.lost_keys.iter().map(|lost| lost.key.clone()));
+    assert_eq!(lost, [key(1), key(2)]);
+    assert_eq!(Backup::read(cluster.path("saved")).wait().unwrap(), rescue.backup);
+    assert_eq!(rescue.backup.keys, 1);
 }
 
 /// Damages a file in a way that depends on `number`. Returns false if the file is gone.

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use clap::builder::Resettable;
 use clap::{Arg, ArgAction, ArgGroup, Command, value_parser};
 use clap_complete::Shell;
 use quorate::{ClusterId, LeaseId};
@@ -68,7 +69,8 @@ fn reading_commands() -> [Command; 7] {
             .args(range())
             .arg(depth.value_parser(value_parser!(usize)).default_value("1")),
         reads_state("backup", "Writes a backup to the new file OUTPUT")
-            .arg(path("output", "OUTPUT", "The backup file to create").required(true)),
+            .arg(path("output", "OUTPUT", "The backup file to create").required(true))
+            .mut_arg("salvage", |salvage| salvage.requires(Resettable::Reset)),
     ]
     .map(|command| {
         let has_second = command.get_positionals().count() > 1;

@@ -31,22 +31,27 @@ pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
     let name = output.file_name().unwrap_or_default();
     let file = tempfile::Builder::new().prefix(name).suffix(".part").tempfile_in(&dir);
     let file = file.with_context(failed)?;
-    let rescue = if arguments.contains_id("path") {
+    let written = if arguments.contains_id("path") {
         // Do not keep the loaded state beyond this statement, because verifying the backup needs
         // the same amount of memory again.
         let rescue = commands::load(arguments, commands::INPUT, out)?.write_backup(file.as_file());
-        if rescue.as_ref().is_err_and(quorate::Error::is_corrupt) {
-            out.note("`verify` lists the lost values, and --salvage leaves them out");
-        }
-        Some(rescue?)
+        rescue.map(Some).map_err(anyhow::Error::from)
     } else {
         Cluster::new(arguments)?.on_node(out, |_, node| {
             let mut file = file.as_file();
             file.set_len(0).and_then(|()| file.rewind()).with_context(failed)?;
-            Ok(node.admin.backup(file)?)
-        })?;
-        None
+            if arguments.get_flag("salvage") {
+                return Ok(Some(node.admin.salvage(file)?));
+            }
+            node.admin.backup(file)?;
+            Ok(None)
+        })
     };
+    let cause = written.as_ref().err().and_then(|error| error.downcast_ref());
+    if cause.is_some_and(quorate::Error::is_corrupt) {
+        out.note("--salvage leaves out the lost values, and lists their keys");
+    }
+    let rescue = written?;
 
     file.as_file().sync_all().with_context(failed)?;
     let backup = Backup::read(file.path()).wait()?;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::frame::{AdminReply, AdminRequest, DATA_BYTES};
 use super::pipe::{Pipe, PipeSide, pipe};
 use super::{NodeSummary, Overview};
-use crate::admin::stopped::{StateQuery, StateRow};
+use crate::admin::stopped::{Rescue, StateQuery, StateRow};
 use crate::api::call::unexpected_response;
 use crate::base::format::FormatRange;
 use crate::base::ids::NodeId;
@@ -126,11 +126,37 @@ impl Admin {
     /// The errors of [`Admin`] and of [`Node::backup_to`](crate::Node::backup_to).
     pub fn backup(&self, mut writer: impl Write) -> Result<()> {
         let pipe = self.start(&AdminRequest::Backup)?;
-        let failed = |error| Error::io("cannot write the backup", error);
         loop {
             match receive(&pipe)? {
-                AdminReply::Data(bytes) => writer.write_all(&bytes).map_err(failed)?,
-                AdminReply::Done => return writer.flush().map_err(failed),
+                AdminReply::Data(bytes) => writer.write_all(&bytes).map_err(write_failed)?,
+                AdminReply::Done => return writer.flush().map_err(write_failed),
+                _ => return Err(unexpected_response()),
+            }
+        }
+    }
+
+    /// Like [`backup`](Self::backup), but leaves out what the node cannot read.
+    ///
+    /// If a value is lost, the backup has no history, but all live keys whose values are readable.
+    /// The call waits for no repair, so use it only if no other member has the values.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`backup`](Self::backup), except for those of lost values.
+    pub fn salvage(&self, mut writer: impl Write) -> Result<Rescue> {
+        let pipe = self.start(&AdminRequest::Salvage)?;
+        let mut lost_keys = Vec::new();
+        loop {
+            match receive(&pipe)? {
+                AdminReply::Data(bytes) => writer.write_all(&bytes).map_err(write_failed)?,
+                AdminReply::Row(row) => match *row {
+                    StateRow::Key(key) => lost_keys.push(key),
+                    _ => return Err(unexpected_response()),
+                },
+                AdminReply::Salvaged { backup, is_history_lost } => {
+                    writer.flush().map_err(write_failed)?;
+                    return Ok(Rescue { backup, lost_keys, is_history_lost });
+                }
                 _ => return Err(unexpected_response()),
             }
         }
@@ -218,6 +244,10 @@ impl Admin {
             }
         }
     }
+}
+
+fn write_failed(error: std::io::Error) -> Error {
+    Error::io("cannot write the backup", error)
 }
 
 fn receive(pipe: &Pipe) -> Result<AdminReply> {

@@ -19,6 +19,7 @@ use crate::admin::stopped::{StateQuery, StateRow};
 use crate::base::codec::impl_encode;
 use crate::base::ids::NodeId;
 use crate::error::Error;
+use crate::node::Backup;
 
 /// The maximum number of backup bytes in one frame.
 pub(super) const DATA_BYTES: usize = 32 << 10;
@@ -34,6 +35,8 @@ pub(super) enum AdminRequest {
     RemoveMember(NodeId),
     SetVoters(usize),
     TransferLeader(NodeId),
+    /// Makes a backup without the values that are lost. A row names each of their keys.
+    Salvage,
 }
 
 impl_encode!(enum AdminRequest {
@@ -45,6 +48,7 @@ impl_encode!(enum AdminRequest {
     6: RemoveMember(id),
     7: SetVoters(count),
     8: TransferLeader(id),
+    9: Salvage,
 });
 
 impl AdminRequest {
@@ -58,7 +62,7 @@ impl fmt::Display for AdminRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Summary | Self::Overview | Self::Query(_) => f.write_str("inspect the node"),
-            Self::Backup => f.write_str("make a backup"),
+            Self::Backup | Self::Salvage => f.write_str("make a backup"),
             Self::Found(None) => f.write_str("found a cluster"),
             Self::Found(Some(_)) => f.write_str("found a cluster from a backup"),
             Self::RemoveMember(id) => write!(f, "remove the member {id}"),
@@ -78,6 +82,10 @@ pub(super) enum AdminReply {
     Row(Box<StateRow>),
     Summary(Box<NodeSummary>),
     Overview(Box<Overview>),
+    Salvaged {
+        backup: Backup,
+        is_history_lost: bool,
+    },
 }
 
 impl_encode!(enum AdminReply {
@@ -88,4 +96,5 @@ impl_encode!(enum AdminReply {
     5: Row(row),
     6: Summary(summary),
     7: Overview(overview),
+    8: Salvaged { backup, is_history_lost },
 });

@@ -12,7 +12,7 @@ use super::frame::{AdminReply, AdminRequest, DATA_BYTES};
 use super::overview::{ScanLimits, scan};
 use super::pipe::{Pipe, PipeSide, pipe};
 use super::summary::NodeSummary;
-use crate::admin::stopped::StateQuery;
+use crate::admin::stopped::{Rescue, StateQuery, StateRow, salvage};
 use crate::api::{Members, Store, found, transfer_leader};
 use crate::base::ids::{Revision, Term};
 use crate::base::members::MemberState;
@@ -145,6 +145,14 @@ impl AdminCall {
             AdminRequest::Backup => {
                 node.backup_to(BackupWriter(&self.pipe))?;
             }
+            AdminRequest::Salvage => {
+                let rescue = salvage(&node.intact_snapshot()?, BackupWriter(&self.pipe))?;
+                let Rescue { backup, lost_keys, is_history_lost } = rescue;
+                for key in lost_keys {
+                    self.pipe.send(&AdminReply::Row(Box::new(StateRow::Key(key))))?;
+                }
+                return Ok(AdminReply::Salvaged { backup, is_history_lost });
+            }
             AdminRequest::Found(None) => found(&store, Ok(None)).wait()?,
             AdminRequest::Found(Some(bytes)) => self.found_from_upload(bytes)?,
             AdminRequest::RemoveMember(id) => {
@@ -171,7 +179,8 @@ impl AdminCall {
         }
         self.monitor.node.backend().check_readable()?;
         let mut sent = Ok(());
-        let view = self.monitor.view(&self.restricted)?;
+        let mut view = self.monitor.view(&self.restricted)?;
+        view.repairing = Some(self.monitor.node.store());
         view.query(query, &|entries| self.monitor.describe_owners(entries), &mut |row| {
             sent = self.pipe.send(&AdminReply::Row(Box::new(row)));
             if sent.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }

@@ -16,6 +16,7 @@ pub use self::log::LogEntry;
 use self::options::ProgressMeter;
 pub use self::options::{InspectOptions, InspectProgress};
 pub use self::rescue::Rescue;
+pub(super) use self::rescue::salvage;
 pub use self::state::{HoldTime, KeyDifference, LockEntry, PrefixUsage, StoredKey, StoredState};
 pub use self::status::{DirectoryStatus, StateStatus, StoredMember, StoredStatus};
 pub use super::view::{StateQuery, StateRow};

@@ -1,6 +1,8 @@
-//! Writes the state of a stopped member as a backup.
+//! Writes the state of a member as a backup, also if some of its values are lost.
 
+use std::collections::BTreeMap;
 use std::io::Write;
+use std::iter::once;
 
 use super::{StoredKey, StoredState};
 use crate::error::{Error, Result};
@@ -11,7 +13,7 @@ use crate::state_machine::StateSnapshot;
 use crate::storage::SnapshotHeader;
 use crate::storage::stopped::is_damage;
 
-/// The result of [`StoredState::write_backup`].
+/// The result of [`StoredState::write_backup`] and of [`salvage`](crate::admin::Admin::salvage).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -55,41 +57,48 @@ impl StoredState {
         let bytes = self.machine.mvcc().files().map(|files| files.file_bytes());
         self.meter.begin(bytes.map(|bytes| bytes * (1 + u64::from(self.salvages))));
 
-        // With the `salvage` option, first read all values to find out whether any is lost. Writing
-        // the backup then reads them a second time.
-        let read_error =
-            if self.salvages { snapshot.records().find_map(Result::err) } else { None };
-        match read_error {
-            None => {
-                let backup = Backup::stream(writer, &snapshot, || {})?;
-                return Ok(Rescue { backup, lost_keys: Vec::new(), is_history_lost: false });
-            }
-            // Drop the history only if a value is damaged. Return any other error, which may be
-            // temporary.
-            Some(error) if !is_damage(&error) => return Err(error),
-            Some(_) => {}
-        }
-
-        // A value is lost. Write only the live keys whose values are readable.
-        let history = snapshot.history();
-        let live: Vec<Record> =
-            history.records().filter(|record| self.is_live(record)).cloned().collect();
-        let mut kept = Vec::new();
-        let mut lost_keys = Vec::new();
-        for (record, whole) in live.iter().zip(self.view.with_values(live.clone())) {
-            match whole {
-                Ok(_) => kept.push(record),
-                Err(error) if is_damage(&error) => {
-                    lost_keys.push(StoredKey::new(&KeyValue::new(record.clone())));
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        let compacted = Some(snapshot.revision());
-        let head = SnapshotHeader { compacted, ..snapshot_head(&snapshot) };
-        let keys = kept.len();
-        let sections = snapshot.compacted_sections(history.whole(kept.into_iter()))?;
-        let backup = Backup::stream_sections(writer, &head, keys, sections)?;
-        Ok(Rescue { backup, lost_keys, is_history_lost: true })
+        if self.salvages { salvage(&snapshot, writer) } else { write_whole(&snapshot, writer) }
     }
+}
+
+fn write_whole(snapshot: &StateSnapshot, writer: impl Write) -> Result<Rescue> {
+    let backup = Backup::stream(writer, snapshot, || {})?;
+    Ok(Rescue { backup, lost_keys: Vec::new(), is_history_lost: false })
+}
+
+/// Writes a backup. If a value is lost, it has only the live keys whose values are readable.
+pub(in crate::admin) fn salvage(snapshot: &StateSnapshot, writer: impl Write) -> Result<Rescue> {
+    let history = snapshot.history();
+    // The head of a backup says whether it has history, so read all values before the first write.
+    match history.whole(history.records()).find_map(Result::err) {
+        None => return write_whole(snapshot, writer),
+        // Any other error may be temporary, and must not cost the history.
+        Some(error) if !is_damage(&error) => return Err(error),
+        Some(_) => {}
+    }
+
+    let mut newest = BTreeMap::new();
+    for record in history.records() {
+        newest.insert(record.key(), record);
+    }
+    let mut live: Vec<&Record> =
+        newest.into_values().filter(|record| !record.is_tombstone()).collect();
+    live.sort_by_key(|record| record.position());
+    let mut kept = Vec::new();
+    let mut lost_keys = Vec::new();
+    for record in live {
+        match history.whole(once(record)).find_map(Result::err) {
+            None => kept.push(record),
+            Some(error) if is_damage(&error) => {
+                lost_keys.push(StoredKey::new(&KeyValue::new(record.clone())));
+            }
+            Some(error) => return Err(error),
+        }
+    }
+    let compacted = Some(snapshot.revision());
+    let head = SnapshotHeader { compacted, ..snapshot_head(snapshot) };
+    let keys = kept.len();
+    let sections = snapshot.compacted_sections(history.whole(kept.into_iter()))?;
+    let backup = Backup::stream_sections(writer, &head, keys, sections)?;
+    Ok(Rescue { backup, lost_keys, is_history_lost: true })
 }

@@ -15,7 +15,7 @@ use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::Contender;
 use crate::error::Result;
-use crate::mvcc::{KeyRange, KeyValue, Record};
+use crate::mvcc::{KeyRange, KeyValue};
 use crate::state_machine::StateMachine;
 
 /// The keys and the history of a stopped member or a backup: see [`super::Inspector::state`].
@@ -222,12 +222,6 @@ impl StoredState {
         at: Option<Revision>,
     ) -> Result<impl Iterator<Item = KeyValue> + use<>> {
         Ok(self.view.live(range, at)?.map(|kv| kv.expect("nothing changes the store")))
-    }
-
-    /// Returns whether a record is the newest version of a live key.
-    pub(super) fn is_live(&self, record: &Record) -> bool {
-        let newest = self.machine.mvcc().view().get(record.key());
-        newest.is_some_and(|kv| kv.position() == record.position())
     }
 }
 

@@ -328,6 +328,7 @@ impl Access {
             | Command::ProcessConnected { .. }
             | Command::Tick { .. }
             | Command::CheckState
+            | Command::Padding { .. }
             | Command::Continue => Err(self.denied("act as a member")),
         }
     }

@@ -111,6 +111,11 @@ pub enum Command {
     /// Changes nothing: the members compare their states at this entry. Only the leader proposes
     /// it, directly to its own log.
     CheckState,
+    /// Changes nothing: its size tests the links of the leader (`members/links.rs`). Only the
+    /// leader proposes it, directly to its own log.
+    Padding {
+        bytes: Bytes,
+    },
     /// A put with extra options: it can grant a new lease for the key, and it can require that the
     /// key does not exist.
     ExtendedPut(Box<ExtendedPutCommand>),
@@ -153,6 +158,7 @@ impl_encode!(enum Command {
     20: ExtendedPut(extended),
     21: ProcessGone { process, link, grace },
     22: ProcessConnected { process, link },
+    23: Padding { bytes },
 });
 
 const PUT_TAG: u8 = 1;
@@ -280,6 +286,7 @@ impl Command {
             | Self::Revoke { .. }
             | Self::Tick { .. }
             | Self::CheckState
+            | Self::Padding { .. }
             | Self::Continue
             | Self::ProcessGone { .. }
             | Self::ProcessConnected { .. }
@@ -316,6 +323,7 @@ impl Command {
             | Self::ProcessConnected { .. }
             | Self::OpenOrigin { .. }
             | Self::CheckState
+            | Self::Padding { .. }
             | Self::Continue => false,
         }
     }
@@ -324,7 +332,11 @@ impl Command {
     pub fn is_from_leader(&self) -> bool {
         matches!(
             self,
-            Self::Tick { .. } | Self::Continue | Self::CheckState | Self::FinishChange { .. }
+            Self::Tick { .. }
+                | Self::Continue
+                | Self::CheckState
+                | Self::Padding { .. }
+                | Self::FinishChange { .. }
         )
     }
 
@@ -378,6 +390,7 @@ impl Command {
             | Self::Grant { .. }
             | Self::Tick { .. }
             | Self::CheckState
+            | Self::Padding { .. }
             | Self::Continue
             | Self::SetAttributes(_)
             | Self::ProcessGone { .. }

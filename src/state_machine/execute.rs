@@ -199,6 +199,7 @@ impl StateMachine {
             Command::Tick { .. }
             | Command::Continue
             | Command::CheckState
+            | Command::Padding { .. }
             | Command::FinishChange { .. } => {
                 unreachable!("the callers handle these commands")
             }

@@ -386,7 +386,9 @@ impl StateMachine {
         } else {
             match decode_committed(entry, self.state.format)? {
                 (_, Command::Continue, _) => self.continue_command(entry.index)?,
-                (_, Command::CheckState, _) => AppliedEntry::new(None, CommandResponse::Empty),
+                (_, Command::CheckState | Command::Padding { .. }, _) => {
+                    AppliedEntry::new(None, CommandResponse::Empty)
+                }
                 (_, Command::FinishChange { requested_at, refusal, secret }, _) => self
                     .finish_change(
                         requested_at,

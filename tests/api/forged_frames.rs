@@ -146,6 +146,7 @@ fn a_client_cannot_act_as_a_member() {
         Command::Tick { advance: 1 << 30 },
         Command::Continue,
         Command::CheckState,
+        Command::Padding { bytes: Bytes::new() },
         Command::OpenOrigin { name: "admin".into() },
         Command::SetAttributes([("own/k".into(), None)].into()),
     ] {

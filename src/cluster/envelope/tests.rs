@@ -57,6 +57,7 @@ fn bodies() -> Vec<EnvelopeBody> {
             unheard: vec![NodeId::new(3)],
             received: Index::new(4),
             is_busy: true,
+            has_overdue_write: false,
         }),
         EnvelopeBody::Hash {
             report: HashReport { index: Index::new(9), term: Term::new(2), hash: 5 },

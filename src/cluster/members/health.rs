@@ -279,7 +279,8 @@ impl<'a> HealthHandler<'a> {
         } else {
             self.cx.peers.clear_reports();
             if self.admission.is_admitted() {
-                self.health.links.report(self.cx, self.machine.conf(), self.consensus, self.disk);
+                let Self { cx, machine, consensus, disk, writes, health, .. } = self;
+                health.links.report(cx, machine.conf(), consensus, disk, writes);
             }
         }
         self.note_invitations();

@@ -2,6 +2,8 @@
 //!
 //! - If a link loses only large messages, a member answers heartbeats but acknowledges no entry. It
 //!   is then *stalled*. A leader whose quorum is stalled gives way to the other voters.
+//! - If a follower's write gets no response, the leader's own links may have lost it. The leader
+//!   then tests them with a padded entry, which stalls its quorum if they are at fault.
 //! - If the link between two followers is cut, one of them gets no reports from the other. They
 //!   could not elect a new leader, so the current one must not stop.
 //!
@@ -9,6 +11,8 @@
 //! in these periods, so a pause of this process does not look like a fault of a link.
 
 use std::time::Duration;
+
+use bytes::Bytes;
 
 use crate::base::codec::impl_encode;
 use crate::base::entry::ConfState;
@@ -20,6 +24,8 @@ use crate::cluster::envelope::EnvelopeBody;
 use crate::cluster::replication::Context;
 use crate::cluster::replication::disk::DiskState;
 use crate::cluster::replication::snapshots::{OutgoingTransfer, Snapshots};
+use crate::requests::PendingWrites;
+use crate::state_machine::Command;
 
 /// After how many election timeouts without progress a member is stalled. This allows five for an
 /// envelope, half of one until a disk counts as slow, and one for the next report.
@@ -30,6 +36,9 @@ const MAX_MISSED_REPORTS: u32 = 4;
 
 /// For how many election timeouts a voter counts another one as heard.
 const HEARD_TIMEOUTS: u32 = 3;
+
+/// The padding of the entry that tests the links of the leader. It exceeds a jumbo frame.
+static PADDING: [u8; 10 << 10] = [0; 10 << 10];
 
 /// What a follower tells the leader about its links. A voter also sends it to the other voters,
 /// which only note that it has arrived.
@@ -45,9 +54,11 @@ pub struct LinkReport {
     /// Whether the sender has a reason for missing acknowledgements, other than a broken link: a
     /// large message is still arriving, or its disk is slow or full.
     pub is_busy: bool,
+    /// Whether a write of the sender has been pending for a whole period.
+    pub has_overdue_write: bool,
 }
 
-impl_encode!(struct LinkReport { heard, unheard, received, is_busy });
+impl_encode!(struct LinkReport { heard, unheard, received, is_busy, has_overdue_write });
 
 /// What this member has observed about the links.
 #[derive(Debug, Default)]
@@ -61,6 +72,11 @@ pub struct Links {
     heard: VecMap<NodeId, u32>,
     /// On a voter that follows: the election timeouts since the last report of each other voter.
     missed_reports: VecMap<NodeId, u32>,
+    /// On a follower: the sequence number that its next write had at the start of this period.
+    next_sequence: u64,
+    /// On the leader: the index of its last padded entry, and the earliest time for another one.
+    padded_index: Index,
+    next_padding_at: Instant,
     /// On the leader: the state of each follower.
     followers: VecMap<NodeId, FollowerLinks>,
 }
@@ -112,12 +128,16 @@ impl Links {
         conf: &ConfState,
         consensus: &Consensus,
         disk: &DiskState,
+        writes: &PendingWrites,
     ) {
         let leader = cx.role.leader;
         let is_receiving = leader.is_some_and(|leader| cx.peers.take_bulk_arrival(leader));
         self.is_busy |= is_receiving || disk.is_overdue() || disk.is_full();
-        if cx.now >= self.next_report_at {
+        let is_period_over = cx.now >= self.next_report_at;
+        let has_overdue_write = is_period_over && writes.oldest_sequence() < self.next_sequence;
+        if is_period_over {
             self.next_report_at = cx.now.after(cx.settings.election);
+            self.next_sequence = writes.next_sequence();
             self.count_period(cx, conf);
         } else if !self.has_new_link {
             return;
@@ -130,6 +150,7 @@ impl Links {
             unheard: unheard.map(|(id, _)| *id).collect(),
             received: consensus.last_index_in_term(),
             is_busy: std::mem::take(&mut self.is_busy),
+            has_overdue_write,
         });
         for id in cx.peers.others() {
             // This member may lag, and not know yet that a member that it hears has become a voter.
@@ -190,6 +211,29 @@ impl Links {
                     tracing::warn!(%cluster, member, peer, "only small messages reach a member");
                 });
             }
+        }
+    }
+
+    /// Runs once per tick on the leader, and proposes a padded entry if a follower waits in vain.
+    ///
+    /// A link that loses a forwarded write can be at fault at either end. Only a large entry shows
+    /// whether the links of this leader to the other voters work.
+    pub fn test_own_links(&mut self, cx: &Context, consensus: &mut Consensus, disk: &DiskState) {
+        let is_waiting = |follower: &FollowerLinks| {
+            follower.report.has_overdue_write && !follower.report.is_busy
+        };
+        let is_due = self.followers.values().any(is_waiting)
+            && cx.now >= self.next_padding_at
+            && consensus.status().commit >= self.padded_index
+            && disk.refusal(cx).is_none();
+        if !is_due {
+            return;
+        }
+        let command = Command::Padding { bytes: Bytes::from_static(&PADDING) };
+        // If the log rejects the entry, the next tick tries again.
+        if consensus.propose(vec![cx.encode_once(&command)]).is_ok() {
+            self.padded_index = consensus.last_index();
+            self.next_padding_at = cx.now.after(cx.settings.election * NO_PROGRESS_TIMEOUTS);
         }
     }
 

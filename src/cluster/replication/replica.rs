@@ -329,6 +329,8 @@ impl RaftReplica {
             // Hand over the leadership. A leader with a hanging disk applies nothing, and its
             // heartbeats would keep the other members from electing a new leader.
             resign(&serving.cx, &serving.machine, &mut self.consensus);
+        } else {
+            self.health.links.test_own_links(&serving.cx, &mut self.consensus, &serving.disk);
         }
 
         let has_new_routes =

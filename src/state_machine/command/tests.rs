@@ -193,6 +193,7 @@ fn samples() -> Vec<Command> {
         Command::Tick { advance: u64::MAX },
         Command::Continue,
         Command::CheckState,
+        Command::Padding { bytes: scope() },
         Command::OpenOrigin { name: scope() },
         Command::ProcessGone { process: client(), link: 2, grace: u64::MAX },
         Command::ProcessGone { process: member, link: 0, grace: 0 },

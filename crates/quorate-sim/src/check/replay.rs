@@ -242,8 +242,13 @@ impl Replay {
             return Ok(());
         };
         self.announced.on_applied(machine, format, origin.node, &command, &applied.response)?;
-        if !matches!(command, Command::Tick { .. } | Command::CheckState | Command::Compact { .. })
-        {
+        if !matches!(
+            command,
+            Command::Tick { .. }
+                | Command::CheckState
+                | Command::Padding { .. }
+                | Command::Compact { .. }
+        ) {
             self.last_request =
                 Some(LoggedRequest { index: entry.index, command: command.clone() });
         }

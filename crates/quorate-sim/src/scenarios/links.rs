@@ -64,6 +64,19 @@ fn a_leader_that_replicates_nothing_gives_way() {
     }
 }
 
+/// MEM-56: No large entry is in the log, because the write is lost on its way to the leader.
+#[test]
+fn a_lost_write_of_a_follower_shows_which_end_of_the_link_is_at_fault() {
+    for is_leader_at_fault in [true, false] {
+        let Scenario { cluster, leader, others: [one, _] } = Scenario::of(builder(7));
+        cluster.limit_envelope_size(if is_leader_at_fault { &leader } else { &one }, MTU).unwrap();
+        let put = cluster.store(&one).unwrap().put("large", vec![0; 3_000]).timeout(SECOND * 15);
+        assert_eq!(put.wait().is_ok(), is_leader_at_fault);
+        assert_eq!(cluster.leader() != Some(leader), is_leader_at_fault);
+        assert_eq!(status(&cluster, &one).is_ready, is_leader_at_fault);
+    }
+}
+
 /// MEM-52: The second voter is down, or the two followers cannot elect one of themselves.
 #[test]
 fn no_member_is_ready_while_no_leader_can_commit() {

@@ -49,7 +49,7 @@ async fn back_up(node: &Node, dir: &Path, interval: Duration) -> Fallible {
 async fn main() -> Fallible {
     let data = tempfile::tempdir()?;
     let backups = tempfile::tempdir()?;
-    let config = Config::new("a", data.path()).found_if_all_empty(true);
+    let config = Config::new("a", data.path()).bootstrap_if_all_empty(true);
     let node = Node::open(config, LocalNetwork::new().endpoint()).await?;
 
     let five_are_done = async {

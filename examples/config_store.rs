@@ -94,7 +94,7 @@ fn add_worker(service: &TypedStore<Settings>) -> Result<(), BoxError> {
 
 fn main() -> Result<(), BoxError> {
     let dir = tempfile::tempdir()?;
-    let config = Config::new("solo", dir.path().join("solo")).found_if_all_empty(true);
+    let config = Config::new("solo", dir.path().join("solo")).bootstrap_if_all_empty(true);
     let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
     let root = node.store().scoped("config/");
     let billing = service(&root, "billing");

@@ -99,7 +99,7 @@ impl LiveSettings {
 
 fn main() -> Result<(), BoxError> {
     let dir = tempfile::tempdir()?;
-    let config = Config::new("solo", dir.path().join("solo")).found_if_all_empty(true);
+    let config = Config::new("solo", dir.path().join("solo")).bootstrap_if_all_empty(true);
     let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
     // This handle can access only the settings of one service.
     let store: TypedStore<Settings> = node.store().scoped("config/billing/").typed();

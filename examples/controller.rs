@@ -66,7 +66,7 @@ async fn scale_up(store: &Store) -> Result<()> {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
-    let config = Config::new("solo", dir.path().join("solo")).found_if_all_empty(true);
+    let config = Config::new("solo", dir.path().join("solo")).bootstrap_if_all_empty(true);
     let node = Node::open(config, LocalNetwork::new().endpoint()).await?;
     let store = node.store();
 

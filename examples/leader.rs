@@ -73,7 +73,7 @@ fn main() -> Result<(), BoxError> {
     let mut nodes = BTreeMap::new();
     for name in NAMES {
         let config = Config::new(name, root.path().join(name)).seeds(NAMES);
-        let node = Node::open(config.found_if_all_empty(true), network.endpoint()).wait()?;
+        let node = Node::open(config.bootstrap_if_all_empty(true), network.endpoint()).wait()?;
         nodes.insert(name, node);
     }
     // The cluster survives the loss of a member once all three vote.

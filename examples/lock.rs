@@ -50,7 +50,7 @@ fn work(guard: &LockGuard, printer: &mut Printer, page: &'static str) -> Result<
 
 fn main() -> Result<(), BoxError> {
     let dir = tempfile::tempdir()?;
-    let config = Config::new("solo", dir.path().join("solo")).found_if_all_empty(true);
+    let config = Config::new("solo", dir.path().join("solo")).bootstrap_if_all_empty(true);
     let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
     demonstrate(&node.store())?;
     node.close(Duration::from_secs(10)).wait()?;

@@ -52,7 +52,7 @@ fn main() -> Result<(), BoxError> {
     let data = tempfile::tempdir()?;
     let open = |name| {
         let config =
-            Config::new(name, data.path().join(name)).seeds(NAMES).found_if_all_empty(true);
+            Config::new(name, data.path().join(name)).seeds(NAMES).bootstrap_if_all_empty(true);
         // A low count, so that even a small import causes snapshots.
         Node::open(config.snapshot_count(500), network.endpoint()).wait()
     };

@@ -33,7 +33,7 @@ async fn square(job: Job) -> Result<(), Box<dyn std::error::Error + Send + Sync>
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
     // A cluster with one member. Its data is in this directory.
-    let config = Config::new("solo", dir.path().join("solo")).found_if_all_empty(true);
+    let config = Config::new("solo", dir.path().join("solo")).bootstrap_if_all_empty(true);
     let node = Node::open(config, LocalNetwork::new().endpoint()).await?;
 
     let store = node.store();

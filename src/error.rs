@@ -202,11 +202,11 @@ impl Error {
         Self::new(ErrorKind::NoSpace, reason).because(cause)
     }
 
-    /// Refuses to found a cluster. `evidence` says which node has data.
+    /// Refuses to bootstrap a cluster. `evidence` says which node has data.
     pub(crate) fn cluster_exists(evidence: &str) -> Self {
         let text = format!(
-            "cannot found a cluster: {evidence}: use the existing cluster, since a new one needs \
-             empty directories on all replicas"
+            "cannot bootstrap a cluster: {evidence}: use the existing cluster, since a new one \
+             needs empty directories on all replicas"
         );
         Self::new(ErrorKind::ClusterExists, text)
     }

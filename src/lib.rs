@@ -17,7 +17,7 @@
 //! # let temporary = tempfile::tempdir().unwrap();
 //! # let dir = temporary.path().join("solo");
 //! // A cluster with one member, which immediately becomes the Raft leader.
-//! let config = Config::new("solo", dir).found_if_all_empty(true);
+//! let config = Config::new("solo", dir).bootstrap_if_all_empty(true);
 //! let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
 //!
 //! let store = node.store();
@@ -48,7 +48,7 @@
 //! # fn main() -> quorate::Result<()> {
 //! # let temporary = tempfile::tempdir().unwrap();
 //! # let dir = temporary.path().join("solo");
-//! # let config = Config::new("solo", dir).found_if_all_empty(true);
+//! # let config = Config::new("solo", dir).bootstrap_if_all_empty(true);
 //! # let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
 //! # let store = node.store();
 //! let session = store.session(Duration::from_secs(10)).wait()?;
@@ -68,7 +68,7 @@
 //!
 //! **Run a cluster**
 //!
-//! - Open a member: [`Node::open`], [`Config::seeds`]; begin a cluster: [`Node::found`]
+//! - Open a member: [`Node::open`], [`Config::seeds`]; begin a cluster: [`Node::bootstrap`]
 //! - Run all members in one process: [`LocalNetwork`], which can also inject faults
 //! - Connect members in several processes: the crate `quorate-tcp`; your own transport:
 //!   [`Transport`], [`Lane`], [`Inbox`]
@@ -79,7 +79,7 @@
 //! - Check that members have the same data: [`Node::hash`], [`Store::hash`]
 //! - Transfer the Raft leadership to another member: [`Node::transfer_leader`]
 //! - Back up the data, and start a new cluster from a backup: [`Node::backup`], [`Backup::read`],
-//!   [`Node::found_from`]; convert a backup from or to another format: [`backup`]
+//!   [`Node::bootstrap_from`]; convert a backup from or to another format: [`backup`]
 //! - Use another file system: [`Config::vfs`], [`Vfs`], [`VfsFile`]; the default is [`Disk`]
 //! - Close a member: [`Node::close`]
 //!
@@ -241,7 +241,7 @@
 //!   coordination     locks, elections, queues, schedules and shards
 //!   api              `Store`, and a builder for each request
 //!   cluster          what a member decides, without I/O:
-//!     lifecycle        founding, joining and healing
+//!     lifecycle        bootstrap, joining and healing
 //!     replication      writes, reads, snapshots and repair
 //!     members          changes of the members, and the autopilot
 //!     consensus        wraps the raft crate

@@ -406,7 +406,7 @@ impl Inbox {
     /// Reports that an address of [`Transport::send_to`] leads to this number of nodes.
     ///
     /// Without a report, the node assumes one. It needs the number to know when all nodes have
-    /// answered: see [`found_if_all_empty`](crate::Config::found_if_all_empty).
+    /// answered: see [`bootstrap_if_all_empty`](crate::Config::bootstrap_if_all_empty).
     ///
     /// ```no_run
     /// # fn example(inbox: quorate::Inbox) {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use criterion::{Criterion, Throughput};
 use quorate::internals::{
-    Bootstrap, Entry, EntryKind, HardState, Incarnation, LogRoom, OpenedStorage, StorageOptions,
-    open_storage,
+    Entry, EntryKind, HardState, Incarnation, InitialContents, LogRoom, OpenedStorage,
+    StorageOptions, open_storage,
 };
 use quorate::{ClusterId, Disk};
 
@@ -50,7 +50,7 @@ fn open(dir: &Path) -> OpenedStorage {
     let wal_dir = dir.join("wal");
     let options = StorageOptions { data_dir, wal_dir, segment_bytes: 16 << 20, max_snapshots: 2 };
     let metadata = log_start();
-    let bootstrap = Bootstrap {
+    let initial_contents = InitialContents {
         cluster: ClusterId::new(1),
         node: MEMBER,
         name: String::new(),
@@ -59,5 +59,5 @@ fn open(dir: &Path) -> OpenedStorage {
         metadata,
         initial_snapshot: None,
     };
-    open_storage(Arc::new(Disk::default()), options, bootstrap).unwrap()
+    open_storage(Arc::new(Disk::default()), options, initial_contents).unwrap()
 }

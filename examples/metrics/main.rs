@@ -61,7 +61,7 @@ fn run(address: Option<&str>) -> Result<(), BoxError> {
     let mut nodes = Vec::new();
     for name in NAMES {
         let config = Config::new(name, root.path().join(name)).seeds(NAMES);
-        nodes.push(Node::open(config.found_if_all_empty(true), network.endpoint()).wait()?);
+        nodes.push(Node::open(config.bootstrap_if_all_empty(true), network.endpoint()).wait()?);
     }
     let started = Instant::now();
     for (node, number) in nodes.iter().cycle().zip(0_u32..) {

@@ -192,7 +192,7 @@ impl Access {
         self
     }
 
-    /// Allows a client to make backups, to found a cluster and to change the members: see
+    /// Allows a client to make backups, to bootstrap a cluster and to change the members: see
     /// [`Admin`](crate::admin::Admin). A client that may write all keys can then also revoke the
     /// sessions of others.
     ///

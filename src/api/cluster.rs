@@ -1,4 +1,5 @@
-//! Calls that manage the cluster: founding it, transferring leadership, and waiting for readiness.
+//! Calls that manage the cluster: bootstrapping it, transferring leadership, and waiting for
+//! readiness.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,13 +16,13 @@ pub(crate) fn transfer_leader(store: &Store, to: NodeId) -> Call<()> {
     Call::new(store, async move |context| context.submit(Request::Transfer(to)).await)
 }
 
-/// Creates a call that founds a cluster, from a backup if there is one.
-pub(crate) fn found(store: &Store, backup: Result<Option<PathBuf>>) -> Call<()> {
+/// Creates a call that bootstraps a cluster, from a backup if there is one.
+pub(crate) fn bootstrap(store: &Store, backup: Result<Option<PathBuf>>) -> Call<()> {
     let call = Call::new(store, async move |context| {
-        context.store.start(Request::Found(backup?), Duration::MAX)?.await?;
+        context.store.start(Request::Bootstrap(backup?), Duration::MAX)?.await?;
         Ok(())
     });
-    call.waits_until("the cluster was founded")
+    call.waits_until("the cluster was bootstrapped")
 }
 
 /// Creates a call that waits until a member is ready.

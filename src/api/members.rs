@@ -31,7 +31,7 @@ use crate::state_machine::{Command, CommandResponse, InviteCommand, MemberChange
 /// # let temporary = tempfile::tempdir()?;
 /// # let dir = temporary.path();
 /// let network = LocalNetwork::new();
-/// let config = Config::new("a", dir.join("a")).found_if_all_empty(true).autopilot(false);
+/// let config = Config::new("a", dir.join("a")).bootstrap_if_all_empty(true).autopilot(false);
 /// let a = Node::open(config.promotion_delay(Duration::ZERO), network.endpoint()).wait()?;
 ///
 /// let id = a.members().invite("b", "addr-b").wait()?;

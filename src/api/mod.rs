@@ -70,7 +70,7 @@ pub use call::{Call, Notice};
 use chunks::ChunksQuery;
 pub use chunks::{ChunkIter, ChunkedRead, NextChunk, RangeChunks};
 pub(crate) use cleanup::{KeyAge, KeyDeletion, TrackedTxn};
-pub(crate) use cluster::{found, transfer_leader, wait_ready};
+pub(crate) use cluster::{bootstrap, transfer_leader, wait_ready};
 pub(crate) use direct_reads::{client_names, member_names};
 pub(crate) use fence::{Fence, FenceChanged, run_fenced};
 pub use kv::{Delete, ExpiringPut, Put};

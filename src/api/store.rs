@@ -32,7 +32,7 @@ use crate::requests::{Backend, ConnectionState, Request};
 ///
 /// # fn main() -> quorate::Result<()> {
 /// // A cluster with one member. The members of a larger cluster set `seeds`.
-/// let config = Config::new("a", "/var/lib/app").found_if_all_empty(true);
+/// let config = Config::new("a", "/var/lib/app").bootstrap_if_all_empty(true);
 /// let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
 ///
 /// let store = node.store();

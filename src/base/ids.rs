@@ -101,7 +101,8 @@ id! {
 id! {
     /// The id of a cluster. The id never changes.
     ///
-    /// The founder chooses it at random. A node that has not discovered its cluster yet reports 0.
+    /// The bootstrap node chooses it at random. A node that has not discovered its cluster yet
+    /// reports 0.
     ClusterId in hexadecimal
 }
 id! {

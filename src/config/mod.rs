@@ -162,7 +162,7 @@ impl Config {
         &self.seeds
     }
 
-    /// Returns the `voters` setting or its default. It applies if this node founds a cluster.
+    /// Returns the `voters` setting or its default. It applies if this node bootstraps a cluster.
     pub(crate) fn effective_voters(&self) -> usize {
         self.voters.unwrap_or(if self.seeds.is_empty() { 1 } else { DEFAULT_VOTERS })
     }

@@ -193,8 +193,8 @@ define_config! {
     /// and go. Without the [autopilot](Self::autopilot), this number only determines when a new
     /// cluster starts to accept writes.
     ///
-    /// The cluster keeps the value of its founder, and a replica with another value logs a warning.
-    /// To change the cluster's value, call
+    /// The cluster keeps the value of its bootstrap node, and a replica with another value logs a
+    /// warning. To change the cluster's value, call
     /// [`Members::set_voters`](crate::members::Members::set_voters). Default: 3 with
     /// [seeds](Self::seeds), and 1 without. Minimum: 1. Maximum: 32.
     voters(usize): Option<usize> = None, range (1, MAX_MEMBERS);
@@ -202,22 +202,22 @@ define_config! {
     /// Sets whether this replica may become a voter.
     ///
     /// Set `false` for each replica without a persistent volume. Such a replica serves all calls,
-    /// and its loss never affects the quorum. It cannot found a cluster. A voter that restarts with
-    /// `false` keeps its vote until a standby can take it. Default: `true`.
+    /// and its loss never affects the quorum. It cannot bootstrap a cluster. A voter that restarts
+    /// with `false` keeps its vote until a standby can take it. Default: `true`.
     may_vote(bool): bool = true;
 
     /// Sets whether the replicas create a new cluster by themselves when all of them are empty.
     ///
-    /// The replica with the lowest name calls [`found`](crate::Node::found) once two conditions
-    /// hold. Every address of its [seeds](Self::seeds) has answered that it is empty, and so have
-    /// at least [`voters`](Self::voters) replicas in total. Without seeds, a single voter founds
-    /// the cluster while it opens.
+    /// The replica with the lowest name calls [`bootstrap`](crate::Node::bootstrap) once two
+    /// conditions hold. Every address of its [seeds](Self::seeds) has answered that it is empty,
+    /// and so have at least [`voters`](Self::voters) replicas in total. Without seeds, a single
+    /// voter bootstraps the cluster while it opens.
     ///
     /// **This can begin an empty cluster although the data exists elsewhere**: if all disks are
     /// missing or not mounted, or if no seed leads to the replicas with data. The new cluster then
     /// acknowledges writes. Use it for tests, for a single member that never grows, and for data
     /// that you can lose. Default: `false`.
-    found_if_all_empty(bool): bool = false;
+    bootstrap_if_all_empty(bool): bool = false;
 
     /// Sets whether the cluster adds and removes members by itself.
     ///
@@ -226,8 +226,8 @@ define_config! {
     /// [voters](Self::voters), and [removes](Self::remove_after) silent members.
     ///
     /// With `false`, a replica with a new name joins only at an address that
-    /// [`Members::invite`](crate::members::Members::invite) has reserved. A founder reserves the
-    /// addresses of its seeds, so each seed must be the exact address of one replica. A replica
+    /// [`Members::invite`](crate::members::Members::invite) has reserved. A bootstrap node reserves
+    /// the addresses of its seeds, so each seed must be the exact address of one replica. A replica
     /// that has lost its data can return only at its recorded address. Silent members are not
     /// removed. Use the same value on all members. Default: `true`.
     autopilot(bool): bool = true;

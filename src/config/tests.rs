@@ -72,9 +72,9 @@ fn the_settings_of_the_autopilot_are_validated() {
 
 /// BST-21, MEM-40, MEM-43.
 #[test]
-fn by_default_a_node_has_the_autopilot_and_founds_no_cluster() {
+fn by_default_a_node_has_the_autopilot_and_bootstraps_no_cluster() {
     let config = Config::new("a", "data");
-    assert!(config.autopilot && !config.found_if_all_empty && config.seeds.is_empty());
+    assert!(config.autopilot && !config.bootstrap_if_all_empty && config.seeds.is_empty());
     assert_eq!(config.remove_after, Duration::from_secs(300));
 }
 
@@ -321,7 +321,7 @@ fn the_default_number_of_voters_depends_on_the_seeds() {
 fn validation_does_not_access_the_disk() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("data");
-    let config = Config::new("a", &dir).found_if_all_empty(true).snapshot_count(0);
+    let config = Config::new("a", &dir).bootstrap_if_all_empty(true).snapshot_count(0);
     assert!(config.validate().is_err());
     assert!(!dir.exists());
 }

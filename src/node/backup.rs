@@ -21,7 +21,7 @@ use crate::storage;
 /// A description of a backup file.
 ///
 /// [`Node::backup`](crate::Node::backup) creates a backup, and
-/// [`Node::found_from`](crate::Node::found_from) starts a new cluster from one.
+/// [`Node::bootstrap_from`](crate::Node::bootstrap_from) starts a new cluster from one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -59,7 +59,7 @@ impl Backup {
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let temporary = tempfile::tempdir()?;
     /// # let dir = temporary.path();
-    /// # let config = Config::new("a", dir.join("a")).found_if_all_empty(true);
+    /// # let config = Config::new("a", dir.join("a")).bootstrap_if_all_empty(true);
     /// # let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
     /// let made = node.backup(dir.join("monday")).wait()?;
     /// assert_eq!(Backup::read(dir.join("monday")).wait()?, made);
@@ -158,7 +158,7 @@ impl Backup {
 
     /// Verifies the backup file `temp`, and then renames it to `path`.
     ///
-    /// The checks are the same as when a node founds a cluster from the file.
+    /// The checks are the same as when a node bootstraps a cluster from the file.
     fn publish(vfs: &dyn Vfs, temp: &Path, path: &Path) -> Result<Self> {
         let backup = Self::verify(vfs, temp).map_err(|error| match error.kind() {
             ErrorKind::Corrupt => Error::invalid(format!("invalid content of a backup: {error}")),

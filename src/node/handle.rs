@@ -6,7 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::{Call, Members, Store, attributes_changed, found, transfer_leader, wait_ready};
+use crate::api::{
+    Call, Members, Store, attributes_changed, bootstrap, transfer_leader, wait_ready,
+};
 use crate::base::alarm::{Alarm, AlarmSource};
 use crate::base::application_code::panic_text;
 use crate::base::ids::NodeId;
@@ -47,7 +49,7 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 /// use std::time::Duration;
 ///
 /// # fn main() -> quorate::Result<()> {
-/// let config = Config::new("a", "/var/lib/app/a").found_if_all_empty(true);
+/// let config = Config::new("a", "/var/lib/app/a").bootstrap_if_all_empty(true);
 /// let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
 ///
 /// node.store().put("greeting", "hello").wait()?;
@@ -114,11 +116,11 @@ impl Node {
         Ok(node)
     }
 
-    /// Founds a cluster with this node as its first member. Call it once, on one replica.
+    /// Bootstraps a cluster with this node as its first member. Call it once, on one replica.
     ///
     /// The other replicas find the cluster through their [seeds](Config::seeds). It accepts
     /// requests as soon as a majority of [`voters`](Config::voters) have joined: see
-    /// [`wait_ready`](Self::wait_ready). If several replicas found at the same time, and there
+    /// [`wait_ready`](Self::wait_ready). If several replicas bootstrap at the same time, and there
     /// are no more replicas than `voters`, at most one of their clusters opens. With three voters,
     /// all replicas then join it. If a member of a leaderless cluster answers after the call, the
     /// new cluster waits up to ten election timeouts for that one to elect a Raft leader.
@@ -133,9 +135,9 @@ impl Node {
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let dir = tempfile::tempdir()?;
     /// let node = Node::open(Config::new("a", dir.path()), LocalNetwork::new().endpoint()).wait()?;
-    /// node.found().wait()?;
+    /// node.bootstrap().wait()?;
     /// node.store().put("color", "green").wait()?;
-    /// assert_eq!(node.found().wait().unwrap_err().kind(), quorate::ErrorKind::ClusterExists);
+    /// assert_eq!(node.bootstrap().wait().unwrap_err().kind(), quorate::ErrorKind::ClusterExists);
     /// # Ok(())
     /// # }
     /// ```
@@ -146,11 +148,11 @@ impl Node {
     ///   that it hears from. Nothing has changed.
     /// - [`Config`](ErrorKind::Config) if this node is set [never to vote](Config::may_vote).
     /// - [`Halted`](ErrorKind::Halted) if the directory cannot be written.
-    pub fn found(&self) -> Call<()> {
-        found(&self.store(), Ok(None))
+    pub fn bootstrap(&self) -> Call<()> {
+        bootstrap(&self.store(), Ok(None))
     }
 
-    /// Like [`found`](Self::found), but the cluster starts with the data of a backup.
+    /// Like [`bootstrap`](Self::bootstrap), but the cluster starts with the data of a backup.
     ///
     /// Only this replica needs the file. [`backup`](Self::backup) describes the data of the new
     /// cluster, and has an example. Jobs and due times of schedules since the backup can run again,
@@ -158,15 +160,15 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// The errors of [`found`](Self::found) and of [`Backup::read`]. After the latter, nothing has
-    /// changed.
-    pub fn found_from(&self, backup: impl AsRef<Path>) -> Call<()> {
-        found(&self.store(), absolute(backup.as_ref()).map(Some))
+    /// The errors of [`bootstrap`](Self::bootstrap) and of [`Backup::read`]. After the latter,
+    /// nothing has changed.
+    pub fn bootstrap_from(&self, backup: impl AsRef<Path>) -> Call<()> {
+        bootstrap(&self.store(), absolute(backup.as_ref()).map(Some))
     }
 
     /// Returns the id of this member.
     ///
-    /// A node with an empty directory has a random id, and keeps it when it founds or joins a
+    /// A node with an empty directory has a random id, and keeps it when it bootstraps or joins a
     /// cluster. The id changes if the node uses an [invitation](Members::invite), and when it
     /// heals.
     pub fn id(&self) -> NodeId {
@@ -303,9 +305,9 @@ impl Node {
 
     /// Saves the whole current state of this member to a file, from which a new cluster can start.
     ///
-    /// To start the new cluster, use [`found_from`](Self::found_from). The backup contains the log
-    /// up to [`applied`](crate::RaftStatus::applied). This includes every write that this member
-    /// has acknowledged. Writes through other members may be missing if this member has not
+    /// To start the new cluster, use [`bootstrap_from`](Self::bootstrap_from). The backup contains
+    /// the log up to [`applied`](crate::RaftStatus::applied). This includes every write that this
+    /// member has acknowledged. Writes through other members may be missing if this member has not
     /// received them yet, so do not back up a member that is disconnected from the others. Writes
     /// continue meanwhile.
     ///
@@ -327,13 +329,13 @@ impl Node {
     /// # let temporary = tempfile::tempdir()?;
     /// # let dir = temporary.path();
     /// # let open = |config| Node::open(config, LocalNetwork::new().endpoint()).wait();
-    /// let config = Config::new("a", dir.join("a")).found_if_all_empty(true);
+    /// let config = Config::new("a", dir.join("a")).bootstrap_if_all_empty(true);
     /// let node = open(config)?;
     /// node.store().put("color", "green").wait()?;
     /// node.backup(dir.join("monday")).wait()?;
     ///
     /// let node = open(Config::new("a", dir.join("new")))?;
-    /// node.found_from(dir.join("monday")).wait()?;
+    /// node.bootstrap_from(dir.join("monday")).wait()?;
     /// assert_eq!(node.store().get("color").wait()?.kv.unwrap().value(), b"green");
     /// # Ok(())
     /// # }

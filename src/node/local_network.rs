@@ -58,7 +58,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 /// let mut nodes = Vec::new();
 /// for name in names {
 ///     let config = Config::new(name, format!("/tmp/demo/{name}")).seeds(names);
-///     nodes.push(Node::open(config.found_if_all_empty(true), network.endpoint()).wait()?);
+///     nodes.push(Node::open(config.bootstrap_if_all_empty(true), network.endpoint()).wait()?);
 /// }
 /// network.isolate(nodes[0].id());
 /// # Ok(())

@@ -226,7 +226,7 @@ impl<'a> MetricsPublisher<'a> {
         }
     }
 
-    /// Switches the labels to the current cluster, if the node has founded or joined one.
+    /// Switches the labels to the current cluster, if the node has bootstrapped or joined one.
     ///
     /// This also resets the liveness, leader and alarm gauges that carry the old labels to 0.
     /// Otherwise those gauges would show a running node forever.

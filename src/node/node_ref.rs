@@ -94,8 +94,8 @@ impl NodeRef {
     pub(crate) fn start_upload(&self, bytes: u64) -> Result<BackupUpload<'_>> {
         self.0.check_open()?;
         let Some(lock) = self.0.backup_lock.try_lock() else {
-            let text = "another call founds a cluster or writes a backup on this node: check the \
-                        status before a retry";
+            let text = "another call bootstraps a cluster or writes a backup on this node: check \
+                        the status before a retry";
             return Err(Error::new(ErrorKind::Overloaded, text));
         };
 

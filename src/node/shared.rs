@@ -76,8 +76,8 @@ enum LogWriter {
 
 /// The shared state of a node.
 pub(super) struct NodeShared {
-    /// The ids of the cluster and the member. They change when the node founds or joins a cluster,
-    /// and when it heals.
+    /// The ids of the cluster and the member. They change when the node bootstraps or joins a
+    /// cluster, and when it heals.
     pub(super) ids: Arc<SharedIds>,
     pub(super) max_message_bytes: usize,
     pub(super) cluster_token: String,

@@ -65,8 +65,8 @@ pub enum Request {
     AttributesChanged(u64),
     /// Transfers leadership to another member.
     Transfer(NodeId),
-    /// Founds a cluster, which is empty or has the data of a backup.
-    Found(Option<PathBuf>),
+    /// Bootstraps a cluster, which is empty or has the data of a backup.
+    Bootstrap(Option<PathBuf>),
     /// Tells the other members that this process is finishing its work. The response is immediate.
     BeginStop,
     /// Removes the member of a closing node from its cluster.

@@ -39,7 +39,7 @@ const MAX_VERSION_BYTES: usize = 64 << 20;
 pub struct BackupHead {
     /// The index of the last log entry that the backup contains, at most 2^61.
     ///
-    /// A cluster founded from the backup continues its log far above this index. It therefore
+    /// A cluster bootstrapped from the backup continues its log far above this index. It therefore
     /// generates different lease ids than the old cluster.
     pub applied: Index,
     /// The revision of the store, from 1 to 2^61.

@@ -105,7 +105,7 @@ pub struct StorageOptions {
 }
 
 /// The initial contents of a new data directory.
-pub struct Bootstrap<'a> {
+pub struct InitialContents<'a> {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub name: String,
@@ -250,13 +250,13 @@ struct RecoveredState {
 pub fn open_with_entries(
     vfs: Arc<dyn Vfs>,
     options: StorageOptions,
-    bootstrap: Bootstrap<'_>,
+    initial_contents: InitialContents<'_>,
 ) -> Result<OpenedStorage> {
     let mut collector = receiver::EntryCollector::default();
     let dirs = LockedDirs::lock(vfs, options)?;
-    let mut opened = match dirs.open(&bootstrap.name, &mut collector, read_in_turn)? {
+    let mut opened = match dirs.open(&initial_contents.name, &mut collector, read_in_turn)? {
         Some(opened) => opened,
-        None => dirs.create(bootstrap, &mut collector)?,
+        None => dirs.create(initial_contents, &mut collector)?,
     };
     collector.0.append(&mut opened.entries);
     opened.entries = collector.0;
@@ -367,7 +367,7 @@ impl LockedDirs {
     /// Creates the files of a new member. Fails if the directories contain data.
     pub fn create(
         &self,
-        bootstrap: Bootstrap<'_>,
+        initial_contents: InitialContents<'_>,
         receiver: &mut dyn StateReceiver,
     ) -> Result<OpenedStorage> {
         let vfs = &*self.vfs;
@@ -379,8 +379,15 @@ impl LockedDirs {
         vfs.create_dir(&self.snapshot_dir).map_err(io_context("create", &self.snapshot_dir))?;
         self.remove_leftovers(is_data_file)?;
 
-        let Bootstrap { cluster, node, name, incarnation, metadata, hard_state, initial_snapshot } =
-            bootstrap;
+        let InitialContents {
+            cluster,
+            node,
+            name,
+            incarnation,
+            metadata,
+            hard_state,
+            initial_snapshot,
+        } = initial_contents;
         let mut identity = Identity { cluster, node, incarnation, boot: 0 };
         let write = |owner| self.write_identity(owner, &name);
         write(identity)?;

@@ -30,8 +30,8 @@ pub(super) fn genesis_metadata() -> SnapshotMetadata {
     SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf }
 }
 
-pub(super) fn test_bootstrap() -> Bootstrap<'static> {
-    Bootstrap {
+pub(super) fn test_initial_contents() -> InitialContents<'static> {
+    InitialContents {
         cluster: ClusterId::new(0xc1),
         node: NodeId::new(7),
         name: "a".to_owned(),
@@ -75,7 +75,7 @@ pub(super) fn sections(index: u64) -> impl Iterator<Item = Result<Section>> {
 }
 
 pub(super) fn open_in(memory: &MemoryDisk) -> Result<OpenedStorage> {
-    open(Arc::new(memory.clone()), options(Path::new("data")), test_bootstrap())
+    open(Arc::new(memory.clone()), options(Path::new("data")), test_initial_contents())
 }
 
 fn real_disk(dir: &Path) -> (Arc<dyn Vfs>, StorageOptions) {
@@ -87,7 +87,7 @@ fn a_log_and_its_snapshots_come_back_from_a_real_disk() {
     let dir = tempfile::tempdir().unwrap();
     let (vfs, options) = real_disk(dir.path());
     assert!(!has_data(&*vfs, &options).unwrap());
-    let mut opened = open(Arc::clone(&vfs), options.clone(), test_bootstrap()).unwrap();
+    let mut opened = open(Arc::clone(&vfs), options.clone(), test_initial_contents()).unwrap();
     assert_eq!((opened.identity.boot, &opened.metadata), (1, &genesis_metadata()));
     let entries: Vec<Entry> = (2..200).map(|index| entry(index, 1, 300)).collect();
     for batch in entries.chunks(7) {
@@ -99,7 +99,7 @@ fn a_log_and_its_snapshots_come_back_from_a_real_disk() {
     opened.wal.release(Index::new(40)).unwrap();
     drop(opened);
     assert!(has_data(&*vfs, &options).unwrap());
-    let opened = open(Arc::clone(&vfs), options, test_bootstrap()).unwrap();
+    let opened = open(Arc::clone(&vfs), options, test_initial_contents()).unwrap();
     assert_eq!(opened.identity.boot, 2);
     assert_eq!(opened.metadata, test_metadata(40, 1));
     assert_eq!(opened.entries, entries[39..]);
@@ -116,19 +116,19 @@ fn a_log_and_its_snapshots_come_back_from_a_real_disk() {
 fn a_second_node_cannot_open_the_same_directories() {
     let dir = tempfile::tempdir().unwrap();
     let (vfs, options) = real_disk(dir.path());
-    let first = open(Arc::clone(&vfs), options.clone(), test_bootstrap()).unwrap();
+    let first = open(Arc::clone(&vfs), options.clone(), test_initial_contents()).unwrap();
     assert_eq!(
-        open(Arc::clone(&vfs), options.clone(), test_bootstrap()).err().unwrap().kind(),
+        open(Arc::clone(&vfs), options.clone(), test_initial_contents()).err().unwrap().kind(),
         ErrorKind::Locked
     );
     // A node with another data directory cannot open a log directory that is in use.
     let other = StorageOptions { data_dir: dir.path().join("other"), ..options.clone() };
     assert_eq!(
-        open(Arc::clone(&vfs), other, test_bootstrap()).err().unwrap().kind(),
+        open(Arc::clone(&vfs), other, test_initial_contents()).err().unwrap().kind(),
         ErrorKind::Locked
     );
     drop(first);
-    assert!(open(vfs, options, test_bootstrap()).is_ok());
+    assert!(open(vfs, options, test_initial_contents()).is_ok());
 }
 
 #[test]
@@ -136,11 +136,11 @@ fn the_log_may_live_in_a_directory_of_its_own() {
     let dir = tempfile::tempdir().unwrap();
     let (vfs, options) = real_disk(dir.path());
     let options = StorageOptions { wal_dir: dir.path().join("fast/log"), ..options };
-    let mut opened = open(Arc::clone(&vfs), options.clone(), test_bootstrap()).unwrap();
+    let mut opened = open(Arc::clone(&vfs), options.clone(), test_initial_contents()).unwrap();
     opened.wal.append(&[entry(2, 1, 9)], None).unwrap();
     opened.wal.sync().unwrap();
     drop(opened);
-    assert_eq!(open(vfs, options, test_bootstrap()).unwrap().entries, [entry(2, 1, 9)]);
+    assert_eq!(open(vfs, options, test_initial_contents()).unwrap().entries, [entry(2, 1, 9)]);
 }
 
 #[cfg(unix)]
@@ -149,7 +149,7 @@ fn files_are_for_the_owner_only() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
     let (vfs, options) = real_disk(dir.path());
-    let opened = open(vfs, options.clone(), test_bootstrap()).unwrap();
+    let opened = open(vfs, options.clone(), test_initial_contents()).unwrap();
     opened.snapshots.write(&test_header(1, 1), sections(1)).unwrap();
     let mut left = vec![options.data_dir];
     while let Some(path) = left.pop() {
@@ -167,7 +167,10 @@ fn a_file_in_place_of_the_directory_is_a_config_error() {
     let dir = tempfile::tempdir().unwrap();
     let (vfs, options) = real_disk(dir.path());
     std::fs::write(dir.path().join("data"), b"a file where a directory should be").unwrap();
-    assert_eq!(open(vfs, options, test_bootstrap()).err().unwrap().kind(), ErrorKind::Config);
+    assert_eq!(
+        open(vfs, options, test_initial_contents()).err().unwrap().kind(),
+        ErrorKind::Config
+    );
 }
 
 #[cfg(unix)]
@@ -176,13 +179,13 @@ fn a_missing_permission_is_an_io_error() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
     let (vfs, options) = real_disk(dir.path());
-    drop(open(Arc::clone(&vfs), options.clone(), test_bootstrap()).unwrap());
+    drop(open(Arc::clone(&vfs), options.clone(), test_initial_contents()).unwrap());
     let forbidden = std::fs::Permissions::from_mode(0o500);
     std::fs::set_permissions(&options.data_dir, forbidden).unwrap();
     if std::fs::write(options.data_dir.join("probe"), b"").is_ok() {
         return; // Permissions do not restrict root.
     }
-    let error = open(vfs, options.clone(), test_bootstrap()).err().unwrap();
+    let error = open(vfs, options.clone(), test_initial_contents()).err().unwrap();
     assert_eq!(error.kind(), ErrorKind::Io, "{error}");
     assert_eq!(error.io_error().unwrap().kind(), std::io::ErrorKind::PermissionDenied);
     std::fs::set_permissions(&options.data_dir, std::fs::Permissions::from_mode(0o700)).unwrap();
@@ -224,8 +227,9 @@ fn another_incarnation_of_a_member_is_foreign() {
     let memory = MemoryDisk::new();
     let other = MemoryDisk::new();
     drop(open_in(&memory).unwrap());
-    let bootstrap = Bootstrap { incarnation: Incarnation::new(9), ..test_bootstrap() };
-    drop(open(Arc::new(other.clone()), options(Path::new("data")), bootstrap).unwrap());
+    let initial_contents =
+        InitialContents { incarnation: Incarnation::new(9), ..test_initial_contents() };
+    drop(open(Arc::new(other.clone()), options(Path::new("data")), initial_contents).unwrap());
     let path = Path::new("data/identity");
     let identity = other.look(path, <[u8]>::to_vec).unwrap();
     memory.edit(path, |bytes| *bytes = identity).unwrap();

@@ -82,8 +82,9 @@ pub use crate::state_machine::{
 };
 pub use crate::state_machine::{EntryRole, TurnQuery};
 pub use crate::storage::{
-    Bootstrap, DirLock, InitialSnapshot, LogRoom, OpenedStorage, SnapshotFileId, SnapshotHeader,
-    SnapshotInfo, StorageOptions, WalStats, has_data, open_with_entries as open_storage,
+    DirLock, InitialContents, InitialSnapshot, LogRoom, OpenedStorage, SnapshotFileId,
+    SnapshotHeader, SnapshotInfo, StorageOptions, WalStats, has_data,
+    open_with_entries as open_storage,
 };
 pub use crate::testing::effort::repetitions;
 pub use crate::testing::{rng, simulated_disk as disk};
@@ -187,8 +188,8 @@ pub fn transfer_leader(backend: &Arc<dyn Backend>, to: NodeId) -> Call<()> {
     crate::api::transfer_leader(&Store::new(Arc::clone(backend)), to)
 }
 
-pub fn found(backend: &Arc<dyn Backend>, backup: Option<PathBuf>) -> Call<()> {
-    crate::api::found(&Store::new(Arc::clone(backend)), Ok(backup))
+pub fn bootstrap(backend: &Arc<dyn Backend>, backup: Option<PathBuf>) -> Call<()> {
+    crate::api::bootstrap(&Store::new(Arc::clone(backend)), Ok(backup))
 }
 
 /// Puts a key on one member only, as a bug would.
@@ -280,7 +281,7 @@ pub struct Settings {
     pub seeds: Vec<String>,
     pub voters: usize,
     pub autopilot: bool,
-    pub found_if_all_empty: bool,
+    pub bootstrap_if_all_empty: bool,
     pub formats: crate::FormatRange,
     pub max_format: Option<u8>,
     pub tick: Duration,
@@ -303,7 +304,7 @@ impl Settings {
             seeds: config.seeds.clone(),
             voters: config.effective_voters(),
             autopilot: config.autopilot,
-            found_if_all_empty: config.found_if_all_empty,
+            bootstrap_if_all_empty: config.bootstrap_if_all_empty,
             formats: config.formats,
             max_format: config.max_format,
             tick: config.tick(),

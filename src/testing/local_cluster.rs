@@ -62,7 +62,7 @@ pub struct LocalCluster(Arc<LocalClusterShared>);
 /// The state that a cluster shares with its pending calls.
 struct LocalClusterShared {
     /// The number of initial members, which together create the cluster.
-    founders: usize,
+    initial_members: usize,
     configure: Mutex<Box<dyn Fn(usize, Config) -> Config + Send>>,
     /// The members. They have their own `Arc`, so that a connector can use them without keeping the
     /// whole cluster running.
@@ -125,7 +125,7 @@ impl LocalCluster {
 
     /// Creates a cluster in which no member runs yet.
     ///
-    /// The members found the cluster when all of them have [started](Self::start). `configure`
+    /// The members bootstrap the cluster when all of them have [started](Self::start). `configure`
     /// receives the number and the default settings of a member, and returns its settings. It must
     /// not call the cluster.
     ///
@@ -428,20 +428,21 @@ impl fmt::Debug for LocalCluster {
 
 impl LocalClusterShared {
     fn new(
-        founders: usize,
+        initial_members: usize,
         configure: Box<dyn Fn(usize, Config) -> Config + Send>,
     ) -> Result<Self> {
-        if !(1..=MAX_MEMBERS).contains(&founders) {
-            let text = format!("a cluster cannot have {founders} members (1 to {MAX_MEMBERS})");
+        if !(1..=MAX_MEMBERS).contains(&initial_members) {
+            let text =
+                format!("a cluster cannot have {initial_members} members (1 to {MAX_MEMBERS})");
             return Err(Error::config(text));
         }
         let dir = tempfile::tempdir()
             .map_err(|error| Error::io("cannot create a temporary directory", error))?;
         Ok(Self {
-            founders,
+            initial_members,
             configure: Mutex::new(configure),
             members: Arc::default(),
-            next_added: AtomicUsize::new(founders),
+            next_added: AtomicUsize::new(initial_members),
             clients: AtomicUsize::new(0),
             network: LocalNetwork::new(),
             dir,
@@ -542,14 +543,16 @@ impl LocalClusterShared {
     }
 
     fn config(&self, member: usize) -> Config {
-        // Use all started members as seeds, not just the founders. Otherwise, after the cluster has
-        // grown, a wiped founder could fail to find the cluster and create a second one.
+        // Use all started members as seeds, not just the initial members. Otherwise, after the
+        // cluster has grown, a wiped bootstrap node could fail to find the cluster and create a
+        // second one.
         let started: Vec<usize> = self.members.lock().keys().copied().collect();
-        let seeds: VecSet<usize> = (0..self.founders).chain(started).chain([member]).collect();
+        let seeds: VecSet<usize> =
+            (0..self.initial_members).chain(started).chain([member]).collect();
         let config = Config::new(member_name(member), self.dir(member))
             .seeds(seeds.into_iter().map(member_name))
-            .voters(self.founders)
-            .found_if_all_empty(true)
+            .voters(self.initial_members)
+            .bootstrap_if_all_empty(true)
             .promotion_delay(Duration::ZERO)
             .heartbeat_interval(ELECTION_TIMEOUT / 10)
             .election_timeout(ELECTION_TIMEOUT);

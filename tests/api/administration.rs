@@ -19,9 +19,9 @@ fn empty_node() -> (tempfile::TempDir, Node) {
     (dir, Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap())
 }
 
-fn founded_node() -> (tempfile::TempDir, Node) {
+fn bootstrapped_node() -> (tempfile::TempDir, Node) {
     let (dir, node) = empty_node();
-    node.found().wait().unwrap();
+    node.bootstrap().wait().unwrap();
     node.wait_ready(TIMEOUT).wait().unwrap();
     (dir, node)
 }
@@ -56,15 +56,15 @@ impl Read for UnreadBackup {
 /// `Admin` checks nothing itself, so these are the frames that any client could make.
 #[test]
 fn each_administrative_request_needs_the_right() {
-    for (_dir, node) in [empty_node(), founded_node()] {
+    for (_dir, node) in [empty_node(), bootstrapped_node()] {
         let admin = admin(&node, Access::all());
         let mut backup = Vec::new();
         let before = admin.summary().unwrap();
         let results = [
             admin.backup(&mut backup),
             admin.salvage(&mut backup).map(drop),
-            admin.found(),
-            admin.found_from(UnreadBackup, 9),
+            admin.bootstrap(),
+            admin.bootstrap_from(UnreadBackup, 9),
             admin.remove_member(node.id()),
             admin.set_voters(3),
             admin.transfer_leader(node.id()),
@@ -81,7 +81,7 @@ fn each_administrative_request_needs_the_right() {
 
 #[test]
 fn only_an_administrator_revokes_the_sessions_of_others() -> Result<()> {
-    let (_dir, node) = founded_node();
+    let (_dir, node) = bootstrapped_node();
     let client = |name, access| connect(connector(&node, name, access)).wait();
     let worker = client("worker", Access::all())?;
     let other = client("other", Access::all())?;
@@ -99,8 +99,8 @@ fn only_an_administrator_revokes_the_sessions_of_others() -> Result<()> {
 }
 
 #[test]
-fn a_broken_upload_changes_nothing_and_an_intact_one_founds_a_cluster() -> Result<()> {
-    let (_old_dir, old) = founded_node();
+fn a_broken_upload_changes_nothing_and_an_intact_one_bootstraps_a_cluster() -> Result<()> {
+    let (_old_dir, old) = bootstrapped_node();
     let (dir, new) = empty_node();
     for key in 0..4 {
         old.store().put([key].to_vec(), vec![key; 900_000]).wait()?;
@@ -113,18 +113,21 @@ fn a_broken_upload_changes_nothing_and_an_intact_one_founds_a_cluster() -> Resul
     let mut damaged = backup.clone();
     damaged[2_000_000] ^= 1;
     assert_eq!(
-        old_admin.found_from(UnreadBackup, bytes).unwrap_err().kind(),
+        old_admin.bootstrap_from(UnreadBackup, bytes).unwrap_err().kind(),
         ErrorKind::ClusterExists
     );
     assert_eq!(
-        new_admin.found_from(UnreadBackup, u64::MAX).unwrap_err().kind(),
+        new_admin.bootstrap_from(UnreadBackup, u64::MAX).unwrap_err().kind(),
         ErrorKind::NoSpace
     );
-    assert!(new_admin.found_from(&damaged[..], bytes).unwrap_err().is_corrupt());
-    assert_eq!(new_admin.found_from(&backup[..100_000], bytes).unwrap_err().kind(), ErrorKind::Io);
+    assert!(new_admin.bootstrap_from(&damaged[..], bytes).unwrap_err().is_corrupt());
+    assert_eq!(
+        new_admin.bootstrap_from(&backup[..100_000], bytes).unwrap_err().kind(),
+        ErrorKind::Io
+    );
     assert_eq!(new_admin.summary()?.state, MemberState::Searching);
     // The node notices the end of the last link a moment later.
-    let attempt = || new_admin.found_from(&backup[..], bytes);
+    let attempt = || new_admin.bootstrap_from(&backup[..], bytes);
     std::iter::repeat_with(attempt)
         .find(|result| !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Overloaded))
         .unwrap()?;
@@ -135,7 +138,7 @@ fn a_broken_upload_changes_nothing_and_an_intact_one_founds_a_cluster() -> Resul
 
 #[test]
 fn a_client_sees_only_the_keys_that_it_may_read() -> Result<()> {
-    let (_dir, node) = founded_node();
+    let (_dir, node) = bootstrapped_node();
     let store = node.store();
     let session = node.store().session(TIMEOUT * 9).wait()?;
     let mut guards = Vec::new();
@@ -166,7 +169,7 @@ fn a_client_sees_only_the_keys_that_it_may_read() -> Result<()> {
 
 #[test]
 fn the_overview_and_the_lists_name_members_and_clients() -> Result<()> {
-    let (_dir, node) = founded_node();
+    let (_dir, node) = bootstrapped_node();
     let store = node.store();
     let client = connect(connector(&node, "worker", Access::all())).wait()?;
     let sessions = [client.session(TIMEOUT * 9).wait()?, store.session(TIMEOUT * 9).wait()?];
@@ -208,7 +211,7 @@ fn the_overview_and_the_lists_name_members_and_clients() -> Result<()> {
 
 #[test]
 fn the_overview_of_many_keys_skips_most_and_says_so() -> Result<()> {
-    let (_dir, node) = founded_node();
+    let (_dir, node) = bootstrapped_node();
     let store = node.store();
     let fill = |prefix: &str| {
         let puts = |first| (first..first + 100).map(|key| Op::put(format!("{prefix}{key:06}"), ""));
@@ -241,7 +244,7 @@ fn the_overview_of_many_keys_skips_most_and_says_so() -> Result<()> {
 
 #[test]
 fn neither_backlogs_nor_the_values_of_candidates_hide_the_rest_of_the_overview() -> Result<()> {
-    let (_dir, node) = founded_node();
+    let (_dir, node) = bootstrapped_node();
     let store = node.store();
     let session = node.store().session(TIMEOUT * 9).wait()?;
     let campaign = |at| store.election(format!("{at}")).campaign(&session, vec![0; 900_000]).wait();
@@ -268,7 +271,7 @@ fn nest(reader: &Admin, depth: usize, innermost: &dyn Fn()) {
 
 #[test]
 fn clients_without_the_right_leave_calls_for_each_other_and_for_administrators() -> Result<()> {
-    let (_dir, node) = founded_node();
+    let (_dir, node) = bootstrapped_node();
     // More than the windows of a link hold, so that each call waits for its reader.
     for _ in 0..24 {
         node.store().put("k", vec![0; 900_000]).wait()?;
@@ -293,7 +296,7 @@ fn clients_without_the_right_leave_calls_for_each_other_and_for_administrators()
 
 #[test]
 fn a_holder_has_its_address_and_the_time_since_its_turn_came() -> Result<()> {
-    let (_dir, node) = founded_node();
+    let (_dir, node) = bootstrapped_node();
     let [first, second] = ["host:1", "host:2"].map(|address| {
         let server = node.client_server();
         let accept = move || server.accept_from("worker", address, Access::all());

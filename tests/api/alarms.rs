@@ -49,9 +49,9 @@ fn each_kind_has_a_rule_a_row_in_the_guide_and_one_name() {
 
 #[test]
 fn missing_members_are_alarms_until_they_start() -> Result<()> {
-    let cluster = prepare(3, |_, config| config.found_if_all_empty(false));
+    let cluster = prepare(3, |_, config| config.bootstrap_if_all_empty(false));
     cluster.start(0).wait()?;
-    cluster.at(0).found().wait()?;
+    cluster.at(0).bootstrap().wait()?;
     for (member, kind) in [(1, AlarmKind::NotReady), (2, AlarmKind::TooFewMembers)] {
         wait_for_alarm(&cluster, 0, kind);
         cluster.start(member).wait()?;

@@ -3,13 +3,14 @@
 use quorate::members::{MemberList, MemberRole};
 use quorate::{Config, ErrorKind, LocalCluster};
 
+use super::bootstrap::assert_unavailable;
 use super::cluster::{
     ClusterChecks, ELECTION_TIMEOUT, TIMEOUT, assert_says, quick, succeed, value, wait_for_list,
 };
 use super::directories::assert_no_data;
-use super::founding::assert_unavailable;
 use super::replicas::{
-    address, found, found_with, name, summary, wait_for_obstacle, wait_for_warning, warnings,
+    address, bootstrap, bootstrap_with, name, summary, wait_for_obstacle, wait_for_warning,
+    warnings,
 };
 
 /// Lets the leader remove a member soon after it has noticed the silence.
@@ -30,7 +31,7 @@ fn assert_stays(cluster: &LocalCluster, member: usize) {
 /// MEM-38
 #[test]
 fn a_second_replica_with_a_name_waits_until_the_first_is_silent() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     let [_, _, member] = cluster.roles();
     let twin = 3;
     let id = cluster.id(member);
@@ -59,7 +60,7 @@ fn a_second_replica_with_a_name_waits_until_the_first_is_silent() {
 /// MEM-39
 #[test]
 fn all_members_move_at_once_and_two_swap_their_addresses() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     let ids = [0, 1, 2].map(|member| cluster.id(member));
     for addresses in [["x:1", "y:1", "z:1"], ["y:1", "x:1", "z:1"]] {
         for member in 0..3 {
@@ -84,7 +85,7 @@ fn all_members_move_at_once_and_two_swap_their_addresses() {
 /// MEM-40
 #[test]
 fn a_silent_member_is_removed_only_above_the_minimum() {
-    let cluster = found_with(3, remove_soon);
+    let cluster = bootstrap_with(3, remove_soon);
     let [leader, _, dead] = cluster.roles();
     let id = cluster.id(dead);
     cluster.crash(dead).wait().unwrap();
@@ -99,7 +100,7 @@ fn a_silent_member_is_removed_only_above_the_minimum() {
 /// MEM-42
 #[test]
 fn the_cluster_keeps_its_number_of_voters_until_a_call_changes_it() {
-    let cluster = found_with(3, remove_soon);
+    let cluster = bootstrap_with(3, remove_soon);
     let [leader, other, member] = cluster.roles();
     cluster.crash(member).wait().unwrap();
     cluster.start_with(member, cluster.config(member).voters(5)).wait().unwrap();
@@ -129,7 +130,7 @@ fn the_cluster_keeps_its_number_of_voters_until_a_call_changes_it() {
 /// MEM-43
 #[test]
 fn without_the_autopilot_only_calls_add_and_remove_members() {
-    let cluster = found_with(3, |config| remove_soon(config).autopilot(false));
+    let cluster = bootstrap_with(3, |config| remove_soon(config).autopilot(false));
     let before = summary(&cluster.list());
     cluster.start(3).wait().unwrap();
     assert_unavailable(&cluster, 3, "the autopilot is off: add this node as a member first");
@@ -171,7 +172,7 @@ fn a_local_member_restarts_although_it_has_kept_its_vote() {
 
 /// Returns a cluster with the voters 0 and 1 and a standby, in which member 1 has just crashed.
 fn with_standby_but_no_quorum() -> LocalCluster {
-    let cluster = found(2);
+    let cluster = bootstrap(2);
     let standby = cluster.add().wait().unwrap();
     wait_for_list(&cluster.at(0), |list| {
         list.named(&name(standby)).is_some_and(|member| member.has_final_role)

@@ -12,7 +12,7 @@ use quorate::{
 const TTL: Duration = Duration::from_secs(600);
 
 fn open(dir: &Path, name: &str) -> Node {
-    let config = Config::new("a", dir.join(name)).found_if_all_empty(name == "old");
+    let config = Config::new("a", dir.join(name)).bootstrap_if_all_empty(name == "old");
     Node::open(config.retain_all(true), LocalNetwork::new().endpoint()).wait().unwrap()
 }
 
@@ -59,7 +59,7 @@ fn a_node_its_backup_and_a_written_copy_have_the_same_content() {
     assert_eq!((copy.head(), versions(&copy)), (&head, all));
 
     let new = open(dir, "new");
-    new.found_from(dir.join("copy")).wait().unwrap();
+    new.bootstrap_from(dir.join("copy")).wait().unwrap();
     assert_eq!(new.store().get("a").wait().unwrap().kv, store.get("a").wait().unwrap().kv);
     assert_eq!(new.store().attributes().get("name").wait().unwrap().unwrap(), "value");
     assert!(new.backup_reader().wait().unwrap().head().leases[&lease].remaining <= TTL / 2);
@@ -148,7 +148,7 @@ fn a_cluster_starts_from_the_highest_counters() {
     put.version = 1 << 61;
     Backup::write(dir.path().join("backup"), &head, [Ok(put)]).unwrap();
     let node = open(dir.path(), "new");
-    node.found_from(dir.path().join("backup")).wait().unwrap();
+    node.bootstrap_from(dir.path().join("backup")).wait().unwrap();
     node.store().put("k", "").wait().unwrap();
     node.backup(dir.path().join("backup")).wait().unwrap();
     assert_eq!(Backup::read(dir.path().join("backup")).wait().unwrap().keys, 1);

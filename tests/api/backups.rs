@@ -8,7 +8,7 @@ use quorate::watch::WatchEnd;
 use quorate::{Backup, Config, ErrorKind, Store};
 
 use super::cluster::{
-    ClusterChecks, assert_says, open, open_restored, prepare, value, wait_for_founding,
+    ClusterChecks, assert_says, open, open_restored, prepare, value, wait_for_bootstrap,
 };
 use super::directories::assert_no_data;
 
@@ -86,7 +86,10 @@ fn only_an_empty_directory_uses_the_backup() {
     new.store_at(0).put("a", "new").wait().unwrap();
     let cluster = new.at(0).status().cluster;
     assert_ne!(cluster, old.at(0).status().cluster, "the new cluster has the old id");
-    assert_eq!(new.at(0).found_from(&path).wait().unwrap_err().kind(), ErrorKind::ClusterExists);
+    assert_eq!(
+        new.at(0).bootstrap_from(&path).wait().unwrap_err().kind(),
+        ErrorKind::ClusterExists
+    );
     new.stop(0).wait().unwrap();
     assert_eq!(fs::read(&path).unwrap(), content);
     // `SNP-6`: a snapshot in a data directory has no records.
@@ -99,7 +102,8 @@ fn only_an_empty_directory_uses_the_backup() {
     assert_eq!(new.at(0).status().cluster, cluster);
 }
 
-/// `SNP-7`, `SNP-13`: the first backup counts, and the other members receive it from the founder.
+/// `SNP-7`, `SNP-13`: the first backup counts, and the other members receive it from the bootstrap
+/// node.
 #[test]
 fn a_second_backup_changes_nothing() {
     let old = open(1);
@@ -107,31 +111,31 @@ fn a_second_backup_changes_nothing() {
         old.store_at(0).put("a", name).wait().unwrap();
         old.at(0).backup(old.path(name)).wait().unwrap();
     }
-    let new = prepare(3, |_, config| config.found_if_all_empty(false));
+    let new = prepare(3, |_, config| config.bootstrap_if_all_empty(false));
     for member in 0..3 {
         new.start(member).wait().unwrap();
     }
-    new.at(0).found_from(old.path("first")).wait().unwrap();
-    let error = new.at(2).found_from(old.path("second")).wait().unwrap_err();
+    new.at(0).bootstrap_from(old.path("first")).wait().unwrap();
+    let error = new.at(2).bootstrap_from(old.path("second")).wait().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ClusterExists, "{error}");
-    wait_for_founding(&new);
+    wait_for_bootstrap(&new);
     assert_eq!(value(&new.store_at(2), "a").unwrap(), b"first");
     new.assert_equal_hashes();
 }
 
 /// `BST-19`, `SNP-4`
 #[test]
-fn an_unreadable_backup_founds_nothing() {
+fn an_unreadable_backup_bootstraps_nothing() {
     let old = open(1);
     old.at(0).backup(old.path("damaged")).wait().unwrap();
     let content = fs::read(old.path("damaged")).unwrap();
     fs::write(old.path("damaged"), &content[..content.len() - 1]).unwrap();
 
-    let new = prepare(1, |_, config| config.found_if_all_empty(false));
+    let new = prepare(1, |_, config| config.bootstrap_if_all_empty(false));
     new.start(0).wait().unwrap();
     let node = new.at(0);
     let errors = ["missing", "damaged"].map(|name| {
-        let error = node.found_from(old.path(name)).wait().unwrap_err();
+        let error = node.bootstrap_from(old.path(name)).wait().unwrap_err();
         assert_says(&error, &old.path(name).display().to_string());
         assert_eq!(node.status().state, MemberState::Searching);
         assert_no_data(&new.dir(0));
@@ -139,7 +143,7 @@ fn an_unreadable_backup_founds_nothing() {
     });
     assert!(errors[0].kind() == ErrorKind::Io && errors[1].is_corrupt(), "{errors:?}");
     assert_eq!(node.backup(new.path("backup")).wait().unwrap_err().kind(), ErrorKind::Unavailable);
-    node.found().wait().unwrap();
+    node.bootstrap().wait().unwrap();
     node.store().put("k", "v").wait().unwrap();
 }
 
@@ -254,10 +258,10 @@ fn a_restored_directory_opens_without_the_backup() {
     let backup = old.path("backup");
     old.at(0).backup(&backup).wait().unwrap();
 
-    // The founder is closed before the cluster opens.
-    let new = prepare(2, |_, config| config.found_if_all_empty(false));
+    // The bootstrap node is closed before the cluster opens.
+    let new = prepare(2, |_, config| config.bootstrap_if_all_empty(false));
     new.start_with(0, new.config(0).seeds(["m0"])).wait().unwrap();
-    new.at(0).found_from(&backup).wait().unwrap();
+    new.at(0).bootstrap_from(&backup).wait().unwrap();
     new.stop(0).wait().unwrap();
     fs::remove_file(&backup).unwrap();
     new.start_with(0, Config::new("m0", new.dir(0))).wait().unwrap();

@@ -6,7 +6,7 @@ use futures_executor::block_on;
 use quorate::{ErrorKind, LocalCluster, Node, Outage, WriteOutcome};
 
 use super::cluster::{ClusterChecks, TIMEOUT, hasty, open, open_with, value};
-use super::replicas::{address, found_with};
+use super::replicas::{address, bootstrap_with};
 
 /// Polls a call once, so that its node receives it.
 pub(crate) fn begin<F: Future + Unpin>(mut call: F) -> F {
@@ -32,7 +32,7 @@ fn close(node: &Node, meanwhile: impl FnOnce()) {
 
 /// Returns a cluster that does not miss its leader while a test blocks the responses.
 fn patient_cluster() -> LocalCluster {
-    found_with(3, |config| config.election_timeout(Duration::from_secs(2)))
+    bootstrap_with(3, |config| config.election_timeout(Duration::from_secs(2)))
 }
 
 /// `BST-18`

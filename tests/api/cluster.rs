@@ -55,16 +55,16 @@ pub(crate) fn open_with(
 ) -> LocalCluster {
     let cluster = prepare(members, change);
     start_all(&cluster, members);
-    wait_for_founding(&cluster);
+    wait_for_bootstrap(&cluster);
     cluster
 }
 
 /// Opens a cluster that starts with the data of a backup.
 pub(crate) fn open_restored(members: usize, backup: &Path) -> LocalCluster {
-    let cluster = prepare(members, |_, config| config.found_if_all_empty(false));
+    let cluster = prepare(members, |_, config| config.bootstrap_if_all_empty(false));
     start_all(&cluster, members);
-    cluster.at(0).found_from(backup).wait().unwrap();
-    wait_for_founding(&cluster);
+    cluster.at(0).bootstrap_from(backup).wait().unwrap();
+    wait_for_bootstrap(&cluster);
     cluster
 }
 
@@ -85,7 +85,7 @@ pub(crate) fn start_all(cluster: &LocalCluster, members: usize) {
 }
 
 /// Waits until all running members vote, and the log has all entries of their starts.
-pub(crate) fn wait_for_founding(cluster: &LocalCluster) {
+pub(crate) fn wait_for_bootstrap(cluster: &LocalCluster) {
     match cluster.running()[..] {
         [only] => wait_for_voters(&cluster.at(only), 1),
         ref members => {

@@ -250,7 +250,7 @@ fn a_change_of_the_working_directory_moves_no_file() {
     }
     let (disk, switch) = FaultyDisk::new();
     let config = Config::new("a", "data").wal_dir("log").segment_bytes(64 << 10).vfs(disk);
-    let config = config.found_if_all_empty(true);
+    let config = config.bootstrap_if_all_empty(true);
 
     env::set_current_dir(&one).unwrap();
     let node = open_node(&config).unwrap();

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate::{ErrorKind, Inbox, Lane, LocalCluster, LocalEndpoint, Node, NodeId, Peer, Transport};
 
-use super::cluster::{ClusterChecks, prepare, wait_for_founding};
+use super::cluster::{ClusterChecks, prepare, wait_for_bootstrap};
 
 /// The second byte of an envelope with which a node introduces itself.
 const HELLO_KIND: u8 = 10;
@@ -62,7 +62,7 @@ fn record_envelopes() -> (LocalCluster, Vec<Inbox>, Vec<Bytes>) {
             .unwrap();
         recording
     });
-    wait_for_founding(&cluster);
+    wait_for_bootstrap(&cluster);
     for leader in [0, 2] {
         let now = cluster.leader();
         cluster.at(now).transfer_leader(cluster.id(leader)).wait().unwrap();

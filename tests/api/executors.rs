@@ -54,7 +54,7 @@ async fn join<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
 #[test]
 fn a_node_closes_under_the_load_of_many_futures() {
     let dir = tempfile::tempdir().unwrap();
-    let config = Config::new("a", dir.path()).found_if_all_empty(true);
+    let config = Config::new("a", dir.path()).bootstrap_if_all_empty(true);
     let node = Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap();
     node.wait_ready(TIMEOUT).wait().unwrap();
     let mut puts = Vec::from_iter((0..1_000).map(|call| node.store().put(key(call), "v")));
@@ -117,7 +117,7 @@ fn tokio_on_two_threads(via: Via) {
 #[test]
 fn blocking_calls_are_awaited() {
     let dir = tempfile::tempdir().unwrap();
-    let config = || Config::new("a", dir.path().join("a")).found_if_all_empty(true);
+    let config = || Config::new("a", dir.path().join("a")).bootstrap_if_all_empty(true);
     let open = || Node::open(config(), LocalNetwork::new().endpoint());
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let hash = runtime.block_on(async {

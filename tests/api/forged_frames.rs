@@ -399,7 +399,7 @@ fn hand_made_requests_of_an_administrator_need_the_right() {
     let cluster = open(1);
     let server = cluster.at(0).client_server();
     let id = cluster.at(0).id();
-    // The tags of a backup, two foundings, and three changes of the members, with their fields.
+    // The tags of a backup, two bootstraps, and three changes of the members, with their fields.
     let requests = [
         vec![4],
         tagged(5, &None::<u64>),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use quorate::{ErrorKind, LocalCluster, Store};
 
-use super::cluster::{ClusterChecks, TIMEOUT, open_with, prepare, value, wait_for_founding};
+use super::cluster::{ClusterChecks, TIMEOUT, open_with, prepare, value, wait_for_bootstrap};
 use super::faults::FaultyDisk;
 
 const SEGMENT_BYTES: u64 = 64 << 10;
@@ -90,7 +90,7 @@ fn a_full_disk_halts_nothing() {
     for member in 0..3 {
         cluster.start(member).wait().unwrap();
     }
-    wait_for_founding(&cluster);
+    wait_for_bootstrap(&cluster);
     let is_full = |member: usize| cluster.at(member).status().disk.is_full;
 
     // The leader has no room: another member takes over, and no write fails.

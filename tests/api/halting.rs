@@ -14,7 +14,7 @@ use quorate::{
     WriteOutcome,
 };
 
-use super::cluster::{ClusterChecks, SOON, TIMEOUT, open_with, prepare, value, wait_for_founding};
+use super::cluster::{ClusterChecks, SOON, TIMEOUT, open_with, prepare, value, wait_for_bootstrap};
 use super::faults::{DiskFaults, FaultyDisk};
 
 /// Polls a call once.
@@ -146,7 +146,7 @@ fn a_panic_in_the_transport_loses_only_messages() {
     let endpoint = cluster.network().endpoint();
     let transport = PanickingTransport { endpoint, armed: Arc::clone(&armed) };
     cluster.insert(2, Node::open(cluster.config(2), transport).wait().unwrap()).unwrap();
-    wait_for_founding(&cluster);
+    wait_for_bootstrap(&cluster);
     let store = cluster.store_at(2);
     store.put("k", "v").wait().unwrap();
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use quorate::{Error, ErrorKind, Inbox, Lane, LocalEndpoint, Node, NodeId, Peer, Transport};
 
-use super::cluster::{ClusterChecks, TIMEOUT, open_with, prepare, value, wait_for_founding};
+use super::cluster::{ClusterChecks, TIMEOUT, open_with, prepare, value, wait_for_bootstrap};
 use super::faults::FaultyDisk;
 
 /// The timeout of calls that cannot succeed.
@@ -145,7 +145,7 @@ fn only_messages_wait_for_a_transport_that_blocks() {
     let endpoint = cluster.network().endpoint();
     let transport = BlockingTransport { endpoint, gate: Arc::clone(&gate) };
     cluster.insert(2, Node::open(cluster.config(2), transport).wait().unwrap()).unwrap();
-    wait_for_founding(&cluster);
+    wait_for_bootstrap(&cluster);
     let store = cluster.store_at(2);
     store.put("k", "v").wait().unwrap();
 

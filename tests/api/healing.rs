@@ -15,7 +15,7 @@ use super::cluster::{
 };
 use super::directories::contents;
 use super::replicas::{
-    add_voter, bare_config, found_with, summary, unfounded, wait_for_obstacle, warnings,
+    add_voter, bare_config, bootstrap_with, summary, unbootstrapped, wait_for_obstacle, warnings,
 };
 
 /// Occurs in the log of each member that has joined before it was written.
@@ -36,12 +36,12 @@ fn files(cluster: &LocalCluster, member: usize) -> FileContents {
     contents(&cluster.dir(member)).into_iter().chain(contents(&log_dir(cluster, member))).collect()
 }
 
-fn found_with_log_dirs() -> LocalCluster {
-    let cluster = unfounded(3);
+fn bootstrap_with_log_dirs() -> LocalCluster {
+    let cluster = unbootstrapped(3);
     for member in 0..3 {
         cluster.start_with(member, config(&cluster, member)).wait().unwrap();
     }
-    cluster.at(0).found().wait().unwrap();
+    cluster.at(0).bootstrap().wait().unwrap();
     cluster.settle(3);
     cluster
 }
@@ -83,7 +83,7 @@ fn fail_to_open(cluster: &LocalCluster, member: usize, config: Config) -> Error 
 /// BST-22
 #[test]
 fn a_damaged_log_or_snapshot_or_identity_is_set_aside() {
-    let cluster = found_with_log_dirs();
+    let cluster = bootstrap_with_log_dirs();
     for (member, suffix) in (0..3).zip([".wal", ".snapshot", "identity"]) {
         let old = cluster.id(member);
         damage(&cluster, member, suffix);
@@ -109,7 +109,7 @@ fn a_damaged_log_or_snapshot_or_identity_is_set_aside() {
 /// BST-22
 #[test]
 fn damaged_files_stay_until_a_quorum_has_agreed() {
-    let cluster = found_with_log_dirs();
+    let cluster = bootstrap_with_log_dirs();
     let [_, down, member] = cluster.roles();
     damage(&cluster, member, ".wal");
     cluster.crash(down).wait().unwrap();
@@ -119,7 +119,7 @@ fn damaged_files_stay_until_a_quorum_has_agreed() {
         wait_for_obstacle(&cluster, member, "has no Raft leader: start the missing members");
     assert!(obstacle.contains(".wal is damaged"), "{obstacle}");
     // `BST-19`
-    assert_eq!(cluster.at(member).found().wait().unwrap_err().kind(), ErrorKind::ClusterExists);
+    assert_eq!(cluster.at(member).bootstrap().wait().unwrap_err().kind(), ErrorKind::ClusterExists);
     let status = cluster.at(member).status();
     assert_eq!((status.state, status.healings), (MemberState::Healing, 0));
     assert!(files(&cluster, member) == before, "a file was changed");
@@ -132,7 +132,7 @@ fn damaged_files_stay_until_a_quorum_has_agreed() {
 /// BST-23
 #[test]
 fn a_member_that_is_damaged_again_does_not_open() {
-    let cluster = found_with_log_dirs();
+    let cluster = bootstrap_with_log_dirs();
     let [_, _, member] = cluster.roles();
     damage(&cluster, member, ".wal");
     cluster.start_with(member, config(&cluster, member)).wait().unwrap();
@@ -153,7 +153,7 @@ fn a_member_that_is_damaged_again_does_not_open() {
 /// `BST-22`, `MEM-40`: the member is removed while its node runs.
 #[test]
 fn handles_stay_valid_across_a_healing() {
-    let cluster = found_with(2, remove_soon);
+    let cluster = bootstrap_with(2, remove_soon);
     let old = add_voter(&cluster);
     let store = cluster.store_at(2);
     let members = cluster.at(2).members();
@@ -193,7 +193,7 @@ fn handles_stay_valid_across_a_healing() {
 /// BST-22
 #[test]
 fn a_member_without_room_beside_its_old_files_names_them_and_waits() {
-    let cluster = found_with(3, hasty);
+    let cluster = bootstrap_with(3, hasty);
     let disk = MemoryDisk::new();
     let start = || cluster.start_with(2, cluster.config(2).vfs(Arc::new(disk.clone())));
     cluster.wipe(2).wait().unwrap();

@@ -81,7 +81,7 @@ fn a_wrong_setting_leaves_nothing_on_disk() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("a");
     let config = Config::new("a", &dir)
-        .found_if_all_empty(true)
+        .bootstrap_if_all_empty(true)
         .heartbeat_interval(Duration::from_millis(100))
         .election_timeout(Duration::from_millis(499));
     let error = Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap_err();

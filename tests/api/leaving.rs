@@ -5,12 +5,12 @@ use quorate::{ErrorKind, WriteOutcome};
 use super::cluster::{ClusterChecks, SOON, TIMEOUT, assert_says, value};
 use super::directories::assert_no_data;
 use super::log_events::logged;
-use super::replicas::{found, summary, unfounded};
+use super::replicas::{bootstrap, summary, unbootstrapped};
 
 /// MEM-41
 #[test]
 fn a_leader_and_a_follower_leave_and_can_return() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     for is_leader in [true, false] {
         let [leader, other, follower] = cluster.roles();
         let member = if is_leader { leader } else { follower };
@@ -39,7 +39,7 @@ fn a_leader_and_a_follower_leave_and_can_return() {
 /// MEM-41
 #[test]
 fn the_last_voter_closes_and_stays_a_member() {
-    let cluster = found(1);
+    let cluster = bootstrap(1);
     let id = cluster.store_at(0).put("k", "v").wait().unwrap().header.member;
     let error = cluster.at(0).leave(TIMEOUT).wait().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NoQuorum, "{error:?}");
@@ -54,7 +54,7 @@ fn the_last_voter_closes_and_stays_a_member() {
 /// MEM-41
 #[test]
 fn a_member_without_a_quorum_closes_and_stays_a_member() {
-    let cluster = found(2);
+    let cluster = bootstrap(2);
     let before = summary(&cluster.list());
     for member in 0..2 {
         cluster.crash(member).wait().unwrap();
@@ -74,9 +74,9 @@ fn a_member_without_a_quorum_closes_and_stays_a_member() {
 /// MEM-41
 #[test]
 fn a_node_that_searches_only_closes() {
-    let cluster = unfounded(2);
+    let cluster = unbootstrapped(2);
     cluster.start(0).wait().unwrap();
     cluster.at(0).leave(TIMEOUT).wait().unwrap();
-    assert_eq!(cluster.at(0).found().wait().unwrap_err().kind(), ErrorKind::Closed);
+    assert_eq!(cluster.at(0).bootstrap().wait().unwrap_err().kind(), ErrorKind::Closed);
     assert_no_data(&cluster.dir(0));
 }

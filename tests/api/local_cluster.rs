@@ -63,7 +63,7 @@ fn a_crash_ends_a_member_that_is_still_closing() {
 }
 
 #[tokio::test]
-async fn a_grown_cluster_outlives_the_disk_of_its_founder() -> anyhow::Result<()> {
+async fn a_grown_cluster_outlives_the_disk_of_its_bootstrap_node() -> anyhow::Result<()> {
     let cluster = open_synced(1);
     let client = cluster.client("worker", Access::all()).timeout(TIMEOUT).await?;
     let written = client.put("k", "v").await?.header;

@@ -13,7 +13,7 @@ use super::cluster::{ClusterChecks, TIMEOUT, assert_says, quick, value};
 use super::directories::contents;
 use super::log_events::logged;
 use super::replicas::{
-    add_voter, address, bare_config, found, found_with, name, summary, wait_for_halt,
+    add_voter, address, bare_config, bootstrap, bootstrap_with, name, summary, wait_for_halt,
     wait_for_obstacle, warnings,
 };
 
@@ -33,7 +33,7 @@ fn write_files(copy: &BTreeMap<PathBuf, Vec<u8>>) {
 /// `MEM-38`
 #[test]
 fn a_wiped_member_returns_with_a_new_id() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     cluster.store_at(0).put("k", "v").wait().unwrap();
     let [_, _, member] = cluster.roles();
     let old = cluster.id(member);
@@ -58,7 +58,7 @@ fn a_wiped_member_returns_with_a_new_id() {
 /// `BST-16`, `BST-22`
 #[test]
 fn a_copy_from_an_earlier_boot_is_recognized() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     let [_, _, member] = cluster.roles();
     cluster.crash(member).wait().unwrap();
     let copy = contents(&cluster.dir(member));
@@ -70,7 +70,7 @@ fn a_copy_from_an_earlier_boot_is_recognized() {
 /// `BST-16`, `BST-23`, `ERR-66`: the boot count is new, but the log lacks acknowledged entries.
 #[test]
 fn a_copy_from_the_latest_boot_heals_once_and_then_halts() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     let [_, other, member] = cluster.roles();
     let copy = copy_before_a_write(&cluster, member, other);
     assert_heals(&cluster, member, &copy);
@@ -138,7 +138,7 @@ fn assert_heals(cluster: &LocalCluster, member: usize, copy: &BTreeMap<PathBuf, 
 /// `BST-16`: the only voter needs no confirmation, so it is recognized only after its start.
 #[test]
 fn a_copy_from_before_the_cluster_grew_is_recognized() {
-    let cluster = found(1);
+    let cluster = bootstrap(1);
     let copy = contents(&cluster.dir(0));
     for _ in 0..2 {
         add_voter(&cluster);
@@ -153,7 +153,7 @@ fn a_copy_from_before_the_cluster_grew_is_recognized() {
 /// `BST-16`, `MEM-28`, `MEM-38`
 #[test]
 fn a_stray_copy_at_another_address_does_not_push_out_the_member() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     let [_, other, member] = cluster.roles();
     let stray = 3;
     for (path, bytes) in copy_before_a_write(&cluster, member, other) {
@@ -191,7 +191,7 @@ fn wait_for_lost_directory(cluster: &LocalCluster, member: usize) {
 #[test]
 fn a_single_member_that_loses_its_directory_refuses_writes_and_keeps_its_data() {
     for is_replaced in [false, true] {
-        let cluster = found(1);
+        let cluster = bootstrap(1);
         let store = cluster.store_at(0);
         let copy = contents(&cluster.dir(0));
         store.put("k", "v").wait().unwrap();
@@ -218,7 +218,7 @@ fn a_single_member_that_loses_its_directory_refuses_writes_and_keeps_its_data() 
 /// `BST-30`: The log would otherwise fail to create its next segment, and halt the node.
 #[test]
 fn a_busy_member_notices_the_loss_of_its_directory_and_does_not_halt() {
-    let cluster = found_with(1, |config| config.segment_bytes(64 << 10));
+    let cluster = bootstrap_with(1, |config| config.segment_bytes(64 << 10));
     delete_directory(&cluster.dir(0));
     let put = |_| cluster.store_at(0).put("k", vec![0; 20 << 10]).wait().err();
     assert_says(&(0..100).find_map(put).unwrap(), "deleted or replaced");
@@ -228,7 +228,7 @@ fn a_busy_member_notices_the_loss_of_its_directory_and_does_not_halt() {
 /// `BST-30`
 #[test]
 fn close_fails_right_after_the_loss_of_the_directory() {
-    let cluster = found(1);
+    let cluster = bootstrap(1);
     delete_directory(&cluster.dir(0));
     assert_says(&cluster.at(0).close(TIMEOUT).wait().unwrap_err(), "deleted or replaced");
 }
@@ -236,7 +236,7 @@ fn close_fails_right_after_the_loss_of_the_directory() {
 /// `BST-30`
 #[test]
 fn a_member_that_loses_its_directory_heals_once_the_others_have_a_quorum() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     let [_, other, member] = cluster.roles();
     let old = cluster.id(member);
     cluster.store_at(member).put("k", "v").wait().unwrap();

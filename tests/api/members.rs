@@ -9,7 +9,7 @@ use tracing::Level;
 use super::cluster::{ClusterChecks, SOON, TIMEOUT, assert_says, succeed, value, wait_for_list};
 use super::log_events::logged;
 use super::replicas::{
-    address, bare_config, found, found_with, name, summary, unfounded, wait_for_halt,
+    address, bare_config, bootstrap, bootstrap_with, name, summary, unbootstrapped, wait_for_halt,
 };
 
 fn role(list: &MemberList, id: NodeId) -> Option<MemberRole> {
@@ -29,7 +29,7 @@ fn twice<T>(members: &Members, change: impl Fn() -> Call<T>) -> MemberList {
 /// `MEM-5`, `MEM-8`, `MEM-9`, `MEM-16`, `MEM-22`, `DM-4`
 #[test]
 fn the_leader_and_a_follower_accept_every_call_twice() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     succeed(|| cluster.at(0).members().set_voters(4));
     let revision = cluster.store_at(0).put("k", "v").wait().unwrap().header.revision;
     let [leader, follower, _] = cluster.roles();
@@ -102,7 +102,7 @@ fn repeat_after_unknown<T>(
 /// `MEM-26`
 #[test]
 fn a_call_with_an_unknown_outcome_can_be_repeated() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     let [_, caller, other] = cluster.roles();
     let members = cluster.at(caller).members();
     let invite = || members.invite_learner("m3", "m3:1");
@@ -127,7 +127,7 @@ fn a_call_with_an_unknown_outcome_can_be_repeated() {
 /// `MEM-10`
 #[test]
 fn concurrent_changes_are_made_one_after_the_other() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     // Each request is valid alone, but all of them need the same name.
     let results = thread::scope(|scope| {
         let calls = [0, 1, 2].map(|caller| {
@@ -151,7 +151,7 @@ fn concurrent_changes_are_made_one_after_the_other() {
 /// `MEM-1`, `MEM-5`, `BST-10`
 #[test]
 fn the_list_describes_each_member() {
-    let cluster = found_with(1, |config| config.autopilot(false).promotion_delay(TIMEOUT * 10));
+    let cluster = bootstrap_with(1, |config| config.autopilot(false).promotion_delay(TIMEOUT * 10));
     let members = cluster.at(0).members();
     let id = succeed(|| members.invite("m1", "m1:1"));
     let describe = |members: &Members| members.list_local().wait().unwrap().named("m1").cloned();
@@ -193,7 +193,7 @@ fn the_list_describes_each_member() {
 /// `MEM-27`
 #[test]
 fn a_watcher_returns_each_newer_list() {
-    let cluster = found(1);
+    let cluster = bootstrap(1);
     let members = cluster.at(0).members();
     let store = cluster.store_at(0);
     let changes = members.watch();
@@ -223,7 +223,7 @@ fn a_watcher_returns_each_newer_list() {
 /// `MEM-19`, `MEM-25`, `WAT-38`
 #[test]
 fn a_learner_serves_all_calls_but_does_not_count() {
-    let cluster = found(1);
+    let cluster = bootstrap(1);
     let id = succeed(|| cluster.at(0).members().invite_learner("m1", "m1:1"));
     cluster.start(1).wait().unwrap();
     cluster.at(1).wait_ready(TIMEOUT).wait().unwrap();
@@ -249,7 +249,7 @@ fn a_learner_serves_all_calls_but_does_not_count() {
 /// `MEM-12`, `MEM-14`
 #[test]
 fn members_are_added_and_removed_while_one_is_down() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     let [leader, _, down] = cluster.roles();
     let members = cluster.at(leader).members();
     let old = cluster.id(down);
@@ -270,7 +270,7 @@ fn members_are_added_and_removed_while_one_is_down() {
 #[test]
 fn the_leader_and_the_caller_can_be_removed() {
     let mut left = vec![0, 1, 2, 3];
-    let cluster = found(4);
+    let cluster = bootstrap(4);
     for (removes_leader, removes_itself) in [(true, false), (false, true), (true, true)] {
         let leader = cluster.leader();
         let follower = *left.iter().find(|member| **member != leader).unwrap();
@@ -300,7 +300,7 @@ fn the_leader_and_the_caller_can_be_removed() {
 /// `MEM-9`, `MEM-28`, `BST-1`
 #[test]
 fn a_member_moves_with_the_setting_address() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     let id = cluster.id(2);
     cluster.crash(2).wait().unwrap();
     cluster.network().set_outage("m2:1", Outage::Incoming);
@@ -329,7 +329,7 @@ fn a_member_moves_with_the_setting_address() {
 /// `MEM-28`
 #[test]
 fn set_address_moves_a_running_member() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     let [leader, follower, caller] = cluster.roles();
     for member in [follower, leader] {
         let id = cluster.id(member);
@@ -348,7 +348,7 @@ fn set_address_moves_a_running_member() {
 
 #[test]
 fn compare_and_set_address_moves_one_of_two_voters_only_from_the_expected_address() {
-    let cluster = found(2);
+    let cluster = bootstrap(2);
     let members = cluster.at(0).members();
     let id = cluster.id(1);
     let swap = |old, new| members.compare_and_set_address(id, old, new);
@@ -365,7 +365,7 @@ fn compare_and_set_address_moves_one_of_two_voters_only_from_the_expected_addres
 /// `BST-1`, `BST-13`
 #[test]
 fn a_joined_member_needs_only_its_name_and_directory() {
-    let cluster = found(1);
+    let cluster = bootstrap(1);
     cluster.store_at(0).put("k", "v").wait().unwrap();
     succeed(|| cluster.at(0).members().set_voters(2));
     let id = succeed(|| cluster.at(0).members().invite("m1", "m1:1"));
@@ -390,12 +390,12 @@ fn a_joined_member_needs_only_its_name_and_directory() {
 /// `CFG-43`
 #[test]
 fn the_settings_of_members_are_read_from_a_file() {
-    let cluster = unfounded(1);
+    let cluster = unbootstrapped(1);
     let read = |settings| serde_json::from_value::<Config>(settings);
     let replica = |member: usize| {
         serde_json::json!({
             "name": name(member), "data_dir": cluster.dir(member), "address": address(member),
-            "seeds": ["m0:1"], "voters": 1, "found_if_all_empty": member == 0,
+            "seeds": ["m0:1"], "voters": 1, "bootstrap_if_all_empty": member == 0,
             "heartbeat_interval": "30ms", "election_timeout": "300ms", "request_timeout": "30s",
             "autopilot": true, "remove_after": "3m", "zone": "x", "may_vote": member == 0,
             "promotion_delay": "1h", "invitation_ttl": "2m",

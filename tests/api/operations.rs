@@ -13,7 +13,7 @@ use quorate::{Backup, Config, ErrorKind, LocalCluster, Node, Outage, Transport};
 use super::cluster::{ClusterChecks, SOON, TIMEOUT, hasty, quick, succeed, value, wait_for_list};
 use super::faults::FaultyDisk;
 use super::replicas::{
-    add_voter, address, bare_config, found, found_with, name, unfounded, wait_for_halt,
+    add_voter, address, bare_config, bootstrap, bootstrap_with, name, unbootstrapped, wait_for_halt,
 };
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -59,7 +59,7 @@ fn back_up(node: &Node, file: &Path) -> Result<Backup> {
 }
 
 fn restore(node: &Node, file: &Path) -> Result<()> {
-    node.found_from(file).wait()?;
+    node.bootstrap_from(file).wait()?;
     Ok(node.wait_ready(TIMEOUT).wait()?)
 }
 
@@ -81,7 +81,7 @@ fn join(cluster: &LocalCluster, member: usize, address: &str) {
 
 /// Starts a new cluster from a file.
 fn restored(file: &Path) -> LocalCluster {
-    let cluster = unfounded(2);
+    let cluster = unbootstrapped(2);
     for (member, name) in ["x", "y"].into_iter().enumerate() {
         let config = quick(Config::new(name, cluster.dir(member))).seeds(["x", "y"]).voters(2);
         cluster.start_with(member, config).wait().unwrap();
@@ -93,7 +93,7 @@ fn restored(file: &Path) -> LocalCluster {
 /// `MEM-30`
 #[test]
 fn a_new_version_is_rolled_out() {
-    let cluster = found_with(3, hasty);
+    let cluster = bootstrap_with(3, hasty);
     for (member, next) in (0..3).zip([1, 2, 0]) {
         cluster.wait_until("the member may stop", || try_stop(&cluster.at(member)).unwrap());
         cluster.crash(member).wait().unwrap();
@@ -110,7 +110,7 @@ fn a_new_version_is_rolled_out() {
 /// `MEM-31`, `MEM-38`: the cluster outlives all of its machines.
 #[test]
 fn every_machine_is_replaced() {
-    let cluster = found_with(3, hasty);
+    let cluster = bootstrap_with(3, hasty);
     let first = cluster.store_at(0).put("k", "old").wait().unwrap().header.revision;
     cluster.store_at(0).put("k", "new").wait().unwrap();
     for (member, address) in [(0, "m0:1"), (1, "m1:2"), (2, "m2:2")] {
@@ -128,7 +128,7 @@ fn every_machine_is_replaced() {
 /// `MEM-31`
 #[test]
 fn the_only_member_is_replaced_while_it_runs() {
-    let cluster = found(1);
+    let cluster = bootstrap(1);
     cluster.store_at(0).put("k", "v").wait().unwrap();
     succeed(|| cluster.at(0).members().replace(cluster.id(0), "m0", "m0:2"));
     let config =
@@ -150,7 +150,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
             self.0.store(true, Ordering::Relaxed);
         }
     }
-    let cluster = found(1);
+    let cluster = bootstrap(1);
     let store = cluster.store_at(0);
     let members = cluster.at(0).members();
     let is_done = AtomicBool::default();
@@ -183,7 +183,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
 
 #[test]
 fn every_member_is_moved() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     for member in 0..3 {
         let id = cluster.id(member);
         let new = format!("m{member}:2");
@@ -198,7 +198,7 @@ fn every_member_is_moved() {
 
 #[test]
 fn a_full_disk_gets_room() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     let [leader, _, member] = cluster.roles();
     let (disk, faults) = FaultyDisk::new();
     cluster.crash(member).wait().unwrap();
@@ -226,7 +226,7 @@ fn a_full_disk_gets_room() {
 /// `SNP-8`, `SNP-13`
 #[test]
 fn a_backup_is_restored() {
-    let old = found(1);
+    let old = bootstrap(1);
     add_voter(&old);
     old.store_at(0).put("k", "v").wait().unwrap();
     assert_eq!(back_up(&old.at(1), &old.path("backup")).unwrap().keys, 1);
@@ -243,7 +243,7 @@ fn a_backup_is_restored() {
 /// `BST-8`
 #[test]
 fn the_data_is_rescued_after_the_loss_of_the_quorum() {
-    let old = found(4);
+    let old = bootstrap(4);
     let leader = old.leader();
     let mut others = (0..4).filter(|member| *member != leader);
     let lagging = others.next().unwrap();

@@ -300,7 +300,7 @@ async fn typed_reads_skip_reserved_keys(via: Via) -> anyhow::Result<()> {
 #[tokio::test]
 async fn a_node_runs_until_its_last_clone_is_dropped_or_one_is_closed() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let config = quorate::Config::new("a", dir.path()).found_if_all_empty(true);
+    let config = quorate::Config::new("a", dir.path()).bootstrap_if_all_empty(true);
     let open = || Node::open(config.clone(), LocalNetwork::new().endpoint());
     let node = open().await?;
     let store = node.store();

@@ -4,12 +4,12 @@ use futures_executor::block_on;
 use quorate::members::MemberRole;
 
 use super::cluster::{ClusterChecks, SOON, TIMEOUT, hasty, succeed, value};
-use super::replicas::found_with;
+use super::replicas::bootstrap_with;
 
 /// `MEM-11`, `MEM-36`
 #[test]
 fn a_rolling_update_without_volumes_keeps_the_quorum() {
-    let cluster = found_with(3, |config| hasty(config).promotion_delay(TIMEOUT * 10));
+    let cluster = bootstrap_with(3, |config| hasty(config).promotion_delay(TIMEOUT * 10));
     cluster.store_at(0).put("k", "v").wait().unwrap();
     for member in 0..3 {
         cluster.wipe(member).wait().unwrap();
@@ -25,7 +25,7 @@ fn a_rolling_update_without_volumes_keeps_the_quorum() {
 /// `MEM-36`
 #[test]
 fn a_new_member_is_ready_when_it_votes_or_is_meant_to_stay_a_learner() {
-    let cluster = found_with(1, |config| config.autopilot(false).promotion_delay(TIMEOUT * 10));
+    let cluster = bootstrap_with(1, |config| config.autopilot(false).promotion_delay(TIMEOUT * 10));
     let members = cluster.at(0).members();
     for member in [1, 2] {
         succeed(|| members.invite(format!("m{member}"), format!("m{member}:1")));

@@ -8,7 +8,7 @@ use quorate::{Call, Config, ErrorKind, LocalCluster, Node, NodeId, WriteOutcome}
 use super::cluster::{ClusterChecks, assert_says, succeed};
 use super::directories::assert_no_data;
 use super::replicas::{
-    add_voter, address, bare_config, found, found_with, name, summary, wait_for_obstacle,
+    add_voter, address, bare_config, bootstrap, bootstrap_with, name, summary, wait_for_obstacle,
 };
 
 #[track_caller]
@@ -23,7 +23,7 @@ fn assert_refused<T: Debug>(cluster: &LocalCluster, change: Call<T>, kind: Error
 /// `MEM-6`, `MEM-8`, `ERR-21`
 #[test]
 fn an_id_that_is_not_there() {
-    let cluster = found(1);
+    let cluster = bootstrap(1);
     let members = cluster.at(0).members();
     let missing = ErrorKind::MemberNotFound;
     let unknown = NodeId::new(7);
@@ -43,7 +43,7 @@ fn an_id_that_is_not_there() {
 /// `MEM-6`, `ERR-17`
 #[test]
 fn a_name_or_an_address_twice() {
-    let cluster = found(1);
+    let cluster = bootstrap(1);
     let b = add_voter(&cluster);
     let members = cluster.at(1).members();
     let exists = ErrorKind::MemberExists;
@@ -61,7 +61,7 @@ fn a_name_or_an_address_twice() {
 /// `MEM-7`, `MEM-20`
 #[test]
 fn an_invalid_argument_or_too_many_invitations() {
-    let cluster = found(1);
+    let cluster = bootstrap(1);
     let members = cluster.at(0).members();
     let id = cluster.id(0);
     let invalid = ErrorKind::Invalid;
@@ -83,7 +83,7 @@ fn an_invalid_argument_or_too_many_invitations() {
 /// `MEM-13`, `MEM-16`, `ERR-19`
 #[test]
 fn the_last_voter_or_a_lagging_learner() {
-    let cluster = found(1);
+    let cluster = bootstrap(1);
     let members = cluster.at(0).members();
     let id = cluster.id(0);
     let learner = succeed(|| members.invite("m1", "m1:1"));
@@ -99,7 +99,7 @@ fn the_last_voter_or_a_lagging_learner() {
 /// `MEM-14`, `ERR-19`
 #[test]
 fn a_change_that_leaves_no_quorum() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     let [leader, follower, down] = cluster.roles();
     let members = cluster.at(follower).members();
     let down_id = cluster.id(down);
@@ -117,7 +117,7 @@ fn a_change_that_leaves_no_quorum() {
 /// `MEM-28`: the node at the address is not the member, so it must not get its vote.
 #[test]
 fn the_address_of_a_stranger() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     let [leader, moved, _] = cluster.roles();
     let members = cluster.at(leader).members();
     let id = cluster.id(moved);
@@ -126,7 +126,7 @@ fn the_address_of_a_stranger() {
     let stranger = 4;
     let config = Config::new(name(moved), cluster.dir(copy)).address("copy:1");
     cluster.start_with(copy, config).wait().unwrap();
-    let config = bare_config(&cluster, stranger).address("stranger:1").found_if_all_empty(true);
+    let config = bare_config(&cluster, stranger).address("stranger:1").bootstrap_if_all_empty(true);
     let stranger = Node::open(config, cluster.network().endpoint()).wait().unwrap();
 
     for address in ["stranger:1", "copy:1"] {
@@ -142,7 +142,7 @@ fn the_address_of_a_stranger() {
 #[test]
 fn an_expired_invitation() {
     let cluster =
-        found_with(1, |config| config.autopilot(false).invitation_ttl(Duration::from_secs(1)));
+        bootstrap_with(1, |config| config.autopilot(false).invitation_ttl(Duration::from_secs(1)));
     succeed(|| cluster.at(0).members().invite("m1", "m1:1"));
     let before = summary(&cluster.settle(1));
     cluster.start(1).wait().unwrap();
@@ -154,7 +154,7 @@ fn an_expired_invitation() {
 /// `MEM-29`, `MEM-43`
 #[test]
 fn an_invitation_for_another_name_or_address() {
-    let cluster = found_with(1, |config| config.autopilot(false));
+    let cluster = bootstrap_with(1, |config| config.autopilot(false));
     let id = succeed(|| cluster.at(0).members().invite_learner("m1", "m1:1"));
     let before = summary(&cluster.list());
     for (member, address) in [(2, "m1:1"), (1, "m1:2")] {

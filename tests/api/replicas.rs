@@ -1,6 +1,6 @@
 //! Settings and waits for clusters whose members come, go and move.
 //!
-//! Their addresses differ from their names, and only a call founds them.
+//! Their addresses differ from their names, and only a call bootstraps them.
 
 use quorate::members::{MemberInfo, MemberList};
 use quorate::{Config, Error, ErrorKind, LocalCluster, Node, NodeId};
@@ -18,29 +18,30 @@ pub(crate) fn address(member: usize) -> String {
     format!("m{member}:1")
 }
 
-/// Creates a cluster without starting a node. The founders are the seeds of all replicas.
-pub(crate) fn unfounded(founders: usize) -> LocalCluster {
-    unfounded_with(founders, |config| config)
+/// Creates a cluster without starting a node. The initial members are the seeds of all replicas.
+pub(crate) fn unbootstrapped(initial_members: usize) -> LocalCluster {
+    unbootstrapped_with(initial_members, |config| config)
 }
 
-fn unfounded_with(founders: usize, change: fn(Config) -> Config) -> LocalCluster {
+fn unbootstrapped_with(initial_members: usize, change: fn(Config) -> Config) -> LocalCluster {
     log_events::record();
-    prepare(founders, move |member, config| {
-        let config = config.address(address(member)).seeds((0..founders).map(address));
-        change(config.found_if_all_empty(false))
+    prepare(initial_members, move |member, config| {
+        let config = config.address(address(member)).seeds((0..initial_members).map(address));
+        change(config.bootstrap_if_all_empty(false))
     })
 }
 
-/// Founds a cluster on member 0, and waits until all founders have announced their boots.
-pub(crate) fn found(founders: usize) -> LocalCluster {
-    found_with(founders, |config| config)
+/// Bootstraps a cluster on member 0, and waits until all initial members have announced their
+/// boots.
+pub(crate) fn bootstrap(initial_members: usize) -> LocalCluster {
+    bootstrap_with(initial_members, |config| config)
 }
 
-pub(crate) fn found_with(founders: usize, change: fn(Config) -> Config) -> LocalCluster {
-    let cluster = unfounded_with(founders, change);
-    start_all(&cluster, founders);
-    cluster.at(0).found().wait().unwrap();
-    cluster.settle(founders);
+pub(crate) fn bootstrap_with(initial_members: usize, change: fn(Config) -> Config) -> LocalCluster {
+    let cluster = unbootstrapped_with(initial_members, change);
+    start_all(&cluster, initial_members);
+    cluster.at(0).bootstrap().wait().unwrap();
+    cluster.settle(initial_members);
     cluster
 }
 

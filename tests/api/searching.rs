@@ -4,16 +4,16 @@ use futures_executor::block_on;
 use quorate::members::MemberState;
 use quorate::{ErrorKind, Outage};
 
+use super::bootstrap::assert_unavailable;
 use super::closing::begin;
 use super::cluster::{ClusterChecks, TIMEOUT, value};
 use super::directories::{assert_no_data, contents};
-use super::founding::assert_unavailable;
-use super::replicas::{address, bare_config, found, summary, wait_for_warning};
+use super::replicas::{address, bare_config, bootstrap, summary, wait_for_warning};
 
 /// MEM-37
 #[test]
 fn one_seed_that_leads_to_any_member_is_enough() {
-    let cluster = found(3);
+    let cluster = bootstrap(3);
     cluster.store_at(0).put("k", "v").wait().unwrap();
     let [_, follower, other] = cluster.roles();
     cluster.network().set_group("store", &["gone:1", "m4:1", &address(other)]);
@@ -30,7 +30,7 @@ fn one_seed_that_leads_to_any_member_is_enough() {
 /// MEM-37
 #[test]
 fn calls_that_start_during_the_search_complete_after_it() {
-    let cluster = found(1);
+    let cluster = bootstrap(1);
     cluster.network().set_outage("m1:1", Outage::Incoming);
     cluster.start(1).wait().unwrap();
     assert_unavailable(&cluster, 1, "the seeds [\"m0:1\"] have not answered");
@@ -66,13 +66,13 @@ fn calls_that_start_during_the_search_complete_after_it() {
 /// `BST-24`, `CFG-41`
 #[test]
 fn an_empty_node_does_not_join_a_cluster_with_another_token() {
-    let cluster = found(1);
+    let cluster = bootstrap(1);
     let before = summary(&cluster.list());
     cluster.start_with(1, cluster.config(1).cluster_token("other")).wait().unwrap();
     let reason = "the seeds lead to another cluster: \"m0\" at \"m0:1\" has the cluster_token \
                   \"quorate\", and this node has \"other\": correct seeds, cluster_token";
     assert_unavailable(&cluster, 1, reason);
-    assert_eq!(cluster.at(1).found().wait().unwrap_err().kind(), ErrorKind::ClusterExists);
+    assert_eq!(cluster.at(1).bootstrap().wait().unwrap_err().kind(), ErrorKind::ClusterExists);
     assert_no_data(&cluster.dir(1));
     assert_eq!(summary(&cluster.list()), before);
 }
@@ -80,12 +80,12 @@ fn an_empty_node_does_not_join_a_cluster_with_another_token() {
 /// `BST-24`, `MEM-4`: the other cluster even has the names and addresses of the members.
 #[test]
 fn a_member_does_not_join_a_cluster_with_another_id() {
-    let cluster = found(2);
+    let cluster = bootstrap(2);
     let own = cluster.store_at(1).put("k", "v").wait().unwrap().header.cluster;
     cluster.crash(1).wait().unwrap();
     cluster.wipe(0).wait().unwrap();
     cluster
-        .start_with(0, bare_config(&cluster, 0).address("m0:1").found_if_all_empty(true))
+        .start_with(0, bare_config(&cluster, 0).address("m0:1").bootstrap_if_all_empty(true))
         .wait()
         .unwrap();
     let other = cluster.at(0).status().cluster;

@@ -99,7 +99,7 @@ fn make_fixture() {
         return;
     }
     let root = tempfile::tempdir().unwrap();
-    let config = config(&root.path().join("directory")).found_if_all_empty(true);
+    let config = config(&root.path().join("directory")).bootstrap_if_all_empty(true);
     let cluster = LocalCluster::open_with(1, move |_| config.clone()).wait().unwrap();
     let node = cluster.at(0);
     write_before_the_snapshot(&node.store());
@@ -213,7 +213,7 @@ fn a_cluster_starts_from_the_stored_backup() {
     let backup = copy.0.path().join("backup");
     verify(&backup);
     let node = open(config(&copy.0.path().join("new")));
-    node.found_from(&backup).wait().unwrap();
+    node.bootstrap_from(&backup).wait().unwrap();
     node.wait_ready(TIMEOUT).wait().unwrap();
     check_live_data(&node.store());
     node.close(TIMEOUT).wait().unwrap();

@@ -41,7 +41,7 @@ fn halted_wakes_its_task_and_returns_the_cause() {
 #[test]
 fn halted_also_ends_with_a_dropped_node() {
     let dir = tempfile::tempdir().unwrap();
-    let config = Config::new("a", dir.path()).found_if_all_empty(true);
+    let config = Config::new("a", dir.path()).bootstrap_if_all_empty(true);
     let transport: Box<dyn Transport> = Box::new(LocalNetwork::new().endpoint());
     let node = Node::open(config.clone(), transport).wait().unwrap();
     assert!(node.halted().wait_timeout(Duration::ZERO).is_none());

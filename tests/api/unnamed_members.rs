@@ -5,12 +5,12 @@ use quorate::members::MemberRole;
 
 use super::cluster::{ClusterChecks, quick, succeed, wait_for_list};
 use super::directories::assert_no_data;
-use super::replicas::{found, wait_for_obstacle};
+use super::replicas::{bootstrap, wait_for_obstacle};
 
 /// MEM-32
 #[test]
 fn a_member_gets_its_name_when_it_starts() {
-    let cluster = found(1);
+    let cluster = bootstrap(1);
     let members = cluster.at(0).members();
     succeed(|| members.set_voters(2));
     let [first, second] = ["x:1", "y:1"].map(|address| succeed(|| members.invite("", address)));

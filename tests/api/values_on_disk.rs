@@ -469,9 +469,9 @@ fn a_backup_has_the_values_on_disk_and_a_new_cluster_leaves_them_there() {
     let cluster = cold_cluster(1, 1000, |config| config);
     let path = cluster.dir(0).with_extension("backup");
     cluster.at(0).backup(&path).wait().unwrap();
-    let restored = prepare(1, |_, config| on_disk(config).found_if_all_empty(false));
+    let restored = prepare(1, |_, config| on_disk(config).bootstrap_if_all_empty(false));
     restored.start(0).wait().unwrap();
-    restored.at(0).found_from(&path).wait().unwrap();
+    restored.at(0).bootstrap_from(&path).wait().unwrap();
     assert_values(
         &restored.store_at(0).range(KeyRange::prefix("key/")).wait().unwrap().kvs,
         0..1000,

@@ -58,7 +58,7 @@ const OMITTED_RULES: &[(&str, &str)] = &[
     ("REC-42", "a job does not end with the session of its producer"),
     ("MEM-2", "the id of a member is random"),
     ("MEM-3", "the id of a cluster is random"),
-    ("BST-2", "there is no list of founders: one node founds, and the others join"),
+    ("BST-2", "there is no list of initial members: one node bootstraps, and the others join"),
     ("BST-3", "no setting says whether the cluster exists: an empty directory searches"),
     ("BST-14", "a new cluster needs only a majority of its voters"),
     ("BST-15", "a replica with another directory joins as a new member"),

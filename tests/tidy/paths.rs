@@ -35,7 +35,7 @@ pub(crate) fn module_of(file: &str) -> Vec<String> {
     path.split('/').skip(1).map(Into::into).collect()
 }
 
-/// Adds the paths of the use tree at `from`, such as `a::{b, c::d}`, to `found`.
+/// Adds the paths of the use tree at `from`, such as `a::{b, c::d}`, to `bootstrap`.
 ///
 /// Returns the position after the use tree.
 fn expand_use_tree(

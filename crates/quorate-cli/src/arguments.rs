@@ -116,8 +116,8 @@ fn cluster_commands() -> [Command; 9] {
             .args([key(), number("revision", "Begins at this revision")])
             .args(keys()),
         members(),
-        Command::new("found")
-            .about("Lets one empty node found a cluster: once in the life of the cluster")
+        Command::new("bootstrap")
+            .about("Lets one empty node bootstrap a cluster: once in the life of the cluster")
             .arg(backup.value_parser(value_parser!(PathBuf))),
         queues(),
         schedules(),

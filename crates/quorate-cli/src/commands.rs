@@ -61,7 +61,7 @@ fn dispatch(name: &str, arguments: &ArgMatches, out: &mut Output) -> Result<bool
         "revoke" => return changes::revoke(&cluster()?, arguments, out),
         "queues" => return queues::run(&cluster()?, arguments, out),
         "members" => members::members(&cluster()?, arguments, out)?,
-        "found" => members::found(&cluster()?, arguments, out)?,
+        "bootstrap" => members::bootstrap(&cluster()?, arguments, out)?,
         "schedules" => return changes::schedules(&cluster()?, arguments, out),
         "shards" => {
             let sets = overview(&cluster()?, out)?.shards;

@@ -64,7 +64,7 @@ fn merge_alarms(summaries: &[NodeSummary]) -> Vec<(&Alarm, Vec<String>)> {
     merged
 }
 
-pub(crate) fn found(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<()> {
+pub(crate) fn bootstrap(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output) -> Result<()> {
     let open = |path: &PathBuf| {
         ensure!(path.is_file(), "{} is not a regular file", path.display());
         File::open(path).with_context(|| format!("cannot open {}", path.display()))
@@ -76,21 +76,23 @@ pub(crate) fn found(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output)
     let result = match backup {
         Some(file) => {
             out.note(format_args!("uploading: once {name} has the file, Ctrl-C does not stop it"));
-            node.admin.found_from(&file, file.metadata()?.len())
+            node.admin.bootstrap_from(&file, file.metadata()?.len())
         }
-        None => node.admin.found(),
+        None => node.admin.bootstrap(),
     };
     result.map_err(|error| {
         let text = if error.outcome() == WriteOutcome::Unknown {
-            format!("{name} may have founded a cluster: check `quorate status` before a retry")
+            format!("{name} may have bootstrapped a cluster: check `quorate status` before a retry")
         } else if let Some(path) = path.filter(|_| error.is_corrupt()) {
-            format!("{name} did not found a cluster, because {} is damaged", path.display())
+            format!("{name} did not bootstrap a cluster, because {} is damaged", path.display())
         } else {
-            format!("{name} did not found a cluster")
+            format!("{name} did not bootstrap a cluster")
         };
         anyhow::Error::new(error).context(text)
     })?;
-    out.note(format_args!("{name} has founded a cluster: it opens when most voters have joined"));
+    out.note(format_args!(
+        "{name} has bootstrapped a cluster: it opens when most voters have joined"
+    ));
     if path.is_some() {
         out.note(format_args!(
             "jobs and due times of schedules since the backup can run again, and delays and TTLs \

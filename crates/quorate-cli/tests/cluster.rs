@@ -177,15 +177,15 @@ impl Deployment {
 }
 
 #[test]
-fn an_operator_founds_inspects_steers_and_restores_a_cluster() {
+fn an_operator_bootstraps_inspects_steers_and_restores_a_cluster() {
     let mut cluster = Deployment::start();
     cluster.check("status", 1, "searching");
     cluster.check("get color --timeout 2", 4, "has no data");
-    cluster.check("found", 2, "exactly one node");
-    cluster.check_as("worker", "found --node a", 3, "administration");
-    cluster.check("found --node a", 0, "a has founded");
+    cluster.check("bootstrap", 2, "exactly one node");
+    cluster.check_as("worker", "bootstrap --node a", 3, "administration");
+    cluster.check("bootstrap --node a", 0, "a has bootstrapped");
     cluster.wait_for("members --json", r#""role":"voter""#, 3);
-    cluster.check("found --node b", 2, "did not found a cluster");
+    cluster.check("bootstrap --node b", 2, "did not bootstrap a cluster");
     bad_connections_get_clear_errors(&cluster);
     keys_are_written_and_watched(&cluster);
     jobs_are_handled_in_every_state(&cluster);
@@ -370,10 +370,10 @@ fn all_members_are_lost_and_restored(cluster: &mut Deployment) {
     let data = cluster.processes.dir("b").join("data");
     let saved = fs::read(root.join("saved")).unwrap();
     fs::write(root.join("cut"), &saved[..saved.len() / 2]).unwrap();
-    cluster.check("found --node b --from cut", 1, "did not found a cluster");
-    cluster.check_as("worker", "found --node b --from saved", 3, "administration");
+    cluster.check("bootstrap --node b --from cut", 1, "did not bootstrap a cluster");
+    cluster.check_as("worker", "bootstrap --node b --from saved", 3, "administration");
     assert!(!data.join("upload").exists() && !data.join("identity").exists());
-    let notes = cluster.check("found --node b --from saved", 0, "b has founded");
+    let notes = cluster.check("bootstrap --node b --from saved", 0, "b has bootstrapped");
     assert!(notes.contains("since the backup can run again"), "{notes}");
     cluster.wait_for("members --json", r#""role":"voter""#, 3);
     cluster.check("get color", 0, "green");

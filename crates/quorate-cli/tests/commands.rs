@@ -35,11 +35,11 @@ fn commands_read_find_damage_and_rescue() {
     let root = temporary.path();
     let config = |name| Config::new(name, root.join(name));
     let open = |config| Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap();
-    let first = open(config("first").found_if_all_empty(true));
+    let first = open(config("first").bootstrap_if_all_empty(true));
     first.store().put("k/large", "VALUE".repeat(300)).wait().unwrap();
     first.backup(root.join("b")).wait().unwrap();
     let node = open(config("a").voters(1));
-    node.found_from(root.join("b")).wait().unwrap();
+    node.bootstrap_from(root.join("b")).wait().unwrap();
     let store = node.store();
     store.put("k/\x1b", "new").wait().unwrap();
     let lease = store.grant(MINUTE * 9).wait().unwrap().id;
@@ -101,7 +101,7 @@ fn options_select_the_log_the_revision_and_the_keys() {
     let root = temporary.path();
     fs::create_dir_all(root.join("a/wal")).unwrap();
     let config = Config::new("a", root.join("a")).wal_dir(root.join("a/wal/log"));
-    let node = Node::open(config.found_if_all_empty(true), LocalNetwork::new().endpoint());
+    let node = Node::open(config.bootstrap_if_all_empty(true), LocalNetwork::new().endpoint());
     let node = node.wait().unwrap();
     let store = node.store();
     for (key, value) in [("k/1", &b"old"[..]), ("k/1", b"\xff"), ("k/2", b""), ("l", b"")] {
@@ -130,7 +130,7 @@ fn options_select_the_log_the_revision_and_the_keys() {
 /// Returns a folder in which the member `a` has written and closed.
 fn written(write: impl FnOnce(&quorate::Store)) -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
-    let config = Config::new("a", root.path().join("a")).found_if_all_empty(true);
+    let config = Config::new("a", root.path().join("a")).bootstrap_if_all_empty(true);
     let node = Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap();
     write(&node.store());
     node.close(MINUTE).wait().unwrap();

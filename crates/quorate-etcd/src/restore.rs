@@ -31,7 +31,7 @@ use crate::settings::{MemberSettings, SettingValues};
 const REVISION_BUMP: u64 = 1_000_000_000_000;
 
 /// The election timeout of the temporary node that a restore runs without a network. It is short,
-/// because founding a cluster waits two timeouts for the other members.
+/// because bootstrapping a cluster waits two timeouts for the other members.
 const OFFLINE_ELECTION_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The file in the data directory that contains the [`RestoreMark`].
@@ -109,7 +109,7 @@ async fn create_member(member: &MemberSettings, backup: &Path) -> Result<()> {
         .election_timeout(OFFLINE_ELECTION_TIMEOUT)
         .heartbeat_interval(OFFLINE_ELECTION_TIMEOUT / 10);
     let node = Node::open(config, LocalNetwork::new().endpoint()).await?;
-    node.found_from(backup).await?;
+    node.bootstrap_from(backup).await?;
     let mark = RestoreMark::of_node(&node);
     node.close(CLOSE_TIMEOUT).await?;
     let file = member.member_dir().join(MARK_FILE);
@@ -202,7 +202,7 @@ impl RestoreMark {
     /// data.
     pub(crate) fn explain_wait(self, node: &Node) {
         let status = node.status();
-        if status.state == MemberState::Founding && status.cluster == self.cluster {
+        if status.state == MemberState::Bootstrapping && status.cluster == self.cluster {
             tracing::info!(
                 "this member was restored, and waits for the others: expect rejected connections \
                  until they agree on one copy of the data, and then \"healed\" from the others"

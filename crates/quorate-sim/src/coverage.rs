@@ -157,8 +157,8 @@ coverage! {
         DiskWiped = "a member starts with an empty disk";
         DiskRestored = "a member starts with an old copy of its disk";
         DataLossHalts = "a member halts because it has lost its data";
-        Founded = "a replica founds a cluster";
-        FounderYields = "a founder joins another cluster";
+        Bootstrapped = "a replica bootstraps a cluster";
+        BootstrapNodeYields = "a bootstrap node joins another cluster";
         Healed = "a member sets its damaged or outdated files aside";
         Returned = "a removed member joins again";
         CrashWhileCreating = "a process crashes while it creates a member";

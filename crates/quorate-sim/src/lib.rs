@@ -8,7 +8,7 @@
 //! as tasks in the cluster, and use its [`Clock`] to sleep. A test can inject single faults
 //! ([`Cluster::isolate`], [`Cluster::crash`], [`Cluster::cut_power`]), or random faults at the
 //! rates that [`Faults`] specifies.
-//! Replicas can also [found](Cluster::found) the cluster, [join](Cluster::join) or
+//! Replicas can also [bootstrap](Cluster::bootstrap) the cluster, [join](Cluster::join) or
 //! [leave](Cluster::leave) it, [move](Cluster::move_to) and [lose their disks](Cluster::wipe).
 //! A program that is no member [connects](Cluster::connect) as a client.
 //!

@@ -28,7 +28,7 @@ pub(super) const HISTORY: &str = "history";
 pub(crate) struct SimNode {
     /// The id by which the checkers identify the machine.
     ///
-    /// If the builder creates an already founded cluster, this is also the id of the machine's
+    /// If the builder creates an already bootstrapped cluster, this is also the id of the machine's
     /// first member.
     pub(super) id: NodeId,
     /// The id of the member that runs on this machine, or that ran on it last.
@@ -117,8 +117,8 @@ pub(super) struct RunningProcess {
     pub(super) space_check_at: u64,
     /// Whether a snapshot job is running.
     pub(super) is_job_running: bool,
-    /// Whether the test has called `found` on this process.
-    pub(super) may_found: bool,
+    /// Whether the test has called `bootstrap` on this process.
+    pub(super) may_bootstrap: bool,
     /// Whether a job has just created the data directory of a new member.
     ///
     /// The node becomes that member in its next iteration.

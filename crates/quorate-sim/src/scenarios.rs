@@ -330,11 +330,11 @@ fn a_cluster_starts_from_a_backup_despite_faults() {
     for seed in (0..repetitions(16)).map(Seed::new) {
         for profile in [Profile::Crash, Profile::Network] {
             let cluster = Builder::new(seed).backup(backup.clone()).faults(profile.faults(seed));
-            let cluster = cluster.unfounded().build().unwrap();
+            let cluster = cluster.unbootstrapped().build().unwrap();
             let inside = cluster.clone();
             cluster.spawn(async move {
                 while !inside.state("a").is_ok_and(|state| state == MemberState::Active) {
-                    if let Ok(call) = inside.found("a") {
+                    if let Ok(call) = inside.bootstrap("a") {
                         let _ = call.await;
                     }
                     inside.clock().sleep(Duration::from_secs(1)).await;

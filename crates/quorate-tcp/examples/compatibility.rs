@@ -2,8 +2,8 @@
 //! together, so the commands of this program and the data that they write must not change.
 //!
 //! - `format` prints the newest format of this build.
-//! - `backup DIR FILE` founds a cluster, writes data, and saves a backup.
-//! - `serve DIR FILE ADDRESS` founds a cluster from the backup, and serves clients.
+//! - `backup DIR FILE` bootstraps a cluster, writes data, and saves a backup.
+//! - `serve DIR FILE ADDRESS` bootstraps a cluster from the backup, and serves clients.
 //! - `client ADDRESS` checks the data, and uses a watcher, a lock and a queue.
 #![allow(
     clippy::disallowed_methods,
@@ -37,7 +37,7 @@ async fn main() -> Result<()> {
 }
 
 async fn back_up(dir: &str, file: &str) -> Result<()> {
-    let config = Config::new("a", dir).found_if_all_empty(true);
+    let config = Config::new("a", dir).bootstrap_if_all_empty(true);
     let node = Node::open(config, LocalNetwork::new().endpoint()).await?;
     wait_for_newest_format(&node).await?;
     node.store().put("leased", "value").ttl(TTL).await?;
@@ -48,14 +48,14 @@ async fn back_up(dir: &str, file: &str) -> Result<()> {
 
 async fn serve(dir: &str, file: &str, address: &str) -> Result<()> {
     let node = Node::open(Config::new("a", dir), LocalNetwork::new().endpoint()).await?;
-    node.found_from(file).await?;
+    node.bootstrap_from(file).await?;
     wait_for_newest_format(&node).await?;
     let _listener = serve_clients_without_tls(&node, address, Access::all())?;
     println!("serving");
     pending().await
 }
 
-/// Waits for the raise, because a new cluster begins in the older format of its founder.
+/// Waits for the raise, because a new cluster begins in the older format of its bootstrap node.
 async fn wait_for_newest_format(node: &Node) -> Result<()> {
     node.wait_ready(TIMEOUT).await?;
     while node.status().format != FormatRange::SUPPORTED.newest() {

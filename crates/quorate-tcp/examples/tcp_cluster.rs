@@ -12,8 +12,8 @@
 //! certificates in the directory `TLS_DIR` (`ca.pem`, `NAME.pem` and `NAME.key`), the members use
 //! TLS.
 //!
-//! The example sets `found_if_all_empty`. With `found_if_all_empty=false`, which is the default of
-//! the library, the command `found` begins the cluster.
+//! The example sets `bootstrap_if_all_empty`. With `bootstrap_if_all_empty=false`, which is the
+//! default of the library, the command `bootstrap` begins the cluster.
 #![allow(
     clippy::disallowed_methods,
     clippy::indexing_slicing,
@@ -32,7 +32,7 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
 
 const COMMANDS: &str = "put KEY VALUE, get KEY, delete KEY, range PREFIX, status, hash, members, \
-    found, voters COUNT, remove NAME, transfer NAME, leave, quit";
+    bootstrap, voters COUNT, remove NAME, transfer NAME, leave, quit";
 
 /// The names that need no address. Their addresses are the seeds.
 const MEMBERS: [(&str, &str); 3] =
@@ -53,7 +53,7 @@ pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
         "data_dir": format!("/tmp/quorate/{name}"),
         "address": MEMBERS.iter().find(|(known, _)| *known == name).map(|(_, address)| address),
         "seeds": MEMBERS.map(|(_, address)| address),
-        "found_if_all_empty": true,
+        "bootstrap_if_all_empty": true,
     });
     for arg in settings {
         let (setting, value) = arg.split_once('=').ok_or("a setting has the form NAME=VALUE")?;
@@ -130,7 +130,7 @@ async fn execute(node: &Node, words: &[&str]) -> Result<String, Box<dyn Error + 
             let lines: String = list.members.iter().map(show).collect();
             format!("{} members{lines}", list.members.len())
         }
-        ["found"] => node.found().await.map(|()| "done")?.into(),
+        ["bootstrap"] => node.bootstrap().await.map(|()| "done")?.into(),
         ["voters", count] => members.set_voters(count.parse()?).await.map(|()| "done")?.into(),
         ["remove", name] => members.remove(id_of(node, name).await?).await.map(|()| "done")?.into(),
         ["transfer", name] => {

@@ -43,7 +43,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// ```no_run
 /// # fn example(admin: quorate::admin::Admin) -> quorate::Result<()> {
 /// if admin.summary()?.state == quorate::members::MemberState::Searching {
-///     admin.found()?;
+///     admin.bootstrap()?;
 /// }
 /// # Ok(())
 /// # }
@@ -162,26 +162,26 @@ impl Admin {
         }
     }
 
-    /// Lets the node [found a cluster](crate::Node::found).
+    /// Lets the node [bootstrap a cluster](crate::Node::bootstrap).
     ///
     /// # Errors
     ///
-    /// The errors of [`Admin`] and of [`Node::found`](crate::Node::found).
-    pub fn found(&self) -> Result<()> {
-        finish(&self.start(&AdminRequest::Found(None))?)
+    /// The errors of [`Admin`] and of [`Node::bootstrap`](crate::Node::bootstrap).
+    pub fn bootstrap(&self) -> Result<()> {
+        finish(&self.start(&AdminRequest::Bootstrap(None))?)
     }
 
-    /// Uploads a backup of `bytes` bytes, and lets the node found a cluster from it.
+    /// Uploads a backup of `bytes` bytes, and lets the node bootstrap a cluster from it.
     ///
     /// The node keeps the upload in its data directory until the call ends.
     ///
     /// # Errors
     ///
-    /// - The errors of [`Admin`] and of [`Node::found_from`](crate::Node::found_from).
+    /// - The errors of [`Admin`] and of [`Node::bootstrap_from`](crate::Node::bootstrap_from).
     /// - [`Io`](ErrorKind::Io) if `backup` fails or is too short. Nothing has changed.
     /// - [`NoSpace`](ErrorKind::NoSpace) unless the node has room for three times the backup.
-    pub fn found_from(&self, mut backup: impl Read, bytes: u64) -> Result<()> {
-        let pipe = self.start(&AdminRequest::Found(Some(bytes)))?;
+    pub fn bootstrap_from(&self, mut backup: impl Read, bytes: u64) -> Result<()> {
+        let pipe = self.start(&AdminRequest::Bootstrap(Some(bytes)))?;
         let AdminReply::Ready = receive(&pipe)? else { return Err(unexpected_response()) };
         let mut left = bytes;
         while left > 0 {

@@ -31,7 +31,7 @@ pub(super) enum AdminRequest {
     Query(StateQuery),
     Backup,
     /// Creates a new cluster. Holds the size of the backup that will be uploaded for it, if any.
-    Found(Option<u64>),
+    Bootstrap(Option<u64>),
     RemoveMember(NodeId),
     SetVoters(usize),
     TransferLeader(NodeId),
@@ -44,7 +44,7 @@ impl_encode!(enum AdminRequest {
     2: Overview,
     3: Query(query),
     4: Backup,
-    5: Found(bytes),
+    5: Bootstrap(bytes),
     6: RemoveMember(id),
     7: SetVoters(count),
     8: TransferLeader(id),
@@ -63,8 +63,8 @@ impl fmt::Display for AdminRequest {
         match self {
             Self::Summary | Self::Overview | Self::Query(_) => f.write_str("inspect the node"),
             Self::Backup | Self::Salvage => f.write_str("make a backup"),
-            Self::Found(None) => f.write_str("found a cluster"),
-            Self::Found(Some(_)) => f.write_str("found a cluster from a backup"),
+            Self::Bootstrap(None) => f.write_str("bootstrap a cluster"),
+            Self::Bootstrap(Some(_)) => f.write_str("bootstrap a cluster from a backup"),
             Self::RemoveMember(id) => write!(f, "remove the member {id}"),
             Self::SetVoters(count) => write!(f, "set the number of voters to {count}"),
             Self::TransferLeader(id) => write!(f, "transfer the Raft leadership to {id}"),

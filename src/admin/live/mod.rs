@@ -2,9 +2,9 @@
 //!
 //! Each operator request opens its own link to one node, on the client port. An ordinary client
 //! would not do: it needs a quorum to connect, and retries a request on another member. But
-//! `status`, `backup` and `found` matter most when there is no quorum, and a retried `found` could
-//! create a second cluster. HTTP is not used either, because it would need its own login and TLS,
-//! which the client port already has.
+//! `status`, `backup` and `bootstrap` matter most when there is no quorum, and a retried
+//! `bootstrap` could create a second cluster. HTTP is not used either, because it would need its
+//! own login and TLS, which the client port already has.
 
 mod client;
 mod frame;

@@ -13,7 +13,7 @@ use super::overview::{ScanLimits, scan};
 use super::pipe::{Pipe, PipeSide, pipe};
 use super::summary::NodeSummary;
 use crate::admin::stopped::{Rescue, StateQuery, StateRow, salvage};
-use crate::api::{Members, Store, found, transfer_leader};
+use crate::api::{Members, Store, bootstrap, transfer_leader};
 use crate::base::ids::{Revision, Term};
 use crate::base::members::MemberState;
 use crate::base::sync::Mutex;
@@ -153,8 +153,8 @@ impl AdminCall {
                 }
                 return Ok(AdminReply::Salvaged { backup, is_history_lost });
             }
-            AdminRequest::Found(None) => found(&store, Ok(None)).wait()?,
-            AdminRequest::Found(Some(bytes)) => self.found_from_upload(bytes)?,
+            AdminRequest::Bootstrap(None) => bootstrap(&store, Ok(None)).wait()?,
+            AdminRequest::Bootstrap(Some(bytes)) => self.bootstrap_from_upload(bytes)?,
             AdminRequest::RemoveMember(id) => {
                 Members::new(store).remove(id).timeout(timeout).wait()?;
             }
@@ -188,9 +188,9 @@ impl AdminCall {
         sent
     }
 
-    fn found_from_upload(&self, bytes: u64) -> Result<()> {
+    fn bootstrap_from_upload(&self, bytes: u64) -> Result<()> {
         let node = &self.monitor.node;
-        // Fail early if the node already has data. `found` checks this too, but only after the
+        // Fail early if the node already has data. `bootstrap` checks this too, but only after the
         // whole upload.
         let status = node.status();
         if status.raft.applied.get() > 0 && status.state != MemberState::Searching {
@@ -202,7 +202,7 @@ impl AdminCall {
         while !upload.is_complete() {
             upload.append(&self.pipe.receive::<Bytes>()?)?;
         }
-        found(&node.store(), Ok(Some(upload.path().to_owned()))).wait()
+        bootstrap(&node.store(), Ok(Some(upload.path().to_owned()))).wait()
     }
 }
 

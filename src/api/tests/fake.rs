@@ -548,7 +548,7 @@ fn describe(request: &Request) -> String {
         Request::ListMembers
         | Request::MembersChanged(_)
         | Request::AttributesChanged(_)
-        | Request::Found(_)
+        | Request::Bootstrap(_)
         | Request::BeginStop
         | Request::Leave => {
             panic!("a fake node has no members")

@@ -200,7 +200,7 @@ pub enum MemberState {
     /// The directory is empty, and the node looks for a cluster at its seeds.
     Searching,
     /// The cluster is new, and accepts no requests until a majority of its voters have joined.
-    Founding,
+    Bootstrapping,
     /// The node has opened its data, and waits until other members confirm that the data is
     /// current.
     Starting,
@@ -221,7 +221,7 @@ pub enum MemberState {
 }
 
 impl_encode!(enum MemberState {
-    1: Searching, 2: Founding, 3: Starting, 4: Joining, 5: Active, 6: Healing, 7: DataLost,
+    1: Searching, 2: Bootstrapping, 3: Starting, 4: Joining, 5: Active, 6: Healing, 7: DataLost,
     8: Removed
 });
 
@@ -229,7 +229,7 @@ impl fmt::Display for MemberState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Searching => "searching",
-            Self::Founding => "founding",
+            Self::Bootstrapping => "bootstrapping",
             Self::Starting => "starting",
             Self::Joining => "joining",
             Self::Active => "active",

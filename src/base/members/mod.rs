@@ -35,9 +35,9 @@ pub const MAX_ADDRESS_BYTES: usize = 1_024;
 pub struct ClusterView {
     /// The index of the last entry that changed the members.
     pub version: Index,
-    /// Random numbers, oldest first. The cluster adds a number when it is founded, and whenever it
-    /// removes a member. It keeps only the newest numbers. A removed member never learns the number
-    /// that its own removal has added.
+    /// Random numbers, oldest first. The cluster adds a number when it is bootstrapped, and
+    /// whenever it removes a member. It keeps only the newest numbers. A removed member never
+    /// learns the number that its own removal has added.
     pub secrets: Vec<u64>,
     pub members: Vec<ViewMember>,
 }

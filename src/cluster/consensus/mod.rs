@@ -40,8 +40,8 @@
 //! - R9: Start no election while a snapshot is being installed.
 //! - R10: Compact entries only after they were delivered as committed.
 //! - R11: At start, clamp the commit index to the range of the log.
-//! - R12: The founder starts from a snapshot that contains it, at index 1 and term 1 or later.
-//!   A member that joins later starts empty. A member that lost its disk needs a new id.
+//! - R12: The bootstrap node starts from a snapshot that contains it, at index 1 and term 1 or
+//!   later. A member that joins later starts empty. A member that lost its disk needs a new id.
 //! - R13: Validate every message before the crate sees it (`check.rs`).
 //! - R14: Report the outcome of every snapshot transfer. Until then the follower gets no entries.
 //! - R15: Return only the documented errors from the log view. The crate panics on all others.

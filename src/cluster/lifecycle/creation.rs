@@ -1,7 +1,7 @@
-//! A node continues as a new member, with a new data directory: as a founder, or after a leader has
-//! accepted it.
+//! A node continues as a new member, with a new data directory: as a bootstrap node, or after a
+//! leader has accepted it.
 //!
-//! The node writes nothing until it founds a cluster or is accepted. So a node that finds no
+//! The node writes nothing until it bootstraps a cluster or is accepted. So a node that finds no
 //! cluster leaves its directory as it is, and old files are set aside only after a committed entry
 //! has given the node a new id. The application's handles stay valid, and requests that were never
 //! sent continue.
@@ -19,7 +19,7 @@ use crate::base::members::ClusterView;
 use crate::base::time::Instant;
 use crate::cluster::envelope::EnvelopeAddress;
 use crate::cluster::io::{Output, RequestId, Response};
-use crate::cluster::members::{CreatedMember, FoundRequest, MemberPlan, OldFiles, SecretSeed};
+use crate::cluster::members::{BootstrapRequest, CreatedMember, MemberPlan, OldFiles, SecretSeed};
 use crate::cluster::replication::{Context, MemberIdentity, Peers, ServingState};
 use crate::cluster::replication::{RaftReplica, StoredLog};
 use crate::error::{Error, Result};
@@ -30,14 +30,22 @@ use crate::state_machine::Genesis;
 pub(super) struct NewMember {
     plan: MemberPlan,
     view: ClusterView,
-    /// The call of `found` that waits for this member, if any.
+    /// The call of `bootstrap` that waits for this member, if any.
     request_id: Option<RequestId>,
 }
 
 impl NewMember {
-    pub(super) fn founder(cx: &Context, search: &Search, request: Option<FoundRequest>) -> Self {
-        let plan =
-            MemberPlan::founder(&cx.settings, cx.own_address(), search.seed, search.generation);
+    pub(super) fn bootstrap_node(
+        cx: &Context,
+        search: &Search,
+        request: Option<BootstrapRequest>,
+    ) -> Self {
+        let plan = MemberPlan::bootstrap_node(
+            &cx.settings,
+            cx.own_address(),
+            search.seed,
+            search.generation,
+        );
         let request_id = request.as_ref().map(|request| request.request_id);
         let plan = MemberPlan { backup: request.and_then(|request| request.backup), ..plan };
         Self { plan, view: ClusterView::default(), request_id }
@@ -96,7 +104,7 @@ impl Creation {
         self.failure = Some(reason);
     }
 
-    /// Handles a failed creation: fails the waiting call of `found`, and returns to the search.
+    /// Handles a failed creation: fails the waiting call of `bootstrap`, and returns to the search.
     ///
     /// If no such call waits, returns `error`, which halts the node.
     pub(super) fn fail(self, cx: &mut Context, error: Error) -> Result<Stage> {
@@ -166,7 +174,7 @@ impl Creation {
             Some(reason) => tracing::warn!(
                 %cluster, member, %id, reason, set_aside, "healed: continues as a new member"
             ),
-            None if is_founder => tracing::info!(%cluster, member, %id, "founded a cluster"),
+            None if is_founder => tracing::info!(%cluster, member, %id, "bootstrapped a cluster"),
             None => tracing::info!(%cluster, member, %id, "joined a cluster"),
         });
     }

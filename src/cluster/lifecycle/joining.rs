@@ -161,7 +161,7 @@ fn is_at(view: &LifecycleView<'_>, member: &Member, from: &Contact) -> bool {
 
 /// Returns whether this node decides on requests to join. Only a leader does.
 fn decides_joins(view: &LifecycleView<'_>) -> bool {
-    // A founder that is about to join another cluster must not accept members into its own.
+    // A bootstrap node that is about to join another cluster must not accept members into its own.
     view.cx.is_leader() && view.cluster_to_join().is_none()
 }
 

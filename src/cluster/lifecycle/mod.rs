@@ -13,7 +13,7 @@
 //! | `search.rs` | this node asks its seeds and silent members |
 //! | `view.rs` | this node chooses a cluster from their answers |
 //! | `joining.rs` | a member answers, and the leader gives a searching node an id |
-//! | `founding.rs` | this node begins a new cluster |
+//! | `bootstrap.rs` | this node begins a new cluster |
 //! | `creation.rs` | this node becomes a new member, with a new data directory |
 //! | `healing.rs` | this node searches or halts after its replica has ended |
 //! | `obstacle.rs` | why this node is not ready, in words |
@@ -21,8 +21,8 @@
 //! | `status.rs` | the status of this node |
 //! | `timekeeper.rs` | the clock of the Raft ticks |
 
+mod bootstrap;
 mod creation;
-mod founding;
 mod healing;
 mod joining;
 mod obstacle;
@@ -70,7 +70,7 @@ use crate::state_machine::{MachineLimits, StateMachine};
 /// What a node has recovered from its data directory.
 pub struct RecoveredMember {
     /// The node's identity. If `log` is `None`, this is the identity with which the node will join
-    /// or found a cluster.
+    /// or bootstrap a cluster.
     pub identity: MemberIdentity,
     pub cluster: ClusterId,
     pub machine: StateMachine,
@@ -176,7 +176,7 @@ impl Core {
     fn handle_member_input(&mut self, input: MemberInput) -> Result<()> {
         let outcome = match input {
             MemberInput::Search(input) => SearchHandler::new(self).handle(input),
-            MemberInput::Found(request) => SearchHandler::new(self).start_founding(request),
+            MemberInput::Bootstrap(request) => SearchHandler::new(self).start_bootstrap(request),
             MemberInput::Created(result) => return StageHandler::new(self).on_created(result),
             MemberInput::NoRoom(reason) => {
                 StageHandler::new(self).on_no_room(reason);

@@ -16,7 +16,8 @@ const LOG_TIMEOUTS: u32 = 3;
 
 const LOST_QUORUM_REMEDY: &str = "start the missing members with their data; if that is lost, back \
                                   up the member that has applied the most before you stop it, \
-                                  empty all directories, and found a new cluster from the backup";
+                                  empty all directories, and bootstrap a new cluster from the \
+                                  backup";
 
 /// The current reason why this node is not ready. It is logged once, if it persists.
 #[derive(Debug, Default)]
@@ -57,12 +58,12 @@ pub(super) fn obstacle(view: &LifecycleView<'_>) -> Option<String> {
             Some(format!("this node needs a new id, because {cause}: {}", search_obstacle(view)))
         }
         _ if view.cluster_to_join().is_some() => Some(search_obstacle(view)),
-        (_, MemberState::Founding) if !view.cx.has_contact() => Some(
-            "the new cluster has not opened, and has no Raft leader: start its founder; if that \
-             has lost its data, empty this directory"
+        (_, MemberState::Bootstrapping) if !view.cx.has_contact() => Some(
+            "the new cluster has not opened, and has no Raft leader: start its bootstrap node; if \
+             that has lost its data, empty this directory"
                 .to_owned(),
         ),
-        (_, MemberState::Founding) => Some(founding_obstacle(view)),
+        (_, MemberState::Bootstrapping) => Some(bootstrap_obstacle(view)),
         (Stage::Member(replica), MemberState::Joining) if waits_for_state(replica) => {
             lost_quorum(view).or_else(|| Some(joining_obstacle(view, replica)))
         }
@@ -156,7 +157,7 @@ fn joining_obstacle(view: &LifecycleView<'_>, replica: &RaftReplica) -> String {
 }
 
 /// Returns why a new cluster does not accept requests yet, although it has a leader.
-fn founding_obstacle(view: &LifecycleView<'_>) -> String {
+fn bootstrap_obstacle(view: &LifecycleView<'_>) -> String {
     if let Some((Contact { name, .. }, NodeReport { cluster, .. })) = view.awaited_cluster() {
         return format!(
             "{name:?} still runs cluster {cluster}: unless that cluster elects a Raft leader, the \
@@ -169,11 +170,11 @@ fn founding_obstacle(view: &LifecycleView<'_>) -> String {
     format!(
         "the new cluster has {voters} of {target_voters} voters, and opens with {}: {}",
         target_voters / 2 + 1,
-        founding_advice(view)
+        bootstrap_advice(view)
     )
 }
 
-fn founding_advice(view: &LifecycleView<'_>) -> String {
+fn bootstrap_advice(view: &LifecycleView<'_>) -> String {
     let is_rival = |(_, report): &(&Contact, &NodeReport)| {
         let is_other = report.cluster != view.cx.peers.address.cluster;
         is_other && report.leader.is_some() && report.accepts(&view.cx.settings.token)
@@ -192,7 +193,7 @@ fn founding_advice(view: &LifecycleView<'_>) -> String {
     }
 }
 
-/// Returns why a node is still searching, and has neither joined nor founded a cluster.
+/// Returns why a node is still searching, and has neither joined nor bootstrapped a cluster.
 fn search_obstacle(view: &LifecycleView<'_>) -> String {
     let settings = &view.cx.settings;
     if let Some((cluster, leader)) = view.cluster_to_join() {
@@ -244,20 +245,20 @@ fn search_obstacle(view: &LifecycleView<'_>) -> String {
              {cluster}: if that is the right cluster, add that address to the seeds"
         );
     }
-    if view.is_empty() && settings.seeds.is_empty() && !settings.found_if_all_empty {
+    if view.is_empty() && settings.seeds.is_empty() && !settings.bootstrap_if_all_empty {
         return "this node has no data and no seeds: set seeds to join a cluster; if the \
-                cluster is new, call found"
+                cluster is new, call bootstrap"
             .into();
     }
 
     let has_heard_of_data = view.search.all_reports().any(|report| has_data(&report));
-    match (settings.found_if_all_empty && view.is_empty(), silent.is_empty()) {
+    match (settings.bootstrap_if_all_empty && view.is_empty(), silent.is_empty()) {
         (true, false) => format!("a new cluster needs all of its replicas once, and {silence}"),
         (true, true) if replicas < settings.voters => format!(
             "a new cluster needs {} replicas with different names, and has {replicas}",
             settings.voters
         ),
-        (true, true) => "the replica with the lowest name has not founded the cluster".into(),
+        (true, true) => "the replica with the lowest name has not bootstrapped the cluster".into(),
         (false, false) if replicas == 1 || !view.is_empty() || has_heard_of_data => {
             format!("no cluster was found, and {silence}")
         }
@@ -265,7 +266,7 @@ fn search_obstacle(view: &LifecycleView<'_>) -> String {
             format!("no other replica has data: {LOST_QUORUM_REMEDY}")
         }
         (false, _) => "no replica that has answered has data: if the cluster is new, run \
-                       `quorate found`, or call found on one of them"
+                       `quorate bootstrap`, or call bootstrap on one of them"
             .into(),
     }
 }

@@ -7,7 +7,8 @@
 //! | is in an unopened cluster | an open cluster; while it is alone, one with a lower id |
 //! | is in an open cluster | no other: the answers tell it only where its members are |
 //!
-//! The third row merges the clusters of several founders, unless each of them has a second member.
+//! The third row merges the clusters of several bootstrap nodes, unless each of them has a second
+//! member.
 //!
 //! All of a node's seeds may have moved or left. So the leader also probes its silent members, and
 //! each such probe contains the expected member's name. With the autopilot, a node that has this
@@ -15,8 +16,8 @@
 
 use std::time::Duration;
 
+use super::bootstrap::{self, BootstrapDecision, PendingBootstrap};
 use super::creation::NewMember;
-use super::founding::{self, FoundingDecision, PendingFounding};
 use super::view::{LifecycleView, ProbeTargets};
 use super::{Core, Stage, joining};
 use crate::base::ids::ClusterId;
@@ -25,7 +26,7 @@ use crate::base::time::Instant;
 use crate::base::vec_map::VecMap;
 use crate::cluster::io::{Output, Response};
 use crate::cluster::members::{
-    AcknowledgedEntry, Answer, Contact, FoundRequest, JoinRequest, NodeReport, OldData, Probe,
+    AcknowledgedEntry, Answer, BootstrapRequest, Contact, JoinRequest, NodeReport, OldData, Probe,
     ReplicaEnd, SearchInput, SearchMessage, SecretSeed, outdated_proof, removal_proof,
 };
 use crate::cluster::replication::{Context, MemberIdentity};
@@ -67,7 +68,7 @@ pub struct Search {
     /// When to repeat the request to join. The pause is short only after the leader has answered,
     /// so that requests do not pile up at a slow leader.
     next_request_at: Instant,
-    pub(super) founding: Option<PendingFounding>,
+    pub(super) bootstrap: Option<PendingBootstrap>,
     /// Whether the directory is a copy of a member that has run elsewhere at the same time. A mark
     /// in the directory keeps this across restarts.
     pub(super) is_copy: bool,
@@ -123,7 +124,7 @@ impl Search {
             last_round_at: now,
             next_round_at: now,
             next_request_at: now,
-            founding: None,
+            bootstrap: None,
             is_copy,
             silent_since: now,
         }
@@ -199,7 +200,7 @@ impl Search {
 /// An action that the node must take as a result of the search.
 #[derive(Debug)]
 pub(super) enum SearchOutcome {
-    /// The node founds a cluster, or a leader has accepted the node.
+    /// The node bootstraps a cluster, or a leader has accepted the node.
     Create(Box<NewMember>),
     /// The node at `address` has proved that this member was removed or is an old copy.
     Rejected { address: String, reason: ReplicaEnd },
@@ -228,36 +229,36 @@ impl<'a> SearchHandler<'a> {
         LifecycleView { cx: self.cx, members: self.members, search: self.search, stage: self.stage }
     }
 
-    /// Starts a call of `found`.
-    pub(super) fn start_founding(&mut self, request: FoundRequest) -> Option<SearchOutcome> {
+    /// Starts a call of `bootstrap`.
+    pub(super) fn start_bootstrap(&mut self, request: BootstrapRequest) -> Option<SearchOutcome> {
         if !self.cx.settings.may_vote {
-            let text = "may_vote is false: found the cluster on a replica that may vote";
+            let text = "may_vote is false: bootstrap the cluster on a replica that may vote";
             self.cx.fail(request.request_id, ErrorKind::Config, text);
             return None;
         }
-        if self.search.founding.is_some() {
-            let text = "another call is founding a cluster on this node";
+        if self.search.bootstrap.is_some() {
+            let text = "another call is bootstrapping a cluster on this node";
             self.cx.fail(request.request_id, ErrorKind::ClusterExists, text);
             return None;
         }
-        self.search.founding = Some(PendingFounding::new(self.cx, request));
-        // Ignore answers to probes that were sent before this call of `found`.
+        self.search.bootstrap = Some(PendingBootstrap::new(self.cx, request));
+        // Ignore answers to probes that were sent before this call of `bootstrap`.
         self.search.restart();
         self.advance()
     }
 
-    /// Returns the new member if this node founds a cluster now.
+    /// Returns the new member if this node bootstraps a cluster now.
     ///
-    /// Fails the pending call of `found` if this node or another one has data.
-    fn advance_founding(&mut self) -> Option<NewMember> {
-        match founding::decide(&self.view()) {
-            FoundingDecision::Wait => None,
-            FoundingDecision::Found => {
-                let request = self.search.founding.take().map(|pending| pending.request);
-                Some(NewMember::founder(self.cx, self.search, request))
+    /// Fails the pending call of `bootstrap` if this node or another one has data.
+    fn advance_bootstrap(&mut self) -> Option<NewMember> {
+        match bootstrap::decide(&self.view()) {
+            BootstrapDecision::Wait => None,
+            BootstrapDecision::Bootstrap => {
+                let request = self.search.bootstrap.take().map(|pending| pending.request);
+                Some(NewMember::bootstrap_node(self.cx, self.search, request))
             }
-            FoundingDecision::Refuse(error) => {
-                if let Some(pending) = self.search.founding.take() {
+            BootstrapDecision::Refuse(error) => {
+                if let Some(pending) = self.search.bootstrap.take() {
                     self.cx.respond(pending.request.request_id, Response::Failed(error));
                 }
                 None
@@ -265,7 +266,7 @@ impl<'a> SearchHandler<'a> {
         }
     }
 
-    /// Forgets old reports, founds a cluster if that is due, and sends the probes that are due.
+    /// Forgets old reports, bootstraps a cluster if that is due, and sends the probes that are due.
     pub(super) fn advance(&mut self) -> Option<SearchOutcome> {
         let now = self.cx.now;
         let max_age = self.cx.settings.election * REPORT_TIMEOUTS;
@@ -280,8 +281,8 @@ impl<'a> SearchHandler<'a> {
         let has_rival = self.view().open_rival().is_some();
         self.search.rival_seen_at = has_rival.then_some(self.search.rival_seen_at.unwrap_or(now));
 
-        if let Some(founder) = self.advance_founding() {
-            return Some(SearchOutcome::Create(Box::new(founder)));
+        if let Some(bootstrap_node) = self.advance_bootstrap() {
+            return Some(SearchOutcome::Create(Box::new(bootstrap_node)));
         }
         if self.view().may_search() {
             self.send_due_probes();

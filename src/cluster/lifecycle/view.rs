@@ -13,14 +13,14 @@ use crate::cluster::members::{Contact, NodeReport, OldData};
 use crate::cluster::replication::Context;
 use crate::state_machine::Membership;
 
-/// The number of election timeouts that a newly founded cluster waits before it opens. This delay
-/// applies if it finds another cluster that is already open but has no leader.
+/// The number of election timeouts that a newly bootstrapped cluster waits before it opens. This
+/// delay applies if it finds another cluster that is already open but has no leader.
 const ELECTION_WAIT_TIMEOUTS: u32 = 10;
 
 /// The addresses to probe, each with the name of the member that is recorded there.
 pub(super) type ProbeTargets = VecMap<String, Option<String>>;
 
-/// A read-only view of the node's state, for deciding which cluster to join or found.
+/// A read-only view of the node's state, for deciding which cluster to join or bootstrap.
 pub(super) struct LifecycleView<'a> {
     pub cx: &'a Context,
     pub members: &'a Membership,
@@ -36,7 +36,7 @@ impl LifecycleView<'_> {
             Stage::Halted(state, _) => *state,
             Stage::Creating(_) => MemberState::Joining,
             Stage::Member(_) if !self.has_own_state() => MemberState::Joining,
-            Stage::Member(_) if !self.cx.is_open => MemberState::Founding,
+            Stage::Member(_) if !self.cx.is_open => MemberState::Bootstrapping,
             Stage::Member(_) if !self.stage.is_admitted() => MemberState::Starting,
             Stage::Member(_) => MemberState::Active,
         }
@@ -199,7 +199,7 @@ impl LifecycleView<'_> {
             .max_by_key(|report| (report.is_open, Reverse(report.cluster)))?;
 
         let is_joined = best.cluster == own && self.stage.is_member();
-        let is_busy = self.search.founding.is_some() || !self.may_search();
+        let is_busy = self.search.bootstrap.is_some() || !self.may_search();
         if is_joined || is_busy {
             return None;
         }

@@ -35,7 +35,7 @@ pub use self::hello::{Hello, HelloHandler};
 #[cfg(any(test, feature = "internals"))]
 pub use self::hello::{HelloReply, Verdict};
 pub use self::links::LinkReport;
-pub use self::plan::{CreatedMember, FoundRequest, MemberPlan, OldFiles, SecretSeed};
+pub use self::plan::{BootstrapRequest, CreatedMember, MemberPlan, OldFiles, SecretSeed};
 pub use self::probe::{
     AcknowledgedEntry, Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, OldData, Probe,
     SearchInput, SearchMessage, outdated_proof, removal_proof,
@@ -48,8 +48,8 @@ use crate::error::Result;
 #[derive(Debug)]
 pub enum MemberInput {
     Search(SearchInput),
-    /// A request to found a cluster.
-    Found(FoundRequest),
+    /// A request to bootstrap a cluster.
+    Bootstrap(BootstrapRequest),
     /// The result of a `CreateMember`. After an error, no file has changed.
     Created(Result<Box<CreatedMember>>),
     /// The disk had no room for the files of a joining member. The `CreateMember` can be repeated.

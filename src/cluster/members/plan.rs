@@ -56,9 +56,9 @@ impl SecretSeed {
     }
 }
 
-/// A caller's request to found a new cluster, optionally from a backup.
+/// A caller's request to bootstrap a new cluster, optionally from a backup.
 #[derive(Debug)]
-pub struct FoundRequest {
+pub struct BootstrapRequest {
     pub request_id: RequestId,
     pub backup: Option<PathBuf>,
 }
@@ -93,17 +93,18 @@ pub struct CreatedMember {
 }
 
 impl MemberPlan {
-    /// Returns the plan of a founder at `address`, for the `nth` directory of this boot.
+    /// Returns the plan of a bootstrap node at `address`, for the `nth` directory of this boot.
     ///
-    /// The initial state has index 1 and term 1, and already lists the founder as its voter (R12).
-    pub fn founder(
+    /// The initial state has index 1 and term 1, and already lists the bootstrap node as its voter
+    /// (R12).
+    pub fn bootstrap_node(
         settings: &ReplicationSettings,
         address: &str,
         seed: SecretSeed,
         nth: u64,
     ) -> Self {
         let identity = seed.identity(nth);
-        let founder = Member {
+        let bootstrap_node = Member {
             id: identity.node,
             name: settings.name.clone(),
             address: address.to_owned(),
@@ -112,7 +113,7 @@ impl MemberPlan {
         };
 
         // Without the autopilot, a replica can join only if it is invited. So invite all seeds
-        // except this founder.
+        // except this bootstrap node.
         let others: VecSet<_> = settings
             .seeds
             .iter()
@@ -128,13 +129,13 @@ impl MemberPlan {
 
         let mut learners: Vec<_> = invited.iter().map(|member| member.id).collect();
         learners.sort_unstable();
-        let conf = ConfState { voters: vec![founder.id], learners, ..ConfState::default() };
+        let conf = ConfState { voters: vec![bootstrap_node.id], learners, ..ConfState::default() };
         let genesis = Genesis {
             // Start with the oldest format, because the other replicas may still run the previous
             // release.
             format: settings.formats.oldest(),
             cluster: ClusterId::new(seed.number(Purpose::Cluster, nth)),
-            members: invited.into_iter().chain([founder]).collect(),
+            members: invited.into_iter().chain([bootstrap_node]).collect(),
             metadata: SnapshotMetadata { index: Index::new(1), term: Term::new(1), conf },
             target_voters: settings.voters,
             secret: seed.number(Purpose::Secret, 0),

@@ -48,9 +48,9 @@ pub struct ReplicationSettings {
     pub token: String,
     pub zone: Option<String>,
     pub may_vote: bool,
-    /// The target number of voters for a new cluster, if this node founds it.
+    /// The target number of voters for a new cluster, if this node bootstraps it.
     pub voters: usize,
-    pub found_if_all_empty: bool,
+    pub bootstrap_if_all_empty: bool,
     pub autopilot: bool,
     pub remove_after: Duration,
     pub promotion_delay: Duration,
@@ -112,7 +112,7 @@ pub fn test_settings() -> ReplicationSettings {
         zone: None,
         may_vote: true,
         voters: 1,
-        found_if_all_empty: false,
+        bootstrap_if_all_empty: false,
         autopilot: false,
         remove_after: second,
         promotion_delay: second,

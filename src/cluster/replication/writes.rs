@@ -327,7 +327,7 @@ enum Proposal {
     Rejected,
 }
 
-/// Returns whether `write` must wait until a newly founded cluster accepts requests.
+/// Returns whether `write` must wait until a newly bootstrapped cluster accepts requests.
 fn waits_until_open(write: &PendingWrite) -> bool {
     matches!(write.owner, WriteOwner::Caller(_) | WriteOwner::Lease(_))
         && !Command::encoded_changes_members(&write.payload)

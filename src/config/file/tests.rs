@@ -17,7 +17,7 @@ fn parse_with_field(field: &str) -> Result<Config, String> {
 fn every_field_is_read() {
     let text = r#"{
         "name": "b", "data_dir": "d", "wal_dir": "w", "cluster_token": "t",
-        "address": "x:1", "seeds": ["x:2", "x:1"], "voters": 5, "found_if_all_empty": true,
+        "address": "x:1", "seeds": ["x:2", "x:1"], "voters": 5, "bootstrap_if_all_empty": true,
         "autopilot": false, "remove_after": "2m", "promotion_delay": "3s", "invitation_ttl": "4s",
         "heartbeat_interval": "50ms", "election_timeout": "2s", "request_timeout": "1 m",
         "snapshot_count": 7, "snapshot_log_bytes": "1GiB", "snapshot_catchup_entries": 8,
@@ -36,7 +36,7 @@ fn every_field_is_read() {
         .address("x:1")
         .seeds(["x:2", "x:1"])
         .voters(5)
-        .found_if_all_empty(true)
+        .bootstrap_if_all_empty(true)
         .autopilot(false)
         .remove_after(Duration::from_secs(120))
         .promotion_delay(Duration::from_secs(3))

@@ -1,4 +1,4 @@
-//! Creates the data directory of a new member, which either founds a cluster or joins one.
+//! Creates the data directory of a new member, which either bootstraps a cluster or joins one.
 
 use std::path::Path;
 
@@ -10,12 +10,12 @@ use crate::cluster::members::{CreatedMember, MemberPlan, OldFiles};
 use crate::error::Result;
 use crate::state_machine::{MachineLimits, StateMachine, StateSnapshot, decode_sections};
 use crate::storage::{
-    self, Bootstrap, InitialSnapshot, LockedDirs, SnapshotFileId, SnapshotHeader, Wal,
+    self, InitialContents, InitialSnapshot, LockedDirs, SnapshotFileId, SnapshotHeader, Wal,
 };
 
-/// Returns the first state of a founder, or `None` for a node that joins.
+/// Returns the first state of a bootstrap node, or `None` for a node that joins.
 ///
-/// This reads the founder's backup, if there is one, and changes no file.
+/// This reads the bootstrap node's backup, if there is one, and changes no file.
 pub(super) fn first_state(vfs: &dyn Vfs, plan: &MemberPlan) -> Result<Option<StateMachine>> {
     let genesis = plan.genesis.clone();
     let machine = match &plan.backup {
@@ -52,7 +52,7 @@ pub(super) fn create_member(
     let state = state.as_ref();
     dirs.format().reset(state.map_or(plan.genesis.format, StateSnapshot::format));
     let metadata = state.map(StateSnapshot::metadata).cloned().unwrap_or_default();
-    let bootstrap = Bootstrap {
+    let initial_contents = InitialContents {
         cluster: plan.genesis.cluster,
         node: plan.identity.node,
         name: name.to_owned(),
@@ -73,7 +73,7 @@ pub(super) fn create_member(
     let history = dirs.snapshots.history();
     let mut recovery =
         StateRecovery::new(cluster, MachineLimits::default(), 0, history, value_budget);
-    let opened = dirs.create(bootstrap, &mut recovery)?;
+    let opened = dirs.create(initial_contents, &mut recovery)?;
     let snapshot = opened.snapshot.map(snapshot_file);
     Ok((opened.wal, CreatedMember { machine: recovery.machine, snapshot }))
 }

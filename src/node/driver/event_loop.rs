@@ -13,7 +13,7 @@ use crate::base::status::Status;
 use crate::base::time::Instant;
 use crate::cluster::io::{Input, Output, ReplicaInput, RequestId, RequestInput, Response};
 use crate::cluster::lifecycle::Core;
-use crate::cluster::members::{FoundRequest, MemberInput};
+use crate::cluster::members::{BootstrapRequest, MemberInput};
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind, Result};
@@ -438,8 +438,9 @@ impl Driver {
             Request::Transfer(to) => {
                 Input::Replica(ReplicaInput::TransferLeadership { request_id, to: *to, deadline })
             }
-            Request::Found(backup) => {
-                MemberInput::Found(FoundRequest { request_id, backup: backup.take() }).into()
+            Request::Bootstrap(backup) => {
+                MemberInput::Bootstrap(BootstrapRequest { request_id, backup: backup.take() })
+                    .into()
             }
             Request::Leave => {
                 let leave = MemberChange::Leave { id: self.core.address().node };

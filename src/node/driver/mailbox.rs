@@ -104,7 +104,7 @@ impl PendingRequest {
 
     /// Returns whether the request can take effect even if the caller never gets a response.
     pub fn is_write(&self) -> bool {
-        self.request.is_write() || matches!(self.request, Request::Found(_) | Request::Leave)
+        self.request.is_write() || matches!(self.request, Request::Bootstrap(_) | Request::Leave)
     }
 }
 

@@ -68,12 +68,12 @@ pub fn open(
 
     let address = config.address.as_ref().unwrap_or(&config.name);
     let has_seeds = config.seeds.iter().any(|seed| seed != address);
-    let founds_alone =
-        config.found_if_all_empty && !has_seeds && settings.voters == 1 && config.may_vote;
-    if founds_alone && dirs.identity()?.is_none() {
+    let bootstraps_alone =
+        config.bootstrap_if_all_empty && !has_seeds && settings.voters == 1 && config.may_vote;
+    if bootstraps_alone && dirs.identity()?.is_none() {
         // The last argument selects which ids are derived from `seed`. The core numbers the members
         // that it creates from 0, so `u64::MAX` cannot collide with them.
-        found(&dirs, config, &MemberPlan::founder(&settings, address, seed, u64::MAX))?;
+        bootstrap(&dirs, config, &MemberPlan::bootstrap_node(&settings, address, seed, u64::MAX))?;
     }
 
     let cluster = check_identity(config, &dirs)?;
@@ -157,12 +157,12 @@ pub fn create(config: &Config, plan: &MemberPlan) -> Result<()> {
     create_in(&lock(config)?, config, plan)
 }
 
-fn found(dirs: &LockedDirs, config: &Config, plan: &MemberPlan) -> Result<()> {
+fn bootstrap(dirs: &LockedDirs, config: &Config, plan: &MemberPlan) -> Result<()> {
     create_in(dirs, config, plan)?;
     let cluster = plan.genesis.cluster;
     let member = &*config.name;
     let id = plan.identity.node;
-    tracing::info!(%cluster, member, %id, "founded a cluster");
+    tracing::info!(%cluster, member, %id, "bootstrapped a cluster");
     Ok(())
 }
 
@@ -280,7 +280,7 @@ fn replica_settings(config: &Config, machine_limits: MachineLimits) -> Replicati
         zone: config.zone.clone(),
         may_vote: config.may_vote,
         voters: config.effective_voters(),
-        found_if_all_empty: config.found_if_all_empty,
+        bootstrap_if_all_empty: config.bootstrap_if_all_empty,
         autopilot: config.autopilot,
         remove_after: config.remove_after,
         promotion_delay: config.promotion_delay,

@@ -30,7 +30,7 @@ struct ThreadlessNode {
 impl ThreadlessNode {
     fn lead() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let config = Config::new("a", dir.path().join("a")).found_if_all_empty(true);
+        let config = Config::new("a", dir.path().join("a")).bootstrap_if_all_empty(true);
         let shared = NodeShared::open(config, Box::new(LocalNetwork::new().endpoint())).unwrap();
         while !shared.leads_alone() {
             NodeShared::run_event_loop(&shared);
@@ -238,8 +238,8 @@ fn the_metrics_have_the_label_of_the_cluster_after_a_join() {
     let not_ready = alarm_series(ClusterId::default(), "b", AlarmKind::NotReady);
     assert_eq!(value(&publish(), &not_ready), "1");
 
-    let founder = Node::open(config("a").found_if_all_empty(true), network.endpoint());
-    let nodes = [founder.wait().unwrap(), Node::start(Arc::clone(&shared)).unwrap()];
+    let bootstrap_node = Node::open(config("a").bootstrap_if_all_empty(true), network.endpoint());
+    let nodes = [bootstrap_node.wait().unwrap(), Node::start(Arc::clone(&shared)).unwrap()];
     nodes[1].store().put("color", "green").timeout(Duration::from_secs(60)).wait().unwrap();
     let text = publish();
     let cluster = nodes[0].status().cluster;

@@ -1,7 +1,7 @@
 //! The members of the cluster, and the data directory that each one is bound to.
 //!
 //! ```text
-//!   founder ──────────────────────────────► voter ──────► removed, for ever
+//!   bootstrap node ───────────────────────► voter ──────► removed, for ever
 //!                                           ▲   │            ▲
 //!   invited ── bound to a directory ──► learner ◄┘ ──────────┘
 //! ```
@@ -56,8 +56,8 @@ pub struct Member {
     pub version: String,
     /// The formats that the member agreed to use when it announced `boot`.
     pub formats: Option<FormatRange>,
-    /// The log index of the member's newest invitation. 0 for the founder, and for the seeds that
-    /// the founder invited.
+    /// The log index of the member's newest invitation. 0 for the bootstrap node, and for the seeds
+    /// that the bootstrap node invited.
     pub invited_at: Index,
     /// Whether the leader must not promote this learner by itself.
     pub stays_learner: bool,

@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::super::receiver::EntryCollector;
-use super::super::tests::{entry, options, sections, test_bootstrap, test_header};
+use super::super::tests::{entry, options, sections, test_header, test_initial_contents};
 use super::super::{
-    Bootstrap, InitialSnapshot, OpenedStorage, StorageOptions, open_with_entries, read_in_turn,
+    InitialContents, InitialSnapshot, OpenedStorage, StorageOptions, open_with_entries,
+    read_in_turn,
 };
 use super::*;
 use crate::base::ids::{Incarnation, Index};
@@ -33,7 +34,8 @@ impl TestDirs {
         let options = StorageOptions { wal_dir: wal_dir.into(), ..options(Path::new("data")) };
         let dirs = Self { disk: MemoryDisk::new(), options };
         let vfs = Arc::new(dirs.disk.clone());
-        let mut opened = open_with_entries(vfs, dirs.options.clone(), test_bootstrap()).unwrap();
+        let mut opened =
+            open_with_entries(vfs, dirs.options.clone(), test_initial_contents()).unwrap();
         for index in 2..=12 {
             opened.wal.prepare(0).unwrap();
             opened.wal.append(&[entry(index, 1, 5_000)], None).unwrap();
@@ -61,11 +63,11 @@ impl TestDirs {
         prepare(&dirs)?;
         let snapshot =
             InitialSnapshot { header: test_header(1, 1), sections: Box::new(sections(1)) };
-        let new = Bootstrap {
+        let new = InitialContents {
             node: NEW,
             incarnation: Incarnation::new(2),
             initial_snapshot: Some(snapshot),
-            ..test_bootstrap()
+            ..test_initial_contents()
         };
         dirs.create(new, &mut EntryCollector::default())?;
         Ok(())

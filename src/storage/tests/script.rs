@@ -24,7 +24,7 @@ use std::str::FromStr;
 
 use goldenscript::{ArgumentConsumer, Command, Context};
 
-use super::{entry, open_in, options, sections, test_bootstrap, test_header, test_metadata};
+use super::{entry, open_in, options, sections, test_header, test_initial_contents, test_metadata};
 use crate::base::ids::Term;
 use crate::storage::open_with_entries as open;
 use crate::storage::*;
@@ -138,10 +138,10 @@ impl StorageScriptRunner {
     fn open(&mut self, args: &mut ArgumentConsumer<'_>) -> StorageScriptResult<Result<String>> {
         self.options.segment_bytes = key_arg(args, "segment_bytes", self.options.segment_bytes)?;
         self.options.max_snapshots = key_arg(args, "max_snapshots", self.options.max_snapshots)?;
-        let name = key_arg(args, "name", test_bootstrap().name)?;
-        let bootstrap = Bootstrap { name, ..test_bootstrap() };
+        let name = key_arg(args, "name", test_initial_contents().name)?;
+        let initial_contents = InitialContents { name, ..test_initial_contents() };
         let vfs: Arc<dyn Vfs> = Arc::new(self.memory.clone());
-        let opened = match open(vfs, self.options.clone(), bootstrap) {
+        let opened = match open(vfs, self.options.clone(), initial_contents) {
             Ok(opened) => opened,
             Err(error) => return Ok(Err(error)),
         };

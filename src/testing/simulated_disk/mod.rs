@@ -78,7 +78,7 @@ use names::{FileId, Namespace};
 /// # fn main() -> quorate::Result<()> {
 /// let disk = MemoryDisk::new();
 /// let open = || {
-///     let config = Config::new("solo", "data").found_if_all_empty(true);
+///     let config = Config::new("solo", "data").bootstrap_if_all_empty(true);
 ///     Node::open(config.vfs(Arc::new(disk.clone())), LocalNetwork::new().endpoint()).wait()
 /// };
 /// let node = open()?;

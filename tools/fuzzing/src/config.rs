@@ -5,8 +5,8 @@
 //! - `validate` rejects a `Config` that violates a rule, with an error message. A valid `Config`
 //!   results in settings within the limits that the core relies on. A node can open with that
 //!   `Config` on an empty disk, and can then reopen (`CFG-39`).
-//! - Opening founds a cluster only for a single voter with `found_if_all_empty` and no other seed
-//!   (`BST-21`). Every other node leaves the disk empty.
+//! - Opening bootstraps a cluster only for a single voter with `bootstrap_if_all_empty` and no
+//!   other seed (`BST-21`). Every other node leaves the disk empty.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ fn from_file(data: &[u8]) {
 
 /// Returns a valid configuration with the changes that the case contains.
 fn from_values(input: &mut CaseReader<'_>) -> Config {
-    let mut config = Config::new("a", "data").found_if_all_empty(true);
+    let mut config = Config::new("a", "data").bootstrap_if_all_empty(true);
     for _ in 0..25 {
         if input.is_empty() {
             break;
@@ -57,7 +57,7 @@ fn change_setting(config: Config, setting: u8, input: &mut CaseReader<'_>) -> Co
         1 => with_data_dir(config, PathBuf::from(text(input))),
         2 => config.wal_dir(text(input)),
         3 => config.seeds((0..input.below(36)).map(|_| text(input))),
-        4 => config.found_if_all_empty(input.flag()),
+        4 => config.bootstrap_if_all_empty(input.flag()),
         5 => config.cluster_token(text(input)),
         6 => config.heartbeat_interval(read_duration(input)),
         7 => config.election_timeout(read_duration(input)),
@@ -153,7 +153,7 @@ fn check_opens(config: &Config) {
     });
     let own = settings.address.as_ref().unwrap_or(&settings.name);
     let is_alone = settings.voters == 1 && settings.seeds.iter().all(|seed| seed == own);
-    if settings.found_if_all_empty && is_alone {
+    if settings.bootstrap_if_all_empty && is_alone {
         assert!(first.cluster.get() != 0 && first.node.get() != 0);
         assert_eq!((first.cluster, first.node), (second.cluster, second.node));
     } else {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::members::{CLUSTER, VOTERS, genesis, incarnation};
 use quorate::Result;
-use quorate::internals::{Bootstrap, HardState, OpenedStorage, StorageOptions};
+use quorate::internals::{HardState, InitialContents, OpenedStorage, StorageOptions};
 use quorate_sim::MemoryDisk;
 
 /// Opens the storage of the first voter in the directory `data` of this disk.
@@ -17,15 +17,15 @@ pub(super) fn open(
     let data_dir = PathBuf::from("data");
     let wal_dir = data_dir.join("wal");
     let options = StorageOptions { data_dir, wal_dir, segment_bytes, max_snapshots };
-    quorate::internals::open_storage(Arc::new(disk.clone()), options, bootstrap())
+    quorate::internals::open_storage(Arc::new(disk.clone()), options, initial_contents())
 }
 
 /// Returns the initial content of the directory.
-pub(super) fn bootstrap() -> Bootstrap<'static> {
+pub(super) fn initial_contents() -> InitialContents<'static> {
     let node = VOTERS[0];
     let metadata = genesis().metadata;
     let hard_state = HardState::after(&metadata);
-    Bootstrap {
+    InitialContents {
         cluster: CLUSTER,
         node,
         name: String::new(),

@@ -32,7 +32,7 @@ type cluster struct {
 func startCluster() *cluster {
 	c := &cluster{dir: filepath.Join(*dir, "etcd-load")}
 	check(os.RemoveAll(c.dir))
-	var founders []string
+	var initialMembers []string
 	for number := range *members {
 		config := embed.NewConfig()
 		config.Name = fmt.Sprintf("m%d", number)
@@ -43,11 +43,11 @@ func startCluster() *cluster {
 		config.TickMs, config.ElectionMs = *heartbeatMs, *electionMs
 		config.QuotaBackendBytes = 8 << 30
 		config.LogLevel = "error"
-		founders = append(founders, config.Name+"="+config.ListenPeerUrls[0].String())
+		initialMembers = append(initialMembers, config.Name+"="+config.ListenPeerUrls[0].String())
 		c.members = append(c.members, &member{config: config})
 	}
 	inParallel(*members, func(number int) {
-		c.members[number].config.InitialCluster = strings.Join(founders, ",")
+		c.members[number].config.InitialCluster = strings.Join(initialMembers, ",")
 		c.members[number].start()
 	})
 	c.client = c.leader().client

@@ -17,7 +17,7 @@ use crate::machine;
 use crate::processes::MemberProcess;
 use crate::report::ResultRecord;
 
-/// The time limit for an election, and for the founding of the cluster.
+/// The time limit for an election, and for the bootstrap of the cluster.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -85,15 +85,16 @@ impl LoadCluster {
             options: options.clone(),
         };
         let names: Vec<String> = (0..options.members).map(|at| format!("m{at}")).collect();
-        let founders: Vec<(String, String)> = match options.network {
+        let initial_members: Vec<(String, String)> = match options.network {
             NetworkKind::Local => names.iter().cloned().zip(names.clone()).collect(),
             #[cfg(feature = "tcp")]
             NetworkKind::Tcp | NetworkKind::Processes => cluster.use_sockets(&names)?,
             #[cfg(not(feature = "tcp"))]
             _ => return Err("--network tcp and processes require --features tcp".into()),
         };
-        for (name, address) in founders.iter().take(names.len() - cluster.processes.len()) {
-            let config = with_founders(cluster.config(name).address(address), &founders);
+        for (name, address) in initial_members.iter().take(names.len() - cluster.processes.len()) {
+            let config =
+                with_initial_members(cluster.config(name).address(address), &initial_members);
             let name = name.clone();
             let address = address.clone();
             cluster.members.push(LoadMember { name, address, config });
@@ -118,19 +119,22 @@ impl LoadCluster {
         Ok(())
     }
 
-    /// Returns the founders with their addresses, and starts those that have their own processes.
+    /// Returns the initial members with their addresses, and starts those that have their own
+    /// processes.
     #[cfg(feature = "tcp")]
     fn use_sockets(&mut self, names: &[String]) -> BoxResult<Vec<(String, String)>> {
         let network = crate::tcp::TlsNetwork::new();
-        let founders: Vec<_> = names.iter().cloned().zip(network.addresses(names)?).collect();
+        let initial_members: Vec<_> =
+            names.iter().cloned().zip(network.addresses(names)?).collect();
         if self.options.network == NetworkKind::Processes {
-            let start =
-                |name: &String| MemberProcess::start(&self.options, name, &founders, network.dir());
+            let start = |name: &String| {
+                MemberProcess::start(&self.options, name, &initial_members, network.dir())
+            };
             self.processes = names.iter().skip(1).map(start).collect::<BoxResult<_>>()?;
         }
         self.network = Box::new(network);
         self.local = None;
-        Ok(founders)
+        Ok(initial_members)
     }
 
     fn config(&self, name: &str) -> Config {
@@ -369,8 +373,9 @@ pub(crate) fn member_config(options: &LoadOptions, name: &str) -> Config {
     options.with_storage_settings(config)
 }
 
-/// Configures a member to found a cluster of `founders`, which are pairs of name and address.
-pub(crate) fn with_founders(config: Config, founders: &[(String, String)]) -> Config {
-    let seeds = founders.iter().map(|(_, address)| address);
-    config.seeds(seeds).found_if_all_empty(true)
+/// Configures a member to bootstrap a cluster of `initial_members`, which are pairs of name and
+/// address.
+pub(crate) fn with_initial_members(config: Config, initial_members: &[(String, String)]) -> Config {
+    let seeds = initial_members.iter().map(|(_, address)| address);
+    config.seeds(seeds).bootstrap_if_all_empty(true)
 }

@@ -13,23 +13,24 @@ use crate::args::LoadOptions;
 /// The workload name that makes this program run as the child process of a member.
 pub(crate) const WORKLOAD: &str = "member-process";
 
-/// The input of a process: the name of its member, the founders, and the directory of certificates.
+/// The input of a process: the name of its member, the initial members, and the directory of
+/// certificates.
 type MemberInput = (String, Vec<(String, String)>, PathBuf);
 
 /// The process of a member. Dropping it kills the process.
 pub(crate) struct MemberProcess(Child);
 
 impl MemberProcess {
-    /// Starts the process of a founder, and waits until its node is open.
+    /// Starts the process of an initial member, and waits until its node is open.
     pub(crate) fn start(
         options: &LoadOptions,
         name: &str,
-        founders: &[(String, String)],
+        initial_members: &[(String, String)],
         tls_dir: &Path,
     ) -> BoxResult<Self> {
         let mut command = own_command(options, WORKLOAD)?;
         let mut process = Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
-        let input = serde_json::to_string(&(name, founders, tls_dir))?;
+        let input = serde_json::to_string(&(name, initial_members, tls_dir))?;
         writeln!(process.0.stdin.as_mut().ok_or("no input")?, "{input}")?;
         let output = BufReader::new(process.0.stdout.take().ok_or("no output")?);
         output.lines().next().ok_or_else(|| format!("member {name} does not start"))??;
@@ -89,12 +90,12 @@ pub(crate) fn own_command(options: &LoadOptions, workload: &str) -> BoxResult<Co
 #[cfg(feature = "tcp")]
 pub(crate) fn run(options: &LoadOptions) -> BoxResult<()> {
     let mut lines = std::io::stdin().lines();
-    let (name, founders, tls_dir): MemberInput =
+    let (name, initial_members, tls_dir): MemberInput =
         serde_json::from_str(&lines.next().ok_or("no input")??)?;
-    let own = founders.iter().find(|(founder, _)| *founder == name);
-    let (_, address) = own.ok_or("the member is not a founder")?;
+    let own = initial_members.iter().find(|(member, _)| *member == name);
+    let (_, address) = own.ok_or("the member is not an initial member")?;
     let config = crate::cluster::member_config(options, &name).address(address);
-    let config = crate::cluster::with_founders(config, &founders);
+    let config = crate::cluster::with_initial_members(config, &initial_members);
     let node = crate::tcp::open(config, &name, address, &tls_dir)?;
     println!("open");
     for line in lines {

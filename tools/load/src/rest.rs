@@ -158,7 +158,7 @@ fn measure_gets(options: &LoadOptions, record: &mut ResultRecord) -> BoxResult<(
 
 /// Runs one step in this process, prints its results, and waits until the standard input ends.
 pub(crate) fn run_step(step: &str, options: &LoadOptions) -> BoxResult<()> {
-    let config = Config::new("m0", directory(options)).found_if_all_empty(true);
+    let config = Config::new("m0", directory(options)).bootstrap_if_all_empty(true);
     let config = options.with_storage_settings(config);
     let config = match step {
         "rest-overwrite" | "rest-start-overwritten" => config.retain_revisions(RETAINED_REVISIONS),

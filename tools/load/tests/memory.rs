@@ -77,7 +77,7 @@ fn resident() -> u64 {
 #[cfg_attr(not(target_os = "linux"), ignore = "reads a file that only Linux has")]
 fn a_hundred_thousand_idle_watchers_take_less_than_50_mb() {
     let dir = tempfile::tempdir().unwrap();
-    let config = Config::new("solo", dir.path()).found_if_all_empty(true);
+    let config = Config::new("solo", dir.path()).bootstrap_if_all_empty(true);
     let node = Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap();
     let store = node.store();
     store.put("warm", "up").wait().unwrap();

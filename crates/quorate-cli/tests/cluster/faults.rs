@@ -20,8 +20,8 @@ use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, Stream
 use super::{Deployment, MINUTE, ports};
 
 impl Deployment {
-    fn founded(self) -> Self {
-        self.check("found --node a", 0, "a has founded");
+    fn bootstrapped(self) -> Self {
+        self.check("bootstrap --node a", 0, "a has bootstrapped");
         self.wait_for("members --json", r#""role":"voter""#, 3);
         self
     }
@@ -65,7 +65,7 @@ fn tied_client() {
 /// LSE-31. Each client blames its member for its own pause, and tries the silent member next.
 #[test]
 fn paused_clients_keep_their_tied_sessions_while_a_follower_is_silent() {
-    let mut cluster = Deployment::start().founded();
+    let mut cluster = Deployment::start().bootstrapped();
     cluster.processes.process("c").signal(ProcessSignal::Suspend);
     let mut command = Command::new(env::current_exe().unwrap());
     command.args(["faults::tied_client", "--exact", "--ignored", "--nocapture"]);
@@ -95,7 +95,7 @@ fn resume_after(process: &TestProcess, pause: Duration) {
 /// A ping is due after one second, and a client gives up its handshake after two.
 #[test]
 fn commands_outlast_a_member_that_stalls_in_the_handshake() {
-    let mut cluster = Deployment::start().founded();
+    let mut cluster = Deployment::start().bootstrapped();
     let member = cluster.processes.take("c");
     for pause_ms in [1500, 2500] {
         member.signal(ProcessSignal::Suspend);
@@ -132,7 +132,7 @@ fn start_unreliable_proxy(member: String) -> String {
 
 #[test]
 fn commands_outlast_a_proxy_that_chooses_dead_members() {
-    let cluster = Deployment::start().founded();
+    let cluster = Deployment::start().bootstrapped();
     for (line, expected) in [
         ("put color red --json", r#""revision":2"#),
         ("get color", "red"),
@@ -184,7 +184,7 @@ fn writes_resume_after_a_large_one_has_blocked_the_links_of_the_raft_leader() {
     for (address, member) in addresses.iter().zip(&cluster.member_ports) {
         start_narrow_proxy(address, member.clone(), Arc::clone(&is_broken));
     }
-    let mut cluster = cluster.founded();
+    let mut cluster = cluster.bootstrapped();
     cluster.check("members transfer a", 0, "");
     cluster.check(&format!("put before 1 --endpoints {}", cluster.endpoints[0]), 0, "revision");
 
@@ -209,7 +209,7 @@ fn writes_resume_after_a_large_one_has_blocked_the_links_of_the_raft_leader() {
 /// MEM-53
 #[test]
 fn a_cut_link_between_the_followers_is_an_alarm() {
-    let mut cluster = Deployment::start().founded();
+    let mut cluster = Deployment::start().bootstrapped();
     cluster.check("members transfer a", 0, "");
     cluster.processes.process("b").send_line("c");
     cluster.processes.process("c").send_line("b");
@@ -246,7 +246,7 @@ fn default_sessions_survive_a_restart_of_haproxy() {
     let mut command = Command::new("haproxy");
     command.args(["-db", "-n", "200", "-f"]).arg(config);
     let proxy = TestProcess::start("haproxy", &mut command);
-    let cluster = cluster.founded();
+    let cluster = cluster.bootstrapped();
 
     let tls = cluster.clients.read("worker", &cluster.members);
     let worker = quorate_tcp::connect(&endpoints, tls).wait().unwrap();

@@ -169,7 +169,7 @@ fn assert_fails(process: TestProcess, expected: &[&str]) {
 fn roles_make_their_last_writes_before_the_node_closes() {
     let mut service = Service::new();
     service.start(0, "1");
-    service.check("found --node a", 0, "has founded");
+    service.check("bootstrap --node a", 0, "has bootstrapped");
     service.next_leader();
     for signal in [Some(ProcessSignal::Terminate), Some(ProcessSignal::Interrupt), None] {
         if let Some(signal) = signal {
@@ -186,12 +186,12 @@ fn roles_make_their_last_writes_before_the_node_closes() {
 }
 
 #[test]
-fn founding_waits_for_a_replica_that_starts() {
+fn bootstrap_waits_for_a_replica_that_starts() {
     let mut service = Service::new();
-    let found = service.program("found --node a --timeout 60");
-    service.processes.start("found", found).wait_for("its own port + 1");
+    let bootstrap = service.program("bootstrap --node a --timeout 60");
+    service.processes.start("bootstrap", bootstrap).wait_for("its own port + 1");
     service.start(0, "1");
-    service.processes.take("found").succeeds();
+    service.processes.take("bootstrap").succeeds();
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn replicas_share_one_file_and_admit_only_allowed_clients() {
     let mut service = Service::new();
     let dir = service.processes.dir("credentials");
     service.start(0, "1");
-    service.check("found --node a", 0, "has founded");
+    service.check("bootstrap --node a", 0, "has bootstrapped");
     assert_eq!(service.next_leader(), "a");
     fs::copy(dir.join("worker.pem"), dir.join("worker.old")).unwrap();
     service.check("credentials --renew --yes", 0, "renewed");

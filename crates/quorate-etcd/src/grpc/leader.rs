@@ -17,7 +17,7 @@ use super::error::status;
 #[must_use]
 pub fn visible_leader(status: &quorate::Status) -> Option<NodeId> {
     match status.state {
-        MemberState::Founding | MemberState::Healing => None,
+        MemberState::Bootstrapping | MemberState::Healing => None,
         _ => status.raft.leader,
     }
 }

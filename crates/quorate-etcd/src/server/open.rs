@@ -1,4 +1,4 @@
-//! Opens the node: it founds a cluster, joins one, or continues with its data.
+//! Opens the node: it bootstraps a cluster, joins one, or continues with its data.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -17,15 +17,15 @@ use crate::directory::MemberPaths;
 use crate::restore::RestoreMark;
 use crate::settings::{ServerSettings, Url};
 
-/// How many election timeouts a lone member without data waits before it founds a cluster. An
+/// How many election timeouts a lone member without data waits before it bootstraps a cluster. An
 /// existing cluster can contact the member during that time.
 ///
 /// Members of an existing cluster notice this member's silence after one timeout, and then probe it
 /// twice per timeout.
 const LISTEN_TIMEOUTS: u32 = 2;
 
-/// The minimum wait before founding a cluster alone. Even with a short election timeout, another
-/// member needs time to connect on a busy machine.
+/// The minimum wait before bootstrapping a cluster alone. Even with a short election timeout,
+/// another member needs time to connect on a busy machine.
 const MIN_LISTEN_TIME: Duration = Duration::from_millis(1_500);
 
 /// The file that stores the cluster token from the member's first start. Its name starts with a
@@ -59,8 +59,8 @@ pub(super) async fn open_node(
             node
         }
     };
-    if settings.listens_before_founding() && node.status().state == MemberState::Searching {
-        found_alone(&node, settings).await?;
+    if settings.listens_before_bootstrap() && node.status().state == MemberState::Searching {
+        bootstrap_alone(&node, settings).await?;
     }
     Ok(node)
 }
@@ -92,8 +92,8 @@ async fn open_with_data(
         return Ok(Some(node));
     }
 
-    // The directory records no address: it is damaged, or the member has stopped while it founded
-    // or joined the cluster.
+    // The directory records no address: it is damaged, or the member has stopped while it
+    // bootstrapped or joined the cluster.
     let initial = initial().filter(|_| !is_empty);
     if !is_empty && initial.is_none() && !member.has_others() {
         return Ok(Some(node));
@@ -134,13 +134,13 @@ fn add_healing_advice(error: anyhow::Error, settings: &ServerSettings) -> anyhow
     )
 }
 
-/// Founds a single-member cluster. Waits briefly first, and fails if a member of an existing
+/// Bootstraps a single-member cluster. Waits briefly first, and fails if a member of an existing
 /// cluster contacts this node meanwhile.
-async fn found_alone(node: &Node, settings: &ServerSettings) -> Result<()> {
+async fn bootstrap_alone(node: &Node, settings: &ServerSettings) -> Result<()> {
     tracing::info!("this member has no data: listening for members of an existing cluster first");
     let listen_time = settings.service.election_timeout * LISTEN_TIMEOUTS;
     tokio::time::sleep(listen_time.max(MIN_LISTEN_TIME)).await;
-    match node.found().await {
+    match node.bootstrap().await {
         Err(error) if error.kind() == quorate::ErrorKind::ClusterExists => bail!(
             "{} has no data, but its cluster exists ({error}): check data-dir, or set \
              initial-cluster-state to existing and list the running members in initial-cluster",

@@ -1,5 +1,5 @@
 //! Monitors a node without data while it looks for its cluster. Depending on the settings, it logs
-//! hints, founds the cluster, or gives up.
+//! hints, bootstraps the cluster, or gives up.
 
 use anyhow::{Result, bail};
 use quorate::members::MemberState;
@@ -20,11 +20,12 @@ const JOIN_TIMEOUTS: usize = 60;
 const WAITING_OBSTACLE: &str = "a new cluster needs";
 const REFUSED_OBSTACLE: &str = "the Raft leader of cluster";
 
-/// Waits until the node has founded or joined a cluster. Fails if it cannot join a running one.
+/// Waits until the node has bootstrapped or joined a cluster. Fails if it cannot join a running
+/// one.
 pub(super) async fn wait_for_cluster(node: &Node, settings: &ServerSettings) -> Result<()> {
     let member = &settings.member;
-    // With `found-with-majority`, the members take turns to found the cluster, ordered by name.
-    // If several founded at once, all but one would have to discard their clusters.
+    // With `bootstrap-with-majority`, the members take turns to bootstrap the cluster, ordered by
+    // name. If several bootstrapped at once, all but one would have to discard their clusters.
     let turn = 1 + member.initial_cluster.keys().filter(|name| **name < member.name).count();
     let mut ticks = interval(settings.service.election_timeout);
     for timeouts in 0.. {
@@ -36,7 +37,7 @@ pub(super) async fn wait_for_cluster(node: &Node, settings: &ServerSettings) -> 
         let reason = status.obstacle.unwrap_or_default();
         let is_for_joiner = settings.joins || reason.starts_with(REFUSED_OBSTACLE);
         let may_begin = reason.starts_with(WAITING_OBSTACLE) && member.initial_cluster.len() > 2;
-        match (settings.joins, settings.founds_with_majority) {
+        match (settings.joins, settings.bootstraps_with_majority) {
             (true, _) | (_, false) if timeouts == HINT_TIMEOUTS && is_for_joiner => tracing::warn!(
                 reason,
                 "cannot join the cluster yet: was this member added with `etcdctl member add`?"
@@ -45,7 +46,7 @@ pub(super) async fn wait_for_cluster(node: &Node, settings: &ServerSettings) -> 
                 "cannot join the cluster: {reason}: was {} added with `etcdctl member add`?",
                 member.listed_address()?
             ),
-            (false, true) if timeouts == turn => match node.found().await {
+            (false, true) if timeouts == turn => match node.bootstrap().await {
                 Err(error) if error.kind() != ErrorKind::ClusterExists => return Err(error.into()),
                 _ => {}
             },
@@ -53,8 +54,8 @@ pub(super) async fn wait_for_cluster(node: &Node, settings: &ServerSettings) -> 
                 tracing::warn!(
                     reason,
                     "a new cluster waits for all members of initial-cluster: only if this cluster \
-                     has never run, start one member with --found-with-majority to begin without \
-                     the others"
+                     has never run, start one member with --bootstrap-with-majority to begin \
+                     without the others"
                 );
             }
             _ => {}

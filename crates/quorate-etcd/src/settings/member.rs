@@ -9,7 +9,7 @@ use quorate::Config;
 use super::url::{Url, detect_url, member_address};
 use super::values::SettingValues;
 
-/// The name and the directories of a member, and the cluster that it founds or joins.
+/// The name and the directories of a member, and the cluster that it bootstraps or joins.
 #[derive(Clone, Debug)]
 pub(crate) struct MemberSettings {
     pub(crate) name: String,

@@ -73,7 +73,7 @@ pub(crate) struct ServerSettings {
     /// Whether a member without data joins a running cluster.
     pub(crate) joins: bool,
     /// Whether a new cluster begins without waiting for all of its members.
-    pub(crate) founds_with_majority: bool,
+    pub(crate) bootstraps_with_majority: bool,
     /// Whether the user has set neither peer URLs nor `initial-cluster`.
     pub(crate) is_standalone: bool,
     pub(crate) service: ServiceSettings,
@@ -156,7 +156,7 @@ impl ServerSettings {
             is_address_set: values.is_set("initial-advertise-peer-urls"),
             forces_address: values.is_true("force-peer-urls"),
             joins,
-            founds_with_majority: values.is_true("found-with-majority"),
+            bootstraps_with_majority: values.is_true("bootstrap-with-majority"),
             is_standalone: !peer_settings.iter().any(|name| values.is_set(name)),
             service,
             auth: auth::auth_settings(values)?,
@@ -207,14 +207,15 @@ impl ServerSettings {
             );
         }
         let config = self.config.clone().address(address).cluster_token(&self.token);
-        Ok(config.found_if_all_empty(!self.joins && !self.listens_before_founding()))
+        Ok(config.bootstrap_if_all_empty(!self.joins && !self.listens_before_bootstrap()))
     }
 
-    /// Returns whether a member without data must wait briefly before it founds a cluster alone.
+    /// Returns whether a member without data must wait briefly before it bootstraps a cluster
+    /// alone.
     ///
     /// Its `initial-cluster` lists no other member to ask, but its cluster may have grown since
     /// that list was written. The wait gives such a cluster time to contact the member.
-    pub(crate) fn listens_before_founding(&self) -> bool {
+    pub(crate) fn listens_before_bootstrap(&self) -> bool {
         !self.joins && !self.member.has_others() && !self.is_standalone
     }
 
@@ -224,11 +225,11 @@ impl ServerSettings {
     /// The member keeps the address that the cluster has recorded.
     pub(crate) fn config_with_data(&self, token: Option<&str>) -> Config {
         // A member that stopped before its first snapshot still counts as empty. So it must still
-        // be allowed to found the cluster together with the other empty members.
-        let may_found =
+        // be allowed to bootstrap the cluster together with the other empty members.
+        let may_bootstrap =
             !self.joins && self.member.has_others() && self.member.listed_address().is_ok();
         let config = self.config.clone().cluster_token(token.unwrap_or(ANY_TOKEN));
-        config.seeds(self.seeds_with_data()).found_if_all_empty(may_found)
+        config.seeds(self.seeds_with_data()).bootstrap_if_all_empty(may_bootstrap)
     }
 
     /// Returns the addresses of the other members in `initial-cluster`. That list may predate a

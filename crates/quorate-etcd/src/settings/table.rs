@@ -1,6 +1,6 @@
 //! Every setting of etcd 3.3 to 3.7, and what this program does with it.
 //!
-//! Only `found-with-majority`, `force-peer-urls` and the settings of the history files are not
+//! Only `bootstrap-with-majority`, `force-peer-urls` and the settings of the history files are not
 //! settings of etcd. etcd accepts `client-cert-allowed-cn` only in the YAML file.
 //!
 //! The flags of `clap` are built from this table, and the `ETCD_*` variables and the YAML file are
@@ -92,9 +92,12 @@ pub(crate) const SERVER: &[Setting] = &[
     text("v2-deprecation", "not-yet", "any later stage, such as write-only, excludes enable-v2"),
     // How a cluster begins
     text("initial-cluster", "", "all members, as NAME=URL,.. (default: only this member)"),
-    text("initial-cluster-state", "new", "new founds a cluster, and existing joins one"),
+    text("initial-cluster-state", "new", "new bootstraps a cluster, and existing joins one"),
     text("initial-cluster-token", "etcd-cluster", "distinguishes clusters with the same URLs"),
-    switch("found-with-majority", "a new cluster needs only a majority; for the first start only"),
+    switch(
+        "bootstrap-with-majority",
+        "a new cluster needs only a majority; for the first start only",
+    ),
     switch("force-peer-urls", "moves a member with data to initial-advertise-peer-urls"),
     refused("force-new-cluster", "false", "use `quorate-etcd restore` with a snapshot"),
     refused("force-new-cluster-bump-amount", "0", "use `quorate-etcd restore` with a snapshot"),

@@ -411,14 +411,14 @@ fn the_socket_options_are_a_section_of_the_file() {
 }
 
 #[test]
-fn only_the_state_new_founds_a_cluster() {
-    let founds = "found_if_all_empty: true";
+fn only_the_state_new_bootstraps_a_cluster() {
+    let bootstraps = "bootstrap_if_all_empty: true";
     let existing = "--initial-cluster-state existing";
     assert_config(PAIR, &["autopilot: false", "seeds: [\"http://b:1\"]", "voters: Some(2)"]);
-    assert_eq!(configs_with("", founds), [true, false]);
-    assert_eq!(configs_with("--listen-peer-urls http://a:1", founds), [false; 2]);
-    assert_eq!(configs_with(PAIR, founds), [true; 2]);
-    assert_eq!(configs_with(&format!("{PAIR} {existing}"), founds), [false; 2]);
+    assert_eq!(configs_with("", bootstraps), [true, false]);
+    assert_eq!(configs_with("--listen-peer-urls http://a:1", bootstraps), [false; 2]);
+    assert_eq!(configs_with(PAIR, bootstraps), [true; 2]);
+    assert_eq!(configs_with(&format!("{PAIR} {existing}"), bootstraps), [false; 2]);
     assert_fails(settings(existing).unwrap().config_without_data(), "has no data");
 }
 

@@ -95,7 +95,7 @@ async fn an_added_member_is_reported_as_requested_but_has_no_vote_yet() {
 
 /// MEM-9, MEM-22, MEM-24, MEM-25.
 #[tokio::test]
-async fn a_learner_moves_is_promoted_leads_and_the_founder_leaves() {
+async fn a_learner_moves_is_promoted_leads_and_the_bootstrap_node_leaves() {
     // The test assumes that only its calls change the leader.
     let a = TestMember::single_with(|config| config.election_timeout(Duration::from_secs(3))).await;
     let peer_urls = vec!["http://b:1".to_owned()];
@@ -132,14 +132,16 @@ async fn a_learner_moves_is_promoted_leads_and_the_founder_leaves() {
         promoted.into_inner().members.into_iter().find(|member| member.id == id).unwrap();
     assert_eq!((&*promoted.peer_urls[0], promoted.is_learner), ("http://b:2", false));
 
-    let founder = a.node.id().get();
+    let bootstrap_node = a.node.id().get();
     let early = b.maintenance().move_leader(pb::MoveLeaderRequest { target_id: id }).await;
     assert_refused(early, "not leader");
-    let stay = a.maintenance().move_leader(pb::MoveLeaderRequest { target_id: founder }).await;
+    let stay =
+        a.maintenance().move_leader(pb::MoveLeaderRequest { target_id: bootstrap_node }).await;
     assert_eq!(stay.unwrap().into_inner().header, None);
     a.maintenance().move_leader(pb::MoveLeaderRequest { target_id: id }).await.unwrap();
     assert_eq!(a.node.status().raft.leader, Some(b.node.id()));
-    let left = a.cluster().member_remove(pb::MemberRemoveRequest { id: founder }).await.unwrap();
+    let left =
+        a.cluster().member_remove(pb::MemberRemoveRequest { id: bootstrap_node }).await.unwrap();
     assert_eq!(left.into_inner().members, [promoted]);
     b.put("k", "v").await;
 }
@@ -152,7 +154,7 @@ fn with_short_elections(config: Config) -> Config {
 /// WAT-33.
 #[tokio::test]
 async fn each_stream_that_requires_a_leader_ends_without_one() {
-    let [member, _other] = TestMember::found(with_short_elections).await;
+    let [member, _other] = TestMember::bootstrap(with_short_elections).await;
     let mut empty = member.watch_stream_with(true).await.unwrap().responses;
     let renewals = member.lease().lease_keep_alive(with_leader(stream::pending())).await;
     let observer = member.election().observe(with_leader(LeaderRequest { name: bytes("e") })).await;
@@ -168,7 +170,7 @@ async fn each_stream_that_requires_a_leader_ends_without_one() {
 /// WAT-33: the stream must stay open, because its end would end all watchers of the client.
 #[tokio::test]
 async fn a_watcher_can_join_a_stream_during_an_election() {
-    let [member, _other] = TestMember::found(with_short_elections).await;
+    let [member, _other] = TestMember::bootstrap(with_short_elections).await;
     let mut stream = member.watch_stream_with(true).await.unwrap();
     member.isolate();
     while member.node.status().raft.leader.is_some() {
@@ -181,7 +183,7 @@ async fn a_watcher_can_join_a_stream_during_an_election() {
 /// KV-16, TXN-16, LIN-8, WAT-33.
 #[tokio::test]
 async fn without_a_leader_only_local_calls_succeed() {
-    let [member, _other] = TestMember::found(|config| {
+    let [member, _other] = TestMember::bootstrap(|config| {
         with_short_elections(config).request_timeout(Duration::from_millis(700))
     })
     .await;

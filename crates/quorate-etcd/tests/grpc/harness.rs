@@ -49,12 +49,12 @@ impl TestMember {
     }
 
     pub async fn single_with(configure: fn(Config) -> Config) -> Self {
-        let [member] = Self::found(configure).await;
+        let [member] = Self::bootstrap(configure).await;
         member
     }
 
-    /// Starts the founders of a cluster, and waits until they are ready.
-    pub async fn found<const N: usize>(configure: fn(Config) -> Config) -> [Self; N] {
+    /// Starts the initial members of a cluster, and waits until they are ready.
+    pub async fn bootstrap<const N: usize>(configure: fn(Config) -> Config) -> [Self; N] {
         let local = LocalCluster::new(N, move |member, config| {
             let config = config
                 .address(peer_url(member))
@@ -77,7 +77,7 @@ impl TestMember {
 
     /// Starts the second member of this cluster, which must have an invitation for `http://b:1`.
     pub async fn start_invited(&self, configure: fn(Config) -> Config) -> Self {
-        let config = configure(self.local.config(1).found_if_all_empty(false));
+        let config = configure(self.local.config(1).bootstrap_if_all_empty(false));
         self.local.start_with(1, config).await.unwrap();
         Self::serve(&self.local, 1)
     }

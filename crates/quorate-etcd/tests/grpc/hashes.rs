@@ -46,7 +46,7 @@ async fn each_member_reports_the_hashes_of_etcdutl() {
         (8, "40a4756d 6d448223"),
     ];
     join_all(rows.map(async |(compacted, expected)| {
-        let members = TestMember::found::<2>(|config| config).await;
+        let members = TestMember::bootstrap::<2>(|config| config).await;
         write_history(&members[0]).await;
         if compacted > 0 {
             members[0].compact(compacted).await.unwrap();
@@ -140,7 +140,7 @@ async fn a_compaction_keeps_the_reported_hash_of_its_revision() {
 
 #[tokio::test]
 async fn members_agree_after_a_compaction_whichever_was_asked_before() {
-    let members = TestMember::found::<2>(|config| config).await;
+    let members = TestMember::bootstrap::<2>(|config| config).await;
     write_history(&members[0]).await;
     for (revision, compactor) in (3..=9).zip([0, 1].into_iter().cycle()) {
         let before = hash(&members[0], revision).await.unwrap();
@@ -159,7 +159,7 @@ async fn members_agree_after_a_compaction_whichever_was_asked_before() {
 
 #[tokio::test]
 async fn a_lagging_member_does_not_replace_the_hash_of_a_later_compaction() {
-    let members = TestMember::found::<3>(|config| config).await;
+    let members = TestMember::bootstrap::<3>(|config| config).await;
     let is_follower =
         |member: &&TestMember| member.node.status().raft.leader != Some(member.node.id());
     let [lagging, other, ..] = Vec::from_iter(members.iter().filter(is_follower))[..] else {

@@ -33,7 +33,7 @@ async fn systemd_is_notified_once_and_only_with_a_quorum_of_the_same_cluster() {
     let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));
     let list = initial_cluster([&a, &b]);
 
-    // A founder can restart before the cluster has begun.
+    // A bootstrap node can restart before the cluster has begun.
     let mut first = a.start(dir.path(), &list);
     first.wait_for("listening for clients");
     first.stop_with(ProcessSignal::Terminate);

@@ -85,8 +85,8 @@ impl MemberAddresses {
         Self { name, client, peer, scheme, has_peer_flags: true }
     }
 
-    /// Returns the member `a` without flags for its peer URL. It founds a cluster at once, while
-    /// any other sole founder first listens for the members of an existing cluster.
+    /// Returns the member `a` without flags for its peer URL. It bootstraps a cluster at once,
+    /// while any other sole bootstrap node first listens for the members of an existing cluster.
     pub fn standalone(scheme: &'static str) -> Self {
         Self { has_peer_flags: false, ..Self::new("a", scheme) }
     }
@@ -149,7 +149,7 @@ pub fn initial_cluster<'a>(members: impl IntoIterator<Item = &'a MemberAddresses
     format!("--initial-cluster {}", list.collect::<Vec<_>>().join(","))
 }
 
-/// Founds a cluster without TLS, and waits until all members are ready.
+/// Bootstraps a cluster without TLS, and waits until all members are ready.
 pub fn start_cluster<const N: usize>(
     names: [&'static str; N],
     flags: &str,

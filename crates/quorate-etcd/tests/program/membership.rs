@@ -1,4 +1,4 @@
-//! How members found a cluster, join it, and return to it without their data.
+//! How members bootstrap a cluster, join it, and return to it without their data.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -20,16 +20,16 @@ const EXISTING: &str = "--initial-cluster-state existing";
 const REMEDY: &str = "set initial-cluster-state to existing and list the running members";
 
 #[test]
-fn members_found_join_and_return() {
+fn members_bootstrap_join_and_return() {
     run_concurrently!(
         a_new_cluster_waits_for_all_members_unless_a_flag_lets_a_majority_begin,
         a_wiped_member_returns_with_unchanged_flags_and_a_new_id,
-        the_wiped_first_member_of_a_grown_cluster_founds_nothing_in_the_state_existing,
+        the_wiped_first_member_of_a_grown_cluster_bootstraps_nothing_in_the_state_existing,
         the_wiped_first_member_of_a_grown_cluster_fails_in_the_state_new,
-        a_member_with_a_certificate_stops_a_sole_founder,
-        health_checks_and_stray_connections_do_not_stop_a_sole_founder,
-        a_member_that_a_cluster_refuses_is_not_advised_to_found_one,
-        a_cluster_shrinks_below_the_number_of_its_founders,
+        a_member_with_a_certificate_stops_a_sole_bootstrap_node,
+        health_checks_and_stray_connections_do_not_stop_a_sole_bootstrap_node,
+        a_member_that_a_cluster_refuses_is_not_advised_to_bootstrap_one,
+        a_cluster_shrinks_below_the_number_of_its_initial_members,
         a_member_that_was_never_added_fails,
         a_member_that_has_lost_its_log_returns_with_unchanged_flags,
         an_old_copy_heals_once_and_then_ends_the_process_with_its_cause,
@@ -62,21 +62,21 @@ async fn add(dir: &Path, members: &[MemberAddresses], through: &MemberAddresses)
     new.start_ready(dir, &format!("{} {EXISTING}", initial_cluster(members))).0
 }
 
-/// Starts a sole founder without data, and checks that the members of its cluster stop it.
+/// Starts a sole bootstrap node without data, and checks that the members of its cluster stop it.
 ///
-/// The founder listens for these members for a time that follows from its election timeout. On a
-/// busy machine they can be late, so each attempt has a longer timeout.
-fn assert_founding_fails(member: &MemberAddresses, dir: &Path, flags: &str) {
+/// The bootstrap node listens for these members for a time that follows from its election timeout.
+/// On a busy machine they can be late, so each attempt has a longer timeout.
+fn assert_bootstrap_fails(member: &MemberAddresses, dir: &Path, flags: &str) {
     for timeout in [400, 3_000, 20_000] {
         let mut program = member.start(dir, &format!("{flags} --election-timeout {timeout}"));
-        if program.wait_for_or_end("founded a cluster").is_none() {
+        if program.wait_for_or_end("bootstrapped a cluster").is_none() {
             program.fails_with(REMEDY);
             return;
         }
         drop(program);
         member.wipe(dir);
     }
-    panic!("{} has founded a second cluster", member.name);
+    panic!("{} has bootstrapped a second cluster", member.name);
 }
 
 /// BST-19, BST-20, BST-21.
@@ -86,18 +86,18 @@ async fn a_new_cluster_waits_for_all_members_unless_a_flag_lets_a_majority_begin
     let list = initial_cluster(members);
     let mut first = a.start(dir.path(), &list);
     let mut second = b.start(dir.path(), &list);
-    first.wait_for("--found-with-majority");
-    second.wait_for("--found-with-majority");
+    first.wait_for("--bootstrap-with-majority");
+    second.wait_for("--bootstrap-with-majority");
     assert_skipped(a).await;
 
     second.stop_with(ProcessSignal::Terminate);
-    let flags = format!("{list} --found-with-majority");
+    let flags = format!("{list} --bootstrap-with-majority");
     let (_second, channel) = b.start_ready(dir.path(), &flags);
     put(&channel, "a", 0).await;
     first.wait_for(READY);
-    // The flag founds nothing beside a cluster that responds.
+    // The flag bootstraps nothing beside a cluster that responds.
     let (mut third, channel) = c.start_ready(dir.path(), &flags);
-    assert_eq!((keys(&channel).await, third.count_lines("founded")), (vec!["a".into()], 0));
+    assert_eq!((keys(&channel).await, third.count_lines("bootstrapped")), (vec!["a".into()], 0));
     assert_members(members).await;
 }
 
@@ -123,7 +123,7 @@ async fn a_wiped_member_returns_with_unchanged_flags_and_a_new_id() {
 }
 
 /// MEM-43, CFG-13. The added members do not know the token.
-async fn the_wiped_first_member_of_a_grown_cluster_founds_nothing_in_the_state_existing() {
+async fn the_wiped_first_member_of_a_grown_cluster_bootstraps_nothing_in_the_state_existing() {
     let dir = tempfile::tempdir().unwrap();
     let token = "--initial-cluster-token t";
     let members @ [a, b, c] = &["a", "b", "c"].map(|name| MemberAddresses::new(name, "http"));
@@ -138,7 +138,8 @@ async fn the_wiped_first_member_of_a_grown_cluster_founds_nothing_in_the_state_e
     for program in &others {
         program.signal(ProcessSignal::Suspend);
     }
-    let flags = format!("{token} {EXISTING} {} --found-with-majority", initial_cluster(members));
+    let flags =
+        format!("{token} {EXISTING} {} --bootstrap-with-majority", initial_cluster(members));
     let mut first = a.start(dir.path(), &flags);
     first.wait_for("cannot join the cluster yet");
     assert_skipped(a).await;
@@ -147,7 +148,7 @@ async fn the_wiped_first_member_of_a_grown_cluster_founds_nothing_in_the_state_e
     }
     first.wait_for(READY);
     assert_eq!(
-        (keys(&connect(&a.client)).await, first.count_lines("founded")),
+        (keys(&connect(&a.client)).await, first.count_lines("bootstrapped")),
         (vec!["a".into()], 0)
     );
     assert_members([a, b, c]).await;
@@ -164,10 +165,10 @@ async fn the_wiped_first_member_of_a_grown_cluster_fails_in_the_state_new() {
     assert_members(members).await;
     drop(first);
     a.wipe(dir.path());
-    assert_founding_fails(a, dir.path(), &list);
+    assert_bootstrap_fails(a, dir.path(), &list);
     // A supervisor starts it again. The others now reach it at the second of its URLs.
     let urls = format!("--listen-peer-urls http://{},{}", reserve_address(), a.peer_url());
-    assert_founding_fails(a, dir.path(), &format!("{list} {urls}"));
+    assert_bootstrap_fails(a, dir.path(), &format!("{list} {urls}"));
 
     let flags = format!("{EXISTING} {}", initial_cluster(members));
     let (_first, channel) = a.start_ready(dir.path(), &flags);
@@ -175,7 +176,7 @@ async fn the_wiped_first_member_of_a_grown_cluster_fails_in_the_state_new() {
     assert_members(members).await;
 }
 
-async fn a_member_with_a_certificate_stops_a_sole_founder() {
+async fn a_member_with_a_certificate_stops_a_sole_bootstrap_node() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| MemberAddresses::new(name, "https"));
     make_certificates(dir.path(), &[&a, &b]);
@@ -188,10 +189,10 @@ async fn a_member_with_a_certificate_stops_a_sole_founder() {
     second.wait_for(READY);
     drop(first);
     a.wipe(dir.path());
-    assert_founding_fails(&a, dir.path(), &tls_flags("a"));
+    assert_bootstrap_fails(&a, dir.path(), &tls_flags("a"));
 }
 
-async fn health_checks_and_stray_connections_do_not_stop_a_sole_founder() {
+async fn health_checks_and_stray_connections_do_not_stop_a_sole_bootstrap_node() {
     let dir = tempfile::tempdir().unwrap();
     let start_and_send = |member: &MemberAddresses, flags: &str, messages: &[&[u8]]| {
         let mut program = member.start(dir.path(), flags);
@@ -214,7 +215,7 @@ async fn health_checks_and_stray_connections_do_not_stop_a_sole_founder() {
 }
 
 /// MEM-43.
-async fn a_member_that_a_cluster_refuses_is_not_advised_to_found_one() {
+async fn a_member_that_a_cluster_refuses_is_not_advised_to_bootstrap_one() {
     let dir = tempfile::tempdir().unwrap();
     let members @ [a, b, _] = &["a", "b", "c"].map(|name| MemberAddresses::new(name, "http"));
     let mut first = a.start(dir.path(), "");
@@ -222,10 +223,10 @@ async fn a_member_that_a_cluster_refuses_is_not_advised_to_found_one() {
     let mut second = b.start(dir.path(), &initial_cluster(members));
     second.wait_for("was this member added with");
     let log = second.stop_with(ProcessSignal::Terminate);
-    assert!(!log.contains("--found-with-majority"), "{log}");
+    assert!(!log.contains("--bootstrap-with-majority"), "{log}");
 }
 
-async fn a_cluster_shrinks_below_the_number_of_its_founders() {
+async fn a_cluster_shrinks_below_the_number_of_its_initial_members() {
     let (members, mut cluster) = start_cluster(["a", "b", "c"], "");
     let channel = connect(&members[0].client);
     for member in [&members[2], &members[1]] {

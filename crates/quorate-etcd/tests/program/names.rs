@@ -84,7 +84,7 @@ impl NamedHosts {
     }
 
     /// Starts the first members of `NAMES` at these addresses, and waits until they are ready.
-    fn found(&self, ips: &[String]) -> Vec<(TestProcess, String)> {
+    fn bootstrap(&self, ips: &[String]) -> Vec<(TestProcess, String)> {
         for (name, ip) in NAMES.iter().zip(ips) {
             self.set_name(name, ip, 0);
         }
@@ -111,7 +111,7 @@ fn free_ip() -> String {
 
 async fn assert_recovers_from_exchanged_addresses(hosts: &NamedHosts) {
     let mut ips = NAMES.map(|_| free_ip());
-    drop(hosts.found(&ips));
+    drop(hosts.bootstrap(&ips));
     ips.rotate_left(1);
     let mut members: Vec<_> =
         NAMES.iter().zip(&ips).map(|(name, ip)| hosts.start(name, ip)).collect();
@@ -144,7 +144,7 @@ async fn members_with_a_wildcard_certificate_recover_at_the_addresses_of_each_ot
 async fn a_restarted_member_uses_slow_lookups_and_logs_them_once() {
     let hosts = NamedHosts::new(2, "http");
     let ips = [free_ip(), free_ip()];
-    let mut members = hosts.found(&ips);
+    let mut members = hosts.bootstrap(&ips);
     drop(members.pop());
     hosts.set_name("a", &ips[0], slow_seconds());
     let (mut restarted, client) = hosts.start("b", &ips[1]);
@@ -160,7 +160,7 @@ async fn a_member_restarts_while_all_name_servers_are_dead() {
     // has only the last known address of `b`.
     let hosts = NamedHosts::new(2, "http");
     let ips = ["127.0.0.1".to_owned(), free_ip()];
-    let mut members = hosts.found(&ips);
+    let mut members = hosts.bootstrap(&ips);
     hosts.remove_name("a");
     hosts.remove_name("b");
     drop(members.pop());
@@ -175,7 +175,7 @@ async fn a_member_restarts_while_all_name_servers_are_dead() {
 async fn the_gateway_and_a_new_member_use_slow_lookups() {
     let mut hosts = NamedHosts::new(1, "http");
     let ips = [free_ip(), free_ip()];
-    let (_first, client) = hosts.found(&ips[..1]).remove(0);
+    let (_first, client) = hosts.bootstrap(&ips[..1]).remove(0);
     put(&connect(&client), "key", 0).await;
     add_member(&connect(&client), hosts.url("b"), true).await;
     let (client_ip, client_port) = client.split_once(':').unwrap();

@@ -1,7 +1,7 @@
 //! Gives each cluster its own checker.
 //!
-//! Several replicas can each found a cluster, and the indexes and terms of different clusters are
-//! unrelated. A machine can move from one cluster to another.
+//! Several replicas can each bootstrap a cluster, and the indexes and terms of different clusters
+//! are unrelated. A machine can move from one cluster to another.
 
 use std::collections::BTreeMap;
 

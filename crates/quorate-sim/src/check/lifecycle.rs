@@ -1,4 +1,5 @@
-//! Checks that a node founds a cluster, searches, heals or replaces its files only when allowed.
+//! Checks that a node bootstraps a cluster, searches, heals or replaces its files only when
+//! allowed.
 //!
 //! This module checks invariants 10, 11 and 14 of `members.rs`. They span all clusters, so there is
 //! only one instance of this checker.
@@ -54,7 +55,7 @@ impl LifecycleChecker {
     fn on_opened(&mut self, machine: &SimNode, core: &Core) -> CheckOutcome {
         let cluster = core.address().cluster;
         if cluster != ClusterId::default() && !self.clusters.contains_key(&cluster) {
-            if self.has_iterated && !machine.settings.found_if_all_empty {
+            if self.has_iterated && !machine.settings.bootstrap_if_all_empty {
                 return Err(format!("invariant 10: the cluster {cluster} begins without a call"));
             }
             self.clusters.insert(cluster, ObservedCluster::default());
@@ -135,25 +136,26 @@ impl LifecycleChecker {
                 ));
             }
         } else if is_set_aside {
-            return Err("invariant 10: a node with data founds a cluster".to_owned());
+            return Err("invariant 10: a node with data bootstraps a cluster".to_owned());
         } else {
-            self.check_founder(node, all)?;
+            self.check_bootstrap_node(node, all)?;
             self.clusters.insert(cluster, ObservedCluster::default());
         }
         self.directories.entry(node.id).or_default().has_files = false;
         Ok(())
     }
 
-    /// Checks that a node founds a cluster only if `found` was called or all its seeds are empty.
-    fn check_founder(&self, founder: &SimNode, all: &[SimNode]) -> CheckOutcome {
-        if founder.running().is_some_and(|running| running.may_found) {
+    /// Checks that a node bootstraps a cluster only if `bootstrap` was called or all its seeds are
+    /// empty.
+    fn check_bootstrap_node(&self, bootstrap_node: &SimNode, all: &[SimNode]) -> CheckOutcome {
+        if bootstrap_node.running().is_some_and(|running| running.may_bootstrap) {
             return Ok(());
         }
-        if !founder.settings.found_if_all_empty {
+        if !bootstrap_node.settings.bootstrap_if_all_empty {
             return Err("invariant 10: a cluster begins without a call".to_owned());
         }
 
-        let seeds = &founder.settings.seeds;
+        let seeds = &bootstrap_node.settings.seeds;
         for seed in
             all.iter().filter(|machine| seeds.iter().any(|seed| machine.is_behind_seed(seed)))
         {

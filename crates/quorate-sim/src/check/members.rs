@@ -15,10 +15,10 @@
 //!    elected again after the proposal, or if only a new voter can succeed it, it steps down when
 //!    it applies the end of the change.
 //! 9. A member's address changes only after the member has run there with its data directory.
-//! 10. A node founds a cluster only if `found` is called, or if `found_if_all_empty` is set and all
-//!     seeds have answered that they are empty. The cluster opens with a majority of its target
-//!     number of voters, and applies no write until then. After it has opened, no member leaves it
-//!     for another cluster (`lifecycle.rs`).
+//! 10. A node bootstraps a cluster only if `bootstrap` is called, or if `bootstrap_if_all_empty` is
+//!     set and all seeds have answered that they are empty. The cluster opens with a majority of
+//!     its target number of voters, and applies no write until then. After it has opened, no member
+//!     leaves it for another cluster (`lifecycle.rs`).
 //! 11. A member that has lost its data never takes part with its old id again. A member with intact
 //!     data neither heals nor reports its data as lost, unless it was removed (`lifecycle.rs`).
 //! 12. A node that is not a member receives only a rejection without details (`world/stranger.rs`).

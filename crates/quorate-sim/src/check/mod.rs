@@ -6,7 +6,7 @@
 //! ```text
 //!   log.rs        the guarantees of Raft: logs, terms and votes, in memory and on the disks
 //!   members.rs    the rules for changing the members of a cluster
-//!   lifecycle.rs  when a node may found a cluster, search, heal, and replace its files
+//!   lifecycle.rs  when a node may bootstrap a cluster, search, heal, and replace its files
 //!   state.rs      members that have applied the same entries have the same state (INV-11)
 //!   formats.rs    when the format rises, and that nothing uses a format before that
 //!   bounds.rs     nothing grows without limit

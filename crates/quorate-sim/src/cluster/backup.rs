@@ -19,7 +19,8 @@ impl Builder {
     /// The backup can come from a real member ([`Node::backup`](quorate::Node::backup)) or from a
     /// [simulated one](Cluster::backup).
     ///
-    /// In an [`unfounded`](Self::unfounded) cluster, [`Cluster::found`] uses the backup.
+    /// In an [`unbootstrapped`](Self::unbootstrapped) cluster, [`Cluster::bootstrap`] uses the
+    /// backup.
     ///
     /// ```
     /// # use quorate_sim::{Builder, Cluster, Seed};

@@ -22,13 +22,13 @@ const DEFAULT_MEMBERS: usize = 3;
 /// The maximum number of members.
 const MAX_MEMBERS: usize = 16;
 
-/// The log index of the initial state, if the builder creates an already founded cluster.
+/// The log index of the initial state, if the builder creates an already bootstrapped cluster.
 pub(crate) const GENESIS_INDEX: u64 = 2;
 
 /// Builds a simulated [`Cluster`].
 ///
-/// By default, the cluster is already founded: all members are voters, but there is no leader yet.
-/// Use [`unfounded`](Self::unfounded) to start with empty disks instead. The only
+/// By default, the cluster is already bootstrapped: all members are voters, but there is no leader
+/// yet. Use [`unbootstrapped`](Self::unbootstrapped) to start with empty disks instead. The only
 /// [seed](Config::seeds) of each member is a name that resolves to all machines, and
 /// [`voters`](Config::voters) is set to the number of members.
 ///
@@ -81,16 +81,16 @@ impl Builder {
 
     /// Starts the replicas with empty disks.
     ///
-    /// The replicas search for a cluster until one of them [founds](Cluster::found) it.
+    /// The replicas search for a cluster until one of them [bootstraps](Cluster::bootstrap) it.
     ///
     /// ```
     /// # use quorate_sim::{Builder, Seed};
-    /// let cluster = Builder::new(Seed::new(7)).unfounded().build()?;
-    /// cluster.found("b")?.wait()?;
+    /// let cluster = Builder::new(Seed::new(7)).unbootstrapped().build()?;
+    /// cluster.bootstrap("b")?.wait()?;
     /// cluster.store("c")?.put("color", "green").wait()?;
     /// # Ok::<(), quorate::Error>(())
     /// ```
-    pub fn unfounded(mut self) -> Self {
+    pub fn unbootstrapped(mut self) -> Self {
         self.is_founded = false;
         self
     }

@@ -1,4 +1,5 @@
-//! The methods of [`Cluster`] that found a cluster, add and move members, and replace their disks.
+//! The methods of [`Cluster`] that bootstrap a cluster, add and move members, and replace their
+//! disks.
 
 use std::time::Duration;
 
@@ -56,21 +57,21 @@ impl Cluster {
         })?
     }
 
-    /// Returns a call that founds the cluster on a running replica.
+    /// Returns a call that bootstraps the cluster on a running replica.
     ///
-    /// The call behaves like [`Node::found`](quorate::Node::found), or like `found_from` if the
-    /// builder was given a [backup](crate::Builder::backup).
+    /// The call behaves like [`Node::bootstrap`](quorate::Node::bootstrap), or like
+    /// `bootstrap_from` if the builder was given a [backup](crate::Builder::backup).
     ///
     /// Fails with [`Closed`](ErrorKind::Closed) while the replica is down.
-    pub fn found(&self, member: &str) -> Result<Call<()>> {
+    pub fn bootstrap(&self, member: &str) -> Result<Call<()>> {
         let backend = self.backend(member)?;
         let has_backup = self.shared.world.lock().machines.has_backup;
         self.with_machine(member, |node| {
             if let Some(running) = node.running_mut() {
-                running.may_found = true;
+                running.may_bootstrap = true;
             }
         })?;
-        Ok(quorate::internals::found(&backend, has_backup.then(|| backup::PATH.into())))
+        Ok(quorate::internals::bootstrap(&backend, has_backup.then(|| backup::PATH.into())))
     }
 
     /// Starts a replica with an empty disk.

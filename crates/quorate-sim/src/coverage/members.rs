@@ -151,13 +151,13 @@ impl Coverage {
 
     fn on_creating(&mut self, plan: &MemberPlan) {
         self.counts.hit(match plan.old_files {
-            _ if !plan.genesis.members.is_empty() => RarePath::Founded,
+            _ if !plan.genesis.members.is_empty() => RarePath::Bootstrapped,
             OldFiles::None | OldFiles::Discard => return,
             OldFiles::SetAside { is_fault: true, .. } => RarePath::Healed,
             OldFiles::SetAside { cluster, .. } if cluster == plan.genesis.cluster => {
                 RarePath::Returned
             }
-            OldFiles::SetAside { .. } => RarePath::FounderYields,
+            OldFiles::SetAside { .. } => RarePath::BootstrapNodeYields,
         });
     }
 

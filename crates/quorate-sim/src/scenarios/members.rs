@@ -1,11 +1,11 @@
-//! Scenarios in which members found a cluster, join, leave, move and lose their data.
+//! Scenarios in which members bootstrap a cluster, join, leave, move and lose their data.
 
 mod autopilot;
+mod bootstrap;
 mod changes;
 mod copies;
 mod disks;
 mod divergence;
-mod founding;
 mod healing;
 mod history;
 mod known_bugs;
@@ -57,8 +57,8 @@ impl MemberScenario {
     }
 
     /// Creates replicas with empty disks. The replicas have opened, but have not sent anything yet.
-    fn unfounded(replicas: usize, change: fn(Config) -> Config) -> Self {
-        Self::build(Builder::new(Seed::new(7)).members(replicas).unfounded(), change)
+    fn unbootstrapped(replicas: usize, change: fn(Config) -> Config) -> Self {
+        Self::build(Builder::new(Seed::new(7)).members(replicas).unbootstrapped(), change)
     }
 
     fn build(builder: Builder, change: fn(Config) -> Config) -> Self {

@@ -1,7 +1,7 @@
 //! A complete run of the simulator: clients with faults, then recovery, then the checkers.
 
+mod bootstrap;
 mod clients;
-mod founding;
 mod holders;
 mod loops;
 mod settings;
@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use self::founding::Founding;
+use self::bootstrap::BootstrapPlan;
 use self::loops::LoopChecks;
 use self::settings::RunSettings;
 use self::upgrades::Rollout;
@@ -312,12 +312,12 @@ impl Run {
         let member_settings = settings.clone();
         let max_pinned = watchers.max_pinned;
         let (faults, unreliable_clocks) = self.draw_faults(values.is_some());
-        let founding = Founding::draw(self.seed, &settings, self.changes_members());
+        let bootstrap = BootstrapPlan::draw(self.seed, &settings, self.changes_members());
         let loops = self.loops.then(|| LoopPlan::draw(self.seed, duration));
         // Loops never rest, so clients without room for their origins would evict each other for
         // ever.
         let min_origins = loops.map_or(0, |plan| plan.clients);
-        let cluster = founding
+        let cluster = bootstrap
             .builder(self.seed, move |config| {
                 let config = member_settings.apply(config).max_pinned_revisions(max_pinned);
                 let config = match loops {
@@ -351,7 +351,7 @@ impl Run {
             if let Some(values) = values {
                 values.start(&cluster, duration);
             }
-            founding.start(&cluster, duration)?;
+            bootstrap.start(&cluster, duration)?;
             self.run_faults(&cluster, &settings, duration)?;
             return self.finish_loops(&checks, &settings, &recorder, values);
         }
@@ -382,7 +382,7 @@ impl Run {
         if let Some(values) = values {
             values.start(&cluster, duration);
         }
-        founding.start(&cluster, duration)?;
+        bootstrap.start(&cluster, duration)?;
         self.run_faults(&cluster, &settings, duration)?;
 
         let recovery_ticks = check_recovery(&endpoints, &settings, &recorder, endless_tasks)?;
@@ -490,7 +490,7 @@ impl Run {
         if let Some(is_upgraded) = is_upgraded {
             upgrades::wait_for_rollout(cluster, settings, &is_upgraded)?;
         }
-        founding::wait_for_members(cluster, settings)?;
+        bootstrap::wait_for_members(cluster, settings)?;
         let bound = settings.election * MEMBER_CHANGE_ELECTIONS + INVITATION_TTL * 10;
         cluster.run_until(bound, |_| activity.lock().is_none())?;
         if let Some(activity) = activity.lock().clone() {

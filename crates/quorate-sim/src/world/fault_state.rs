@@ -17,7 +17,7 @@ pub(crate) struct FaultState {
     pub(crate) suspends_crashes: bool,
     /// Whether the faults have ever included false reports that a member is gone.
     pub(crate) had_false_crashes: bool,
-    /// Whether a run is still founding its cluster.
+    /// Whether a run is still bootstrapping its cluster.
     ///
     /// No bit rot is injected during that time, because a damaged member would need an operator if
     /// its cluster never opens.

@@ -112,7 +112,7 @@ impl OpenHandler<'_> {
             is_closing: false,
             space_check_at: 0,
             is_job_running: false,
-            may_found: false,
+            may_bootstrap: false,
             has_new_directory: false,
             _lock: opened.lock,
         }));

@@ -37,7 +37,7 @@ pub(crate) async fn run_replica(args: &[String]) -> Result<()> {
     let election = Duration::from_millis(election_ms.parse()?);
     let config = Config::new(name, name).address(address).seeds(seeds.split(',')).voters(3);
     let config = config.election_timeout(election).heartbeat_interval(election / 10);
-    let config = config.found_if_all_empty(true);
+    let config = config.bootstrap_if_all_empty(true);
 
     let [certificate, key] = ["pem", "key"].map(|end| format!("{members_dir}/{name}.{end}"));
     let tls = Tls::from_pem_files(format!("{members_dir}/ca.pem"), certificate, key)?;

@@ -64,7 +64,7 @@ const ANY_TOKEN: &str = "*";
 /// - [`PermissionDenied`](ErrorKind::PermissionDenied) if a member gives this client no access.
 /// - [`Timeout`](ErrorKind::Timeout) if no member accepts the connection in time. The message
 ///   contains the last reason, such as a rejected certificate, or a cluster that has no Raft leader
-///   or is not founded yet.
+///   or is not bootstrapped yet.
 /// - [`Io`](ErrorKind::Io) if the threads cannot be started, or if the process is a fork of one
 ///   that had clients.
 pub fn connect(seeds: impl IntoIterator<Item: AsRef<str>>, tls: Tls) -> Connect {

@@ -39,7 +39,7 @@ fn a_node_is_live_and_has_a_page_before_it_is_ready() {
     check(http.probes_addr(), "/ready", 503);
     let json = check(http.page_addr(), "/overview.json", 200);
     assert!(json.contains(r#""state":"searching""#) && json.contains("is not ready"), "{json}");
-    node.found().wait().unwrap();
+    node.bootstrap().wait().unwrap();
     node.wait_ready(TIMEOUT).wait().unwrap();
     // Connections that send nothing do not block a probe.
     let _idle = Vec::from_iter((0..100).map(|_| TcpStream::connect(http.probes_addr()).unwrap()));
@@ -73,7 +73,7 @@ fn the_connections_of_a_stranger_displace_no_probe() {
 #[test]
 fn the_overview_has_no_values_and_only_its_own_port_serves_it() {
     let (_dir, node, http) = open();
-    node.found().wait().unwrap();
+    node.bootstrap().wait().unwrap();
     let store = node.store();
     let jobs = node.store().queue("mail");
     let session = store.session(TIMEOUT).wait().unwrap();

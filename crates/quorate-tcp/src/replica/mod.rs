@@ -55,7 +55,7 @@ use crate::{ClientListener, TcpTransport, serve_clients};
 /// ```
 ///
 /// Empty replicas wait until an operator
-/// [founds the cluster](quorate::guides::running_a_cluster#the-first-start). A host that needs
+/// [bootstraps the cluster](quorate::guides::running_a_cluster#the-first-start). A host that needs
 /// more control uses the parts: [`TcpTransport`], [`Node`], [`serve_clients`] and
 /// [`http::serve`](crate::http::serve).
 pub struct Replica {

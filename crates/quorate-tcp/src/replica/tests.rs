@@ -178,7 +178,7 @@ async fn a_replica_stops_when_the_application_asks_or_a_loop_has_wrong_arguments
         let members = TestAuthority::new();
         let variables = format!("{};VOTERS=1", working_variables(&members));
         let replica = Replica::open(read(&variables).unwrap()).await.unwrap();
-        replica.node().found().await.unwrap();
+        replica.node().bootstrap().await.unwrap();
         let lead = replica.store().election(name).lead("", async |leader| {
             replica.stop();
             leader.stopping().await;

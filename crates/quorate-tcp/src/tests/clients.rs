@@ -48,7 +48,8 @@ impl ServingMember {
         let bind = || TcpTransport::bind("127.0.0.1:0", tls.clone()).unwrap();
         let transport = with_runtime(runtime.handle(), bind);
         let member_address = transport.local_addr().to_string();
-        let config = Config::new("a", dir.path()).address(&member_address).found_if_all_empty(true);
+        let config =
+            Config::new("a", dir.path()).address(&member_address).bootstrap_if_all_empty(true);
         let node = Node::open(change(config), transport).wait().unwrap();
         node.wait_ready(TIMEOUT).wait().unwrap();
         Self { node, member_address, tls, members, clients, log, runtime, _dir: dir }

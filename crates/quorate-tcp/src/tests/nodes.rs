@@ -19,7 +19,8 @@ fn form_cluster() {
     let transports = ["a", "b", "c"].map(|name| (name, bind("127.0.0.1:0", None)));
     let seeds = transports.each_ref().map(|(_, transport)| transport.local_addr().to_string());
     let nodes = transports.map(|(name, transport)| {
-        let config = config(name, dir.path(), &transport).seeds(&seeds).found_if_all_empty(true);
+        let config =
+            config(name, dir.path(), &transport).seeds(&seeds).bootstrap_if_all_empty(true);
         Node::open(config, transport).wait().unwrap()
     });
     let [a, _, c] = nodes.each_ref().map(Node::store);
@@ -47,7 +48,7 @@ fn a_node_rejects_oversized_and_garbage_search_frames_and_continues() {
     let dir = tempfile::tempdir().unwrap();
     let transport = bind("127.0.0.1:0", None);
     let address = transport.local_addr().to_string();
-    let config = config("a", dir.path(), &transport).found_if_all_empty(true);
+    let config = config("a", dir.path(), &transport).bootstrap_if_all_empty(true);
     let node = Node::open(config, transport).wait().unwrap();
     let valid = search_hello();
     let long = SearchHello { name: "x".into(), address: "x".repeat(1_025) }.encode();
@@ -78,16 +79,16 @@ fn a_node_that_has_halted_closes_its_port_after_an_envelope_or_a_message_of_the_
         let transport = bind("127.0.0.1:0", None);
         let address = transport.local_addr().to_string();
         let config = config(name, dir.path(), &transport).voters(1);
-        let config = config.seeds(seeds.iter().copied()).found_if_all_empty(seeds.is_empty());
+        let config = config.seeds(seeds.iter().copied()).bootstrap_if_all_empty(seeds.is_empty());
         (Node::open(config, transport).wait().unwrap(), address)
     };
-    let (founder, seed) = open("a", &[]);
+    let (bootstrap_node, seed) = open("a", &[]);
     for is_search in [false, true] {
         let (node, address) = open(if is_search { "b" } else { "c" }, &[&seed]);
         node.store().put("key", "value").wait().unwrap();
         let cluster = node.status().cluster;
         let id = node.id();
-        founder.members().remove(id).wait().unwrap();
+        bootstrap_node.members().remove(id).wait().unwrap();
         assert!(node.halted().wait_timeout(TIMEOUT).unwrap().is_removed());
         let hello = Hello { cluster, from: NodeId::new(9), to: id, lane: Lane::Urgent };
         let hello = if is_search { search_hello() } else { hello.encode().into() };

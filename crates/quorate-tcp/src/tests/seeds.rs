@@ -44,10 +44,10 @@ impl SeededSite {
         Self { authority: TestAuthority::new(), records: Arc::default(), dir }
     }
 
-    /// Starts the replicas `a`, `b` and `c`, founds their cluster, and writes a key.
-    fn found(&self) -> [SeededReplica; 3] {
+    /// Starts the replicas `a`, `b` and `c`, bootstraps their cluster, and writes a key.
+    fn bootstrap(&self) -> [SeededReplica; 3] {
         let replicas = ["a", "b", "c"].map(|name| self.start(name, "127.0.0.1:0"));
-        replicas[0].node.found().wait().unwrap();
+        replicas[0].node.bootstrap().wait().unwrap();
         for replica in &replicas {
             replica.node.wait_ready(TIMEOUT).wait().unwrap();
         }
@@ -149,7 +149,7 @@ fn replicas_join_through_a_name_with_many_addresses_of_which_one_is_dead() {
     let site = SeededSite::new();
     let (_silent, silent) = listen();
     site.records.lock().push(silent);
-    let [a, _b, _c] = site.found();
+    let [a, _b, _c] = site.bootstrap();
     let d = site.start("d", "127.0.0.1:0");
     d.assert_serves();
     let members = a.node.members().list().wait().unwrap();
@@ -160,7 +160,7 @@ fn replicas_join_through_a_name_with_many_addresses_of_which_one_is_dead() {
 #[test]
 fn a_replica_with_the_certificate_of_another_member_does_not_join() {
     let site = SeededSite::new();
-    let [a, _b, _c] = site.found();
+    let [a, _b, _c] = site.bootstrap();
     let obstacle = "the certificate contains neither the name \"d\" nor the address";
     site.assert_rejected(&a.node, super::read_tls(&site.authority, "b"), obstacle);
 }
@@ -170,7 +170,7 @@ fn a_replica_with_the_certificate_of_another_member_does_not_join() {
 fn a_replica_with_a_certificate_of_another_authority_does_not_join() {
     let site = SeededSite::new();
     let foreign = TestAuthority::new();
-    let [a, _b, _c] = site.found();
+    let [a, _b, _c] = site.bootstrap();
     site.assert_rejected(&a.node, tls(&foreign, "d"), "ca.pem has that key: add the authority");
 }
 
@@ -178,7 +178,7 @@ fn a_replica_with_a_certificate_of_another_authority_does_not_join() {
 #[test]
 fn a_replica_that_returns_without_its_disk_causes_no_rejection() {
     let site = SeededSite::new();
-    let [a, b, c] = site.found();
+    let [a, b, c] = site.bootstrap();
     let old_id = c.node.id();
     let address = c.close();
     std::fs::remove_dir_all(site.dir.path().join("c")).unwrap();
@@ -196,7 +196,7 @@ fn a_replica_that_returns_without_its_disk_causes_no_rejection() {
 #[test]
 fn two_members_swap_their_addresses() {
     let site = SeededSite::new();
-    let [a, mut b, mut c] = site.found();
+    let [a, mut b, mut c] = site.bootstrap();
     let ids = [b.node.id(), c.node.id()];
     // With the second certificate, only the hello shows that an address leads to the wrong member.
     for [b_tls, c_tls] in [["b", "c"], ["127.0.0.1"; 2]] {

@@ -88,7 +88,7 @@ fn start_members(authority: &TestAuthority, dir: &Path) -> ([Node; 2], [String; 
         let flag = Arc::default();
         let transport =
             RecordingTransport { inner, inbox, is_recording: Arc::clone(&flag), hellos };
-        (Node::open(config.found_if_all_empty(true), transport).wait().unwrap(), flag)
+        (Node::open(config.bootstrap_if_all_empty(true), transport).wait().unwrap(), flag)
     });
     second.wait_ready(TIMEOUT).wait().unwrap();
     is_recording.store(true, Ordering::SeqCst);

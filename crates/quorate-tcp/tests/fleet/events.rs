@@ -64,17 +64,17 @@ enum Loss {
 }
 
 impl FleetRound {
-    /// Founds the cluster. If `is_one_late`, the third replica starts after the first writes.
+    /// Bootstraps the cluster. If `is_one_late`, the third replica starts after the first writes.
     pub(crate) fn start(cluster: FleetWorkload, rng: Rng, is_one_late: bool) -> Self {
         let mut round = Self { cluster, rng, began_at: Instant::now(), term_before: 0 };
         if is_one_late {
-            round.cluster.found_with(MEMBERS - 1);
+            round.cluster.bootstrap_with(MEMBERS - 1);
             round.finish("first start of two", "-");
             round.begin();
             round.add_replica();
             round.finish("the third is late", "-");
         } else {
-            round.cluster.found_with(MEMBERS);
+            round.cluster.bootstrap_with(MEMBERS);
             round.finish("first start", "-");
         }
         round

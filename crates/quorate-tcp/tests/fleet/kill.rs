@@ -65,7 +65,7 @@ fn start() -> FleetWorkload {
         max_value_bytes: 5_000,
         ..WorkloadOptions::for_replica(settings)
     });
-    cluster.found_with(MEMBERS);
+    cluster.bootstrap_with(MEMBERS);
     cluster.wait_for_health();
     cluster
 }

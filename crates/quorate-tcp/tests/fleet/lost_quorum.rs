@@ -2,15 +2,15 @@
 
 use crate::workload::{FleetWorkload, MEMBERS, WorkloadOptions};
 
-const REMEDY: &str = "found a new cluster from the backup";
+const REMEDY: &str = "bootstrap a new cluster from the backup";
 
 /// `BST-25`
 #[test]
-fn two_wiped_replicas_accept_no_write_until_an_operator_founds_from_the_third() {
+fn two_wiped_replicas_accept_no_write_until_an_operator_bootstraps_from_the_third() {
     let settings = &["heartbeat_interval=20ms", "election_timeout=200ms", "request_timeout=1000ms"];
     let options = WorkloadOptions::for_replica(settings);
     let mut cluster = FleetWorkload::new(options);
-    cluster.found_with(MEMBERS);
+    cluster.bootstrap_with(MEMBERS);
     cluster.wait_for_health();
     cluster.run_until_acknowledged(200);
     cluster.finish_writes();
@@ -35,7 +35,7 @@ fn two_wiped_replicas_accept_no_write_until_an_operator_founds_from_the_third() 
     assert_all_refuse_writes(&mut cluster);
     let log = cluster.log(2);
     assert!(log.contains("have lost their data"), "{log}");
-    let error = cluster.try_command(0, "found").unwrap_err();
+    let error = cluster.try_command(0, "bootstrap").unwrap_err();
     assert!(error.contains("\"store-2\" at"), "{error}");
 
     // The path is relative to the working directories of the replicas.
@@ -45,7 +45,7 @@ fn two_wiped_replicas_accept_no_write_until_an_operator_founds_from_the_third() 
         cluster.delete_disk(member);
     }
     cluster.restart(&[0, 1, 2]);
-    cluster.try_command(0, "found ../backup").unwrap();
+    cluster.try_command(0, "bootstrap ../backup").unwrap();
     cluster.is_writing = true;
     cluster.wait_for_health();
     cluster.finish_writes();

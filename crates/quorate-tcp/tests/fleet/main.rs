@@ -20,8 +20,8 @@
 //!
 //! The replicas are processes of `examples/replica.rs`.
 //! They use TLS, and differ only in their names and addresses. All of them receive writes and
-//! campaign in an election. A round is the life of one cluster: one call of `found`, and then these
-//! events. All but the first are in random order.
+//! campaign in an election. A round is the life of one cluster: one call of `bootstrap`, and then
+//! these events. All but the first are in random order.
 //!
 //! | event | what happens |
 //! |---|---|

@@ -21,7 +21,8 @@ impl OperatorPorts {
         Some(Self { clients: addresses.next()?, probes: addresses.next()? })
     }
 
-    /// Starts `ready`, `found`, `found FILE` or `backup FILE`. Returns `None` for other commands.
+    /// Starts `ready`, `bootstrap`, `bootstrap FILE` or `backup FILE`. Returns `None` for other
+    /// commands.
     pub(crate) fn start(
         self,
         command: &str,
@@ -31,7 +32,7 @@ impl OperatorPorts {
         let (name, file) = command.split_once(' ').unzip();
         let name = name.unwrap_or(command).to_owned();
         let file = file.map(|file| dir.join(file));
-        if !["ready", "found", "backup"].contains(&&*name) {
+        if !["ready", "bootstrap", "backup"].contains(&&*name) {
             return None;
         }
         let tls = tls.clone();
@@ -43,8 +44,8 @@ impl OperatorPorts {
                 quorate_tcp::administer([self.clients.to_string()], Some(&tls))?.remove(0);
             match file {
                 Some(file) if name == "backup" => admin.backup(File::create(file)?)?,
-                Some(file) => admin.found_from(File::open(&file)?, file.metadata()?.len())?,
-                None => admin.found()?,
+                Some(file) => admin.bootstrap_from(File::open(&file)?, file.metadata()?.len())?,
+                None => admin.bootstrap()?,
             }
             Ok(())
         }))

@@ -6,7 +6,7 @@ use crate::workload::{FleetWorkload, MEMBERS, WorkloadOptions};
 fn the_prompt_changes_the_members() {
     let settings = &[
         "data_dir=data",
-        "found_if_all_empty=false",
+        "bootstrap_if_all_empty=false",
         "heartbeat_interval=30ms",
         "election_timeout=250ms",
         "promotion_delay=100ms",
@@ -16,7 +16,7 @@ fn the_prompt_changes_the_members() {
         seeds: |addresses| format!("{addresses:?}"),
         ..WorkloadOptions::for_replica(settings)
     });
-    cluster.found_with(MEMBERS + 1);
+    cluster.bootstrap_with(MEMBERS + 1);
     cluster.wait_for_voters();
 
     cluster.kill(&[3]);

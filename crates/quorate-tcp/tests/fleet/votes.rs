@@ -21,7 +21,7 @@ fn all_voters_close_together_on_slow_disks() {
     let dir = tempfile::tempdir().unwrap();
     let preload = Some(build_library(dir.path()));
     let mut cluster = FleetWorkload::new(WorkloadOptions { preload, ..options() });
-    cluster.found_with(MEMBERS);
+    cluster.bootstrap_with(MEMBERS);
     cluster.wait_for_health();
     let voters = cluster.running();
     for address in cluster.free_addresses().into_iter().take(MEMBERS) {
@@ -53,7 +53,7 @@ fn four_replicas_survive_zones_that_fail_in_turn() {
         cluster.machines[member].settings.push(format!("zone={zone}"));
     }
     cluster.restart(&[0, 1, 2]);
-    cluster.run_command(0, "found");
+    cluster.run_command(0, "bootstrap");
     cluster.wait_for_health();
     cluster.restart(&[3]);
     cluster.wait_for_health();

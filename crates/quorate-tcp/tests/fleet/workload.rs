@@ -147,12 +147,12 @@ impl FleetWorkload {
         }
     }
 
-    /// Starts `count` replicas, and lets the first one found the cluster.
-    pub(crate) fn found_with(&mut self, count: usize) {
+    /// Starts `count` replicas, and lets the first one bootstrap the cluster.
+    pub(crate) fn bootstrap_with(&mut self, count: usize) {
         for address in self.free_addresses().into_iter().take(count) {
             self.add(address);
         }
-        self.try_command(0, "found").expect("cannot found the cluster");
+        self.try_command(0, "bootstrap").expect("cannot bootstrap the cluster");
     }
 
     /// Starts a replica with a new name, and returns its position.

@@ -31,7 +31,7 @@ fn leader(autopilot: bool, seeds: Vec<String>) -> Core {
     let settings = ReplicationSettings { name, seeds, autopilot: false, ..test_settings() };
     let seed = SecretSeed(1);
     let now = Instant::default();
-    driver::create(&config, &MemberPlan::founder(&settings, &address, seed, 7)).unwrap();
+    driver::create(&config, &MemberPlan::bootstrap_node(&settings, &address, seed, 7)).unwrap();
     let mut core = driver::open(&config, now, MachineLimits::default(), read_in_turn, seed)
         .unwrap()
         .driver

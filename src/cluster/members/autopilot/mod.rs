@@ -65,8 +65,8 @@ pub struct Autopilot<'a> {
     pub members: &'a Membership,
     pub leader: NodeId,
     pub observations: VecMap<NodeId, MemberObservation>,
-    /// Whether this newly founded cluster must not open yet, because another open cluster has been
-    /// seen. The other cluster takes precedence if it elects a leader.
+    /// Whether this newly bootstrapped cluster must not open yet, because another open cluster has
+    /// been seen. The other cluster takes precedence if it elects a leader.
     pub awaits_other_cluster: bool,
 }
 

@@ -137,9 +137,9 @@ fn the_number_of_voters_grows_to_its_target_or_to_an_odd_number() {
 /// BST-20, MEM-43.
 #[test]
 fn a_new_cluster_and_one_without_the_autopilot_promote_each_learner() {
-    let founding = Table { is_open: false, ..THREE };
-    founding.check(&[("V, joiner current=0", "+2"), ("V, joiner current=1 never", "standby 2")]);
-    Table { awaits_other_cluster: true, ..founding }.check(&[("V, joiner current=99", "")]);
+    let bootstrap = Table { is_open: false, ..THREE };
+    bootstrap.check(&[("V, joiner current=0", "+2"), ("V, joiner current=1 never", "standby 2")]);
+    Table { awaits_other_cluster: true, ..bootstrap }.check(&[("V, joiner current=99", "")]);
     Table { is_enabled: false, ..THREE }.check(&[
         ("V, learner current=0", "+2"),
         ("V, V, V, learner current=9", ""),

@@ -49,14 +49,14 @@ const STEP_KINDS: u8 = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FirstStage {
     Empty,
-    /// The directory is empty, and `found_if_all_empty` is set.
-    MayFound,
+    /// The directory is empty, and `bootstrap_if_all_empty` is set.
+    MayBootstrap,
     /// One of three voters, whose log is missing.
     Damaged,
     /// A member that has not received a snapshot.
     Joining,
     /// The only voter of a cluster that has not opened.
-    Founder,
+    BootstrapNode,
     SoleVoter,
     /// One of three voters.
     Starting,
@@ -64,10 +64,10 @@ enum FirstStage {
 
 const FIRST_STAGES: [FirstStage; 7] = [
     FirstStage::Empty,
-    FirstStage::MayFound,
+    FirstStage::MayBootstrap,
     FirstStage::Damaged,
     FirstStage::Joining,
-    FirstStage::Founder,
+    FirstStage::BootstrapNode,
     FirstStage::SoleVoter,
     FirstStage::Starting,
 ];
@@ -154,7 +154,7 @@ impl LoneNode {
         let disk = MemoryDisk::new();
         let now = Instant::default();
         let config = Config::new("a", "data").seeds(["b", "c"]).autopilot(has_autopilot);
-        let config = config.found_if_all_empty(first_stage == FirstStage::MayFound);
+        let config = config.bootstrap_if_all_empty(first_stage == FirstStage::MayBootstrap);
         let config = config.segment_bytes(64 << 10).vfs(Arc::new(disk.clone()));
         if let Some(genesis) = first_stage.genesis() {
             let node = VOTERS[0];
@@ -294,9 +294,9 @@ impl FirstStage {
     /// Returns the state in the directory, or `None` if the directory is empty.
     fn genesis(self) -> Option<Genesis> {
         let (voters, target_voters) = match self {
-            Self::Empty | Self::MayFound => return None,
+            Self::Empty | Self::MayBootstrap => return None,
             Self::Joining => return Some(Genesis { cluster: CLUSTER, ..Genesis::default() }),
-            Self::Founder => (1, 3),
+            Self::BootstrapNode => (1, 3),
             Self::SoleVoter => (1, 1),
             Self::Damaged | Self::Starting => (3, 3),
         };

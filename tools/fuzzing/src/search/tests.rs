@@ -35,7 +35,7 @@ fn an_accepting_answer_moves_only_a_node_that_may_join_its_cluster() {
         (FirstStage::Empty, MemberState::Searching, true, true),
         (FirstStage::Damaged, MemberState::Healing, true, false),
         (FirstStage::Joining, MemberState::Joining, false, true),
-        (FirstStage::Founder, MemberState::Founding, false, true),
+        (FirstStage::BootstrapNode, MemberState::Bootstrapping, false, true),
         (FirstStage::SoleVoter, MemberState::Active, false, false),
         (FirstStage::Starting, MemberState::Starting, false, false),
     ] {

@@ -9,7 +9,7 @@ use super::history::{LogHistory, header, operation, sections};
 use super::*;
 use quorate::internals::repetitions;
 use quorate::internals::{
-    Bootstrap, InitialSnapshot, SnapshotHeader, StorageOptions, has_data, open_storage,
+    InitialContents, InitialSnapshot, SnapshotHeader, StorageOptions, has_data, open_storage,
 };
 use quorate::{ClusterId, ErrorKind};
 use quorate_sim::rng::SimRng;
@@ -143,8 +143,13 @@ fn an_interrupted_creation_never_loses_the_initial_snapshot() {
         let hard_state = HardState { term, commit: index, ..HardState::default() };
         let initial_snapshot =
             Some(InitialSnapshot { header, sections: Box::new(sections(index).map(Ok)) });
-        let boot =
-            Bootstrap { cluster, metadata, hard_state, initial_snapshot, ..disk::bootstrap() };
+        let boot = InitialContents {
+            cluster,
+            metadata,
+            hard_state,
+            initial_snapshot,
+            ..disk::initial_contents()
+        };
         open_storage(Arc::new(disk.clone()), options(), boot)
     };
     let complete_disk = MemoryDisk::new();

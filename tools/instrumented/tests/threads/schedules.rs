@@ -96,7 +96,7 @@ scenario_tests!(close, 1_000:
     the_directory_is_unlocked_after_blocked_housekeeping,
     the_last_user_closes_the_log,
     a_node_halts_while_it_closes,
-    a_node_closes_while_it_founds_a_cluster,
+    a_node_closes_while_it_bootstraps_a_cluster,
 );
 
 scenario_tests!(watch, 2_000:

@@ -19,7 +19,7 @@ use super::generator::print_time;
 use super::noisy::{OFFENDER_NAMES, run_bystander};
 use crate::BoxResult;
 use crate::args::LoadOptions;
-use crate::cluster::{cluster_dir, member_config, with_founders};
+use crate::cluster::{cluster_dir, member_config, with_initial_members};
 use crate::machine::{heap_mb, set_open_file_limit};
 use crate::processes::own_command;
 
@@ -30,7 +30,8 @@ const HOST: &str = "127.0.0.1";
 /// The time limit for the start of a cluster.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The input of a member of quorate: its name, the founders, its address for clients, and files.
+/// The input of a member of quorate: its name, the initial members, its address for clients, and
+/// files.
 type ServerInput = (String, Vec<(String, String)>, String, [PathBuf; 4]);
 
 pub(super) struct ServerCluster {
@@ -75,14 +76,14 @@ impl ServerCluster {
         fs::create_dir_all(&dir)?;
         let mut cluster =
             Self { members: Vec::new(), client_addresses, metrics_addresses, authorities, dir };
-        let founders: Vec<_> = (0..).map(|at| format!("m{at}")).zip(peers).collect();
-        for (at, (name, _)) in founders.iter().enumerate() {
+        let members: Vec<_> = (0..).map(|at| format!("m{at}")).zip(peers).collect();
+        for (at, (name, _)) in members.iter().enumerate() {
             let member = if let Some(etcd) = etcd {
-                ChildProcess::start(&mut cluster.etcd_command(options, etcd, at, &founders)?)?
+                ChildProcess::start(&mut cluster.etcd_command(options, etcd, at, &members)?)?
             } else {
                 let mut member = ChildProcess::start(&mut own_command(options, MEMBER_WORKLOAD)?)?;
                 let address = &cluster.client_addresses[at];
-                member.send(&json!((name, &founders, address, cluster.member_files())))?;
+                member.send(&json!((name, &members, address, cluster.member_files())))?;
                 member
             };
             cluster.members.push(Some(member));
@@ -154,13 +155,13 @@ impl ServerCluster {
         options: &LoadOptions,
         etcd: &Path,
         at: usize,
-        founders: &[(String, String)],
+        members: &[(String, String)],
     ) -> BoxResult<Command> {
-        let (name, peer) = &founders[at];
+        let (name, peer) = &members[at];
         let [authority, certificate, key, clients] =
             self.member_files().map(|path| path.display().to_string());
         let cluster: Vec<_> =
-            founders.iter().map(|(name, peer)| format!("{name}=https://{peer}")).collect();
+            members.iter().map(|(name, peer)| format!("{name}=https://{peer}")).collect();
         let client = &self.client_addresses[at];
         let flags = [
             format!("name={name}"),
@@ -202,11 +203,11 @@ impl Drop for ServerCluster {
 /// Runs the member of quorate that the first line of the input describes, until the input ends.
 pub(crate) fn run_member(options: &LoadOptions) -> BoxResult<()> {
     let mut lines = io::stdin().lines();
-    let (name, founders, client_address, [authority, certificate, key, clients]): ServerInput =
+    let (name, members, client_address, [authority, certificate, key, clients]): ServerInput =
         serde_json::from_str(&lines.next().ok_or("no input")??)?;
-    let own = founders.iter().find(|(founder, _)| *founder == name);
-    let (_, address) = own.ok_or("the member is not a founder")?;
-    let config = with_founders(member_config(options, &name).address(address), &founders);
+    let own = members.iter().find(|(member, _)| *member == name);
+    let (_, address) = own.ok_or("the member is not an initial member")?;
+    let config = with_initial_members(member_config(options, &name).address(address), &members);
     let tls = Tls::from_pem_files(authority, certificate, key)?;
     let transport = if options.without_tls {
         TcpTransport::bind_without_tls(address)?

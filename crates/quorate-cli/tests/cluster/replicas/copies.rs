@@ -12,7 +12,7 @@ impl Service {
     fn start_three() -> Self {
         let mut service = Self::new();
         (0..3).for_each(|at| service.start(at, "3"));
-        service.check("found --node a", 0, "has founded");
+        service.check("bootstrap --node a", 0, "has bootstrapped");
         service.wait_for_voters();
         service
     }
@@ -100,7 +100,7 @@ fn slow_copies_with_their_own_history_end_no_member() {
 fn a_replica_whose_directory_is_deleted_can_be_backed_up() {
     let mut service = Service::new();
     service.start(0, "1");
-    service.check("found --node a", 0, "has founded");
+    service.check("bootstrap --node a", 0, "has bootstrapped");
     let mut client = service.command("client", "worker.pem");
     TestProcess::start("client", client.env("QUORATE_CLUSTER_TOKEN", "quorate")).succeeds();
     let client = TestProcess::start("client", client.env("QUORATE_CLUSTER_TOKEN", "staging"));

@@ -84,13 +84,13 @@ impl Service {
         self.processes.start(NAMES[at], command).wait_for("the replica is listening");
     }
 
-    /// Founds a cluster, and returns it with the name of the replica that leads the election.
+    /// Bootstraps a cluster, and returns it with the name of the replica that leads the election.
     fn of_schedulers(count: usize, options: &str) -> (Self, String) {
         let mut service = Self::new();
         for at in 0..count {
             service.start_scheduler(at, count, options);
         }
-        service.check("found --node a", 0, "has founded");
+        service.check("bootstrap --node a", 0, "has bootstrapped");
         let leader = service.next("lead works").name;
         for name in &NAMES[..count] {
             service.wait_ready(name);
@@ -237,7 +237,7 @@ fn calls_wait_for_the_first_start_of_the_cluster_until_a_signal() {
         service.terminate(name);
         assert_fails(service.processes.take(name), &["closed"]);
     }
-    service.check("found --node a", 0, "has founded");
+    service.check("bootstrap --node a", 0, "has bootstrapped");
     service.next("lead works");
 }
 
@@ -334,7 +334,7 @@ fn timed_replicas_that_read_first_meet_although_they_start_ten_seconds_apart() {
 fn timed_a_second_signal_ends_a_blocked_process_unless_it_follows_at_once() {
     let mut service = Service::new();
     service.start_scheduler(0, 1, "blocks");
-    service.check("found --node a", 0, "has founded");
+    service.check("bootstrap --node a", 0, "has bootstrapped");
     service.processes.process("a").wait_for(r#"gained a role name="election"#);
     let process = service.processes.process("a");
     process.signal(ProcessSignal::Interrupt);

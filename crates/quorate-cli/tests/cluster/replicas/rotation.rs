@@ -21,7 +21,7 @@ impl Service {
             let command = service.replica(at, &format!("{name}.copy"));
             service.processes.start(name, command).wait_for("the replica is listening");
         }
-        service.check("found --node a", 0, "has founded");
+        service.check("bootstrap --node a", 0, "has bootstrapped");
         service
     }
 

@@ -77,7 +77,7 @@ fn without_the_autopilot_a_probe_by_name_only_prevents_a_second_cluster() {
         scenario.advance(ELECTION * 10);
         scenario.assert_obstacle("b", "add that address to the seeds");
         assert_eq!(
-            scenario.finish(scenario.found("b").unwrap()).unwrap_err().kind(),
+            scenario.finish(scenario.bootstrap("b").unwrap()).unwrap_err().kind(),
             ErrorKind::ClusterExists
         );
     }

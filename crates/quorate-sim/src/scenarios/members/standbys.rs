@@ -523,13 +523,13 @@ fn a_replica_that_never_votes_is_ready_but_gets_no_vote() {
 
 /// MEM-48.
 #[test]
-fn a_replica_that_never_votes_founds_no_cluster_and_delays_none() {
-    let scenario = MemberScenario::unfounded(4, |config| {
+fn a_replica_that_never_votes_bootstraps_no_cluster_and_delays_none() {
+    let scenario = MemberScenario::unbootstrapped(4, |config| {
         let may_vote = quorate::internals::Settings::new(&config).name != "a";
-        config.voters(3).found_if_all_empty(true).may_vote(may_vote)
+        config.voters(3).bootstrap_if_all_empty(true).may_vote(may_vote)
     });
     assert_eq!(
-        scenario.finish(scenario.found("a").unwrap()).unwrap_err().kind(),
+        scenario.finish(scenario.bootstrap("a").unwrap()).unwrap_err().kind(),
         ErrorKind::Config
     );
     scenario.await_ready("a b c d");

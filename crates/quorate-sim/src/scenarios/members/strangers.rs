@@ -49,16 +49,17 @@ fn no_envelope_of_a_stranger_harms_a_healthy_cluster() {
 
 /// MEM-34.
 #[test]
-fn a_stranger_cannot_affect_founders_or_invited_members() {
-    let scenario =
-        MemberScenario::unfounded(3, |config| without_autopilot(config).seeds(["a", "b", "c"]));
-    scenario.finish(scenario.found("a").unwrap()).unwrap();
+fn a_stranger_cannot_affect_initial_members_or_invited_members() {
+    let scenario = MemberScenario::unbootstrapped(3, |config| {
+        without_autopilot(config).seeds(["a", "b", "c"])
+    });
+    scenario.finish(scenario.bootstrap("a").unwrap()).unwrap();
     for name in ["b", "c"] {
         scenario.cut_and_drop(name, "a");
     }
     attack(&scenario);
     scenario.advance(ELECTION * 5);
-    assert_eq!(scenario.state("a").unwrap(), MemberState::Founding);
+    assert_eq!(scenario.state("a").unwrap(), MemberState::Bootstrapping);
     assert_eq!(scenario.state("b").unwrap(), MemberState::Searching);
     scenario.heal();
     scenario.await_voter("c");

@@ -374,7 +374,7 @@ fn a_client_works_with_the_next_release_but_not_with_the_one_after() {
 
 /// BST-28
 #[test]
-fn a_backup_of_each_format_founds_a_cluster_of_that_format() {
+fn a_backup_of_each_format_bootstraps_a_cluster_of_that_format() {
     let old = MemberScenario::new(3);
     old.put("a", 1);
     let first = old.backup("a").unwrap();
@@ -382,8 +382,8 @@ fn a_backup_of_each_format_founds_a_cluster_of_that_format() {
     let held = |config: Config| with_formats(config, NEXT_RELEASE).max_format(Format::FIRST.get());
     for (backup, format) in [(first, Format::FIRST), (old.backup("a").unwrap(), TRIAL_FORMAT)] {
         let scenario =
-            MemberScenario::build(Builder::new(Seed::new(8)).backup(backup).unfounded(), held);
-        scenario.finish(scenario.found("a").unwrap()).unwrap();
+            MemberScenario::build(Builder::new(Seed::new(8)).backup(backup).unbootstrapped(), held);
+        scenario.finish(scenario.bootstrap("a").unwrap()).unwrap();
         assert!(
             scenario
                 .block_on(scenario.store("c").unwrap().get("key"))

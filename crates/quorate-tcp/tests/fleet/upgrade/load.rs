@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate::watch::Watcher;
 use quorate::{Compare, Op, Revision, Store};
 
-use super::scenario::{FOUNDERS, UpgradeScenario};
+use super::scenario::{INITIAL_MEMBERS, UpgradeScenario};
 use super::{TIMEOUT, wait_until};
 
 const WRITERS: usize = 3;
@@ -41,7 +41,7 @@ impl CheckedLoad {
     /// Starts the writers, and waits until each has its session and its lock.
     pub(super) fn start(scenario: &UpgradeScenario) -> Self {
         let start = |number: usize| {
-            let [writer, observer] = [(); 2].map(|()| scenario.connect(&FOUNDERS));
+            let [writer, observer] = [(); 2].map(|()| scenario.connect(&INITIAL_MEMBERS));
             let progress = Arc::new(WriterProgress::default());
             let shared = Arc::clone(&progress);
             let thread = thread::spawn(move || count(number, &writer, &observer, &shared));

@@ -53,7 +53,7 @@ pub(super) fn run(settings: &str) {
     let config = Config::new(name, "data")
         .address(address)
         .seeds(seeds.split(','))
-        .found_if_all_empty(true)
+        .bootstrap_if_all_empty(true)
         .heartbeat_interval(Duration::from_millis(50))
         .request_timeout(TIMEOUT)
         // The new replica must not take the place of a member that is only slow.

@@ -33,7 +33,7 @@ fn clients_notice_no_upgrade_rollback_or_rise_of_the_format() {
     }
     let old = FormatRange::SUPPORTED.newest().to_string();
     let new = TRIAL_FORMAT.to_string();
-    let mut scenario = UpgradeScenario::found();
+    let mut scenario = UpgradeScenario::bootstrap();
     let load = CheckedLoad::start(&scenario);
 
     let steps = [

@@ -9,8 +9,8 @@ use quorate_tcp::internals::{ProcessCluster, TestAuthority, reserve_address};
 use super::member::{REPLY_MARK, Release, SETTINGS_VARIABLE};
 use super::{TEST_NAME, TIMEOUT};
 
-/// The members that found the cluster, and the member that joins after the upgrade.
-pub(super) const FOUNDERS: [&str; 3] = ["a", "b", "c"];
+/// The members that bootstrap the cluster, and the member that joins after the upgrade.
+pub(super) const INITIAL_MEMBERS: [&str; 3] = ["a", "b", "c"];
 pub(super) const NEWCOMER: &str = "d";
 
 pub(super) struct UpgradeScenario {
@@ -27,11 +27,11 @@ struct MemberAddresses {
 
 impl UpgradeScenario {
     /// Starts three members with the previous release, and waits until they vote.
-    pub(super) fn found() -> Self {
+    pub(super) fn bootstrap() -> Self {
         let members = TestAuthority::new();
         let clients = TestAuthority::new();
         let mut addresses = BTreeMap::new();
-        for name in FOUNDERS.into_iter().chain([NEWCOMER]) {
+        for name in INITIAL_MEMBERS.into_iter().chain([NEWCOMER]) {
             members.issue(name, 2090);
             addresses.insert(
                 name,
@@ -40,7 +40,7 @@ impl UpgradeScenario {
         }
         clients.issue("client", 2090);
         let mut scenario = Self { processes: ProcessCluster::new(), addresses, members, clients };
-        for name in FOUNDERS {
+        for name in INITIAL_MEMBERS {
             assert_eq!(scenario.start(name, Release::Previous), "open");
         }
         scenario.ask_all("ready");
@@ -67,7 +67,9 @@ impl UpgradeScenario {
             format!("{release:?}"),
             self.addresses[name].for_members.clone(),
             self.addresses[name].for_clients.clone(),
-            FOUNDERS.map(|founder| self.addresses[founder].for_members.as_str()).join(","),
+            INITIAL_MEMBERS
+                .map(|bootstrap_node| self.addresses[bootstrap_node].for_members.as_str())
+                .join(","),
             self.members.dir().display().to_string(),
             self.clients.dir().display().to_string(),
         ];

@@ -16,8 +16,8 @@ use crate::{ErrorKind, NodeId, Result, WriteOutcome};
 /// The timeout of `close`, which is shorter than all other timeouts.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// An upper bound on the scheduler steps needed to found a cluster and acknowledge a write.
-const FOUNDING_STEPS: usize = 400;
+/// An upper bound on the scheduler steps needed to bootstrap a cluster and acknowledge a write.
+const BOOTSTRAP_STEPS: usize = 400;
 
 /// Returns whether a call succeeded. If not, checks that it failed because the node is closed.
 fn has_succeeded<T>(response: Result<T>) -> bool {
@@ -175,30 +175,30 @@ pub fn a_node_halts_while_it_closes() {
     disk.check();
 }
 
-/// Closes a node while its snapshot thread may be creating the directory of a founder.
+/// Closes a node while its snapshot thread may be creating the directory of a bootstrap node.
 ///
-/// If `found` succeeded, the directory must contain the cluster. If the write was acknowledged, the
-/// directory must also contain the write.
-pub fn a_node_closes_while_it_founds_a_cluster() {
+/// If `bootstrap` succeeded, the directory must contain the cluster. If the write was acknowledged,
+/// the directory must also contain the write.
+pub fn a_node_closes_while_it_bootstraps_a_cluster() {
     sync::begin();
     let disk = BlockingDisk::default();
     let open = || ManualNode::open(&disk, config("a", &disk), Box::new(NullTransport));
     let node = open().run();
-    let found = node.found();
+    let bootstrap = node.bootstrap();
     let put = node.store().put("a", "v");
-    let found = spawn(move || found.wait());
+    let bootstrap = spawn(move || bootstrap.wait());
     let put = spawn(move || has_succeeded(put.wait()));
-    // Close the node at a random point while it founds the cluster.
-    for _ in 0..shuttle::rand::thread_rng().gen_range(0..FOUNDING_STEPS) {
+    // Close the node at a random point while it bootstraps the cluster.
+    for _ in 0..shuttle::rand::thread_rng().gen_range(0..BOOTSTRAP_STEPS) {
         sync::thread::yield_now();
     }
     while_time_passes(move || node.close(LONG_TIMEOUT).wait()).expect("the node can be closed");
-    let found = assert_responded(join(found));
+    let bootstrap = assert_responded(join(bootstrap));
     let is_acknowledged = join(put);
     assert!(disk.is_free(), "the directory is still locked");
     disk.check();
     let has_cluster = open().shared.ids.cluster().get() != 0;
-    match found {
+    match bootstrap {
         Ok(()) => assert!(has_cluster),
         Err(error) => {
             let may_exist = error.outcome() != WriteOutcome::NotApplied;

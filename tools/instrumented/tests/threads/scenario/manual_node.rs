@@ -99,7 +99,7 @@ impl ManualNode {
     pub(super) fn leader_with(set: impl FnOnce(Config) -> Config) -> Self {
         sync::begin();
         let disk = BlockingDisk::default();
-        Self::leader_on(&disk, set(config("a", &disk).found_if_all_empty(true)))
+        Self::leader_on(&disk, set(config("a", &disk).bootstrap_if_all_empty(true)))
     }
 
     /// Like [`leader`](Self::leader), but continues the current run, and uses an existing disk.

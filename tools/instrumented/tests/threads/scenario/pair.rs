@@ -120,7 +120,7 @@ pub fn both_nodes_serve_concurrent_calls() {
     disks.iter().for_each(BlockingDisk::check);
 }
 
-/// Starts two empty nodes, and writes through both while they found and join a cluster.
+/// Starts two empty nodes, and writes through both while they bootstrap and join a cluster.
 ///
 /// Each snapshot thread creates the log of its node, while the other threads are already running.
 pub fn writes_wait_while_two_nodes_form_a_cluster() {
@@ -128,7 +128,7 @@ pub fn writes_wait_while_two_nodes_form_a_cluster() {
     let inboxes = Inboxes::default();
     let pair = ["a", "b"].map(|name| {
         let disk = BlockingDisk::default();
-        let config = config(name, &disk).seeds(["a", "b"]).voters(2).found_if_all_empty(true);
+        let config = config(name, &disk).seeds(["a", "b"]).voters(2).bootstrap_if_all_empty(true);
         ManualNode::open(&disk, config, DirectTransport::new(&inboxes))
     });
     let disks = pair.each_ref().map(|node| node.disk.clone());

@@ -1,4 +1,4 @@
-//! Founds the cluster of a run, while the clients and the faults are already active.
+//! Bootstraps the cluster of a run, while the clients and the faults are already active.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use crate::node::SimNode;
 use crate::rng::{Seed, SimRng};
 use quorate::Config;
 
-/// The parameters that determine how a cluster is founded.
+/// The parameters that determine how a cluster is bootstrapped.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Founding {
-    method: FoundingMethod,
+pub(super) struct BootstrapPlan {
+    method: BootstrapMethod,
     members: usize,
     election: Duration,
     /// Whether the seeds list each replica's address, instead of one name that resolves to all.
@@ -22,38 +22,39 @@ pub(super) struct Founding {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum FoundingMethod {
+enum BootstrapMethod {
     /// All members are voters from the start.
     Prepared,
-    /// The given number of replicas call `found`.
+    /// The given number of replicas call `bootstrap`.
     Calls(usize),
     IfAllEmpty,
 }
 
-impl Founding {
+impl BootstrapPlan {
     pub(super) fn draw(seed: Seed, settings: &RunSettings, changes_members: bool) -> Self {
+        // The labels of the generators are hashed: another label would change each recorded seed.
         let mut rng = SimRng::for_component(seed, "founding");
-        // Limit the number of founders, because two unopened clusters never merge once each has a
-        // second member. The remaining replicas must be enough to open one of the clusters, and
-        // must be able to give up an invitation.
-        let max_founders = match settings.members {
+        // Limit the number of initial members, because two unopened clusters never merge once each
+        // has a second member. The remaining replicas must be enough to open one of the clusters,
+        // and must be able to give up an invitation.
+        let max_initial_members = match settings.members {
             2 | 3 if settings.autopilot => settings.members,
             5 if settings.autopilot => 2,
             _ => 1,
         };
         let method = match rng.below(10) {
-            0..=4 => FoundingMethod::Prepared,
-            5 => FoundingMethod::Calls(1),
-            6 | 7 => FoundingMethod::Calls(max_founders),
-            _ => FoundingMethod::IfAllEmpty,
+            0..=4 => BootstrapMethod::Prepared,
+            5 => BootstrapMethod::Calls(1),
+            6 | 7 => BootstrapMethod::Calls(max_initial_members),
+            _ => BootstrapMethod::IfAllEmpty,
         };
-        // Without the autopilot, the seeds must list each address, because the founder invites the
-        // addresses in its seeds.
+        // Without the autopilot, the seeds must list each address, because the bootstrap node
+        // invites the addresses in its seeds.
         let lists_seeds = !settings.autopilot || (!changes_members && rng.chance(500_000));
         Self { method, members: settings.members, election: settings.election, lists_seeds }
     }
 
-    /// Returns a builder that configures each member with `settings` and the founding method.
+    /// Returns a builder that configures each member with `settings` and the bootstrap method.
     pub(super) fn builder(
         self,
         seed: Seed,
@@ -62,14 +63,14 @@ impl Founding {
         let builder = Builder::new(seed).members(self.members).config(move |config| {
             let addresses = ('a'..='z').take(self.members).map(String::from);
             let config = if self.lists_seeds { config.seeds(addresses) } else { config };
-            settings(config).found_if_all_empty(self.method == FoundingMethod::IfAllEmpty)
+            settings(config).bootstrap_if_all_empty(self.method == BootstrapMethod::IfAllEmpty)
         });
-        if self.method == FoundingMethod::Prepared { builder } else { builder.unfounded() }
+        if self.method == BootstrapMethod::Prepared { builder } else { builder.unbootstrapped() }
     }
 
-    /// Delays some replicas by up to half of `duration`, and starts the calls of `found`.
+    /// Delays some replicas by up to half of `duration`, and starts the calls of `bootstrap`.
     pub(super) fn start(self, cluster: &Cluster, duration: Duration) -> Result<(), Failure> {
-        if self.method == FoundingMethod::Prepared {
+        if self.method == BootstrapMethod::Prepared {
             return Ok(());
         }
 
@@ -85,27 +86,28 @@ impl Founding {
         }
         drop(world);
 
-        let founders = if let FoundingMethod::Calls(count) = self.method { count } else { 0 };
-        for _ in 0..founders {
+        let initial_members =
+            if let BootstrapMethod::Calls(count) = self.method { count } else { 0 };
+        for _ in 0..initial_members {
             let name = names.swap_remove(rng.position(names.len()));
-            cluster.spawn(self.call_found(cluster.clone(), name));
+            cluster.spawn(self.call_bootstrap(cluster.clone(), name));
         }
         cluster.spawn(self.watch(cluster.clone()));
         cluster.failure().map_or(Ok(()), Err)
     }
 
-    /// Calls `found` repeatedly until the founding is complete. Most calls are refused.
-    async fn call_found(self, cluster: Cluster, name: String) {
+    /// Calls `bootstrap` repeatedly until the bootstrap is complete. Most calls are refused.
+    async fn call_bootstrap(self, cluster: Cluster, name: String) {
         while cluster.shared.world.lock().faults.is_founding {
-            if let Ok(call) = cluster.found(&name) {
-                // Ignore the result: `watch` detects when the founding is complete.
+            if let Ok(call) = cluster.bootstrap(&name) {
+                // Ignore the result: `watch` detects when the bootstrap is complete.
                 let _ = call.await;
             }
             cluster.clock().sleep(self.election).await;
         }
     }
 
-    /// Marks the founding as complete once all replicas are voters of an open cluster.
+    /// Marks the bootstrap as complete once all replicas are voters of an open cluster.
     async fn watch(self, cluster: Cluster) {
         let votes =
             |node: &SimNode| node.core().is_some_and(|core| is_open(core) && has_final_role(core));
@@ -134,7 +136,7 @@ pub(super) fn wait_for_members(cluster: &Cluster, settings: &RunSettings) -> Res
         };
         let states = Vec::from_iter(cluster.shared.world.lock().machines.iter().map(state));
         cluster.fail(format!(
-            "invariant 17: the founding is incomplete {bound:?} after the faults: {states:?}"
+            "invariant 17: the bootstrap is incomplete {bound:?} after the faults: {states:?}"
         ));
     }
     cluster.failure().map_or(Ok(()), Err)

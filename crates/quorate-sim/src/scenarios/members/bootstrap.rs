@@ -1,4 +1,4 @@
-//! Founding a cluster.
+//! Bootstrapping a cluster.
 
 use super::{ELECTION, MemberScenario};
 use crate::Seed;
@@ -8,12 +8,12 @@ use quorate::members::MemberState;
 use quorate::{ClusterId, Config, ErrorKind};
 
 fn if_all_empty(config: Config) -> Config {
-    config.found_if_all_empty(true)
+    config.bootstrap_if_all_empty(true)
 }
 
 impl MemberScenario {
-    fn found_at(&self, name: &str) -> quorate::Result<()> {
-        self.finish(self.found(name).unwrap())
+    fn bootstrap_at(&self, name: &str) -> quorate::Result<()> {
+        self.finish(self.bootstrap(name).unwrap())
     }
 
     fn cluster_of(&self, name: &str) -> ClusterId {
@@ -31,20 +31,20 @@ impl MemberScenario {
 /// BST-19
 #[test]
 fn empty_replicas_wait_for_the_call_and_a_second_call_is_refused() {
-    let scenario = MemberScenario::unfounded(3, |config| config);
+    let scenario = MemberScenario::unbootstrapped(3, |config| config);
     scenario.advance(ELECTION * 10);
     scenario.assert_states(&["a", "b", "c"], MemberState::Searching);
-    scenario.assert_obstacle("a", "call found");
-    scenario.found_at("b").unwrap();
+    scenario.assert_obstacle("a", "call bootstrap");
+    scenario.bootstrap_at("b").unwrap();
     scenario.settle_with_voters("a b c");
-    assert_eq!(scenario.found_at("b").unwrap_err().kind(), ErrorKind::ClusterExists);
+    assert_eq!(scenario.bootstrap_at("b").unwrap_err().kind(), ErrorKind::ClusterExists);
 
     // An empty replica learns from its seeds that a cluster exists, even while there is no leader
     // that could add the replica.
     scenario.crash("a").unwrap();
     scenario.wipe("c").unwrap();
     scenario.start_and_wait("c");
-    let error = scenario.found_at("c").unwrap_err();
+    let error = scenario.bootstrap_at("c").unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ClusterExists, "{error}");
     assert!(error.to_string().contains("\"b\""), "{error}");
     scenario.settle_with_voters("a b c");
@@ -53,11 +53,11 @@ fn empty_replicas_wait_for_the_call_and_a_second_call_is_refused() {
 /// BST-20
 #[test]
 fn a_cluster_serves_nothing_until_a_majority_of_its_replicas_vote() {
-    let scenario = MemberScenario::unfounded(5, |config| config);
+    let scenario = MemberScenario::unbootstrapped(5, |config| config);
     for name in ["c", "d", "e"] {
         scenario.crash(name).unwrap();
     }
-    scenario.found_at("a").unwrap();
+    scenario.bootstrap_at("a").unwrap();
     scenario.wait_until(|| scenario.satisfies("b", |core| core.machine().conf().voters.len() == 2));
     for name in ["a", "b"] {
         let store = scenario.store(name).unwrap();
@@ -65,15 +65,15 @@ fn a_cluster_serves_nothing_until_a_majority_of_its_replicas_vote() {
         assert!(error.to_string().contains("has 2 of 5 voters, and opens with 3"), "{error}");
         assert!(scenario.block_on(store.get("key")).unwrap().is_err());
     }
-    scenario.assert_states(&["a", "b"], MemberState::Founding);
+    scenario.assert_states(&["a", "b"], MemberState::Bootstrapping);
     scenario.start_and_wait("c");
     scenario.put("a", 1);
     scenario.settle_with_voters("a b c d e");
 }
 
-/// Partitions the replicas into `groups`, founds a cluster in each, and heals the network.
-fn found_in_groups(count: usize, groups: &[&str]) -> MemberScenario {
-    let scenario = MemberScenario::unfounded(count, |config| config);
+/// Partitions the replicas into `groups`, bootstraps a cluster in each, and heals the network.
+fn bootstrap_in_groups(count: usize, groups: &[&str]) -> MemberScenario {
+    let scenario = MemberScenario::unbootstrapped(count, |config| config);
     let names = scenario.names();
     let group_of = |name: &str| groups.iter().position(|group| group.contains(name));
     for from in &names {
@@ -83,9 +83,9 @@ fn found_in_groups(count: usize, groups: &[&str]) -> MemberScenario {
             }
         }
     }
-    // The first replica of each group is its founder.
+    // The first replica of each group is its bootstrap node.
     for group in groups {
-        scenario.found_at(group.split_at(1).0).unwrap();
+        scenario.bootstrap_at(group.split_at(1).0).unwrap();
     }
     scenario.advance(ELECTION * 3);
     assert_ne!(scenario.cluster_of("a"), scenario.cluster_of("c"));
@@ -95,7 +95,7 @@ fn found_in_groups(count: usize, groups: &[&str]) -> MemberScenario {
 
 /// BST-20
 #[test]
-fn several_founders_end_in_one_cluster() {
+fn several_bootstrap_nodes_end_in_one_cluster() {
     let cases: [(usize, &[&str]); 5] = [
         (3, &["a", "b", "c"]),
         (3, &["a", "bc"]),
@@ -104,7 +104,7 @@ fn several_founders_end_in_one_cluster() {
         (5, &["ab", "cde"]),
     ];
     for (count, groups) in cases {
-        let scenario = found_in_groups(count, groups);
+        let scenario = bootstrap_in_groups(count, groups);
         let names = scenario.names();
         scenario.put("a", 1);
         scenario.settle_with_voters(&names.join(" "));
@@ -115,11 +115,12 @@ fn several_founders_end_in_one_cluster() {
     }
 }
 
-/// BST-20. `b` is a learner of the founder `a`, with or without its first snapshot.
+/// BST-20. `b` is a learner of the bootstrap node `a`, with or without its first snapshot.
 #[test]
 fn a_member_that_an_unopened_cluster_has_removed_joins_another_cluster() {
     for has_state in [false, true] {
-        let scenario = MemberScenario::unfounded(5, |config| config.remove_after(ELECTION * 5));
+        let scenario =
+            MemberScenario::unbootstrapped(5, |config| config.remove_after(ELECTION * 5));
         scenario.configure("b", |config| config.may_vote(false)).unwrap();
         scenario.restart("b");
         let split = || {
@@ -133,7 +134,7 @@ fn a_member_that_an_unopened_cluster_has_removed_joins_another_cluster() {
         let is_member = || scenario.satisfies("b", |core| core.inspect().is_some());
         split();
         for name in ["a", "c"] {
-            scenario.found_at(name).unwrap();
+            scenario.bootstrap_at(name).unwrap();
         }
         scenario
             .wait_until(|| is_member() && (!has_state || scenario.list("b").members.len() == 2));
@@ -155,7 +156,7 @@ fn a_member_that_an_unopened_cluster_has_removed_joins_another_cluster() {
 /// BST-20
 #[test]
 fn two_clusters_with_half_of_the_replicas_each_report_the_remedy() {
-    let scenario = found_in_groups(4, &["ab", "cd"]);
+    let scenario = bootstrap_in_groups(4, &["ab", "cd"]);
     scenario.advance(ELECTION * 3);
     for name in &scenario.names() {
         scenario.assert_obstacle(name, "has not opened either");
@@ -169,10 +170,10 @@ fn two_clusters_with_half_of_the_replicas_each_report_the_remedy() {
 /// BST-21: Three replicas satisfy `voters`, but must still wait for a fourth that the seeds point
 /// to.
 #[test]
-fn the_lowest_name_founds_once_every_seed_has_answered() {
+fn the_lowest_name_bootstraps_once_every_seed_has_answered() {
     let lists_seeds = |config| if_all_empty(config).voters(3).seeds(["a", "b", "c", "d"]);
     for configure in [|config| if_all_empty(config).voters(3), lists_seeds] {
-        let scenario = MemberScenario::unfounded(4, configure);
+        let scenario = MemberScenario::unbootstrapped(4, configure);
         scenario.crash("d").unwrap();
         scenario.advance(ELECTION * 10);
         scenario.assert_states(&["a", "b", "c"], MemberState::Searching);
@@ -199,7 +200,7 @@ fn a_damaged_replica_does_not_count_as_empty() {
     scenario.advance(ELECTION * 10);
     scenario.assert_states(&["a", "b"], MemberState::Searching);
     scenario.assert_states(&["c"], MemberState::Healing);
-    assert_eq!(scenario.found_at("c").unwrap_err().kind(), ErrorKind::ClusterExists);
+    assert_eq!(scenario.bootstrap_at("c").unwrap_err().kind(), ErrorKind::ClusterExists);
 }
 
 /// BST-24
@@ -228,7 +229,7 @@ fn an_empty_replica_prefers_the_cluster_of_its_seeds_to_one_that_lists_it() {
     scenario.join("d", "d").unwrap();
     scenario.configure("d", |config| config.seeds(["d"]).autopilot(false)).unwrap();
     scenario.wait_until(|| scenario.is_up("d").unwrap());
-    scenario.found_at("d").unwrap();
+    scenario.bootstrap_at("d").unwrap();
     scenario.join("c", "c").unwrap();
     scenario.configure("c", |config| config.seeds(["d"])).unwrap();
     scenario.advance(ELECTION * 10);
@@ -237,7 +238,7 @@ fn an_empty_replica_prefers_the_cluster_of_its_seeds_to_one_that_lists_it() {
 
 /// BST-25
 #[test]
-fn a_wiped_majority_founds_no_second_cluster_and_reports_the_remedy() {
+fn a_wiped_majority_bootstraps_no_second_cluster_and_reports_the_remedy() {
     for configure in [|config| config, if_all_empty] {
         let scenario = MemberScenario::with(3, configure);
         scenario.put("a", 2);
@@ -251,7 +252,7 @@ fn a_wiped_majority_founds_no_second_cluster_and_reports_the_remedy() {
         scenario.advance(ELECTION * 10);
         scenario.assert_states(&["b", "c"], MemberState::Searching);
         for name in ["a", "b", "c"] {
-            scenario.assert_obstacle(name, "found a new cluster from the backup");
+            scenario.assert_obstacle(name, "bootstrap a new cluster from the backup");
             assert!(
                 scenario
                     .block_on(scenario.store(name).unwrap().put("key", "new"))
@@ -264,17 +265,17 @@ fn a_wiped_majority_founds_no_second_cluster_and_reports_the_remedy() {
     }
 }
 
-/// After the power loss, the founder's directory is either empty or complete.
+/// After the power loss, the bootstrap node's directory is either empty or complete.
 #[test]
-fn a_founder_loses_power_at_each_disk_operation() {
+fn a_bootstrap_node_loses_power_at_each_disk_operation() {
     let mut outcomes = Vec::new();
     for operations in 0.. {
-        let scenario = MemberScenario::unfounded(3, |config| config);
-        scenario.begin(scenario.found("a").unwrap());
+        let scenario = MemberScenario::unbootstrapped(3, |config| config);
+        scenario.begin(scenario.bootstrap("a").unwrap());
         let power = PowerFailure::LoseRandom(SimRng::new(Seed::new(operations)));
         let is_interrupted = scenario.interrupt_creation("a", operations, power);
         scenario.start_and_wait("a");
-        outcomes.push(scenario.found_at("a").is_ok());
+        outcomes.push(scenario.bootstrap_at("a").is_ok());
         scenario.settle_with_voters("a b c");
         if !is_interrupted {
             break;
@@ -285,11 +286,11 @@ fn a_founder_loses_power_at_each_disk_operation() {
 
 /// Wiping `c` destroys the quorum only if `c` is one of exactly two voters at that moment.
 #[test]
-fn a_disk_is_wiped_at_each_step_of_the_founding() {
+fn a_disk_is_wiped_at_each_step_of_the_bootstrap() {
     let mut outcomes = Vec::new();
     for entries in 1.. {
-        let scenario = MemberScenario::unfounded(3, |config| config);
-        scenario.found_at("a").unwrap();
+        let scenario = MemberScenario::unbootstrapped(3, |config| config);
+        scenario.bootstrap_at("a").unwrap();
         scenario.wait_until(|| {
             scenario.inspect("a", |core| core.status().raft.last_index.get() >= entries)
         });
@@ -321,7 +322,7 @@ fn a_new_cluster_gives_way_to_an_open_one_that_elects_a_leader_soon() {
     scenario.join("d", "d").unwrap();
     scenario.isolate("c").unwrap();
     scenario.wait_until(|| scenario.is_up("d").unwrap());
-    scenario.found_at("d").unwrap();
+    scenario.bootstrap_at("d").unwrap();
     scenario.heal();
     scenario.advance(ELECTION);
     scenario.start_empty("e");

@@ -1,64 +1,64 @@
 //! How a cluster begins: one node makes itself the only voter of a cluster with a random id.
 //!
 //! Empty nodes cannot tell whether the cluster is new, or exists on nodes that they cannot reach.
-//! So a cluster begins only on a call of `found`, or with the setting `found_if_all_empty`. In both
-//! cases the node first asks the seeds, and gives up if a node with data answers.
+//! So a cluster begins only on a call of `bootstrap`, or with the setting `bootstrap_if_all_empty`.
+//! In both cases the node first asks the seeds, and gives up if a node with data answers.
 //!
 //! The cluster accepts no request until it *opens*, when a majority of `voters` have become voters.
-//! A founder that stays alone has therefore acknowledged nothing, and can still join another
+//! A bootstrap node that stays alone has therefore acknowledged nothing, and can still join another
 //! cluster (`search.rs`).
 
 use super::view::LifecycleView;
 use crate::base::time::Instant;
-use crate::cluster::members::{Contact, FoundRequest, NodeReport};
+use crate::cluster::members::{BootstrapRequest, Contact, NodeReport};
 use crate::cluster::replication::Context;
 use crate::error::Error;
 
-/// How long a call to `found` waits for silent seeds to answer, in election timeouts.
+/// How long a call to `bootstrap` waits for silent seeds to answer, in election timeouts.
 const ANSWER_TIMEOUTS: u32 = 2;
 
-/// A call of `found` that waits for the answers of the seeds.
+/// A call of `bootstrap` that waits for the answers of the seeds.
 #[derive(Debug)]
-pub(super) struct PendingFounding {
-    pub request: FoundRequest,
+pub(super) struct PendingBootstrap {
+    pub request: BootstrapRequest,
     until: Instant,
 }
 
-impl PendingFounding {
-    pub(super) fn new(cx: &Context, request: FoundRequest) -> Self {
+impl PendingBootstrap {
+    pub(super) fn new(cx: &Context, request: BootstrapRequest) -> Self {
         Self { request, until: cx.now.after(cx.settings.election * ANSWER_TIMEOUTS) }
     }
 }
 
-/// What a node does about founding a cluster.
-pub(super) enum FoundingDecision {
-    /// No founding is due, or the call of `found` still waits for the seeds.
+/// What a node does about bootstrapping a cluster.
+pub(super) enum BootstrapDecision {
+    /// No bootstrap is due, or the call of `bootstrap` still waits for the seeds.
     Wait,
-    Found,
-    /// The call of `found` fails with this error.
+    Bootstrap,
+    /// The call of `bootstrap` fails with this error.
     Refuse(Error),
 }
 
-/// Decides whether this node founds a cluster now.
-pub(super) fn decide(view: &LifecycleView<'_>) -> FoundingDecision {
-    let Some(pending) = &view.search.founding else {
-        let is_due = view.cx.settings.found_if_all_empty && is_first_of_empty_nodes(view);
-        return if is_due { FoundingDecision::Found } else { FoundingDecision::Wait };
+/// Decides whether this node bootstraps a cluster now.
+pub(super) fn decide(view: &LifecycleView<'_>) -> BootstrapDecision {
+    let Some(pending) = &view.search.bootstrap else {
+        let is_due = view.cx.settings.bootstrap_if_all_empty && is_first_of_empty_nodes(view);
+        return if is_due { BootstrapDecision::Bootstrap } else { BootstrapDecision::Wait };
     };
     // Another node's report ends the wait at once only if the report names a cluster. A node can
-    // report data but no cluster if an earlier `found` failed on that node. The node's next answer
-    // replaces such a report.
+    // report data but no cluster if an earlier `bootstrap` failed on that node. The node's next
+    // answer replaces such a report.
     let is_decided = !view.is_empty()
         || view.search.all_reports().any(|(_, report)| report.knows_cluster())
         || view.cx.now >= pending.until
         || view.silent_seeds().is_empty();
     if !is_decided {
-        return FoundingDecision::Wait;
+        return BootstrapDecision::Wait;
     }
-    existing_data(view).map_or(FoundingDecision::Found, FoundingDecision::Refuse)
+    existing_data(view).map_or(BootstrapDecision::Bootstrap, BootstrapDecision::Refuse)
 }
 
-/// Returns the error that `found` fails with if this node or another node has data.
+/// Returns the error that `bootstrap` fails with if this node or another node has data.
 fn existing_data(view: &LifecycleView<'_>) -> Option<Error> {
     let (holder, cluster) = if view.is_empty() {
         let (Contact { name, address }, report) =
@@ -85,8 +85,8 @@ fn is_first_of_empty_nodes(view: &LifecycleView<'_>) -> bool {
         report.is_empty && (is_later || report.never_votes)
     };
     // A member that is waiting for its first snapshot counts as empty, but the cluster that it
-    // joined may still have data. So such a member may found a new cluster only if it has a seed to
-    // ask first.
+    // joined may still have data. So such a member may bootstrap a new cluster only if it has a
+    // seed to ask first.
     let can_ask = view.cx.settings.seeds.iter().any(|seed| seed != own.1);
     view.is_empty()
         && view.may_search()

@@ -10,7 +10,7 @@ use super::closing::begin;
 use super::cluster::{ClusterChecks, SOON, assert_says, start_all, value};
 use super::directories::{assert_no_data, contents};
 use super::replicas::{
-    add_voter, address, bare_config, found, name, summary, unfounded, wait_for_obstacle,
+    add_voter, address, bare_config, bootstrap, name, summary, unbootstrapped, wait_for_obstacle,
     wait_for_warning, warnings,
 };
 
@@ -30,23 +30,23 @@ pub(crate) fn assert_unavailable(cluster: &LocalCluster, member: usize, reason: 
 
 /// BST-19
 #[test]
-fn empty_replicas_wait_for_one_call_of_found() {
-    let cluster = unfounded(3);
+fn empty_replicas_wait_for_one_call_of_bootstrap() {
+    let cluster = unbootstrapped(3);
     start_all(&cluster, 3);
     let ids = [0, 1, 2].map(|member| cluster.id(member));
-    assert_unavailable(&cluster, 0, "if the cluster is new, run `quorate found`");
+    assert_unavailable(&cluster, 0, "if the cluster is new, run `quorate bootstrap`");
     for member in 0..3 {
         let status = cluster.at(member).status();
         assert_eq!((status.state, status.cluster.get()), (MemberState::Searching, 0));
         assert_no_data(&cluster.dir(member));
     }
 
-    cluster.at(1).found().wait().unwrap();
+    cluster.at(1).bootstrap().wait().unwrap();
     let before = summary(&cluster.settle(3));
     assert_eq!([0, 1, 2].map(|member| cluster.id(member)), ids);
     assert_eq!(value(&cluster.store_at(0), "refused"), None);
     for member in 0..3 {
-        let error = cluster.at(member).found().wait().unwrap_err();
+        let error = cluster.at(member).bootstrap().wait().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ClusterExists, "{error:?}");
         assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error:?}");
         let status = cluster.at(member).status();
@@ -61,12 +61,12 @@ fn empty_replicas_wait_for_one_call_of_found() {
 
 /// BST-19: The member at the seed has no quorum, so the empty node cannot simply join.
 #[test]
-fn found_fails_if_a_seed_has_data() {
-    let cluster = found(2);
+fn bootstrap_fails_if_a_seed_has_data() {
+    let cluster = bootstrap(2);
     let id = cluster.at(1).status().cluster;
     cluster.wipe(0).wait().unwrap();
     cluster.start(0).wait().unwrap();
-    let error = cluster.at(0).found().wait().unwrap_err();
+    let error = cluster.at(0).bootstrap().wait().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ClusterExists, "{error:?}");
     assert_says(&error, &format!("\"m1\" at \"m1:1\" has the data of cluster {id}"));
     assert_eq!(cluster.at(0).status().state, MemberState::Searching);
@@ -75,11 +75,11 @@ fn found_fails_if_a_seed_has_data() {
 
 /// BST-19
 #[test]
-fn the_wiped_first_member_of_a_grown_cluster_founds_nothing() {
-    let cluster = unfounded(1);
+fn the_wiped_first_member_of_a_grown_cluster_bootstraps_nothing() {
+    let cluster = unbootstrapped(1);
     let first = bare_config(&cluster, 0).address("m0:1");
     cluster.start_with(0, first.clone()).wait().unwrap();
-    cluster.at(0).found().wait().unwrap();
+    cluster.at(0).bootstrap().wait().unwrap();
     cluster.store_at(0).put("k", "v").wait().unwrap();
     for _ in 0..2 {
         add_voter(&cluster);
@@ -88,7 +88,7 @@ fn the_wiped_first_member_of_a_grown_cluster_founds_nothing() {
     cluster.crash(2).wait().unwrap();
     cluster.wipe(0).wait().unwrap();
     cluster.start_with(0, first).wait().unwrap();
-    assert_unavailable(&cluster, 0, "if the cluster is new, call found");
+    assert_unavailable(&cluster, 0, "if the cluster is new, call bootstrap");
     assert_eq!(cluster.at(0).status().state, MemberState::Searching);
     assert_no_data(&cluster.dir(0));
 
@@ -103,20 +103,20 @@ fn the_wiped_first_member_of_a_grown_cluster_founds_nothing() {
 /// BST-20
 #[test]
 fn a_cluster_opens_with_a_majority() {
-    let cluster = unfounded(3);
+    let cluster = unbootstrapped(3);
     cluster.start(0).wait().unwrap();
-    cluster.at(0).found().wait().unwrap();
+    cluster.at(0).bootstrap().wait().unwrap();
     assert_unavailable(&cluster, 0, "has 1 of 3 voters, and opens with 2");
-    assert_eq!(cluster.at(0).status().state, MemberState::Founding);
+    assert_eq!(cluster.at(0).status().state, MemberState::Bootstrapping);
     assert_eq!(
         cluster.store_at(0).get("k").timeout(SOON).wait().unwrap_err().kind(),
         ErrorKind::Timeout
     );
 
-    // The founder keeps waiting after a restart.
+    // The bootstrap node keeps waiting after a restart.
     cluster.crash(0).wait().unwrap();
     cluster.start(0).wait().unwrap();
-    assert_eq!(cluster.at(0).status().state, MemberState::Founding);
+    assert_eq!(cluster.at(0).status().state, MemberState::Bootstrapping);
     let put = begin(cluster.store_at(0).put("k", "v"));
     cluster.start(1).wait().unwrap();
     block_on(put).unwrap();
@@ -130,15 +130,15 @@ fn a_cluster_opens_with_a_majority() {
 
 /// BST-20
 #[test]
-fn several_founders_end_in_one_cluster() {
-    let cluster = unfounded(3);
+fn several_bootstrap_nodes_end_in_one_cluster() {
+    let cluster = unbootstrapped(3);
     for member in 0..3 {
         cluster.network().set_outage(&address(member), Outage::Total);
         cluster.start(member).wait().unwrap();
     }
     thread::scope(|scope| {
         for node in [0, 1, 2].map(|member| cluster.at(member)) {
-            scope.spawn(move || node.found().wait().unwrap());
+            scope.spawn(move || node.bootstrap().wait().unwrap());
         }
     });
     let [a, b, c] = [0, 1, 2].map(|member| cluster.at(member).status().cluster);
@@ -157,13 +157,13 @@ fn several_founders_end_in_one_cluster() {
 
 /// BST-21
 #[test]
-fn replicas_found_by_themselves_only_if_all_are_empty() {
-    let cluster = unfounded(3);
+fn replicas_bootstrap_by_themselves_only_if_all_are_empty() {
+    let cluster = unbootstrapped(3);
     cluster.network().set_group("store", &["m0:1", "m1:1", "m2:1"]);
     // Two voters would be enough, but the seed leads to three nodes.
     let start = |member| {
         let config = cluster.config(member).seeds(["store"]).voters(2);
-        cluster.start_with(member, config.found_if_all_empty(true)).wait().unwrap();
+        cluster.start_with(member, config.bootstrap_if_all_empty(true)).wait().unwrap();
     };
     for member in 0..2 {
         start(member);
@@ -191,10 +191,10 @@ fn replicas_found_by_themselves_only_if_all_are_empty() {
 
 /// `BST-25`, `BST-8`
 #[test]
-fn two_wiped_members_leave_no_quorum_until_an_operator_founds_anew() {
+fn two_wiped_members_leave_no_quorum_until_an_operator_bootstraps_anew() {
     const REMEDY: &str = "back up the member that has applied the most before you stop it, empty \
-                          all directories, and found a new cluster from the backup";
-    let cluster = found(3);
+                          all directories, and bootstrap a new cluster from the backup";
+    let cluster = bootstrap(3);
     let old = cluster.store_at(2).put("k", "v").wait().unwrap().header.cluster;
     cluster.stop(2).wait().unwrap();
     for member in 0..2 {
@@ -223,13 +223,13 @@ fn two_wiped_members_leave_no_quorum_until_an_operator_founds_anew() {
     let backup = cluster.path("backup");
     cluster.at(2).backup(&backup).wait().unwrap();
     assert_eq!(
-        cluster.at(0).found_from(&backup).wait().unwrap_err().kind(),
+        cluster.at(0).bootstrap_from(&backup).wait().unwrap_err().kind(),
         ErrorKind::ClusterExists
     );
     cluster.wipe(2).wait().unwrap();
     cluster.start(2).wait().unwrap();
     cluster.wait_until("member 0 has heard that member 2 is empty", || {
-        let result = cluster.at(0).found_from(&backup).wait();
+        let result = cluster.at(0).bootstrap_from(&backup).wait();
         result
             .inspect_err(|error| assert_eq!(error.kind(), ErrorKind::ClusterExists, "{error:?}"))
             .is_ok()

@@ -119,7 +119,7 @@ pub enum ErrorKind {
     ///
     /// A running node reports `Halted` instead. [`Error::is_unsupported_format`] tests for both.
     UnsupportedFormat,
-    /// Stored bytes are damaged.
+    /// Stored bytes are corrupt.
     Corrupt,
     /// A stored value cannot be decoded as the requested type.
     ///
@@ -401,9 +401,9 @@ impl Error {
         self.root_kind() == ErrorKind::UnsupportedFormat
     }
 
-    /// Returns whether stored data is damaged.
+    /// Returns whether stored data is corrupt.
     ///
-    /// This includes an applied write whose response needs a damaged value. Such an error also
+    /// This includes an applied write whose response needs a corrupt value. Such an error also
     /// [has an unknown outcome](WriteOutcome::Unknown).
     pub fn is_corrupt(&self) -> bool {
         self.0.kind == ErrorKind::Corrupt
@@ -480,7 +480,7 @@ impl std::error::Error for Error {}
 /// A client receives the kind, the text and the outcome of an error, but not its cause.
 impl Encode for Error {
     fn encode_to(&self, out: &mut impl ByteWriter) {
-        // Without the cause, a client would take a lack of file descriptors for a damaged value.
+        // Without the cause, a client would take a lack of file descriptors for a corrupt value.
         let lacks_descriptors =
             self.kind() == ErrorKind::Io && self.is_exhausted() && !self.is_disk_full();
         let kind = if lacks_descriptors { ErrorKind::Overloaded } else { self.0.kind };

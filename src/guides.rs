@@ -50,7 +50,7 @@ guides! {
     data_model "guides/" "data-model";
     differences_from_etcd "reference/" "differences-from-etcd";
     groups_and_shards "guides/" "groups-and-shards";
-    guarantees "reference/" "guarantees" "damaged-values" "divergence" "bootstrap" "full-disks"
+    guarantees "reference/" "guarantees" "corrupt-values" "divergence" "bootstrap" "full-disks"
         "lost-disks-and-old-copies";
     jobs "guides/" "jobs";
     kubernetes "guides/" "kubernetes";

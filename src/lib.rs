@@ -383,7 +383,7 @@ pub mod group {
 /// use quorate::inspect::Inspector;
 ///
 /// let inspector = Inspector::open("/var/lib/service/store")?;
-/// inspector.verify(|damage| println!("{damage}"))?;
+/// inspector.verify(|corruption| println!("{corruption}"))?;
 /// for key in inspector.state()?.keys(.., None)? {
 ///     println!("{:?} has {} bytes", key.key, key.value_bytes);
 /// }
@@ -392,7 +392,7 @@ pub mod group {
 /// ```
 pub mod inspect {
     pub use crate::admin::stopped::{
-        ContenderKind, Damage, DirectoryStatus, HoldTime, InspectOptions, InspectProgress,
+        ContenderKind, Corruption, DirectoryStatus, HoldTime, InspectOptions, InspectProgress,
         Inspector, KeyDifference, LockEntry, LogEntry, PrefixUsage, Rescue, StateQuery, StateRow,
         StateStatus, StoredKey, StoredMember, StoredState, StoredStatus,
     };
@@ -524,7 +524,7 @@ pub mod queue {
 /// [`RoleHandle`](role::RoleHandle) shows it as the [obstacle](role::RoleStatus::obstacle).
 /// Pausing, stopping and releasing also work on a node or a client that is overloaded.
 ///
-/// A damaged record affects only itself: the other schedules, shards, members of a group and keys
+/// A corrupt record affects only itself: the other schedules, shards, members of a group and keys
 /// of a cache continue. Likewise, an error of the work of a leader, a job or a shard, or of a
 /// single schedule, ends no loop by default, even if its kind is in the table.
 pub mod role {

@@ -177,7 +177,7 @@ fn verify_holds_no_values_and_a_replay_changes_the_members() {
     let options = InspectOptions::new().progress(move |_| {
         sampled.fetch_max(used_bytes(), Ordering::Relaxed);
     });
-    options.open(cluster.dir(0)).unwrap().verify(|damage| panic!("{damage}")).unwrap();
+    options.open(cluster.dir(0)).unwrap().verify(|corruption| panic!("{corruption}")).unwrap();
     let peak = peak.load(Ordering::Relaxed);
     assert!(peak > 0 && peak < before + (4 << 20), "{peak} bytes after {before}");
 

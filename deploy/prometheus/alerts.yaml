@@ -62,10 +62,10 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: The leases of a client are near their limit}
-      - alert: QuorateDiskDamaged
-        expr: quorate_alarm{kind="disk_damaged"} == 1
+      - alert: QuorateDiskCorrupt
+        expr: quorate_alarm{kind="disk_corrupt"} == 1
         labels: {severity: warning}
-        annotations: {summary: The member has found damage in its files}
+        annotations: {summary: The member has found corruption in its files}
       - alert: QuorateHealed
         expr: quorate_alarm{kind="healed"} == 1
         labels: {severity: warning}

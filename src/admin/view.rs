@@ -49,7 +49,7 @@ pub enum StateRow {
     Key(StoredKey),
     /// A result of [`StateQuery::Get`] or [`StateQuery::History`].
     Version(BackupVersion),
-    /// Takes the place of a history version whose value is damaged.
+    /// Takes the place of a history version whose value is corrupt.
     Lost(Error),
     /// A result of [`StateQuery::Locks`].
     Lock(LockEntry),

@@ -100,7 +100,7 @@ impl Store {
     async fn await_key_gone(self, key: KeyIdentity) -> Result<Response> {
         let name = self.scope().strip_key(&key.key);
         loop {
-            // Leave out the value, which may be damaged or need a request to the node.
+            // Leave out the value, which may be corrupt or need a request to the node.
             let found = self.range(KeyRange::key(&name)).keys_only().serializable().await?;
             if !found.kvs.first().is_some_and(|kv| key.matches(kv)) {
                 return Ok(Response::Done);

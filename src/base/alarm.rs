@@ -99,8 +99,8 @@ alarm_kinds! {
     Memory = "memory",
     /// The leases of one client name have reached three quarters of their limit.
     ClientLeases = "client_leases",
-    /// The node has found [damage](crate::DiskStatus::damages) since it was opened.
-    DiskDamaged = "disk_damaged",
+    /// The node has found [corruption](crate::DiskStatus::corruptions) since it was opened.
+    DiskCorrupt = "disk_corrupt",
     /// The node has [replaced its member](crate::Status::healings) since it was opened.
     Healed = "healed",
     /// A call was [slow](crate::Config::slow_call_threshold) within the last minute.

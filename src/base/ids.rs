@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 /// The exclusive upper bound for a counter that is read from a file, such as an index or revision.
 ///
-/// No cluster counts this far. A file with a higher counter is rejected as damaged, so incrementing
+/// No cluster counts this far. A file with a higher counter is rejected as corrupt, so incrementing
 /// an accepted counter never overflows.
 pub(crate) const COUNTER_LIMIT: u64 = 1 << 62;
 

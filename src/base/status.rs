@@ -52,7 +52,7 @@ pub struct Status {
     pub obstacle: Option<String>,
     /// How often this node has taken the place of its former member since it was opened.
     ///
-    /// This happens if the node's directory is empty, damaged or an old copy. It also happens if
+    /// This happens if the node's directory is empty, corrupt or an old copy. It also happens if
     /// its state has diverged, or if the member was removed. A disk that is not mounted looks like
     /// an empty one, so alert on this.
     pub healings: u64,
@@ -179,12 +179,13 @@ pub struct DiskStatus {
     pub snapshot_bytes: u64,
     /// The size of the history files of the newest snapshot, which contain the keys and values.
     pub history_file_bytes: u64,
-    /// How often this node has found new damage in its snapshot or history files since it opened.
+    /// How often this node has found new corruption in its snapshot or history files since it
+    /// opened.
     ///
-    /// The node repairs the damage if it can. Damage usually means that the disk is failing, so
-    /// alert on this.
-    pub damages: u64,
-    /// The number of damaged values that were restored from other members since this node was
+    /// The node repairs the corruption if it can. Corruption usually means that the disk is
+    /// failing, so alert on this.
+    pub corruptions: u64,
+    /// The number of corrupt values that were restored from other members since this node was
     /// opened.
     pub restored_values: u64,
 }
@@ -225,7 +226,7 @@ pub struct TrafficStatus {
     /// Such a write has timed out or found the disks full, or its response was lost. A write that
     /// the store rejects, for example because its lease does not exist, does not count.
     pub failed_writes: u64,
-    /// The number of envelopes dropped because they were damaged, invalid or for another member.
+    /// The number of envelopes dropped because they were corrupt, invalid or for another member.
     pub dropped_envelopes: u64,
     /// The number of envelopes dropped because too many were waiting
     /// ([`max_pending_bytes`](crate::Config::max_pending_bytes)).

@@ -168,7 +168,7 @@ impl Envelope {
         let sum = header.get_u32_le();
         if sum != envelope_checksum(&bytes) {
             return Err(Error::corrupt(format!(
-                "envelope from member {from} is damaged: invalid header or checksum"
+                "envelope from member {from} is corrupt: invalid header or checksum"
             )));
         }
 

@@ -334,7 +334,7 @@ define_config! {
     /// Sets the number of snapshots to keep on disk.
     ///
     /// The log entries after the oldest of these snapshots are kept too. If the newest snapshot
-    /// file is damaged, the member opens with an older one. The snapshots share their history
+    /// file is corrupt, the member opens with an older one. The snapshots share their history
     /// files, so an older snapshot is not a second copy of the keys and values.
     ///
     /// Some files may be needed only by the older snapshots. The member removes the older snapshots
@@ -355,7 +355,7 @@ define_config! {
     /// snapshot has saved it.
     value_memory_bytes(u64): Option<u64> = None;
 
-    /// Sets how long the member takes to check all its history files once for damage.
+    /// Sets how long the member takes to check all its history files once for corruption.
     ///
     /// The member checks at most about 1 MiB in half a [heartbeat
     /// interval](Self::heartbeat_interval), so large files can take longer. Default: 1 hour.

@@ -109,7 +109,7 @@ impl Group {
 
     /// Returns the members in the order of their names. The read is linearizable.
     ///
-    /// A member whose value is damaged is left out, here and by [`watch`](Self::watch).
+    /// A member whose value is corrupt is left out, here and by [`watch`](Self::watch).
     ///
     /// # Errors
     ///

@@ -30,7 +30,7 @@ pub(super) struct Eviction {
     pub(super) next: Position,
     /// The positions before `next` where [`Mvcc::reload`] has replaced a stub by its whole record.
     reloaded: Vec<Position>,
-    /// The positions of values whose copy on disk is damaged. These values stay in memory until
+    /// The positions of values whose copy on disk is corrupt. These values stay in memory until
     /// the store gets new history files.
     held: Vec<Position>,
     /// The memory pages into which eviction copies records.
@@ -117,7 +117,7 @@ impl Mvcc {
             if index.sizes.values() as u64 <= budget {
                 return None;
             }
-            if old.evictable_bytes() > 0 && files.is_damaged_at(old.position()) {
+            if old.evictable_bytes() > 0 && files.is_corrupt_at(old.position()) {
                 held.push(old.position());
                 return Some(old.clone());
             }

@@ -180,7 +180,8 @@ pub use self::record::{Position, Record, RecordFields, RecordPages};
 pub use self::reserved_keys::{RESERVED_MARKER, is_skipped, reserved_prefix_len};
 pub use self::scan::RangeScan;
 pub use self::value_files::{
-    FileDamage, KeyValues, MissingValues, ReadPattern, VALUE_BATCH_BYTES, ValueFiles, combine_reads,
+    FileCorruption, KeyValues, MissingValues, ReadPattern, VALUE_BATCH_BYTES, ValueFiles,
+    combine_reads,
 };
 pub use self::view::{MvccView, ReadError};
 use self::write::SuspendedTxn;

@@ -55,7 +55,7 @@ impl Mvcc {
         stubs.sort_by_key(Record::position);
         for batch in stubs.chunks(BATCH_RECORDS) {
             let mut records = batch.to_vec();
-            // A damaged record must not keep the member from opening. Damage has its own alarm.
+            // A corrupt record must not keep the member from opening. Corruption has its own alarm.
             let _ = files.read(&mut records, ReadPattern::Sequential);
             for record in records.iter().filter(|record| !record.is_stub()) {
                 self.schedule_cursors.update(record);

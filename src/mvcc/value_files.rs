@@ -29,7 +29,7 @@ pub trait ValueFiles: Any + fmt::Debug + Send + Sync {
     /// Returns the revision up to which every record of the history is saved in the files.
     fn revision(&self) -> Revision;
 
-    /// Returns the total [size](Record::size) of the records in the undamaged files.
+    /// Returns the total [size](Record::size) of the records in the intact files.
     ///
     /// This includes records that GC has freed in memory.
     fn record_bytes(&self) -> u64;
@@ -39,7 +39,7 @@ pub trait ValueFiles: Any + fmt::Debug + Send + Sync {
 
     fn largest_file_bytes(&self) -> u64;
 
-    /// Returns how many steps the scrub (the background check for damage) needs for all files.
+    /// Returns how many steps the scrub (the background check for corruption) needs for all files.
     fn scrub_steps(&self) -> u64;
 
     /// Returns the whole record for a stub, if that is possible without waiting for the disk.
@@ -51,16 +51,16 @@ pub trait ValueFiles: Any + fmt::Debug + Send + Sync {
     /// the other stubs, and returns an error (see [`combine_reads`]).
     fn read(&self, records: &mut [Record], pattern: ReadPattern) -> Result<()>;
 
-    /// Returns the damage that any thread has found since the last call. Touches no file.
-    fn take_damage(&self) -> FileDamage;
+    /// Returns the corruption that any thread has found since the last call. Touches no file.
+    fn take_corruption(&self) -> FileCorruption;
 
-    /// Returns whether some file is known to be damaged.
-    fn is_damaged(&self) -> bool;
+    /// Returns whether some file is known to be corrupt.
+    fn is_corrupt(&self) -> bool;
 
-    /// Returns whether the record at a position is in a block that is known to be damaged.
-    fn is_damaged_at(&self, position: Position) -> bool;
+    /// Returns whether the record at a position is in a block that is known to be corrupt.
+    fn is_corrupt_at(&self, position: Position) -> bool;
 
-    /// Returns whether the last snapshot has failed to rewrite a damaged file.
+    /// Returns whether the last snapshot has failed to rewrite a corrupt file.
     fn is_rewrite_overdue(&self) -> bool;
 }
 
@@ -73,12 +73,12 @@ pub enum ReadPattern {
     Sequential,
 }
 
-/// Damage in history files.
+/// Corruption in history files.
 #[derive(Debug, Default)]
-pub struct FileDamage {
+pub struct FileCorruption {
     /// The positions whose values cannot be read.
     pub ranges: Vec<Range<Position>>,
-    /// A description of newly found damage, if there is any.
+    /// A description of newly found corruption, if there is any.
     pub new: Option<String>,
 }
 

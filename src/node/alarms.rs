@@ -173,10 +173,13 @@ impl AlarmInput {
                           quota_bytes";
             raise(AlarmKind::Quota, &problem, remedy);
         }
-        if disk.damages > 0 {
+        if disk.corruptions > 0 {
             raise(
-                AlarmKind::DiskDamaged,
-                &format!("this member has found damage in its files {} times", disk.damages),
+                AlarmKind::DiskCorrupt,
+                &format!(
+                    "this member has found corruption in its files {} times",
+                    disk.corruptions
+                ),
                 "the member repairs what it can: replace the disk",
             );
         }

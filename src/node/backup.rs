@@ -72,7 +72,7 @@ impl Backup {
     ///
     /// # Errors
     ///
-    /// - [`is_corrupt`](crate::Error::is_corrupt) if the file is not a complete and undamaged
+    /// - [`is_corrupt`](crate::Error::is_corrupt) if the file is not a complete and intact
     ///   backup.
     /// - [`is_unsupported_format`](crate::Error::is_unsupported_format) if a newer version of this
     ///   library wrote the file.

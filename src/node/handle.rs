@@ -78,9 +78,9 @@ pub struct Node {
 impl Node {
     /// Opens a member and starts it.
     ///
-    /// This recovers the data in the directory. If the directory is empty or damaged, the node
+    /// This recovers the data in the directory. If the directory is empty or corrupt, the node
     /// looks for its cluster at its [seeds](Config::seeds), and joins it. If only values are
-    /// damaged, it fetches them from other members later. The call does not wait for other members:
+    /// corrupt, it fetches them from other members later. The call does not wait for other members:
     /// [`Status::state`] tells whether the node takes part in the cluster yet, and requests wait
     /// until it does. The node owns the transport from now on.
     ///
@@ -97,7 +97,7 @@ impl Node {
     ///   [`is_unsupported_format`](Error::is_unsupported_format), [`is_corrupt`](Error::is_corrupt)
     ///   or [`is_data_lost`](Error::is_data_lost) if the data in the directory cannot be used. A
     ///   node heals the last two, unless it has done so within the last hour that it has run. To
-    ///   heal damage, it needs seeds.
+    ///   heal corruption, it needs seeds.
     /// - [`Io`](ErrorKind::Io) if the operating system returns an error.
     pub fn open(config: Config, transport: impl Transport) -> BlockingCall<Self> {
         let transport = Box::new(transport);
@@ -345,7 +345,7 @@ impl Node {
     ///
     /// - [`Io`](ErrorKind::Io) if the operating system returns an error. The file at `path` is
     ///   then either the complete new backup or the previous file.
-    /// - [`is_corrupt`](Error::is_corrupt) if a value is damaged on the disk of the member. The
+    /// - [`is_corrupt`](Error::is_corrupt) if a value is corrupt on the disk of the member. The
     ///   error names the key. Try again after the repair, or back up another member.
     /// - [`Unavailable`](ErrorKind::Unavailable) if the node has no data yet.
     /// - [`Halted`](ErrorKind::Halted) if the node has halted, unless a disk failure is the
@@ -375,7 +375,7 @@ impl Node {
     ///
     /// - [`Io`](ErrorKind::Io) if the writer returns an error or panics. The backup is then
     ///   incomplete.
-    /// - [`is_corrupt`](Error::is_corrupt) if a value is damaged on the disk of the member.
+    /// - [`is_corrupt`](Error::is_corrupt) if a value is corrupt on the disk of the member.
     /// - [`Unavailable`](ErrorKind::Unavailable) if the node has no data yet.
     /// - [`Halted`](ErrorKind::Halted) if the node has halted, unless a disk failure is the
     ///   cause.

@@ -106,13 +106,16 @@ const COUNTERS: &[CounterDefinition] = &[
         "pending writes that failed, usually by a timeout",
         |input| input.status.traffic.failed_writes,
     ),
-    ("quorate_damages_total", None, "damages found in snapshot and history files", |input| {
-        input.status.disk.damages
-    }),
+    (
+        "quorate_corruptions_total",
+        None,
+        "corruptions found in snapshot and history files",
+        |input| input.status.disk.corruptions,
+    ),
     (
         "quorate_restored_values_total",
         None,
-        "damaged values that other members have supplied",
+        "corrupt values that other members have supplied",
         |input| input.status.disk.restored_values,
     ),
     ("quorate_healings_total", None, "times that this node has replaced its member", |input| {
@@ -124,7 +127,7 @@ const COUNTERS: &[CounterDefinition] = &[
         "state checks without the hash of a voter",
         |input| input.status.checks.incomplete,
     ),
-    (DROPPED, Some("invalid"), "damaged, invalid, or for another member", |input| {
+    (DROPPED, Some("invalid"), "corrupt, invalid, or for another member", |input| {
         input.status.traffic.dropped_envelopes
     }),
     (

@@ -16,7 +16,7 @@
 //! history. The records are serialized when the sections are read, on the thread that reads them,
 //! while the state machine applies further entries. Equal states always produce equal backups.
 //!
-//! Storage detects damaged bytes by their checksums. A restore nevertheless treats its input as
+//! Storage detects corrupt bytes by their checksums. A restore nevertheless treats its input as
 //! untrusted: it checks order, bounds and the consistency of the parts, and never allocates memory
 //! for data that it has not read.
 
@@ -317,7 +317,7 @@ pub(super) fn restore(
         RecordSource::Store(mvcc) => {
             let has_records = records.next().transpose()?.is_some();
             if has_records || (mvcc.revision(), mvcc.compacted()) != (revision, compacted) {
-                return Err(damaged("its head does not match its history"));
+                return Err(corrupt("its head does not match its history"));
             }
             *mvcc
         }
@@ -350,11 +350,11 @@ fn derive_indexes(mvcc: &Mvcc, leases: &mut LeaseTable) -> Result<JobIndex> {
     });
     leases.wait_queues = WaitQueues::restore(leases.clock().now, entries);
     let cause = "a key names a lease that does not exist or has another scope";
-    if is_consistent { Ok(jobs) } else { Err(damaged(cause)) }
+    if is_consistent { Ok(jobs) } else { Err(corrupt(cause)) }
 }
 
 fn decode_head(bytes: Bytes) -> Result<SnapshotHead> {
-    let malformed = |cause: Malformed| damaged("cannot decode the head").because(cause);
+    let malformed = |cause: Malformed| corrupt("cannot decode the head").because(cause);
     let mut reader = ByteReader::new(bytes);
     let number = reader.u8("format").map_err(malformed)?;
     let format = Format::readable(number.into(), "the state snapshot")?;
@@ -378,30 +378,30 @@ fn decode_head(bytes: Bytes) -> Result<SnapshotHead> {
 fn check_consistency(state: &MachineState) -> Result<()> {
     let MachineState { metadata, members, windows, leases, attributes, clients, .. } = state;
     if metadata.index.max(members.version()).get() >= COUNTER_LIMIT {
-        return Err(damaged("it has an index that no log reaches"));
+        return Err(corrupt("it has an index that no log reaches"));
     }
     if !attributes.is_valid() {
-        return Err(damaged("the attributes exceed their limits"));
+        return Err(corrupt("the attributes exceed their limits"));
     }
     if !members.matches(&metadata.conf) {
-        return Err(damaged("the members do not match the configuration"));
+        return Err(corrupt("the members do not match the configuration"));
     }
     for (node, window) in windows.iter() {
         let member = members.get(node);
         if member.and_then(|member| member.incarnation) != Some(window.incarnation) {
-            return Err(damaged("a dedup window does not belong to a member"));
+            return Err(corrupt("a dedup window does not belong to a member"));
         }
         if !window.responses.is_valid() {
-            return Err(damaged("a dedup window is invalid"));
+            return Err(corrupt("a dedup window is invalid"));
         }
     }
     if !clients.is_valid(metadata.index) {
-        return Err(damaged("the origin of a client is invalid"));
+        return Err(corrupt("the origin of a client is invalid"));
     }
     if leases.clock().last_tick_term > metadata.term
         || leases.iter().any(|(_, lease)| lease.granted_at > metadata.index)
     {
-        return Err(damaged("a lease or a tick is later than the snapshot"));
+        return Err(corrupt("a lease or a tick is later than the snapshot"));
     }
     Ok(())
 }
@@ -424,9 +424,9 @@ impl<I: Iterator<Item = Result<Section>>> RecordReader<I> {
     fn read(&mut self) -> Result<Option<Record>> {
         let item = self.items.next_item()?;
         if !item.is_empty() {
-            return Record::from_bytes(&mut self.pages, item).map(Some).map_err(damaged);
+            return Record::from_bytes(&mut self.pages, item).map(Some).map_err(corrupt);
         }
-        if self.items.is_at_end()? { Ok(None) } else { Err(damaged("there is data after its end")) }
+        if self.items.is_at_end()? { Ok(None) } else { Err(corrupt("there is data after its end")) }
     }
 }
 
@@ -458,9 +458,9 @@ impl<I: Iterator<Item = Result<Section>>> ItemReader<I> {
             if let Some(item) = item_at(&self.buffer, self.next) {
                 break item;
             }
-            let section = self.sections.next().ok_or_else(|| damaged("it is truncated"))??;
+            let section = self.sections.next().ok_or_else(|| corrupt("it is truncated"))??;
             if section.kind != SECTION_KIND {
-                return Err(damaged(
+                return Err(corrupt(
                     "a section has an unknown kind: a file from a data directory is no backup",
                 ));
             }
@@ -485,6 +485,6 @@ fn item_at(buffer: &[u8], at: usize) -> Option<Range<usize>> {
     (end <= buffer.len()).then_some(start..end)
 }
 
-fn damaged(what: &str) -> Error {
-    Error::corrupt(format!("the state snapshot is damaged: {what}"))
+fn corrupt(what: &str) -> Error {
+    Error::corrupt(format!("the state snapshot is corrupt: {what}"))
 }

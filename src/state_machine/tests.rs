@@ -1,4 +1,4 @@
-//! Tests that scripts cannot express: random logs, and damaged or arbitrary bytes.
+//! Tests that scripts cannot express: random logs, and corrupt or arbitrary bytes.
 
 mod clients;
 mod restriction_parser;
@@ -313,8 +313,8 @@ proptest! {
         }
     }
 
-    /// Storage detects damage by checksums. Without them, changed bytes are rejected, or restore
-    /// the state that they describe.
+    /// Storage detects corruption by checksums. Without them, changed bytes are rejected, or
+    /// restore the state that they describe.
     #[test]
     fn a_changed_snapshot_is_rejected_or_consistent(
         log in log(),

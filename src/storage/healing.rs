@@ -5,7 +5,7 @@
 //! | `data/outdated-<id>` | the data of this member is an old copy |
 //! | `data/diverged-<id>` | the state of this member differs from that of a majority |
 //! | `data/copy` | the data is a copy of a member that has run elsewhere |
-//! | `data/healed` | the member has replaced damaged or old data recently |
+//! | `data/healed` | the member has replaced corrupt or old data recently |
 //! | `<file>.aside-<cluster>` | a file of the log, the state or the identity that was set aside |
 //! | `data/setting-aside-<cluster>` | the renaming is incomplete, and the next open finishes it |
 //!

@@ -46,7 +46,7 @@ pub struct IdentityFile {
     /// The format of the cluster, as the member knew it at its last open.
     pub format: Format,
     pub owner: Identity,
-    /// The name of the member. `None` if the text is missing or damaged.
+    /// The name of the member. `None` if the text is missing or corrupt.
     pub name: Option<String>,
 }
 

@@ -342,7 +342,7 @@ impl LockedDirs {
     ///
     /// - `Foreign`: the data belongs to another member.
     /// - `is_unsupported_format`: the program does not support the format of the data.
-    /// - `is_corrupt`: a file is damaged or missing. The error names it.
+    /// - `is_corrupt`: a file is corrupt or missing. The error names it.
     /// - `Io`: a call to the file system failed.
     pub fn open(
         &self,
@@ -632,8 +632,8 @@ pub fn unless_exhausted<T>(result: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Returns the error for a damaged file.
+/// Returns the error for a corrupt file.
 fn corrupt_error(path: &Path, offset: u64, cause: impl Display) -> Error {
-    let place = stopped::DamagedBytes { path: path.to_owned(), offset, cause: cause.to_string() };
-    Error::corrupt(format!("{} is damaged at byte {offset}", path.display())).because(place)
+    let place = stopped::CorruptBytes { path: path.to_owned(), offset, cause: cause.to_string() };
+    Error::corrupt(format!("{} is corrupt at byte {offset}", path.display())).because(place)
 }

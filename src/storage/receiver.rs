@@ -8,7 +8,7 @@ use crate::error::Result;
 pub trait StateReceiver {
     /// Restores the state of a snapshot. Without a snapshot, this is the initial state (genesis).
     ///
-    /// This may be called again if the snapshot turns out to be damaged or not to fit the log. The
+    /// This may be called again if the snapshot turns out to be corrupt or not to fit the log. The
     /// new call replaces the earlier state.
     fn restore(&mut self, snapshot: Option<(&SnapshotHeader, &mut SnapshotReader)>) -> Result<()>;
 

@@ -14,14 +14,14 @@
 //! | status | cause | conclusion |
 //! |---|---|---|
 //! | zeroed, or stale (intact, with another tag) | the write never reached the disk | torn write |
-//! | corrupt (wrong checksum) | the bytes on the disk have changed or belong elsewhere | damage |
+//! | corrupt (wrong checksum) | the stored bytes have changed or belong elsewhere | corruption |
 //!
-//! A checksum per record could not distinguish a torn write from damage. If recovery mistook damage
-//! for a torn write, it would drop acknowledged entries. If it mistook a torn write for damage, the
-//! log would not open after a power failure.
+//! A checksum per record could not distinguish a torn write from corruption. If recovery mistook
+//! corruption for a torn write, it would drop acknowledged entries. If it mistook a torn write for
+//! corruption, the log would not open after a power failure.
 //!
 //! The *synced end* is the offset up to which the file was durable when the sector was written. If
-//! data before that offset is missing now, the disk has lost it, which is damage and not a torn
+//! data before that offset is missing now, the disk has lost it, which is corruption and not a torn
 //! write.
 //!
 //! Small batches rewrite the last sector again and again. If the disk loses that sector, it also

@@ -110,8 +110,8 @@ fn a_broken_upload_changes_nothing_and_an_intact_one_bootstraps_a_cluster() -> R
     let mut backup = Vec::new();
     old_admin.backup(&mut backup)?;
     let bytes = backup.len() as u64;
-    let mut damaged = backup.clone();
-    damaged[2_000_000] ^= 1;
+    let mut corrupt = backup.clone();
+    corrupt[2_000_000] ^= 1;
     assert_eq!(
         old_admin.bootstrap_from(UnreadBackup, bytes).unwrap_err().kind(),
         ErrorKind::ClusterExists
@@ -120,7 +120,7 @@ fn a_broken_upload_changes_nothing_and_an_intact_one_bootstraps_a_cluster() -> R
         new_admin.bootstrap_from(UnreadBackup, u64::MAX).unwrap_err().kind(),
         ErrorKind::NoSpace
     );
-    assert!(new_admin.bootstrap_from(&damaged[..], bytes).unwrap_err().is_corrupt());
+    assert!(new_admin.bootstrap_from(&corrupt[..], bytes).unwrap_err().is_corrupt());
     assert_eq!(
         new_admin.bootstrap_from(&backup[..100_000], bytes).unwrap_err().kind(),
         ErrorKind::Io

@@ -1,4 +1,5 @@
-//! Raises and clears the alarms. The tests of damage, slow calls and certificates raise the others.
+//! Raises and clears the alarms. The tests of corruption, slow calls and certificates raise the
+//! others.
 
 use std::fs;
 use std::time::{Duration, SystemTime};

@@ -66,7 +66,7 @@ fn a_node_its_backup_and_a_written_copy_have_the_same_content() {
     new.store().revoke(lease).wait().unwrap();
     assert_eq!(new.store().get("s/k").wait().unwrap().kv, None);
 
-    // The damage is in the trailer, after the last version.
+    // The corruption is in the trailer, after the last version.
     let mut bytes = fs::read(dir.join("copy")).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(dir.join("copy"), bytes).unwrap();

@@ -127,14 +127,14 @@ fn a_second_backup_changes_nothing() {
 #[test]
 fn an_unreadable_backup_bootstraps_nothing() {
     let old = open(1);
-    old.at(0).backup(old.path("damaged")).wait().unwrap();
-    let content = fs::read(old.path("damaged")).unwrap();
-    fs::write(old.path("damaged"), &content[..content.len() - 1]).unwrap();
+    old.at(0).backup(old.path("corrupt")).wait().unwrap();
+    let content = fs::read(old.path("corrupt")).unwrap();
+    fs::write(old.path("corrupt"), &content[..content.len() - 1]).unwrap();
 
     let new = prepare(1, |_, config| config.bootstrap_if_all_empty(false));
     new.start(0).wait().unwrap();
     let node = new.at(0);
-    let errors = ["missing", "damaged"].map(|name| {
+    let errors = ["missing", "corrupt"].map(|name| {
         let error = node.bootstrap_from(old.path(name)).wait().unwrap_err();
         assert_says(&error, &old.path(name).display().to_string());
         assert_eq!(node.status().state, MemberState::Searching);
@@ -167,15 +167,15 @@ fn a_file_is_checked_as_a_whole() {
     }
 
     let content = fs::read(&path).unwrap();
-    let damaged = cluster.path("damaged");
+    let corrupt = cluster.path("corrupt");
     for at in (0..content.len()).step_by(97) {
         let mut changed = content.clone();
         changed[at] ^= 1;
-        fs::write(&damaged, changed).unwrap();
-        let error = Backup::read(&damaged).wait().unwrap_err();
+        fs::write(&corrupt, changed).unwrap();
+        let error = Backup::read(&corrupt).wait().unwrap_err();
         assert!(error.is_corrupt() || error.is_unsupported_format(), "byte {at}: {error}");
-        fs::write(&damaged, &content[..at]).unwrap();
-        assert!(Backup::read(&damaged).wait().unwrap_err().is_corrupt(), "{at} bytes");
+        fs::write(&corrupt, &content[..at]).unwrap();
+        assert!(Backup::read(&corrupt).wait().unwrap_err().is_corrupt(), "{at} bytes");
     }
     assert_eq!(
         node.backup(cluster.path("no/such/folder")).wait().unwrap_err().kind(),

@@ -156,9 +156,9 @@ fn directory_with_missing_files() {
     assert!(assert_rejected(&cluster, &cluster.config(0), &["wal", "no log segment"]).is_corrupt());
 }
 
-/// `DUR-12`: a damaged log is an error. It is not truncated at the damage.
+/// `DUR-12`: a corrupt log is an error. It is not truncated at the corruption.
 #[test]
-fn directory_with_a_damaged_log() {
+fn directory_with_a_corrupt_log() {
     let cluster = closed_cluster();
     let path = segment(&cluster);
     let mut bytes = fs::read(&path).unwrap();

@@ -87,7 +87,7 @@ fn record_envelopes() -> (LocalCluster, Vec<Inbox>, Vec<Bytes>) {
 }
 
 #[test]
-fn a_damaged_envelope_is_rejected() {
+fn a_corrupt_envelope_is_rejected() {
     let (cluster, inboxes, envelopes) = record_envelopes();
     let node = cluster.at(0);
     let from = cluster.id(2);

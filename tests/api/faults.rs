@@ -40,7 +40,7 @@ struct DiskFaultsState {
     has_no_files: bool,
     /// No file can grow as long as this one exists.
     filler: Option<PathBuf>,
-    /// The file whose first block is damaged on the device, but not in the cache.
+    /// The file whose first block is corrupt on the device, but not in the cache.
     rotten: Option<PathBuf>,
 }
 

@@ -47,7 +47,7 @@ fn bootstrap_with_log_dirs() -> LocalCluster {
 }
 
 /// Closes a member, and flips a bit in each of its files whose name ends with `suffix`.
-fn damage(cluster: &LocalCluster, member: usize, suffix: &str) {
+fn corrupt(cluster: &LocalCluster, member: usize, suffix: &str) {
     cluster.store_at(member).put("k", VALUE).wait().unwrap();
     cluster.stop(member).wait().unwrap();
     let mut selected = files(cluster, member);
@@ -82,25 +82,25 @@ fn fail_to_open(cluster: &LocalCluster, member: usize, config: Config) -> Error 
 
 /// BST-22
 #[test]
-fn a_damaged_log_or_snapshot_or_identity_is_set_aside() {
+fn a_corrupt_log_or_snapshot_or_identity_is_set_aside() {
     let cluster = bootstrap_with_log_dirs();
     for (member, suffix) in (0..3).zip([".wal", ".snapshot", "identity"]) {
         let old = cluster.id(member);
-        damage(&cluster, member, suffix);
+        corrupt(&cluster, member, suffix);
         let before = files(&cluster, member);
 
         // Without seeds, the node could find no cluster.
         let alone = bare_config(&cluster, member).wal_dir(log_dir(&cluster, member));
         let error = fail_to_open(&cluster, member, alone);
         assert!(error.is_corrupt(), "{error:?}");
-        assert_says(&error, &format!("{suffix} is damaged"));
+        assert_says(&error, &format!("{suffix} is corrupt"));
 
         cluster.start_with(member, config(&cluster, member)).wait().unwrap();
         assert_eq!(value(&cluster.store_at(member), "k").unwrap(), VALUE.as_bytes());
         assert_eq!(cluster.settle(3).get(old), None);
         assert_eq!(cluster.at(member).status().healings, 1);
         assert_eq!(warnings(&cluster, member, "healed: continues as a new member"), 1);
-        assert!(warnings(&cluster, member, &format!("{suffix} is damaged")) > 0);
+        assert!(warnings(&cluster, member, &format!("{suffix} is corrupt")) > 0);
         assert_set_aside(&before, &files(&cluster, member));
     }
     cluster.assert_equal_hashes();
@@ -108,16 +108,16 @@ fn a_damaged_log_or_snapshot_or_identity_is_set_aside() {
 
 /// BST-22
 #[test]
-fn damaged_files_stay_until_a_quorum_has_agreed() {
+fn corrupt_files_stay_until_a_quorum_has_agreed() {
     let cluster = bootstrap_with_log_dirs();
     let [_, down, member] = cluster.roles();
-    damage(&cluster, member, ".wal");
+    corrupt(&cluster, member, ".wal");
     cluster.crash(down).wait().unwrap();
     let before = files(&cluster, member);
     cluster.start_with(member, config(&cluster, member)).wait().unwrap();
     let obstacle =
         wait_for_obstacle(&cluster, member, "has no Raft leader: start the missing members");
-    assert!(obstacle.contains(".wal is damaged"), "{obstacle}");
+    assert!(obstacle.contains(".wal is corrupt"), "{obstacle}");
     // `BST-19`
     assert_eq!(cluster.at(member).bootstrap().wait().unwrap_err().kind(), ErrorKind::ClusterExists);
     let status = cluster.at(member).status();
@@ -131,18 +131,18 @@ fn damaged_files_stay_until_a_quorum_has_agreed() {
 
 /// BST-23
 #[test]
-fn a_member_that_is_damaged_again_does_not_open() {
+fn a_member_that_is_corrupt_again_does_not_open() {
     let cluster = bootstrap_with_log_dirs();
     let [_, _, member] = cluster.roles();
-    damage(&cluster, member, ".wal");
+    corrupt(&cluster, member, ".wal");
     cluster.start_with(member, config(&cluster, member)).wait().unwrap();
     cluster.settle(3);
 
-    damage(&cluster, member, ".wal");
+    corrupt(&cluster, member, ".wal");
     let error = fail_to_open(&cluster, member, config(&cluster, member));
     assert!(error.is_corrupt(), "{error:?}");
     for text in [
-        ".wal is damaged",
+        ".wal is corrupt",
         "it has already healed within the last hour",
         "then move its files away",
     ] {

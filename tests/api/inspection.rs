@@ -1,4 +1,4 @@
-//! Reading the directories of members that have crashed, lost their quorum or suffered damage.
+//! Reading the directories of members that have crashed, lost their quorum or suffered corruption.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_executor::block_on;
 use quorate::admin::AlarmKind;
-use quorate::inspect::{Damage, InspectOptions, Inspector, StoredState};
+use quorate::inspect::{Corruption, InspectOptions, Inspector, StoredState};
 use quorate::{ErrorKind, LocalCluster, Op, Store, WriteOutcome};
 
 use super::alarms::{wait_for_alarm, wait_for_no_alarm};
@@ -31,9 +31,9 @@ fn keys(state: &StoredState) -> Vec<String> {
     keys.map(|key| String::from_utf8(key.key.to_vec()).unwrap()).collect()
 }
 
-fn damage(inspector: &Inspector) -> Vec<Damage> {
+fn corruption(inspector: &Inspector) -> Vec<Corruption> {
     let mut found = Vec::new();
-    inspector.verify(|damage| found.push(damage)).unwrap();
+    inspector.verify(|corruption| found.push(corruption)).unwrap();
     found
 }
 
@@ -99,34 +99,34 @@ fn salvage(dir: &Path) -> StoredState {
 }
 
 #[test]
-fn a_salvage_loses_nothing_to_damage_that_a_snapshot_covers() {
+fn a_salvage_loses_nothing_to_corruption_that_a_snapshot_covers() {
     let changes: [fn(&mut Vec<u8>, usize); 3] = [
         |bytes, at| bytes[at] ^= 1,
         |bytes, at| bytes[at / 512 * 512..][..2048].fill(0),
         // The preamble, and a second place.
         |bytes, at| [4100, at].into_iter().for_each(|at| bytes[at] ^= 1),
     ];
-    // With the smaller size, another segment follows the damaged one.
+    // With the smaller size, another segment follows the corrupt one.
     for segment_bytes in [1 << 20, 96 << 10] {
         for (number, change) in changes.into_iter().enumerate() {
             let cluster = member_with_snapshot(segment_bytes);
             edit_log(&cluster.dir(0), 150, change);
             let state = salvage(&cluster.dir(0));
             assert_eq!(keys(&state).len(), 200, "change {number} with {segment_bytes}");
-            assert!(!state.status().damage.is_empty());
+            assert!(!state.status().corruption.is_empty());
             assert!(!state.status().directory.as_ref().unwrap().is_log_cut);
         }
     }
 }
 
 #[test]
-fn a_salvage_ends_before_damage_that_follows_the_snapshot() {
+fn a_salvage_ends_before_corruption_that_follows_the_snapshot() {
     let changes: [fn(&mut Vec<u8>, usize); 2] = [|bytes, at| bytes[at] ^= 1, Vec::truncate];
     for change in changes {
         let cluster = member_with_snapshot(1 << 20);
         edit_log(&cluster.dir(0), 280, change);
         assert!(Inspector::open(cluster.dir(0)).unwrap().state().unwrap_err().is_corrupt());
-        // The damaged sector can have the end of the previous entry.
+        // The corrupt sector can have the end of the previous entry.
         let count = keys(&salvage(&cluster.dir(0))).len();
         assert!((179..=180).contains(&count), "{count} keys");
     }
@@ -139,23 +139,23 @@ fn a_snapshot_after_the_end_of_the_log_is_reported_and_used() {
     let inspector = Inspector::open(cluster.dir(0)).unwrap();
     let state = inspector.state().unwrap();
     assert!(keys(&state).len() > 100);
-    assert_eq!(damage(&inspector), state.status().damage);
-    assert!(state.status().damage[0].cause.contains("the newest snapshot"));
+    assert_eq!(corruption(&inspector), state.status().corruption);
+    assert!(state.status().corruption[0].cause.contains("the newest snapshot"));
 }
 
 #[test]
-fn a_damaged_snapshot_counts_as_damage_after_the_open() {
+fn a_corrupt_snapshot_counts_as_corruption_after_the_open() {
     let cluster = member_with_snapshot(1 << 20);
     let paths =
         fs::read_dir(cluster.dir(0).join("snap")).unwrap().map(|entry| entry.unwrap().path());
     let snapshot = paths.filter(|path| path.extension().unwrap() == "snapshot").max().unwrap();
-    fs::write(snapshot, "damaged").unwrap();
+    fs::write(snapshot, "corrupt").unwrap();
     assert_eq!(keys(&Inspector::open(cluster.dir(0)).unwrap().state().unwrap()).len(), 200);
     cluster.start(0).wait().unwrap();
-    assert_eq!(cluster.at(0).status().disk.damages, 1);
-    wait_for_alarm(&cluster, 0, AlarmKind::DiskDamaged);
+    assert_eq!(cluster.at(0).status().disk.corruptions, 1);
+    wait_for_alarm(&cluster, 0, AlarmKind::DiskCorrupt);
     cluster.restart(0).wait().unwrap();
-    wait_for_no_alarm(&cluster, 0, AlarmKind::DiskDamaged);
+    wait_for_no_alarm(&cluster, 0, AlarmKind::DiskCorrupt);
 }
 
 #[test]
@@ -252,7 +252,7 @@ async fn locks_lists_the_holders_and_waiters_of_each_kind() -> anyhow::Result<()
 }
 
 #[test]
-fn a_torn_write_is_not_damage() {
+fn a_torn_write_is_not_corruption() {
     let cluster = open(1);
     cluster.store_at(0).put("whole", "1").wait().unwrap();
     cluster.store_at(0).put("torn", vec![b'T'; 20_000]).wait().unwrap();
@@ -265,7 +265,7 @@ fn a_torn_write_is_not_damage() {
     fs::write(&segment, bytes).unwrap();
 
     let inspector = InspectOptions::new().uncommitted(true).open(cluster.dir(0)).unwrap();
-    assert_eq!(damage(&inspector), []);
+    assert_eq!(corruption(&inspector), []);
     assert_eq!(keys(&inspector.state().unwrap()), ["whole"]);
 }
 
@@ -282,7 +282,7 @@ fn a_segment_that_cannot_be_opened_ends_the_salvaged_state() {
     std::os::unix::fs::symlink("nowhere", segment).unwrap();
 
     let inspector = Inspector::open(cluster.dir(0)).unwrap();
-    assert!(damage(&inspector).iter().any(|damage| damage.path == *segment));
+    assert!(corruption(&inspector).iter().any(|corruption| corruption.path == *segment));
     assert!(inspector.state().unwrap_err().is_corrupt());
     let state = salvage(&cluster.dir(0));
     let keys = keys(&state);
@@ -324,6 +324,6 @@ fn files_are_readable_after_a_crash_while_they_are_set_aside() {
     }
 
     let inspector = Inspector::open(&dir).unwrap();
-    assert_eq!(damage(&inspector), []);
+    assert_eq!(corruption(&inspector), []);
     assert_eq!(keys(&inspector.state().unwrap()), ["key"]);
 }

@@ -1,4 +1,4 @@
-//! Loops beside damaged records, a full quota, large jobs and blocking work.
+//! Loops beside corrupt records, a full quota, large jobs and blocking work.
 
 use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
@@ -22,10 +22,10 @@ const DAY: Duration = Duration::from_secs(86_400);
 const QUOTA: u64 = 2 << 20;
 
 test_both!(
-    a_damaged_schedule_affects_only_itself,
-    a_damaged_owner_of_a_shard_affects_no_worker,
-    a_damaged_member_or_candidate_affects_only_itself,
-    a_cache_fails_only_the_reads_of_a_damaged_value,
+    a_corrupt_schedule_affects_only_itself,
+    a_corrupt_owner_of_a_shard_affects_no_worker,
+    a_corrupt_member_or_candidate_affects_only_itself,
+    a_cache_fails_only_the_reads_of_a_corrupt_value,
     blocking_work_hands_over_when_it_is_outranked,
     a_schedule_refuses_the_jobs_that_a_transaction_refuses,
     all_shards_get_an_owner_at_the_quota,
@@ -69,8 +69,8 @@ fn open_on_disk(via: Via) -> (LocalCluster, Store) {
     (cluster, stores.remove(0))
 }
 
-/// Damages the only copy of the value that contains `long(word)`.
-fn damage(cluster: &LocalCluster, word: &str) {
+/// Corrupts the only copy of the value that contains `long(word)`.
+fn corrupt(cluster: &LocalCluster, word: &str) {
     replace_in_history(&cluster.dir(0), long(word).as_bytes(), b"!");
 }
 
@@ -85,7 +85,7 @@ fn wait_for_share(cluster: &LocalCluster, shards: &Shards, worker: &str, count: 
 }
 
 /// REC-71, SCH-10
-fn a_damaged_schedule_affects_only_itself(via: Via) {
+fn a_corrupt_schedule_affects_only_itself(via: Via) {
     let (cluster, store) = open_on_disk(via);
     let schedules = store.schedules();
     let schedule = |name: &str| Schedule::every(name, SOON, store.queue(name).enqueue(long(name)));
@@ -93,8 +93,8 @@ fn a_damaged_schedule_affects_only_itself(via: Via) {
         schedules.declare(schedule(name)).wait().unwrap();
     }
     evict(&cluster, &[0]);
-    damage(&cluster, "declared");
-    damage(&cluster, "given");
+    corrupt(&cluster, "declared");
+    corrupt(&cluster, "given");
     let listed = schedules.list().wait().unwrap();
     let errors = Vec::from_iter(listed.iter().map(|info| (&*info.name, info.error.is_some())));
     assert_eq!(errors, [("intact", false), ("declared", true), ("given", true)]);
@@ -113,7 +113,7 @@ fn a_damaged_schedule_affects_only_itself(via: Via) {
 }
 
 /// REC-71
-fn a_damaged_owner_of_a_shard_affects_no_worker(via: Via) {
+fn a_corrupt_owner_of_a_shard_affects_no_worker(via: Via) {
     let (cluster, store) = open_on_disk(via);
     let shards = store.shards("s", 4);
     // The slash is escaped in the key of the registration, so only values contain this text.
@@ -121,7 +121,7 @@ fn a_damaged_owner_of_a_shard_affects_no_worker(via: Via) {
     let first = Running::of_shards(&shards, &name);
     wait_for_share(&cluster, &shards, &name, 4);
     evict(&cluster, &[0]);
-    damage(&cluster, "first/");
+    corrupt(&cluster, "first/");
     assert!((0..4).any(|index| shards.owner(index).wait().is_err_and(|error| error.is_corrupt())));
     wait_for_share(&cluster, &shards, &name, 4);
 
@@ -132,23 +132,23 @@ fn a_damaged_owner_of_a_shard_affects_no_worker(via: Via) {
 }
 
 /// REC-71
-fn a_damaged_member_or_candidate_affects_only_itself(via: Via) {
+fn a_corrupt_member_or_candidate_affects_only_itself(via: Via) {
     let (cluster, store) = open_on_disk(via);
     let group = store.group("g");
-    let members = ["damaged", "intact"].map(|name| Running::start(group.join(name, long(name))));
+    let members = ["corrupt", "intact"].map(|name| Running::start(group.join(name, long(name))));
     cluster.wait_until("the members", || group.members().wait().unwrap().len() == 2);
     let session = store.session(TIMEOUT).wait().unwrap();
     let leadership = store.election("e").campaign(&session, long("leader")).wait().unwrap();
     evict(&cluster, &[0]);
-    damage(&cluster, "damaged");
-    damage(&cluster, "leader");
+    corrupt(&cluster, "corrupt");
+    corrupt(&cluster, "leader");
 
     let listed = group.members().wait().unwrap();
     assert_eq!(Vec::from_iter(listed.iter().map(|member| &member.name)), ["intact"]);
     let mut watcher = group.watch().wait().unwrap();
     assert_eq!(watcher.next().wait().unwrap().unwrap(), listed);
     // The value is readable again, as after a repair.
-    replace_in_history(&cluster.dir(0), long("damaged").replace('<', "!").as_bytes(), b"<");
+    replace_in_history(&cluster.dir(0), long("corrupt").replace('<', "!").as_bytes(), b"<");
     assert_eq!(watcher.next().wait().unwrap().unwrap().len(), 2);
 
     let mut observer = store.election("e").observe().wait().unwrap();
@@ -160,25 +160,25 @@ fn a_damaged_member_or_candidate_affects_only_itself(via: Via) {
 }
 
 /// REC-71
-fn a_cache_fails_only_the_reads_of_a_damaged_value(via: Via) {
+fn a_cache_fails_only_the_reads_of_a_corrupt_value(via: Via) {
     let (cluster, store) = open_on_disk(via);
     let open_cache = |store: &Store| store.cache(KeyRange::prefix("key/")).wait().unwrap();
     // Only on a node does a cache leave the values in the store until it is called.
     let earlier = open_cache(&cluster.store_at(0));
-    store.put("key/damaged", long("damaged")).wait().unwrap();
+    store.put("key/corrupt", long("corrupt")).wait().unwrap();
     let written = store.put("key/intact", long("intact")).wait().unwrap().header.revision;
     evict(&cluster, &[0]);
-    damage(&cluster, "damaged");
+    corrupt(&cluster, "corrupt");
 
     let caches = [earlier, open_cache(&store)];
     for cache in &caches {
         cache.wait_for(written).timeout(TIMEOUT).wait().unwrap();
-        assert!(cache.get("key/damaged").unwrap_err().is_corrupt());
+        assert!(cache.get("key/corrupt").unwrap_err().is_corrupt());
         assert!(cache.range(..).unwrap_err().is_corrupt());
         assert_eq!(cache.get("key/intact").unwrap().unwrap().value(), long("intact").as_bytes());
         assert_eq!(cache.len().unwrap(), 2);
     }
-    let written = store.put("key/damaged", "new").wait().unwrap().header.revision;
+    let written = store.put("key/corrupt", "new").wait().unwrap().header.revision;
     for cache in &caches {
         cache.wait_for(written).timeout(TIMEOUT).wait().unwrap();
         assert_eq!(cache.range(..).unwrap().len(), 2);
@@ -187,7 +187,7 @@ fn a_cache_fails_only_the_reads_of_a_damaged_value(via: Via) {
 
 /// SCH-10
 #[test]
-fn a_failed_read_that_is_no_damage_replaces_no_schedule() {
+fn a_failed_read_that_is_no_corruption_replaces_no_schedule() {
     let (disk, faults) = FaultyDisk::new();
     let cluster = open_with(1, move |_, config| on_disk(config).vfs(disk.clone()));
     let store = cluster.store_at(0);

@@ -149,10 +149,10 @@ impl Drop for FixtureCopy {
 
 fn verify(path: &Path) -> StoredStatus {
     let inspector = Inspector::open(path).unwrap();
-    let unchecked = inspector.verify(|damage| panic!("{damage}")).unwrap();
+    let unchecked = inspector.verify(|corruption| panic!("{corruption}")).unwrap();
     assert!(unchecked.is_empty(), "{unchecked:?}");
     let status = inspector.status().unwrap();
-    assert!(status.damage.is_empty(), "{status:?}");
+    assert!(status.corruption.is_empty(), "{status:?}");
     assert_eq!(status.state.as_ref().unwrap().format, Format::FIRST);
     status
 }

@@ -1,4 +1,4 @@
-//! Stores whose values are on disk: every way to read them, damage, catch-up and disk space.
+//! Stores whose values are on disk: every way to read them, corruption, catch-up and disk space.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -104,7 +104,7 @@ fn overwrite(path: &Path, offset: usize, bytes: &[u8]) {
 }
 
 /// Changes the value of a key in each history file that has it.
-fn damage_value(dir: &Path, number: usize) {
+fn corrupt_value(dir: &Path, number: usize) {
     replace_in_history(dir, &value_of(number), b"V");
 }
 
@@ -219,19 +219,19 @@ fn keys_counts_hashes_and_compactions_read_no_file() {
     let revision = store.delete(key(0)..key(100)).wait().unwrap().header.revision;
     store.compact(revision).physical().wait().unwrap();
     store.hash().wait().unwrap();
-    // A lack of file descriptors delays a read, but is no damage.
+    // A lack of file descriptors delays a read, but is no corruption.
     let error = store.get(key(150)).timeout(SOON).wait().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
     faults.exhaust_files(false);
     assert_eq!(value(&store, key(150)).unwrap(), value_of(150));
-    assert_eq!(cluster.at(0).status().disk.damages, 0);
+    assert_eq!(cluster.at(0).status().disk.corruptions, 0);
 }
 
 /// `DUR-29`.
 #[test]
-fn on_a_single_member_only_the_damaged_key_fails() {
+fn on_a_single_member_only_the_corrupt_key_fails() {
     let cluster = cold_cluster(1, 200, |config| config);
-    damage_value(&cluster.dir(0), 50);
+    corrupt_value(&cluster.dir(0), 50);
     for _ in 0..2 {
         let store = cluster.store_at(0);
         let logged = cluster.at(0).status().store.revision;
@@ -261,10 +261,10 @@ fn on_a_single_member_only_the_damaged_key_fails() {
 fn a_read_and_an_entry_wait_for_the_repair_of_their_value() {
     let cluster = cold_cluster(3, 200, |config| config);
     let [leader, follower, _] = cluster.roles();
-    damage_value(&cluster.dir(follower), 10);
+    corrupt_value(&cluster.dir(follower), 10);
     assert_eq!(value(&cluster.store_at(follower), key(10)).unwrap(), value_of(10));
     for member in [leader, follower] {
-        damage_value(&cluster.dir(member), 150);
+        corrupt_value(&cluster.dir(member), 150);
     }
     let condition = Compare::value(key(150)).equals(value_of(150));
     let txn = cluster.store_at(3 - leader - follower).txn().when(condition).then(Op::put("k", "v"));
@@ -282,7 +282,7 @@ fn the_queries_of_an_administrator_wait_for_a_repair() {
     let queries =
         [(10, StateQuery::Get(key(10).into(), None)), (150, StateQuery::History(key(150).into()))];
     for (number, query) in queries {
-        damage_value(&cluster.dir(1), number);
+        corrupt_value(&cluster.dir(1), number);
         let found = rows(&admin, &query).unwrap();
         let [StateRow::Version(version)] = &found[..] else { panic!("{found:?}") };
         assert_eq!(version.value, value_of(number));
@@ -310,8 +310,8 @@ fn a_running_member_salvages_the_keys_whose_values_are_not_lost() {
     assert_eq!(rescue.backup.keys, 1);
 }
 
-/// Damages a file in a way that depends on `number`. Returns false if the file is gone.
-fn damage_file(path: &Path, number: usize, rng: &mut fastrand::Rng) -> bool {
+/// Corrupts a file in a way that depends on `number`. Returns false if the file is gone.
+fn corrupt_file(path: &Path, number: usize, rng: &mut fastrand::Rng) -> bool {
     let Ok(bytes) = fs::read(path) else { return false };
     let Ok(mut file) = OpenOptions::new().write(true).open(path) else { return false };
     let at = rng.usize(..bytes.len().max(1));
@@ -330,32 +330,32 @@ fn damage_file(path: &Path, number: usize, rng: &mut fastrand::Rng) -> bool {
 
 /// `DUR-28`.
 #[test]
-fn many_damages_are_repaired_and_no_wrong_value_is_returned() {
+fn many_corruptions_are_repaired_and_no_wrong_value_is_returned() {
     const KEYS: usize = 2000;
     let cluster = cold_cluster(3, KEYS, |config| {
         config.scrub_interval(Duration::from_millis(10)).max_snapshots(1)
     });
     let mut rng = fastrand::Rng::with_seed(36);
-    let mut damages = 0;
-    while damages < repetitions(10_000) {
+    let mut corruptions = 0;
+    while corruptions < repetitions(10_000) {
         // One member always has each value.
         let spared = rng.usize(..3);
-        let mut damaged = Vec::new();
+        let mut corrupt = Vec::new();
         let mut originals = BTreeMap::new();
         for member in (0..3).filter(|member| *member != spared) {
             let files = history_files(&cluster.dir(member));
             for _ in 0..rng.usize(1..200) {
                 let path = &files[rng.usize(..files.len())];
                 originals.entry(path.clone()).or_insert_with(|| fs::read(path).ok());
-                if damage_file(path, damages + damaged.len(), &mut rng) {
-                    damaged.push((member, path.clone()));
+                if corrupt_file(path, corruptions + corrupt.len(), &mut rng) {
+                    corrupt.push((member, path.clone()));
                 }
             }
         }
-        damages += damaged.len();
+        corruptions += corrupt.len();
         // A second change of the same bit undoes the first one, and such a file needs no rewrite.
-        damaged.retain(|(_, path)| fs::read(path).ok() != originals[path]);
-        // Sometimes a reader finds the damage, and otherwise the scrub.
+        corrupt.retain(|(_, path)| fs::read(path).ok() != originals[path]);
+        // Sometimes a reader finds the corruption, and otherwise the scrub.
         let read_all = |member| {
             let read = cluster.store_at(member).range(KeyRange::prefix("key/")).serializable();
             assert_values(&read.wait().unwrap().kvs, 0..KEYS);
@@ -365,7 +365,7 @@ fn many_damages_are_repaired_and_no_wrong_value_is_returned() {
                 read_all(member);
             }
         }
-        for (member, path) in &damaged {
+        for (member, path) in &corrupt {
             let node = cluster.at(*member);
             let dir = cluster.dir(*member);
             let is_whole = || node.status().disk.history_file_bytes == history_bytes(&dir);
@@ -381,7 +381,7 @@ fn many_damages_are_repaired_and_no_wrong_value_is_returned() {
 
 /// `DUR-28`.
 #[test]
-fn damage_below_the_cache_is_found_and_repaired_from_the_cache() {
+fn corruption_below_the_cache_is_found_and_repaired_from_the_cache() {
     let (disk, faults) = FaultyDisk::new();
     let cluster = cold_cluster(1, BATCH, move |config| {
         config.vfs(disk.clone()).scrub_interval(Duration::from_millis(10)).max_snapshots(1)
@@ -393,7 +393,7 @@ fn damage_below_the_cache_is_found_and_repaired_from_the_cache() {
         .unwrap();
     faults.rot(largest);
     cluster.wait_until("the rewrite", || !largest.exists());
-    assert!(cluster.at(0).status().disk.damages > 0);
+    assert!(cluster.at(0).status().disk.corruptions > 0);
     let read = cluster.store_at(0).range(KeyRange::prefix("key/")).wait().unwrap();
     assert_values(&read.kvs, 0..BATCH);
 }
@@ -511,11 +511,11 @@ fn a_job_whose_value_is_lost_fails_and_does_not_block_its_queue() {
         let queue = store.queue("q");
         let session = store.session(TIMEOUT).wait().unwrap();
         for number in 0..2 {
-            // Damage affects a whole block, so each value has a snapshot of its own.
+            // Corruption affects a whole block, so each value has a snapshot of its own.
             queue.enqueue(value_of(number)).wait().unwrap();
             evict(&cluster, &[0]);
         }
-        damage_value(&cluster.dir(0), 0);
+        corrupt_value(&cluster.dir(0), 0);
         assert_eq!(
             queue.claim(&session).max_attempts(1).wait().unwrap_err().outcome(),
             WriteOutcome::Unknown
@@ -534,11 +534,11 @@ fn a_lost_value_costs_the_other_jobs_of_its_batch_no_attempt() {
         let queue = if is_client { client } else { cluster.store_at(0) }.queue("q");
         for number in 0..3 {
             queue.enqueue(value_of(number)).id(key(number)).wait().unwrap();
-            // Damage affects a whole block, so keep the values apart.
+            // Corruption affects a whole block, so keep the values apart.
             queue.store().put(key(number), vec![0; 100_000]).wait().unwrap();
         }
         evict(&cluster, &[0]);
-        damage_value(&cluster.dir(0), 1);
+        corrupt_value(&cluster.dir(0), 1);
         let worker = queue.work(async |_| anyhow::Ok(())).concurrency(3).max_attempts(2);
         let worker = worker.backoff(Duration::ZERO, Duration::ZERO);
         let handle = worker.handle();
@@ -587,7 +587,7 @@ fn a_lost_reason_hides_no_job_of_a_list() {
         queue.claim(&session).wait().unwrap().reject(reason(number)).wait().unwrap();
         evict(&cluster, &[0]);
     }
-    damage_value(&cluster.dir(0), 0);
+    corrupt_value(&cluster.dir(0), 0);
     let dead = queue.list(quorate::queue::JobState::Dead).wait().unwrap();
     assert!(dead[0].last_error.as_ref().unwrap().contains("cannot be read"), "{dead:?}");
     assert_eq!(dead[1].last_error, Some(reason(1)));

@@ -11,7 +11,7 @@ use crate::text::parse_key;
 
 const NOTES: &str = "PATH is the data directory of a stopped member, or a backup file. No command \
 changes it.\nWithout PATH, a command uses the cluster at --endpoints.\nIn a key or a value, \\xNN \
-is any byte, and \\\\ is a backslash.\n\nExit code: 0 for success; 1 for damage, an alarm, a \
+is any byte, and \\\\ is a backslash.\n\nExit code: 0 for success; 1 for corruption, an alarm, a \
 difference or something missing; 3 if the\nclient lacks a right; 4 if the cluster is unavailable; \
 5 if a change may have taken effect;\n2 for other errors.";
 
@@ -80,7 +80,7 @@ fn reading_commands() -> [Command; 7] {
 
 fn file_commands() -> [Command; 3] {
     [
-        reads_files("verify", "Checks every checksum of PATH, and lists the damaged places"),
+        reads_files("verify", "Checks every checksum of PATH, and lists the corrupt places"),
         reads_files("log", "Lists the entries of the log of PATH")
             .args([number("from", "The first index"), number("to", "The last index")]),
         reads_state("diff", "Lists the keys that differ between PATH and OTHER")
@@ -209,7 +209,7 @@ fn reads_state(name: &'static str, about: &'static str) -> Command {
     reads_files(name, about).args([
         flag("uncommitted", "Also applies the log entries that may not be committed")
             .requires("path"),
-        flag("salvage", "Uses what is readable of a damaged directory").requires("path"),
+        flag("salvage", "Uses what is readable of a corrupt directory").requires("path"),
     ])
 }
 

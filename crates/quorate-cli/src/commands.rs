@@ -1,5 +1,5 @@
-//! Runs the commands. A command returns false if it finds damage, an alarm or a difference, or if
-//! something that it looks for is missing. The program then exits with the code 1.
+//! Runs the commands. A command returns false if it finds corruption, an alarm or a difference, or
+//! if something that it looks for is missing. The program then exits with the code 1.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -183,15 +183,15 @@ pub(crate) fn load(
     let state = open(arguments, names, out)?.state()?;
     let status = state.status();
     let path = path_of(arguments, names.path).display();
-    for damage in &status.damage {
-        out.note(format_args!("warning: {damage}"));
+    for corruption in &status.corruption {
+        out.note(format_args!("warning: {corruption}"));
     }
     if let (Some(directory), Some(summary)) = (&status.directory, &status.state) {
         let applied = summary.applied;
         let last = directory.last_index;
         let ends = format!("warning: the state of {path} ends at log entry {applied}");
         if applied < directory.committed {
-            out.note(format_args!("{ends} of {last}, because of the damage"));
+            out.note(format_args!("{ends} of {last}, because of the corruption"));
         } else if applied < last && !arguments.get_flag("uncommitted") {
             out.note(format_args!("{ends} of {last}: see --uncommitted"));
         } else if directory.is_log_cut || applied > last {
@@ -221,33 +221,33 @@ fn status(inspector: &Inspector, out: &mut Output) -> Result<bool> {
     if status.directory.is_some() {
         out.note("`status` does not read all files: `verify` checks them");
     }
-    Ok(status.damage.is_empty())
+    Ok(status.corruption.is_empty())
 }
 
 fn verify(inspector: &Inspector, out: &mut Output) -> Result<bool> {
     let mut places = 0_u64;
-    let unlisted = inspector.verify(|damage| {
+    let unlisted = inspector.verify(|corruption| {
         places += 1;
-        out.row(rows::damage(&damage));
+        out.row(rows::corruption(&corruption));
     })?;
     for path in unlisted {
         out.note(format_args!("not checked: no readable snapshot lists {}", path.display()));
     }
-    out.note(format_args!("damaged places: {places}"));
+    out.note(format_args!("corrupt places: {places}"));
     Ok(places == 0)
 }
 
 fn log(inspector: &Inspector, arguments: &ArgMatches, out: &mut Output) -> Result<bool> {
     let index = |name, default| Index::new(arguments.get_one(name).copied().unwrap_or(default));
-    let damage = inspector.log(index("from", 0)..=index("to", u64::MAX), |entry| {
+    let corruption = inspector.log(index("from", 0)..=index("to", u64::MAX), |entry| {
         if out.row(rows::entry(&entry)) {
             ControlFlow::Continue(())
         } else {
             ControlFlow::Break(())
         }
     })?;
-    for place in &damage {
+    for place in &corruption {
         out.note(place);
     }
-    Ok(damage.is_empty())
+    Ok(corruption.is_empty())
 }

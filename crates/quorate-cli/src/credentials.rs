@@ -167,13 +167,13 @@ fn is_authority(section: &Pem) -> bool {
     [MEMBERS_AUTHORITY, CLIENTS_AUTHORITY].contains(&section.tag())
 }
 
-/// Returns the certificate of the holder of a file, or `None` if the file is damaged.
+/// Returns the certificate of the holder of a file, or `None` if the file is corrupt.
 fn own_certificate(sections: &[Pem]) -> Option<Certificate> {
     let section = sections.iter().find(|section| section.tag() == "CERTIFICATE")?;
     Certificate::from_der(section.contents()).ok()
 }
 
-/// Returns when the certificate in a file expires, or `None` if the file is damaged.
+/// Returns when the certificate in a file expires, or `None` if the file is corrupt.
 fn read_expiry(path: &Path) -> Option<Timestamp> {
     let certificate = own_certificate(&pem::parse_many(fs::read(path).ok()?).ok()?)?;
     let since_epoch = certificate.tbs_certificate().validity().not_after.to_unix_duration();
@@ -338,7 +338,7 @@ fn read_bundles(dir: &Path, out: &mut Output) -> Result<BTreeMap<String, Vec<Pem
             bundles.insert(name, sections);
         } else {
             out.note(format_args!(
-                "warning: {name}.pem is damaged or from elsewhere: `--renew {name}` replaces it"
+                "warning: {name}.pem is corrupt or from elsewhere: `--renew {name}` replaces it"
             ));
         }
     }

@@ -23,7 +23,7 @@ use quorate::{ErrorKind, WriteOutcome};
 
 use self::output::Output;
 
-/// The exit code for damage, an alarm, a difference or something missing.
+/// The exit code for corruption, an alarm, a difference or something missing.
 const FINDING: u8 = 1;
 const FAILURE: u8 = 2;
 const DENIED: u8 = 3;

@@ -84,7 +84,7 @@ pub(crate) fn bootstrap(cluster: &Cluster, arguments: &ArgMatches, out: &mut Out
         let text = if error.outcome() == WriteOutcome::Unknown {
             format!("{name} may have bootstrapped a cluster: check `quorate status` before a retry")
         } else if let Some(path) = path.filter(|_| error.is_corrupt()) {
-            format!("{name} did not bootstrap a cluster, because {} is damaged", path.display())
+            format!("{name} did not bootstrap a cluster, because {} is corrupt", path.display())
         } else {
             format!("{name} did not bootstrap a cluster")
         };

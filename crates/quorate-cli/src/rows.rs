@@ -8,8 +8,8 @@ use quorate::admin::{
 };
 use quorate::backup::BackupVersion;
 use quorate::inspect::{
-    ContenderKind, Damage, KeyDifference, LockEntry, LogEntry, PrefixUsage, Rescue, StateStatus,
-    StoredKey, StoredMember, StoredStatus,
+    ContenderKind, Corruption, KeyDifference, LockEntry, LogEntry, PrefixUsage, Rescue,
+    StateStatus, StoredKey, StoredMember, StoredStatus,
 };
 use quorate::queue::JobInfo;
 use quorate::{Backup, Bytes, Event, EventKind, LeaseId, Revision};
@@ -42,7 +42,7 @@ pub(crate) fn status(status: &StoredStatus) -> Row {
         ]);
     }
     row.extend(status.state.iter().flat_map(state));
-    row.push(("damage", list(&status.damage, text)));
+    row.push(("corruption", list(&status.corruption, text)));
     row
 }
 
@@ -219,15 +219,15 @@ fn member(member: &StoredMember) -> Field {
     ])
 }
 
-pub(crate) fn damage(damage: &Damage) -> Row {
+pub(crate) fn corruption(corruption: &Corruption) -> Row {
     let version = |(key, at): &(Bytes, Revision)| {
         Object(vec![("key", bytes(key)), ("revision", revision(*at))])
     };
     vec![
-        ("file", text(&damage.path.display())),
-        ("offset", optional(damage.offset, Number)),
-        ("cause", text(&damage.cause)),
-        ("keys", list(&damage.keys, version)),
+        ("file", text(&corruption.path.display())),
+        ("offset", optional(corruption.offset, Number)),
+        ("cause", text(&corruption.cause)),
+        ("keys", list(&corruption.keys, version)),
     ]
 }
 

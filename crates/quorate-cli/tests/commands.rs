@@ -30,7 +30,7 @@ fn check(root: &Path, line: &str, code: i32, expected: &str) {
 }
 
 #[test]
-fn commands_read_find_damage_and_rescue() {
+fn commands_read_find_corruption_and_rescue() {
     let temporary = tempfile::tempdir().unwrap();
     let root = temporary.path();
     let config = |name| Config::new(name, root.join(name));
@@ -48,7 +48,7 @@ fn commands_read_find_damage_and_rescue() {
     node.close(MINUTE).wait().unwrap();
     for input in ["a", "b"] {
         check(root, &format!("status {input}"), 0, "revision");
-        check(root, &format!("verify {input}"), 0, "damaged places: 0");
+        check(root, &format!("verify {input}"), 0, "corrupt places: 0");
         check(root, &format!("get {input} k/large"), 0, "VALUEVALUE");
         check(root, &format!("history {input} k/large"), 0, "VALUEVALUE");
     }

@@ -81,8 +81,8 @@ pub(crate) trait Checker: Send {
     /// Checks an event. An error names the violated guarantee and describes what happened.
     fn on_event(&mut self, event: &MemberEvent<'_>, clocks: Clocks<'_>) -> CheckOutcome;
 
-    /// Notes that the disk of this member was damaged deliberately, so its data may be lost.
-    fn on_disk_damaged(&mut self, _node: NodeId) {}
+    /// Notes that the disk of this member was corrupted deliberately, so its data may be lost.
+    fn on_disk_corrupt(&mut self, _node: NodeId) {}
 
     /// Notes that the disk of this member was deliberately replaced by an empty one or an old copy.
     fn on_disk_replaced(&mut self, _node: NodeId) {}

@@ -121,11 +121,11 @@ coverage! {
         TornTail = "an incomplete batch is truncated";
         SegmentRotated = "the log continues in a new segment";
         SegmentReused = "a released log segment is reused";
-        OlderSnapshot = "an older snapshot is opened because the newest is damaged";
+        OlderSnapshot = "an older snapshot is opened because the newest is corrupt";
         ReadRoundRepeated = "a read needs a second read round";
         ReadIndexRepeated = "a read-index request is sent again";
         Halt = "a member halts";
-        DamageRefused = "a member refuses to open a damaged disk";
+        CorruptionRefused = "a member refuses to open a corrupt disk";
         CrashWhileOpening = "a process crashes while it opens";
         FullDiskRecovered = "a member recovers from a full disk";
         BlackoutRecovered = "a cluster recovers after all members were down";
@@ -159,7 +159,7 @@ coverage! {
         DataLossHalts = "a member halts because it has lost its data";
         Bootstrapped = "a replica bootstraps a cluster";
         BootstrapNodeYields = "a bootstrap node joins another cluster";
-        Healed = "a member sets its damaged or outdated files aside";
+        Healed = "a member sets its corrupt or outdated files aside";
         Returned = "a removed member joins again";
         CrashWhileCreating = "a process crashes while it creates a member";
         SilentMemberRemoved = "the leader removes a silent member";
@@ -180,7 +180,7 @@ coverage! {
         CrashWhileSaving = "a process crashes while it saves a snapshot";
         CrashInCatchUp = "a process crashes while it stores fetched records";
         OwnRecordsKept = "a follower fetches only the records after its own";
-        DamageFound = "a running member finds a damaged file";
+        CorruptionFound = "a running member finds a corrupt file";
         ValueRestored = "a lost value is restored from another member";
         BackupOfStubs = "a backup reads values after a newer snapshot";
     }

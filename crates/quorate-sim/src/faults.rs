@@ -66,7 +66,7 @@ pub enum Fault {
     ///
     /// The member usually keeps running. The simulation limits the number of affected disks, so
     /// that a quorum keeps every record.
-    HistoryDamage,
+    HistoryCorruption,
     /// A member's clock jumps ahead by the duration of the fault, or almost stops for that long.
     ///
     /// The clock of a client can jump ahead too.
@@ -101,7 +101,7 @@ impl Fault {
         Self::FullDisk,
         Self::BitRot,
         Self::BitRotAnywhere,
-        Self::HistoryDamage,
+        Self::HistoryCorruption,
         Self::ClockJump,
         Self::ClientCrash,
         Self::ClientPause,
@@ -129,7 +129,7 @@ impl Fault {
                 | Self::FullDisk
                 | Self::BitRot
                 | Self::BitRotAnywhere
-                | Self::HistoryDamage
+                | Self::HistoryCorruption
         )
     }
 
@@ -153,7 +153,7 @@ impl Fault {
             Self::FullDisk => "full disk",
             Self::BitRot => "bit rot",
             Self::BitRotAnywhere => "bit rot anywhere",
-            Self::HistoryDamage => "history damage",
+            Self::HistoryCorruption => "history corruption",
             Self::ClockJump => "clock jump",
             Self::ClientCrash => "client crash",
             Self::ClientPause => "client pause",

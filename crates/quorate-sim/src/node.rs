@@ -65,11 +65,11 @@ pub(crate) struct SimNode {
     pub(super) stalled_until: u64,
     /// The additional time that each log write, snapshot job and read of values takes.
     pub(super) disk_delay: Duration,
-    /// Whether the disk was damaged deliberately. The member may then heal, or refuse to open.
-    pub(super) is_damaged: bool,
+    /// Whether the disk was corrupted deliberately. The member may then heal, or refuse to open.
+    pub(super) is_corrupt: bool,
     /// Whether disk errors were injected. The member may then halt, or fail to open several times.
     pub(super) has_io_faults: bool,
-    /// Whether reads of values may fail, because a disk of this machine was once damaged, failed a
+    /// Whether reads of values may fail, because a disk of this machine was once corrupt, failed a
     /// read, or had its files set aside.
     pub(super) may_fail_reads: bool,
     /// The time until which all reads of values fail, although the disk still has them.
@@ -84,7 +84,7 @@ pub(super) enum ProcessState {
     /// The process does not run, and can be started.
     Down,
     Up(Box<RunningProcess>),
-    /// The member refuses to open because its disk is damaged. An operator would have to act.
+    /// The member refuses to open because its disk is corrupt. An operator would have to act.
     Refused,
     /// The member has halted in the given state, or its machine is no longer in use.
     ///
@@ -181,7 +181,7 @@ impl SimNode {
             paused_until: 0,
             stalled_until: 0,
             disk_delay: Duration::ZERO,
-            is_damaged: false,
+            is_corrupt: false,
             has_io_faults: false,
             may_fail_reads: false,
             unreadable_until: 0,
@@ -207,10 +207,10 @@ impl SimNode {
     }
 
     /// Returns whether an injected fault explains the error: an I/O error on a disk that was made
-    /// to fail, or a report of corruption on a disk that was damaged.
+    /// to fail, or a report of corruption on a disk that was corrupted.
     pub(super) fn is_explained_by_fault(&self, error: &Error) -> bool {
         (self.has_io_faults && error.kind() == ErrorKind::Io)
-            || (self.is_damaged && error.is_corrupt())
+            || (self.is_corrupt && error.is_corrupt())
     }
 
     pub(super) fn has_address(&self, address: &str) -> bool {

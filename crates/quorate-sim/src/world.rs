@@ -336,9 +336,9 @@ impl World {
         }
     }
 
-    /// Records that the disk of a member was damaged on purpose, and notifies the checkers.
-    pub(super) fn notify_damaged(&mut self, position: usize) {
-        self.checkers.on_disk_damaged(&mut self.machines[position]);
+    /// Records that the disk of a member was corrupted on purpose, and notifies the checkers.
+    pub(super) fn notify_corrupt(&mut self, position: usize) {
+        self.checkers.on_disk_corrupt(&mut self.machines[position]);
     }
 
     /// Returns the current reading of a member's or a client's own clock.

@@ -153,7 +153,7 @@ pub(crate) struct PeerOutage {
 }
 
 /// The ids with which this node introduces itself. They change when it creates or joins a cluster,
-/// or replaces its damaged data (heals).
+/// or replaces its corrupt data (heals).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OwnIds {
     /// 0 while the node knows no cluster.

@@ -5,12 +5,12 @@ use std::ops::{ControlFlow, RangeBounds};
 use bytes::Bytes;
 
 use super::replay::read_entries;
-use super::{Damage, Inspector, words};
+use super::{Corruption, Inspector, words};
 use crate::base::entry::{Entry, EntryKind};
 use crate::base::ids::{Index, NodeId, Term};
 use crate::error::Result;
 use crate::state_machine::decode_proposal;
-use crate::storage::stopped::DamageSink;
+use crate::storage::stopped::CorruptionSink;
 
 /// An entry of the log, in words.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,8 +39,8 @@ pub struct LogEntry {
 impl Inspector {
     /// Calls `visit` with the log entries in a range of indexes, in order, until it breaks.
     ///
-    /// After a damaged place, the entries continue shortly after the last damage in that segment.
-    /// The call returns the damaged places. It reads the whole log even if `visit` breaks.
+    /// After a corrupt place, the entries continue shortly after the last corruption in that
+    /// segment. The call returns the corrupt places. It reads the whole log even if `visit` breaks.
     ///
     /// ```no_run
     /// # fn example(inspector: quorate::inspect::Inspector) -> quorate::Result<()> {
@@ -59,13 +59,13 @@ impl Inspector {
         &self,
         indexes: impl RangeBounds<Index>,
         mut visit: impl FnMut(LogEntry) -> ControlFlow<()>,
-    ) -> Result<Vec<Damage>> {
+    ) -> Result<Vec<Corruption>> {
         let dirs = self.files.directories("only a data directory has a log")?;
         self.meter.begin(Some(2 * dirs.sizes()?.log));
-        let mut damage = Vec::new();
+        let mut corruption = Vec::new();
         let mut flow = ControlFlow::Continue(());
-        let mut found = |place: Damage| damage.push(place);
-        let mut sink = DamageSink { vfs: &dirs.vfs, found: &mut found };
+        let mut found = |place: Corruption| corruption.push(place);
+        let mut sink = CorruptionSink { vfs: &dirs.vfs, found: &mut found };
         let snapshots = dirs.snapshot_files()?;
         for run in dirs.log_runs(&mut sink)? {
             let mut usable = snapshots.iter().filter(|(key, _)| run.continues(*key));
@@ -81,7 +81,7 @@ impl Inspector {
                 sink.report(&dirs.wal_dir, error)?;
             }
         }
-        Ok(damage)
+        Ok(corruption)
     }
 }
 

@@ -23,8 +23,8 @@ pub use super::view::{StateQuery, StateRow};
 pub use crate::coordination::ContenderKind;
 use crate::error::{Error, Result};
 use crate::storage;
-pub use crate::storage::stopped::Damage;
-use crate::storage::stopped::{DamageSink, ReadOnlyVfs, StoppedDirs, file_bytes};
+pub use crate::storage::stopped::Corruption;
+use crate::storage::stopped::{CorruptionSink, ReadOnlyVfs, StoppedDirs, file_bytes};
 
 /// The directory of a stopped member, or a backup file, open for reading.
 ///
@@ -61,11 +61,11 @@ impl Inspector {
         InspectOptions::new().open(path)
     }
 
-    /// Checks every checksum of every file, and calls `found` with each damaged place.
+    /// Checks every checksum of every file, and calls `found` with each corrupt place.
     ///
     /// It does not report a torn write at the end of the log, because a node discards that write.
     /// The call builds no index of the keys, and needs a few MiB and room for the largest write,
-    /// or for one segment if the log is damaged. Only [`state`](Self::state) checks that the
+    /// or for one segment if the log is corrupt. Only [`state`](Self::state) checks that the
     /// records are consistent with each other.
     ///
     /// Returns the history files that it cannot check, because no readable snapshot lists them.
@@ -73,20 +73,21 @@ impl Inspector {
     /// # Errors
     ///
     /// Fails if a file belongs to another member, has an unsupported format, or may not be read.
-    pub fn verify(&self, mut found: impl FnMut(Damage)) -> Result<Vec<PathBuf>> {
+    pub fn verify(&self, mut found: impl FnMut(Corruption)) -> Result<Vec<PathBuf>> {
         match &self.files {
             InspectedFiles::Directory(dirs) => {
                 let sizes = dirs.sizes()?;
                 // Count the log and the snapshots twice in the progress total, because the log and
                 // the snapshots' lists are read twice.
                 self.meter.begin(Some(2 * (sizes.log + sizes.snapshots) + sizes.history));
-                dirs.verify(&mut DamageSink { vfs: &dirs.vfs, found: &mut found })
+                dirs.verify(&mut CorruptionSink { vfs: &dirs.vfs, found: &mut found })
             }
             InspectedFiles::Backup(vfs, path) => {
                 self.meter.begin(Some(file_bytes(&**vfs, path)?));
-                let mut sink = DamageSink { vfs, found: &mut found };
-                let checked = storage::read(&**vfs, path)
-                    .and_then(|(_, file)| file.find_damage(&mut |error| sink.report(path, error)));
+                let mut sink = CorruptionSink { vfs, found: &mut found };
+                let checked = storage::read(&**vfs, path).and_then(|(_, file)| {
+                    file.find_corruption(&mut |error| sink.report(path, error))
+                });
                 if let Err(error) = checked {
                     sink.report(path, error)?;
                 }

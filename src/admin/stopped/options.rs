@@ -74,9 +74,9 @@ impl InspectOptions {
         Self { applies_uncommitted, ..self }
     }
 
-    /// Sets whether to use the readable parts of a damaged directory. Default: false.
+    /// Sets whether to use the readable parts of a corrupt directory. Default: false.
     ///
-    /// If the log is damaged, the state then ends before the damaged part, unless a snapshot covers
+    /// If the log is corrupt, the state then ends before the corrupt part, unless a snapshot covers
     /// that part. A [backup](super::StoredState::write_backup) leaves out the keys whose values are
     /// lost.
     pub fn salvage(self, salvages: bool) -> Self {
@@ -94,7 +94,7 @@ impl InspectOptions {
         Self { progress: Some(Arc::new(report)), ..self }
     }
 
-    /// Opens a data directory or a backup file. Damaged files do not prevent that.
+    /// Opens a data directory or a backup file. Corrupt files do not prevent that.
     ///
     /// # Errors
     ///

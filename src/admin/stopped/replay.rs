@@ -6,7 +6,7 @@ use crate::cluster::consensus::stopped::{conf_after, own_commit};
 use crate::error::{Error, Result};
 use crate::node::driver::StateRecovery;
 use crate::state_machine::{Genesis, MachineLimits, StateMachine};
-use crate::storage::stopped::{DamageSink, LogRun, StoppedDirs, missing_snapshot_error};
+use crate::storage::stopped::{CorruptionSink, LogRun, StoppedDirs, missing_snapshot_error};
 
 /// A callback that receives an entry, the cluster configuration after that entry, and whether the
 /// entry is known to be committed.
@@ -21,7 +21,7 @@ pub(super) struct ReplayedState {
     pub(super) obstacle: Option<Error>,
 }
 
-/// Calls `visit` with each entry of `run` after the index `covered`. `run` is an undamaged part of
+/// Calls `visit` with each entry of `run` after the index `covered`. `run` is an intact part of
 /// the log.
 ///
 /// `base` holds a committed position in `run` and the cluster configuration at that position. If no
@@ -66,7 +66,7 @@ pub(super) fn replay(
     dirs: &StoppedDirs,
     runs: &[LogRun],
     applies_uncommitted: bool,
-    sink: &mut DamageSink<'_>,
+    sink: &mut CorruptionSink<'_>,
 ) -> Result<ReplayedState> {
     let mut recovery = restore_newest_snapshot(dirs, runs, sink)?;
     // Keep all values of the log in memory. Only the values of the snapshot stay on disk.
@@ -114,7 +114,7 @@ pub(super) fn replay(
 fn restore_newest_snapshot(
     dirs: &StoppedDirs,
     runs: &[LogRun],
-    sink: &mut DamageSink<'_>,
+    sink: &mut CorruptionSink<'_>,
 ) -> Result<StateRecovery> {
     let cluster = dirs.cluster;
     let history = dirs.snapshots.history();

@@ -11,7 +11,7 @@ use crate::node::Backup;
 use crate::node::driver::snapshot_head;
 use crate::state_machine::StateSnapshot;
 use crate::storage::SnapshotHeader;
-use crate::storage::stopped::is_damage;
+use crate::storage::stopped::is_corruption;
 
 /// The result of [`StoredState::write_backup`] and of [`salvage`](crate::admin::Admin::salvage).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,7 +73,7 @@ pub(in crate::admin) fn salvage(snapshot: &StateSnapshot, writer: impl Write) ->
     match history.whole(history.records()).find_map(Result::err) {
         None => return write_whole(snapshot, writer),
         // Any other error may be temporary, and must not cost the history.
-        Some(error) if !is_damage(&error) => return Err(error),
+        Some(error) if !is_corruption(&error) => return Err(error),
         Some(_) => {}
     }
 
@@ -89,7 +89,7 @@ pub(in crate::admin) fn salvage(snapshot: &StateSnapshot, writer: impl Write) ->
     for record in live {
         match history.whole(once(record)).find_map(Result::err) {
             None => kept.push(record),
-            Some(error) if is_damage(&error) => {
+            Some(error) if is_corruption(&error) => {
                 lost_keys.push(StoredKey::new(&KeyValue::new(record.clone())));
             }
             Some(error) => return Err(error),

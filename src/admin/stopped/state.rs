@@ -132,7 +132,7 @@ impl_encode!(struct HoldTime { duration, is_lower_bound });
 impl_encode!(struct PrefixUsage { prefix, keys, versions, live_bytes, history_bytes });
 
 impl StoredState {
-    /// Returns the summary of this state, including the damage that was found during loading.
+    /// Returns the summary of this state, including the corruption that was found during loading.
     pub fn status(&self) -> &StoredStatus {
         &self.status
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::replay::replay;
-use super::{Damage, InspectedFiles, Inspector, StoredState};
+use super::{Corruption, InspectedFiles, Inspector, StoredState};
 use crate::admin::view::StateView;
 use crate::base::codec::impl_encode;
 use crate::base::format::Format;
@@ -11,7 +11,7 @@ use crate::base::ids::{ClusterId, Index, NodeId, Revision, Term};
 use crate::error::{Error, Result};
 use crate::node::driver::{VerifiedBackup, read_backup};
 use crate::state_machine::{Member, StateMachine};
-use crate::storage::stopped::{DamageSink, LogRun, StoppedDirs, file_bytes};
+use crate::storage::stopped::{CorruptionSink, LogRun, StoppedDirs, file_bytes};
 
 /// What a directory or a backup contains: see [`Inspector::status`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,11 +24,11 @@ pub struct StoredStatus {
     pub file_bytes: u64,
     /// The member and its log. `None` for a backup.
     pub directory: Option<DirectoryStatus>,
-    /// The state. `None` if damage prevents loading it.
+    /// The state. `None` if corruption prevents loading it.
     pub state: Option<StateStatus>,
-    /// The damage that was found. The list can be incomplete, because only [`Inspector::verify`]
-    /// reads all files.
-    pub damage: Vec<Damage>,
+    /// The corruption that was found. The list can be incomplete, because only
+    /// [`Inspector::verify`] reads all files.
+    pub corruption: Vec<Corruption>,
 }
 
 /// The owner, the log and the marks of a data directory.
@@ -48,7 +48,7 @@ pub struct DirectoryStatus {
     pub committed: Index,
     /// The last readable entry of the log.
     pub last_index: Index,
-    /// Whether the log is damaged after `last_index`, so that later entries may be lost.
+    /// Whether the log is corrupt after `last_index`, so that later entries may be lost.
     pub is_log_cut: bool,
     /// The indexes of the snapshots, the newest first.
     pub snapshots: Vec<Index>,
@@ -110,12 +110,12 @@ pub struct StoredMember {
 
 /// The result of reading a directory or a backup.
 struct LoadedState {
-    /// The state, unless damage prevents loading it.
+    /// The state, unless corruption prevents loading it.
     machine: Option<StateMachine>,
     /// The status. Its field `state` is not set yet.
     status: StoredStatus,
-    /// The damage that may have kept log entries from being applied to the state, if any.
-    gap: Option<Damage>,
+    /// The corruption that may have kept log entries from being applied to the state, if any.
+    gap: Option<Corruption>,
 }
 
 impl Inspector {
@@ -125,7 +125,7 @@ impl Inspector {
     ///
     /// # Errors
     ///
-    /// The errors of [`verify`](Self::verify). Damage is a part of the result.
+    /// The errors of [`verify`](Self::verify). Corruption is a part of the result.
     pub fn status(&self) -> Result<StoredStatus> {
         let LoadedState { machine, status, .. } = self.load()?;
         Ok(StoredStatus { state: machine.as_ref().map(StateStatus::new), ..status })
@@ -133,7 +133,7 @@ impl Inspector {
 
     /// Loads the state of the backup, or the member's state after all its committed entries.
     ///
-    /// Like a node, it uses an older snapshot if the newest is damaged. It holds the keys
+    /// Like a node, it uses an older snapshot if the newest is corrupt. It holds the keys
     /// of all versions, and the values in the log after that snapshot.
     ///
     /// ```no_run
@@ -145,12 +145,13 @@ impl Inspector {
     ///
     /// # Errors
     ///
-    /// [`is_corrupt`](Error::is_corrupt) if no snapshot is usable, or if the log is damaged and the
+    /// [`is_corrupt`](Error::is_corrupt) if no snapshot is usable, or if the log is corrupt and the
     /// options do not [salvage](super::InspectOptions::salvage). Also the errors of `verify`.
     pub fn state(&self) -> Result<StoredState> {
         let LoadedState { machine, status, gap } = self.load()?;
         let Some(machine) = machine else {
-            let causes: Vec<_> = status.damage.iter().take(8).map(Damage::to_string).collect();
+            let causes: Vec<_> =
+                status.corruption.iter().take(8).map(Corruption::to_string).collect();
             return Err(Error::corrupt(causes.join("; ")));
         };
         if let Some(gap) = gap.filter(|_| !self.options.salvages) {
@@ -187,8 +188,8 @@ impl Inspector {
                 Ok(LoadedState { machine: Some(machine), status, gap: None })
             }
             Err(error) => {
-                let found = &mut |damage| status.damage.push(damage);
-                DamageSink { vfs, found }.report(path, error)?;
+                let found = &mut |corruption| status.corruption.push(corruption);
+                CorruptionSink { vfs, found }.report(path, error)?;
                 Ok(LoadedState { machine: None, status, gap: None })
             }
         }
@@ -198,10 +199,10 @@ impl Inspector {
         self.meter.begin(None);
         let vfs = self.files.vfs();
         let sizes = dirs.sizes()?;
-        let mut damage = Vec::new();
+        let mut corruption = Vec::new();
         let runs =
-            dirs.log_runs(&mut DamageSink { vfs, found: &mut |place| damage.push(place) })?;
-        let mut gap = damage.first().cloned();
+            dirs.log_runs(&mut CorruptionSink { vfs, found: &mut |place| corruption.push(place) })?;
+        let mut gap = corruption.first().cloned();
 
         let last = runs.last();
         let marks = &dirs.marks;
@@ -214,7 +215,7 @@ impl Inspector {
             log_start: runs.first().map(LogRun::floor).unwrap_or_default(),
             committed: hard_state.commit.min(last_index),
             last_index,
-            is_log_cut: last.is_none_or(|run| run.is_cut_by_damage),
+            is_log_cut: last.is_none_or(|run| run.is_cut_by_corruption),
             snapshots: dirs.snapshot_files()?.iter().map(|(key, _)| key.index).collect(),
             log_bytes: sizes.log,
             history_file_bytes: sizes.history,
@@ -224,8 +225,8 @@ impl Inspector {
             aside: dirs.aside_clusters.clone(),
         };
 
-        let mut found = |place: Damage| damage.push(place);
-        let sink = &mut DamageSink { vfs, found: &mut found };
+        let mut found = |place: Corruption| corruption.push(place);
+        let sink = &mut CorruptionSink { vfs, found: &mut found };
         dirs.check_identity(sink)?;
         if let Some(run) = last.filter(|_| gap.is_none()) {
             dirs.check_log_end(run, sink)?;
@@ -235,7 +236,7 @@ impl Inspector {
                 directory.committed = directory.committed.max(replayed.committed);
                 if let Some(error) = replayed.obstacle {
                     sink.report(&dirs.data_dir, error)?;
-                    gap = damage.last().cloned();
+                    gap = corruption.last().cloned();
                 }
                 Some(replayed.machine)
             }
@@ -250,7 +251,7 @@ impl Inspector {
             file_bytes: sizes.log + sizes.snapshots + sizes.history,
             directory: Some(directory),
             state: None,
-            damage,
+            corruption,
         };
         Ok(LoadedState { machine, status, gap })
     }

@@ -56,7 +56,7 @@ pub use self::callbacks::{CacheChange, CacheSubscription};
 ///
 /// # Errors
 ///
-/// The errors of [`ListAndWatch`](crate::watch::ListAndWatch), except those of damaged values.
+/// The errors of [`ListAndWatch`](crate::watch::ListAndWatch), except those of corrupt values.
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct CacheBuilder {
@@ -105,7 +105,7 @@ impl_freshness_options!(CacheBuilder);
 /// The cache outlasts [other errors](crate::role#errors): it is [stale](Self::stale_since) until it
 /// has read its range again. Reads fail in two such cases, but [`run`](Self::run) continues:
 ///
-/// - If the value of a key is damaged, the reads that include this key fail with
+/// - If the value of a key is corrupt, the reads that include this key fail with
 ///   [`is_corrupt`](crate::Error::is_corrupt), and the callbacks receive that value only after its
 ///   repair. A repair creates no revision, so [`changed`](Self::changed) can miss it.
 /// - If the state of the member has [diverged](crate::CheckStatus::divergence_alarm), all reads

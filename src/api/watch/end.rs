@@ -53,7 +53,7 @@ pub enum WatchEnd {
     ///
     /// - The member has refused the watcher of a client, for example because it lacks the access.
     /// - The members [refuse](ErrorKind::Refused) the client itself.
-    /// - The value of an event is damaged on the disk, and no other member has supplied it.
+    /// - The value of an event is corrupt on the disk, and no other member has supplied it.
     /// - The state of the node has [diverged](crate::CheckStatus::divergence_alarm), so the last
     ///   events may have been wrong.
     Failed(Error),

@@ -42,7 +42,7 @@ pub(crate) struct RangeContents {
     pub(crate) unreadable: Vec<UnreadableKey>,
 }
 
-/// A key whose value is damaged, or too large for this client.
+/// A key whose value is corrupt, or too large for this client.
 pub(crate) struct UnreadableKey {
     /// The key with an empty value.
     pub(crate) kv: KeyValue,

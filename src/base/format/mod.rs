@@ -71,7 +71,7 @@ impl Format {
     pub(crate) fn readable(number: u32, subject: impl fmt::Display) -> Result<Self> {
         match u8::try_from(number).map(Self::new) {
             Ok(Some(format)) if FormatRange::READABLE.contains(format) => Ok(format),
-            Ok(None) => Err(Error::corrupt(format!("{subject} is damaged: it has format 0"))),
+            Ok(None) => Err(Error::corrupt(format!("{subject} is corrupt: it has format 0"))),
             _ => Err(FormatRange::SUPPORTED.refusal(number, subject)),
         }
     }

@@ -210,7 +210,7 @@ pub enum MemberState {
     Active,
     /// The node cannot use its data, and waits until the cluster accepts it as a new member.
     ///
-    /// The directory is damaged or an old copy, its state differs from that of a majority, or the
+    /// The directory is corrupt or an old copy, its state differs from that of a majority, or the
     /// member was removed while it was away.
     Healing,
     /// The directory is an old copy, and the node has halted: see

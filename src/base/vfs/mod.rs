@@ -77,8 +77,8 @@ pub(crate) fn free_bytes(vfs: &dyn Vfs, dir: &Path) -> u64 {
 ///
 /// Storage tolerates a full disk ([`StorageFull`](io::ErrorKind::StorageFull)), a lack of file
 /// descriptors, and most failed calls on snapshots and history files: it tries again later. A
-/// failed read of a history file counts as damage, which the node repairs. After any other failed
-/// call, the node halts. A panic counts as a failed call.
+/// failed read of a history file counts as corruption, which the node repairs. After any other
+/// failed call, the node halts. A panic counts as a failed call.
 ///
 /// An implementation may itself retry calls if this is harmless, for example interrupted ones. It
 /// must never retry a failed sync of a file, because the second sync can succeed although the data
@@ -157,8 +157,9 @@ pub trait Vfs: Send + Sync + 'static {
 
     /// Opens a file for reads that come from the device, and neither use nor change a cache.
     ///
-    /// The scrub uses this, because a cache hides damage until the machine restarts. The reads have
-    /// any offset and length. By default, this calls [`open`](Self::open) with [`OpenMode::Read`].
+    /// The scrub uses this, because a cache hides corruption until the machine restarts. The reads
+    /// have any offset and length. By default, this calls [`open`](Self::open) with
+    /// [`OpenMode::Read`].
     ///
     /// # Errors
     ///

@@ -1,7 +1,7 @@
 //! Validates messages of other members before the `raft` crate sees them (R13).
 //!
 //! The crate trusts the other members: a single invalid message can cause one of about twenty
-//! panics, or silent damage. Each check below states what would happen without it.
+//! panics, or silent corruption. Each check below states what would happen without it.
 //!
 //! A message that no correct member sends is *invalid*: the caller drops and counts it. A message
 //! can also be valid in itself but contradict the log of this member. That is *fatal*: this member

@@ -188,7 +188,7 @@ fn an_envelope_for_another_node_is_rejected() {
 }
 
 #[test]
-fn a_truncated_or_damaged_envelope_is_rejected() {
+fn a_truncated_or_corrupt_envelope_is_rejected() {
     for body in bodies() {
         let bytes = sealed(&body);
         for len in 0..bytes.len() {

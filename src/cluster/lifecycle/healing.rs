@@ -27,16 +27,16 @@ pub struct DirectoryState {
     pub has_healed: bool,
     /// Whether the directory is a copy of a member that has run elsewhere at the same time.
     pub is_copy: bool,
-    /// The number of damaged snapshots.
-    pub damages: u64,
+    /// The number of corrupt snapshots.
+    pub corruptions: u64,
 }
 
 /// The reason why a node needs a new id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SearchCause {
     Empty,
-    /// The data directory is damaged. Contains the text of the storage error.
-    Damaged(String),
+    /// The data directory is corrupt. Contains the text of the storage error.
+    Corrupt(String),
     Outdated,
     /// A copy of the data directory has taken over the member while this node was running.
     Superseded,
@@ -52,7 +52,7 @@ impl fmt::Display for SearchCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Empty => f.write_str("its data directory is empty"),
-            Self::Damaged(error) => write!(f, "its data directory is damaged ({error})"),
+            Self::Corrupt(error) => write!(f, "its data directory is corrupt ({error})"),
             Self::Outdated | Self::Superseded => f.write_str("its data directory is an old copy"),
             Self::DirectoryLost => f.write_str("its data directory was deleted or replaced"),
             Self::Diverged => f.write_str("its state differs from that of a majority"),
@@ -68,7 +68,7 @@ impl SearchCause {
     /// Returns `None` if the cause is not a fault.
     fn fault(&self) -> Option<ErrorKind> {
         match self {
-            Self::Damaged(_) | Self::Diverged => Some(ErrorKind::Corrupt),
+            Self::Corrupt(_) | Self::Diverged => Some(ErrorKind::Corrupt),
             Self::Outdated | Self::Superseded => Some(ErrorKind::DataLost),
             Self::Empty | Self::DirectoryLost | Self::Removed | Self::Unopened => None,
         }
@@ -122,7 +122,7 @@ impl Healing {
         let id = serving.cx.identity.node;
         let (cause, mark) = match end {
             ReplicaEnd::Unsupported(error) => return Err(error),
-            ReplicaEnd::Damaged(reason) => return Ok(SearchCause::Damaged(reason)),
+            ReplicaEnd::Corrupt(reason) => return Ok(SearchCause::Corrupt(reason)),
             ReplicaEnd::DirectoryLost => return Ok(SearchCause::DirectoryLost),
             ReplicaEnd::Diverged => (SearchCause::Diverged, Output::MarkDiverged(id)),
             ReplicaEnd::Outdated if serving.cx.is_announced => {

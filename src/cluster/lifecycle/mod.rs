@@ -74,7 +74,7 @@ pub struct RecoveredMember {
     pub identity: MemberIdentity,
     pub cluster: ClusterId,
     pub machine: StateMachine,
-    /// `None` if the directory is empty or damaged.
+    /// `None` if the directory is empty or corrupt.
     pub log: Option<StoredLog>,
     pub directory: DirectoryState,
     pub seed: SecretSeed,
@@ -119,7 +119,7 @@ impl Core {
             obstacle_log: ObstacleLog::default(),
         };
 
-        core.serving.cx.counters.repairs.damages = directory.damages;
+        core.serving.cx.counters.repairs.corruptions = directory.corruptions;
         match log {
             Some(log) => {
                 core.stage = Stage::Member(RaftReplica::new(&mut core.serving, log, seed)?);

@@ -110,7 +110,7 @@ impl Core {
             snapshot_index: saved.map_or(Index::new(1), |saved| saved.metadata.index),
             snapshot_bytes: saved.map_or(0, |saved| saved.file_bytes),
             history_file_bytes: machine.mvcc().files().map_or(0, |files| files.file_bytes()),
-            damages: cx.counters.repairs.damages,
+            corruptions: cx.counters.repairs.corruptions,
             restored_values: cx.counters.repairs.restored_values,
             // The node fills in the other fields.
             segments: 0,

@@ -46,8 +46,8 @@ pub enum ReplicaEnd {
     Outdated,
     /// The state differs from that of a majority.
     Diverged,
-    /// The member needs a damaged value that no other member has.
-    Damaged(String),
+    /// The member needs a corrupt value that no other member has.
+    Corrupt(String),
     /// The data directory was deleted or replaced.
     DirectoryLost,
     Removed {

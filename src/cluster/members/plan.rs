@@ -81,7 +81,7 @@ pub enum OldFiles {
     None,
     /// The files are deleted, because their member never received any replicated state.
     Discard,
-    /// The files are renamed. `is_fault` says whether they are damaged, diverged or an old copy.
+    /// The files are renamed. `is_fault` says whether they are corrupt, diverged or an old copy.
     SetAside { cluster: ClusterId, is_fault: bool },
 }
 

@@ -66,7 +66,7 @@ pub enum SearchMessage {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeReport {
     pub token: String,
-    /// Whether the node has no data of any cluster, not even damaged data.
+    /// Whether the node has no data of any cluster, not even corrupt data.
     pub is_empty: bool,
     /// Whether the node has data that it cannot use.
     pub is_healing: bool,
@@ -193,7 +193,7 @@ impl SearchMessage {
         };
         let body = bytes.slice(HEADER_BYTES..);
         if *magic != MAGIC || *sum != checksum(MAGIC.into(), &body).to_le_bytes() {
-            return Err(Error::corrupt("the search message is damaged: invalid checksum"));
+            return Err(Error::corrupt("the search message is corrupt: invalid checksum"));
         }
         let decoded = decode_all(ByteReader::with_limits(body, MAX_LIST_ITEMS, 0), "search");
         decoded.ok().filter(Self::is_valid).ok_or_else(|| invalid("it is malformed"))

@@ -1,14 +1,14 @@
-//! Finds damage in the history files, and fetches the lost values from other members.
+//! Finds corruption in the history files, and fetches the lost values from other members.
 //!
 //! ```text
-//!   a read or the scrub ─► damaged positions ─► stubs among them ─► FetchRecords, to each peer
+//!   a read or the scrub ─► corrupt positions ─► stubs among them ─► FetchRecords, to each peer
 //!                                                                    in turn
 //!   the next snapshot rewrites the file  ◄─  the values are in memory again  ◄─  Records
 //! ```
 //!
 //! A stub is a record that holds its value's length and CRC in place of the value. A fetched value
-//! is accepted only if it matches both. The values of a damaged block are not evicted, because
-//! memory has the only good copy on this member. If no peer has a value, the damaged file stays as
+//! is accepted only if it matches both. The values of a corrupt block are not evicted, because
+//! memory has the only good copy on this member. If no peer has a value, the corrupt file stays as
 //! it is, and the next read or scrub tries again.
 //!
 //! This module alone tells a value that *cannot be read now* from one that is *lost*. A value is
@@ -16,7 +16,7 @@
 //! lacks the value too. An error of the operating system, a member that is unreachable, and a
 //! member that cannot tell yet all leave the question open.
 //!
-//! Damage that is reported during a repair waits for the next repair. Readers and the scrub
+//! Corruption that is reported during a repair waits for the next repair. Readers and the scrub
 //! therefore cannot prolong a repair by reporting the same blocks again and again.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,12 +42,12 @@ const MAX_UNSAVED_REPAIR_BYTES: usize = 64 << 20;
 /// The progress of the scrub and of repairs. See the module documentation.
 #[derive(Debug)]
 pub struct Repair {
-    /// The damage that the current repair has not handled yet.
-    damaged: DamagedRanges,
-    /// The damage that the next repair will handle.
-    reported: DamagedRanges,
-    /// Whether some of the reported damage was unknown before.
-    has_new_damage: bool,
+    /// The corruption that the current repair has not handled yet.
+    corrupt: CorruptRanges,
+    /// The corruption that the next repair will handle.
+    reported: CorruptRanges,
+    /// Whether some of the reported corruption was unknown before.
+    has_new_corruption: bool,
     is_running: bool,
     /// The number of repairs that have ended.
     ended: u64,
@@ -55,7 +55,7 @@ pub struct Repair {
     /// The id of the last `FetchRecords` request. Its highest bit is set, so that it differs from
     /// the ids that snapshot transfers use for the same message.
     last_request: u64,
-    /// Whether to request a snapshot when the repair ends. The snapshot rewrites the damaged files.
+    /// Whether to request a snapshot when the repair ends. The snapshot rewrites the corrupt files.
     needs_snapshot: bool,
     /// The size of the values that were restored since a repair has last requested a snapshot.
     unsaved_bytes: usize,
@@ -65,7 +65,7 @@ pub struct Repair {
     restored: u64,
     /// The number of values that the current repair has added to `lost`.
     newly_lost: u64,
-    /// The values that no other member supplies. Each of them has a stub in a damaged file, so the
+    /// The values that no other member supplies. Each of them has a stub in a corrupt file, so the
     /// size of the index bounds this map.
     lost: BTreeMap<Position, Loss>,
     /// The number of the latest step of the scrub, which is the slow check of all history files.
@@ -78,16 +78,16 @@ pub struct Repair {
 #[derive(Clone, Copy, Debug)]
 enum Loss {
     /// All other members have answered that they lack it.
-    Damaged,
+    Corrupt,
     /// The leader has freed the record, so the state of the cluster no longer needs it.
     Freed,
 }
 
-/// Ranges of damaged record positions, as a map from each range's start to its end.
+/// Ranges of corrupt record positions, as a map from each range's start to its end.
 #[derive(Debug, Default)]
-struct DamagedRanges(BTreeMap<Position, Position>);
+struct CorruptRanges(BTreeMap<Position, Position>);
 
-impl DamagedRanges {
+impl CorruptRanges {
     fn add(&mut self, range: Range<Position>) {
         let end = self.0.entry(range.start).or_insert(range.end);
         *end = range.end.max(*end);
@@ -98,10 +98,10 @@ impl DamagedRanges {
     }
 }
 
-/// Counts the damage found and the values restored since the node was opened.
+/// Counts the corruption found and the values restored since the node was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepairCounts {
-    pub damages: u64,
+    pub corruptions: u64,
     pub restored_values: u64,
 }
 
@@ -134,16 +134,16 @@ impl RepairFetch {
         if self.freed.contains(&position) {
             return Some(Loss::Freed);
         }
-        self.is_conclusive.then_some(Loss::Damaged)
+        self.is_conclusive.then_some(Loss::Corrupt)
     }
 }
 
 impl Repair {
     pub fn new(boot: BootId, now: Instant) -> Self {
         Self {
-            damaged: DamagedRanges::default(),
-            reported: DamagedRanges::default(),
-            has_new_damage: false,
+            corrupt: CorruptRanges::default(),
+            reported: CorruptRanges::default(),
+            has_new_corruption: false,
             is_running: false,
             ended: 0,
             fetch: None,
@@ -161,8 +161,8 @@ impl Repair {
         }
     }
 
-    /// Returns the value that `ended` will have after the repairs have handled all damage reported
-    /// so far.
+    /// Returns the value that `ended` will have after the repairs have handled all corruption
+    /// reported so far.
     fn awaited(&self) -> u64 {
         self.ended + u64::from(self.is_running) + u64::from(!self.reported.is_empty())
     }
@@ -170,7 +170,7 @@ impl Repair {
     /// Returns whether a value is lost, after this member has failed to read it with `error`.
     fn is_lost(&self, position: Position, error: &Error) -> bool {
         match self.lost.get(&position) {
-            Some(Loss::Damaged) => error.is_corrupt(),
+            Some(Loss::Corrupt) => error.is_corrupt(),
             // The member would otherwise wait for a bad sector forever, although it can heal
             // without any loss.
             Some(Loss::Freed) => !error.is_exhausted(),
@@ -214,13 +214,13 @@ impl Repair {
         cx.send(to, &EnvelopeBody::FetchRecords { request: self.last_request, positions });
     }
 
-    /// Starts to fetch the first records of the first damaged range.
+    /// Starts to fetch the first records of the first corrupt range.
     fn start_fetch(&mut self, cx: &mut Context, mvcc: &Mvcc) {
-        let Some((start, end)) = self.damaged.0.pop_first() else { return };
+        let Some((start, end)) = self.corrupt.0.pop_first() else { return };
         let records = mvcc.records_in(&(start..end), MAX_FETCHED_RECORDS);
         let Some(cut) = records.last().map(Record::next_position) else { return };
         if records.len() == MAX_FETCHED_RECORDS {
-            self.damaged.add(cut..end);
+            self.corrupt.add(cut..end);
         }
         // The repair asks the peers in reverse list order: first the leader, then the members that
         // respond, and finally the members that count as lost.
@@ -251,14 +251,14 @@ impl Repair {
         if lost > 0 {
             cx.report(move |cluster, member| {
                 tracing::error!(
-                    %cluster, member, lost, "no member has supplied the damaged values"
+                    %cluster, member, lost, "no member has supplied the corrupt values"
                 );
             });
         }
     }
 }
 
-/// Scrubs the history files, and restores their damaged values.
+/// Scrubs the history files, and restores their corrupt values.
 pub struct RepairHandler<'a> {
     cx: &'a mut Context,
     machine: &'a mut StateMachine,
@@ -276,7 +276,7 @@ impl<'a> RepairHandler<'a> {
 
     /// Continues the repair and the scrub. Runs once per tick.
     pub fn tick(&mut self) {
-        self.collect_damage();
+        self.collect_corruption();
         self.advance_repair();
         self.values.resume(self.repair.ended);
         if self.snapshots.has_own_files(self.cx, self.machine) {
@@ -284,10 +284,10 @@ impl<'a> RepairHandler<'a> {
         }
     }
 
-    /// Starts the repair of the damage that a read has found. `missing` lists the values that the
-    /// read still lacks.
+    /// Starts the repair of the corruption that a read has found. `missing` lists the values that
+    /// the read still lacks.
     pub fn on_read_failed(&mut self, mut missing: Vec<Position>, error: &Error) -> ReadFailure {
-        self.collect_damage();
+        self.collect_corruption();
         missing.retain(|position| self.repair.is_lost(*position, error));
         if missing.is_empty() {
             ReadFailure::Passing { awaited_repairs: self.repair.awaited() }
@@ -296,10 +296,11 @@ impl<'a> RepairHandler<'a> {
         }
     }
 
-    /// Collects the damage that other threads have found in the history files, and starts repairing
-    /// it.
-    pub fn collect_damage(&mut self) {
-        let Some(damage) = self.machine.mvcc().files().map(|files| files.take_damage()) else {
+    /// Collects the corruption that other threads have found in the history files, and starts
+    /// repairing it.
+    pub fn collect_corruption(&mut self) {
+        let Some(corruption) = self.machine.mvcc().files().map(|files| files.take_corruption())
+        else {
             return;
         };
         // Skip the repair if the files belong to a previous member on this node. Such files are set
@@ -308,14 +309,14 @@ impl<'a> RepairHandler<'a> {
             return;
         }
         let repair = &mut self.repair;
-        for range in damage.ranges {
+        for range in corruption.ranges {
             repair.reported.add(range);
         }
-        if let Some(reason) = damage.new {
-            repair.has_new_damage = true;
-            self.cx.counters.repairs.damages += 1;
+        if let Some(reason) = corruption.new {
+            repair.has_new_corruption = true;
+            self.cx.counters.repairs.corruptions += 1;
             self.cx.report(move |cluster, member| {
-                tracing::warn!(%cluster, member, reason, "a file is damaged: repairing");
+                tracing::warn!(%cluster, member, reason, "a file is corrupt: repairing");
             });
         }
         self.advance_repair();
@@ -328,8 +329,8 @@ impl<'a> RepairHandler<'a> {
         let Self { cx, repair, machine, snapshots, .. } = self;
         if !repair.is_running {
             repair.is_running = true;
-            repair.damaged.0.append(&mut repair.reported.0);
-            repair.needs_snapshot |= std::mem::take(&mut repair.has_new_damage);
+            repair.corrupt.0.append(&mut repair.reported.0);
+            repair.needs_snapshot |= std::mem::take(&mut repair.has_new_corruption);
         }
 
         if let Some(fetch) = &mut repair.fetch
@@ -353,11 +354,11 @@ impl<'a> RepairHandler<'a> {
             }
         }
 
-        if repair.fetch.is_none() && repair.damaged.is_empty() {
+        if repair.fetch.is_none() && repair.corrupt.is_empty() {
             repair.is_running = false;
             repair.ended += 1;
             repair.report_end(cx);
-            if !machine.mvcc().files().is_some_and(|files| files.is_damaged()) {
+            if !machine.mvcc().files().is_some_and(|files| files.is_corrupt()) {
                 repair.lost.clear();
             }
             snapshots.is_repair_unsaved |= std::mem::take(&mut repair.needs_snapshot);

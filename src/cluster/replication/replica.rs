@@ -193,10 +193,10 @@ impl RaftReplica {
                 }
             }
             ReplicaInput::Snapshot(report) => {
-                // A new snapshot replaces the damaged files, and with them the only record of their
-                // damage.
+                // A new snapshot replaces the corrupt files, and with them the only record of their
+                // corruption.
                 if matches!(report, SnapshotInput::Taken { .. }) {
-                    RepairHandler::new(serving, self).collect_damage();
+                    RepairHandler::new(serving, self).collect_corruption();
                 }
                 if let Some((from, message)) = SnapshotHandler::new(serving, self).on_report(report)
                 {
@@ -285,7 +285,7 @@ impl RaftReplica {
         match ValueHandler::new(serving).on_read(read, result) {
             Some(ValueOutcome::Lost(error)) => {
                 let reason = format!("a committed entry cannot be applied: {error}");
-                self.admission.end(ReplicaEnd::Damaged(reason));
+                self.admission.end(ReplicaEnd::Corrupt(reason));
             }
             Some(ValueOutcome::KeptResponse(write, response)) => {
                 self.client_responses.replace(&write, response);
@@ -516,8 +516,9 @@ impl RaftReplica {
         serving: &mut ServingState,
         metadata: &SnapshotMetadata,
     ) -> Result<()> {
-        // Replacing the state discards the old files, which hold the only record of their damage.
-        RepairHandler::new(serving, self).collect_damage();
+        // Replacing the state discards the old files, which hold the only record of their
+        // corruption.
+        RepairHandler::new(serving, self).collect_corruption();
         let machine = self.snapshots.install(&mut serving.cx, &mut self.consensus, metadata)?;
         serving.values.cancel_entry();
         ApplyHandler::new(serving, self).replace_state(machine);

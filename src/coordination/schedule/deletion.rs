@@ -31,7 +31,7 @@ pub(super) async fn delete_record(context: &CallContext, key: &Bytes) -> Result<
 pub(super) async fn was_deleted(context: &CallContext, key: &Bytes) -> Result<bool> {
     match context.run(context.store.get(marker_key(key))).await {
         Ok(found) => Ok(found.kv.is_some_and(|marker| marker.value() == key)),
-        // A damaged marker must not prevent a declaration.
+        // A corrupt marker must not prevent a declaration.
         Err(error) if error.is_corrupt() => Ok(true),
         Err(error) => Err(error),
     }

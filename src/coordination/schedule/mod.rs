@@ -130,7 +130,7 @@ impl Schedules {
     /// The first due time of a new schedule is the next one after now. A changed schedule stays
     /// paused if it was, and keeps its counts. It also keeps its overdue runs, unless its interval,
     /// pattern or zone has changed. An earlier job prevents an overlap only if it is in the same
-    /// queue, and was enqueued while overlap was not allowed. A record that is damaged, or that
+    /// queue, and was enqueued while overlap was not allowed. A record that is corrupt, or that
     /// this build cannot read, is replaced. The schedule is then new: it is not paused, and its
     /// counts start at 0.
     ///
@@ -247,7 +247,7 @@ impl Schedules {
     ///
     /// # Errors
     ///
-    /// The errors of [`ListAndWatch`](crate::watch::ListAndWatch). A damaged record causes no
+    /// The errors of [`ListAndWatch`](crate::watch::ListAndWatch). A corrupt record causes no
     /// error: its schedule is listed last, with the [cause](ScheduleInfo::error).
     pub fn list(&self) -> Call<Vec<ScheduleInfo>> {
         let clock = self.clock.clone();
@@ -256,9 +256,9 @@ impl Schedules {
                 RangeContents::read(&context, context.store.watch(all_records())).await?;
             let now = clock.now();
             let readable = contents.kvs.iter().map(|kv| ScheduleInfo::new(kv, now));
-            let damaged =
+            let corrupt =
                 contents.unreadable.iter().map(|key| ScheduleInfo::unreadable(&key.kv, &key.error));
-            Ok(readable.chain(damaged).collect())
+            Ok(readable.chain(corrupt).collect())
         })
     }
 
@@ -317,7 +317,7 @@ async fn declare(
             }
             StoredRecord::Missing
             | StoredRecord::Deleted
-            | StoredRecord::Damaged
+            | StoredRecord::Corrupt
             | StoredRecord::Undecodable => ScheduleRecord::new(definition.clone(), clock.now()),
         };
         let written_at = record.write(context, name, revision, None).await?;
@@ -331,7 +331,7 @@ async fn declare(
 enum StoredRecord {
     Missing,
     Deleted,
-    Damaged,
+    Corrupt,
     Undecodable,
     Decoded(Box<ScheduleRecord>),
 }
@@ -341,7 +341,7 @@ impl fmt::Display for StoredRecord {
         match self {
             Self::Missing => f.write_str("none"),
             Self::Deleted => f.write_str("none (deleted)"),
-            Self::Damaged | Self::Undecodable => f.write_str("unreadable"),
+            Self::Corrupt | Self::Undecodable => f.write_str("unreadable"),
             Self::Decoded(record) => write!(f, "{}", record.definition),
         }
     }
@@ -359,7 +359,7 @@ async fn read_stored(context: &CallContext, name: &str) -> Result<(StoredRecord,
         return Ok((stored, kv.mod_revision()));
     }
     match contents.unreadable.pop() {
-        Some(key) if key.error.is_corrupt() => Ok((StoredRecord::Damaged, key.kv.mod_revision())),
+        Some(key) if key.error.is_corrupt() => Ok((StoredRecord::Corrupt, key.kv.mod_revision())),
         // The record may be intact, so it must not be replaced.
         Some(key) => Err(key.error),
         None => {

@@ -52,9 +52,9 @@ const MAX_CONCURRENT_RUNS: usize = 32;
 ///
 /// The runner first [declares](Schedules::declare) the schedules that it was given, each one once.
 /// If that changes a schedule or brings back a deleted one, it logs a warning with the definitions.
-/// It replaces a damaged record, but not a record that a newer release may have written. It
+/// It replaces a corrupt record, but not a record that a newer release may have written. It
 /// [outlasts errors](crate::role#errors), even if the cluster has no majority for hours. A schedule
-/// that cannot run, for example because its queue is full or its record is damaged, is logged at
+/// that cannot run, for example because its queue is full or its record is corrupt, is logged at
 /// the level `warn` and tried again. It holds up no other schedule.
 ///
 /// # Errors
@@ -333,7 +333,7 @@ impl WatchedSchedules {
                     }
                 }
             }
-            // Leave out the damaged records. The reflector reports them, and lists again when one
+            // Leave out the corrupt records. The reflector reports them, and lists again when one
             // of them is readable.
             RangeUpdate::Listed(contents) => {
                 *self = Self::default();

@@ -450,7 +450,7 @@ fn a_runner_outlasts_outages_also_at_its_start() {
 
 /// SCH-10
 #[test]
-fn a_runner_waits_for_the_repair_of_a_damaged_value() {
+fn a_runner_waits_for_the_repair_of_a_corrupt_value() {
     let bench = ScheduleBench::new();
     bench.node.set_response(FakeResponse::Fail(ErrorKind::Corrupt));
     let mut runner = bench.start([bench.hourly("a")]);

@@ -303,7 +303,7 @@ impl ShardKeys {
 
     /// Returns the owner that the owner key `kv` names.
     ///
-    /// If the value is damaged, the name comes from the registration with the same lease. Only a
+    /// If the value is corrupt, the name comes from the registration with the same lease. Only a
     /// worker that is stopping has no registration, and its shard then counts as free.
     fn identify_owner(&self, directory: &Directory, kv: &KeyValue) -> Option<ShardOwner> {
         if directory.is_readable(kv) {

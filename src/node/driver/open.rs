@@ -92,7 +92,7 @@ pub fn open(
         }
         Ok(None) => (None, Some(SearchCause::Empty)),
         Err(error) if error.is_corrupt() && has_seeds => {
-            (None, Some(SearchCause::Damaged(error.to_string())))
+            (None, Some(SearchCause::Corrupt(error.to_string())))
         }
         Err(error) => return Err(error),
     };
@@ -107,7 +107,7 @@ pub fn open(
         cause,
         has_healed: dirs.has_healed()?,
         is_copy: dirs.is_copy()?,
-        damages: dirs.snapshots.broken_count(),
+        corruptions: dirs.snapshots.broken_count(),
     };
     let recovered = RecoveredMember { identity, cluster, machine, log, directory, seed };
     let core = Core::new(settings, recovered, now)?;

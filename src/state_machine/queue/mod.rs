@@ -69,7 +69,7 @@ pub const MAX_ID_BYTES: usize = 256;
 pub const MAX_REASON_BYTES: usize = 1024;
 
 /// The failure reason that a member reports when it cannot read a claimed job's value.
-pub const VALUE_LOST: &[u8] = b"the value of the job is damaged, and no member has supplied it";
+pub const VALUE_LOST: &[u8] = b"the value of the job is corrupt, and no member has supplied it";
 
 /// The failure reason that a member reports when a claimed job does not fit into its response.
 pub const VALUE_TOO_LARGE: &[u8] =

@@ -211,7 +211,7 @@ fn a_second_set_replaces_only_the_first_one_of_the_same_cluster() {
 
 /// BST-22.
 #[test]
-fn a_directory_with_missing_or_damaged_files_is_set_aside() {
+fn a_directory_with_missing_or_corrupt_files_is_set_aside() {
     let old = TestDirs::old_member("data/wal");
     let first_segment = old.data().into_keys().find(|path| path.starts_with("data/wal")).unwrap();
     let snapshot = old.data().into_keys().find(|path| path.starts_with("data/snap")).unwrap();

@@ -146,7 +146,7 @@ impl CatchUp {
         let mvcc = load::load(&self.dir, &self.header, entries, &self.list, is_kept, budget)?;
 
         // Try to read the values that the sender had lost. The read fails on purpose: it records
-        // those values as damaged, so that this member asks the other members for them.
+        // those values as corrupt, so that this member asks the other members for them.
         let files = mvcc.files().expect("it was loaded");
         let ignore = &mut |_, _: &_, _| ControlFlow::Continue(());
         let _ = HistoryFiles::of(&*files).read_records(&self.lost, ReadPattern::Sequential, ignore);

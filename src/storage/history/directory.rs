@@ -133,12 +133,13 @@ impl HistoryDir {
 }
 
 impl FileClaim {
-    /// Opens the file for ordinary reads. A missing file is reported as damage.
+    /// Opens the file for ordinary reads. A missing file is reported as corruption.
     pub(super) fn open(&self) -> Result<Arc<dyn VfsFile>> {
         self.opened(self.dir.vfs.open(&self.path, OpenMode::Read))
     }
 
-    /// Opens the file for reads that bypass the page cache. A missing file is reported as damage.
+    /// Opens the file for reads that bypass the page cache. A missing file is reported as
+    /// corruption.
     pub(super) fn open_direct(&self) -> Result<Arc<dyn VfsFile>> {
         self.opened(self.dir.vfs.open_direct(&self.path))
     }

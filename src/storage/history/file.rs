@@ -1,4 +1,4 @@
-//! One history file: where its blocks are, how they are read, and which of them are damaged.
+//! One history file: where its blocks are, how they are read, and which of them are corrupt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
@@ -17,7 +17,7 @@ use crate::base::codec::ByteReader;
 use crate::base::ids::Revision;
 use crate::base::vfs::VfsFile;
 use crate::error::{Error, Result};
-use crate::mvcc::{FileDamage, Position, Record, combine_reads};
+use crate::mvcc::{FileCorruption, Position, Record, combine_reads};
 
 /// Two blocks are fetched with a single read if at most this many bytes are between them.
 const MAX_GAP_BYTES: u64 = 8 << 10;
@@ -50,30 +50,30 @@ pub(super) struct HistoryFile {
     pub(super) entry: HistoryFileEntry,
     groups: Vec<GroupSpan>,
     blocks: Vec<BlockStart>,
-    damage: Mutex<KnownDamage>,
+    corruption: Mutex<KnownCorruption>,
 }
 
 #[derive(Default)]
-struct KnownDamage {
+struct KnownCorruption {
     /// The offsets of the blocks and stubs that could not be read, each with the number of its
     /// latest failure.
     offsets: BTreeMap<u64, u64>,
     /// The number of failures so far.
     failures: u64,
-    /// The indexes of the blocks that failed to be read since the last `take_damage`.
+    /// The indexes of the blocks that failed to be read since the last `take_corruption`.
     unreported: BTreeSet<usize>,
-    /// The message of the first newly found damage since the last `take_damage`.
+    /// The message of the first newly found corruption since the last `take_corruption`.
     new: Option<String>,
 }
 
-impl KnownDamage {
+impl KnownCorruption {
     fn add(&mut self, offset: u64, error: &Error) {
         if self.mark(offset) {
             self.new.get_or_insert_with(|| error.to_string());
         }
     }
 
-    /// Marks an offset as damaged. Returns whether the mark is new.
+    /// Marks an offset as corrupt. Returns whether the mark is new.
     fn mark(&mut self, offset: u64) -> bool {
         self.failures += 1;
         self.offsets.insert(offset, self.failures).is_none()
@@ -103,7 +103,7 @@ impl HistoryFile {
         mut blocks: Vec<BlockStart>,
     ) -> Self {
         blocks.shrink_to_fit();
-        Self { claim, groups: entry.spans(), entry, blocks, damage: Mutex::default() }
+        Self { claim, groups: entry.spans(), entry, blocks, corruption: Mutex::default() }
     }
 
     /// Returns the only block that can contain `position`, or `None` if it precedes all blocks.
@@ -136,7 +136,7 @@ impl HistoryFile {
     /// Visits the records at `positions`, which must be in ascending order. Skips the positions
     /// that are not in the file.
     ///
-    /// If a block is damaged, this records the damage, continues, and fails at the end.
+    /// If a block is corrupt, this records the corruption, continues, and fails at the end.
     pub(super) fn read(
         &self,
         handle: Result<Arc<dyn VfsFile>>,
@@ -184,8 +184,8 @@ impl HistoryFile {
         end
     }
 
-    /// Checks that the block is intact and has all of its values. Otherwise records the damage and
-    /// fails.
+    /// Checks that the block is intact and has all of its values. Otherwise records the corruption
+    /// and fails.
     fn check_block(&self, bytes: &[u8], block: usize) -> Result<()> {
         let offset = u64::from(self.blocks[block].offset);
         let cause = match intact_frame(bytes, self.entry.salt, offset) {
@@ -200,12 +200,12 @@ impl HistoryFile {
         Err(error)
     }
 
-    /// Checks the blocks and the stubs of a group on the device, and records each damage.
+    /// Checks the blocks and the stubs of a group on the device, and records each corruption.
     pub(super) fn scrub(&self, group: usize) {
         let GroupSpan { blocks, stubs } = &self.groups[group];
         let first_at =
             |offset| self.blocks.partition_point(|block| u64::from(block.offset) < offset);
-        let failures = self.damage.lock().failures;
+        let failures = self.corruption.lock().failures;
         let file = match self.claim.open_direct() {
             Ok(file) => file,
             Err(error) => {
@@ -219,21 +219,21 @@ impl HistoryFile {
             let span = self.span(block);
             let bytes = window.get(self, &*file, &span, || blocks.end);
             if bytes.and_then(|bytes| self.check_block(bytes, block)).is_ok() {
-                // The block is intact, so any earlier read failure was temporary. Clear its damage
-                // mark.
-                self.damage.lock().clear(span.start, failures);
+                // The block is intact, so any earlier read failure was temporary. Clear its
+                // corruption mark.
+                self.corruption.lock().clear(span.start, failures);
                 continue;
             }
-            let failures = self.damage.lock().failures;
+            let failures = self.corruption.lock().failures;
             if self.is_intact_in_cache(block) {
-                // The block is damaged on the device, but intact in the page cache, so no value is
-                // lost yet. Mark the group's stubs as damaged instead of the block. The file then
-                // still counts as damaged, so the next snapshot rewrites it, and reads this block
+                // The block is corrupt on the device, but intact in the page cache, so no value is
+                // lost yet. Mark the group's stubs as corrupt instead of the block. The file then
+                // still counts as corrupt, so the next snapshot rewrites it, and reads this block
                 // from the cache.
-                let mut damage = self.damage.lock();
-                if damage.clear(span.start, failures) {
-                    damage.unreported.remove(&block);
-                    damage.mark(stubs.start);
+                let mut corruption = self.corruption.lock();
+                if corruption.clear(span.start, failures) {
+                    corruption.unreported.remove(&block);
+                    corruption.mark(stubs.start);
                 }
             }
         }
@@ -272,32 +272,32 @@ impl HistoryFile {
         if is_intact { Ok(()) } else { Err(error()) }
     }
 
-    /// Records that the blocks or the stubs at `offset` are damaged.
+    /// Records that the blocks or the stubs at `offset` are corrupt.
     pub(super) fn note(&self, offset: u64, error: &Error) {
         match self.blocks.binary_search_by_key(&offset, |block| block.offset.into()) {
             Ok(block) => self.note_blocks(block..block + 1, error),
             Err(_) if error.is_exhausted() => {}
-            Err(_) => self.damage.lock().add(offset, error),
+            Err(_) => self.corruption.lock().add(offset, error),
         }
     }
 
     fn note_blocks(&self, blocks: Range<usize>, error: &Error) {
-        // Running out of file descriptors does not mean that the file is damaged.
+        // Running out of file descriptors does not mean that the file is corrupt.
         if error.is_exhausted() {
             return;
         }
-        let mut damage = self.damage.lock();
+        let mut corruption = self.corruption.lock();
         for block in &self.blocks[blocks.clone()] {
-            damage.add(block.offset.into(), error);
+            corruption.add(block.offset.into(), error);
         }
-        damage.unreported.extend(blocks);
+        corruption.unreported.extend(blocks);
     }
 
-    /// Adds to `report` the damage that was found since the last call.
-    pub(super) fn take_damage(&self, report: &mut FileDamage) {
-        let mut damage = self.damage.lock();
-        report.new = report.new.take().or(damage.new.take());
-        for block in std::mem::take(&mut damage.unreported) {
+    /// Adds to `report` the corruption that was found since the last call.
+    pub(super) fn take_corruption(&self, report: &mut FileCorruption) {
+        let mut corruption = self.corruption.lock();
+        report.new = report.new.take().or(corruption.new.take());
+        for block in std::mem::take(&mut corruption.unreported) {
             let positions = self.positions(block);
             match report.ranges.last_mut().filter(|last| last.end == positions.start) {
                 Some(last) => last.end = positions.end,
@@ -306,30 +306,30 @@ impl HistoryFile {
         }
     }
 
-    /// Returns whether the block that contains `position` is known to be damaged.
-    pub(super) fn is_damaged_at(&self, position: Position) -> bool {
-        let damage = self.damage.lock();
+    /// Returns whether the block that contains `position` is known to be corrupt.
+    pub(super) fn is_corrupt_at(&self, position: Position) -> bool {
+        let corruption = self.corruption.lock();
         let offset = |block: usize| self.blocks[block].offset.into();
-        !damage.offsets.is_empty()
+        !corruption.offsets.is_empty()
             && self
                 .block_of(position)
-                .is_some_and(|block| damage.offsets.contains_key(&offset(block)))
+                .is_some_and(|block| corruption.offsets.contains_key(&offset(block)))
     }
 
     pub(super) fn file_bytes(&self) -> u64 {
         self.groups.last().map_or(FILE_HEADER_BYTES, |group| group.stubs.end)
     }
 
-    pub(super) fn is_damaged(&self) -> bool {
-        !self.damage.lock().offsets.is_empty()
+    pub(super) fn is_corrupt(&self) -> bool {
+        !self.corruption.lock().offsets.is_empty()
     }
 
-    /// Returns the positions in the blocks that are known to be damaged.
-    pub(super) fn damaged_positions(&self) -> Vec<Range<Position>> {
-        let damage = self.damage.lock();
+    /// Returns the positions in the blocks that are known to be corrupt.
+    pub(super) fn corrupt_positions(&self) -> Vec<Range<Position>> {
+        let corruption = self.corruption.lock();
         let block_at =
             |at: &u64| self.blocks.binary_search_by_key(at, |block| block.offset.into()).ok();
-        damage.offsets.keys().filter_map(block_at).map(|block| self.positions(block)).collect()
+        corruption.offsets.keys().filter_map(block_at).map(|block| self.positions(block)).collect()
     }
 }
 
@@ -374,13 +374,16 @@ mod tests {
     /// DUR-28
     #[test]
     fn a_scrub_clears_only_the_marks_that_are_older_than_its_read() {
-        let mut damage = KnownDamage::default();
-        damage.mark(1);
-        damage.mark(2);
-        let before_read = damage.failures;
-        damage.mark(2);
-        damage.mark(3);
-        assert_eq!([1, 2, 3].map(|offset| damage.clear(offset, before_read)), [true, false, false]);
-        assert!(damage.offsets.keys().eq(&[2, 3]));
+        let mut corruption = KnownCorruption::default();
+        corruption.mark(1);
+        corruption.mark(2);
+        let before_read = corruption.failures;
+        corruption.mark(2);
+        corruption.mark(3);
+        assert_eq!(
+            [1, 2, 3].map(|offset| corruption.clear(offset, before_read)),
+            [true, false, false]
+        );
+        assert!(corruption.offsets.keys().eq(&[2, 3]));
     }
 }

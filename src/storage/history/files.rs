@@ -14,7 +14,7 @@ use crate::base::codec::put_bytes;
 use crate::base::ids::Revision;
 use crate::error::{Error, Result};
 use crate::mvcc::{
-    FileDamage, MvccReader, Position, ReadPattern, Record, ValueFiles, combine_reads,
+    FileCorruption, MvccReader, Position, ReadPattern, Record, ValueFiles, combine_reads,
 };
 
 /// The history files of one snapshot.
@@ -24,11 +24,11 @@ pub struct HistoryFiles {
     /// up to its own `end`.
     pub(super) files: Vec<Arc<HistoryFile>>,
     pub(super) revision: Revision,
-    /// Whether an attempt to rewrite a damaged file has failed, although a rewrite was possible.
+    /// Whether an attempt to rewrite a corrupt file has failed, although a rewrite was possible.
     pub(super) is_rewrite_overdue: bool,
-    /// The damage that a scrub found in the snapshot file itself. It is kept here until
-    /// `take_damage` reports it.
-    pub(super) snapshot_damage: Mutex<Option<String>>,
+    /// The corruption that a scrub found in the snapshot file itself. It is kept here until
+    /// `take_corruption` reports it.
+    pub(super) snapshot_corruption: Mutex<Option<String>>,
 }
 
 impl HistoryFiles {
@@ -42,7 +42,7 @@ impl HistoryFiles {
             files,
             revision,
             is_rewrite_overdue: false,
-            snapshot_damage: Mutex::default(),
+            snapshot_corruption: Mutex::default(),
         }
     }
 
@@ -153,7 +153,7 @@ pub fn encode_records(
                 if is_intact { add(at, Some(record)) } else { ControlFlow::Continue(()) }
             });
         // Give up only if resources are exhausted. The files have already recorded any other error
-        // as damage.
+        // as corruption.
         match read {
             Err(error) if error.is_exhausted() => return None,
             Err(error) => is_final &= error.is_corrupt(),
@@ -173,7 +173,7 @@ impl ValueFiles for HistoryFiles {
     fn record_bytes(&self) -> u64 {
         self.files
             .iter()
-            .filter(|file| !file.is_damaged())
+            .filter(|file| !file.is_corrupt())
             .map(|file| file.entry.record_bytes)
             .sum()
     }
@@ -198,7 +198,7 @@ impl ValueFiles for HistoryFiles {
         let mut stubs: Vec<&mut Record> =
             records.iter_mut().filter(|record| record.is_stub()).collect();
         let positions: Vec<Position> = stubs.iter().map(|stub| stub.position()).collect();
-        // Accept records from damaged blocks too: `with_value` checks each value against the CRC in
+        // Accept records from corrupt blocks too: `with_value` checks each value against the CRC in
         // its stub.
         let result = self.read_records(&positions, pattern, &mut |at, record, _| {
             if let Some(whole) = stubs[at].with_value(record) {
@@ -213,20 +213,21 @@ impl ValueFiles for HistoryFiles {
         Err(Error::corrupt(format!("no history file in {} has the record", self.dir.dir.display())))
     }
 
-    fn take_damage(&self) -> FileDamage {
-        let mut damage = FileDamage { ranges: Vec::new(), new: self.snapshot_damage.lock().take() };
+    fn take_corruption(&self) -> FileCorruption {
+        let mut corruption =
+            FileCorruption { ranges: Vec::new(), new: self.snapshot_corruption.lock().take() };
         for file in &self.files {
-            file.take_damage(&mut damage);
+            file.take_corruption(&mut corruption);
         }
-        damage
+        corruption
     }
 
-    fn is_damaged(&self) -> bool {
-        self.files.iter().any(|file| file.is_damaged())
+    fn is_corrupt(&self) -> bool {
+        self.files.iter().any(|file| file.is_corrupt())
     }
 
-    fn is_damaged_at(&self, position: Position) -> bool {
-        self.file_of(position).is_some_and(|file| file.is_damaged_at(position))
+    fn is_corrupt_at(&self, position: Position) -> bool {
+        self.file_of(position).is_some_and(|file| file.is_corrupt_at(position))
     }
 
     fn is_rewrite_overdue(&self) -> bool {

@@ -46,7 +46,7 @@ const FRAME_HEADER_BYTES: usize = 8;
 pub(super) struct HistoryFileEntry {
     pub(super) id: u64,
     /// The seed of the file's checksums: the id plus the digest of the first record. The digest
-    /// ensures that another member's file with the same id counts as damaged.
+    /// ensures that another member's file with the same id counts as corrupt.
     pub(super) salt: u64,
     /// The position after its last record.
     pub(super) end: Position,

@@ -92,15 +92,15 @@ fn from_sections<T: Encode>(
     kind: u8,
     sections: &mut dyn Iterator<Item = Result<Section>>,
 ) -> Result<T> {
-    let damaged = || Error::corrupt("the snapshot has no valid list of its history");
+    let corrupt = || Error::corrupt("the snapshot has no valid list of its history");
     let mut encoded = Vec::new();
     loop {
         let section = sections.next().transpose()?.filter(|section| section.kind == kind);
-        let section = section.ok_or_else(damaged)?;
+        let section = section.ok_or_else(corrupt)?;
         encoded.extend_from_slice(&section.bytes);
         if section.bytes.len() < LIST_SECTION_BYTES {
             let reader = ByteReader::new(Bytes::from(encoded));
-            return decode_all(reader, "history").map_err(|cause| damaged().because(cause));
+            return decode_all(reader, "history").map_err(|cause| corrupt().because(cause));
         }
     }
 }

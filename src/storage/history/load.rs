@@ -2,7 +2,7 @@
 //!
 //! A file consists of groups, and each group stores its records twice: whole in *blocks*, and
 //! without values as *stubs*. Loading reads the stubs of all groups, but the blocks of only the
-//! newest groups, as far as their values fit into memory. If a group's stubs are damaged, its
+//! newest groups, as far as their values fit into memory. If a group's stubs are corrupt, its
 //! blocks are used instead, and vice versa.
 
 use std::sync::Arc;
@@ -93,7 +93,7 @@ struct FileLoader {
     spans: std::vec::IntoIter<GroupSpan>,
     index: Vec<BlockStart>,
     /// The offset and the error of each block or frame of stubs that could not be read.
-    damage: Vec<(u64, Error)>,
+    corruption: Vec<(u64, Error)>,
 }
 
 impl HistoryLoader<'_> {
@@ -120,7 +120,15 @@ impl FileLoader {
         let file = claim.open()?;
         let file_bytes = file.size().map_err(io_context("measure", &claim.path))?;
         let spans = entry.spans().into_iter();
-        Ok(Self { claim, file, file_bytes, entry, spans, index: Vec::new(), damage: Vec::new() })
+        Ok(Self {
+            claim,
+            file,
+            file_bytes,
+            entry,
+            spans,
+            index: Vec::new(),
+            corruption: Vec::new(),
+        })
     }
 
     fn load_group(&mut self, span: &GroupSpan, sink: &mut RecordSink<'_>) -> Result<()> {
@@ -135,7 +143,7 @@ impl FileLoader {
             Err(error) if span.blocks.end > self.file_bytes => Err(error),
             Err(error) => {
                 self.load_blocks(span, sink).map_err(|cause| error.clone().because(cause))?;
-                self.damage.push((span.stubs.start, error));
+                self.corruption.push((span.stubs.start, error));
                 Ok(())
             }
         }
@@ -152,7 +160,7 @@ impl FileLoader {
         let needs_values =
             sink.surplus_bytes == 0 && frame_items(stubs).any(Record::is_encoded_stub);
         // Ignore a failed read here. The values then stay on disk, and a later read of a value
-        // finds the damaged block.
+        // finds the corrupt block.
         let blocks =
             if needs_values { self.claim.read(&*self.file, &span.blocks).ok() } else { None };
 
@@ -169,7 +177,7 @@ impl FileLoader {
                 block = intact_frame(&blocks[offset_in(span, offset)..], self.entry.salt, offset);
                 if block.is_none() {
                     let error = self.malformed(offset, "checksum mismatch in a block");
-                    self.damage.push((offset, error));
+                    self.corruption.push((offset, error));
                 }
             }
             let added = match block {
@@ -215,7 +223,7 @@ impl FileLoader {
 
     fn finish(self) -> Arc<HistoryFile> {
         let file = HistoryFile::new(self.claim, self.entry, self.index);
-        for (offset, error) in &self.damage {
+        for (offset, error) in &self.corruption {
             file.note(*offset, error);
         }
         Arc::new(file)

@@ -192,7 +192,7 @@ impl SnapshotStore {
                 Ok(files) => {
                     listed.push(files.iter().map(|entry| (entry.id, entry.record_bytes)).collect());
                 }
-                // Skip a damaged snapshot. Recovery cannot use it, so it needs no history files.
+                // Skip a corrupt snapshot. Recovery cannot use it, so it needs no history files.
                 Err(error) if error.is_corrupt() => {}
                 Err(error) => return Err(error),
             }
@@ -200,8 +200,8 @@ impl SnapshotStore {
         Ok(listed)
     }
 
-    /// Checks one group of blocks in the history files for damage. At the start of each pass over
-    /// the files, it also checks the newest snapshot file.
+    /// Checks one group of blocks in the history files for corruption. At the start of each pass
+    /// over the files, it also checks the newest snapshot file.
     pub fn scrub(&self, files: &dyn ValueFiles, step: u64) {
         let files = HistoryFiles::of(files);
         let is_first_group = files.scrub(step);
@@ -209,7 +209,7 @@ impl SnapshotStore {
             && let Err(error) = self.verify_newest()
             && !error.is_exhausted()
         {
-            *files.snapshot_damage.lock() = Some(error.to_string());
+            *files.snapshot_corruption.lock() = Some(error.to_string());
         }
     }
 }

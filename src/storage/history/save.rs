@@ -1,7 +1,7 @@
 //! Saves the history for a snapshot: appends the new records, and rewrites some older files.
 //!
 //! - A file whose records are all freed is dropped.
-//! - A file that is at least half freed, or damaged, is rewritten with the records that are left.
+//! - A file that is at least half freed, or corrupt, is rewritten with the records that are left.
 //! - On a disk with little space, a file is already rewritten when an eighth of it is freed,
 //!   provided that its remaining records fit on the disk.
 //! - If there are many small files, the smallest neighbors are merged.
@@ -96,7 +96,7 @@ pub(super) fn save(
                 Err(error) if error.kind() == ErrorKind::Closed => return Err(error),
                 Err(error) => {
                     tracing::debug!(%error, "a history file is rewritten later");
-                    is_rewrite_overdue |= run.iter().any(|old| old.file.is_damaged());
+                    is_rewrite_overdue |= run.iter().any(|old| old.file.is_corrupt());
                 }
             }
         }
@@ -146,17 +146,17 @@ fn old_files(history: &PinnedHistory) -> Vec<OldFile> {
     let Some(files) = history.files() else { return Vec::new() };
     let old = HistoryFiles::of(&**files).ranges().map(|(file, positions)| {
         let live_bytes = history.size_in(&positions);
-        // The file cannot be rewritten while a damaged block holds a value that is not in memory
+        // The file cannot be rewritten while a corrupt block holds a value that is not in memory
         // (its record is a stub). That block may be the value's only copy, so the file stays until
         // the record is freed.
-        let mut damaged = file.damaged_positions().into_iter();
-        let is_readable = damaged.all(|range| !history.records_in(range).any(Record::is_stub));
+        let mut corrupt = file.corrupt_positions().into_iter();
+        let is_readable = corrupt.all(|range| !history.records_in(range).any(Record::is_stub));
         OldFile { file: Arc::clone(file), positions, live_bytes, is_readable, is_selected: false }
     });
     old.filter(|old| old.live_bytes > 0).collect()
 }
 
-/// Selects the files to rewrite: damaged files, partly freed files, and small files to merge.
+/// Selects the files to rewrite: corrupt files, partly freed files, and small files to merge.
 ///
 /// Partly freed files are selected until their remaining records add up to `budget` bytes. Such a
 /// file is skipped if its remaining records do not fit into `room`, the free disk space.
@@ -166,7 +166,7 @@ fn select_rewrites(old: &mut [OldFile], mut budget: u64, mut room: u64) {
         let freed = old.file.entry.record_bytes.saturating_sub(old.live_bytes);
         let is_worthwhile = freed * min_freed_divisor >= old.file.entry.record_bytes;
         old.is_selected =
-            old.file.is_damaged() || (is_worthwhile && budget > 0 && old.live_bytes <= room);
+            old.file.is_corrupt() || (is_worthwhile && budget > 0 && old.live_bytes <= room);
         let bytes = if old.is_selected { old.live_bytes } else { 0 };
         budget = budget.saturating_sub(bytes);
         room = room.saturating_sub(bytes);

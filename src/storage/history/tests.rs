@@ -1,4 +1,4 @@
-//! Tests of history files with a real store, on a disk that loses power, fills up and is damaged.
+//! Tests of history files with a real store, on a disk that loses power, fills up and flips bits.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -266,7 +266,7 @@ fn a_key_whose_tombstone_only_the_follower_has_freed_stays_deleted() {
 }
 
 #[test]
-fn a_value_that_the_sender_has_lost_is_damage_on_the_receiver() {
+fn a_value_that_the_sender_has_lost_is_corruption_on_the_receiver() {
     let mut leader = SavedStore::new();
     let follower = SavedStore::new();
     leader.put(0..12, 300);
@@ -274,7 +274,7 @@ fn a_value_that_the_sender_has_lost_is_damage_on_the_receiver() {
     leader.disk.edit(&history_paths(&leader.disk)[0], |bytes| bytes[200] ^= 1).unwrap();
     let mut catch_up = follower.start_catch_up(&leader, None);
     leader.serve(&mut catch_up, usize::MAX);
-    assert_eq!(catch_up.finish(0).unwrap().files().unwrap().take_damage().ranges.len(), 1);
+    assert_eq!(catch_up.finish(0).unwrap().files().unwrap().take_corruption().ranges.len(), 1);
 }
 
 #[test]
@@ -435,21 +435,21 @@ fn any_changed_byte_is_found_and_costs_at_most_one_block() {
         let mvcc = restore(&disk, if at % 2 == 0 { 0 } else { u64::MAX }).unwrap();
         let files = mvcc.files().unwrap();
         HistoryFiles::of(&*files).scrub(0);
-        assert!(files.take_damage().new.is_some(), "byte {at}");
+        assert!(files.take_corruption().new.is_some(), "byte {at}");
         assert!(unreadable_keys(&mvcc, &expected) <= 4, "byte {at}");
     }
 }
 
 #[test]
-fn a_missing_or_truncated_file_is_damage_and_not_an_empty_range() {
+fn a_missing_or_truncated_file_is_corruption_and_not_an_empty_range() {
     let mut store = SavedStore::new();
     store.put(0..12, 300);
     store.snapshot().unwrap();
     let expected = contents(&store.mvcc).unwrap();
     let path = history_paths(&store.disk).remove(0);
-    let restore_after = |damage: &dyn Fn(&MemoryDisk, &Path)| {
+    let restore_after = |corruption: &dyn Fn(&MemoryDisk, &Path)| {
         let disk = store.disk.fork();
-        damage(&disk, &path);
+        corruption(&disk, &path);
         restore(&disk, 0).and_then(|mvcc| contents(&mvcc))
     };
     let truncate =
@@ -464,7 +464,7 @@ fn a_missing_or_truncated_file_is_damage_and_not_an_empty_range() {
 }
 
 #[test]
-fn a_damaged_block_is_kept_until_its_values_are_restored_or_freed() {
+fn a_corrupt_block_is_kept_until_its_values_are_restored_or_freed() {
     for is_restored in [false, true] {
         let mut store = store_before_a_rewrite();
         let expected = contents(&store.mvcc).unwrap();
@@ -492,7 +492,7 @@ fn a_damaged_block_is_kept_until_its_values_are_restored_or_freed() {
 }
 
 #[test]
-fn a_file_of_another_member_with_the_same_name_is_damage() {
+fn a_file_of_another_member_with_the_same_name_is_corruption() {
     let [store, other] = [0..12, 12..24].map(|keys| {
         let mut store = SavedStore::new();
         store.put(keys, 300);
@@ -503,7 +503,7 @@ fn a_file_of_another_member_with_the_same_name_is_damage() {
     let foreign = other.disk.look(&path, <[u8]>::to_vec).unwrap();
     store.disk.edit(&path, |bytes| *bytes = foreign).unwrap();
     store.snapshots.scrub(&*store.files(), 0);
-    assert_eq!(store.files().take_damage().ranges.len(), 1);
+    assert_eq!(store.files().take_corruption().ranges.len(), 1);
 }
 
 #[test]

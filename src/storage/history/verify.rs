@@ -4,7 +4,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::super::stopped::DamageSink;
+use super::super::stopped::CorruptionSink;
 use super::super::{corrupt_error, file_header, io_context};
 use super::file::span_len;
 use super::format::{
@@ -41,7 +41,7 @@ impl ListedFiles {
     pub(in crate::storage) fn verify(
         &self,
         history: &HistoryStore,
-        sink: &mut DamageSink<'_>,
+        sink: &mut CorruptionSink<'_>,
     ) -> Result<()> {
         let mut buffer = Vec::new();
         for entry in self.0.values() {
@@ -58,14 +58,14 @@ fn verify_file(
     history: &HistoryStore,
     entry: &HistoryFileEntry,
     buffer: &mut Vec<u8>,
-    sink: &mut DamageSink<'_>,
+    sink: &mut CorruptionSink<'_>,
 ) -> Result<()> {
     let claim = history.dir.claim(entry.id);
     let file = claim.open()?;
     let path = &*claim.path;
     let size = file.size().map_err(io_context("measure", path))?;
-    // Report an unknown format as damage too. The header has no checksum, so an unknown format
-    // cannot be told apart from a damaged header.
+    // Report an unknown format as corruption too. The header has no checksum, so an unknown format
+    // cannot be told apart from a corrupt header.
     let header = claim.read(&*file, &(0..FILE_HEADER_BYTES));
     let header = header
         .and_then(|bytes| file_header::check(&mut ByteReader::new(bytes.into()), MAGIC, path));
@@ -93,7 +93,7 @@ fn verify_group(
     salt: u64,
     span: &GroupSpan,
     group: &[u8],
-    sink: &mut DamageSink<'_>,
+    sink: &mut CorruptionSink<'_>,
 ) -> Result<()> {
     let (blocks, rest) = group.split_at(span_len(&span.blocks));
     let (padding, stubs) = rest.split_at(span_len(&(span.blocks.end..span.stubs.start)));
@@ -119,7 +119,7 @@ fn verify_group(
             sink.report_keys(path, corrupt_error(path, offset, cause), keys)?;
         }
         // Find the next block from this block's length, or else from the length listed in the
-        // stubs. Stop if both are damaged.
+        // stubs. Stop if both are corrupt.
         let Some(len) = block.map(<[u8]>::len).or(listed_len) else { break };
         at = at.saturating_add(len);
     }

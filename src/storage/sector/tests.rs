@@ -5,7 +5,7 @@ use crate::testing::effort::proptest_cases;
 use proptest::prelude::*;
 
 #[test]
-fn tells_torn_from_damaged() {
+fn tells_torn_from_corrupt() {
     let owner = SectorOwner { file: 5, tag: 7 };
     let at = 4096;
     let sector = encode(b"content", 9, owner, at);
@@ -17,9 +17,9 @@ fn tells_torn_from_damaged() {
     let other_file = SectorOwner { file: 6, ..owner };
     assert_eq!(status(&sector, other_file, at), SectorStatus::Corrupt, "another file");
     for bit in 0..SECTOR_BYTES * 8 {
-        let mut damaged = sector;
-        damaged[bit / 8] ^= 1 << (bit % 8);
-        assert_eq!(status(&damaged, owner, at), SectorStatus::Corrupt, "bit {bit}");
+        let mut corrupt = sector;
+        corrupt[bit / 8] ^= 1 << (bit % 8);
+        assert_eq!(status(&corrupt, owner, at), SectorStatus::Corrupt, "bit {bit}");
     }
 }
 

@@ -178,14 +178,14 @@ pub struct SnapshotReader {
     digest: Option<SnapshotDigest>,
     /// Whether an error was returned. The iterator then ends.
     failed: bool,
-    /// The number of sections with a wrong checksum. Only `find_damage` continues reading after
+    /// The number of sections with a wrong checksum. Only `find_corruption` continues reading after
     /// such a section.
-    damaged_sections: u64,
+    corrupt_sections: u64,
 }
 
 /// Returns whether a file is not a snapshot at all, judging by its first bytes `start`.
 ///
-/// If the magic consists of zeros or has only a few wrong bytes, the file counts as a damaged
+/// If the magic consists of zeros or has only a few wrong bytes, the file counts as a corrupt
 /// snapshot instead.
 pub fn is_other_kind(start: &[u8]) -> bool {
     let differing = start.iter().zip(MAGIC).filter(|(found, magic)| *found != magic).count();
@@ -209,7 +209,7 @@ pub(super) fn open(
         hash: XxHash3_64::new(),
         digest: None,
         failed: false,
-        damaged_sections: 0,
+        corrupt_sections: 0,
     };
 
     let prologue = sections.read(PROLOGUE_BYTES)?;
@@ -269,24 +269,24 @@ impl SnapshotReader {
         self.digest.ok_or_else(|| corrupt_error(&self.path, self.next, "the trailer is missing"))
     }
 
-    /// Checks all remaining sections, and reports the first error of each damaged place.
+    /// Checks all remaining sections, and reports the first error of each corrupt place.
     ///
     /// The check continues after a wrong checksum, unless the next section cannot be found.
-    pub fn find_damage(mut self, report: &mut dyn FnMut(Error) -> Result<()>) -> Result<()> {
-        let mut follows_damage = false;
+    pub fn find_corruption(mut self, report: &mut dyn FnMut(Error) -> Result<()>) -> Result<()> {
+        let mut follows_corruption = false;
         loop {
-            let damaged_sections = self.damaged_sections;
+            let corrupt_sections = self.corrupt_sections;
             match self.read_section() {
                 Ok(None) => return Ok(()),
-                Ok(Some(_)) => follows_damage = false,
+                Ok(Some(_)) => follows_corruption = false,
                 Err(error) => {
-                    if !follows_damage {
+                    if !follows_corruption {
                         report(error)?;
                     }
-                    follows_damage = true;
+                    follows_corruption = true;
                     // Stop unless the error was a wrong checksum. After any other error, the start
                     // of the next section is unknown.
-                    if self.damaged_sections == damaged_sections {
+                    if self.corrupt_sections == corrupt_sections {
                         return Ok(());
                     }
                 }
@@ -305,9 +305,10 @@ impl SnapshotReader {
         let bytes = self.read(length)?;
         let crc = checksum(checksum(self.crc, covered), &bytes);
         if stored != crc.to_le_bytes() {
-            // Continue from the stored checksum, so that `find_damage` can check the next section.
+            // Continue from the stored checksum, so that `find_corruption` can check the next
+            // section.
             self.crc = u32::from_le_bytes(*header.last_chunk().expect("a header has a checksum"));
-            self.damaged_sections += 1;
+            self.corrupt_sections += 1;
             return Err(corrupt_error(&self.path, offset, "checksum mismatch in a section"));
         }
         self.crc = crc;
@@ -327,7 +328,7 @@ impl SnapshotReader {
         let count = reader.u64("section count").map_err(malformed)?;
         let hash = reader.u64("hash").map_err(malformed)?;
         reader.expect_end("trailer").map_err(malformed)?;
-        if self.damaged_sections == 0 && (count != self.count || hash != self.hash.finish()) {
+        if self.corrupt_sections == 0 && (count != self.count || hash != self.hash.finish()) {
             return Err(corrupt_error(&self.path, offset, "hash or section count mismatch"));
         }
         if self.offset() != self.size {

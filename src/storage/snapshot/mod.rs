@@ -3,7 +3,7 @@
 //! # Overview
 //!
 //! A snapshot is written to a temporary file, made durable, and then renamed. A file with its final
-//! name was therefore complete once, but it can be damaged later. The whole content of the newest
+//! name was therefore complete once, but it can be corrupted later. The whole content of the newest
 //! snapshot is checked when the directory is opened. Other snapshots are checked while they are
 //! read.
 //!
@@ -20,8 +20,8 @@
 //!
 //! # Invariants
 //!
-//! - `<index>-<term>.snapshot` contains the state at that index and term, or it is damaged. When
-//!   the directory is opened, a damaged file is renamed to `*.broken`, and the next older snapshot
+//! - `<index>-<term>.snapshot` contains the state at that index and term, or it is corrupt. When
+//!   the directory is opened, a corrupt file is renamed to `*.broken`, and the next older snapshot
 //!   is used.
 //! - If a crash happens between `adopt` and `Wal::install`, recovery needs an older snapshot. A
 //!   received snapshot therefore does not count towards the maximum number of snapshots until a
@@ -107,7 +107,7 @@ struct SnapshotDirState {
     /// The file of an interrupted transfer, if no [`IncomingSnapshot`] has it open. A later
     /// transfer can continue it.
     partial: Option<incoming::PartialSnapshot>,
-    /// The number of damaged snapshots that were found when the directory was opened.
+    /// The number of corrupt snapshots that were found when the directory was opened.
     broken: u64,
     /// A counter that makes the names of temporary files unique.
     temp_counter: u64,
@@ -138,7 +138,7 @@ impl SnapshotStore {
         *self.inner.state.lock() = SnapshotDirState { cluster, ..SnapshotDirState::default() };
     }
 
-    /// Returns the positions of all snapshot files, oldest first. The files may be damaged.
+    /// Returns the positions of all snapshot files, oldest first. The files may be corrupt.
     pub(super) fn file_keys(&self) -> Result<Vec<LogPosition>> {
         let names = list(&*self.inner.vfs, &self.inner.dir)?;
         Ok(names.iter().filter_map(|name| parse_name(name)).collect())
@@ -204,10 +204,10 @@ impl SnapshotStore {
     ///
     /// It calls `restore` for each candidate, the newest first, until one is intact.
     ///
-    /// Renames damaged snapshots to `*.broken`, and removes received ones that were never
+    /// Renames corrupt snapshots to `*.broken`, and removes received ones that were never
     /// installed.
     ///
-    /// If the log needs a snapshot and all usable ones are damaged, this returns the error of the
+    /// If the log needs a snapshot and all usable ones are corrupt, this returns the error of the
     /// newest one and leaves the directory unchanged, so that it can be inspected.
     pub(super) fn load(
         &self,
@@ -219,7 +219,7 @@ impl SnapshotStore {
         let mut chosen = None;
         let mut infos = VecMap::new();
         let mut not_installed = Vec::new();
-        let mut damaged_files = Vec::new();
+        let mut corrupt_files = Vec::new();
         for key in self.file_keys()?.into_iter().rev() {
             let path = inner.path(key);
             if match_snapshot(key) == SnapshotMatch::NotInLog {
@@ -235,14 +235,14 @@ impl SnapshotStore {
                     }
                     infos.insert(key, info);
                 }
-                Err(error) if error.is_corrupt() => damaged_files.push((path, error)),
+                Err(error) if error.is_corrupt() => corrupt_files.push((path, error)),
                 Err(error) => return Err(error),
             }
         }
 
-        let changed = !not_installed.is_empty() || !damaged_files.is_empty();
+        let changed = !not_installed.is_empty() || !corrupt_files.is_empty();
         if chosen.is_none() && needs_snapshot {
-            return match damaged_files.into_iter().next() {
+            return match corrupt_files.into_iter().next() {
                 Some((_, error)) => Err(error),
                 None => Ok(None),
             };
@@ -252,9 +252,9 @@ impl SnapshotStore {
             tracing::warn!(path = %path.display(), "a snapshot that the log lacks is removed");
             inner.vfs.remove(&path).map_err(io_context("remove", &path))?;
         }
-        inner.state.lock().broken = damaged_files.len() as u64;
-        for (path, error) in damaged_files {
-            tracing::warn!(%error, "a damaged snapshot is renamed to *.broken");
+        inner.state.lock().broken = corrupt_files.len() as u64;
+        for (path, error) in corrupt_files {
+            tracing::warn!(%error, "a corrupt snapshot is renamed to *.broken");
             let broken_path = path.with_extension("broken");
             inner.vfs.rename(&path, &broken_path).map_err(io_context("rename", &path))?;
         }
@@ -298,7 +298,7 @@ impl SnapshotStore {
         Ok(info)
     }
 
-    /// Returns how many damaged snapshots were renamed when the directory was opened.
+    /// Returns how many corrupt snapshots were renamed when the directory was opened.
     pub fn broken_count(&self) -> u64 {
         self.inner.state.lock().broken
     }

@@ -1,4 +1,4 @@
-//! Tests that damaged and invalid snapshot files cause an error, never a panic or wrong content.
+//! Tests that corrupt and invalid snapshot files cause an error, never a panic or wrong content.
 
 use bytes::BytesMut;
 use proptest::prelude::*;
@@ -32,9 +32,9 @@ fn changed_bits_and_truncation_are_detected() {
     let expected = sections(5).collect::<Result<Vec<_>>>().unwrap();
     assert_eq!(read(&bytes).unwrap(), (test_header(5, 1), expected));
     for at in 0..bytes.len() {
-        let mut damaged = bytes.clone();
-        damaged[at] ^= 1 << (at % 8);
-        assert!(read(&damaged).unwrap_err().is_corrupt(), "byte {at}");
+        let mut corrupt = bytes.clone();
+        corrupt[at] ^= 1 << (at % 8);
+        assert!(read(&corrupt).unwrap_err().is_corrupt(), "byte {at}");
         assert!(read(&bytes[..at]).unwrap_err().is_corrupt(), "{at} bytes");
     }
     let longer = [&bytes[..], &[0]].concat();

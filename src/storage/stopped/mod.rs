@@ -1,16 +1,16 @@
 //! Reads a stopped member's files with the same code that recovery uses, but changes none of them.
 //!
-//! All access goes through a [`ReadOnlyVfs`]. Recovery rejects a damaged log, whereas this module
-//! divides it into *runs*, which are stretches without damage. A run ends at a damaged place. The
-//! next run begins after the last damage in the same segment, or else at the next segment. An
-//! intact log has one run.
+//! All access goes through a [`ReadOnlyVfs`]. Recovery rejects a corrupt log, whereas this module
+//! divides it into *runs*, which are stretches without corruption. A run ends at a corrupt place.
+//! The next run begins after the last corruption in the same segment, or else at the next segment.
+//! An intact log has one run.
 //!
-//! Because inspection and a node share their parsers, they agree on what is damaged. The
+//! Because inspection and a node share their parsers, they agree on what is corrupt. The
 //! alternative is to open a node on a copy of the files. But that would need disk space for the
-//! copy, would repair the damage that the operator wants to see, and would stop at the first
-//! damage.
+//! copy, would repair the corruption that the operator wants to see, and would stop at the first
+//! corruption.
 
-mod damage;
+mod corruption;
 mod view;
 
 use std::collections::BTreeSet;
@@ -18,8 +18,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub(super) use self::damage::DamagedBytes;
-pub use self::damage::{Damage, DamageSink, is_damage};
+pub(super) use self::corruption::CorruptBytes;
+pub use self::corruption::{Corruption, CorruptionSink, is_corruption};
 pub use self::view::ReadOnlyVfs;
 use super::healing::{self, HealingMarks};
 use super::history::{self, ListedFiles};
@@ -54,13 +54,13 @@ pub struct StoppedDirs {
     _locks: [Option<VfsLock>; 2],
 }
 
-/// A part of the log without damage.
+/// A part of the log without corruption.
 pub struct LogRun {
     /// Where this run begins, so that it can be read again.
     start: UnreadLog,
     /// The terms and the hard state of the run. It contains no entries.
     log: RecoveredLog,
-    pub is_cut_by_damage: bool,
+    pub is_cut_by_corruption: bool,
 }
 
 /// The sizes of the files of a member, in bytes.
@@ -107,7 +107,7 @@ impl StoppedDirs {
                 }
                 (None, Some(Error::corrupt("the file is missing")))
             }
-            Err(error) if is_damage(&error) => (None, Some(error)),
+            Err(error) if is_corruption(&error) => (None, Some(error)),
             Err(error) => return Err(error),
         };
 
@@ -138,13 +138,13 @@ impl StoppedDirs {
         })
     }
 
-    pub fn check_identity(&self, sink: &mut DamageSink<'_>) -> Result<()> {
+    pub fn check_identity(&self, sink: &mut CorruptionSink<'_>) -> Result<()> {
         let Some(error) = &self.identity_error else { return Ok(()) };
         sink.report(&self.data_dir.join(IDENTITY_FILE), error.clone())
     }
 
-    /// Reads the whole log without keeping entries, and reports the damage between its runs.
-    pub fn log_runs(&self, sink: &mut DamageSink<'_>) -> Result<Vec<LogRun>> {
+    /// Reads the whole log without keeping entries, and reports the corruption between its runs.
+    pub fn log_runs(&self, sink: &mut CorruptionSink<'_>) -> Result<Vec<LogRun>> {
         let vfs = &*self.vfs;
         let dir = &self.wal_dir;
         let mut unread = UnreadLog::whole(vfs, dir)?;
@@ -161,13 +161,13 @@ impl StoppedDirs {
             let all = Index::new(u64::MAX);
             let (log, error) = wal::recover_prefix(vfs, dir, &owner, &mut unread, all, &mut drop);
             let opened = start.segments.len() - unread.segments.len();
-            // After damage, look for intact records at the end of the damaged segment (its tail).
-            // Skip the search if this run began at the tail of the same segment, because a segment
-            // has only one tail.
+            // After corruption, look for intact records at the end of the corrupt segment (its
+            // tail). Skip the search if this run began at the tail of the same segment, because a
+            // segment has only one tail.
             let may_have_tail = error.is_some() && (opened > 1 || start.tail.is_none());
             let last = start.segments[opened - 1];
             if let Some(log) = log {
-                runs.push(LogRun { start, log, is_cut_by_damage: error.is_some() });
+                runs.push(LogRun { start, log, is_cut_by_corruption: error.is_some() });
             }
             if let Some(error) = error {
                 sink.report(dir, error)?;
@@ -191,7 +191,7 @@ impl StoppedDirs {
         let owner = self.owner.expect("a run has an owner");
         let unread = &mut run.start.clone();
         match wal::recover_prefix(&*self.vfs, &self.wal_dir, &owner, unread, covered, pass_on) {
-            (_, Some(error)) if !run.is_cut_by_damage || !is_damage(&error) => Err(error),
+            (_, Some(error)) if !run.is_cut_by_corruption || !is_corruption(&error) => Err(error),
             (log, _) => Ok(log.map(|log| log.entries).unwrap_or_default()),
         }
     }
@@ -210,8 +210,8 @@ impl StoppedDirs {
         let total = |dir: &Path, is_selected: fn(&str) -> bool| -> Result<u64> {
             let names = list(&*self.vfs, dir)?.into_iter().filter(|name| is_selected(name));
             let sizes = names.map(|name| file_bytes(&*self.vfs, &dir.join(name)));
-            // Skip a damaged file here. The call that reads it reports the damage.
-            sizes.filter(|size| !size.as_ref().is_err_and(damage::is_damage)).sum()
+            // Skip a corrupt file here. The call that reads it reports the corruption.
+            sizes.filter(|size| !size.as_ref().is_err_and(corruption::is_corruption)).sum()
         };
         let dir = self.data_dir.join(SNAPSHOT_DIR);
         Ok(StoredFileSizes {
@@ -222,7 +222,7 @@ impl StoppedDirs {
     }
 
     /// Checks all files. Returns the history files that no readable snapshot lists.
-    pub fn verify(&self, sink: &mut DamageSink<'_>) -> Result<Vec<PathBuf>> {
+    pub fn verify(&self, sink: &mut CorruptionSink<'_>) -> Result<Vec<PathBuf>> {
         self.check_identity(sink)?;
         let mut listed = ListedFiles::default();
         let files = self.snapshot_files()?;
@@ -236,7 +236,7 @@ impl StoppedDirs {
         for (key, path) in files {
             let mut is_intact = true;
             let checked = self.open_snapshot(key).and_then(|(_, sections)| {
-                sections.find_damage(&mut |error| {
+                sections.find_corruption(&mut |error| {
                     is_intact = false;
                     sink.report(&path, error)
                 })
@@ -244,8 +244,8 @@ impl StoppedDirs {
             let checked = checked.and_then(|()| {
                 let (_, mut sections) = self.open_snapshot(key)?;
                 let added = listed.add(&mut sections);
-                // If the snapshot is damaged, ignore an error from reading its list of history
-                // files: the damage was already reported above.
+                // If the snapshot is corrupt, ignore an error from reading its list of history
+                // files: the corruption was already reported above.
                 if is_intact { added } else { Ok(()) }
             });
             if let Err(error) = checked {
@@ -261,9 +261,9 @@ impl StoppedDirs {
         Ok(unlisted.map(|name| self.vfs.real_path(&dir.join(name))).collect())
     }
 
-    /// Reports damage if the log looks intact, but lacks the entry at which the newest snapshot was
-    /// taken.
-    pub fn check_log_end(&self, run: &LogRun, sink: &mut DamageSink<'_>) -> Result<()> {
+    /// Reports corruption if the log looks intact, but lacks the entry at which the newest snapshot
+    /// was taken.
+    pub fn check_log_end(&self, run: &LogRun, sink: &mut CorruptionSink<'_>) -> Result<()> {
         let is_lacking = |key: &_| match_snapshot(&run.log, *key) == SnapshotMatch::NotInLog;
         let Some(key) = self.snapshots.file_keys()?.pop().filter(is_lacking) else { return Ok(()) };
         let text = format!(
@@ -275,24 +275,24 @@ impl StoppedDirs {
     }
 
     /// Checks the sectors, and then the records. Returns the log if it is intact.
-    fn verify_log(&self, sink: &mut DamageSink<'_>) -> Result<Option<LogRun>> {
-        // Both checks can find the same damaged sector. Report it only once.
+    fn verify_log(&self, sink: &mut CorruptionSink<'_>) -> Result<Option<LogRun>> {
+        // Both checks can find the same corrupt sector. Report it only once.
         let mut sectors = BTreeSet::new();
-        let mut found = |damage: Damage| {
-            let is_new = match damage.offset {
-                Some(at) => sectors.insert((damage.path.clone(), sector::start_of(at))),
+        let mut found = |corruption: Corruption| {
+            let is_new = match corruption.offset {
+                Some(at) => sectors.insert((corruption.path.clone(), sector::start_of(at))),
                 None => true,
             };
             if is_new {
-                (sink.found)(damage);
+                (sink.found)(corruption);
             }
         };
-        let once = &mut DamageSink { vfs: &self.vfs, found: &mut found };
+        let once = &mut CorruptionSink { vfs: &self.vfs, found: &mut found };
         for sequence in wal::list(&*self.vfs, &self.wal_dir)? {
             wal::verify_sectors(&*self.vfs, &self.wal_dir, sequence, once)?;
         }
         let mut runs = self.log_runs(once)?;
-        let is_intact = matches!(&runs[..], [run] if !run.is_cut_by_damage);
+        let is_intact = matches!(&runs[..], [run] if !run.is_cut_by_corruption);
         Ok(if is_intact { runs.pop() } else { None })
     }
 }
@@ -330,7 +330,7 @@ pub fn file_bytes(vfs: &dyn Vfs, path: &Path) -> Result<u64> {
 }
 
 /// Fails if a file does not begin like a backup. A header that is zeroed or has a few changed bytes
-/// passes, because the file may be a damaged backup.
+/// passes, because the file may be a corrupt backup.
 pub fn check_is_backup(vfs: &dyn Vfs, path: &Path) -> Result<()> {
     let file = vfs.open(path, OpenMode::Read).map_err(io_context("open", path))?;
     let mut start = [0; SECTOR_BYTES];

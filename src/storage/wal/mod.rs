@@ -24,7 +24,7 @@
 //!
 //! - The batch is *torn*: some of its sectors were never written. It was never acknowledged, so
 //!   recovery truncates the log there.
-//! - The log is *damaged*: a sector has changed, or is lost although a later sector proves that it
+//! - The log is *corrupt*: a sector has changed, or is lost although a later sector proves that it
 //!   was durable. Recovery fails.
 //!
 //! Recovered records may be only in the page cache of the operating system. If an earlier sync

@@ -146,7 +146,7 @@ pub(super) fn peek(bytes: &[u8]) -> Option<(usize, u32)> {
 
 /// Decodes a record, and returns it with its checksum. `chain` is the previous record's checksum.
 ///
-/// Returns `None` if the record is damaged or does not follow the record with the checksum `chain`.
+/// Returns `None` if the record is corrupt or does not follow the record with the checksum `chain`.
 pub(super) fn decode(record: Bytes, chain: u32) -> Result<Option<(WalRecord, u32)>, Malformed> {
     let covered = record.get(..COVERED_BYTES).map(|covered| checksum(chain, covered));
     let mut reader = ByteReader::new(record);

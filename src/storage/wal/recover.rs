@@ -242,7 +242,7 @@ struct LogBuilder {
     covered: Index,
     /// The index of the last entry that was handed to `pass_on`; initially `covered`.
     passed: Index,
-    /// Whether reading began in the middle of a damaged segment, and so skipped its preamble. The
+    /// Whether reading began in the middle of a corrupt segment, and so skipped its preamble. The
     /// log start and the hard state may then be outdated.
     lacks_preamble: bool,
 }
@@ -257,7 +257,7 @@ impl LogBuilder {
 
     /// Adopts the log start or the hard state from a preamble `record`, without checking it.
     ///
-    /// This is used when reading starts in the middle of a damaged segment, for the first preamble
+    /// This is used when reading starts in the middle of a corrupt segment, for the first preamble
     /// that follows. The earlier records are lost, so there is nothing to compare the preamble
     /// with.
     fn adopt_preamble(&mut self, record: &WalRecord) {

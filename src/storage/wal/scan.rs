@@ -12,9 +12,9 @@
 //! - *Torn write*: the write did not reach the disk completely, so the batch was never
 //!   acknowledged. A sector is zeroed, or *stale* (it has the content of an earlier segment), or
 //!   valid sectors come from different writes. Recovery truncates the log there. If any later
-//!   sector proves that this offset was durable, the log is damaged instead.
-//! - *Damage*: a sector is corrupt, because written bytes have changed or were copied from another
-//!   place. Recovery fails, and truncates nothing.
+//!   sector proves that this offset was durable, the log is corrupt instead.
+//! - *Corruption*: a sector is corrupt, because written bytes have changed or were copied from
+//!   another place. Recovery fails, and truncates nothing.
 
 use std::path::Path;
 
@@ -167,7 +167,7 @@ impl<'a> SegmentScanner<'a> {
         }
     }
 
-    /// Skips to `tail`, the intact end of a damaged segment, and sets the record count to
+    /// Skips to `tail`, the intact end of a corrupt segment, and sets the record count to
     /// `records`.
     pub(super) fn skip_to(&mut self, tail: &IntactTail, records: u64) -> Result<()> {
         self.content_position = tail.content_position;
@@ -262,7 +262,7 @@ impl<'a> SegmentScanner<'a> {
         content.to_vec()
     }
 
-    /// Decides why the records end at `end`, and fails if the cause is damage.
+    /// Decides why the records end at `end`, and fails if the cause is corruption.
     ///
     /// Returns the place of a torn batch, or `None` if the log simply ends there.
     fn find_truncation(&mut self, end: u64) -> Result<Option<TruncatedTail>> {

@@ -191,8 +191,8 @@ pub(super) struct SpareFile {
 impl SpareFile {
     /// Reads the id of a spare file from an earlier boot.
     ///
-    /// If the header is damaged, the id is lost. In that case, this function removes the file and
-    /// returns `None`, because the old sectors would look damaged if the file were reused with a
+    /// If the header is corrupt, the id is lost. In that case, this function removes the file and
+    /// returns `None`, because the old sectors would look corrupt if the file were reused with a
     /// new id.
     pub(super) fn read(vfs: &dyn Vfs, path: PathBuf) -> Result<Option<Self>> {
         let file = vfs.open(&path, OpenMode::Read).map_err(io_context("open", &path))?;
@@ -499,7 +499,7 @@ impl Segment {
 /// Rewrites the last sector of a file, so that the next sync makes the file length durable.
 ///
 /// If the file ends in the middle of a sector, zeros replace that partial sector. Recovery read no
-/// record from it, and its bytes would look like damage once the file is extended.
+/// record from it, and its bytes would look like corruption once the file is extended.
 pub(super) fn rewrite_last_sector(file: &dyn VfsFile, path: &Path) -> Result<()> {
     let size = file.size().map_err(io_context("measure", path))?;
     let last = sector::start_of(size.saturating_sub(1));

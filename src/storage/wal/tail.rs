@@ -1,4 +1,4 @@
-//! Finds the intact records after a segment's last damaged sector, so that they can be salvaged.
+//! Finds the intact records after a segment's last corrupt sector, so that they can be salvaged.
 //!
 //! A sector does not say where its records begin, so the search tries each possible offset. Each
 //! record's checksum continues from the previous record's checksum, so a wrong offset fails at the
@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::super::io_context;
 use super::super::sector::{self, CONTENT_BYTES, SECTOR_BYTES, Sector, SectorStatus};
-use super::super::stopped::is_damage;
+use super::super::stopped::is_corruption;
 use super::record::{self, ALIGN_BYTES, WalRecord};
 use super::segment::{self, RECORDS_OFFSET, SegmentHeader};
 use crate::base::entry::LogPosition;
@@ -23,7 +23,7 @@ use crate::error::Result;
 /// The number of bytes per read. It is small, because all sectors of a failed read count as lost.
 const WINDOW_BYTES: usize = 4096;
 
-/// The start of a damaged segment's tail, which is the part where the records are intact again.
+/// The start of a corrupt segment's tail, which is the part where the records are intact again.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::storage) struct IntactTail {
     /// The log position of the entry or log start record that precedes the tail.
@@ -34,10 +34,10 @@ pub(in crate::storage) struct IntactTail {
     pub(super) content_position: u64,
 }
 
-/// Returns the intact tail of a damaged segment. Returns `None` if no synced sector is damaged, or
-/// if no entry follows the damage.
+/// Returns the intact tail of a corrupt segment. Returns `None` if no synced sector is corrupt, or
+/// if no entry follows the corruption.
 ///
-/// The search holds the sectors after the damage in memory.
+/// The search holds the sectors after the corruption in memory.
 pub(in crate::storage) fn find_intact_tail(
     vfs: &dyn Vfs,
     dir: &Path,
@@ -49,7 +49,7 @@ pub(in crate::storage) fn find_intact_tail(
             let header = SegmentHeader::read(&*file, &path)?;
             search_segment(&*file, &path, &header)
         });
-    found.or_else(|error| if is_damage(&error) { Ok(None) } else { Err(error) })
+    found.or_else(|error| if is_corruption(&error) { Ok(None) } else { Err(error) })
 }
 
 fn search_segment(
@@ -62,9 +62,9 @@ fn search_segment(
         synced_end = synced_end.max(sector.map_or(0, sector::synced_end));
     })?;
 
-    // Collect the content that follows the last damaged sector. An invalid sector counts as damaged
+    // Collect the content that follows the last corrupt sector. An invalid sector counts as corrupt
     // only if it lies before `synced_end`; a later one just marks the end of the records. `start`
-    // stays 0 if there is no damage.
+    // stays 0 if there is no corruption.
     let mut content = BytesMut::new();
     let mut start = 0;
     let mut has_ended = false;
@@ -92,7 +92,7 @@ fn visit_sectors(
     for start in (RECORDS_OFFSET..size).step_by(WINDOW_BYTES) {
         let mut window = [0; WINDOW_BYTES];
         match file.read_at(start, &mut window).map_err(io_context("read", path)) {
-            Err(error) if !is_damage(&error) => return Err(error),
+            Err(error) if !is_corruption(&error) => return Err(error),
             _ => {}
         }
         for (sector, offset) in window.as_chunks().0.iter().zip((start..).step_by(SECTOR_BYTES)) {
@@ -192,8 +192,8 @@ mod tests {
         // The header of a record has 28 bytes, so four more align the false records.
         let forged = [&[0; 4][..], &chain(1, 100, &[b"a", b"b", b"c"]).0].concat();
         let (content, positions) = chain(2, 1, &[&forged[..]; 5]);
-        let floors = positions.iter().map(|damaged| {
-            let start = damaged + ALIGN_BYTES as u64;
+        let floors = positions.iter().map(|corrupt| {
+            let start = corrupt + ALIGN_BYTES as u64;
             let rest = content.slice(usize::try_from(start).unwrap()..);
             search_content(&rest, start, positions[4]).map(|tail| tail.floor.index.get())
         });

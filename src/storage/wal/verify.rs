@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::super::sector::{self, SECTOR_BYTES, SectorStatus};
-use super::super::stopped::DamageSink;
+use super::super::stopped::CorruptionSink;
 use super::super::{Identity, corrupt_error, io_context};
 use super::segment::{self, SegmentHeader};
 use crate::base::vfs::{OpenMode, Vfs};
@@ -26,7 +26,7 @@ pub(in crate::storage) fn verify_sectors(
     vfs: &dyn Vfs,
     dir: &Path,
     sequence: u64,
-    sink: &mut DamageSink<'_>,
+    sink: &mut CorruptionSink<'_>,
 ) -> Result<()> {
     let path = dir.join(segment::file_name(sequence));
     let opened =
@@ -39,16 +39,16 @@ pub(in crate::storage) fn verify_sectors(
         Err(error) => return sink.report(&path, error),
     };
     let mut window = vec![0; WINDOW_BYTES];
-    let mut follows_damage = false;
+    let mut follows_corruption = false;
     for start in (SECTOR_BYTES as u64..size).step_by(WINDOW_BYTES) {
         let read = sink.read(&*file, &path, start, &mut window)?.unwrap_or(0);
         let sectors = window[..read].as_chunks::<SECTOR_BYTES>().0;
         for (sector, offset) in sectors.iter().zip((start..).step_by(SECTOR_BYTES)) {
             let is_corrupt = sector::status(sector, owner, offset) == SectorStatus::Corrupt;
-            if is_corrupt && !follows_damage {
+            if is_corrupt && !follows_corruption {
                 sink.report(&path, corrupt_error(&path, offset, "checksum mismatch in a sector"))?;
             }
-            follows_damage = is_corrupt;
+            follows_corruption = is_corrupt;
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! A file system in memory that simulates power failures, failed operations and damaged data.
+//! A file system in memory that simulates power failures, failed operations and corrupt data.
 //!
 //! # Overview
 //!

@@ -182,7 +182,7 @@ fn bit_rot_affects_only_synced_data() {
         assert_eq!(differ, [to_usize(offset)]);
         assert_eq!((before[differ[0]] ^ after[differ[0]]).count_ones(), 1);
         disk.lose();
-        assert_eq!(bytes(&disk, "a")[differ[0]], after[differ[0]], "the damage is durable");
+        assert_eq!(bytes(&disk, "a")[differ[0]], after[differ[0]], "the corruption is durable");
         sectors.insert(differ[0] / SECTOR);
     }
     assert_eq!(sectors, BTreeSet::from([0, 2]));

@@ -10,7 +10,7 @@
 
 use bytes::Bytes;
 
-use super::damage::damage;
+use super::corruption::corrupt;
 use super::input::CaseReader;
 use super::members::{VOTERS, genesis};
 use super::store::{NESTED, RevisionWindow, StepDecoder};
@@ -28,7 +28,7 @@ const MAX_ENTRIES: usize = 100;
 /// The maximum number of snapshots in a case.
 const MAX_SNAPSHOTS: usize = 6;
 
-/// The kinds of steps. Kind 2 is an empty entry, 3 a damaged command, and 4 to 15 are commands.
+/// The kinds of steps. Kind 2 is an empty entry, 3 a corrupt command, and 4 to 15 are commands.
 const CONFIGURE: u8 = 0;
 const RESTORE: u8 = 1;
 const KINDS: u8 = 16;
@@ -206,7 +206,7 @@ fn payload(input: &mut CaseReader<'_>, step: u8) -> Bytes {
         3 => {
             let kind = 4 + input.byte() % (KINDS - 4);
             let mut payload = payload(input, step / KINDS * KINDS + kind).to_vec();
-            damage(input, &mut payload);
+            corrupt(input, &mut payload);
             payload.into()
         }
         _ => {

@@ -1,4 +1,4 @@
-//! Runs all calls of an inspection on damaged files. None may panic or change a file.
+//! Runs all calls of an inspection on corrupt files. None may panic or change a file.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -22,7 +22,7 @@ pub(super) fn inspect_all(original: &MemoryDisk) {
     for path in disk::list(original, "data/snap").into_iter().chain(["data".into()]) {
         let options = InspectOptions::new().vfs(Arc::new(copy.clone())).salvage(true);
         let Ok(inspector) = options.uncommitted(true).open(path) else { continue };
-        // The files are damaged, so any result is acceptable.
+        // The files are corrupt, so any result is acceptable.
         let _ = inspector.verify(drop);
         let _ = inspector.status();
         let _ = inspector.log(.., |_| ControlFlow::Continue(()));

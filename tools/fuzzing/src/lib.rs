@@ -40,7 +40,7 @@
 
 mod command;
 mod config;
-mod damage;
+mod corruption;
 mod deliver;
 mod disk;
 mod envelope;

@@ -1,4 +1,4 @@
-//! The target `snapshot_read`: restores state machines from received and damaged snapshots.
+//! The target `snapshot_read`: restores state machines from received and corrupt snapshots.
 //!
 //! Guarantees:
 //! - Received bytes are rejected if they are not an intact snapshot file. Otherwise the bytes
@@ -9,7 +9,7 @@
 //! - A snapshot with changed sections is rejected, or restores a state machine that writes the same
 //!   bytes again. That machine applies further entries, or rejects them with an error.
 
-use super::damage::{add, damage};
+use super::corruption::{add, corrupt};
 use super::input::CaseReader;
 use super::members::{CLUSTER, genesis};
 use super::{command, disk};
@@ -25,7 +25,7 @@ pub fn snapshot_read(data: &[u8]) {
     let mut input = CaseReader::new(data);
     match input.byte() % 3 {
         0 => check_received_file(&mut input),
-        1 => check_damage_on_disk(&mut input),
+        1 => check_corruption_on_disk(&mut input),
         _ => check_changed_sections(&mut input),
     }
 }
@@ -62,7 +62,7 @@ fn read_u64(file: &[u8], at: usize) -> u64 {
     bytes.map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// Receives a damaged snapshot file whose announced size and hash match the damaged bytes.
+/// Receives a corrupt snapshot file whose announced size and hash match the corrupt bytes.
 fn check_received_file(input: &mut CaseReader<'_>) {
     let sender = MemoryDisk::new();
     let machine = command::machine(&mut CaseReader::new(input.bytes()));
@@ -72,7 +72,7 @@ fn check_received_file(input: &mut CaseReader<'_>) {
     write(&opened(&sender).unwrap(), &machine.snapshot());
     let mut file = disk::read(&sender, disk::list(&sender, "data/snap").first().unwrap());
     for _ in 0..input.below(4) {
-        damage(input, &mut file);
+        corrupt(input, &mut file);
     }
     let disk = MemoryDisk::new();
     let node = opened(&disk).unwrap();
@@ -114,8 +114,8 @@ fn check_round_trip(machine: &StateMachine) {
 
 // ---- on disk
 
-/// Writes two snapshots, damages one or both of them, and opens the directory again.
-fn check_damage_on_disk(input: &mut CaseReader<'_>) {
+/// Writes two snapshots, corrupts one or both of them, and opens the directory again.
+fn check_corruption_on_disk(input: &mut CaseReader<'_>) {
     let disk = MemoryDisk::new();
     let mut node = opened(&disk).unwrap();
     let mut machine = StateMachine::new(genesis());
@@ -143,7 +143,7 @@ fn check_damage_on_disk(input: &mut CaseReader<'_>) {
         let intact = disk::read(&disk, path);
         let mut bytes = disk::read(&disk, path);
         for _ in 0..1 + input.below(2) {
-            damage(input, &mut bytes);
+            corrupt(input, &mut bytes);
         }
         if changes && bytes != intact {
             disk.put(path, &bytes);
@@ -166,7 +166,7 @@ fn check_reopen(disk: &MemoryDisk, intact: &[StateSnapshot], last: Index, releas
         Ok(node) => node,
         Err(error) => {
             check_rejection(&error);
-            // The damage may also have changed the version or the cluster id, with a valid
+            // The corruption may also have changed the version or the cluster id, with a valid
             // checksum. The error then has another kind.
             let needed = released && intact.is_empty();
             assert!(
@@ -215,7 +215,7 @@ fn check_changed_sections(input: &mut CaseReader<'_>) {
                 let again = sections[at].clone();
                 sections.insert(at, again);
             }
-            _ => damage(input, bytes),
+            _ => corrupt(input, bytes),
         }
     }
     let sections: Vec<Section> =

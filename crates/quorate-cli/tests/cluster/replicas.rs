@@ -284,9 +284,9 @@ fn files_are_private_and_change_only_after_a_question() {
     }
 
     let worker = dir.join("worker.pem");
-    fs::write(&worker, "damaged").unwrap();
+    fs::write(&worker, "corrupt").unwrap();
     fs::set_permissions(&worker, PermissionsExt::from_mode(0o640)).unwrap();
-    service.check("credentials --renew --yes", 0, "worker.pem is damaged");
+    service.check("credentials --renew --yes", 0, "worker.pem is corrupt");
     service.check("credentials --renew --yes worker", 0, "renewed");
     assert_eq!(worker.metadata().unwrap().permissions().mode() & 0o777, 0o640);
 

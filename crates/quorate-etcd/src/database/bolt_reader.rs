@@ -1,4 +1,4 @@
-//! Reads the buckets of a bbolt file that may be damaged.
+//! Reads the buckets of a bbolt file that may be corrupt.
 //!
 //! A walk over a tree fails if it reaches a page twice, or if two elements overlap. The file size
 //! therefore limits the walk's time and memory, whatever the file contains.
@@ -12,7 +12,7 @@ use super::bolt::{
     BRANCH_PAGE, BUCKET_BYTES, BUCKET_FLAG, BoltLayout, ELEMENT_BYTES, HEADER_BYTES, LEAF_PAGE,
     MAGIC, META_BYTES, VERSION, meta_checksum,
 };
-use super::damaged;
+use super::corrupt;
 
 const PAGE_SIZES: std::ops::RangeInclusive<u64> = 512..=64 << 10;
 
@@ -50,7 +50,7 @@ impl<F: Read + Seek> BoltReader<F> {
             if second.transaction > first.transaction { second } else { first };
         if pages > file_bytes / page_bytes {
             let problem = format!("the file ends at byte {file_bytes}, but has {pages} pages");
-            return Err(damaged(file_bytes / page_bytes, problem));
+            return Err(corrupt(file_bytes / page_bytes, problem));
         }
         let mut reader = Self { file, page_bytes, pages, buckets: BTreeMap::new() };
         let mut walk = BoltWalk::new(&mut reader);
@@ -70,7 +70,7 @@ impl<F: Read + Seek> BoltReader<F> {
         let mut walk = BoltWalk::new(self);
         let Some(BoltEntry { value, page, is_bucket, .. }) = bucket else { return Ok(walk) };
         if !is_bucket || value.len() < BUCKET_BYTES {
-            return Err(damaged(page, format!("{name:?} is not a bucket")));
+            return Err(corrupt(page, format!("{name:?} is not a bucket")));
         }
         match (&value[..]).get_u64_le() {
             0 => walk.add_elements(page, &value.slice(BUCKET_BYTES..))?,
@@ -95,12 +95,12 @@ fn read_meta(file: &mut (impl Read + Seek), page: u64, offset: u64) -> io::Resul
     let mut bytes = [0; HEADER_BYTES + META_BYTES + 8];
     file.seek(SeekFrom::Start(offset))?;
     file.read_exact(&mut bytes).map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => damaged(page, "the file ends before its meta"),
+        io::ErrorKind::UnexpectedEof => corrupt(page, "the file ends before its meta"),
         _ => error,
     })?;
     let (mut meta, mut checksum) = bytes[HEADER_BYTES..].split_at(META_BYTES);
     if checksum.get_u64_le() != meta_checksum(meta) {
-        return Err(damaged(page, "the checksum of its meta does not match"));
+        return Err(corrupt(page, "the checksum of its meta does not match"));
     }
 
     let magic = meta.get_u32_le();
@@ -114,7 +114,7 @@ fn read_meta(file: &mut (impl Read + Seek), page: u64, offset: u64) -> io::Resul
     let transaction = meta.get_u64_le();
     if magic != MAGIC || version != VERSION || !PAGE_SIZES.contains(&page_bytes) {
         let problem = format!("unknown format {version}, with pages of {page_bytes} bytes");
-        return Err(damaged(page, problem));
+        return Err(corrupt(page, problem));
     }
     Ok(BoltMeta { page_bytes, layout: BoltLayout { root, pages }, transaction })
 }
@@ -146,24 +146,24 @@ impl<'a, F: Read + Seek> BoltWalk<'a, F> {
     fn read_page(&mut self, page: u64) -> io::Result<Bytes> {
         let BoltReader { ref mut file, page_bytes, pages, .. } = *self.reader;
         if !(2..pages).contains(&page) {
-            return Err(damaged(page, format!("it is in use, but the file has {pages} pages")));
+            return Err(corrupt(page, format!("it is in use, but the file has {pages} pages")));
         }
 
-        let index = |number: u64| usize::try_from(number).map_err(|error| damaged(page, error));
+        let index = |number: u64| usize::try_from(number).map_err(|error| corrupt(page, error));
         let mut bytes = vec![0; index(page_bytes)?];
         file.seek(SeekFrom::Start(page * page_bytes))?;
         file.read_exact(&mut bytes)?;
         let id = (&bytes[..]).get_u64_le();
         let overflow = u64::from((&bytes[12..]).get_u32_le());
         if id != page || overflow >= pages - page {
-            return Err(damaged(page, format!("it has id {id} and {overflow} overflow pages")));
+            return Err(corrupt(page, format!("it has id {id} and {overflow} overflow pages")));
         }
 
         let range = index(page)?..index(page + overflow + 1)?;
         self.is_read.resize(self.is_read.len().max(range.end), false);
         let is_read = &mut self.is_read[range];
         if is_read.contains(&true) {
-            return Err(damaged(page, "the tree uses it twice"));
+            return Err(corrupt(page, "the tree uses it twice"));
         }
         is_read.fill(true);
         bytes.resize(index((overflow + 1) * page_bytes)?, 0);
@@ -174,7 +174,7 @@ impl<'a, F: Read + Seek> BoltWalk<'a, F> {
     /// Adds a page's elements to the walk: a branch's children to `pending`, or a leaf's entries to
     /// `entries`.
     fn add_elements(&mut self, page: u64, bytes: &Bytes) -> io::Result<()> {
-        let too_short = || damaged(page, "its elements exceed it");
+        let too_short = || corrupt(page, "its elements exceed it");
         let mut header = bytes.get(8..HEADER_BYTES).ok_or_else(too_short)?;
         let kind = header.get_u16_le();
         let count = usize::from(header.get_u16_le());
@@ -185,7 +185,7 @@ impl<'a, F: Read + Seek> BoltWalk<'a, F> {
             return Ok(());
         }
         if kind != LEAF_PAGE {
-            return Err(damaged(page, format!("it has kind {kind} and {count} elements")));
+            return Err(corrupt(page, format!("it has kind {kind} and {count} elements")));
         }
 
         let mut entries = Vec::with_capacity(count);
@@ -196,14 +196,14 @@ impl<'a, F: Read + Seek> BoltWalk<'a, F> {
             let value_at = key_at.saturating_add(element.get_u32_le() as usize);
             let end = value_at.saturating_add(element.get_u32_le() as usize);
             if key_at < used || end > bytes.len() {
-                return Err(damaged(page, format!("element {number} is outside of its space")));
+                return Err(corrupt(page, format!("element {number} is outside of its space")));
             }
             used = end;
             let key = bytes.slice(key_at..value_at);
             let value = bytes.slice(value_at..end);
             let last_key = self.last_key.replace(key.clone());
             if last_key.is_some_and(|last| last >= key) {
-                return Err(damaged(page, format!("the key of element {number} is out of order")));
+                return Err(corrupt(page, format!("the key of element {number} is out of order")));
             }
             entries.push(BoltEntry { key, value, page, is_bucket });
         }

@@ -16,7 +16,7 @@ use super::bolt_reader::{BoltEntry, BoltReader};
 use super::schema::{
     self, DecodedPosition, LeaseDetails, StoredAlarm, StoredLease, StoredVersion, decode_position,
 };
-use super::{damaged, users};
+use super::{corrupt, users};
 
 /// An open database. It keeps the positions of the live keys in memory, but no values.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ impl<F: Read + Seek> DatabaseReader<F> {
     ///
     /// # Errors
     ///
-    /// [`InvalidData`](io::ErrorKind::InvalidData), with the page, if the file is damaged or
+    /// [`InvalidData`](io::ErrorKind::InvalidData), with the page, if the file is corrupt or
     /// incomplete. The pages have no checksums, so only a digest reveals a changed value.
     pub fn open(file: F) -> io::Result<Self> {
         let mut bolt = BoltReader::open(file)?;
@@ -98,7 +98,7 @@ fn decode_version(entry: &BoltEntry) -> io::Result<BackupVersion> {
     let Some(DecodedPosition { main, sub, rest: mark @ (b"" | schema::DELETION_MARK) }) =
         decode_position(&entry.key)
     else {
-        return Err(damaged(entry.page, "the key of a version is not a revision"));
+        return Err(corrupt(entry.page, "the key of a version is not a revision"));
     };
     let stored: StoredVersion = decode(entry.page, entry.value.clone())?;
     let deletion = BackupVersion {
@@ -117,7 +117,7 @@ fn decode_version(entry: &BoltEntry) -> io::Result<BackupVersion> {
         && stored.version > 0
         && !deletion.key.is_empty();
     if !is_valid {
-        return Err(damaged(entry.page, format!("the version at revision {main} is invalid")));
+        return Err(corrupt(entry.page, format!("the version at revision {main} is invalid")));
     }
     Ok(BackupVersion {
         value: stored.value,
@@ -136,7 +136,7 @@ fn read_head(bolt: &mut BoltReader<impl Read + Seek>, last: Revision) -> io::Res
     let mut head = BackupHead::new(last);
     for key in schema::COMPACTIONS {
         let Some(entry) = bolt.get(schema::META, key)? else { continue };
-        let invalid = || damaged(entry.page, format!("{key} is not a revision"));
+        let invalid = || corrupt(entry.page, format!("{key} is not a revision"));
         let main = decode_position(&entry.value).ok_or_else(invalid)?.main;
         head.revision = head.revision.max(Revision::new(main));
     }
@@ -182,10 +182,10 @@ fn add_own_entry(head: &mut BackupHead, entry: &BoltEntry) -> io::Result<()> {
 }
 
 fn decode<M: Message + Default>(page: u64, bytes: Bytes) -> io::Result<M> {
-    M::decode(bytes).map_err(|error| damaged(page, error))
+    M::decode(bytes).map_err(|error| corrupt(page, error))
 }
 
 fn number(page: u64, bytes: &[u8]) -> io::Result<u64> {
-    let bytes = bytes.try_into().map_err(|_| damaged(page, "a number does not have 8 bytes"))?;
+    let bytes = bytes.try_into().map_err(|_| corrupt(page, "a number does not have 8 bytes"))?;
     Ok(u64::from_be_bytes(bytes))
 }

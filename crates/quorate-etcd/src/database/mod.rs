@@ -32,7 +32,7 @@ pub use self::users::{
     USER_ATTRIBUTES,
 };
 
-/// Returns the error for a damaged page.
-fn damaged(page: u64, problem: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("page {page} is damaged: {problem}"))
+/// Returns the error for a corrupt page.
+fn corrupt(page: u64, problem: impl std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("page {page} is corrupt: {problem}"))
 }

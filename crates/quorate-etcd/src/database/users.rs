@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use super::bolt_reader::BoltReader;
 use super::bolt_writer::BoltPair;
-use super::{damaged, schema};
+use super::{corrupt, schema};
 
 /// The attribute with the [`AuthMode`], and the prefix of the other attributes of authentication.
 pub const AUTH_ATTRIBUTE: &str = "auth/";
@@ -79,7 +79,7 @@ pub(super) fn read_buckets(
     if let Some(entry) = bolt.get(schema::AUTH, schema::AUTH_REVISION)? {
         let revision = <[u8; 8]>::try_from(&entry.value[..]).map(u64::from_be_bytes);
         let revision = revision.ok().filter(|revision| *revision <= MAX_REVISION);
-        mode.revision = revision.ok_or_else(|| damaged(entry.page, "authRevision is invalid"))?;
+        mode.revision = revision.ok_or_else(|| corrupt(entry.page, "authRevision is invalid"))?;
     }
     if mode != AuthMode::default() {
         attributes.insert(AUTH_ATTRIBUTE.into(), mode.encode());
@@ -88,7 +88,7 @@ pub(super) fn read_buckets(
         for entry in bolt.entries(bucket)? {
             let entry = entry?;
             if entry.key.is_empty() {
-                return Err(damaged(entry.page, "a user or a role has no name"));
+                return Err(corrupt(entry.page, "a user or a role has no name"));
             }
             let key = [prefix.as_bytes(), &entry.key].concat();
             attributes.insert(key.into(), Bytes::copy_from_slice(&entry.value));

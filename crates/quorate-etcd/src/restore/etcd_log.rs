@@ -71,20 +71,20 @@ pub(super) fn read_members(file: impl Read) -> Result<Option<Vec<ListedMember>>>
     let mut members = Vec::new();
     let mut has_snapshot = false;
     loop {
-        let damaged = move || format!("the record at byte {offset} is damaged");
-        let Some(record) = next_record(&bytes, &mut offset).with_context(damaged)? else { break };
+        let corrupt = move || format!("the record at byte {offset} is corrupt");
+        let Some(record) = next_record(&bytes, &mut offset).with_context(corrupt)? else { break };
         let number =
-            || FirstField::decode(&*record.data).map(|field| field.number).with_context(damaged);
+            || FirstField::decode(&*record.data).map(|field| field.number).with_context(corrupt);
         match record.kind {
             METADATA_RECORD => own_id = Some(number()?),
             STATE_RECORD if number()? > 1 => return Ok(None),
             SNAPSHOT_RECORD => has_snapshot |= number()? > 0,
             ENTRY_RECORD => {
-                let entry = EtcdEntry::decode(&*record.data).with_context(damaged)?;
+                let entry = EtcdEntry::decode(&*record.data).with_context(corrupt)?;
                 if entry.term > 1 || has_snapshot {
                     return Ok(None);
                 }
-                members.push(decode_member(&entry.change, own_id).with_context(damaged)?);
+                members.push(decode_member(&entry.change, own_id).with_context(corrupt)?);
             }
             _ => {}
         }

@@ -92,7 +92,7 @@ async fn open_with_data(
         return Ok(Some(node));
     }
 
-    // The directory records no address: it is damaged, or the member has stopped while it
+    // The directory records no address: it is corrupt, or the member has stopped while it
     // bootstrapped or joined the cluster.
     let initial = initial().filter(|_| !is_empty);
     if !is_empty && initial.is_none() && !member.has_others() {
@@ -121,11 +121,11 @@ async fn explain_ignored_address(node: &Node, settings: &ServerSettings) {
     }
 }
 
-/// Adds advice to a "damaged directory" error if the member knows no peer from which it could fetch
+/// Adds advice to a "corrupt directory" error if the member knows no peer from which it could fetch
 /// its data.
 fn add_healing_advice(error: anyhow::Error, settings: &ServerSettings) -> anyhow::Error {
-    let is_damaged = error.downcast_ref().is_some_and(quorate::Error::is_corrupt);
-    if !is_damaged || !settings.seeds_with_data().is_empty() {
+    let is_corrupt = error.downcast_ref().is_some_and(quorate::Error::is_corrupt);
+    if !is_corrupt || !settings.seeds_with_data().is_empty() {
         return error;
     }
     anyhow!(

@@ -124,7 +124,7 @@ pub(crate) const SERVER: &[Setting] = &[
     text("watch-progress-notify-interval", "10m", "time between progress notifications"),
     // The history files
     text("value-memory-bytes", "268435456", "memory for values; older ones are read from files"),
-    text("scrub-interval", "1h", "time in which all history files are checked for damage"),
+    text("scrub-interval", "1h", "time in which all history files are checked for corruption"),
     switch("map-history-files", "reads faster, but a failure of the disk kills the process"),
     // TLS
     text("cert-file", "", "certificate for https client URLs"),

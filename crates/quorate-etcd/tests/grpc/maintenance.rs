@@ -157,9 +157,9 @@ async fn a_snapshot_is_a_database_of_etcd_with_a_digest() {
     snapshot::check_digest(&file[..], file.len() as u64).unwrap();
     assert_eq!(DatabaseReader::open(Cursor::new(&file)).unwrap().versions().unwrap().count(), 3);
 
-    let mut damaged = file.clone();
-    damaged[1000] ^= 1;
-    for (bad, text) in [(&damaged[..], "does not match"), (&file[1..], "incomplete")] {
+    let mut corrupt = file.clone();
+    corrupt[1000] ^= 1;
+    for (bad, text) in [(&corrupt[..], "does not match"), (&file[1..], "incomplete")] {
         let error = snapshot::check_digest(bad, bad.len() as u64).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidData);
         assert!(error.to_string().contains(text), "{error}");

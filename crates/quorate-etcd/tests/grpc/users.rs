@@ -295,7 +295,7 @@ async fn a_simple_token_ends_with_its_password_its_user_and_authentication() {
     assert_eq!(probe(&root).await, Err(BAD_TOKEN.into()));
 }
 
-/// The role is damaged, so any call that builds the rights of the user fails with "is damaged".
+/// The role is corrupt, so any call that builds the rights of the user fails with "is corrupt".
 #[tokio::test]
 async fn a_caller_without_credentials_cannot_make_a_member_read_roles() {
     let member = TestMember::single().await;
@@ -303,7 +303,7 @@ async fn a_caller_without_credentials_cannot_make_a_member_read_roles() {
     root.add_user("a").await;
     let user = root.log_in("a").await;
     member.node.store().attributes().put("auth/role/a", vec![0xff]).await.unwrap();
-    assert!(user.error("kv/range", key("a")).await.contains("is damaged"));
+    assert!(user.error("kv/range", key("a")).await.contains("is corrupt"));
     let forged = root.with_token(&format!("AAAAAAAA{}", user.token.split_at(8).1));
     assert_eq!(forged.error("kv/range", key("a")).await, BAD_TOKEN);
     assert_eq!(root.error("auth/authenticate", login("a", "b")).await, BAD_LOGIN);

@@ -66,8 +66,8 @@ async fn a_snapshot_begins_a_cluster_of_several_members() {
     let mut file = download(channel).await;
     fs::write(dir.path().join("snapshot"), &file).unwrap();
     file[100] ^= 1;
-    fs::write(dir.path().join("damaged"), &file).unwrap();
-    start(dir.path(), "restore damaged --name a").fails_with("digest does not match");
+    fs::write(dir.path().join("corrupt"), &file).unwrap();
+    start(dir.path(), "restore corrupt --name a").fails_with("digest does not match");
     start(dir.path(), "restore snapshot --name old").fails_with("is not empty");
 
     let members = ["a", "b"].map(|name| MemberAddresses::new(name, "http"));

@@ -121,7 +121,7 @@ fn a_branch_that_contains_itself_is_rejected() {
     let mut file = save(&head, &versions);
     // The two leaves are pages 2 and 3.
     file[4 * 4_096 + 24] = 4;
-    assert_eq!(load(&file).unwrap_err().to_string(), "page 4 is damaged: the tree uses it twice");
+    assert_eq!(load(&file).unwrap_err().to_string(), "page 4 is corrupt: the tree uses it twice");
 }
 
 /// Checks the data of the samples. `skipped` is what the restore of etcd has added to the revision.
@@ -187,7 +187,7 @@ fn a_failed_restore_leaves_nothing_behind() {
     versions[0].version = u64::MAX;
     for (bytes, flags, text) in [
         (&file[..10_000], "", "ends at byte 10000"),
-        (&file[..10_000], "--skip-hash-check", "page 2 is damaged"),
+        (&file[..10_000], "--skip-hash-check", "page 2 is corrupt"),
         (&save(&head, &versions)[..], "--skip-hash-check", "too high"),
         (&b"text"[..], "", "as a snapshot of etcd or a backup"),
     ] {

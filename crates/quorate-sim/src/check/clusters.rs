@@ -47,9 +47,9 @@ impl<C: Checker + Default> Checker for PerCluster<C> {
         checker.map_or(Ok(()), |checker| checker.on_event(event, clocks))
     }
 
-    fn on_disk_damaged(&mut self, node: NodeId) {
+    fn on_disk_corrupt(&mut self, node: NodeId) {
         for checker in self.checkers.values_mut() {
-            checker.on_disk_damaged(node);
+            checker.on_disk_corrupt(node);
         }
     }
 

@@ -46,8 +46,8 @@ struct ObservedDirectory {
     state_of: Option<ClusterId>,
     /// Whether the cluster is open (accepts requests) according to the directory's state.
     is_open: bool,
-    /// Whether the simulation has damaged or replaced the disk since the directory was created.
-    is_damaged: bool,
+    /// Whether the simulation has corrupt or replaced the disk since the directory was created.
+    is_corrupt: bool,
     is_replaced: bool,
 }
 
@@ -86,7 +86,7 @@ impl LifecycleChecker {
         if !core.inspector().is_member() {
             let is_removed = cluster.bound.contains(&(own.node, own.incarnation))
                 && !cluster.current.contains(&own.node);
-            let has_cause = directory.is_damaged || directory.is_replaced || is_removed;
+            let has_cause = directory.is_corrupt || directory.is_replaced || is_removed;
             if !has_cause && core.status().state == MemberState::Healing {
                 let obstacle = core.status().obstacle.unwrap_or_default();
                 return Err(format!("invariant 11: a member with intact data heals: {obstacle}"));
@@ -128,9 +128,9 @@ impl LifecycleChecker {
                     "invariant 14: member {id} is created before its id is committed"
                 ));
             }
-            // Skip the check if the disk is damaged, because the node cannot read its cluster id
-            // from a damaged identity file.
-            if old.is_open && old.state_of != Some(cluster) && !old.is_damaged {
+            // Skip the check if the disk is corrupt, because the node cannot read its cluster id
+            // from a corrupt identity file.
+            if old.is_open && old.state_of != Some(cluster) && !old.is_corrupt {
                 return Err(format!(
                     "invariant 10: a member leaves its open cluster for {cluster}"
                 ));
@@ -221,8 +221,8 @@ impl Checker for LifecycleChecker {
         }
     }
 
-    fn on_disk_damaged(&mut self, node: NodeId) {
-        self.directories.entry(node).or_default().is_damaged = true;
+    fn on_disk_corrupt(&mut self, node: NodeId) {
+        self.directories.entry(node).or_default().is_corrupt = true;
     }
 
     fn on_disk_replaced(&mut self, node: NodeId) {

@@ -23,19 +23,19 @@
 //! member before any output leaves the member. So the member that commits an entry
 //! is always the first to report it.
 //!
-//! # Damage
+//! # Corruption
 //!
-//! The simulation may damage a disk ([`Checker::on_disk_damaged`]). The conditions above still
+//! The simulation may corrupt a disk ([`Checker::on_disk_corrupt`]). The conditions above still
 //! apply:
 //!
-//! *A damaged disk counts toward a quorum.* The member cannot know of the damage. It syncs and
+//! *A corrupt disk counts toward a quorum.* The member cannot know of the corruption. It syncs and
 //! acknowledges the entry, and the leader counts the acknowledgement. That is correct as long as
-//! only a minority of the voters has damaged disks. Each quorum that stores an entry then has at
+//! only a minority of the voters has corrupt disks. Each quorum that stores an entry then has at
 //! least one intact disk. The members with intact disks cannot elect a leader without the vote of
 //! that disk's member.
 //!
-//! *A member that opens has all its synced data.* A damaged log is rejected, and never opened as a
-//! shorter log (`DUR-12`). A damaged snapshot is skipped only if the log reaches back to an older
+//! *A member that opens has all its synced data.* A corrupt log is rejected, and never opened as a
+//! shorter log (`DUR-12`). A corrupt snapshot is skipped only if the log reaches back to an older
 //! snapshot (`DUR-18`). This condition does not apply to a member that fails to open, or that opens
 //! without its data in order to heal.
 
@@ -137,7 +137,7 @@ struct SyncedDisk {
     /// The overwritten entries are on the disk or in another unfinished write. After a power
     /// failure, the disk may contain the old or the new entries.
     replacing: VecDeque<LogPosition>,
-    damaged: bool,
+    corrupt: bool,
     /// Whether the contents are unknown, because the simulation or the node has replaced the files.
     removed: bool,
 }
@@ -152,12 +152,12 @@ impl LogChecker {
         };
 
         let before = self.members.get(&node).filter(|member| !member.disk.removed);
-        let damaged = before.is_some_and(|member| member.disk.damaged);
+        let corrupt = before.is_some_and(|member| member.disk.corrupt);
         let base = view.log.base;
         let mut installed = view.log.base.index;
         if let Some(MemberLog { incarnation, disk, .. }) = before {
             self.check_recovered(*incarnation, disk, view).map_err(|message| {
-                let why = if damaged { " (with a disk that was damaged on purpose)" } else { "" };
+                let why = if corrupt { " (with a disk that was corrupted on purpose)" } else { "" };
                 format!("member {node}{why} opens without what was synced: {message}")
             })?;
             let received =
@@ -176,7 +176,7 @@ impl LogChecker {
         let mut member = MemberLog::new(core.address().node, view, log, stored_vote);
         member.commit = view.log.commit;
         member.disk.installed = installed;
-        member.disk.damaged = damaged;
+        member.disk.corrupt = corrupt;
         self.add_member(node, member);
         self.record_commits(node, view, base.index)
     }
@@ -226,8 +226,8 @@ impl LogChecker {
         let base = view.log.base;
         let begin = disk.log.base();
         // An opened or received snapshot is durable. The member may open an older snapshot only if
-        // its disk is damaged and the log reaches back to that snapshot (DUR-18).
-        if base.index < disk.installed || (base.index < begin.index && !disk.damaged) {
+        // its disk is corrupt and the log reaches back to that snapshot (DUR-18).
+        if base.index < disk.installed || (base.index < begin.index && !disk.corrupt) {
             let now = base.index;
             let was = disk.installed.max(begin.index);
             return Err(format!("its snapshot is at {now}, but there was a snapshot at {was}"));
@@ -443,7 +443,7 @@ impl MemberLog {
                 stored_vote,
                 installed: log.base().index,
                 replacing: VecDeque::new(),
-                damaged: false,
+                corrupt: false,
                 removed: false,
             },
             log,
@@ -562,15 +562,15 @@ impl Checker for LogChecker {
         }
     }
 
-    /// Marks the member's disk as damaged. See "Damage" in the module documentation.
-    fn on_disk_damaged(&mut self, node: NodeId) {
+    /// Marks the member's disk as corrupt. See "Corruption" in the module documentation.
+    fn on_disk_corrupt(&mut self, node: NodeId) {
         if let Some(member) = self.members.get_mut(&node) {
-            member.disk.damaged = true;
+            member.disk.corrupt = true;
         }
     }
 
     /// Permits the member to open with a new directory. The old disk still counts toward quorums,
-    /// like a damaged disk.
+    /// like a corrupt disk.
     fn on_disk_replaced(&mut self, node: NodeId) {
         if let Some(member) = self.members.get_mut(&node) {
             self.replaced.entry(member.id).or_default().push(member.disk.clone());

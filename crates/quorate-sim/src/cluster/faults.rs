@@ -123,9 +123,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns whether a member has refused to open because its data is damaged.
+    /// Returns whether a member has refused to open because its data is corrupt.
     ///
-    /// A member with damaged data usually heals: it continues as a new member with a new data
+    /// A member with corrupt data usually heals: it continues as a new member with a new data
     /// directory. It refuses to open if it has no seeds, or has healed within the last hour.
     pub fn refuses(&self, member: &str) -> Result<bool> {
         self.with_machine(member, |node| matches!(node.state, ProcessState::Refused))

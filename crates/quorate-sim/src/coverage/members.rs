@@ -378,7 +378,7 @@ impl ObservedMember {
     fn count_value_paths(&mut self, core: &Core, counts: &mut CoverageCounts) {
         let now = core.inspector().counters().repairs;
         let before = std::mem::replace(&mut self.repairs, now);
-        counts.add(RarePath::DamageFound, before.damages, now.damages);
+        counts.add(RarePath::CorruptionFound, before.corruptions, now.corruptions);
         counts.add(RarePath::ValueRestored, before.restored_values, now.restored_values);
 
         let was_waiting = self.is_entry_waiting;

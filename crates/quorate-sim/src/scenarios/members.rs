@@ -192,7 +192,7 @@ impl MemberScenario {
     }
 
     /// Kills a member, and flips a bit in its log. The member stays down.
-    fn damage(&self, name: &str) {
+    fn corrupt_disk(&self, name: &str) {
         self.crash(name).unwrap();
         let disk = self.disk(name);
         let log = disk
@@ -201,7 +201,7 @@ impl MemberScenario {
             .rfind(|path| path.extension().is_some_and(|extension| extension == "wal"));
         disk.edit(&log.unwrap(), |bytes| bytes[300] ^= 1).unwrap();
         let position = self.position(name).unwrap();
-        self.shared.world.lock().notify_damaged(position);
+        self.shared.world.lock().notify_corrupt(position);
     }
 
     /// Stops a process while it creates a member, after up to `operations` disk operations.

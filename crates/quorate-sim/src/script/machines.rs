@@ -296,7 +296,7 @@ impl ClusterScript {
                 *byte ^= 0x10;
             }
         })?;
-        self.world()?.lock().notify_damaged(member);
+        self.world()?.lock().notify_corrupt(member);
         Ok(path.display().to_string())
     }
 }

@@ -213,7 +213,7 @@ impl Run {
 
     /// Leaves so little memory for values that most are on disk. Half of all runs do so anyway.
     ///
-    /// Profiles with disk faults then also damage history files.
+    /// Profiles with disk faults then also corrupt history files.
     pub fn values_on_disk(mut self) -> Self {
         self.values_on_disk = true;
         self
@@ -579,10 +579,10 @@ fn check_recovery(
 
     let refuses = |name: &String| cluster.refuses(name).unwrap_or_default();
     if !cluster.has_quorum() {
-        // The voters have no quorum. This is acceptable only if too many disks are damaged for the
+        // The voters have no quorum. This is acceptable only if too many disks are corrupt for the
         // members to heal.
-        if !cluster.shared.world.lock().machines.iter().any(|node| node.is_damaged) {
-            cluster.fail("the voters have no quorum, although no disk is damaged");
+        if !cluster.shared.world.lock().machines.iter().any(|node| node.is_corrupt) {
+            cluster.fail("the voters have no quorum, although no disk is corrupt");
         }
         // Stop the clients, because they cannot finish their work when no member serves them.
         endpoints.stop_clients();

@@ -39,12 +39,12 @@ impl Checkers {
         self.all.clear();
     }
 
-    /// Marks the disk of a machine as damaged on purpose, and notifies the checkers.
-    pub(super) fn on_disk_damaged(&mut self, node: &mut SimNode) {
-        node.is_damaged = true;
+    /// Marks the disk of a machine as corrupted on purpose, and notifies the checkers.
+    pub(super) fn on_disk_corrupt(&mut self, node: &mut SimNode) {
+        node.is_corrupt = true;
         node.may_fail_reads = true;
         for checker in &mut self.all {
-            checker.on_disk_damaged(node.id);
+            checker.on_disk_corrupt(node.id);
         }
     }
 

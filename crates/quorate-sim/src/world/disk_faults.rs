@@ -1,4 +1,4 @@
-//! The faults of disks: slow and failing operations, and damaged files.
+//! The faults of disks: slow and failing operations, and corrupt files.
 
 use std::path::Path;
 use std::time::Duration;
@@ -22,7 +22,7 @@ const SECTOR_BYTES: usize = 512;
 /// After a failed read, a member cannot read its values for up to this many election timeouts.
 const MAX_UNREADABLE_ELECTIONS: u32 = 3;
 
-/// Slows, fails and damages disks.
+/// Slows, fails and corrupts disks.
 ///
 /// A method that begins a fault returns a description for the event log.
 pub(crate) struct DiskFaultHandler<'a> {
@@ -75,25 +75,25 @@ impl DiskFaultHandler<'_> {
         node.name.clone()
     }
 
-    /// Flips a bit in a random file of a member. Returns `None` if no file may be damaged now.
+    /// Flips a bit in a random file of a member. Returns `None` if no file may be corrupt now.
     pub(super) fn flip_random_bit(&mut self, fault: Fault, position: usize) -> Option<String> {
         if self.faults.is_founding {
             return None;
         }
         let node = &self.machines[position];
         let is_repairable = self.are_others_intact(node);
-        if fault == Fault::BitRot && !node.is_damaged && !is_repairable {
+        if fault == Fault::BitRot && !node.is_corrupt && !is_repairable {
             return None;
         }
-        // Damage a history file only if the other members can repair it. A member with such damage
-        // still opens, so the checkers expect it to serve the damaged value.
-        let may_damage = |path: &Path| is_repairable || path.extension() != Some(HISTORY.as_ref());
-        let (path, offset) = node.disk.corrupt_among(&mut self.cx.rng, may_damage)?;
+        // Corruption a history file only if the other members can repair it. A member with such
+        // corruption still opens, so the checkers expect it to serve the corrupt value.
+        let may_corrupt = |path: &Path| is_repairable || path.extension() != Some(HISTORY.as_ref());
+        let (path, offset) = node.disk.corrupt_among(&mut self.cx.rng, may_corrupt)?;
         Some(format!("{} at byte {offset} of {}", node.name, path.display()))
     }
 
-    /// Damages a random history file of a member. Returns `None` if no file may be damaged now.
-    pub(super) fn damage_history(&mut self, position: usize) -> Option<String> {
+    /// Corrupts a random history file of a member. Returns `None` if no file may be corrupt now.
+    pub(super) fn corrupt_history(&mut self, position: usize) -> Option<String> {
         if self.faults.is_founding || !self.are_others_intact(&self.machines[position]) {
             return None;
         }
@@ -107,7 +107,7 @@ impl DiskFaultHandler<'_> {
         };
         let offset = node.disk.look(&path, draw_offset).ok()??;
 
-        let (damage, result) = match rng.below(10) {
+        let (corruption, result) = match rng.below(10) {
             0 => {
                 node.disk.delete(&path);
                 ("removed", Ok(()))
@@ -129,11 +129,11 @@ impl DiskFaultHandler<'_> {
             _ => ("flipped", node.disk.edit(&path, |bytes| bytes[offset] ^= 1 << rng.below(8))),
         };
         result.expect("the file exists");
-        Some(format!("{}: {} {damage} at byte {offset}", node.name, path.display()))
+        Some(format!("{}: {} {corruption} at byte {offset}", node.name, path.display()))
     }
 
     /// Returns whether the intact disks of the other members form a quorum.
     fn are_others_intact(&self, node: &SimNode) -> bool {
-        self.machines.has_quorum_of(|other| !other.is_damaged && other.id != node.id)
+        self.machines.has_quorum_of(|other| !other.is_corrupt && other.id != node.id)
     }
 }

@@ -13,8 +13,8 @@ use quorate::internals::ClientHost;
 /// The drift of a clock that has almost stopped, in parts per million.
 const STOPPED_CLOCK_RATE: i64 = -999_000;
 
-/// The downtime of a member that is restarted so that it finds the damage on its disk.
-const DOWNTIME_AFTER_DAMAGE: Duration = Duration::from_millis(10);
+/// The downtime of a member that is restarted so that it finds the corruption on its disk.
+const DOWNTIME_AFTER_CORRUPTION: Duration = Duration::from_millis(10);
 
 /// Begins and ends faults.
 ///
@@ -184,16 +184,17 @@ impl FaultHandler<'_> {
             }
             Fault::BitRot | Fault::BitRotAnywhere => {
                 let description = self.disks().flip_random_bit(fault, position)?;
-                self.world.notify_damaged(position);
-                // The member detects the damage only when it reads the file, so restart the member.
-                self.restart(position, false, DOWNTIME_AFTER_DAMAGE);
+                self.world.notify_corrupt(position);
+                // The member detects the corruption only when it reads the file, so restart the
+                // member.
+                self.restart(position, false, DOWNTIME_AFTER_CORRUPTION);
                 Some(description)
             }
-            Fault::HistoryDamage => {
-                let description = self.disks().damage_history(position)?;
-                self.world.notify_damaged(position);
+            Fault::HistoryCorruption => {
+                let description = self.disks().corrupt_history(position)?;
+                self.world.notify_corrupt(position);
                 if self.world.cx.rng.chance(200_000) {
-                    self.restart(position, false, DOWNTIME_AFTER_DAMAGE);
+                    self.restart(position, false, DOWNTIME_AFTER_CORRUPTION);
                 }
                 Some(description)
             }

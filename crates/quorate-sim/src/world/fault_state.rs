@@ -19,7 +19,7 @@ pub(crate) struct FaultState {
     pub(crate) had_false_crashes: bool,
     /// Whether a run is still bootstrapping its cluster.
     ///
-    /// No bit rot is injected during that time, because a damaged member would need an operator if
+    /// No bit rot is injected during that time, because a corrupt member would need an operator if
     /// its cluster never opens.
     pub(crate) is_founding: bool,
 }

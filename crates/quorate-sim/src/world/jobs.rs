@@ -105,7 +105,7 @@ impl JobHandler<'_> {
     pub(super) fn on_member_created(&mut self, position: usize) {
         self.machines.update_ids(self.cx, position);
         let node = &mut self.machines[position];
-        node.is_damaged = false;
+        node.is_corrupt = false;
         self.cx.note(format!("{} continues as a new member", node.name));
         self.checks().notify_created(position);
     }
@@ -119,7 +119,7 @@ impl JobHandler<'_> {
                 self.cx.coverage.hit(RarePath::OwnRecordsKept);
             }
             // A received record lacks its value, because the sender has lost that value. So the
-            // damage spreads to the receiver's disk.
+            // corruption spreads to the receiver's disk.
             Some(Output::StageRecords { records, .. })
                 if byte_strings(records).any(Record::is_encoded_stub) =>
             {
@@ -127,7 +127,7 @@ impl JobHandler<'_> {
                     let text = "a catch-up lacks a value, although all disks are intact";
                     self.cx.fail(text.to_owned());
                 }
-                self.checkers.on_disk_damaged(&mut self.machines[position]);
+                self.checkers.on_disk_corrupt(&mut self.machines[position]);
             }
             _ => {}
         }

@@ -86,8 +86,8 @@ impl OpenHandler<'_> {
         let has_fallen_back = broken_snapshots(node)
             .difference(&broken_before)
             .any(|index| *index > status.disk.snapshot_index);
-        if has_fallen_back && !node.is_damaged {
-            self.cx.fail(format!("{} finds a damaged snapshot on an intact disk", node.name));
+        if has_fallen_back && !node.is_corrupt {
+            self.cx.fail(format!("{} finds a corrupt snapshot on an intact disk", node.name));
             return;
         }
         if opened.was_truncated {
@@ -149,9 +149,9 @@ impl OpenHandler<'_> {
     fn on_error(&mut self, position: usize, error: &Error, before: Option<DiskContents>) {
         self.cx.record(TraceEvent::Refused { node: position, why: error.to_string() });
         let node = &mut self.machines[position];
-        if error.is_corrupt() && node.is_damaged {
+        if error.is_corrupt() && node.is_corrupt {
             node.state = ProcessState::Refused;
-            self.cx.coverage.hit(RarePath::DamageRefused);
+            self.cx.coverage.hit(RarePath::CorruptionRefused);
         } else if error.is_unsupported_format() {
             self.on_format_refused(position, error, before);
         } else if error.is_data_lost() {
@@ -160,7 +160,7 @@ impl OpenHandler<'_> {
         } else if node.is_explained_by_fault(error) {
             self.machines.open_later(self.cx, position);
         } else {
-            self.cx.fail(format!("{} refuses to open an undamaged disk: {error}", node.name));
+            self.cx.fail(format!("{} refuses to open an intact disk: {error}", node.name));
         }
     }
 
@@ -187,7 +187,7 @@ impl OpenHandler<'_> {
     }
 }
 
-/// Returns the indexes of the snapshots that a member has marked as damaged.
+/// Returns the indexes of the snapshots that a member has marked as corrupt.
 fn broken_snapshots(node: &SimNode) -> BTreeSet<Index> {
     let dir = Settings::new(&node.config).data_dir.join("snap");
     let names = node.disk.list(&dir).unwrap_or_default();

@@ -169,7 +169,7 @@ impl StopHandler<'_> {
         node.next_generation();
         node.disk = disk;
         node.state = ProcessState::Down;
-        node.is_damaged = false;
+        node.is_corrupt = false;
         // Set the same configuration again, so that it refers to the new disk.
         node.set_config(node.config.clone());
         self.checkers.on_disk_replaced(node);

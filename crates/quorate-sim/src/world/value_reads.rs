@@ -104,7 +104,7 @@ impl ValueHandler<'_> {
                 |mvcc: &Mvcc| !mvcc.records_in(&((main, sub)..(main, sub + 1)), 1).is_empty();
             let is_freed =
                 stores.iter().any(|(_, mvcc)| mvcc.revision() >= main && !has_record(mvcc));
-            is_freed || stores.iter().all(|(other, mvcc)| other.is_damaged || !has_record(mvcc))
+            is_freed || stores.iter().all(|(other, mvcc)| other.is_corrupt || !has_record(mvcc))
         };
         if !running.queues.unread_values.iter().any(may_be_lost) {
             self.cx.fail(format!("{} reports a value as lost that an intact disk has", node.name));

@@ -259,11 +259,11 @@ pub(crate) mod tests {
 
     #[test]
     fn wrong_data_is_detected() {
-        type Damage = fn(&mut WorkLedger, &mut FinalData);
+        type Corruption = fn(&mut WorkLedger, &mut FinalData);
         fn flaky(ledger: &mut WorkLedger) -> &mut AddedJob {
             ledger.added.get_mut("flaky").unwrap()
         }
-        let cases: [(Damage, &str); 14] = [
+        let cases: [(Corruption, &str); 14] = [
             (|_, data| data.results[0].version = 2, "more than once"),
             (|_, data| data.log.push(stored("log/0/d", 8, "old", 13)), "an older owner"),
             (|_, data| data.log.push(stored("log/0/d", 9, "old", 13)), "two owners"),
@@ -284,9 +284,9 @@ pub(crate) mod tests {
         ];
         let (ledger, data) = valid_round();
         assert_eq!(ledger.check(&data), Ok(()));
-        for (damage, reason) in cases {
+        for (corruption, reason) in cases {
             let (mut ledger, mut data) = valid_round();
-            damage(&mut ledger, &mut data);
+            corruption(&mut ledger, &mut data);
             let error = ledger.check(&data).unwrap_err();
             assert!(error.contains(reason), "{error}");
         }

@@ -56,7 +56,7 @@ fn a_node_rejects_oversized_and_garbage_search_frames_and_continues() {
         (&valid, &vec![1; 65_537], "frame is too long: 65537 bytes (limit 65536)"),
         (&valid, &vec![1; 65_536], "invalid checksum"),
         (&valid, b"", "0 bytes"),
-        (&valid, b"\xffgarbage", "the search message is damaged"),
+        (&valid, b"\xffgarbage", "the search message is corrupt"),
         (&[&valid[..], &[b'x'; 2_048]].concat(), b"", "(limit 2048)"),
         (&long, b"\x01garbage", "empty or too long"),
         (b"quorate?", b"", "the hello is truncated"),

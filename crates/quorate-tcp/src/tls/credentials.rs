@@ -45,7 +45,7 @@ impl OwnCertificate {
                 "{key_path} contains no unencrypted key in the PEM format: convert the key with \
                  `openssl pkey -in {key_path} -out new.key`"
             ),
-            error => damaged(key_file, &error),
+            error => corrupt(key_file, &error),
         })?;
         let key = provider.key_provider.load_private_key(key).map_err(|_| {
             format!(
@@ -289,7 +289,7 @@ pub(super) fn parse_certificates(
     (path, content): FileContent<'_>,
 ) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(content).collect();
-    let certificates = certificates.map_err(|error| damaged(path, &error))?;
+    let certificates = certificates.map_err(|error| corrupt(path, &error))?;
     if certificates.is_empty() {
         let path = path.display();
         return Err(format!(
@@ -307,16 +307,16 @@ pub(super) fn periods_of(certificates: &[CertificateDer<'_>]) -> Vec<ValidityPer
         .collect()
 }
 
-fn damaged(path: &Path, error: &pem::Error) -> String {
+fn corrupt(path: &Path, error: &pem::Error) -> String {
     let cause = match error {
         pem::Error::MissingSectionEnd { .. } | pem::Error::IllegalSectionStart { .. } => {
             "is incomplete"
         }
-        _ => "is damaged or encrypted",
+        _ => "is corrupt or encrypted",
     };
     format!("{} {cause}: replace the file", path.display())
 }
 
 fn unreadable(path: &Path) -> String {
-    format!("{} contains a damaged certificate: replace the file", path.display())
+    format!("{} contains a corrupt certificate: replace the file", path.display())
 }

@@ -130,13 +130,13 @@ impl FleetRound {
         let ([victim], hits) = self.begin_with_victims();
         self.cluster.kill(&[victim]);
         let log_dir = self.cluster.data_dir(victim).join("wal");
-        damage_log(&log_dir, &mut self.rng);
+        corrupt_log(&log_dir, &mut self.rng);
         self.cluster.machines[victim].needs_new_id = true;
         self.cluster.restart(&[victim]);
         self.finish("flipped bit in a log", hits);
         let mut files = fs::read_dir(log_dir).expect("cannot list a log").map(Result::unwrap);
         let is_kept = files.any(|file| file.file_name().to_string_lossy().contains(".wal.aside-"));
-        assert!(is_kept, "the damaged log was not set aside");
+        assert!(is_kept, "the corrupt log was not set aside");
         self.replace_healed(victim);
     }
 
@@ -228,7 +228,7 @@ impl FleetRound {
 }
 
 /// Flips a bit in the first half of the records of the newest segment, which are synced.
-fn damage_log(dir: &Path, rng: &mut Rng) {
+fn corrupt_log(dir: &Path, rng: &mut Rng) {
     let files = fs::read_dir(dir).expect("cannot list a log").map(|file| file.unwrap().path());
     let segments = files.filter(|path| path.extension().is_some_and(|end| end == "wal"));
     let path = segments.max().expect("the log has no segment");

@@ -30,7 +30,7 @@
 //! | `all-move` | all replicas are killed, and return on new addresses |
 //! | `swap` | two replicas are killed, and each returns on the address of the other |
 //! | `new-name` | a replica is killed for good, and one with another name starts |
-//! | `flipped-bit` | a replica is killed, and returns with a damaged log |
+//! | `flipped-bit` | a replica is killed, and returns with a corrupt log |
 //! | `rolling-update` | each replica stops and returns empty, once the previous one is ready |
 //! | `scale` * | six replicas start, and later any six close together |
 //! | `blue-green`, `rollback` * | three replicas start; the old or the new ones close together |

@@ -33,7 +33,7 @@ impl FleetWorkload {
 
     /// Waits until all running replicas list each other as voters or standbys, and no other voter.
     ///
-    /// Checks that a member has a new id if its data was deleted or damaged, and only then.
+    /// Checks that a member has a new id if its data was deleted or corrupt, and only then.
     pub(crate) fn wait_for_voters(&mut self) {
         for via in self.running() {
             let list = self.retry(|cluster| {

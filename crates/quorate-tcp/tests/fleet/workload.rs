@@ -104,7 +104,7 @@ pub(crate) struct Machine {
     pub(crate) address: String,
     /// The id that the member had when the cluster was last healthy.
     pub(crate) id: Option<String>,
-    /// Whether the member must get a new id, because its data was deleted or damaged.
+    /// Whether the member must get a new id, because its data was deleted or corrupt.
     pub(crate) needs_new_id: bool,
     running: Option<RunningReplica>,
 }

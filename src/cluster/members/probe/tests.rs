@@ -165,7 +165,7 @@ fn a_sender_needs_a_name_and_an_address_within_the_limits() {
 }
 
 #[test]
-fn a_truncated_or_damaged_message_is_rejected() {
+fn a_truncated_or_corrupt_message_is_rejected() {
     for message in small_messages() {
         let bytes = message.seal();
         for len in 0..bytes.len() {

@@ -24,7 +24,7 @@
 //! Each snapshot file repeats all leases, attributes, dedup windows and record positions. To limit
 //! that cost, [`Snapshots::take_if_due`] waits until the log is as large as the last file. Unlike a
 //! higher `snapshot_count`, this works for files of any size. Incremental files would be smaller,
-//! but a restart would need a whole chain of them, and damage to one file would break all later
+//! but a restart would need a whole chain of them, and corruption of one file would break all later
 //! files.
 
 mod handler;
@@ -83,9 +83,9 @@ pub struct Snapshots {
     /// The value of [`Mvcc::collected`] when the last snapshot was started.
     collected: Option<Revision>,
     /// Whether a repair needs a snapshot that has not started yet. The snapshot saves the restored
-    /// values, and replaces the damaged files.
+    /// values, and replaces the corrupt files.
     pub is_repair_unsaved: bool,
-    /// Whether a snapshot is due because it would free much disk space, or replace a damaged file.
+    /// Whether a snapshot is due because it would free much disk space, or replace a corrupt file.
     is_cleanup_due: bool,
     /// Whether a follower needs a newer snapshot than `saved`.
     pub is_requested: bool,
@@ -194,7 +194,7 @@ impl Snapshots {
         let is_upkeep_due = (self.is_repair_unsaved || self.is_cleanup_due)
             && (entries > 0 || self.outgoing.is_empty());
         // `is_requested` counts even without new entries, because a follower may have rejected the
-        // last snapshot as damaged.
+        // last snapshot as corrupt.
         let is_due = self.is_requested
             || has_risen
             || is_upkeep_due
@@ -219,9 +219,9 @@ impl Snapshots {
         let needs_rewrite = |files: Arc<dyn ValueFiles>| {
             let is_mostly_freed =
                 files.record_bytes() > 2 * mvcc.stats().bytes as u64 + MIN_FREED_BYTES;
-            // If a file is damaged and GC has advanced, the damaged values may no longer be needed.
+            // If a file is corrupt and GC has advanced, the corrupt values may no longer be needed.
             // A snapshot would then drop that file.
-            let may_be_needless = mvcc.collected() != self.collected && files.is_damaged();
+            let may_be_needless = mvcc.collected() != self.collected && files.is_corrupt();
             files.is_rewrite_overdue()
                 || ((is_mostly_freed || may_be_needless) && mvcc.is_gc_complete())
         };

@@ -112,7 +112,7 @@ impl Snapshots {
                 return;
             }
             TransferStage::Rejected => {
-                // The snapshot is damaged. Take a new one, unless a newer one already exists.
+                // The snapshot is corrupt. Take a new one, unless a newer one already exists.
                 self.is_requested |= self.saved.as_ref() == Some(&outgoing.file);
                 self.finish(cx, from, false);
                 return;

@@ -147,7 +147,7 @@ fn a_spare_is_as_long_as_its_header_says() {
 }
 
 #[test]
-fn a_spare_keeps_its_id_and_a_damaged_one_is_not_reused() {
+fn a_spare_keeps_its_id_and_a_corrupt_one_is_not_reused() {
     let disk = MemoryDisk::new();
     let first = create(&disk, None);
     let id = first.header.file_id;
@@ -159,7 +159,7 @@ fn a_spare_keeps_its_id_and_a_damaged_one_is_not_reused() {
     let path = release(&disk, second);
     disk.edit(&path, |bytes| bytes[9] ^= 1).unwrap();
     assert!(SpareFile::read(&disk, path.clone()).unwrap().is_none());
-    assert!(disk.open(&path, OpenMode::Read).is_err(), "the damaged file was kept");
+    assert!(disk.open(&path, OpenMode::Read).is_err(), "the corrupt file was kept");
 }
 
 #[test]

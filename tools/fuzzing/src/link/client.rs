@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::calls::{FuzzedCall, start_call};
 use super::{MAX_STEPS, ServingMember, check_and_frame, noop_context, poll_link};
-use crate::damage::damage;
+use crate::corruption::corrupt;
 use crate::input::CaseReader;
 use quorate::client::Link;
 use quorate::internals::{
@@ -130,7 +130,7 @@ impl DeceivedClient {
                     8 => frame,
                     9 => {
                         let mut bytes = frame.to_vec();
-                        damage(input, &mut bytes);
+                        corrupt(input, &mut bytes);
                         bytes.into()
                     }
                     10 => change(frame, earlier, input),

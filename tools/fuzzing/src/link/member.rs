@@ -15,7 +15,7 @@ use super::{
     MAX_REQUEST_BYTES, MAX_STEPS, ServingMember, check_and_frame, noop_context, poll_link,
 };
 use crate::command::{claim_command, command, restriction};
-use crate::damage::damage;
+use crate::corruption::corrupt;
 use crate::input::CaseReader;
 use crate::store::{RevisionWindow, StepDecoder};
 use quorate::client::Link;
@@ -46,8 +46,8 @@ const REVISION_WINDOW: RevisionWindow =
 
 /// The bit in the first byte of a step that keeps the client from taking the output afterwards.
 const WITHOUT_READING: u8 = 0x10;
-/// The bit in the first byte of a step that damages its frame.
-const DAMAGED: u8 = 0x20;
+/// The bit in the first byte of a step that corrupts its frame.
+const CORRUPT: u8 = 0x20;
 
 /// Runs a case, which consists of a byte that selects the access, followed by steps.
 pub fn member_link(data: &[u8]) {
@@ -126,8 +126,8 @@ impl ForgedClient {
             kind => {
                 let frame = self.forge(kind, input);
                 let mut frame = frame.encode().to_vec();
-                if step & DAMAGED != 0 {
-                    damage(input, &mut frame);
+                if step & CORRUPT != 0 {
+                    corrupt(input, &mut frame);
                 }
                 let frame = check_and_frame(&frame.into());
                 self.send(&frame);

@@ -52,7 +52,7 @@ enum FirstStage {
     /// The directory is empty, and `bootstrap_if_all_empty` is set.
     MayBootstrap,
     /// One of three voters, whose log is missing.
-    Damaged,
+    Corrupt,
     /// A member that has not received a snapshot.
     Joining,
     /// The only voter of a cluster that has not opened.
@@ -65,7 +65,7 @@ enum FirstStage {
 const FIRST_STAGES: [FirstStage; 7] = [
     FirstStage::Empty,
     FirstStage::MayBootstrap,
-    FirstStage::Damaged,
+    FirstStage::Corrupt,
     FirstStage::Joining,
     FirstStage::BootstrapNode,
     FirstStage::SoleVoter,
@@ -163,7 +163,7 @@ impl LoneNode {
             let plan = MemberPlan { identity, genesis, backup: None, old_files: OldFiles::None };
             create(&config, &plan).unwrap();
         }
-        if first_stage == FirstStage::Damaged {
+        if first_stage == FirstStage::Corrupt {
             for path in &disk::segments(&disk) {
                 disk.delete(path);
             }
@@ -298,7 +298,7 @@ impl FirstStage {
             Self::Joining => return Some(Genesis { cluster: CLUSTER, ..Genesis::default() }),
             Self::BootstrapNode => (1, 3),
             Self::SoleVoter => (1, 1),
-            Self::Damaged | Self::Starting => (3, 3),
+            Self::Corrupt | Self::Starting => (3, 3),
         };
         let mut genesis = Genesis { target_voters, ..genesis() };
         genesis.members.truncate(voters);

@@ -33,7 +33,7 @@ pub(in super::super) fn samples() -> [(String, Bytes); 3] {
 fn an_accepting_answer_moves_only_a_node_that_may_join_its_cluster() {
     for (stage, state, joins_own, joins_other) in [
         (FirstStage::Empty, MemberState::Searching, true, true),
-        (FirstStage::Damaged, MemberState::Healing, true, false),
+        (FirstStage::Corrupt, MemberState::Healing, true, false),
         (FirstStage::Joining, MemberState::Joining, false, true),
         (FirstStage::BootstrapNode, MemberState::Bootstrapping, false, true),
         (FirstStage::SoleVoter, MemberState::Active, false, false),
@@ -51,7 +51,7 @@ fn an_accepting_answer_moves_only_a_node_that_may_join_its_cluster() {
             assert_eq!(asked.is_some(), joins, "{stage:?}");
             let expected = asked.map_or(incarnation(VOTERS[0]), |join| join.incarnation);
             let is_member = node.core().inspector().is_member();
-            assert_eq!(is_member, joins || stage != FirstStage::Damaged, "{stage:?}");
+            assert_eq!(is_member, joins || stage != FirstStage::Corrupt, "{stage:?}");
             assert!(!is_member || node.core().address().incarnation == expected, "{stage:?}");
             node.finish();
         }

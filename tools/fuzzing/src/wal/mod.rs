@@ -1,4 +1,4 @@
-//! The target `wal_scan`: opens a log with damaged or generated files.
+//! The target `wal_scan`: opens a log with corrupt or generated files.
 //!
 //! Guarantees (`docs/internals/on-disk.md`, `DUR-11`, `DUR-12`):
 //! - Whatever the files contain, the directory opens or is rejected as corrupt, foreign or of a
@@ -6,31 +6,33 @@
 //!   their terms do not decrease, and the commit index is within the log. The log accepts another
 //!   entry, and still has it after the next open. Appending is not checked if a sector has a valid
 //!   checksum but a wrong synced end (the offset up to which the segment was durable).
-//! - Realistic disk damage to a synced and closed log never creates content: the reopened log
-//!   consists of a prefix of the written records. How much may be missing depends on the damage:
+//! - Realistic disk corruption of a synced and closed log never creates content: the reopened log
+//!   consists of a prefix of the written records. How much may be missing depends on the
+//!   corruption:
 //!   - A checksum reveals changed sectors, including sectors that were copied from another offset.
-//!     After such damage, and after the removal or truncation of a file, nothing may be missing.
+//!     After such corruption, and after the removal or truncation of a file, nothing may be
+//!     missing.
 //!   - A sector may have lost a whole write, so that it contains zeros or older data. Nothing may
 //!     be missing before the synced end of any remaining sector. If a later sector survives,
 //!     recovery reports the loss.
 //! - If sectors or records are changed and given valid checksums, only the first guarantee holds. A
-//!   real disk never causes such damage.
+//!   real disk never causes such corruption.
 //!
-//! `history.rs` writes a log and records its states. `damage.rs` damages its files and determines
-//! how much may be missing. `crafted.rs` generates files with arbitrary records. `crashes.rs`
-//! repeats the writes of `history.rs`, and crashes at each file operation in turn.
+//! `history.rs` writes a log and records its states. `corruption.rs` corrupts its files and
+//! determines how much may be missing. `crafted.rs` generates files with arbitrary records.
+//! `crashes.rs` repeats the writes of `history.rs`, and crashes at each file operation in turn.
 
+mod corruption;
 mod crafted;
 #[cfg(test)]
 mod crashes;
-mod damage;
 mod history;
 
 use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use self::damage::LogDamage;
+use self::corruption::LogCorruption;
 use self::history::LogHistory;
 use super::disk;
 use super::input::CaseReader;
@@ -44,7 +46,7 @@ use quorate_sim::MemoryDisk;
 /// Runs a case.
 pub fn wal_scan(data: &[u8]) {
     let mut input = CaseReader::new(data);
-    if input.flag() { check_damaged_log(&mut input) } else { check_crafted_log(&mut input) }
+    if input.flag() { check_corrupt_log(&mut input) } else { check_crafted_log(&mut input) }
 }
 
 /// The size of a segment. It is small, so that a few batches fill a segment.
@@ -142,16 +144,16 @@ fn check_accepts_appends(disk: &MemoryDisk, mut node: OpenedStorage) {
     assert_eq!((&node.metadata, node.identity.boot), (&before.0, before.1 + 1));
 }
 
-/// Writes a log, damages its files, opens it again and checks the result.
-fn check_damaged_log(input: &mut CaseReader<'_>) {
+/// Writes a log, corrupts its files, opens it again and checks the result.
+fn check_corrupt_log(input: &mut CaseReader<'_>) {
     let history = LogHistory::write_all(input.bytes());
-    let mut damage = LogDamage::new(&history);
+    let mut corruption = LogCorruption::new(&history);
     for _ in 0..1 + input.below(4) {
-        damage.damage_one_file(input);
+        corruption.corrupt_one_file(input);
     }
-    let floor = damage.oldest_allowed_state();
-    let has_changed = damage.has_changed_files();
-    let has_later_sectors = damage.has_sectors_after_end();
+    let floor = corruption.oldest_allowed_state();
+    let has_changed = corruption.has_changed_files();
+    let has_later_sectors = corruption.has_sectors_after_end();
     super::inspect::inspect_all(&history.disk);
     match open(&history.disk) {
         Err(error) => {

@@ -247,7 +247,7 @@ pub fn prepare_restored_users(attributes: &mut BTreeMap<Bytes, Bytes>) -> Result
             _ => Role::decode(value.clone()).is_ok(),
         };
         if !is_valid || str::from_utf8(name).is_err() {
-            return Err(format!("the {kind} {:?} is damaged", String::from_utf8_lossy(name)));
+            return Err(format!("the {kind} {:?} is corrupt", String::from_utf8_lossy(name)));
         }
     }
     if AuthMode::decode(attributes.get(AUTH_ATTRIBUTE.as_bytes())).is_enabled {

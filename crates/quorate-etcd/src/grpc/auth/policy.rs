@@ -101,7 +101,7 @@ impl AuthPolicy {
     ) -> Result<Option<M>, EtcdError> {
         let value = self.attributes.get(&attribute_key(prefix, name));
         value.map(|value| M::decode(value.clone())).transpose().map_err(|error| {
-            EtcdError::Other(Code::Internal, format!("{prefix}{name} is damaged: {error}"))
+            EtcdError::Other(Code::Internal, format!("{prefix}{name} is corrupt: {error}"))
         })
     }
 

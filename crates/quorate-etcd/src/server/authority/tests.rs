@@ -214,7 +214,7 @@ async fn http_1_is_not_changed() {
 }
 
 #[tokio::test]
-async fn damaged_frames_cause_no_panic() {
+async fn corrupt_frames_cause_no_panic() {
     for seed in 0..repetitions(2_000) {
         let mut client = RandomClient::new(seed);
         for (stream, authority) in (1..).step_by(2).zip(&INVALID[..3]) {

@@ -190,9 +190,9 @@ fn the_lowest_name_bootstraps_once_every_seed_has_answered() {
 
 /// BST-21
 #[test]
-fn a_damaged_replica_does_not_count_as_empty() {
+fn a_corrupt_replica_does_not_count_as_empty() {
     let scenario = MemberScenario::with(3, if_all_empty);
-    scenario.damage("c");
+    scenario.corrupt_disk("c");
     for name in ["a", "b"] {
         scenario.wipe(name).unwrap();
     }
@@ -205,12 +205,12 @@ fn a_damaged_replica_does_not_count_as_empty() {
 
 /// BST-24
 #[test]
-fn a_damaged_member_does_not_join_the_cluster_of_wrong_seeds() {
+fn a_corrupt_member_does_not_join_the_cluster_of_wrong_seeds() {
     let scenario = MemberScenario::new(3);
     scenario.join("d", "d").unwrap();
     scenario.configure("d", |config| if_all_empty(config).seeds(["d"]).voters(1)).unwrap();
     scenario.await_voter("d");
-    scenario.damage("c");
+    scenario.corrupt_disk("c");
     scenario.configure("c", |config| config.seeds(["d"])).unwrap();
     let before = scenario.files("c");
     scenario.start_and_wait("c");
@@ -339,10 +339,10 @@ fn a_new_cluster_gives_way_to_an_open_one_that_elects_a_leader_soon() {
 
 /// BST-25
 #[test]
-fn a_damaged_majority_is_reported_with_the_remedy() {
+fn a_corrupt_majority_is_reported_with_the_remedy() {
     let scenario = MemberScenario::new(3);
     for name in ["b", "c"] {
-        scenario.damage(name);
+        scenario.corrupt_disk(name);
     }
     for name in ["b", "c"] {
         scenario.start_and_wait(name);

@@ -19,7 +19,7 @@ impl MemberScenario {
         let position = self.position(name).unwrap();
         let mut world = self.shared.world.lock();
         world.checkers.remove(&["state", "replay"]);
-        world.notify_damaged(position);
+        world.notify_corrupt(position);
     }
 
     fn has_alarm(&self, name: &str) -> bool {

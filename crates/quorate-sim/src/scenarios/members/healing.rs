@@ -1,4 +1,4 @@
-//! Members with damaged directories.
+//! Members with corrupt directories.
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ impl MemberScenario {
         files.map(|(_, bytes)| bytes).collect()
     }
 
-    fn damage_and_heal(&self, name: &str) {
-        self.damage(name);
+    fn corrupt_and_heal(&self, name: &str) {
+        self.corrupt_disk(name);
         self.start_and_wait(name);
         self.await_voter(name);
     }
@@ -27,10 +27,10 @@ impl MemberScenario {
 
 /// BST-22
 #[test]
-fn damaged_files_stay_in_place_until_a_quorum_has_agreed() {
+fn corrupt_files_stay_in_place_until_a_quorum_has_agreed() {
     let scenario = MemberScenario::new(3);
     scenario.put("c", 3);
-    scenario.damage("c");
+    scenario.corrupt_disk("c");
     let old = scenario.id_of("c");
     let before = scenario.files("c");
     let log = scenario.contents("c", ".wal");
@@ -54,7 +54,7 @@ fn a_crash_at_each_disk_operation_of_a_healing_loses_no_file() {
         let heals_after = |operations: &u64| {
             let scenario = MemberScenario::new(3);
             scenario.put("c", 3);
-            scenario.damage("c");
+            scenario.corrupt_disk("c");
             let log = scenario.contents("c", ".wal");
             let snapshots = scenario.contents("c", ".snapshot");
             scenario.start_and_wait("c");
@@ -76,9 +76,9 @@ fn a_member_heals_again_only_after_it_has_run_for_an_hour() {
         let scenario = MemberScenario::with(3, |config| {
             config.heartbeat_interval(ELECTION).election_timeout(ELECTION * 5)
         });
-        scenario.damage_and_heal("c");
+        scenario.corrupt_and_heal("c");
         scenario.advance(pause);
-        scenario.damage("c");
+        scenario.corrupt_disk("c");
         scenario.start("c").unwrap();
         scenario.advance(ELECTION);
         assert_eq!(scenario.refuses("c").unwrap(), !heals);
@@ -93,7 +93,7 @@ fn a_member_heals_again_only_after_it_has_run_for_an_hour() {
 #[test]
 fn an_old_copy_halts_if_the_member_has_just_healed() {
     let scenario = MemberScenario::new(3);
-    scenario.damage_and_heal("c");
+    scenario.corrupt_and_heal("c");
     let copy = scenario.copy_disk("c").unwrap();
     scenario.put("c", 3);
     scenario.advance(ELECTION);

@@ -1,4 +1,4 @@
-//! Members whose values are on disk: interrupted rewrites, slow reads and damaged values.
+//! Members whose values are on disk: interrupted rewrites, slow reads and corrupt values.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,11 +61,11 @@ impl MemberScenario {
         files.unwrap().into_iter().filter_map(found).collect()
     }
 
-    fn damage_value(&self, name: &str, letter: u8) {
+    fn corrupt_value(&self, name: &str, letter: u8) {
         let (path, at) = self.find_value(name, letter).pop().unwrap();
         self.disk(name).edit(&path, |bytes| bytes[at + 9] ^= 1).unwrap();
         let position = self.position(name).unwrap();
-        self.shared.world.lock().notify_damaged(position);
+        self.shared.world.lock().notify_corrupt(position);
     }
 
     fn count(&self, path: RarePath) -> u64 {
@@ -147,7 +147,7 @@ fn a_comparison_waits_for_the_repair_of_its_value() {
     let scenario = MemberScenario::with(3, on_disk);
     scenario.put_value("k", b'x');
     scenario.evict_all();
-    scenario.damage_value("c", b'x');
+    scenario.corrupt_value("c", b'x');
     let id = scenario.id_of("c");
     for (letter, holds) in [(b'y', false), (b'x', true)] {
         let txn =
@@ -163,14 +163,14 @@ fn a_comparison_waits_for_the_repair_of_its_value() {
 }
 
 /// DUR-28. Each repetition of the read is so slow that a snapshot first saves the restored value in
-/// a new file, which is then damaged too.
+/// a new file, which is then corrupt too.
 #[test]
-fn a_read_waits_for_further_repairs_if_its_restored_value_is_damaged_again() {
-    for damages in 2..6 {
+fn a_read_waits_for_further_repairs_if_its_restored_value_is_corrupt_again() {
+    for corruptions in 2..6 {
         let scenario = MemberScenario::with(3, on_disk);
         scenario.put_value("k", b'x');
         scenario.evict_all();
-        scenario.damage_value("c", b'x');
+        scenario.corrupt_value("c", b'x');
         let result = Arc::new(Mutex::new(None));
         let slot = Arc::clone(&result);
         let get = scenario.store("c").unwrap().get("k").timeout(ELECTION * 30);
@@ -179,14 +179,14 @@ fn a_read_waits_for_further_repairs_if_its_restored_value_is_damaged_again() {
             *slot.lock() = Some(got);
         });
 
-        for repairs in 1..damages {
+        for repairs in 1..corruptions {
             let has_read = |node: &mut SimNode| !node.queues_mut().value_reads.is_empty();
             scenario.wait_until(|| scenario.count(RarePath::ValueRestored) == repairs);
             scenario.wait_until(|| scenario.with_machine("c", has_read).unwrap());
             let read =
                 scenario.with_machine("c", |node| node.queues_mut().value_reads.remove(0)).unwrap();
             scenario.evict_all();
-            scenario.damage_value("c", b'x');
+            scenario.corrupt_value("c", b'x');
             scenario.with_machine("c", |node| node.queues_mut().execute(read)).unwrap().unwrap();
         }
         scenario.wait_until(|| result.lock().is_some());
@@ -201,7 +201,7 @@ fn with_one_good_copy() -> MemberScenario {
     scenario.put_value("k", b'x');
     scenario.evict_all();
     for name in ["a", "c"] {
-        scenario.damage_value(name, b'x');
+        scenario.corrupt_value(name, b'x');
     }
     scenario
 }
@@ -263,9 +263,9 @@ fn a_job_whose_value_cannot_be_read_now_spends_no_attempt() {
     }
 }
 
-/// The scrub reports all damaged blocks at each tick, also those whose values are restored.
+/// The scrub reports all corrupt blocks at each tick, also those whose values are restored.
 #[test]
-fn a_repair_ends_although_its_damage_is_reported_again_and_again() {
+fn a_repair_ends_although_its_corruption_is_reported_again_and_again() {
     const KEYS: u8 = 100;
     let scenario = MemberScenario::with(3, |config| {
         on_disk(config)
@@ -280,19 +280,19 @@ fn a_repair_ends_although_its_damage_is_reported_again_and_again() {
     scenario.block_on(store.put("large", vec![0; 900 << 10])).unwrap().unwrap();
     scenario.evict_all();
     for letter in letters().step_by(2) {
-        scenario.damage_value("c", letter);
+        scenario.corrupt_value("c", letter);
     }
-    let damaged = scenario.find_value("c", 129).pop().unwrap().0;
+    let corrupt = scenario.find_value("c", 129).pop().unwrap().0;
     let read = scenario.store("c").unwrap().range(vec![128]..vec![255]).serializable();
     let kvs = scenario.block_on(read).unwrap().unwrap().kvs;
     assert!(kvs.iter().map(|kv| kv.value().to_vec()).eq(letters().map(value)));
-    scenario.wait_until(|| scenario.find_value("c", 129).iter().any(|(path, _)| *path != damaged));
+    scenario.wait_until(|| scenario.find_value("c", 129).iter().any(|(path, _)| *path != corrupt));
 }
 
-/// A snapshot rewrites a damaged file, and can do so before the next tick. The operator must still
+/// A snapshot rewrites a corrupt file, and can do so before the next tick. The operator must still
 /// learn that the disk has failed.
 #[test]
-fn damage_is_reported_even_if_a_snapshot_rewrites_its_file_at_once() {
+fn corruption_is_reported_even_if_a_snapshot_rewrites_its_file_at_once() {
     for seed in 0..8 {
         let scenario = MemberScenario::build(Builder::new(Seed::new(seed)).members(1), |config| {
             config.snapshot_count(1).max_snapshots(1).scrub_interval(Duration::from_millis(1))
@@ -300,21 +300,22 @@ fn damage_is_reported_even_if_a_snapshot_rewrites_its_file_at_once() {
         scenario.wait_for_leader().unwrap();
         scenario.put_value("k", b'x');
         scenario.advance(ELECTION);
-        let (damaged, _) = scenario.find_value("a", b'x').pop().unwrap();
-        scenario.damage_value("a", b'x');
+        let (corrupt, _) = scenario.find_value("a", b'x').pop().unwrap();
+        scenario.corrupt_value("a", b'x');
 
-        let has_found_damage = |core: &Core| core.machine().mvcc().files().unwrap().is_damaged();
-        scenario.wait_until(|| scenario.satisfies("a", has_found_damage));
+        let has_found_corruption =
+            |core: &Core| core.machine().mvcc().files().unwrap().is_corrupt();
+        scenario.wait_until(|| scenario.satisfies("a", has_found_corruption));
         scenario.put_value("other", b'y');
-        scenario.wait_until(|| !scenario.disk("a").paths().contains(&damaged));
-        assert_eq!(scenario.inspect("a", Core::status).disk.damages, 1, "seed {seed}");
+        scenario.wait_until(|| !scenario.disk("a").paths().contains(&corrupt));
+        assert_eq!(scenario.inspect("a", Core::status).disk.corruptions, 1, "seed {seed}");
     }
 }
 
-/// A member that catches up can find damage in its old files just before the leader's snapshot
+/// A member that catches up can find corruption in its old files just before the leader's snapshot
 /// replaces them. The operator must still learn that the disk has failed.
 #[test]
-fn damage_is_reported_even_if_an_installed_snapshot_replaces_its_file_at_once() {
+fn corruption_is_reported_even_if_an_installed_snapshot_replaces_its_file_at_once() {
     for seed in 0..8 {
         let scenario = MemberScenario::build(Builder::new(Seed::new(seed)).members(3), on_disk);
         scenario.lead("a");
@@ -331,8 +332,8 @@ fn damage_is_reported_even_if_an_installed_snapshot_replaces_its_file_at_once() 
         };
         scenario.wait_until(|| scenario.with_machine("c", is_staging).unwrap());
 
-        // Find the damage outside the core, as the scrub does.
-        scenario.damage_value("c", b'x');
+        // Find the corruption outside the core, as the scrub does.
+        scenario.corrupt_value("c", b'x');
         scenario.inspect("c", |core| {
             let mvcc = core.machine().mvcc();
             let mut kv = mvcc.view().get(b"k").unwrap();
@@ -341,7 +342,7 @@ fn damage_is_reported_even_if_an_installed_snapshot_replaces_its_file_at_once() 
         let has_installed = |core: &Core| core.inspector().counters().installed_snapshots > 0;
         scenario.wait_until(|| scenario.satisfies("c", has_installed));
         scenario.advance(ELECTION);
-        assert_eq!(scenario.inspect("c", Core::status).disk.damages, 1, "seed {seed}");
+        assert_eq!(scenario.inspect("c", Core::status).disk.corruptions, 1, "seed {seed}");
     }
 }
 
@@ -368,7 +369,7 @@ fn a_write_that_needs_a_value_that_all_members_have_lost_is_refused() {
     scenario.put_value("lost", b'x');
     scenario.evict_all();
     for name in &scenario.names() {
-        scenario.damage_value(name, b'x');
+        scenario.corrupt_value(name, b'x');
     }
     for name in scenario.names() {
         let put = scenario.store(&name).unwrap().put("lost", "").ignore_value();
@@ -387,7 +388,7 @@ fn a_transaction_has_the_same_effect_if_its_read_fails() {
     scenario.put_value("intact", b'y');
     scenario.evict_all();
     for name in &scenario.names() {
-        scenario.damage_value(name, b'x');
+        scenario.corrupt_value(name, b'x');
     }
     let txn = scenario.store("b").unwrap().txn().then((Op::get("lost"), Op::put("new", "1")));
     let error = scenario.block_on(txn).unwrap().unwrap_err();
@@ -408,7 +409,7 @@ fn a_file_with_an_unreadable_value_is_kept() {
     let scenario = before_a_rewrite();
     let (path, at) = scenario.find_value("a", b'x').remove(0);
     scenario.disk("a").fail_byte(&path, at as u64).unwrap();
-    scenario.shared.world.lock().notify_damaged(0);
+    scenario.shared.world.lock().notify_corrupt(0);
     for _ in 0..2 {
         scenario.advance(ELECTION);
         assert!(scenario.get_value("a", "kept").is_err());
@@ -480,7 +481,7 @@ fn a_member_heals_if_the_leader_has_freed_the_value_of_its_next_entry() {
     for name in ["c", "e"] {
         scenario.crash(name).unwrap();
     }
-    scenario.damage_value("c", b'x');
+    scenario.corrupt_value("c", b'x');
     let txn = scenario.store("a").unwrap().txn().when(Compare::value("k").equals(value(b'x')));
     assert!(scenario.block_on(txn.then(Op::delete("k"))).unwrap().unwrap().succeeded());
     scenario.put_value("l", b'y');

@@ -666,7 +666,7 @@ fn an_old_copy_is_recognized_without_a_route() {
     scenario.advance(HEARTBEAT * 2);
     scenario.start_as_c("old", old_disk);
     let position = scenario.position("old").unwrap();
-    scenario.shared.world.lock().notify_damaged(position);
+    scenario.shared.world.lock().notify_corrupt(position);
     scenario.advance(ELECTION);
     assert_eq!(scenario.state("old").unwrap(), MemberState::Healing);
 }
@@ -681,7 +681,7 @@ fn a_copy_does_not_replace_the_member_that_it_has_silenced() {
     scenario.advance(ELECTION);
     scenario.start_as_c("old", old_disk);
     let position = scenario.position("old").unwrap();
-    scenario.shared.world.lock().notify_damaged(position);
+    scenario.shared.world.lock().notify_corrupt(position);
     for member in ["a", "b", "c"] {
         scenario.cut(member, "old").unwrap();
     }
@@ -705,7 +705,7 @@ fn a_host_that_a_copy_has_superseded_waits_and_then_takes_its_place_again() {
     scenario.isolate("c").unwrap();
     scenario.start_copy_of_c();
     let position = scenario.position("c").unwrap();
-    scenario.shared.world.lock().notify_damaged(position);
+    scenario.shared.world.lock().notify_corrupt(position);
     scenario.await_ready("copy");
     scenario.advance(ELECTION * 3);
     scenario.heal();

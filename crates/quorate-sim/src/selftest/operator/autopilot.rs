@@ -136,19 +136,19 @@ impl Operator {
         let may_stop = |world: &World| {
             let twin = world.machines[position].id;
             is_idle(world)
-                && world.machines.has_quorum_of(|node| node.id != twin && !node.is_damaged)
+                && world.machines.has_quorum_of(|node| node.id != twin && !node.is_corrupt)
         };
-        // If a member's disk is damaged, wipe it. The member would never find damage in a file that
-        // it does not read.
-        let damaged = |world: &World| {
-            let has_spare = is_idle(world) && world.machines.has_quorum_of(|node| !node.is_damaged);
+        // If a member's disk is corrupt, wipe it. The member would never find corruption in a file
+        // that it does not read.
+        let corrupt = |world: &World| {
+            let has_spare = is_idle(world) && world.machines.has_quorum_of(|node| !node.is_corrupt);
             let is_other = |node: &SimNode| node.name != TWIN_MACHINE && node.can_run();
             let node =
-                world.machines.iter().find(|node| has_spare && node.is_damaged && is_other(node));
+                world.machines.iter().find(|node| has_spare && node.is_corrupt && is_other(node));
             node.map(|node| node.name.clone())
         };
         while !may_stop(&self.world()) {
-            let name = damaged(&self.world());
+            let name = corrupt(&self.world());
             if let Some(name) = name {
                 self.restart_empty(&name)?;
             }
@@ -174,10 +174,11 @@ impl Operator {
             }
 
             let mut world = self.world();
-            // Stop the update if a disk is damaged. Readiness is then misleading, because a node
-            // reports that it is ready until it reads the damaged data.
-            let has_damage = world.machines.iter().any(|node| node.is_damaged && node.can_run());
-            if !world.faults.is_enabled || has_damage {
+            // Stop the update if a disk is corrupt. Readiness is then misleading, because a node
+            // reports that it is ready until it reads the corrupt data.
+            let has_corruption =
+                world.machines.iter().any(|node| node.is_corrupt && node.can_run());
+            if !world.faults.is_enabled || has_corruption {
                 return None;
             }
             if !world.machines.has_quorum_of(|other| other.name != name) {

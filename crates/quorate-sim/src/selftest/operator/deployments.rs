@@ -191,5 +191,5 @@ fn has_handed_over(world: &World, names: &[String], is_calm: bool) -> bool {
         return false;
     };
     members.iter().all(|member| member.learner || !names.contains(&member.name))
-        && (is_calm || (is_idle(world) && world.machines.has_quorum_of(|node| !node.is_damaged)))
+        && (is_calm || (is_idle(world) && world.machines.has_quorum_of(|node| !node.is_corrupt)))
 }

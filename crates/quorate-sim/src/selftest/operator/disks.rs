@@ -135,8 +135,8 @@ pub(super) fn is_idle(world: &World) -> bool {
 
 /// Returns whether the disk of `node` is intact, and the other intact disks form a quorum.
 pub(super) fn may_lose_disk(world: &World, node: &SimNode) -> bool {
-    !node.is_damaged
-        && world.machines.has_quorum_of(|other| other.id != node.id && !other.is_damaged)
+    !node.is_corrupt
+        && world.machines.has_quorum_of(|other| other.id != node.id && !other.is_corrupt)
 }
 
 /// Returns whether a member would open with the newest member list, even after a power loss.

@@ -15,7 +15,7 @@
 //! | `log not quiet` | Without loops, the log receives only the upkeep of the cluster. |
 //! | `disconnect failed` | Every client can disconnect in the end. |
 //!
-//! The first two hold at all times. The others need a quorum, which damaged disks can destroy.
+//! The first two hold at all times. The others need a quorum, which corrupt disks can destroy.
 
 use std::sync::Arc;
 use std::time::Duration;

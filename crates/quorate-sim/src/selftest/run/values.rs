@@ -124,8 +124,8 @@ impl ValuesOnDisk {
             }
         }
 
-        // Check a copy of the disk. Reading the member's own files would reveal the damage to the
-        // member, but its scrub must find the damage without help.
+        // Check a copy of the disk. Reading the member's own files would reveal the corruption to
+        // the member, but its scrub must find the corruption without help.
         let config = node.config.clone().vfs(Arc::new(node.disk.fork()));
         let copy = open_with_limits(&config, Instant::default(), limits, SecretSeed(0));
         let mut copy = copy.map_err(|error| format!("cannot open again: {error}"))?;
@@ -136,16 +136,18 @@ impl ValuesOnDisk {
 
         let Some(files) = copy.driver.core.machine().mvcc().files() else { return Ok(()) };
         for step in 0..files.scrub_steps() {
-            // Ignore the result: the scrub records any damage in `files`.
+            // Ignore the result: the scrub records any corruption in `files`.
             let _ =
                 copy.worker.run_job(Output::Scrub { files: Arc::clone(&files), step }, || false);
         }
-        let damage = files.take_damage().new;
-        damage.map_or(Ok(()), |damage| Err(format!("has not repaired a damage: {damage}")))
+        let corruption = files.take_corruption().new;
+        corruption
+            .map_or(Ok(()), |corruption| Err(format!("has not repaired corruption: {corruption}")))
     }
 }
 
-/// Adds history file damage to `faults` for `Disk` and `BitRot`, and for half of the `Swarm` runs.
+/// Adds history file corruption to `faults` for `Disk` and `BitRot`, and for half of the `Swarm`
+/// runs.
 pub(super) fn add_faults(faults: Faults, profile: Profile, seed: Seed) -> Faults {
     let mut rng = SimRng::for_component(seed, "history damage");
     let is_drawn = profile == Profile::Swarm && rng.chance(500_000);
@@ -153,10 +155,10 @@ pub(super) fn add_faults(faults: Faults, profile: Profile, seed: Seed) -> Faults
         return faults;
     }
     let every = rng.duration(Duration::from_millis(50), Duration::from_secs(1));
-    faults.with(Fault::HistoryDamage, every, Duration::ZERO..Duration::ZERO)
+    faults.with(Fault::HistoryCorruption, every, Duration::ZERO..Duration::ZERO)
 }
 
-/// Returns whether a member has a damaged value that no member can supply.
+/// Returns whether a member has a corrupt value that no member can supply.
 pub(super) fn is_any_value_lost(cluster: &Cluster) -> bool {
     let world = cluster.shared.world.lock();
     let stores: Vec<_> =
@@ -164,15 +166,15 @@ pub(super) fn is_any_value_lost(cluster: &Cluster) -> bool {
     stores.iter().any(|mvcc| has_lost_value(mvcc, &stores))
 }
 
-/// Returns whether `mvcc` has a damaged value that none of `stores` can supply.
+/// Returns whether `mvcc` has a corrupt value that none of `stores` can supply.
 ///
 /// This can happen in two ways. The operator may remove all members with an intact copy before the
-/// damage is found. Or the other members may have freed a compacted version that `mvcc` still keeps
-/// for a slow watcher.
+/// corruption is found. Or the other members may have freed a compacted version that `mvcc` still
+/// keeps for a slow watcher.
 fn has_lost_value(mvcc: &Mvcc, stores: &[&Mvcc]) -> bool {
     let is_unreadable = |store: &Mvcc, record: &Record| {
         record.is_stub()
-            && store.files().is_some_and(|files| files.is_damaged_at(record.position()))
+            && store.files().is_some_and(|files| files.is_corrupt_at(record.position()))
     };
     let history = mvcc.pin_history();
     history.all_records().filter(|record| is_unreadable(mvcc, record)).any(|record| {

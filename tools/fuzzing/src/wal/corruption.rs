@@ -1,9 +1,9 @@
-//! Damages the files of a log, and determines how much data may be missing after that.
+//! Corrupts the files of a log, and determines how much data may be missing after that.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use super::super::damage::damage;
+use super::super::corruption::corrupt;
 use super::super::disk;
 use super::super::input::CaseReader;
 use super::history::{
@@ -11,21 +11,21 @@ use super::history::{
     valid_sectors,
 };
 
-/// Damages the files of a closed log.
-pub(super) struct LogDamage<'a> {
+/// Corrupts the files of a closed log.
+pub(super) struct LogCorruption<'a> {
     log: &'a LogHistory,
     before: BTreeMap<PathBuf, Vec<u8>>,
     /// Whether a checksum was forged. If so, only the first guarantee in `wal/mod.rs` holds.
     forged: bool,
 }
 
-impl<'a> LogDamage<'a> {
+impl<'a> LogCorruption<'a> {
     pub(super) fn new(log: &'a LogHistory) -> Self {
         Self { log, before: files(log), forged: false }
     }
 
-    /// Damages one file.
-    pub(super) fn damage_one_file(&mut self, input: &mut CaseReader<'_>) {
+    /// Corrupts one file.
+    pub(super) fn corrupt_one_file(&mut self, input: &mut CaseReader<'_>) {
         let kind = input.byte() % 6;
         let mut paths: Vec<_> = disk::segments(&self.log.disk);
         paths.retain(|path| sequence(path).is_some());
@@ -64,12 +64,12 @@ impl<'a> LogDamage<'a> {
                 self.forged = true;
                 let mut content = bytes.get(sector..).unwrap_or_default().to_vec();
                 content.truncate(SECTOR - 4);
-                damage(input, &mut content);
+                corrupt(input, &mut content);
                 content.resize(SECTOR - 4, 0);
                 content.extend_from_slice(&sector_checksum(&bytes, sector, &content));
                 overwrite_sector(Some(content), &mut bytes, sector);
             }
-            _ => damage(input, &mut bytes),
+            _ => corrupt(input, &mut bytes),
         }
         self.log.disk.put(&path, &bytes);
     }
@@ -88,14 +88,14 @@ impl<'a> LogDamage<'a> {
         }
         let left = files(self.log);
         let mut segments =
-            left.iter().filter_map(|(path, damaged)| Some((sequence(path)?, path, damaged)));
-        let (last, path, damaged) = segments.next_back()?;
-        let oldest = self.oldest_state_in_segment(last, path, damaged);
+            left.iter().filter_map(|(path, corrupt)| Some((sequence(path)?, path, corrupt)));
+        let (last, path, corrupt) = segments.next_back()?;
+        let oldest = self.oldest_state_in_segment(last, path, corrupt);
         // If all records of a segment are lost, the segment looks as if a crash had left it empty.
         // In that case, the seal of the previous segment may be missing too.
         let before = segments.next_back().filter(|_| oldest == self.first_state_in_segment(last));
         let before = before
-            .map(|(sequence, path, damaged)| self.oldest_state_in_segment(sequence, path, damaged));
+            .map(|(sequence, path, corrupt)| self.oldest_state_in_segment(sequence, path, corrupt));
         Some(before.map_or(oldest, |before| before.min(oldest)))
     }
 
@@ -109,27 +109,27 @@ impl<'a> LogDamage<'a> {
     }
 
     /// Returns the oldest state that recovery may find in this segment.
-    fn oldest_state_in_segment(&self, sequence: u64, path: &Path, damaged: &[u8]) -> StateIndex {
+    fn oldest_state_in_segment(&self, sequence: u64, path: &Path, corrupt: &[u8]) -> StateIndex {
         let original = &self.before[path];
         let end = end_of(original);
         let lost = (RECORDS..usize::try_from(end).unwrap()).step_by(SECTOR).any(|at| {
             let original = original.get(at..at + SECTOR);
-            let left = damaged.get(at..at + SECTOR);
+            let left = corrupt.get(at..at + SECTOR);
             let blank = |left: &[u8]| left.iter().all(|byte| *byte == 0);
             original != left
-                && left.is_none_or(|left| has_valid_checksum(damaged, at) || blank(left))
+                && left.is_none_or(|left| has_valid_checksum(corrupt, at) || blank(left))
         });
         let synced_end =
-            valid_sectors(damaged).map(|(_, synced_end)| synced_end).max().unwrap_or_default();
+            valid_sectors(corrupt).map(|(_, synced_end)| synced_end).max().unwrap_or_default();
         let known = self.ends().get(&(sequence, if lost { synced_end } else { end }));
         known.copied().unwrap_or_else(|| self.first_state_in_segment(sequence))
     }
 
     /// Returns whether a segment still has valid sectors after the end of its records.
     pub(super) fn has_sectors_after_end(&self) -> bool {
-        files(self.log).iter().filter(|(path, _)| sequence(path).is_some()).any(|(_, damaged)| {
-            let end = end_of(damaged).next_multiple_of(SECTOR as u64);
-            valid_sectors(damaged).any(|(at, _)| at as u64 > end)
+        files(self.log).iter().filter(|(path, _)| sequence(path).is_some()).any(|(_, corrupt)| {
+            let end = end_of(corrupt).next_multiple_of(SECTOR as u64);
+            valid_sectors(corrupt).any(|(at, _)| at as u64 > end)
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Turns the errors of the storage into a list of damaged places.
+//! Turns the errors of the storage into a list of corrupt places.
 
 use std::fmt;
 use std::io;
@@ -13,27 +13,27 @@ use crate::base::vfs::VfsFile;
 use crate::error::{Error, ErrorKind, Result};
 use crate::storage::identity::IDENTITY_FILE;
 
-/// A damaged place in a data directory or a backup.
+/// A corrupt place in a data directory or a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
-pub struct Damage {
-    /// The damaged file, or the directory if the damage concerns several files.
+pub struct Corruption {
+    /// The corrupt file, or the directory if the corruption concerns several files.
     pub path: PathBuf,
-    /// The offset at which the damaged sector, section or block begins, if there is one.
+    /// The offset at which the corrupt sector, section or block begins, if there is one.
     pub offset: Option<u64>,
     /// What is wrong.
     pub cause: String,
-    /// The key and the revision of each version in a damaged block, compacted ones included.
+    /// The key and the revision of each version in a corrupt block, compacted ones included.
     ///
     /// It is empty if the keys are unknown.
     #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub keys: Vec<(Bytes, Revision)>,
 }
 
-impl fmt::Display for Damage {
+impl fmt::Display for Corruption {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} is damaged", self.path.display())?;
+        write!(f, "{} is corrupt", self.path.display())?;
         if let Some(offset) = self.offset {
             write!(f, " at byte {offset}")?;
         }
@@ -41,23 +41,23 @@ impl fmt::Display for Damage {
     }
 }
 
-/// An error cause that identifies the damaged file and the offset in it.
+/// An error cause that identifies the corrupt file and the offset in it.
 #[derive(Debug, thiserror::Error)]
 #[error("{cause}")]
-pub(in crate::storage) struct DamagedBytes {
+pub(in crate::storage) struct CorruptBytes {
     pub(in crate::storage) path: PathBuf,
     pub(in crate::storage) offset: u64,
     pub(in crate::storage) cause: String,
 }
 
-/// Receives the damage that an inspection finds.
-pub struct DamageSink<'a> {
+/// Receives the corruption that an inspection finds.
+pub struct CorruptionSink<'a> {
     pub vfs: &'a ReadOnlyVfs,
-    pub found: &'a mut dyn FnMut(Damage),
+    pub found: &'a mut dyn FnMut(Corruption),
 }
 
-impl DamageSink<'_> {
-    /// Reports an error that occurred in `path`. Returns the error instead if it is not damage.
+impl CorruptionSink<'_> {
+    /// Reports an error that occurred in `path`. Returns the error instead if it is not corruption.
     pub fn report(&mut self, path: &Path, error: Error) -> Result<()> {
         self.report_keys(path, error, Vec::new())
     }
@@ -68,21 +68,22 @@ impl DamageSink<'_> {
         error: Error,
         keys: Vec<(Bytes, Revision)>,
     ) -> Result<()> {
-        if !is_damage(&error) {
+        if !is_corruption(&error) {
             return Err(error);
         }
-        let (path, offset, cause) = match error.find_cause::<DamagedBytes>() {
+        let (path, offset, cause) = match error.find_cause::<CorruptBytes>() {
             Some(place) => (&*place.path, Some(place.offset), place.cause.clone()),
             None => (path, None, error.to_string()),
         };
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let is_file = is_data_file(name) || name == IDENTITY_FILE;
         let path = if is_file { self.vfs.real_path(path) } else { path.to_owned() };
-        (self.found)(Damage { path, offset, cause, keys });
+        (self.found)(Corruption { path, offset, cause, keys });
         Ok(())
     }
 
-    /// Reads a part of a file. If that part is damaged, this reports the damage and returns `None`.
+    /// Reads a part of a file. If that part is corrupt, this reports the corruption and returns
+    /// `None`.
     pub(in crate::storage) fn read(
         &mut self,
         file: &dyn VfsFile,
@@ -92,7 +93,7 @@ impl DamageSink<'_> {
     ) -> Result<Option<usize>> {
         match file.read_at(offset, buf).map_err(|error| io_error("read", path, error)) {
             Ok(read) => Ok(Some(read)),
-            Err(error) if is_damage(&error) => {
+            Err(error) if is_corruption(&error) => {
                 self.report(path, corrupt_error(path, offset, error))?;
                 Ok(None)
             }
@@ -101,9 +102,9 @@ impl DamageSink<'_> {
     }
 }
 
-/// Returns whether `error` indicates damaged files, rather than a problem of the reading process,
+/// Returns whether `error` indicates corrupt files, rather than a problem of the reading process,
 /// such as missing permissions or exhausted resources.
-pub fn is_damage(error: &Error) -> bool {
+pub fn is_corruption(error: &Error) -> bool {
     let is_denied = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
     let is_own_fault = error.is_exhausted() || error.find_cause().is_some_and(is_denied);
     (error.is_corrupt() || error.kind() == ErrorKind::Io) && !is_own_fault

@@ -1,9 +1,9 @@
-//! Damages the bytes of a file.
+//! Corrupts the bytes of a file.
 
 use super::input::CaseReader;
 
-/// Damages the bytes once, in the way that the input selects.
-pub(super) fn damage(input: &mut CaseReader<'_>, bytes: &mut Vec<u8>) {
+/// Corrupts the bytes once, in the way that the input selects.
+pub(super) fn corrupt(input: &mut CaseReader<'_>, bytes: &mut Vec<u8>) {
     let kind = input.byte() % 7;
     let at = usize::from(input.short()).checked_rem(bytes.len()).unwrap_or(0);
     match kind {

@@ -31,7 +31,7 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
-use quorate::{Config, ErrorKind, KeyRange, LocalNetwork, Node, Role, Store};
+use quorate::{Config, ErrorKind, KeyRange, LocalNetwork, Node, RaftRole, Store};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -132,7 +132,7 @@ fn import(files: &BTreeMap<Vec<u8>, Vec<u8>>, nodes: &mut Vec<Node>) -> Result<u
         for result in results.iter().take(all.len() / 2) {
             result?;
         }
-        let leads = |node: &Node| node.status().raft.role == Role::Leader;
+        let leads = |node: &Node| node.status().raft.role == RaftRole::Leader;
         let leader = nodes.iter().position(leads).unwrap_or_default();
         println!(
             "halfway: dropping {} without warning, which closes its connections",

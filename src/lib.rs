@@ -289,7 +289,7 @@ pub use api::{Access, Call, Compare, Header, Notice, Op, Session, Store};
 pub use base::format::{Format, FormatRange};
 pub use base::ids::{ClusterId, Index, LeaseId, NodeId, Revision, Term, WatchId};
 pub use base::status::{
-    CheckStatus, DiskStatus, RaftStatus, Role, Status, StoreStatus, TrafficStatus,
+    CheckStatus, DiskStatus, RaftRole, RaftStatus, Status, StoreStatus, TrafficStatus,
 };
 pub use base::vfs::{Disk, OpenMode, Vfs, VfsFile, VfsLock};
 pub use bytes::Bytes;

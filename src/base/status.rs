@@ -13,7 +13,7 @@ use super::members::MemberState;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
-pub enum Role {
+pub enum RaftRole {
     /// Follows a Raft leader, or waits for one to be elected.
     Follower,
     /// Requests votes in an election.
@@ -22,7 +22,7 @@ pub enum Role {
     Leader,
 }
 
-impl std::fmt::Display for Role {
+impl std::fmt::Display for RaftRole {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.pad(match self {
             Self::Follower => "follower",
@@ -86,7 +86,7 @@ pub struct Status {
 #[non_exhaustive]
 pub struct RaftStatus {
     /// The Raft role of the member.
-    pub role: Role,
+    pub role: RaftRole,
     /// The Raft leader, as far as this member knows; `None` if there is none.
     pub leader: Option<NodeId>,
     /// How many Raft leaders this member has seen since this node was opened.

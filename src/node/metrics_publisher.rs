@@ -18,7 +18,7 @@ use super::shared::NodeShared;
 use crate::base::alarm::{Alarm, AlarmKind};
 use crate::base::ids::ClusterId;
 use crate::base::role_metrics::{GaugeShares, GaugeValues, RoleMetrics};
-use crate::base::status::{Role, Status};
+use crate::base::status::{RaftRole, Status};
 use crate::base::time::Instant;
 use crate::requests::duration_histogram::DurationHistogram;
 
@@ -44,7 +44,7 @@ const GAUGES: &[GaugeDefinition] = &[
         input.is_running.into()
     }),
     (IS_LEADER, "1 if this member is the Raft leader", |input| {
-        (input.is_running && input.status.raft.role == Role::Leader).into()
+        (input.is_running && input.status.raft.role == RaftRole::Leader).into()
     }),
     (HAS_LEADER, "1 if this member knows a Raft leader", |input| {
         (input.is_running && input.status.raft.leader.is_some()).into()

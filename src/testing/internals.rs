@@ -25,7 +25,7 @@ pub use crate::client::frame::{
     ClientFrame, LinkIdentity, MemberFrame, MemberMessage, RelayedWrite,
 };
 pub use crate::client::stream::{ACKNOWLEDGE_ALL, LinkStream, MAX_WINDOW_BYTES, whole_frame};
-pub use crate::cluster::consensus::{Consensus, ConsensusInit, RaftRole, Ticket};
+pub use crate::cluster::consensus::{Consensus, ConsensusInit, ConsensusRole, Ticket};
 pub use crate::cluster::envelope::{
     Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, TransferStage, decode_if_rare,
     is_about_members,

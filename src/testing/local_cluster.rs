@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use crate::api::{Access, Call, Store};
 use crate::base::clock::MonotonicClock;
 use crate::base::members::MAX_MEMBERS;
-use crate::base::status::Role;
+use crate::base::status::RaftRole;
 use crate::base::sync::atomic::{AtomicUsize, Ordering};
 use crate::base::sync::{Mutex, thread};
 use crate::base::vec_map::{VecMap, VecSet};
@@ -485,7 +485,7 @@ impl LocalClusterShared {
     fn wait_leader(&self, timeout: Duration) -> Result<usize> {
         let clock = MonotonicClock::start();
         let deadline = clock.now().after(timeout);
-        let leads = |node: &Node| node.status().raft.role == Role::Leader;
+        let leads = |node: &Node| node.status().raft.role == RaftRole::Leader;
         let mut confirm_timeout = ELECTION_TIMEOUT;
         loop {
             for (member, node) in self.running().into_iter().filter(|(_, node)| leads(node)) {

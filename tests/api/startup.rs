@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::{ErrorKind, LocalCluster, Role, WriteOutcome};
+use quorate::{ErrorKind, LocalCluster, RaftRole, WriteOutcome};
 
 use super::cluster::{ClusterChecks, TIMEOUT, hasty, open, open_with, open_without_quorum};
 
@@ -106,7 +106,7 @@ fn a_member_without_a_quorum_returns_its_own_state() {
     let store = cluster.store_at(0);
     let status = node.status();
     assert_eq!((status.name.as_str(), status.raft.leader), ("m0", None));
-    assert_ne!(status.raft.role, Role::Leader);
+    assert_ne!(status.raft.role, RaftRole::Leader);
     assert_eq!(status.store.revision.get(), 1);
     assert_eq!(store.get("a").serializable().wait().unwrap().header.revision.get(), 1);
     let soon = Duration::from_millis(20);

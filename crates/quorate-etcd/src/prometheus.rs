@@ -10,7 +10,7 @@ use metrics::{
     Unit, counter, gauge,
 };
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
-use quorate::{Node, Revision, Role, Status};
+use quorate::{Node, RaftRole, Revision, Status};
 use quorate_etcd::grpc;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
@@ -70,7 +70,7 @@ fn record_status(status: &Status, is_learner: bool) {
     let has_leader = grpc::visible_leader(status).is_some();
     let gauges = [
         ("etcd_server_has_leader", has_leader.into()),
-        ("etcd_server_is_leader", (has_leader && status.raft.role == Role::Leader).into()),
+        ("etcd_server_is_leader", (has_leader && status.raft.role == RaftRole::Leader).into()),
         ("etcd_server_is_learner", is_learner.into()),
         ("etcd_server_proposals_committed_total", status.raft.commit.get()),
         ("etcd_server_proposals_applied_total", status.raft.applied.get()),

@@ -27,7 +27,7 @@ use quorate::internals::Instant;
 use quorate::internals::{
     Backend, ErrorInternals, ErrorKind, StoreInternals, nanos, transfer_leader,
 };
-use quorate::{Call, Error, NodeId, Result, Role, Store};
+use quorate::{Call, Error, NodeId, RaftRole, Result, Store};
 
 /// A simulated cluster. Clones are cheap, so a task can own a clone and inject faults.
 ///
@@ -159,7 +159,7 @@ impl Cluster {
             let core = node.core()?;
             let status = core.status();
             let rank = (is_open(core), status.raft.term);
-            (status.raft.role == Role::Leader).then(|| (rank, node.name.clone()))
+            (status.raft.role == RaftRole::Leader).then(|| (rank, node.name.clone()))
         };
         world.machines.originals().filter_map(leads).max().map(|(_, name)| name)
     }

@@ -36,7 +36,7 @@ use crate::faults::Faults;
 use crate::node::SimNode;
 use crate::rng::Seed;
 use crate::world::World;
-use quorate::internals::{Core, MAX_CHANGES, RaftRole};
+use quorate::internals::{ConsensusRole, Core, MAX_CHANGES};
 use quorate::{Config, Session};
 
 /// Half a heartbeat interval.
@@ -266,7 +266,7 @@ impl ClusterScript {
                 let member = self.member(&name)?;
                 for _ in 0..CAMPAIGN_TICKS {
                     self.tick(member)?;
-                    if self.role(member)? != Some(RaftRole::Follower) {
+                    if self.role(member)? != Some(ConsensusRole::Follower) {
                         return Ok(());
                     }
                 }
@@ -289,7 +289,7 @@ impl ClusterScript {
         self.run_until_idle()
     }
 
-    fn role(&self, member: usize) -> ScriptResult<Option<RaftRole>> {
+    fn role(&self, member: usize) -> ScriptResult<Option<ConsensusRole>> {
         let world = self.world()?.lock();
         let core = world.machines.get(member).and_then(SimNode::core);
         Ok(core.map(Core::role))
@@ -301,7 +301,7 @@ impl ClusterScript {
     /// advances the clock of `member`, and delivers vote requests and responses even on held links.
     fn elect(&mut self, member: usize) -> ScriptResult<bool> {
         for other in self.members(&[])?.into_iter().filter(|other| *other != member) {
-            let is_follower = self.role(other)? == Some(RaftRole::Follower);
+            let is_follower = self.role(other)? == Some(ConsensusRole::Follower);
             let ticks = {
                 let world = self.world()?.lock();
                 let core = world.machines.get(other).and_then(SimNode::core);
@@ -313,7 +313,7 @@ impl ClusterScript {
         }
 
         for _ in 0..2 * CAMPAIGN_TICKS {
-            if self.role(member)? == Some(RaftRole::Leader) {
+            if self.role(member)? == Some(ConsensusRole::Leader) {
                 return Ok(true);
             }
             self.tick(member)?;

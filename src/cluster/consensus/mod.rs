@@ -91,7 +91,7 @@ use self::ready::DurabilityTracker;
 use self::start::{check_start, proven_commit, raft_config};
 #[cfg(any(test, feature = "internals"))]
 pub use self::status::LogInspection;
-pub use self::status::{RaftRole, RoleInfo};
+pub use self::status::{ConsensusRole, RoleInfo};
 pub use self::wire::Message;
 use super::io::LogWrite;
 use crate::base::entry::{ConfState, Entry, HardState, SnapshotMetadata};
@@ -253,7 +253,7 @@ impl Consensus {
             is_disk_overdue: false,
             give_way_ticks: 0,
             reported_role: RoleInfo {
-                role: RaftRole::Follower,
+                role: ConsensusRole::Follower,
                 term: hard_state.term,
                 leader: None,
             },

@@ -16,7 +16,7 @@ use crate::cluster::replication::inspect::BoundedSize;
 
 /// The role of a member in the current term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RaftRole {
+pub enum ConsensusRole {
     Follower,
     /// Asks the other voters whether it could win an election, before it starts a new term.
     PreCandidate,
@@ -27,7 +27,7 @@ pub enum RaftRole {
 /// The role, the term and the known leader of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RoleInfo {
-    pub role: RaftRole,
+    pub role: ConsensusRole,
     pub term: Term,
     pub leader: Option<NodeId>,
 }
@@ -47,7 +47,7 @@ pub struct PeerProgress {
 /// The consensus state of a member at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsensusStatus {
-    pub role: RaftRole,
+    pub role: ConsensusRole,
     pub term: Term,
     pub leader: Option<NodeId>,
     /// The last index known to be committed. It may not be durable here yet.
@@ -118,10 +118,10 @@ impl Consensus {
     pub fn role(&self) -> RoleInfo {
         let raft = &self.raw_node.raft;
         let role = match raft.state {
-            StateRole::Follower => RaftRole::Follower,
-            StateRole::PreCandidate => RaftRole::PreCandidate,
-            StateRole::Candidate => RaftRole::Candidate,
-            StateRole::Leader => RaftRole::Leader,
+            StateRole::Follower => ConsensusRole::Follower,
+            StateRole::PreCandidate => ConsensusRole::PreCandidate,
+            StateRole::Candidate => ConsensusRole::Candidate,
+            StateRole::Leader => ConsensusRole::Leader,
         };
         let leader = (raft.leader_id != 0).then(|| NodeId::new(raft.leader_id));
         RoleInfo { role, term: Term::new(raft.term), leader }
@@ -151,7 +151,7 @@ impl Consensus {
 #[cfg(any(test, feature = "internals"))]
 #[derive(Clone, Copy, Debug)]
 pub struct LogInspection<'a> {
-    pub role: RaftRole,
+    pub role: ConsensusRole,
     pub term: Term,
     /// `NodeId(0)` if this member has not voted in `term`.
     pub vote: NodeId,

@@ -6,9 +6,9 @@ use super::Core;
 use super::obstacle::{obstacle, pending_step};
 use crate::base::ids::Index;
 use crate::base::status::{
-    CheckStatus, DiskStatus, RaftStatus, Role, Status, StoreStatus, TrafficStatus,
+    CheckStatus, DiskStatus, RaftRole, RaftStatus, Status, StoreStatus, TrafficStatus,
 };
-use crate::cluster::consensus::{RaftRole, RoleInfo};
+use crate::cluster::consensus::{ConsensusRole, RoleInfo};
 use crate::cluster::members::ReportedMembers;
 use crate::cluster::replication::ServingState;
 
@@ -49,7 +49,7 @@ impl Core {
 
     /// Returns the Raft role. Unlike the status, it tells a pre-candidate from a candidate.
     #[cfg(any(test, feature = "internals"))]
-    pub fn role(&self) -> RaftRole {
+    pub fn role(&self) -> ConsensusRole {
         self.role_info().role
     }
 
@@ -65,9 +65,9 @@ impl Core {
         let log = self.stage.replica().map(|replica| replica.consensus.status());
         RaftStatus {
             role: match role {
-                RaftRole::Leader => Role::Leader,
-                RaftRole::Follower => Role::Follower,
-                RaftRole::Candidate | RaftRole::PreCandidate => Role::Candidate,
+                ConsensusRole::Leader => RaftRole::Leader,
+                ConsensusRole::Follower => RaftRole::Follower,
+                ConsensusRole::Candidate | ConsensusRole::PreCandidate => RaftRole::Candidate,
             },
             leader,
             leader_changes: self.serving.leader_history.changes,

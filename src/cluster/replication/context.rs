@@ -15,7 +15,7 @@ use crate::base::codec::impl_encode;
 use crate::base::format::Format;
 use crate::base::ids::{BootId, ClusterId, Incarnation, NodeId, Term};
 use crate::base::time::Instant;
-use crate::cluster::consensus::{RaftRole, RoleInfo};
+use crate::cluster::consensus::{ConsensusRole, RoleInfo};
 use crate::cluster::envelope::{EnvelopeAddress, EnvelopeBody};
 use crate::cluster::io::{Output, RequestId, Response};
 use crate::error::{Error, ErrorKind};
@@ -160,7 +160,7 @@ impl Context {
             identity,
             peers,
             now,
-            role: RoleInfo { role: RaftRole::Follower, term: Term::default(), leader: None },
+            role: RoleInfo { role: ConsensusRole::Follower, term: Term::default(), leader: None },
             leader_heard_at: None,
             recorded_address: String::new(),
             was_admitted: false,
@@ -190,7 +190,7 @@ impl Context {
     }
 
     pub fn is_leader(&self) -> bool {
-        self.role.role == RaftRole::Leader
+        self.role.role == ConsensusRole::Leader
     }
 
     pub fn stop_stage(&self) -> StopStage {
@@ -423,7 +423,7 @@ pub mod tests {
             max_message_bytes,
         };
         let leader = Some(NodeId::new(2));
-        let role = RoleInfo { role: RaftRole::Follower, term: Term::new(4), leader };
+        let role = RoleInfo { role: ConsensusRole::Follower, term: Term::new(4), leader };
         let identity = MemberIdentity { node, incarnation, boot: BootId::new(3) };
         let mut peers = Peers::new(address, ClusterView::default());
         let member = |id| Member {

@@ -18,8 +18,8 @@ use super::input::CaseReader;
 use super::members::{VOTERS, address, frame};
 use super::search;
 use quorate::internals::{
-    BootId, Core, Envelope, EnvelopeAddress, EnvelopeBody, ErrorKind, HEADER_BYTES, Incarnation,
-    RaftRole,
+    BootId, ConsensusRole, Core, Envelope, EnvelopeAddress, EnvelopeBody, ErrorKind, HEADER_BYTES,
+    Incarnation,
 };
 use quorate::{Error, NodeId, Term};
 
@@ -91,7 +91,7 @@ fn check_follower(kind: u8, sender: u8, body: &[u8]) {
         }
         let status = members.inspect(0, Core::status).unwrap();
         let role = members.inspect(0, Core::role).unwrap();
-        assert_eq!(role, RaftRole::Follower, "one envelope changed the role");
+        assert_eq!(role, ConsensusRole::Follower, "one envelope changed the role");
         let allowed_terms = term..=Term::new(term.get() + MAX_TERM_INCREASE);
         assert!(
             allowed_terms.contains(&status.raft.term),

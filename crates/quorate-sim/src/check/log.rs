@@ -47,7 +47,7 @@ use super::term_log::{EntryRegistry, TermLog};
 use super::vote::TermAndVote;
 use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
 use quorate::internals::{
-    ConfState, Core, Incarnation, LogPosition, LogWrite, RaftRole, ReplicaView,
+    ConfState, ConsensusRole, Core, Incarnation, LogPosition, LogWrite, ReplicaView,
 };
 use quorate::{Index, NodeId, Term};
 
@@ -114,7 +114,7 @@ struct MemberLog {
     incarnation: Incarnation,
     /// The term on the member's disk when the member opened.
     opened: Term,
-    role: RaftRole,
+    role: ConsensusRole,
     vote_state: TermAndVote,
     commit: Index,
     applied: Index,
@@ -266,8 +266,8 @@ impl LogChecker {
 
         let since = std::mem::replace(&mut member.commit, commit);
         let role = std::mem::replace(&mut member.role, view.log.role);
-        let elected = view.log.role == RaftRole::Leader
-            && (role != RaftRole::Leader || vote_state.term != member.vote_state.term);
+        let elected = view.log.role == ConsensusRole::Leader
+            && (role != ConsensusRole::Leader || vote_state.term != member.vote_state.term);
         let has_applied_more = std::mem::replace(&mut member.applied, applied) != applied;
         member.vote_state = vote_state;
 
@@ -433,7 +433,7 @@ impl MemberLog {
             id,
             incarnation: view.incarnation,
             opened: stored_vote.term,
-            role: RaftRole::Follower,
+            role: ConsensusRole::Follower,
             vote_state: stored_vote,
             commit: log.base().index,
             applied: view.applied.index,

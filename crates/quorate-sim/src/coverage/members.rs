@@ -11,7 +11,7 @@ use crate::checker::MemberEvent;
 use crate::faults::Fault;
 use crate::history::History;
 use quorate::internals::{
-    Core, CoreCounters, EnvelopeBody, LogPosition, LogWrite, MemberPlan, OldFiles, RaftRole,
+    ConsensusRole, Core, CoreCounters, EnvelopeBody, LogPosition, LogWrite, MemberPlan, OldFiles,
     RepairCounts, TransferStage, WalStats, decode_if_rare,
 };
 use quorate::{Index, NodeId, Term};
@@ -40,7 +40,7 @@ struct ObservedMember {
     id: NodeId,
     up: bool,
     is_voter: bool,
-    role: RaftRole,
+    role: ConsensusRole,
     term: Term,
     /// The position of the last log entry in memory.
     last: LogPosition,
@@ -72,7 +72,7 @@ impl ObservedMember {
             id,
             up: false,
             is_voter: false,
-            role: RaftRole::Follower,
+            role: ConsensusRole::Follower,
             term: Term::default(),
             last: LogPosition::default(),
             durable: LogPosition::default(),
@@ -91,7 +91,7 @@ impl ObservedMember {
     }
 
     fn leads(&self) -> bool {
-        self.up && self.role == RaftRole::Leader
+        self.up && self.role == ConsensusRole::Leader
     }
 
     fn has_unsynced(&self) -> bool {
@@ -192,7 +192,7 @@ impl Coverage {
         let Some(position) = self.position_of(id) else { return };
         let Some(member) = self.members.get_mut(position) else { return };
         let Some(view) = core.inspect() else {
-            member.role = RaftRole::Follower;
+            member.role = ConsensusRole::Follower;
             return;
         };
         member.last = view.last();
@@ -226,11 +226,11 @@ impl Coverage {
         member.term = term;
         self.end_stale_period(now, position);
         match role {
-            RaftRole::Candidate => {
+            ConsensusRole::Candidate => {
                 *self.candidates_by_term.entry(term).or_default() |= 1 << position;
             }
-            RaftRole::Leader => self.on_elected(now, position, core),
-            RaftRole::Follower | RaftRole::PreCandidate => {}
+            ConsensusRole::Leader => self.on_elected(now, position, core),
+            ConsensusRole::Follower | ConsensusRole::PreCandidate => {}
         }
     }
 

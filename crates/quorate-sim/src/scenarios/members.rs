@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use crate::selftest::watch_checks::WatchChecks;
 use crate::world::stop::{InterruptedIo, PowerFailure};
 use crate::{Builder, Cluster, MemoryDisk, Seed};
-use quorate::internals::{Core, EntryKind, RaftRole};
+use quorate::internals::{ConsensusRole, Core, EntryKind};
 use quorate::members::{MemberList, MemberRole, MemberState, Members};
 use quorate::{Call, Config, NodeId};
 
@@ -328,7 +328,7 @@ fn without_autopilot(config: Config) -> Config {
 }
 
 fn leads(core: &Core) -> bool {
-    core.role() == RaftRole::Leader
+    core.role() == ConsensusRole::Leader
 }
 
 fn is_joint(core: &Core) -> bool {

@@ -11,7 +11,7 @@ use crate::node::{HISTORY, ProcessState, SimNode};
 use crate::trace::TraceEvent;
 use crate::world::World;
 use quorate::internals::{
-    Core, HardState, LeaseFilter, LogWrite, Output, RaftRole, Record, Ticket, byte_strings,
+    ConsensusRole, Core, HardState, LeaseFilter, LogWrite, Output, Record, Ticket, byte_strings,
 };
 use quorate::members::MemberState;
 use quorate::watch::{WatchBatch, WatchEnd};
@@ -37,7 +37,7 @@ impl PrintedState {
         };
         let status = core.status();
         let name = &node.name;
-        let leads = (core.role() == RaftRole::Leader).then(|| status.raft.term.get());
+        let leads = (core.role() == ConsensusRole::Leader).then(|| status.raft.term.get());
         match (self.leads, leads) {
             (_, Some(term)) if self.leads != leads => {
                 lines.push(format!("{name} leads term {term}"));
@@ -202,12 +202,12 @@ fn format_status(world: &World, core: &Core) -> String {
     let status = core.status();
     let follows = |id| format!("follows {}", member_name(world, id));
     let role = match core.role() {
-        RaftRole::Leader => "leads".to_owned(),
-        RaftRole::Follower => {
+        ConsensusRole::Leader => "leads".to_owned(),
+        ConsensusRole::Follower => {
             status.raft.leader.map_or_else(|| "has no leader".to_owned(), follows)
         }
-        RaftRole::PreCandidate => "is a pre-candidate".to_owned(),
-        RaftRole::Candidate => "is a candidate".to_owned(),
+        ConsensusRole::PreCandidate => "is a pre-candidate".to_owned(),
+        ConsensusRole::Candidate => "is a candidate".to_owned(),
     };
     let mut text = format!(" {role} in term {}: ", status.raft.term);
     let raft = &status.raft;

@@ -29,7 +29,7 @@ use crate::failure::Failure;
 use crate::local_clock::system_time;
 use crate::node::SimNode;
 use crate::rng::SimRng;
-use quorate::internals::{Core, Instant, LeaseFilter, RaftRole};
+use quorate::internals::{ConsensusRole, Core, Instant, LeaseFilter};
 use quorate::{Index, KeyRange, LeaseId, NodeId, Revision, Term};
 
 /// The kinds of primitives whose reserved keys are all entries of wait queues.
@@ -429,7 +429,7 @@ impl Cluster {
     pub(crate) fn remaining_ttls(&self) -> Vec<(LeaseId, Duration)> {
         let world = self.shared.world.lock();
         let mut replicas = world.machines.iter().filter_map(SimNode::core);
-        let leads = |core: &&Core| core.role() == RaftRole::Leader;
+        let leads = |core: &&Core| core.role() == ConsensusRole::Leader;
         let Some(leader) = replicas.find(leads) else { return Vec::new() };
         let left =
             |lease| Some((lease, leader.lease_info(lease, &LeaseFilter::default())?.remaining_ttl));

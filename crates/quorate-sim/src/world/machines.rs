@@ -14,7 +14,8 @@ use crate::checker::{has_final_role, is_open};
 use crate::node::{RunningProcess, SEED_NAME, SimNode};
 use quorate::client::ClientServer;
 use quorate::internals::{
-    Backend, BootId, Core, EnvelopeAddress, ErrorInternals, Incarnation, RaftRole, client_server,
+    Backend, BootId, ConsensusRole, Core, EnvelopeAddress, ErrorInternals, Incarnation,
+    client_server,
 };
 use quorate::members::MemberState;
 use quorate::{ClusterId, Config, Error, Format, NodeId, Result};
@@ -324,7 +325,7 @@ impl Machines {
         let is_stable = cores()
             .all(|core| core.machine().applied().0 == applied && has_final_role(core))
             && cores().all(is_current)
-            && cores().any(|core| core.role() == RaftRole::Leader)
+            && cores().any(|core| core.role() == ConsensusRole::Leader)
             && newest.members().pending().is_none();
         is_stable || !self.has_quorum()
     }

@@ -18,7 +18,7 @@ fn a_lone_voter_waits_for_its_disk_before_it_campaigns() {
     for _ in 0..50 {
         cluster.tick(1);
     }
-    assert_eq!(cluster.status(1).role, RaftRole::Follower);
+    assert_eq!(cluster.status(1).role, ConsensusRole::Follower);
     cluster.elect_with_disk(1);
 }
 
@@ -39,12 +39,12 @@ fn an_overdue_disk_stops_elections_and_proposals() {
     for _ in 0..100 {
         cluster.tick(2);
     }
-    assert_eq!(cluster.status(2).role, RaftRole::Follower);
+    assert_eq!(cluster.status(2).role, ConsensusRole::Follower);
     cluster.consensus(2).set_disk_overdue(false);
     for _ in 0..100 {
         cluster.tick(2);
     }
-    assert_eq!(cluster.status(2).role, RaftRole::PreCandidate);
+    assert_eq!(cluster.status(2).role, ConsensusRole::PreCandidate);
 }
 
 #[test]

@@ -178,7 +178,7 @@ impl ConsensusCluster {
 
     /// Returns the leader with the highest term.
     pub(super) fn leader(&self) -> Option<u64> {
-        let leads = |id: &u64| self.status(*id).role == RaftRole::Leader;
+        let leads = |id: &u64| self.status(*id).role == ConsensusRole::Leader;
         self.running_nodes().into_iter().filter(leads).max_by_key(|id| self.status(*id).term)
     }
 
@@ -323,7 +323,7 @@ impl ConsensusCluster {
                 ConsensusEffect::CreateSnapshot => self.node(id).snapshot_requests += 1,
                 ConsensusEffect::InstallSnapshot { metadata } => self.install(id, &metadata),
                 ConsensusEffect::RoleChanged(RoleInfo { role, term, .. }) => {
-                    if role == RaftRole::Leader {
+                    if role == ConsensusRole::Leader {
                         let first = *self.leaders.entry(term.get()).or_insert(id);
                         assert_eq!(first, id, "two leaders in term {term}");
                     }
@@ -427,7 +427,7 @@ impl ConsensusCluster {
     /// Ticks only `id` until it is the leader, and settles the cluster after each tick.
     pub(super) fn elect(&mut self, id: u64) {
         for _ in 0..200 {
-            if self.status(id).role == RaftRole::Leader {
+            if self.status(id).role == ConsensusRole::Leader {
                 return;
             }
             self.tick(id);

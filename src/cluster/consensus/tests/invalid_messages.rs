@@ -382,7 +382,7 @@ fn candidates_without_a_log() {
 fn a_vote_that_was_not_requested() {
     let mut cluster = cluster();
     step(&mut cluster, 2, 1, message(MsgTimeoutNow, 2)).unwrap();
-    assert_eq!(cluster.status(2).role, RaftRole::Candidate);
+    assert_eq!(cluster.status(2).role, ConsensusRole::Candidate);
     let vote = || message(MsgRequestVoteResponse, 3);
     let done = step(&mut cluster, 2, 3, vote());
     assert!(matches!(done, Err(StepError::Invalid(why)) if why.contains("not requested")));

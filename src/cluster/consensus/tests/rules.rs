@@ -92,7 +92,7 @@ fn the_crate_is_notified_before_messages_are_sent() {
 #[test]
 fn a_sole_voter_sends_nothing_before_its_term_is_durable() {
     let mut cluster = ConsensusCluster::new(5, &conf_of(&[1], &[2]), &[]);
-    while cluster.status(1).role != RaftRole::Leader {
+    while cluster.status(1).role != ConsensusRole::Leader {
         cluster.tick(1);
     }
     cluster.propose(1, &["lost"]).unwrap();
@@ -104,7 +104,7 @@ fn a_sole_voter_sends_nothing_before_its_term_is_durable() {
     let term = cluster.status(1).term;
     cluster.crash(1, 0);
     cluster.restart(1);
-    while cluster.status(1).role != RaftRole::Leader {
+    while cluster.status(1).role != ConsensusRole::Leader {
         cluster.tick(1);
     }
     assert_eq!(cluster.status(1).term, term);
@@ -155,7 +155,7 @@ fn a_leader_that_is_removed_steps_down_first() {
         // becomes the leader after the proposal.
         propose_unchecked(&mut cluster, 1, &[step]).unwrap();
         cluster.settle();
-        assert_eq!(cluster.status(1).role, RaftRole::Follower);
+        assert_eq!(cluster.status(1).role, ConsensusRole::Follower);
         assert!(!cluster.consensus(1).raw_node.raft.promotable());
         for _ in 0..60 {
             cluster.tick(1);

@@ -55,7 +55,7 @@ fn no_election_starts_while_a_snapshot_is_installed() {
     let message = eraftpb::Message { msg_type: MsgTimeoutNow, term, ..Default::default() };
     let called = cluster.consensus(3).step(NodeId::new(1), Message(message.clone()));
     assert!(matches!(called, Err(StepError::Invalid(_))));
-    assert_eq!(cluster.status(3).role, RaftRole::Follower);
+    assert_eq!(cluster.status(3).role, ConsensusRole::Follower);
     // Member 3 acknowledges the snapshot only after the sync and the install.
     assert!(cluster.packets(MsgAppendResponse, 1).iter().all(|packet| packet.from != 3));
     cluster.sync(3, usize::MAX);
@@ -63,7 +63,7 @@ fn no_election_starts_while_a_snapshot_is_installed() {
     assert!(cluster.packets(MsgAppendResponse, 1).iter().any(|packet| packet.from == 3));
     assert_eq!(cluster.consensus(3).step(NodeId::new(1), Message(message)), Ok(()));
     cluster.execute_effects(3);
-    assert_eq!(cluster.status(3).role, RaftRole::Candidate);
+    assert_eq!(cluster.status(3).role, ConsensusRole::Candidate);
 }
 
 /// R9
@@ -94,7 +94,7 @@ fn a_second_snapshot_may_arrive_before_the_first_is_durable() {
     for _ in 0..100 {
         cluster.tick(3);
     }
-    assert_eq!(cluster.status(3).role, RaftRole::Follower);
+    assert_eq!(cluster.status(3).role, ConsensusRole::Follower);
     cluster.sync(3, 1);
     assert_eq!((cluster.nodes[&3].installs, cluster.nodes[&3].applied), (2, metadata.index.get()));
     cluster.run(5);

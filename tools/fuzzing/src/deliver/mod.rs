@@ -31,7 +31,7 @@ use super::input::CaseReader;
 use super::members::{frame, parts};
 use super::search::{self, ForgedSearch, observe};
 use quorate::internals::{
-    DiskInput, Input as CoreInput, MIN_MESSAGE_BYTES, RaftRole, ReplicaInput,
+    ConsensusRole, DiskInput, Input as CoreInput, MIN_MESSAGE_BYTES, ReplicaInput,
 };
 use quorate::{Config, Revision};
 use quorate_sim::{Builder, ControlledCluster, Faults, HeldEnvelope, Seed};
@@ -235,7 +235,7 @@ impl FuzzedCluster {
         }
         for _ in 0..ELECTION_TICKS {
             let role = self.members.inspect(member, quorate::internals::Core::role);
-            if role.is_none_or(|role| role == RaftRole::Leader) {
+            if role.is_none_or(|role| role == ConsensusRole::Leader) {
                 return;
             }
             self.run_and_check(|members| members.tick(member));

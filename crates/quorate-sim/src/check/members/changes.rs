@@ -3,14 +3,16 @@
 use super::{CheckOutcome, MembersChecker};
 use crate::check::voters::is_voter;
 use quorate::NodeId;
-use quorate::internals::{ConfState, Core, Entry, EntryKind, LogPosition, MemberChange, RaftRole};
+use quorate::internals::{
+    ConfState, ConsensusRole, Core, Entry, EntryKind, LogPosition, MemberChange,
+};
 
 impl MembersChecker {
     /// Checks that a leader is a voter, and checks the changes that it appended after `last`.
     pub(super) fn check_leader(&self, core: &Core, last: LogPosition) -> CheckOutcome {
         let Some(view) = core.inspect() else { return Ok(()) };
         let id = core.address().node;
-        if view.log.role != RaftRole::Leader {
+        if view.log.role != ConsensusRole::Leader {
             return Ok(());
         }
         if !is_voter(view.conf, id) && !is_voter(&core.inspector().active_conf(), id) {

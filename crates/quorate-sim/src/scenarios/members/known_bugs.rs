@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{Builder, Seed};
 use quorate::ErrorKind;
-use quorate::internals::{Core, RaftRole};
+use quorate::internals::{ConsensusRole, Core};
 use quorate::members::{MemberRole, MemberState};
 
 /// tikv/pd#11236
@@ -131,7 +131,7 @@ fn a_member_that_is_added_again_never_elects_itself_by_an_old_configuration() {
     let applied = |name| scenario.inspect(name, |core| core.machine().applied());
     assert!(applied("a") < applied("b"));
     scenario.restart("a");
-    let campaigns = |core: &Core| core.role() != RaftRole::Follower;
+    let campaigns = |core: &Core| core.role() != ConsensusRole::Follower;
     assert!(!scenario.run_until(ELECTION * 10, |_| scenario.satisfies("a", campaigns)).unwrap());
     scenario.heal();
     scenario.await_voter("a");

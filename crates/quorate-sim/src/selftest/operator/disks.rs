@@ -4,7 +4,7 @@ use super::Operator;
 use crate::coverage::RarePath;
 use crate::node::SimNode;
 use crate::world::World;
-use quorate::internals::{Core, RaftRole};
+use quorate::internals::{ConsensusRole, Core};
 use quorate::members::MemberInfo;
 
 /// The number of times that the operator checks the precondition of a step before it gives up.
@@ -125,7 +125,7 @@ pub(super) fn is_idle(world: &World) -> bool {
     let term = replicas().map(Core::term).max();
     let is_idle_leader = |core: &Core| {
         let status = core.status();
-        core.role() == RaftRole::Leader
+        core.role() == ConsensusRole::Leader
             && Some(status.raft.term) == term
             && status.raft.applied == status.raft.last_index
             && core.machine().members().pending().is_none()

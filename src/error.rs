@@ -71,16 +71,16 @@ pub enum ErrorKind {
     Refused,
     /// The live data has reached the [quota](crate::Config::quota_bytes), or disks are full.
     ///
-    /// At the quota, reads, deletions and compactions still work. A deletion frees space at once.
-    /// With [`retain_all`](crate::Config::retain_all), the history counts too, and deleted data
-    /// frees space after it has been compacted.
+    /// At the quota, reads, deletions and compactions still work. A deletion frees space
+    /// immediately. With [`retain_all`](crate::Config::retain_all), the history counts too, and
+    /// deleted data frees space after it has been compacted.
     ///
     /// Writes also fail if the disk of this member is full, which
     /// [`DiskStatus::is_full`](crate::DiskStatus::is_full) shows, or if no majority of the members
     /// has room on its disk. On a node, such an error has an [`io_error`](Error::io_error).
     /// Deletions, compactions and locks still work, unless other files have taken the last space.
     NoSpace,
-    /// A bounded queue is full. The call changed nothing: retry after a pause.
+    /// A bounded queue is full (backpressure). The call changed nothing: retry after a pause.
     Overloaded,
     /// The deadline has passed.
     Timeout,
@@ -99,7 +99,7 @@ pub enum ErrorKind {
     ///
     /// A running node reports `Halted` instead. [`Error::is_removed`] tests for both.
     Removed,
-    /// The data directory is an old copy or was deleted, and the member cannot heal by itself.
+    /// The data directory is an old copy or was deleted, and the member cannot heal automatically.
     ///
     /// A node that this has halted reports `Halted`. [`Error::is_data_lost`] tests for both.
     DataLost,
@@ -176,8 +176,8 @@ impl Error {
 
     /// Returns the error for requests to a member whose state differs from the majority's state.
     pub(crate) fn diverged() -> Self {
-        let text = "the state of this member differs from that of a majority: use another member \
-                    until this one has healed";
+        let text = "the state of this member differs from the state of a majority: use another \
+                    member until this one has healed";
         Self::new(ErrorKind::Unavailable, text)
     }
 

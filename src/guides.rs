@@ -61,7 +61,7 @@ guides! {
     metrics "reference/" "metrics" "log-events";
     operations "guides/" "operations"
         "deleted-directory" "diverged-members" "full-disk" "lost-values" "two-histories";
-    program "reference/" "program" "commands-for-a-cluster";
+    cli "reference/" "cli" "commands-for-a-cluster";
     running_a_cluster "guides/" "running-a-cluster" "building" "certificates" "credentials"
         "settings" "the-first-start";
     schedules "guides/" "schedules" "missed-and-overlapping-runs" "wrong-clocks";

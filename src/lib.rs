@@ -87,7 +87,7 @@
 //!
 //! - List or watch them: [`Node::members`], [`Members::list`](members::Members::list),
 //!   [`Members::watch`](members::Members::watch)
-//! - Let replicas join, move and heal by themselves: [`Config::autopilot`], [`Status::healings`]
+//! - Let replicas join, move and heal automatically: [`Config::autopilot`], [`Status::healings`]
 //! - Shrink the cluster: [`Node::leave`], [`Config::remove_after`], [`Config::voters`]
 //! - Add, replace or remove a member by hand: [`Members::invite`](members::Members::invite),
 //!   [`Members::replace`](members::Members::replace), [`Members::remove`](members::Members::remove)
@@ -218,7 +218,7 @@
 //! - [`Node::suspend_timeouts`] with [`TimeoutSuspension`]
 //! - [`backup`] with [`Backup::write`] and [`Node::backup_reader`]
 //! - [`Attributes`](kv::Attributes), and the functions that return, compare or await them
-//! - in `quorate-tcp`, `administer` and the JSON of the web page
+//! - in `quorate-tcp`, `administer` and the JSON of the dashboard
 //! - everything that the feature `internals` adds
 //!
 //! The texts of errors, obstacles and alarms can change too, and serialized types can gain fields.
@@ -235,7 +235,7 @@
 //!
 //! ```text
 //!   testing          `LocalCluster`, and the simulated disk
-//!   admin            shows and steers a running cluster; reads a stopped member
+//!   admin            shows and manages a running cluster; reads a stopped member
 //!   node             a running member: its threads and its event loop
 //!   client           a client, and the member's side of its link
 //!   coordination     locks, elections, queues, schedules and shards
@@ -376,7 +376,7 @@ pub mod group {
 ///
 /// An [`Inspector`](inspect::Inspector) describes and verifies the files, and lists the log. Its
 /// [`StoredState`](inspect::StoredState) has the keys, and rescues them into a backup. All calls
-/// block. The program `quorate` of the crate `quorate-cli` has a command for each of them.
+/// block. The CLI `quorate` of the crate `quorate-cli` has a command for each of them.
 ///
 /// ```no_run
 /// # fn example() -> quorate::Result<()> {

@@ -63,7 +63,7 @@ spec:
               value: /var/lib/store/data
             - name: QUORATE_CREDENTIALS
               value: /etc/store/members.pem
-          # The page listens on port 7003 of the loopback address.
+          # The dashboard listens on port 7003 of the loopback address.
           ports:
             - name: members
               containerPort: 7000
@@ -86,7 +86,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # The timeout is longer than that of `wait_ready`.
+          # The timeout is longer than the timeout of `wait_ready`.
           readinessProbe:
             httpGet:
               path: /ready

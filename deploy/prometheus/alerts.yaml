@@ -1,4 +1,4 @@
-# An alert for each kind of alarm. `quorate status` and the page show the details and the remedy.
+# An alert for each kind of alarm. `quorate status` and the dashboard show the details and the remedy.
 #
 # All members report the alarms about their cluster, so these rules merge them. `for` outlasts an
 # election or the restart of one member. A process that is down reports nothing: also alert on the
@@ -23,7 +23,7 @@ groups:
       - alert: QuorateDiverged
         expr: quorate_alarm{kind="diverged"} == 1
         labels: {severity: critical}
-        annotations: {summary: The state of the member differs from that of a voter}
+        annotations: {summary: The state of the member differs from the state of a voter}
       - alert: QuorateDirectoryLost
         expr: quorate_alarm{kind="directory_lost"} == 1
         labels: {severity: critical}

@@ -18,7 +18,7 @@ use crate::state_machine::{Command, Restriction};
 /// read and write.
 ///
 /// Any other request fails with [`PermissionDenied`](crate::ErrorKind::PermissionDenied), and has
-/// no effect. The rules are those of etcd's roles:
+/// no effect. The rules are the same as for etcd's roles:
 ///
 /// | request | needs |
 /// |---|---|

@@ -89,7 +89,7 @@ impl Attributes {
         Call::new(&self.store, async move |context| set(&context, vec![(key, None)]).await)
     }
 
-    /// Writes several attributes at once, and deletes those without a value.
+    /// Writes several attributes atomically, and deletes those without a value.
     ///
     /// Either all changes are applied or none. The last change of a key counts. A write has up to
     /// 65,536 changes, within [`max_request_bytes`](crate::Config::max_request_bytes). With

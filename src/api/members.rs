@@ -139,7 +139,7 @@ impl Members {
     ///
     /// A member has only one replacement at a time. A call with a different name or address
     /// withdraws the earlier replacement. Repeating the same call returns the same member again. If
-    /// `old` is a learner, it is removed at once.
+    /// `old` is a learner, it is removed immediately.
     pub fn replace(
         &self,
         old: NodeId,
@@ -328,8 +328,8 @@ pub struct MemberWatcher {
 }
 
 impl MemberWatcher {
-    /// Waits for a member list whose [`version`](MemberList::version) is higher than that of the
-    /// last list returned.
+    /// Waits for a member list whose [`version`](MemberList::version) is higher than the version of
+    /// the last list returned.
     ///
     /// The first call returns this member's current list, as soon as the member has one. If several
     /// changes happen between two calls, the watcher returns only the resulting list. The call has

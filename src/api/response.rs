@@ -37,8 +37,8 @@ impl Header {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct PutResponse {
-    /// The member that has responded. The revision is that of the put, or the current one if
-    /// nothing was written.
+    /// The member that has responded. The revision is the revision of the put, or the current one
+    /// if nothing was written.
     pub header: Header,
     /// The previous key and value, if the key existed and
     /// [`Put::prev_value`](crate::kv::Put::prev_value) was set.
@@ -109,8 +109,8 @@ impl IntoIterator for RangeResponse {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct DeleteResponse {
-    /// The member that has responded. The revision is that of the deletion, or the current one if
-    /// nothing was deleted.
+    /// The member that has responded. The revision is the revision of the deletion, or the current
+    /// one if nothing was deleted.
     pub header: Header,
     /// The number of deleted keys.
     pub deleted: u64,
@@ -138,7 +138,7 @@ impl DeleteResponse {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct EnqueueResponse {
-    /// The member that has responded. The revision is that of the new job. If the job is a
+    /// The member that has responded. The revision is the revision of the new job. If the job is a
     /// duplicate, it is the current revision.
     pub header: Header,
     /// The id of the job. Either the caller chose it, or the cluster generated it.
@@ -250,8 +250,8 @@ pub struct GrantResponse {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct RevokeResponse {
-    /// The member that has responded. The revision is that of the deletion of the attached keys, or
-    /// the current one if there were none.
+    /// The member that has responded. The revision is the revision of the deletion of the attached
+    /// keys, or the current one if there were none.
     pub header: Header,
 }
 

@@ -43,7 +43,7 @@ use crate::state_machine::{Command, CommandResponse, Rejection};
 ///
 /// # Errors
 ///
-/// The errors of [`Grant`](crate::lease::Grant), or those of
+/// The errors of [`Grant`](crate::lease::Grant), or the errors of
 /// [`Store::keep_alive`](crate::Store::keep_alive) if the session [adopts](OpenSession::lease) a
 /// lease. Also [`Overloaded`](ErrorKind::Overloaded) if this node already keeps 131,072
 /// leases alive.
@@ -312,8 +312,8 @@ impl Session {
     /// Stops the renewals and revokes the lease.
     ///
     /// If the session is still valid, the keys that are attached to its lease are deleted when the
-    /// call completes. If the session is already lost, the call completes at once and contacts no
-    /// other member. Its keys may then exist until the cluster ends the lease, which happens
+    /// call completes. If the session is already lost, the call completes immediately and contacts
+    /// no other member. Its keys may then exist until the cluster ends the lease, which happens
     /// shortly after the deadline.
     ///
     /// Dropping the call before it is polled only drops this clone. If it is dropped later, the

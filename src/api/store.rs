@@ -87,8 +87,8 @@ impl Store {
 
     /// Returns a handle that can make only the requests that `access` allows.
     ///
-    /// The keys of `access` are those of this handle, without the prefix of its scope. Restricting
-    /// a restricted handle never widens it. If that handle lacks
+    /// The keys of `access` are relative to this handle, without the prefix of its scope.
+    /// Restricting a restricted handle never widens it. If that handle lacks
     /// [`maintenance`](Access::maintenance), an access with a [condition](Access::only_while)
     /// allows no keys. Locks, queues and all else that the new handle creates have its access.
     ///
@@ -328,7 +328,7 @@ impl Store {
 
     /// Ends the sessions of a [client](crate::client), and closes it for all its handles.
     ///
-    /// Call this before the process exits, so that other clients can acquire its locks at once.
+    /// Call this before the process exits, so that other clients can acquire its locks immediately.
     /// New requests fail with [`Closed`](ErrorKind::Closed). The call waits for pending writes
     /// and for the revocations. Dropping the last handle does the same in the background.
     ///

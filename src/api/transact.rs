@@ -136,8 +136,8 @@ struct TransactOptions {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct TransactResponse<T> {
-    /// The member that has responded. The revision is that of the writes. If there were none, it is
-    /// the revision at which the reads were checked for conflicts.
+    /// The member that has responded. The revision is the revision of the writes. If there were
+    /// none, it is the revision at which the reads were checked for conflicts.
     pub header: Header,
     /// The value that the function has returned.
     pub value: T,

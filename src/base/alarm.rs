@@ -105,8 +105,8 @@ alarm_kinds! {
     Healed = "healed",
     /// A call was [slow](crate::Config::slow_call_threshold) within the last minute.
     SlowCall = "slow_call",
-    /// Another member is silent or stalled, has a full disk, or does not have its final role yet.
-    /// After a stall, the alarm lasts for another minute.
+    /// Another member is unreachable or stalled, has a full disk, or does not have its final role
+    /// yet. After a stall, the alarm lasts for another minute.
     MemberUnavailable = "member_unavailable",
     /// Two voters cannot reach each other, although both reach the Raft leader.
     LinkCut = "link_cut",

@@ -74,7 +74,7 @@ pub struct Status {
     pub store: StoreStatus,
     /// The files of the member, and the room for them.
     pub disk: DiskStatus,
-    /// The comparisons of the member's state with those of the voters.
+    /// The comparisons of the member's state with the states of the voters.
     pub checks: CheckStatus,
     /// The pending and failed writes of the node, and its dropped envelopes.
     pub traffic: TrafficStatus,
@@ -190,7 +190,7 @@ pub struct DiskStatus {
     pub restored_values: u64,
 }
 
-/// The comparisons of a member's state with those of the voters: see [`Status::checks`].
+/// The comparisons of a member's state with the states of the voters: see [`Status::checks`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]

@@ -26,7 +26,7 @@ impl WakerSet {
         self.state.lock().wakers.is_empty()
     }
 
-    /// Wakes all tasks. The caller must hold no lock: a task may run at once, on this thread.
+    /// Wakes all tasks. The caller must hold no lock: a task may run immediately, on this thread.
     pub fn wake(&self) {
         let wakers = std::mem::take(&mut self.state.lock().wakers);
         contain_panics("a waker", wakers.into_values(), |waker: Waker| waker.wake());

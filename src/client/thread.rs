@@ -25,7 +25,7 @@ struct ClientThread {
 /// Connects to a cluster as a [client](crate::client), and returns a handle to its data.
 ///
 /// The call completes when a member with a quorum serves the client. From then on, the client
-/// moves to other members by itself. It stays with that cluster, and has one thread, which ends
+/// moves to other members automatically. It stays with that cluster, and has one thread, which ends
 /// after [`Store::disconnect`] or with the last handle. The default [timeout](Call::timeout) is 10
 /// seconds.
 ///

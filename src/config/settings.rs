@@ -206,7 +206,7 @@ define_config! {
     /// with `false` keeps its vote until a standby can take it. Default: `true`.
     may_vote(bool): bool = true;
 
-    /// Sets whether the replicas create a new cluster by themselves when all of them are empty.
+    /// Sets whether the replicas create a new cluster automatically when all of them are empty.
     ///
     /// The replica with the lowest name calls [`bootstrap`](crate::Node::bootstrap) once two
     /// conditions hold. Every address of its [seeds](Self::seeds) has answered that it is empty,
@@ -219,20 +219,20 @@ define_config! {
     /// that you can lose. Default: `false`.
     bootstrap_if_all_empty(bool): bool = false;
 
-    /// Sets whether the cluster adds and removes members by itself.
+    /// Sets whether the cluster adds and removes members automatically.
     ///
     /// With `true`, each replica that the transport authenticates may join, move, or take the place
-    /// of a silent member that has the same name. The Raft leader also chooses the
-    /// [voters](Self::voters), and [removes](Self::remove_after) silent members.
+    /// of an unreachable member that has the same name. The Raft leader also chooses the
+    /// [voters](Self::voters), and [removes](Self::remove_after) unreachable members.
     ///
     /// With `false`, a replica with a new name joins only at an address that
     /// [`Members::invite`](crate::members::Members::invite) has reserved. A bootstrap node reserves
     /// the addresses of its seeds, so each seed must be the exact address of one replica. A replica
-    /// that has lost its data can return only at its recorded address. Silent members are not
+    /// that has lost its data can return only at its recorded address. Unreachable members are not
     /// removed. Use the same value on all members. Default: `true`.
     autopilot(bool): bool = true;
 
-    /// Sets how long a member may be silent before the Raft leader removes it.
+    /// Sets how long a member may be unreachable before the Raft leader removes it.
     ///
     /// A voter stays until a standby has taken its vote. A member that is meant to stay a learner
     /// is never removed. Time without a Raft leader does not count. If a removed replica starts
@@ -404,16 +404,16 @@ define_config! {
 
     /// Sets the maximum number of pending requests.
     ///
-    /// Further requests fail with [`Overloaded`](crate::ErrorKind::Overloaded).
+    /// Further requests fail with [`Overloaded`](crate::ErrorKind::Overloaded), as backpressure.
     /// Default: 16,384. Minimum: 1. Maximum: 65,536, which is the number of responses that the
     /// state machine records for each member.
     max_pending_requests(usize): usize = 16_384, range (1, 65_536);
 
     /// Sets the maximum total size of the pending requests.
     ///
-    /// Further requests fail with [`Overloaded`](crate::ErrorKind::Overloaded). Received
-    /// envelopes that are not processed yet have a separate limit of the same size, but at least 64
-    /// MiB. Further envelopes are dropped.
+    /// Further requests fail with [`Overloaded`](crate::ErrorKind::Overloaded), as backpressure.
+    /// Received envelopes that are not processed yet have a separate limit of the same size, but at
+    /// least 64 MiB. Further envelopes are dropped.
     /// Default: 64 MiB. Minimum: [`max_request_bytes`](Self::max_request_bytes). Maximum: 2 GiB.
     max_pending_bytes(usize): Option<usize> = None, range (0, 1 << 31);
 
@@ -468,7 +468,7 @@ define_config! {
     /// Sets the quota: the size of the live data at which writes that add data are rejected.
     ///
     /// Such writes fail with [`NoSpace`](crate::ErrorKind::NoSpace). Reads, deletions and
-    /// compactions still work, and a deletion frees space at once. A write that replaces or
+    /// compactions still work, and a deletion frees space immediately. A write that replaces or
     /// deletes as much as it adds may exceed the quota by a sixteenth. Locks, candidates, members
     /// of groups and owners of shards may exceed it by an eighth, so that a process can keep its
     /// role while it frees space. Sessions, and the claims and failures of jobs, always work.

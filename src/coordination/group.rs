@@ -83,7 +83,7 @@ impl Group {
     ///
     /// The member stays in the group until the loop is [stopped](RoleLoop::until) or dropped. After
     /// a crash, it stays for one [TTL](RoleLoop::ttl). If several processes join with one name, the
-    /// group shows the newest registration. So a process that restarts replaces itself at once.
+    /// group shows the newest registration. So a process that restarts replaces itself immediately.
     ///
     /// The loop has the errors of a [`RoleLoop`]. An empty `name` is invalid.
     pub fn join<V: IntoBytes>(
@@ -187,8 +187,8 @@ fn list_members(directory: &Directory) -> Vec<GroupMember> {
 
 /// A stream of the members of a group, returned by [`Group::watch`].
 ///
-/// Each item lists all members. The first item is available at once, and another one follows after
-/// changes. A slow reader skips to the newest list. The stream ends only with an
+/// Each item lists all members. The first item is available immediately, and another one follows
+/// after changes. A slow reader skips to the newest list. The stream ends only with an
 /// [error that ends loops](crate::role#errors).
 ///
 /// ```no_run

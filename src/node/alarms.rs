@@ -145,7 +145,7 @@ impl AlarmInput {
         if checks.divergence_alarm {
             raise(
                 AlarmKind::Diverged,
-                "the state of this member differs from that of a voter",
+                "the state of this member differs from the state of a voter",
                 "back up each member, and follow \"Diverged members\" in the guide to operations",
             );
         }
@@ -245,8 +245,8 @@ impl AlarmInput {
             let name = shown_name(key);
             let problem = format!("the schedule {name:?} has its cursor in the future");
             let remedy = format!(
-                "it is silent until then: correct the clocks of the runners and of this member, \
-                 and run `quorate schedules reset {}`",
+                "it enqueues no job until then: correct the clocks of the runners and of this \
+                 member, and run `quorate schedules reset {}`",
                 arguments_for(key)
             );
             alarms.push(Alarm::new(AlarmKind::ScheduleAhead, problem, remedy));
@@ -312,7 +312,9 @@ fn slow_call_alarm(now: Instant, last: Option<(Instant, StageTimes)>) -> Option<
     let (ended_at, stages) = last.filter(|(ended_at, _)| now.since(*ended_at) < EVENT_AGE)?;
     let stage = stages.longest();
     let remedy = match stage {
-        WaitStage::Queue => "send fewer or smaller writes at once, or give the process more cores",
+        WaitStage::Queue => {
+            "send fewer or smaller concurrent writes, or give the process more cores"
+        }
         WaitStage::Disk => "check the disk of this member, and what else writes to it",
         WaitStage::Quorum => "check the network, and the disks and processes of the other members",
         WaitStage::Apply => "look for large transactions and deletions, and for a lack of cores",

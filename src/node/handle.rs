@@ -125,9 +125,9 @@ impl Node {
     /// all replicas then join it. If a member of a leaderless cluster answers after the call, the
     /// new cluster waits up to ten election timeouts for that one to elect a Raft leader.
     ///
-    /// The call first asks the seeds, and waits up to two election timeouts for silent ones. It
-    /// cannot know about data that is out of reach. So let an operator trigger it, and do not call
-    /// it at each start. It has no timeout, and continues if it is dropped.
+    /// The call first asks the seeds, and waits up to two election timeouts for unreachable seeds.
+    /// It cannot know about data that is out of reach. So let an operator trigger it, and do not
+    /// call it at each start. It has no timeout, and continues if it is dropped.
     ///
     /// ```
     /// use quorate::{Config, LocalNetwork, Node};
@@ -261,7 +261,7 @@ impl Node {
 
     /// Returns what needs the attention of an operator, the most urgent first. It needs no quorum.
     ///
-    /// The metrics, the overview and the program `quorate` show this list. It names at most five
+    /// The metrics, the overview and the CLI `quorate` show this list. It names at most five
     /// queues and five schedules. A node can be ready although it has alarms.
     pub fn alarms(&self) -> Vec<Alarm> {
         self.shared.alarms()
@@ -442,7 +442,7 @@ impl Node {
         let _ = self.store().start(Request::BeginStop, Duration::MAX);
     }
 
-    /// Closes the member and releases its data directory, which can be opened again at once.
+    /// Closes the member and releases its data directory, which can be opened again immediately.
     ///
     /// 1. New writes and linearizable reads fail with [`Closed`](ErrorKind::Closed), and have no
     ///    effect. This includes the next request of a call with several, such as a transaction
@@ -450,9 +450,9 @@ impl Node {
     /// 2. A Raft leader transfers its leadership to another voter, within a quarter of the timeout.
     /// 3. The pending requests complete, unless the node has had no Raft leader for three election
     ///    timeouts. Meanwhile the node ends its [sessions](crate::Session) and revokes their
-    ///    leases, so that other sessions can acquire their locks and leaderships at once. A session
-    ///    that was given up with [`orphan`](crate::Session::orphan) keeps its lease. In the same
-    ///    time, a voter hands its vote over, if a
+    ///    leases, so that other sessions can acquire their locks and leaderships immediately. A
+    ///    session that was given up with [`orphan`](crate::Session::orphan) keeps its lease. In the
+    ///    same time, a voter hands its vote over, if a
     ///    [standby](crate::guides::life_of_a_member#voters-and-standbys) can take it. If the last
     ///    standby has just gone or been promoted, a voter waits about an election timeout for the
     ///    other voters to learn of it. After [`begin_stop`](Self::begin_stop), it can also wait for
@@ -461,10 +461,10 @@ impl Node {
     /// 4. All remaining calls fail, the log records what this member has applied, all threads are
     ///    joined, all files are closed, and the transport is dropped.
     ///
-    /// Dropping the last clone fails the pending requests at once, and does not transfer
+    /// Dropping the last clone fails the pending requests immediately, and does not transfer
     /// Raft leadership. Its sessions last until their leases expire.
     ///
-    /// After a timeout, the call can be repeated. On a closed node it returns at once.
+    /// After a timeout, the call can be repeated. On a closed node it returns immediately.
     ///
     /// # Errors
     ///

@@ -269,7 +269,8 @@ impl LocalNetwork {
         self.routes.lock().listener(address).outage = None;
     }
 
-    /// Sets the faults of the link from `from` to `to`. Those of the opposite link do not change.
+    /// Sets the faults of the link from `from` to `to`. The faults of the opposite link do not
+    /// change.
     pub fn set_faults(&self, from: NodeId, to: NodeId, faults: LinkFaults) {
         self.routes.lock().links.get_or_default((from, to)).set_faults(faults);
     }

@@ -3,7 +3,7 @@
 //! | file | meaning |
 //! |---|---|
 //! | `data/outdated-<id>` | the data of this member is an old copy |
-//! | `data/diverged-<id>` | the state of this member differs from that of a majority |
+//! | `data/diverged-<id>` | the state of this member differs from the state of a majority |
 //! | `data/copy` | the data is a copy of a member that has run elsewhere |
 //! | `data/healed` | the member has replaced corrupt or old data recently |
 //! | `<file>.aside-<cluster>` | a file of the log, the state or the identity that was set aside |
@@ -37,7 +37,7 @@ impl LockedDirs {
         self.has_mark(&format!("{OUTDATED_PREFIX}{id}"))
     }
 
-    /// Records durably that the state of the member `id` differs from that of a majority.
+    /// Records durably that the state of the member `id` differs from the state of a majority.
     pub fn mark_diverged(&self, id: NodeId) -> Result<()> {
         self.create_mark(&format!("{DIVERGED_PREFIX}{id}"))
     }

@@ -237,11 +237,12 @@ impl LocalCluster {
         self.call(move |shared| shared.stop(member))
     }
 
-    /// Stops a member at once, as if its process had ended.
+    /// Stops a member immediately, as if its process had ended.
     ///
-    /// Its pending calls fail, and the other members notice the crash at once. Its sessions last
-    /// until they expire, unless they have `end_on_crash`. Its disk loses nothing: `quorate-sim`
-    /// simulates power failures. The call does nothing if the member has already stopped.
+    /// Its pending calls fail, and the other members notice the crash immediately. Its sessions
+    /// last until they expire, unless they have `end_on_crash`. Its disk loses nothing:
+    /// `quorate-sim` simulates power failures. The call does nothing if the member has already
+    /// stopped.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! Support for tests: those of applications, of this crate, and of the simulator `quorate-sim`.
+//! Support for the tests of applications, of this crate, and of the simulator `quorate-sim`.
 //!
 //! The simulated disk is in this crate because the unit tests of `storage/` need a
 //! [`Vfs`](crate::Vfs) from their own build of the crate. `quorate-sim` exports it.

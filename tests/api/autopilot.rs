@@ -94,7 +94,7 @@ fn a_silent_member_is_removed_only_above_the_minimum() {
     cluster.start(3).wait().unwrap();
     wait_for_list(&cluster.at(3), |list| list.get(id).is_none());
     assert!(cluster.settle(3).named("m3").is_some());
-    assert_eq!(warnings(&cluster, leader, "removing a member that stays silent"), 1);
+    assert_eq!(warnings(&cluster, leader, "removing an unreachable member"), 1);
 }
 
 /// MEM-42

@@ -19,7 +19,7 @@ pub(crate) fn command() -> Command {
     let shell = Arg::new("shell").required(true).value_parser(value_parser!(Shell));
     Command::new("quorate")
         .version(env!("CARGO_PKG_VERSION"))
-        .about("Shows and steers a cluster of quorate, and inspects stopped members and backups")
+        .about("Shows and manages a cluster of quorate, and inspects stopped members and backups")
         .after_help(NOTES)
         .subcommand_required(true)
         .arg_required_else_help(true)

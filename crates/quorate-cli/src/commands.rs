@@ -1,5 +1,5 @@
 //! Runs the commands. A command returns false if it finds corruption, an alarm or a difference, or
-//! if something that it looks for is missing. The program then exits with the code 1.
+//! if something that it looks for is missing. The CLI then exits with the code 1.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
-//! The program `quorate`: shows and steers a cluster, and reads stopped members and backups.
+//! The CLI `quorate`: shows and manages a cluster, and reads stopped members and backups.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "the program is the host of the library, and writes files"
+    reason = "the CLI is the host of the library, and writes files"
 )]
 
 mod arguments;

@@ -35,7 +35,7 @@ pub enum Fault {
     FalseCrash,
     /// A process is killed. It is restarted at the end of the fault.
     ///
-    /// The other members usually notice the crash at once, but sometimes late or not at all.
+    /// The other members usually notice the crash immediately, but sometimes late or not at all.
     Crash,
     /// A machine loses power. Any part of its unsynced data may be lost.
     PowerLoss,

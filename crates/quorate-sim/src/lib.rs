@@ -58,7 +58,7 @@
 //! - **The same seed and the same binary always result in the same run**, event for event, in any
 //!   process. [`Cluster::trace_hash`] is a hash of all events. This requires that the tasks depend
 //!   only on the simulation: they must not use other clocks, threads or maps in random order.
-//! - **Simulated time costs nothing.** An hour without events passes at once.
+//! - **Simulated time costs nothing.** An hour without events passes immediately.
 //! - **Checkers verify the library all the time**: each term has at most one leader, logs do not
 //!   contradict each other, members at the same index have the same state, acknowledged writes are
 //!   on the disks of a quorum, and queues do not exceed their limits. A violation results in a

@@ -71,7 +71,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => return Err(error),
                 Err(_) => {
-                    let text = format!("the other side has been silent for {MAX_SILENCE:?}");
+                    let text = format!("the other side has sent nothing for {MAX_SILENCE:?}");
                     return Err(io::Error::new(io::ErrorKind::TimedOut, text));
                 }
             }
@@ -166,7 +166,7 @@ mod tests {
         let (side, _silent) = tokio::io::duplex(100);
         let start = tokio::time::Instant::now();
         let error = FrameReader::new(side, 100).next().await.unwrap_err();
-        assert_eq!(error.to_string(), "the other side has been silent for 5s");
+        assert_eq!(error.to_string(), "the other side has sent nothing for 5s");
         assert_eq!(start.elapsed(), MAX_SILENCE);
     }
 

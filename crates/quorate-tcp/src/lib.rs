@@ -56,7 +56,7 @@
 //! | feature | adds |
 //! |---|---|
 //! | `replica` (default) | `Replica`, and the feature `http` |
-//! | `http` | the probes and the web page |
+//! | `http` | the probes and the dashboard |
 //! | `metrics` | metrics, through the recorder of the application |
 //! | `aws-lc-rs` (default), `ring` | that provider of cryptography for rustls |
 //!
@@ -83,10 +83,10 @@
 //! seconds that the other machine has vanished. A connection that has reached the wrong node ends
 //! within half a second, and a node that has halted closes its port.
 //!
-//! Nodes also search: they send messages to seeds and to silent members, and the receivers answer.
-//! Each of these messages has a short connection of its own, to the same port. The sender accepts
-//! every certificate of the authority, because it does not know which node it will find. The
-//! receiver checks the name or the address that the sender claims.
+//! Nodes also search: they send messages to seeds and to unreachable members, and the receivers
+//! answer. Each of these messages has a short connection of its own, to the same port. The sender
+//! accepts every certificate of the authority, because it does not know which node it will find.
+//! The receiver checks the name or the address that the sender claims.
 
 mod address;
 mod address_check;

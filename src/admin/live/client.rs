@@ -60,7 +60,7 @@ impl Admin {
         Self { connector: Arc::new(connector), timeout: DEFAULT_TIMEOUT }
     }
 
-    /// Sets how long the node may be silent before a call fails. The default is 10 seconds.
+    /// Sets how long the node may send nothing before a call fails. The default is 10 seconds.
     ///
     /// A node that works on a long request answers a ping each second, so use at least 2 seconds.
     #[must_use]

@@ -1,4 +1,4 @@
-//! Shows and steers a running node: the [`Monitor`], and both ends of the link of an operator.
+//! Shows and manages a running node: the [`Monitor`], and both ends of the link of an operator.
 //!
 //! Each operator request opens its own link to one node, on the client port. An ordinary client
 //! would not do: it needs a quorum to connect, and retries a request on another member. But

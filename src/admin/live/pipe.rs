@@ -29,7 +29,7 @@ const LINK_PERIOD: Duration = Duration::from_secs(6);
 /// Which side of the link a pipe is on, and the timeout for its blocking calls.
 #[derive(Clone, Copy)]
 pub(super) enum PipeSide {
-    /// The administrator's side. A call times out when the node has been silent for this long.
+    /// The administrator's side. A call times out when the node has sent nothing for this long.
     Administrator(Duration),
     /// The node's side. A call times out after waiting this long for one frame, even if pings
     /// arrive.

@@ -46,7 +46,7 @@ impl StoredState {
     /// After an error, `writer` can have received an incomplete backup.
     ///
     /// - [`is_corrupt`](Error::is_corrupt) with the first keys whose values are lost.
-    /// - [`is_invalid`](Error::is_invalid) if the state is that of a backup, or is empty.
+    /// - [`is_invalid`](Error::is_invalid) if the state comes from a backup, or is empty.
     /// - [`Io`](crate::ErrorKind::Io) if `writer` fails.
     pub fn write_backup(&self, writer: impl Write) -> Result<Rescue> {
         self.files.directories("it is a backup already, so copy it")?;

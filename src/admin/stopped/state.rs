@@ -95,8 +95,8 @@ pub struct LockEntry {
 
 /// How long a [`LockEntry`] has been a holder, without the time for which it has waited.
 ///
-/// Each node measures this by itself, on the clock of the leases. If the node was down or lagging
-/// when the hold began, the time can be up to ten election timeouts too long.
+/// Each node measures this independently, on the clock of the leases. If the node was down or
+/// lagging when the hold began, the time can be up to ten election timeouts too long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]

@@ -56,7 +56,7 @@ pub struct DirectoryStatus {
     pub log_bytes: u64,
     /// The size of the history files.
     pub history_file_bytes: u64,
-    /// Whether the state of the member differs from that of a majority.
+    /// Whether the state of the member differs from the state of a majority.
     pub is_diverged: bool,
     /// Whether the directory is known to be an old copy.
     pub is_outdated: bool,

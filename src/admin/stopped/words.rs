@@ -115,7 +115,7 @@ fn member_change(change: &MemberChange) -> String {
         MemberChange::MarkStandby { id } => format!("make member {id} a standby"),
         MemberChange::Demote { id } => format!("demote member {id}"),
         MemberChange::Remove { id } => format!("remove member {id}"),
-        MemberChange::Evict { id } => format!("remove the silent member {id}"),
+        MemberChange::Evict { id } => format!("remove the unreachable member {id}"),
         MemberChange::Leave { id } => format!("let member {id} leave"),
         MemberChange::SetVoters { count } => format!("set the minimum of voters to {count}"),
         MemberChange::Expire { id, .. } => format!("end the invitation of member {id}"),

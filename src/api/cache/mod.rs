@@ -56,7 +56,8 @@ pub use self::callbacks::{CacheChange, CacheSubscription};
 ///
 /// # Errors
 ///
-/// The errors of [`ListAndWatch`](crate::watch::ListAndWatch), except those of corrupt values.
+/// The errors of [`ListAndWatch`](crate::watch::ListAndWatch), except the errors for corrupt
+/// values.
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct CacheBuilder {
@@ -283,9 +284,9 @@ impl Cache {
     ///   the cache, or a task that [runs](Self::run) it. That call waits until the function
     ///   returns, so the function should be fast. No lock is held meanwhile, and the callbacks of a
     ///   cache never run at the same time.
-    /// - It may call any function, including those of the cache, which it receives as an argument.
-    ///   The cache may already be newer than the reported change. If such a call applies further
-    ///   changes, they are reported after the function has returned.
+    /// - It may call any function, including the methods of the cache, which it receives as an
+    ///   argument. The cache may already be newer than the reported change. If such a call applies
+    ///   further changes, they are reported after the function has returned.
     /// - Calls on other threads do not wait for a function that is running. They may return a newer
     ///   state than the function has received. The changes that they apply are queued in memory.
     /// - A panic of the function propagates to the call that has updated the cache. The change is

@@ -33,7 +33,8 @@ use crate::state_machine::txn::TxnCommand;
 ///
 /// Created by [`Store::txn`](crate::Store::txn). All conditions are checked before any operation is
 /// executed. If all hold, the transaction executes the operations of [`then`](Self::then),
-/// otherwise those of [`or_else`](Self::or_else). Without conditions it executes those of `then`.
+/// otherwise the operations of [`or_else`](Self::or_else). Without conditions it executes the
+/// operations of `then`.
 ///
 /// Each operation sees the changes of the operations before it. All changes have the same revision,
 /// so no reader sees only some of them.
@@ -65,8 +66,9 @@ use crate::state_machine::txn::TxnCommand;
 /// [`is_compacted`](crate::Error::is_compacted) and
 /// [`is_future_revision`](crate::Error::is_future_revision).
 ///
-/// Otherwise the errors of [`Put`](crate::kv::Put), or those of [`Get`](crate::kv::Get) for a read.
-/// [`Error::outcome`](crate::Error::outcome) returns whether the transaction may have taken effect.
+/// Otherwise the errors of [`Put`](crate::kv::Put), or the errors of [`Get`](crate::kv::Get) for a
+/// read. [`Error::outcome`](crate::Error::outcome) returns whether the transaction may have taken
+/// effect.
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
@@ -94,7 +96,7 @@ pub struct Txn {
 
 /// A transaction inside another transaction, created by [`Op::txn`].
 ///
-/// Its methods are those of [`Txn`].
+/// It has the same methods as [`Txn`].
 #[derive(Clone, Debug, Default)]
 #[must_use = "an operation does nothing unless it is part of a transaction"]
 pub struct TxnOp {

@@ -20,13 +20,13 @@ use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand
 /// An operation of a [`Txn`](crate::txn::Txn).
 ///
 /// The functions of this type create operations in the scope of their transaction. Their options
-/// are those of the request with the same name. If an operation gets an option of another kind,
-/// such as a get with a lease, its transaction fails with [`is_invalid`](Error::is_invalid).
+/// are the same as for the request with the same name. If an operation gets an option of another
+/// kind, such as a get with a lease, its transaction fails with [`is_invalid`](Error::is_invalid).
 ///
 /// A request that was not polled yet converts to an operation too: a put, get, range or delete of a
 /// store handle, which may be typed, or an [`Enqueue`](crate::queue::Enqueue). It keeps the scope
 /// of its own handle, which must belong to the same node as the transaction. The timeout and the
-/// freshness are those of the transaction.
+/// freshness come from the transaction.
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store, lease: quorate::LeaseId) -> quorate::Result<()> {
@@ -116,7 +116,7 @@ impl Op {
 
     /// Creates a nested transaction.
     ///
-    /// Its conditions are checked together with those of the outer transaction, before any
+    /// Its conditions are checked together with the conditions of the outer transaction, before any
     /// operation is executed.
     pub fn txn() -> TxnOp {
         TxnOp::default()

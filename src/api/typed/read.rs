@@ -17,8 +17,8 @@ use crate::mvcc::{Order, SortBy};
 /// [`range`](crate::typed::TypedStore::range), [`cache`](crate::typed::TypedStore::cache) and
 /// [`TypedWatch::list`](crate::typed::TypedWatch::list).
 ///
-/// A get or a range can also be an [`Op`] of a transaction. Its response is then that of the
-/// untyped read: pass its keys to [`TypedStore::decode`](crate::typed::TypedStore::decode).
+/// A get or a range can also be an [`Op`] of a transaction. Its response is then the response of
+/// the untyped read: pass its keys to [`TypedStore::decode`](crate::typed::TypedStore::decode).
 ///
 /// # Errors
 ///

@@ -21,7 +21,7 @@ use crate::requests::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Respons
 ///
 /// By default the listing is linearizable. [`serializable`](Self::serializable),
 /// [`at_least`](Self::at_least) and [`max_staleness`](Self::max_staleness) allow older
-/// data. The whole listing is held in memory at once. It shares the values that the store has in
+/// data. The whole listing is held in memory. It shares the values that the store has in
 /// memory.
 ///
 /// # Errors

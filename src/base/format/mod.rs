@@ -161,7 +161,7 @@ impl FormatRange {
         } else {
             "upgrade one release of quorate at a time, and let the format rise after each"
         };
-        let text = format!("{subject} has format {number}, but this program supports {self}");
+        let text = format!("{subject} has format {number}, but this release supports {self}");
         Error::new(ErrorKind::UnsupportedFormat, format!("{text}: {remedy}"))
     }
 }
@@ -215,7 +215,7 @@ mod tests {
     #[test]
     fn a_refusal_names_the_format_the_range_and_the_remedy() {
         let text = |number| range(2, 3).check(Format(number), "x").unwrap_err().to_string();
-        assert!(text(4).starts_with("x has format 4, but this program supports formats 2 to 3"));
+        assert!(text(4).starts_with("x has format 4, but this release supports formats 2 to 3"));
         assert!(text(4).contains("use a newer release") && text(1).contains("one release"));
         assert!(Format::readable(0, "x").unwrap_err().is_corrupt());
         assert!(Format::readable(257, "x").unwrap_err().is_unsupported_format());

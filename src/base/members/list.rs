@@ -151,14 +151,14 @@ pub enum PromotionDelay {
     NotStarted,
     /// It stays a learner until a caller [promotes](crate::members::Members::promote) it.
     Manual,
-    /// It has closed or has been silent for an election timeout, or there is no Raft leader.
+    /// It has closed or has been unreachable for an election timeout, or there is no Raft leader.
     Unreachable,
     /// It is receiving a snapshot, or lacks many entries.
     CatchingUp,
     /// It has caught up, but less than [`promotion_delay`](crate::Config::promotion_delay) ago.
     ///
-    /// The Raft leader also reports this while it waits for a silent voter to return, and while a
-    /// new cluster waits for an existing cluster to elect a leader.
+    /// The Raft leader also reports this while it waits for an unreachable voter to return, and
+    /// while a new cluster waits for an existing cluster to elect a leader.
     Stabilizing,
     /// The cluster has enough [voters](crate::Config::voters), or needs more standbys before it
     /// adds voters.
@@ -210,8 +210,8 @@ pub enum MemberState {
     Active,
     /// The node cannot use its data, and waits until the cluster accepts it as a new member.
     ///
-    /// The directory is corrupt or an old copy, its state differs from that of a majority, or the
-    /// member was removed while it was away.
+    /// The directory is corrupt or an old copy, its state differs from the state of a majority, or
+    /// the member was removed while it was away.
     Healing,
     /// The directory is an old copy, and the node has halted: see
     /// [`is_data_lost`](crate::Error::is_data_lost).

@@ -197,7 +197,7 @@ impl MessageChecker<'_> {
         require((1..COUNTER_LIMIT).contains(&index), "a snapshot index out of bounds")?;
         require(
             (1..=message.term).contains(&term),
-            "a snapshot term of 0 or above that of the leader",
+            "a snapshot term of 0 or above the leader's term",
         )?;
         // The `raft` crate panics on an inconsistent configuration.
         conf::validate(&metadata.conf).map_err(StepError::Invalid)?;

@@ -315,7 +315,7 @@ impl Consensus {
             message.from = from.get();
         }
         if message.from != from.get() {
-            return Err(StepError::Invalid("the sender id is not that of the connected peer"));
+            return Err(StepError::Invalid("the sender id is not the id of the connected peer"));
         }
         // The `raft` crate ignores a request to campaign while a committed configuration change is
         // not applied. A leader that has lost its vote sends the commit and the request together.

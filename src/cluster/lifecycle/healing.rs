@@ -55,7 +55,7 @@ impl fmt::Display for SearchCause {
             Self::Corrupt(error) => write!(f, "its data directory is corrupt ({error})"),
             Self::Outdated | Self::Superseded => f.write_str("its data directory is an old copy"),
             Self::DirectoryLost => f.write_str("its data directory was deleted or replaced"),
-            Self::Diverged => f.write_str("its state differs from that of a majority"),
+            Self::Diverged => f.write_str("its state differs from the state of a majority"),
             Self::Removed => f.write_str("its member was removed while it was away"),
             Self::Unopened => f.write_str("its own cluster has never opened"),
         }

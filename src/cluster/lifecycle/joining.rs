@@ -274,8 +274,8 @@ fn check_gone(cx: &Context, member: &Member) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "the member at {:?} has the place of this replica, and keeps it until it has been silent \
-         for {limit:?} (remove_after): stop this replica, or remove that member",
+        "the member at {:?} has the place of this replica, and keeps it until it has been \
+         unreachable for {limit:?} (remove_after): stop this replica, or remove that member",
         member.address
     ))
 }

@@ -44,7 +44,7 @@ const DISPUTE_MEMORY: Duration = Duration::from_secs(300);
 pub enum ReplicaEnd {
     /// The data directory is an old copy.
     Outdated,
-    /// The state differs from that of a majority.
+    /// The state differs from the state of a majority.
     Diverged,
     /// The member needs a corrupt value that no other member has.
     Corrupt(String),

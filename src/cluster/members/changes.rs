@@ -339,7 +339,7 @@ fn report_request(cx: &Context, change: &MemberChange) {
         MemberChange::Evict { id } => {
             let peer = cx.peers.name(id);
             cx.report(move |cluster, member| {
-                tracing::warn!(%cluster, member, peer, %id, "removing a member that stays silent");
+                tracing::warn!(%cluster, member, peer, %id, "removing an unreachable member");
             });
         }
         _ => {}

@@ -165,7 +165,7 @@ impl Lock {
     /// [`LeasedKey`] has an example.
     ///
     /// A lease has one key for each lock. Another call with the same lease finds that key: it
-    /// returns at once if the lease holds the lock, and otherwise waits at the same position.
+    /// returns immediately if the lease holds the lock, and otherwise waits at the same position.
     ///
     /// If the call is dropped or times out while it waits, the key is deleted in the background.
     /// Earlier calls with the lease that still wait then fail, but a key that a call has returned

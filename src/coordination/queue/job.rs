@@ -229,7 +229,7 @@ impl<T: ?Sized> Job<T> {
         self.end(self.claim.failure(&reason.to_string(), false))
     }
 
-    /// Makes the job a dead letter at once, because no further attempt can succeed.
+    /// Makes the job a dead letter immediately, because no further attempt can succeed.
     ///
     /// # Errors
     ///

@@ -153,7 +153,7 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
 impl<T: ?Sized> Queue<T> {
     /// Deletes a job in any state but done. Returns whether there was one.
     ///
-    /// The id is free at once. A worker that has the job loses its claim, and drops the work.
+    /// The id is free immediately. A worker that has the job loses its claim, and drops the work.
     ///
     /// # Errors
     ///

@@ -11,13 +11,14 @@ use crate::api::call::Call;
 use crate::state_machine::queue::JobState;
 
 impl<T: ?Sized> Queue<T> {
-    /// Waits until a job is delayed, and ends its delay or backoff at once (feature `test-util`).
+    /// Waits until a job is delayed, and ends its delay or backoff immediately (feature
+    /// `test-util`).
     ///
     /// Returns the job as it was during the delay: [`remaining`](JobInfo::remaining) is the skipped
     /// time. Returns `None` if the job is done, dead or unknown instead. No clock changes, so
     /// sessions and other jobs are not affected.
     ///
-    /// Use it for delays of a second or more. If a delay ends by itself during the call, the call
+    /// Use it for delays of a second or more. If a delay ends on its own during the call, the call
     /// can skip the next backoff instead, or [`retry`](Self::retry) the dead letter.
     ///
     /// # Errors

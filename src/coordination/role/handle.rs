@@ -106,7 +106,7 @@ impl RoleHandle {
     ///
     /// The work is stopped in the same way as by [`until`](super::RoleLoop::until). If the work
     /// then returns `Ok`, the loop continues. Processes that are already waiting for the role get
-    /// it first. The call returns at once, and has no effect if the role is not held.
+    /// it first. The call returns immediately, and has no effect if the role is not held.
     pub fn resign(&self) {
         let state = self.control.state.lock();
         if state.held.is_none() {
@@ -119,7 +119,7 @@ impl RoleHandle {
 
     /// Asks the loop to stop gracefully, as [`until`](super::RoleLoop::until) does.
     ///
-    /// The call returns at once.
+    /// The call returns immediately.
     pub fn stop(&self) {
         self.control.stop();
     }

@@ -116,7 +116,7 @@ pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 ///
-/// The error type of `lead` and `hold` is that of the work, such as `anyhow::Error`: see
+/// The error type of `lead` and `hold` is the error type of the work, such as `anyhow::Error`: see
 /// [`WorkError`]. The compiler infers it if the caller returns the result of the loop. Otherwise
 /// name it once, for example by ending the closure with `anyhow::Ok(())`.
 ///
@@ -169,8 +169,8 @@ pub struct HolderOptions<T = ()>(pub(super) PhantomData<fn() -> T>);
 #[derive(Clone, Copy, Debug)]
 pub(super) enum OverdueAction {
     DropTenure,
-    /// The tenure drops the work by itself, and finishes its own writes before the session closes.
-    /// The loop waits for that unless it has lost contact with the cluster.
+    /// The tenure drops the work automatically, and finishes its own writes before the session
+    /// closes. The loop waits for that unless it has lost contact with the cluster.
     AwaitTenure,
 }
 

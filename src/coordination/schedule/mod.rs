@@ -6,7 +6,7 @@
 //!   record.rs        the stored record, and the transaction that changes it
 //!   deletion.rs      the marker that a deleted schedule leaves
 //!   runner.rs        the loop that waits for the due times
-//!   steady_clock.rs  the clock of a runner, which does not trust a jump at once
+//!   steady_clock.rs  the clock of a runner, which does not trust a jump immediately
 //! ```
 //!
 //! A schedule is one reserved key. No command of the state machine depends on schedules or the wall

@@ -69,7 +69,7 @@ impl Semaphore {
     /// Acquires a permit if one is free, and otherwise returns `None`.
     ///
     /// Like [`Lock::try_acquire`](crate::lock::Lock::try_acquire), a failed attempt usually writes
-    /// nothing. Errors and the effect of dropping the call are those of
+    /// nothing. Errors and the effect of dropping the call are the same as for
     /// [`acquire`](Self::acquire).
     pub fn try_acquire(&self, session: &Session) -> Call<Option<LockGuard>> {
         LockRule::try_acquire(self.rule(), session)

@@ -158,7 +158,7 @@ impl Shards {
     ///
     /// When a shard must move, its work sees [`stopping`](LockGuard::stopping), and is dropped
     /// after the [`grace`](RoleLoop::grace) period. Only then does the next owner start. If the
-    /// session is lost, all work is dropped at once, and the worker begins again.
+    /// session is lost, all work is dropped immediately, and the worker begins again.
     ///
     /// If the work of a shard fails or panics, the worker logs that and keeps the shard. It runs
     /// the work again after a pause that doubles from 100 ms to 5 s. Three failures within five
@@ -331,7 +331,7 @@ impl ShardKeys {
 
 /// A stream of the owners of all shards, returned by [`Shards::watch`].
 ///
-/// Each item has the owner of every shard, by index. The first item is available at once, and
+/// Each item has the owner of every shard, by index. The first item is available immediately, and
 /// another one follows after changes. A slow reader skips to the newest owners. The stream ends
 /// only with an [error that ends loops](crate::role#errors), or if workers store another count.
 ///

@@ -4,7 +4,7 @@
 //! the state machine orders its jobs.
 //!
 //! A wait queue is a directory: all keys with a common prefix that ends with "/". Each entry of the
-//! queue is one key that is attached to the lease of a session. The order is that of the create
+//! queue is one key that is attached to the lease of a session. The order follows the create
 //! revisions. Each kind of entry waits for certain earlier entries to leave:
 //!
 //! ```text

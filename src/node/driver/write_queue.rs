@@ -200,7 +200,7 @@ impl WriteQueue {
         }
         let text = format!(
             "too many waiting writes of this caller: {count} with {bytes} bytes (limit {max_count} \
-             with {max_bytes} bytes): send fewer at once, or raise max_pending_requests and \
+             with {max_bytes} bytes): send fewer concurrently, or raise max_pending_requests and \
              max_pending_bytes"
         );
         Err(Error::new(ErrorKind::Overloaded, text))

@@ -26,7 +26,7 @@
 //! - After a power failure, a sector has one of the contents that it had since its last sync. A
 //!   file has its last synced length, its current length, or a length between them that is a
 //!   multiple of the sector size.
-//! - A new directory is durable at once. Directories are never removed.
+//! - A new directory is durable immediately. Directories are never removed.
 //! - The cost of an operation depends on the data that it touches, not on the size of the file. The
 //!   operation log is written only on request. Otherwise the disk would slow down simulated
 //!   clusters.

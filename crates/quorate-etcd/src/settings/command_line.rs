@@ -22,7 +22,7 @@ pub(crate) fn parse(args: impl IntoIterator<Item = String>) -> Result<ArgMatches
     let version = Arg::new(VERSION).long(VERSION).action(ArgAction::SetTrue);
     command("quorate-etcd", table::SERVER)
         .about("Runs a member. Each flag is also a variable: ETCD_DATA_DIR is --data-dir.")
-        .arg(version.help("prints the version of etcd's API, and that of this program"))
+        .arg(version.help("prints the version of etcd's API, and the version of this program"))
         .subcommands([restore, gateway])
         .args_conflicts_with_subcommands(true)
         .try_get_matches_from(normalize(args)?)

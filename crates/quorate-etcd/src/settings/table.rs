@@ -119,7 +119,7 @@ pub(crate) const SERVER: &[Setting] = &[
     text("max-request-bytes", "1572864", "size of the largest request"),
     text("max-txn-ops", "128", "operations in a transaction"),
     text("max-concurrent-streams", "4294967295", "calls at a time on one connection"),
-    text("grpc-keepalive-interval", "2h", "time between pings to a silent client; 0 for none"),
+    text("grpc-keepalive-interval", "2h", "time between pings to an idle client; 0 for none"),
     text("grpc-keepalive-timeout", "20s", "time in which a client must respond to a ping"),
     text("watch-progress-notify-interval", "10m", "time between progress notifications"),
     // The history files

@@ -33,7 +33,7 @@ impl Cluster {
     /// let error = store.put("config", "1").wait().unwrap_err();
     /// assert_eq!(error.kind(), quorate::ErrorKind::PermissionDenied);
     ///
-    /// // The client moves to another member by itself.
+    /// // The client moves to another member automatically.
     /// cluster.crash(&cluster.member_of("worker").unwrap())?;
     /// store.put("jobs/1", "done").wait()?;
     /// # Ok(())

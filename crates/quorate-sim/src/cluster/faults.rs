@@ -68,7 +68,7 @@ impl Cluster {
 
     /// Kills the process of a member. Its disk keeps all written data, even if it was not synced.
     ///
-    /// The other members notice the crash at once, unless their links to it are cut.
+    /// The other members notice the crash immediately, unless their links to it are cut.
     pub fn crash(&self, member: &str) -> Result<()> {
         let position = self.position(member)?;
         let mut world = self.shared.world.lock();

@@ -37,8 +37,8 @@ const ANY_TOKEN: &str = "*";
 /// at a random one. If that fails, it continues at the next address. Each attempt resolves the
 /// seeds again, but waits for the name server only if no address is known.
 ///
-/// The authorities of `tls` are those of the **members**, and its certificate is that of the
-/// client. The client accepts every certificate of these authorities, so no certificate has to
+/// The authorities of `tls` are the authorities of the **members**, and its certificate belongs to
+/// the client. The client accepts every certificate of these authorities, so no certificate has to
 /// contain the name of a seed.
 ///
 /// All clients of a process share two threads, unless [`with_runtime`](crate::with_runtime) passes

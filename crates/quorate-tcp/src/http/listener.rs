@@ -39,9 +39,9 @@ const MAX_BUFFER_BYTES: usize = 32 << 10;
 /// The pause after a failure to accept, such as a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Serves the probes on one address, and the page on another, on threads of this crate.
+/// Serves the probes on one address, and the dashboard on another, on threads of this crate.
 ///
-/// On a loopback address, the page answers only requests for `localhost` or an IP address.
+/// On a loopback address, the dashboard answers only requests for `localhost` or an IP address.
 /// Otherwise a foreign web site could read it through the browser of the operator.
 ///
 /// ```no_run
@@ -102,7 +102,7 @@ impl HttpListener {
         self.probes_address
     }
 
-    /// Returns the address of the page and of its JSON.
+    /// Returns the address of the dashboard and of its JSON.
     pub fn page_addr(&self) -> SocketAddr {
         self.page_address
     }

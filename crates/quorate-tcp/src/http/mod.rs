@@ -1,11 +1,12 @@
-//! HTTP routes with probes for a supervisor, and a page for an operator. Needs the feature `http`.
+//! HTTP routes with probes for a supervisor, and a dashboard for an operator. Needs the feature
+//! `http`.
 //!
 //! The routes only read, and have no login. The
 //! [guide](quorate::guides::administration#the-page-and-the-probes) lists them.
 //!
 //! ```no_run
 //! # fn example(node: quorate::Node) -> std::io::Result<()> {
-//! // The probes are on port 8080 of all addresses, and the page is on http://localhost:8081/.
+//! // The probes are on port 8080 of all addresses, and the dashboard is on http://localhost:8081/.
 //! let _http = quorate_tcp::http::serve(&node, "0.0.0.0:8080", "127.0.0.1:8081")?;
 //! # Ok(())
 //! # }
@@ -50,7 +51,7 @@ pub fn probes<S: Clone + Send + Sync + 'static>(node: &Node) -> Router<S> {
     Router::new().route("/live", get(live)).route("/ready", get(ready)).with_state(node.monitor())
 }
 
-/// Returns the routes of the page and of its JSON, for a server of your own.
+/// Returns the routes of the dashboard and of its JSON, for a server of your own.
 ///
 /// Put them behind your login, or serve them only on a loopback address. The JSON is
 /// [unstable](quorate#stability).

@@ -165,7 +165,7 @@ function render({ node, locks, queues, schedules, shards, omitted }) {
     }),
     space(node),
     ...omitted.map((it) => faint(`Not searched: ${it}.`)),
-    omitted.length ? faint("The program quorate searches all keys.") : "",
+    omitted.length ? faint("The CLI quorate searches all keys.") : "",
   );
 }
 

@@ -39,7 +39,8 @@ use crate::runtime::ChosenRuntime;
 use crate::scoped_task::ScopedTask;
 use crate::{ClientListener, TcpTransport, serve_clients};
 
-/// A member with TLS, a port for clients, the probes, the page, and an orderly stop on a signal.
+/// A member with TLS, a port for clients, the probes, the dashboard, and an orderly stop on a
+/// signal.
 ///
 /// ```no_run
 /// #[tokio::main]
@@ -230,7 +231,7 @@ impl Replica {
         &self.clients
     }
 
-    /// Returns the ports of the probes and of the page.
+    /// Returns the ports of the probes and of the dashboard.
     pub fn http_listener(&self) -> &HttpListener {
         &self.http
     }

@@ -160,8 +160,8 @@ impl_for_tuples! {
 ///
 /// The future returns a `Result`, and its end stops the replica. It should end when
 /// [`Replica::stopping`] completes, and is dropped if it still runs after its
-/// [grace period](Self::grace). Its error only has to convert to that of the replica, so an `async`
-/// block must name it, for example by ending in `anyhow::Ok(())`.
+/// [grace period](Self::grace). Its error only has to convert to the error of the replica, so an
+/// `async` block must name it, for example by ending in `anyhow::Ok(())`.
 ///
 /// ```no_run
 /// # async fn serve(_: impl Future<Output = ()>) -> std::io::Result<()> { Ok(()) }
@@ -184,7 +184,7 @@ impl<F: Future> Task<F> {
 
     /// Sets how long the future can continue after the stop has begun. The default is 5 s.
     ///
-    /// Use zero for a future that never ends by itself, such as that of `Cache::run`. The replica
+    /// Use zero for a future that never ends on its own, such as `Cache::run`. The replica
     /// then drops it without a warning.
     pub fn grace(self, grace: Duration) -> Self {
         Self { grace, ..self }

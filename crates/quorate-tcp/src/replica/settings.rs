@@ -53,11 +53,11 @@ pub struct ReplicaSettings {
     pub tls_clients_ca: Option<PathBuf>,
     /// The local address for the other members (`QUORATE_LISTEN_MEMBERS`).
     pub listen_members: Option<SocketAddr>,
-    /// The local address for clients, and for the program `quorate`.
+    /// The local address for clients, and for the CLI `quorate`.
     pub listen_clients: Option<SocketAddr>,
     /// The local address of `/live` and `/ready`.
     pub listen_probes: Option<SocketAddr>,
-    /// The local address of the web page, which has no login.
+    /// The local address of the dashboard, which has no login.
     pub listen_page: Option<SocketAddr>,
     #[serde(skip, default = "only_operator")]
     pub(super) access: BTreeMap<String, Access>,

@@ -72,7 +72,7 @@ impl Tls {
         let members = self.0.options();
         if members.authorities.is_none() {
             return Err(invalid_data(
-                "the members accept every certificate, also that of a client: use \
+                "the members accept every certificate, also a client's certificate: use \
                  `Tls::from_pem_files` for them",
             ));
         }

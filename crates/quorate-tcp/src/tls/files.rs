@@ -420,8 +420,8 @@ impl ExpiryWarning {
         };
         let verb = if has_expired { "has expired" } else { "expires" };
         let problem = format!("{subject} in {} {verb} at {}", path.display(), date(self.not_after));
-        let remedy = "renew it: after that date, new connections can fail, also those of a member \
-                      that restarts; a replaced file needs no restart";
+        let remedy = "renew it: after that date, new connections can fail, also the connections \
+                      of a member that restarts; a replaced file needs no restart";
         Alarm::new(kind, problem, remedy)
     }
 }

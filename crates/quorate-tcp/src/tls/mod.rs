@@ -80,7 +80,7 @@ use crate::codec::invalid_data;
 /// **The authority must sign no clients.** With the [autopilot](quorate::Config::autopilot), every
 /// holder of one of its certificates can become a member, and then read and change all data. The
 /// certificate must contain the name or the address with which the node asks to join. A certificate
-/// that contains the address is valid with any name, including that of a silent member.
+/// that contains the address is valid with any name, including the name of an unreachable member.
 ///
 /// A node that searches accepts every certificate of the authority at its seeds, because it does
 /// not know the names of the nodes there. No certificate has to contain the name of a seed.
@@ -104,7 +104,7 @@ impl Tls {
     /// Reads a file that `quorate credentials` has written, for the members or for a client.
     ///
     /// The [file](quorate::guides::running_a_cluster#credentials) has a certificate, its key and
-    /// the authorities. You can replace it at any time, like those of
+    /// the authorities. You can replace it at any time, like the files of
     /// [`from_pem_files`](Self::from_pem_files). To take it from memory instead, pass its content
     /// as all three arguments of [`from_pem`](Self::from_pem).
     ///

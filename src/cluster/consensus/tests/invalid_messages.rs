@@ -89,7 +89,7 @@ fn a_message_for_another_member() {
 #[test]
 fn a_message_with_a_false_sender() {
     let received = eraftpb::Message { to: 2, from: 1, ..message(MsgHeartbeat, 2) };
-    assert_invalid(2, 3, received, "not that of the connected peer");
+    assert_invalid(2, 3, received, "not the id of the connected peer");
     let spoofed = eraftpb::Message { index: 5, ..message(MsgAppendResponse, 2) };
     assert_invalid(1, 1, spoofed, "0 or the receiver's");
     assert_invalid(1, 0, message(MsgHeartbeat, 2), "0 or the receiver's");
@@ -230,8 +230,8 @@ fn a_snapshot_with_an_invalid_configuration() {
 fn a_snapshot_at_an_invalid_position() {
     let conf = || conf_of(&[1, 2, 3], &[]);
     assert_invalid(2, 1, snapshot(2, &metadata_at(0, 1, conf())), "out of bounds");
-    assert_invalid(2, 1, snapshot(2, &metadata_at(9, 0, conf())), "above that of the leader");
-    assert_invalid(2, 1, snapshot(2, &metadata_at(9, 3, conf())), "above that of the leader");
+    assert_invalid(2, 1, snapshot(2, &metadata_at(9, 0, conf())), "above the leader's term");
+    assert_invalid(2, 1, snapshot(2, &metadata_at(9, 3, conf())), "above the leader's term");
     assert_fatal(2, 1, snapshot(2, &metadata_at(3, 1, conf())), "diverged");
     let mut received = snapshot(2, &metadata_at(9, 2, conf()));
     received.mut_snapshot().data = Bytes::from_static(b"x");

@@ -7,7 +7,7 @@
 //! 2. the promotion of a replacement, or of any learner while `votes.rs` does not apply;
 //! 3. a move of votes (`votes.rs`), with the autopilot in an open cluster;
 //! 4. the end of a join: the learner becomes a standby;
-//! 5. the eviction of a learner that stays silent;
+//! 5. the eviction of a learner that stays unreachable;
 //! 6. the expiry of an unused invitation.
 //!
 //! `../health.rs` observes the members. `../changes.rs` refuses a change that would lose the

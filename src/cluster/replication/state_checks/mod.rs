@@ -154,7 +154,7 @@ impl StateChecks {
             cx.report(move |cluster, member| {
                 tracing::error!(
                     %cluster, member, %index, peers,
-                    "the state of this member differs from that of a majority: it stops serving"
+                    "the state of this member differs from the majority's state: it stops serving"
                 );
             });
             self.running = None;
@@ -204,7 +204,7 @@ impl StateChecks {
             cx.report(move |cluster, member| {
                 tracing::warn!(
                     %cluster, member, %index, peers,
-                    "the state of another member differs from that of a majority"
+                    "the state of another member differs from the state of a majority"
                 );
             });
         }

@@ -261,7 +261,7 @@ fn the_old_release_refuses_a_directory_after_the_rise() {
             "a",
             THIS_RELEASE,
             "refuses",
-            "format 2, but this program supports format 1",
+            "format 2, but this release supports format 1",
         );
         scenario.upgrade("a");
     }
@@ -300,7 +300,7 @@ fn the_old_release_halts_if_it_has_missed_the_raise() {
         "c",
         THIS_RELEASE,
         "halts",
-        "format 2, but this program supports format 1",
+        "format 2, but this release supports format 1",
     );
     scenario.upgrade("c");
     scenario.await_rise();
@@ -342,7 +342,7 @@ fn a_replica_with_the_old_release_cannot_join() {
     scenario.join("d", "d").unwrap();
     scenario.advance(ELECTION * 3);
     scenario.assert_obstacle("d", "supports formats 1 to 2, has format 2");
-    scenario.assert_obstacle("d", "this program supports format 1");
+    scenario.assert_obstacle("d", "this release supports format 1");
     assert!(scenario.files("d").values().all(Vec::is_empty));
     assert_eq!(scenario.list("a").members.len(), 3);
     scenario.upgrade("d");

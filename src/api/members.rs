@@ -58,6 +58,7 @@ use crate::state_machine::{Command, CommandResponse, InviteCommand, MemberChange
 ///
 /// [`Node::members`]: crate::Node::members
 #[derive(Clone)]
+#[doc(alias("Cluster", "membership"))]
 pub struct Members {
     store: Store,
 }
@@ -70,6 +71,7 @@ impl Members {
     /// Returns the members. The list contains every change that was complete before the call.
     ///
     /// Like a linearizable read, this needs a quorum.
+    #[doc(alias = "MemberList")]
     pub fn list(&self) -> Call<MemberList> {
         Call::new(&self.store, async move |context| {
             context.submit::<()>(Request::Read).await?;
@@ -107,6 +109,7 @@ impl Members {
     /// Until the member has started, repeating the call returns the same id and restarts the
     /// invitation's expiry timer. At most two members can join at the same time: the call for a
     /// third one fails with [`Overloaded`](ErrorKind::Overloaded).
+    #[doc(alias = "MemberAdd")]
     pub fn invite(&self, name: impl Into<String>, address: impl Into<String>) -> Call<NodeId> {
         self.add(InviteCommand {
             name: name.into(),
@@ -117,6 +120,7 @@ impl Members {
 
     /// Like [`invite`](Self::invite), but the member stays a learner until it is
     /// [promoted](Self::promote).
+    #[doc(alias = "MemberAddAsLearner")]
     pub fn invite_learner(
         &self,
         name: impl Into<String>,
@@ -160,6 +164,7 @@ impl Members {
     /// halts, and calls on that node fail with [`is_removed`](Error::is_removed). Removing the same
     /// member again succeeds. With the autopilot, the removed replica can still join as a new
     /// member, but only with an empty directory.
+    #[doc(alias = "MemberRemove")]
     pub fn remove(&self, id: NodeId) -> Call<()> {
         Call::new(&self.store, async move |context| {
             let is_own = context.store.info().member == id;
@@ -190,6 +195,7 @@ impl Members {
     ///
     /// The autopilot keeps the number of voters constant. After the promotion, it therefore makes
     /// another voter a standby, unless that would leave the zones uneven.
+    #[doc(alias = "MemberPromote")]
     pub fn promote(&self, id: NodeId) -> Call<()> {
         self.change(MemberChange::Promote { id })
     }
@@ -204,6 +210,7 @@ impl Members {
     ///
     /// If you restart the member anyway, you can instead set the new address in its
     /// [`Config::address`](crate::Config::address). That setting takes effect at every start.
+    #[doc(alias = "MemberUpdate")]
     pub fn set_address(&self, id: NodeId, address: impl Into<String>) -> Call<()> {
         let address = address.into();
         Call::new(&self.store, async move |context| {

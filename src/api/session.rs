@@ -235,6 +235,7 @@ impl Method for OpenMethod {
 /// ```
 #[derive(Clone)]
 #[must_use = "if unused, the session is closed immediately"]
+#[doc(alias("Lease", "KeepAlive"))]
 pub struct Session {
     session_ref: SessionRef,
     /// `None` if this handle does not keep the session open.

@@ -43,6 +43,7 @@ use crate::requests::{Backend, ConnectionState, Request};
 /// # }
 /// ```
 #[derive(Clone)]
+#[doc(alias("KV", "KvClient"))]
 pub struct Store {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) scope: Scope,
@@ -81,6 +82,7 @@ impl Store {
     /// # }
     /// ```
     #[must_use]
+    #[doc(alias = "namespace")]
     pub fn scoped(&self, prefix: impl IntoBytes) -> Self {
         self.with_scope(self.scope.nested(prefix.into_bytes()))
     }
@@ -145,6 +147,7 @@ impl Store {
     }
 
     /// Writes `value` under `key`: see [`Put`].
+    #[doc(alias = "set")]
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Put {
         Put { call: MethodCall::new(self, PutMethod::new(key.into_bytes(), value.into_bytes())) }
     }
@@ -155,6 +158,7 @@ impl Store {
     }
 
     /// Reads the keys of `range`: see [`RangeRead`].
+    #[doc(alias("list", "scan"))]
     pub fn range(&self, range: impl Into<KeyRange>) -> RangeRead {
         RangeRead { call: MethodCall::new(self, Read::new(Query::new(range.into()))) }
     }
@@ -165,16 +169,19 @@ impl Store {
     }
 
     /// Deletes a key, or all keys of a range: see [`Delete`].
+    #[doc(alias("DeleteRange", "del"))]
     pub fn delete(&self, range: impl Into<KeyRange>) -> Delete {
         Delete { call: MethodCall::new(self, DeleteMethod::new(range.into())) }
     }
 
     /// Runs one of two lists of operations atomically, depending on conditions: see [`Txn`].
+    #[doc(alias("compare_and_swap", "CAS"))]
     pub fn txn(&self) -> Txn {
         Txn::new(self)
     }
 
     /// Runs a function as a transaction, and retries it after conflicts: see [`Transact`].
+    #[doc(alias = "STM")]
     pub fn transact<F, T, E>(
         &self,
         body: F,
@@ -189,6 +196,7 @@ impl Store {
     /// Creates a lease, which expires `ttl` after it was last renewed: see [`Grant`].
     ///
     /// When the lease expires, the keys that are attached to it are deleted.
+    #[doc(alias = "LeaseGrant")]
     pub fn grant(&self, ttl: Duration) -> Grant {
         Grant { call: MethodCall::new(self, GrantMethod::new(ttl)) }
     }
@@ -203,6 +211,7 @@ impl Store {
     /// [`LeaseNotFound`](ErrorKind::LeaseNotFound) if the lease does not exist or does
     /// not belong to the [scope](Self::scoped) of the handle, and the errors of [`Put`] that do not
     /// concern keys.
+    #[doc(alias = "LeaseRevoke")]
     pub fn revoke(&self, lease: LeaseId) -> Call<RevokeResponse> {
         revoke(self, lease)
     }
@@ -219,11 +228,13 @@ impl Store {
     /// [`LeaseNotFound`](ErrorKind::LeaseNotFound) if the lease does not exist, if its
     /// TTL has passed, or if it does not belong to the scope of the handle. Otherwise the errors of
     /// [`Put`] that do not concern keys.
+    #[doc(alias("KeepAlive", "LeaseKeepAlive", "KeepAliveOnce"))]
     pub fn keep_alive(&self, lease: LeaseId) -> Call<KeepAliveResponse> {
         keep_alive(self, lease)
     }
 
     /// Returns the remaining time of a lease, and optionally its keys: see [`TimeToLive`].
+    #[doc(alias = "LeaseTimeToLive")]
     pub fn time_to_live(&self, lease: LeaseId) -> TimeToLive {
         TimeToLive { call: MethodCall::new(self, TimeToLiveMethod::new(lease)) }
     }
@@ -237,16 +248,19 @@ impl Store {
     ///
     /// [`Overloaded`](ErrorKind::Overloaded), [`Closed`](ErrorKind::Closed) and
     /// [`Halted`](ErrorKind::Halted).
+    #[doc(alias = "LeaseLeases")]
     pub fn leases(&self) -> Call<LeasesResponse> {
         leases(self)
     }
 
     /// Opens a session, which is a lease that the node renews: see [`Session`](crate::Session).
+    #[doc(alias = "NewSession")]
     pub fn session(&self, ttl: Duration) -> OpenSession {
         OpenSession { call: MethodCall::new(self, OpenMethod::new(ttl)) }
     }
 
     /// Discards the versions that no read at `revision` or later needs: see [`Compact`].
+    #[doc(alias = "Compaction")]
     pub fn compact(&self, revision: Revision) -> Compact {
         Compact { call: MethodCall::new(self, CompactMethod::new(revision)) }
     }
@@ -255,6 +269,7 @@ impl Store {
     ///
     /// Call [`start`](Watch::start) to receive the changes from now on, or [`list`](Watch::list) to
     /// read the range first.
+    #[doc(alias = "subscribe")]
     pub fn watch(&self, range: impl Into<KeyRange>) -> Watch {
         Watch::new(self, range.into())
     }
@@ -276,6 +291,7 @@ impl Store {
     }
 
     /// Hashes the data of this member, to compare it with other members: see [`HashRead`].
+    #[doc(alias = "HashKV")]
     pub fn hash(&self) -> HashRead {
         HashRead { call: MethodCall::new(self, HashMethod::default()) }
     }

@@ -37,6 +37,7 @@ struct ClientThread {
 /// - [`is_unsupported_format`](Error::is_unsupported_format) if the client does not support the
 ///   format of the cluster.
 /// - [`Io`](crate::ErrorKind::Io) if the operating system refuses the thread.
+#[doc(alias("Client", "clientv3"))]
 pub fn connect(connector: impl Connector) -> Call<Store> {
     let parker = Parker::new();
     let id = random_number();

@@ -57,6 +57,7 @@ macro_rules! define_config {
         /// sizes as a number of bytes or as `"64KiB"`, `"1MiB"` or `"1GiB"`. `seeds` is a list.
         #[derive(Clone, Debug)]
         #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(from = "ConfigFile"))]
+        #[doc(alias("settings", "options"))]
         pub struct Config {
             pub(crate) name: String,
             pub(crate) data_dir: PathBuf,

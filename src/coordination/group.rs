@@ -44,6 +44,7 @@ use crate::error::{Error, Result};
 /// # }
 /// ```
 #[derive(Clone, Debug)]
+#[doc(alias("service discovery", "Endpoints"))]
 pub struct Group {
     store: Store,
     name: ObjectName,

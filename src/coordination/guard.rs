@@ -149,6 +149,7 @@ impl LockGuard {
     /// Later holders have greater tokens. Send the token with each request to an external system.
     /// That system stores the greatest token that it has received, and rejects requests with a
     /// smaller one.
+    #[doc(alias = "fencing token")]
     pub fn token(&self) -> Revision {
         self.entry.token()
     }
@@ -266,6 +267,7 @@ impl LockGuard {
     ///
     /// The errors of [`Put`](crate::kv::Put) that do not concern keys. After an error, the lock is
     /// released in the background.
+    #[doc(alias = "Unlock")]
     pub fn release(self) -> Call<bool> {
         let store = self.entry.store.clone();
         Call::new(&store, async move |context| self.leave(&context).await)

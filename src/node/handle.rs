@@ -70,6 +70,7 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 /// after it opens the node. The recorder runs on a thread of the node, so it must not block.
 /// A [guide](crate::guides::metrics) lists all log events and metrics.
 #[derive(Clone)]
+#[doc(alias("EtcdServer", "embed"))]
 pub struct Node {
     pub(super) shared: Arc<NodeShared>,
     _owner: Arc<NodeOwner>,
@@ -99,6 +100,7 @@ impl Node {
     ///   node heals the last two, unless it has done so within the last hour that it has run. To
     ///   heal corruption, it needs seeds.
     /// - [`Io`](ErrorKind::Io) if the operating system returns an error.
+    #[doc(alias = "StartEtcd")]
     pub fn open(config: Config, transport: impl Transport) -> BlockingCall<Self> {
         let transport = Box::new(transport);
         BlockingCall::new(move || Self::start(NodeShared::open(config, transport)?))
@@ -148,6 +150,7 @@ impl Node {
     ///   that it hears from. Nothing has changed.
     /// - [`Config`](ErrorKind::Config) if this node is set [never to vote](Config::may_vote).
     /// - [`Halted`](ErrorKind::Halted) if the directory cannot be written.
+    #[doc(alias("init", "initial-cluster"))]
     pub fn bootstrap(&self) -> Call<()> {
         bootstrap(&self.store(), Ok(None))
     }
@@ -162,6 +165,7 @@ impl Node {
     ///
     /// The errors of [`bootstrap`](Self::bootstrap) and of [`Backup::read`]. After the latter,
     /// nothing has changed.
+    #[doc(alias("snapshot restore", "restore"))]
     pub fn bootstrap_from(&self, backup: impl AsRef<Path>) -> Call<()> {
         bootstrap(&self.store(), absolute(backup.as_ref()).map(Some))
     }
@@ -227,6 +231,7 @@ impl Node {
     /// - [`is_invalid`](Error::is_invalid) if the other member is not a voter.
     /// - [`Timeout`](ErrorKind::Timeout) if the other member has not become the Raft leader in
     ///   time. This member then remains the leader.
+    #[doc(alias("MoveLeader", "move-leader"))]
     pub fn transfer_leader(&self, to: NodeId) -> Call<()> {
         transfer_leader(&self.store(), to)
     }
@@ -255,6 +260,7 @@ impl Node {
     }
 
     /// Returns the current status of this member. It needs no quorum.
+    #[doc(alias = "endpoint status")]
     pub fn status(&self) -> Status {
         self.shared.status()
     }
@@ -263,6 +269,7 @@ impl Node {
     ///
     /// The metrics, the overview and the CLI `quorate` show this list. It names at most five
     /// queues and five schedules. A node can be ready although it has alarms.
+    #[doc(alias = "AlarmList")]
     pub fn alarms(&self) -> Vec<Alarm> {
         self.shared.alarms()
     }
@@ -350,6 +357,7 @@ impl Node {
     /// - [`Unavailable`](ErrorKind::Unavailable) if the node has no data yet.
     /// - [`Halted`](ErrorKind::Halted) if the node has halted, unless a disk failure is the
     ///   cause. In that case, a backup to another disk works if all values can still be read.
+    #[doc(alias("snapshot save", "Snapshot"))]
     pub fn backup(&self, path: impl AsRef<Path>) -> BlockingCall<Backup> {
         let shared = Arc::clone(&self.shared);
         let path = absolute(path.as_ref());

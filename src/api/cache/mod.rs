@@ -131,6 +131,7 @@ impl_freshness_options!(CacheBuilder);
 /// # }
 /// ```
 #[derive(Clone)]
+#[doc(alias("Informer", "SharedInformer", "Reflector", "Lister"))]
 pub struct Cache {
     shared: Arc<CacheShared>,
     /// The task with which a client applies the changes. `None` on a node.
@@ -298,6 +299,7 @@ impl Cache {
     /// # Errors
     ///
     /// The errors of [`Cache`].
+    #[doc(alias = "AddEventHandler")]
     pub fn on_change(
         &self,
         callback: impl FnMut(&Self, &CacheChange) + Send + 'static,

@@ -90,6 +90,7 @@ use crate::state_machine::txn::TxnCommand;
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+#[doc(alias("TxnRequest", "CAS"))]
 pub struct Txn {
     pub(crate) call: TxnCall,
 }
@@ -107,6 +108,7 @@ pub struct TxnOp {
 
 impl TxnOp {
     /// Adds conditions: see [`Txn::when`].
+    #[doc(alias = "If")]
     pub fn when(mut self, conditions: impl IntoIterator<Item = Compare>) -> Self {
         self.compares.extend(conditions);
         self
@@ -119,6 +121,7 @@ impl TxnOp {
     }
 
     /// Adds operations to execute if a condition does not hold: see [`Txn::or_else`].
+    #[doc(alias = "Else")]
     pub fn or_else(mut self, ops: impl IntoOps) -> Self {
         ops.append_to(&mut self.or_else);
         self

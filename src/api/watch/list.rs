@@ -50,6 +50,7 @@ use crate::requests::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Respons
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
+#[doc(alias("ListWatch", "ListerWatcher"))]
 pub struct ListAndWatch {
     pub(in crate::api) call: MethodCall<Read<ListQuery>>,
 }

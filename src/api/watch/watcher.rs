@@ -50,6 +50,7 @@ use crate::mvcc::{Event, KeyValue, Query, RangePage};
 /// # }
 /// ```
 #[must_use = "a watcher ends when it is dropped"]
+#[doc(alias("WatchChan", "WatchStream"))]
 pub struct Watcher {
     store: Store,
     id: WatchId,
@@ -118,6 +119,7 @@ impl Watcher {
     ///
     /// The watcher returns it as soon as there are no events left to deliver. A watcher that waits
     /// for a future revision returns it only when that revision is reached.
+    #[doc(alias = "RequestProgress")]
     pub fn request_progress(&mut self) {
         self.cursor.request_progress();
     }

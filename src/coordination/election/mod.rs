@@ -74,6 +74,7 @@ const DELAYED_MARKER: char = 'w';
 /// # }
 /// ```
 #[derive(Clone, Debug)]
+#[doc(alias("LeaderElector", "leaderelection", "LeaseLock"))]
 pub struct Election {
     store: Store,
     name: ObjectName,
@@ -175,6 +176,7 @@ impl Election {
     /// # Errors
     ///
     /// The errors of [`Lock::acquire`](crate::lock::Lock::acquire).
+    #[doc(alias = "elect")]
     pub fn campaign(&self, session: &Session, value: impl IntoBytes) -> Call<Leadership> {
         let prepared = self.prepare(session);
         let value = value.into_bytes();

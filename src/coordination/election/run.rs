@@ -52,6 +52,7 @@ impl Election {
     /// tokio::spawn(async move { service.run().await });
     /// # }
     /// ```
+    #[doc(alias("RunOrDie", "OnStartedLeading", "Campaign"))]
     pub fn lead<E, K, V, F>(
         &self,
         value: V,

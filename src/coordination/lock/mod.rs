@@ -52,6 +52,7 @@ use crate::error::Result;
 /// # }
 /// ```
 #[derive(Clone, Debug)]
+#[doc(alias = "Mutex")]
 pub struct Lock {
     store: Store,
     name: ObjectName,
@@ -139,6 +140,7 @@ impl Lock {
     /// - The errors of [`Put`](crate::kv::Put) that do not concern keys.
     ///
     /// The lock is not held after an error.
+    #[doc(alias = "lock")]
     pub fn acquire(&self, session: &Session) -> Call<LockGuard> {
         LockRule::acquire(self.rule(), session, self.contender_query())
     }
@@ -154,6 +156,7 @@ impl Lock {
     ///
     /// The errors of [`acquire`](Self::acquire). Set a [`timeout`](Call::timeout) to limit how long
     /// the call may take if the cluster does not respond.
+    #[doc(alias = "TryLock")]
     pub fn try_acquire(&self, session: &Session) -> Call<Option<LockGuard>> {
         LockRule::try_acquire(self.rule(), session)
     }

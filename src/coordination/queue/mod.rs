@@ -99,6 +99,7 @@ use crate::state_machine::{Command, CommandResponse};
 ///
 /// All calls fail with [`is_invalid`](crate::Error::is_invalid) if the name is empty, or if the
 /// name and the scope together have more than about 4,000 bytes.
+#[doc(alias("workqueue", "job queue", "task queue"))]
 pub struct Queue<T: ?Sized = [u8]> {
     store: Store,
     name: Bytes,

@@ -41,6 +41,7 @@ use crate::error::Result;
 /// # }
 /// ```
 #[derive(Clone, Debug)]
+#[doc(alias = "RWMutex")]
 pub struct RwLock {
     store: Store,
     name: ObjectName,

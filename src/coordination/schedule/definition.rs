@@ -52,6 +52,7 @@ const MAX_MISSED_RUNS: u16 = 1000;
 /// ```
 #[derive(Debug)]
 #[must_use = "a schedule does nothing unless it is declared"]
+#[doc(alias = "CronJob")]
 pub struct Schedule {
     name: String,
     timing: Result<Timing>,

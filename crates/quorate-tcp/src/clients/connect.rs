@@ -67,6 +67,7 @@ const ANY_TOKEN: &str = "*";
 ///   or is not bootstrapped yet.
 /// - [`Io`](ErrorKind::Io) if the threads cannot be started, or if the process is a fork of one
 ///   that had clients.
+#[doc(alias("Client", "clientv3"))]
 pub fn connect(seeds: impl IntoIterator<Item: AsRef<str>>, tls: Tls) -> Connect {
     Connect::new(TcpConnector::new(seeds, Some(tls)))
 }

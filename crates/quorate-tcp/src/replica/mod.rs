@@ -59,6 +59,7 @@ use crate::{ClientListener, TcpTransport, serve_clients};
 /// [bootstraps the cluster](quorate::guides::running_a_cluster#the-first-start). A host that needs
 /// more control uses the parts: [`TcpTransport`], [`Node`], [`serve_clients`] and
 /// [`http::serve`](crate::http::serve).
+#[doc(alias("server", "Manager"))]
 pub struct Replica {
     name: String,
     clients: ClientListener,

@@ -67,9 +67,7 @@ impl UpgradeScenario {
             format!("{release:?}"),
             self.addresses[name].for_members.clone(),
             self.addresses[name].for_clients.clone(),
-            INITIAL_MEMBERS
-                .map(|bootstrap_node| self.addresses[bootstrap_node].for_members.as_str())
-                .join(","),
+            INITIAL_MEMBERS.map(|name| self.addresses[name].for_members.as_str()).join(","),
             self.members.dir().display().to_string(),
             self.clients.dir().display().to_string(),
         ];

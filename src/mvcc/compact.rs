@@ -23,7 +23,7 @@
 
 use std::collections::VecDeque;
 
-use super::prefetch::Batch;
+use super::index::prefetch::Batch;
 use super::record::{Position, Record};
 use super::{Mvcc, PREFETCH_KEYS, Revision};
 use crate::base::ids::COUNTER_LIMIT;

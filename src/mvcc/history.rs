@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use self::block::HistoryBlock;
-use super::prefetch::Batch;
+use super::index::prefetch::Batch;
 use super::record::{Position, Record, RecordPages};
 use crate::base::ids::Revision;
 

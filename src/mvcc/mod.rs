@@ -38,7 +38,7 @@
 //! # Index and history
 //!
 //! ```text
-//!   index, by key (index.rs, tree.rs, leaf.rs)    history, by revision (history.rs)
+//!   index, by key (index/)                        history, by revision (history.rs)
 //!
 //!   fence keys   ""          "d"                   block    (2,0) (3,0) (4,0) ..   1,024 records
 //!   live keys    3            8                    block    ..                     1,024 records
@@ -123,20 +123,15 @@
 mod changes;
 mod compact;
 mod evict;
-mod fence_keys;
 mod hash;
 mod history;
 mod index;
 mod key_value;
 mod keys;
-mod leaf;
-mod live_count;
 mod long_read;
-mod older_versions;
 mod pinned;
 mod pins;
 mod positions;
-mod prefetch;
 mod query;
 mod range_set;
 mod read;
@@ -149,7 +144,6 @@ mod sizes;
 mod sort;
 #[cfg(test)]
 pub mod tests;
-mod tree;
 mod value_files;
 mod view;
 pub mod watch;
@@ -165,6 +159,7 @@ use self::sizes::SupersededSizes;
 
 pub use self::changes::{ChangesPage, ChangesQuery, Event, EventFilter, EventKind};
 pub use self::compact::GcLimits;
+pub use self::index::prefetch::PREFETCH_KEYS;
 pub use self::key_value::KeyValue;
 pub(crate) use self::key_value::decode_text;
 pub use self::keys::{IntoBytes, KeyRange};
@@ -172,12 +167,14 @@ pub use self::long_read::{DeferredRange, LongRead, NeedsValues, ReadInSteps, STE
 pub use self::pinned::{HistoryPart, PinnedHistory};
 pub use self::pins::RevisionPin;
 pub use self::positions::{PositionCursor, PositionList};
-pub use self::prefetch::PREFETCH_KEYS;
 pub use self::query::{Order, Query, RangePage, RevisionBounds, SortBy};
 pub use self::range_set::RangeSet;
 pub use self::read::MvccReader;
 pub use self::record::{Position, Record, RecordFields, RecordPages};
-pub use self::reserved_keys::{RESERVED_MARKER, is_skipped, reserved_prefix_len};
+pub use self::reserved_keys::{
+    ERROR_PART, QUEUE_KIND, RESERVED_MARKER, RESULT_PART, SCHEDULE_KIND, VALUE_PART, is_skipped,
+    reserved_prefix_len,
+};
 pub use self::scan::RangeScan;
 pub use self::value_files::{
     FileCorruption, KeyValues, MissingValues, ReadPattern, VALUE_BATCH_BYTES, ValueFiles,
@@ -289,7 +286,7 @@ impl Mvcc {
 
     /// Speeds up the next writes of these keys. Pass about [`PREFETCH_KEYS`] at a time.
     pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
-        prefetch::prefetch_newest(&self.index.tree.read(), keys);
+        index::prefetch::prefetch_newest(&self.index.tree.read(), keys);
     }
 
     /// Returns the newest revision written, published or not.

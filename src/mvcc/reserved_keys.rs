@@ -1,9 +1,26 @@
-//! The marker of reserved keys. `state_machine/reserved.rs` has their layout.
+//! The parts of reserved keys that the store recognizes.
+//!
+//! `state_machine/reserved.rs` has the layout of these keys, and builds them from these constants.
 
 use super::KeyRange;
 
 /// The bytes that mark a key as reserved. They follow the scope, which is the key's prefix.
 pub const RESERVED_MARKER: &[u8] = b"\xffquorate/";
+
+/// The kind in the keys of a queue. It follows the marker.
+pub const QUEUE_KIND: &[u8] = b"queue";
+
+/// The kind in the key of a schedule. It follows the marker.
+pub const SCHEDULE_KIND: &[u8] = b"schedule";
+
+/// What follows the directory of a queue in the key of a job's value.
+pub const VALUE_PART: &[u8] = b"value/";
+
+/// What follows the directory of a queue in the key of a job's last error.
+pub const ERROR_PART: &[u8] = b"error/";
+
+/// What follows the directory of a queue in the key of a job's result.
+pub const RESULT_PART: &[u8] = b"result/";
 
 /// Returns the length of `key` up to the end of the marker, or `None` if the key is not reserved.
 pub fn reserved_prefix_len(key: &[u8]) -> Option<usize> {
@@ -26,8 +43,12 @@ pub fn is_skipped(range: &KeyRange, key: &[u8]) -> bool {
 ///
 /// The state machine reads these records in each transition, and cannot wait for the disk then.
 pub(super) fn is_job_record(key: &[u8]) -> bool {
-    let Some(prefix_len) = reserved_prefix_len(key) else { return false };
-    let Some(in_queues) = key[prefix_len..].strip_prefix(b"queue/") else { return false };
-    let part = in_queues.split(|byte| *byte == b'/').nth(1);
-    !matches!(part, Some(b"value" | b"error" | b"result"))
+    let Some(named) = strip_kind(key, QUEUE_KIND) else { return false };
+    let part = named.splitn(2, |byte| *byte == b'/').nth(1).unwrap_or_default();
+    ![VALUE_PART, ERROR_PART, RESULT_PART].iter().any(|data| part.starts_with(data))
+}
+
+/// Returns what follows the kind and its "/" in `key`, or `None` if the key is not of this kind.
+pub(super) fn strip_kind<'k>(key: &'k [u8], kind: &[u8]) -> Option<&'k [u8]> {
+    key[reserved_prefix_len(key)?..].strip_prefix(kind)?.strip_prefix(b"/")
 }

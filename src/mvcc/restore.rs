@@ -7,12 +7,12 @@ use std::iter::Peekable;
 
 use super::history::MvccHistory;
 use super::index::KeyIndex;
-use super::leaf::RestoredKey;
+use super::index::leaf::RestoredKey;
+use super::index::tree::KeyTree;
 use super::record::{Position, Record};
 use super::schedule_cursors::ScheduleCursors;
 use super::sizes::RecordSizes;
 use super::sort::KeySorter;
-use super::tree::KeyTree;
 use super::{GcProgress, INITIAL_REVISION, Mvcc};
 use crate::base::ids::{COUNTER_LIMIT, Revision};
 use crate::error::{Error, Result};

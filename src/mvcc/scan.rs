@@ -13,11 +13,11 @@ use std::ops::{ControlFlow, Range};
 
 use smallvec::SmallVec;
 
+use super::index::leaf::{LEAF_SLOTS, Leaf, key_head};
+use super::index::live_count::LiveCount;
+use super::index::tree::Visitor;
 use super::index::{IndexReplaced, KeyIndex, WalkRange};
-use super::leaf::{LEAF_SLOTS, Leaf, key_head};
-use super::live_count::LiveCount;
 use super::query::{Order, Query, RangePage, SortBy};
-use super::tree::Visitor;
 use super::{KeyValue, NeedsValues, Record, VALUE_BATCH_BYTES, is_skipped};
 use crate::base::ids::Revision;
 

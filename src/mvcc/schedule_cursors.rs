@@ -8,11 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Mvcc, ReadPattern, Record, reserved_prefix_len};
+use super::reserved_keys::{SCHEDULE_KIND, strip_kind};
+use super::{Mvcc, ReadPattern, Record};
 use crate::base::schedule_cursor::{cursor_of, is_ahead};
-
-/// What follows the reserved marker in the key of a schedule.
-const KIND_PREFIX: &[u8] = b"schedule/";
 
 /// The number of records that are read from the disk together. Each has up to about 64 KiB.
 const BATCH_RECORDS: usize = 64;
@@ -29,7 +27,7 @@ impl ScheduleCursors {
     /// Notes the newest record of a key, if the key belongs to a schedule.
     pub(super) fn update(&mut self, record: &Record) {
         let key = record.key();
-        if !reserved_prefix_len(key).is_some_and(|len| key[len..].starts_with(KIND_PREFIX)) {
+        if strip_kind(key, SCHEDULE_KIND).is_none() {
             return;
         }
         let key = Bytes::copy_from_slice(key);

@@ -1,7 +1,7 @@
 //! Sorting the records of a whole store by key.
 
-use super::fence_keys::common_prefix_len;
-use super::leaf::key_head;
+use super::index::fence_keys::common_prefix_len;
+use super::index::leaf::key_head;
 use super::record::Record;
 
 /// Sorts records by key. The records of a key stay in the order in which they were added.

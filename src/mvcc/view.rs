@@ -2,8 +2,8 @@
 
 use std::ops::ControlFlow;
 
+use super::index::leaf::Leaf;
 use super::index::{IndexReplaced, KeyIndex, WalkRange};
-use super::leaf::Leaf;
 use super::query::{Query, RangePage, resolve_revision};
 use super::scan::RangeScan;
 use super::{KeyValue, Record};

@@ -14,8 +14,8 @@ use std::fmt;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::error::{Error, Result};
-use crate::mvcc::RESERVED_MARKER;
 pub use crate::mvcc::reserved_prefix_len;
+use crate::mvcc::{QUEUE_KIND, RESERVED_MARKER, SCHEDULE_KIND};
 
 /// The kind of coordination primitive that a reserved key belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,9 +53,9 @@ impl ReservedKind {
             Self::Election => b"election",
             Self::Group => b"group",
             Self::Lock => b"lock",
-            Self::Queue => b"queue",
+            Self::Queue => QUEUE_KIND,
             Self::RwLock => b"rw-lock",
-            Self::Schedule => b"schedule",
+            Self::Schedule => SCHEDULE_KIND,
             Self::Semaphore => b"semaphore",
             Self::Shards => b"shards",
         }

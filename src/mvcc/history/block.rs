@@ -120,7 +120,7 @@ impl HistoryBlock {
         usize::try_from(slot).expect("the estimate is less than the number of slots")
     }
 
-    /// Loads the estimated slot of a position into the processor's cache (`prefetch.rs`).
+    /// Loads the estimated slot of a position into the processor's cache (`index/prefetch.rs`).
     pub(super) fn prefetch(&self, position: Position) {
         let slot = self.estimate_slot(self.pack(position).unwrap_or(0));
         black_box((self.positions.get(slot).copied(), self.slots.get(slot).map(Option::is_some)));

@@ -21,7 +21,7 @@ use twox_hash::XxHash3_64;
 use super::MAX_ID_BYTES;
 use crate::base::codec::{ByteReader, Encode, decode_all, impl_encode};
 use crate::base::ids::{NodeId, Revision};
-use crate::mvcc::{KeyRange, KeyValue, Position};
+use crate::mvcc::{ERROR_PART, KeyRange, KeyValue, Position, RESULT_PART, VALUE_PART};
 use crate::state_machine::reserved::ReservedKind;
 
 /// The state of a job.
@@ -115,8 +115,8 @@ impl JobPart {
 
     fn name(self) -> &'static [u8] {
         match self {
-            Self::Value => b"value/",
-            Self::Error => b"error/",
+            Self::Value => VALUE_PART,
+            Self::Error => ERROR_PART,
             Self::State(JobState::Blocked) => b"blocked/",
             Self::State(JobState::Delayed) => b"delayed/",
             Self::State(JobState::Ready) => b"ready/",
@@ -124,7 +124,7 @@ impl JobPart {
             Self::State(JobState::Dead) => b"dead/",
             Self::State(JobState::Done) => b"done/",
             Self::Outcome => b"outcome/",
-            Self::Result => b"result/",
+            Self::Result => RESULT_PART,
             Self::Pause => b"~paused",
             Self::Worker => b"~worker/",
         }

@@ -5,15 +5,15 @@ use std::ops::Range;
 
 use super::older_versions::{KeyHistory, OlderVersions};
 use super::prefetch::CACHE_LINE_BYTES;
-use super::record::{Position, Record, RecordTag};
-use super::scan::ReadPoint;
 use crate::base::ids::Revision;
+use crate::mvcc::record::{Position, Record, RecordTag};
+use crate::mvcc::scan::ReadPoint;
 
 /// The maximum number of keys in a leaf.
 ///
 /// More keys would make the index flatter, but would block readers for longer. Readers of a leaf
 /// wait while the writer shifts its slots, and the writer may have to shift all of them.
-pub(super) const LEAF_SLOTS: usize = 64;
+pub(in crate::mvcc) const LEAF_SLOTS: usize = 64;
 
 /// A key and its newest version.
 struct KeySlot {
@@ -31,7 +31,7 @@ impl KeySlot {
 
 /// One key and its versions.
 #[derive(Clone, Copy)]
-pub(super) struct KeyVersions<'a> {
+pub(in crate::mvcc) struct KeyVersions<'a> {
     slot: &'a KeySlot,
     /// The older versions of all keys in the leaf.
     older: &'a OlderVersions,
@@ -40,12 +40,12 @@ pub(super) struct KeyVersions<'a> {
 }
 
 impl<'a> KeyVersions<'a> {
-    pub(super) fn key(self) -> &'a [u8] {
+    pub(in crate::mvcc) fn key(self) -> &'a [u8] {
         self.slot.newest.key()
     }
 
     /// Returns the newest version, which can be a tombstone.
-    pub(super) fn newest(self) -> &'a Record {
+    pub(in crate::mvcc) fn newest(self) -> &'a Record {
         &self.slot.newest
     }
 
@@ -63,7 +63,7 @@ impl<'a> KeyVersions<'a> {
     ///
     /// That is the last version at or before `at`, unless it is a tombstone. If a revision changed
     /// the key several times, the last change counts.
-    pub(super) fn live_at(self, at: Revision) -> Option<&'a Record> {
+    pub(in crate::mvcc) fn live_at(self, at: Revision) -> Option<&'a Record> {
         if self.slot.tag.main() <= at.get() {
             return self.newest_live();
         }
@@ -86,7 +86,7 @@ impl<'a> KeyVersions<'a> {
     }
 
     /// Returns all versions from position `first` on, in ascending order.
-    pub(super) fn versions(self, first: Position) -> impl Iterator<Item = &'a Record> {
+    pub(in crate::mvcc) fn versions(self, first: Position) -> impl Iterator<Item = &'a Record> {
         let older = self.older.get(self.at).into_iter().flat_map(move |older| {
             older.iter_from(older.partition_point(|record| record.position() < first))
         });
@@ -102,18 +102,18 @@ impl<'a> KeyVersions<'a> {
 }
 
 /// A key and its versions, as input for building a leaf during a restore.
-pub(super) struct RestoredKey {
+pub(in crate::mvcc) struct RestoredKey {
     newest: Record,
     older: Option<KeyHistory>,
 }
 
 impl RestoredKey {
-    pub(super) fn new(newest: Record) -> Self {
+    pub(in crate::mvcc) fn new(newest: Record) -> Self {
         Self { newest, older: None }
     }
 
     /// Adds a newer version.
-    pub(super) fn push(&mut self, record: Record) {
+    pub(in crate::mvcc) fn push(&mut self, record: Record) {
         let before = std::mem::replace(&mut self.newest, record);
         match &mut self.older {
             Some(older) => older.push(before),
@@ -122,7 +122,7 @@ impl RestoredKey {
     }
 
     /// Returns the newest version, which can be a tombstone.
-    pub(super) fn newest(&self) -> &Record {
+    pub(in crate::mvcc) fn newest(&self) -> &Record {
         &self.newest
     }
 }
@@ -136,7 +136,7 @@ impl RestoredKey {
 ///
 /// The leaf contains its slots, and the leaves of a node share one allocation. Many small
 /// allocations would keep memory pages in use that a compaction has otherwise freed.
-pub(super) struct Leaf {
+pub(in crate::mvcc) struct Leaf {
     /// The length of the common prefix of the fence keys.
     prefix_len: usize,
     /// The number of used slots.
@@ -158,15 +158,15 @@ struct VersionLocation {
 
 /// The creation or deletion of a key.
 #[derive(Clone, Copy)]
-pub(super) struct LivenessChange {
-    pub(super) revision: Revision,
-    pub(super) is_live: bool,
+pub(in crate::mvcc) struct LivenessChange {
+    pub(in crate::mvcc) revision: Revision,
+    pub(in crate::mvcc) is_live: bool,
 }
 
 /// Returns the *head* of `key`: the eight bytes after the first `prefix_len` bytes, as a number.
 ///
 /// Heads sort in the same order as their keys. A key that is too short is padded with zeros.
-pub(super) fn key_head(key: &[u8], prefix_len: usize) -> u64 {
+pub(in crate::mvcc) fn key_head(key: &[u8], prefix_len: usize) -> u64 {
     let rest = key.get(prefix_len..).unwrap_or_default();
     if let Some(bytes) = rest.first_chunk() {
         return u64::from_be_bytes(*bytes);
@@ -190,7 +190,7 @@ pub(super) fn equal_heads(heads: &[u64], head: u64) -> Range<usize> {
 }
 
 impl Leaf {
-    pub(super) fn new() -> Self {
+    pub(in crate::mvcc) fn new() -> Self {
         Self {
             prefix_len: 0,
             len: 0,
@@ -229,7 +229,7 @@ impl Leaf {
         }
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(in crate::mvcc) fn len(&self) -> usize {
         self.len
     }
 
@@ -240,7 +240,7 @@ impl Leaf {
     /// Returns the index of `key` as `Ok`, or the index at which it belongs as `Err`.
     ///
     /// The key must lie between the fence keys of the leaf.
-    pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
+    pub(in crate::mvcc) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         let span = equal_heads(&self.heads[..self.len], key_head(key, self.prefix_len));
         let from = span.start;
         let run = &self.slots[span];
@@ -263,7 +263,7 @@ impl Leaf {
         self.heads[..self.len].binary_search(&head).ok().map(|at| self.slot(at))
     }
 
-    pub(super) fn slot(&self, at: usize) -> KeyVersions<'_> {
+    pub(in crate::mvcc) fn slot(&self, at: usize) -> KeyVersions<'_> {
         let slot = self.slots[at].as_ref().expect("the slot is used");
         KeyVersions { slot, older: &self.older, at }
     }
@@ -292,7 +292,7 @@ impl Leaf {
         self.slots[self.len] = None;
     }
 
-    pub(super) fn get(&self, key: &[u8], at: Revision) -> Option<&Record> {
+    pub(in crate::mvcc) fn get(&self, key: &[u8], at: Revision) -> Option<&Record> {
         self.slot(self.find(key).ok()?).live_at(at)
     }
 
@@ -300,7 +300,7 @@ impl Leaf {
     /// that key.
     ///
     /// Returns `Some` if the record creates or deletes the key.
-    pub(super) fn put(
+    pub(in crate::mvcc) fn put(
         &mut self,
         found: Result<usize, usize>,
         record: Record,
@@ -326,7 +326,7 @@ impl Leaf {
     }
 
     /// Returns the records of the slots in `span` that are live at `at`, in key order.
-    pub(super) fn live_records(
+    pub(in crate::mvcc) fn live_records(
         &self,
         span: Range<usize>,
         at: impl Into<ReadPoint>,
@@ -336,7 +336,7 @@ impl Leaf {
     }
 
     /// Counts the slots in `span` that are live at `at`. Reads as few records as possible.
-    pub(super) fn count_live(&self, span: Range<usize>, at: ReadPoint) -> usize {
+    pub(in crate::mvcc) fn count_live(&self, span: Range<usize>, at: ReadPoint) -> usize {
         self.slots(span).filter(|slot| slot.is_live_at(at)).count()
     }
 
@@ -384,7 +384,7 @@ impl Leaf {
     ///
     /// If `is_discarded`, the record is a tombstone and is dropped too. Removes the slot if no
     /// version is left.
-    pub(super) fn compact(
+    pub(in crate::mvcc) fn compact(
         &mut self,
         record: &Record,
         is_discarded: bool,
@@ -401,7 +401,7 @@ impl Leaf {
     }
 
     /// Replaces a record of this leaf by its copy.
-    pub(super) fn relocate(&mut self, old: &Record, new: Record) {
+    pub(in crate::mvcc) fn relocate(&mut self, old: &Record, new: Record) {
         let VersionLocation { at, before } = self.locate(old);
         match self.older.get_mut(at).and_then(|older| older.get_mut(before)) {
             Some(version) => *version = new,
@@ -413,7 +413,7 @@ impl Leaf {
     ///
     /// If the key belongs at the end, the right part is empty. Keys that are inserted in ascending
     /// order therefore fill each leaf completely.
-    pub(super) fn split(&mut self, slot_index: usize) -> Self {
+    pub(in crate::mvcc) fn split(&mut self, slot_index: usize) -> Self {
         self.split_off(if slot_index >= self.len { self.len } else { self.len / 2 })
     }
 
@@ -425,7 +425,7 @@ impl Leaf {
     }
 
     /// Moves slots between this leaf and `right`, the next one, until both are equally full.
-    pub(super) fn balance(&mut self, right: &mut Self) {
+    pub(in crate::mvcc) fn balance(&mut self, right: &mut Self) {
         let half = (self.len + right.len) / 2;
         if self.len > half {
             let mut moved = self.split_off(half);
@@ -487,7 +487,7 @@ impl Leaf {
     }
 
     /// Returns the last key. The leaf must not be empty.
-    pub(super) fn last_key(&self) -> &[u8] {
+    pub(in crate::mvcc) fn last_key(&self) -> &[u8] {
         self.slot(self.len - 1).key()
     }
 }
@@ -495,7 +495,7 @@ impl Leaf {
 #[cfg(test)]
 impl Leaf {
     /// Asserts the leaf's invariants. Its keys must be at least `fence` and less than `next`.
-    pub(super) fn verify(&self, fence: &[u8], next: Option<&[u8]>) {
+    pub(in crate::mvcc) fn verify(&self, fence: &[u8], next: Option<&[u8]>) {
         assert!(self.slots.iter().take(self.len).all(Option::is_some));
         assert!(self.slots.iter().skip(self.len).all(Option::is_none));
         let keys: Vec<_> = self.slots(0..self.len).map(KeyVersions::key).collect();

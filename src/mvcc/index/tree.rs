@@ -28,8 +28,8 @@ use parking_lot::RwLock;
 use super::fence_keys::{FenceKeys, common_prefix_len, separator};
 use super::leaf::{LEAF_SLOTS, Leaf, LivenessChange};
 use super::live_count::LiveCount;
-use super::query::Order;
 use crate::base::ids::Revision;
+use crate::mvcc::query::Order;
 
 /// The maximum number of children of an inner node.
 ///
@@ -69,7 +69,7 @@ const LEAVES_PER_LOCK: usize = 8;
 pub(super) type FenceKey = Box<[u8]>;
 
 /// The callbacks of a walk, which traverses the tree's leaves in a key range.
-pub(super) trait Visitor {
+pub(in crate::mvcc) trait Visitor {
     /// Visits a leaf. `slots` are the slots inside the range of the walk.
     fn visit_leaf(&mut self, leaf: &Leaf, slots: Range<usize>) -> ControlFlow<()>;
 
@@ -152,10 +152,10 @@ fn set_fence(
 }
 
 /// The inner nodes and the leaves. All leaves have the same depth.
-pub(super) struct KeyTree {
+pub(in crate::mvcc) struct KeyTree {
     /// A counter that increases whenever the tree's whole content is replaced. If it has changed
     /// while a walk was not holding the tree lock, the walk must start again.
-    pub(super) epoch: u64,
+    pub(in crate::mvcc) epoch: u64,
     root: InnerNode,
 }
 
@@ -223,7 +223,7 @@ impl KeyTree {
     }
 
     /// Splits the leaf of `key` to make room for that key.
-    pub(super) fn split(&mut self, key: &[u8]) {
+    pub(in crate::mvcc) fn split(&mut self, key: &[u8]) {
         if let Some(right) = self.root.split(key, None) {
             let left = std::mem::take(&mut self.root);
             self.root = InnerNode::above(vec![left, right]);
@@ -538,7 +538,7 @@ impl<V: Visitor> Walk<'_, V> {
 #[cfg(test)]
 impl KeyTree {
     /// Asserts the invariants of the tree. Returns the number of leaves.
-    pub(super) fn verify(&self) -> usize {
+    pub(in crate::mvcc) fn verify(&self) -> usize {
         assert!(self.root.first_fence().is_empty(), "every key has a leaf");
         let depth = self.root.depth();
         let single = matches!(&self.root.children, Children::InnerNodes(nodes) if nodes.len() < 2);

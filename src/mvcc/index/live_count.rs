@@ -19,7 +19,7 @@ use crate::base::ids::Revision;
 /// - A reader at `at` has seen a published revision of `at` or later. The writer stored every
 ///   change at or before `at` before it published that revision, so the count includes all of them.
 #[derive(Default)]
-pub(super) struct LiveCount {
+pub(in crate::mvcc) struct LiveCount {
     /// The number of keys whose newest version is not a tombstone.
     live: AtomicUsize,
     /// An upper bound for the last main revision that created or deleted a key below the node.
@@ -29,12 +29,12 @@ pub(super) struct LiveCount {
 }
 
 impl LiveCount {
-    pub(super) fn new(live: usize, last_change: u64) -> Self {
+    pub(in crate::mvcc) fn new(live: usize, last_change: u64) -> Self {
         Self { live: AtomicUsize::new(live), last_change: AtomicU64::new(last_change) }
     }
 
     /// Returns the sum of several counts. No writer may change them meanwhile.
-    pub(super) fn sum<'a>(counts: impl IntoIterator<Item = &'a Self>) -> Self {
+    pub(in crate::mvcc) fn sum<'a>(counts: impl IntoIterator<Item = &'a Self>) -> Self {
         let mut live = 0;
         let mut last_change = 0;
         for count in counts {
@@ -45,7 +45,7 @@ impl LiveCount {
         Self::new(live, last_change)
     }
 
-    pub(super) fn load(&self) -> LoadedCount {
+    pub(in crate::mvcc) fn load(&self) -> LoadedCount {
         // The order matters: see the documentation of the type.
         let live = self.live.load(Acquire);
         let last_change = self.last_change.load(Acquire);
@@ -53,7 +53,7 @@ impl LiveCount {
     }
 
     /// Returns the number of live keys at `at`, or `None` if the count includes later changes.
-    pub(super) fn live_at(&self, at: Revision) -> Option<usize> {
+    pub(in crate::mvcc) fn live_at(&self, at: Revision) -> Option<usize> {
         let LoadedCount { live, last_change } = self.load();
         (last_change <= at.get()).then_some(live)
     }
@@ -61,7 +61,7 @@ impl LiveCount {
     /// Updates the count for a created or deleted key.
     ///
     /// Only the single writer calls this, so the separate load and store cannot lose an update.
-    pub(super) fn apply(&self, change: LivenessChange) {
+    pub(in crate::mvcc) fn apply(&self, change: LivenessChange) {
         let live = self.live.load(Relaxed);
         let live = if change.is_live {
             live + 1
@@ -75,8 +75,8 @@ impl LiveCount {
 
 /// The fields of a [`LiveCount`], as plain numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct LoadedCount {
-    pub(super) live: usize,
+pub(in crate::mvcc) struct LoadedCount {
+    pub(in crate::mvcc) live: usize,
     pub(super) last_change: u64,
 }
 

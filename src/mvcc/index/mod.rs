@@ -17,6 +17,13 @@
 //! concurrent maps, scans ranges at half the speed of a standard map. A persistent map makes writes
 //! five times slower.
 
+pub(super) mod fence_keys;
+pub(super) mod leaf;
+pub(super) mod live_count;
+mod older_versions;
+pub(super) mod prefetch;
+pub(super) mod tree;
+
 use std::borrow::Cow;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -24,14 +31,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{RwLock, RwLockUpgradableReadGuard as Upgradable};
 
+use self::leaf::{KeyVersions, Leaf};
+use self::prefetch::{PREFETCH_KEYS, leaves_of};
+use self::tree::{KeyTree, SPARSE_SLOTS, Visitor, Walk, WalkStop};
 use super::history::{MovedRecord, MvccHistory};
-use super::leaf::{KeyVersions, Leaf};
 use super::pins::RevisionPins;
-use super::prefetch::{PREFETCH_KEYS, leaves_of};
 use super::query::Order;
 use super::record::{Position, Record};
 use super::sizes::RecordSizes;
-use super::tree::{KeyTree, SPARSE_SLOTS, Visitor, Walk, WalkStop};
 use super::value_files::ValueFiles;
 use crate::base::ids::Revision;
 use crate::error::{Error, Result};

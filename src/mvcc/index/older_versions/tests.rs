@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::base::ids::{LeaseId, Revision};
-use crate::mvcc::leaf::LEAF_SLOTS;
+use crate::mvcc::index::leaf::LEAF_SLOTS;
 use crate::mvcc::record::{RecordFields, RecordPages};
 use crate::testing::effort::proptest_cases;
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use smallvec::SmallVec;
 
-use super::record::Record;
+use crate::mvcc::record::Record;
 
 /// The maximum number of versions that [`VersionQueue`] stores inline.
 ///

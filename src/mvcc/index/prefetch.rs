@@ -12,8 +12,8 @@ use parking_lot::RwLock;
 use smallvec::SmallVec;
 
 use super::leaf::{KeyVersions, Leaf};
-use super::record::Record;
 use super::tree::KeyTree;
+use crate::mvcc::record::Record;
 
 /// The number of keys to prefetch together. Their data fits into the fastest cache.
 pub const PREFETCH_KEYS: usize = 16;
@@ -24,10 +24,10 @@ pub(super) const CACHE_LINE_BYTES: usize = 64;
 /// The number of cache lines of a record to prefetch. The processor streams the rest by itself.
 const RECORD_LINES: usize = 6;
 
-pub(super) type Batch<T> = SmallVec<[T; PREFETCH_KEYS]>;
+pub(in crate::mvcc) type Batch<T> = SmallVec<[T; PREFETCH_KEYS]>;
 
 impl Record {
-    pub(super) fn prefetch(&self) {
+    pub(in crate::mvcc) fn prefetch(&self) {
         let bytes = self.as_bytes();
         for line in (0..RECORD_LINES).map(|line| line * CACHE_LINE_BYTES) {
             black_box(bytes.get(line.min(bytes.len() - 1)).copied());
@@ -36,7 +36,7 @@ impl Record {
 }
 
 /// Prefetches what a put reads: the newest record of each key, and its list of versions.
-pub(super) fn prefetch_newest<'k>(tree: &KeyTree, keys: impl Iterator<Item = &'k [u8]>) {
+pub(in crate::mvcc) fn prefetch_newest<'k>(tree: &KeyTree, keys: impl Iterator<Item = &'k [u8]>) {
     let keys: Batch<_> = keys.collect();
     if keys.len() > 1 {
         find_leaves(tree, &keys, |slots| slots.iter().for_each(|slot| slot.newest().prefetch()));

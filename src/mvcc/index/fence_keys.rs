@@ -34,7 +34,7 @@ pub(super) struct FenceKeys {
 }
 
 /// Returns the length of the common prefix of `a` and `b`.
-pub(super) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
+pub(in crate::mvcc) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 

@@ -1,3 +1,4 @@
+# `docs/internals/releasing.md` describes the jobs.
 name: CI
 
 on:
@@ -10,11 +11,22 @@ on:
 permissions:
   contents: read
 
+env:
+  # Warnings are errors, so a new release of Rust must not change the result. A `rust-toolchain`
+  # file would also bind the users of a clone. Change the container of `linux` with this version.
+  RUSTUP_TOOLCHAIN: 1.95.0
+  CARGO_INCREMENTAL: 0
+
+defaults:
+  run:
+    shell: bash
+
 jobs:
-  checks:
-    runs-on: ubuntu-latest
+  linux:
+    name: Linux
+    runs-on: ubuntu-24.04
     # The checks with real clients unpack packages of Debian 12.
-    container: rust:1-bookworm
+    container: rust:1.95.0-bookworm
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
@@ -26,7 +38,72 @@ jobs:
           apt-get update
           apt-get install --yes python3-pip python3-venv
           rustup component add clippy rustfmt
+          # The checkout belongs to the user of the runner, and the container runs as root.
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: Swatinem/rust-cache@v2
       - if: github.event_name != 'schedule'
         run: .ci/run
       - if: github.event_name == 'schedule'
         run: .ci/full
+
+  linux-arm:
+    name: Linux on ARM
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo test --locked --workspace --no-fail-fast
+
+  other-systems:
+    name: ${{ matrix.name }}
+    runs-on: ${{ matrix.image }}
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { name: macOS, image: macos-15 }
+          - { name: Windows, image: windows-2025 }
+    steps:
+      # Tests compare files byte by byte.
+      - run: git config --global core.autocrlf false
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo test --locked --no-fail-fast -p quorate -p quorate-sim -p quorate-tests
+      # The tests of these packages use signals and files of Linux.
+      - run: cargo build --locked -p quorate-tcp -p quorate-cli
+      # This program needs Unix.
+      - if: runner.os != 'Windows'
+        run: cargo build --locked -p quorate-etcd
+
+  oldest-rust:
+    name: Rust 1.89
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    env:
+      # The `rust-version` in `Cargo.toml`.
+      RUSTUP_TOOLCHAIN: 1.89.0
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: Swatinem/rust-cache@v2
+      - run: .ci/build-published
+
+  miri:
+    name: Miri
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    env:
+      RUSTUP_TOOLCHAIN: nightly-2026-04-01
+      # The property tests read their earlier failures from files.
+      MIRIFLAGS: -Zmiri-disable-isolation
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal -c miri -c rust-src
+      - uses: Swatinem/rust-cache@v2
+      # Records share pages through the `unsafe` code of `append-only-bytes`. Miri cannot map a
+      # file, so it cannot run `src/base/vfs/mapped.rs`.
+      - run: cargo miri test --locked -p quorate --lib mvcc::record::tests

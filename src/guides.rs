@@ -44,29 +44,45 @@ macro_rules! guides {
 // page's anchors that other guides link to.
 guides! {
     administration "guides/" "administration" "alarms" "find-a-fault" "slow-calls"
-        "the-page-and-the-probes" "the-right-to-administer";
-    backups "guides/" "backups" "lost-quorum" "rescue-a-stopped-member" "restore";
+        "the-dashboard-and-the-probes" "the-right-to-administer" "check-the-cluster";
+    alarms "reference/" "alarms" "slow-calls";
+    backup_files "reference/" "backup-files" "after-a-restore" "copies-of-directories"
+        "restoring-twice" "salvage" "the-file";
+    backups "guides/" "backups" "lost-quorum" "rescue-a-stopped-member" "restore" "copy-a-cluster";
+    client_rules "reference/" "client-rules" "limits-of-an-access" "repeated-writes";
     clients "guides/" "clients";
+    coordination_rules "reference/" "coordination-rules" "barriers" "elections" "groups-and-shards"
+        "locks-for-remote-clients" "names-and-keys" "read-write-locks-and-semaphores" "two-holders"
+        "when-a-crash-ends-a-session";
     data_model "guides/" "data-model";
     differences_from_etcd "reference/" "differences-from-etcd";
+    formats "reference/" "formats" "a-release-that-does-not-fit";
     groups_and_shards "guides/" "groups-and-shards";
     guarantees "reference/" "guarantees" "corrupt-values" "divergence" "bootstrap" "full-disks"
         "lost-disks-and-old-copies";
-    jobs "guides/" "jobs";
-    kubernetes "guides/" "kubernetes";
+    job_rules "reference/" "job-rules" "access" "clock-jumps" "overlapping-runs"
+        "runners-of-schedules" "time-zones";
+    jobs "guides/" "jobs" "order";
+    kubernetes "guides/" "kubernetes" "roll-back";
     life_of_a_member "reference/" "life-of-a-member" "healing" "voters-and-standbys";
     limits "reference/" "limits" "administration" "clients" "sizing";
     locks_and_elections "guides/" "locks-and-elections" "guarantees-and-their-limits"
-        "keeping-a-role" "sessions" "takeover-after-a-crash";
+        "keeping-a-role" "sessions" "takeover-after-a-crash" "write-through-the-guard";
     metrics "reference/" "metrics" "log-events";
-    operations "guides/" "operations"
-        "deleted-directory" "diverged-members" "full-disk" "lost-values" "two-histories";
+    operations "guides/" "operations" "deleted-directory" "diverged-members" "full-disk"
+        "lost-values" "two-histories" "grow" "roll-out-a-new-version";
     cli "reference/" "cli" "commands-for-a-cluster";
     running_a_cluster "guides/" "running-a-cluster" "building" "certificates" "credentials"
-        "settings" "the-first-start";
+        "settings" "the-first-start" "one-replica";
     schedules "guides/" "schedules" "missed-and-overlapping-runs" "wrong-clocks";
     semantics "reference/" "semantics" "watch";
+    settings "reference/" "settings" "credential-files" "dev-mode" "memory"
+        "other-certificates" "stopping";
+    store_rules "reference/" "store-rules" "history-for-slow-watchers" "limits-of-watchers"
+        "why-a-watcher-ends";
+    testing_your_service "guides/" "testing-your-service";
     tutorial "" "tutorial" "write-the-replica" "write-the-worker";
     upgrades "guides/" "upgrades" "roll-back";
+    your_own_transport "guides/" "your-own-transport";
     watch "guides/" "watch";
 }

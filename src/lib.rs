@@ -215,7 +215,7 @@
 //! - [`admin`] with [`Node::monitor`], except for [`Alarm`](admin::Alarm),
 //!   [`AlarmKind`](admin::AlarmKind) and [`AlarmSource`](admin::AlarmSource)
 //! - [`inspect`]
-//! - [`Node::suspend_timeouts`] with [`TimeoutSuspension`]
+//! - [`Node::suspend_timeouts`] with [`TimeoutSuspension`], and [`Config::end_sessions_with_boot`]
 //! - [`backup`] with [`Backup::write`] and [`Node::backup_reader`]
 //! - [`Attributes`](kv::Attributes), and the functions that return, compare or await them
 //! - in `quorate-tcp`, `administer` and the JSON of the dashboard
@@ -242,8 +242,9 @@
 //!   api              `Store`, and a builder for each request
 //!   cluster          what a member decides, without I/O:
 //!     lifecycle        bootstrap, joining and healing
-//!     replication      writes, reads, snapshots and repair
-//!     members          changes of the members, and the autopilot
+//!     the replica      two folders that use each other:
+//!       replication      writes, reads, snapshots and repair
+//!       members          changes of the members, and the autopilot
 //!     consensus        wraps the raft crate
 //!   requests         requests and responses; repeats writes and renews leases
 //!   state_machine    applies the log entries
@@ -300,11 +301,11 @@ pub use node::{
     Backup, BlockingCall, Halted, LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Node,
     Outage, StateHash, TimeoutSuspension,
 };
-#[cfg(feature = "test-util")]
-pub use testing::LocalCluster;
 #[cfg(any(test, feature = "internals"))]
 #[doc(hidden)]
 pub use testing::internals;
+#[cfg(feature = "test-util")]
+pub use testing::{LocalCluster, check_transport};
 pub use transport::{Inbox, Lane, Peer, Transport};
 
 /// The content of a [`Backup`], for programs that convert it from or to another format.
@@ -620,19 +621,9 @@ pub mod watch {
 /// Compiles the programs in `docs/` as tests.
 #[cfg(doctest)]
 mod pages {
-    #[doc = include_str!("../docs/guides/clients.md")]
-    struct Clients;
-    #[doc = include_str!("../docs/guides/data-model.md")]
-    struct DataModel;
-    #[doc = include_str!("../docs/guides/groups-and-shards.md")]
-    struct GroupsAndShards;
-    #[doc = include_str!("../docs/guides/locks-and-elections.md")]
-    struct LocksAndElections;
-    #[doc = include_str!("../docs/guides/jobs.md")]
-    struct Jobs;
-    #[cfg(feature = "cron")]
-    #[doc = include_str!("../docs/guides/schedules.md")]
-    struct Schedules;
-    #[doc = include_str!("../docs/guides/watch.md")]
-    struct Watch;
+    #[doc = include_str!("../docs/reference/job-rules.md")]
+    struct JobRules;
+    #[cfg(feature = "test-util")]
+    #[doc = include_str!("../docs/guides/your-own-transport.md")]
+    struct YourOwnTransport;
 }

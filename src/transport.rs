@@ -53,86 +53,48 @@ impl Peer {
 
 /// A transport that moves envelopes between the members of a cluster.
 ///
-/// The application implements it, and passes one to each [`Node`](crate::Node). An envelope is an
-/// opaque byte string. It is not larger than the
+/// Each [`Node`](crate::Node) gets one. Most services use the crate `quorate-tcp`. To use another
+/// network, follow the [guide](crate::guides::your_own_transport), which has a complete example and
+/// a test for these rules.
+///
+/// An envelope is an opaque byte string. It is not larger than the
 /// [`max_message_bytes`](crate::Config::max_message_bytes) of its sender and of its receiver. The
-/// receiving transport passes it to the [`Inbox`] of its node.
-///
-/// If a member is opened again with a lower `max_message_bytes`, the other members may send it
-/// larger envelopes until they have received its first envelope. Its transport can drop these large
-/// envelopes.
-///
-/// Delivery is best effort: envelopes may be lost, duplicated, delayed or reordered, and the
-/// cluster stays correct. Envelopes must not be forged: authenticate the peers and protect the
-/// connections as your network requires.
-///
-/// Accept an id from the list of peers only from a node that has proved the name or the address of
-/// that peer. Accept no id before the first list. When the list changes, check the open connections
-/// again, and do not queue envelopes that were accepted with the previous list.
-///
-/// Also deliver the envelopes of authenticated nodes whose ids are not in the list. A member that
-/// was down does not know the members that have joined meanwhile, and learns of them in this way.
-/// Such a sender must prove to the node that it is a member. Also deliver urgent envelopes that
-/// were sent to another id at this address: a member that was down may know only former ids. Do not
-/// keep such a connection, because its address may be outdated: close it soon, and resolve the
-/// address again.
-///
-/// A node that looks for its cluster knows no ids, and uses [`send_to`](Self::send_to). **Every
-/// node whose messages reach [`Inbox::deliver_from`] can become a member**, unless the
-/// [autopilot](crate::Config::autopilot) is off.
+/// receiving transport passes it to the [`Inbox`] of its node. Delivery is best effort: envelopes
+/// may be lost, duplicated, delayed or reordered, and the cluster stays correct.
 ///
 /// When the node is [closed](crate::Node::close), it drops the transport after the last `send`.
 /// Implement `Drop` to close connections and ports.
 ///
-/// The following transport has a queue for each peer and lane, and a connection that drains it. For
-/// a complete transport over TCP and TLS see the crate `quorate-tcp`.
-///
+/// ```no_run
+/// # fn example(config: quorate::Config, transport: impl quorate::Transport) -> quorate::Result<()> {
+/// let node = quorate::Node::open(config, transport).wait()?;
+/// # Ok(())
+/// # }
 /// ```
-/// use std::collections::BTreeMap;
-/// use std::sync::Mutex;
-/// use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 ///
-/// use bytes::Bytes;
-/// use quorate::{Inbox, Lane, NodeId, Peer, Transport};
+/// # Authentication
 ///
-/// struct Queues {
-///     open: Mutex<BTreeMap<(NodeId, Lane), (Peer, SyncSender<Bytes>)>>,
-///     listen: fn(Inbox),
-///     connect: fn(&Peer, Receiver<Bytes>),
-///     post: fn(&str, Bytes),
-/// }
+/// The node trusts the sender that its transport names, so envelopes must not be forged.
 ///
-/// impl Transport for Queues {
-///     fn start(&self, inbox: Inbox) {
-///         (self.listen)(inbox); // calls `inbox.deliver(from, envelope)` for each envelope
-///     }
+/// - Accept an id from the list of peers only from a node that has proved the name or the address
+///   of that peer. Accept no id before the first list.
+/// - When the list changes, check the open connections again, and do not queue envelopes that were
+///   accepted with the previous list.
+/// - A node that looks for its cluster knows no ids, and uses [`send_to`](Self::send_to). **Every
+///   node whose messages reach [`Inbox::deliver_from`] can become a member**, unless the
+///   [autopilot](crate::Config::autopilot) is off.
 ///
-///     fn members_changed(&self, peers: &[Peer]) {
-///         let mut open = self.open.lock().unwrap();
-///         open.retain(|_, (connected, _)| peers.contains(connected));
-///         for peer in peers {
-///             for lane in [Lane::Urgent, Lane::Bulk] {
-///                 open.entry((peer.id, lane)).or_insert_with(|| {
-///                     let (queue, envelopes) = sync_channel(1_000);
-///                     (self.connect)(peer, envelopes);
-///                     (peer.clone(), queue)
-///                 });
-///             }
-///         }
-///     }
+/// # Members that were down
 ///
-///     fn send(&self, to: NodeId, lane: Lane, envelope: Bytes) {
-///         if let Some((_, queue)) = self.open.lock().unwrap().get(&(to, lane)) {
-///             // An envelope that does not fit is dropped, which the cluster tolerates.
-///             let _ = queue.try_send(envelope);
-///         }
-///     }
+/// A member that was down has outdated knowledge. It catches up only if its messages pass:
 ///
-///     fn send_to(&self, address: &str, message: Bytes) {
-///         (self.post)(address, message); // the other side calls `inbox.deliver_from`
-///     }
-/// }
-/// ```
+/// - It does not know the members that have joined meanwhile. So deliver the envelopes of an
+///   authenticated node even if its id is not in the list. The node checks such a sender itself.
+/// - It can know a peer by an id that has been replaced. So deliver an urgent envelope even if it
+///   was sent to another id at this address. Close such a connection soon, so that the sender
+///   resolves the address again.
+/// - If it has restarted with a lower `max_message_bytes`, the others send it larger envelopes
+///   until they hear from it. Its transport can drop those.
 pub trait Transport: Send + Sync + 'static {
     /// Starts to receive envelopes for the member with the id [`Inbox::id`].
     ///

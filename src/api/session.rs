@@ -163,7 +163,8 @@ impl Method for OpenMethod {
                 let min_ttl = store.limits().min_session_ttl;
                 let ttl = effective_ttl(self.ttl, min_ttl)?;
                 renewal_advance = requests::renewal_advance(Duration::from_millis(ttl), min_ttl);
-                let process = is_tied.then(|| store.info().client.unwrap_or(0));
+                let has_process = is_tied || store.limits().ends_sessions_with_boot;
+                let process = has_process.then(|| store.info().client.unwrap_or(0));
                 Command::Grant { lease: LeaseId::default(), ttl, scope: scope.clone(), process }
             }
         };

@@ -67,6 +67,7 @@ macro_rules! define_config {
             pub(crate) address: Option<String>,
             pub(crate) zone: Option<String>,
             pub(crate) vfs: VfsSetting,
+            pub(crate) ends_sessions_with_boot: bool,
             /// The versions of the storage and wire format that the node supports. Only tests
             /// change this.
             pub(crate) formats: FormatRange,
@@ -92,6 +93,7 @@ macro_rules! define_config {
                     address: None,
                     zone: None,
                     vfs: VfsSetting::default(),
+                    ends_sessions_with_boot: false,
                     formats: FormatRange::SUPPORTED,
                     $($name: $default,)*
                 }

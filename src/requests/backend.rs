@@ -279,6 +279,8 @@ pub struct Limits {
     pub min_ttl: Duration,
     /// The shortest TTL of a lease that is granted for a session.
     pub min_session_ttl: Duration,
+    /// See [`Config::end_sessions_with_boot`](crate::Config::end_sessions_with_boot).
+    pub ends_sessions_with_boot: bool,
     pub slow_call_threshold: Duration,
     /// The formats that the program of the member supports.
     pub formats: FormatRange,
@@ -287,7 +289,8 @@ pub struct Limits {
 impl_encode!(struct Limits {
     max_request_bytes, max_txn_ops, request_timeout, election_timeout, min_ttl, min_session_ttl,
     slow_call_threshold;
-    skip quota_bytes, quota_includes_history, max_pending_requests, max_pending_bytes, formats
+    skip quota_bytes, quota_includes_history, max_pending_requests, max_pending_bytes, formats,
+    ends_sessions_with_boot
 });
 
 /// Returns why a backend has shut down, for a call that has ended without a response.

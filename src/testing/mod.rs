@@ -13,6 +13,10 @@ mod local_cluster;
 pub mod rng;
 #[cfg(any(test, feature = "internals"))]
 pub mod simulated_disk;
+#[cfg(feature = "test-util")]
+mod transport_check;
 
 #[cfg(feature = "test-util")]
 pub use self::local_cluster::LocalCluster;
+#[cfg(feature = "test-util")]
+pub use self::transport_check::check_transport;

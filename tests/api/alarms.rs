@@ -39,7 +39,7 @@ pub(crate) fn wait_for_no_alarm(cluster: &LocalCluster, member: usize, kind: Ala
 #[test]
 fn each_kind_has_a_rule_a_row_in_the_guide_and_one_name() {
     let rules = include_str!("../../deploy/prometheus/alerts.yaml");
-    let guide = include_str!("../../docs/guides/administration.md");
+    let guide = include_str!("../../docs/reference/alarms.md");
     assert_eq!(rules.matches("- alert:").count(), AlarmKind::ALL.len());
     for kind in AlarmKind::ALL {
         assert!(rules.contains(&format!("quorate_alarm{{kind=\"{kind}\"}}")), "{kind}");

@@ -142,6 +142,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
             "src/client/thread.rs",
             "src/client/local_connector.rs",
             "src/testing/local_cluster.rs",
+            "src/testing/transport_check.rs",
             "src/api/call.rs",
             "src/base/park.rs",
             "src/base/sync/mod.rs",
@@ -160,6 +161,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         &[
             "src/base/sync/mod.rs",
             // In the following modules, no thread blocks while it holds a lock.
+            "src/testing/transport_check.rs",
             "src/requests/",
             "src/mvcc/",
             "src/cluster/",

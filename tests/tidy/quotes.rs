@@ -6,7 +6,9 @@ use super::source::SourceTree;
 use super::{assert_error, assert_no_errors};
 
 /// A code block quotes a file if its info string is one of these prefixes, followed by a path.
-const QUOTE_PREFIXES: [&str; 2] = ["script ", "rust "];
+///
+/// A page whose other blocks are doctests needs `ignore`, so that rustdoc skips the quote.
+const QUOTE_PREFIXES: [&str; 3] = ["script ", "rust ", "rust,ignore "];
 
 /// Pages that may name items that are not in this repository, such as those of other crates.
 const UNCHECKED_PAGES: &[&str] = &["docs/decisions/", "CHANGELOG.md"];

@@ -10,7 +10,8 @@ use quorate::{ClusterId, LeaseId};
 use crate::text::parse_key;
 
 const NOTES: &str = "PATH is the data directory of a stopped member, or a backup file. No command \
-changes it.\nWithout PATH, a command uses the cluster at --endpoints.\nIn a key or a value, \\xNN \
+changes it.\nWithout PATH, a command uses the cluster at --endpoints, or else the replica in \
+./.quorate.\nIn a key or a value, \\xNN \
 is any byte, and \\\\ is a backslash.\n\nExit code: 0 for success; 1 for corruption, an alarm, a \
 difference or something missing; 3 if the\nclient lacks a right; 4 if the cluster is unavailable; \
 5 if a change may have taken effect;\n2 for other errors.";
@@ -135,7 +136,7 @@ fn credentials() -> Command {
             .value_name("NAME")
             .help("The name of a client")
             .num_args(1..)
-            .value_parser(crate::credentials::parse_name),
+            .value_parser(quorate_tcp::internals::parse_client_name),
         option("dir", "DIR", "The directory with the files of one cluster")
             .value_parser(value_parser!(PathBuf))
             .default_value("credentials"),

@@ -13,7 +13,7 @@ use quorate::admin::{Admin, NodeSummary};
 use quorate::inspect::{StateQuery, StateRow};
 use quorate::{Error, ErrorKind, Store, WriteOutcome};
 use quorate_tcp::Tls;
-use quorate_tcp::internals::client_credentials;
+use quorate_tcp::internals::{DevFolder, OPERATOR, client_credentials};
 
 use crate::describe;
 use crate::output::Output;
@@ -48,16 +48,22 @@ pub(crate) type NodeAnswer = Result<ClusterNode, FailedEndpoint>;
 impl Cluster {
     pub(crate) fn new(arguments: &ArgMatches) -> Result<Self> {
         let endpoints = arguments.get_many::<String>("endpoints").into_iter().flatten();
-        let endpoints: Vec<_> =
+        let mut endpoints: Vec<_> =
             endpoints.filter(|endpoint| !endpoint.is_empty()).cloned().collect();
-        ensure!(
-            !endpoints.is_empty(),
-            "no cluster is named: pass the members' ports for clients as --endpoints, or set \
-             QUORATE_ENDPOINTS"
-        );
+        let mut credentials = arguments.get_one::<PathBuf>("credentials").cloned();
+        if endpoints.is_empty() {
+            let folder = DevFolder::new(DevFolder::DEFAULT);
+            let endpoint =
+                folder.endpoint().with_context(|| format!("cannot use {}", DevFolder::DEFAULT))?;
+            endpoints.push(endpoint.context(
+                "no cluster is named: pass the members' ports for clients as --endpoints, set \
+                 QUORATE_ENDPOINTS, or use the working directory of a replica with QUORATE_DEV",
+            )?);
+            credentials.get_or_insert_with(|| folder.credentials(OPERATOR));
+        }
         let files =
             ["tls-ca", "tls-cert", "tls-key"].map(|name| arguments.get_one::<PathBuf>(name));
-        let tls = match (arguments.get_one::<PathBuf>("credentials"), files) {
+        let tls = match (&credentials, files) {
             _ if arguments.get_flag("no-tls") => None,
             (Some(file), [None, None, None]) => {
                 Some(client_credentials(file).context("--credentials (QUORATE_CREDENTIALS)")?)

@@ -1,7 +1,7 @@
 //! The command `credentials`, which creates and renews the files for TLS.
 //!
-//! The authorities do not expire in practice. A renewal keeps them, so old and new files work
-//! together, and can be replaced in any order. Only a rotation replaces them.
+//! A renewal keeps the authorities, so old and new files work together, and can be replaced in any
+//! order. Only a rotation replaces them.
 
 pub(crate) mod rotation;
 
@@ -9,33 +9,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ArgMatches;
 use jiff::Timestamp;
-use pem::{EncodeConfig, LineEnding, Pem};
-use quorate_tcp::internals::{ANY_MEMBER, CLIENTS_AUTHORITY, MEMBERS_AUTHORITY, OPERATOR};
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
+use pem::Pem;
+use quorate_tcp::internals::{
+    AUTHORITIES_FILE, Authorities, CLIENTS_AUTHORITY, MEMBERS, MEMBERS_AUTHORITY, OPERATOR,
+    encode_sections, own_certificate, parse_client_name,
 };
 use tempfile::NamedTempFile;
-use x509_cert::Certificate;
-use x509_cert::der::Decode;
-use x509_cert::ext::pkix::AuthorityKeyIdentifier;
 
 use crate::output::{Field, Output};
 
-/// The file with the keys of both authorities, which only this command needs.
-const AUTHORITIES_FILE: &str = "authorities.key";
-/// The name of the members' file, without its extension.
-const MEMBERS: &str = "members";
-/// The maximum length of a common name in RFC 5280.
-const MAX_NAME_BYTES: usize = 64;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// How far a certificate is backdated, so that a machine with a slow clock accepts it.
-const CLOCK_MARGIN: Duration = Duration::from_secs(60 * 60);
 
 pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
     let dir: &PathBuf = arguments.get_one("dir").expect("it has a default");
@@ -114,8 +102,7 @@ impl Folder<'_> {
     fn create_authorities(&self, out: &mut Output) -> Result<()> {
         let keys = self.keys();
         let change = if keys.exists() { FileChange::Renewed } else { FileChange::Created };
-        let both = [Authority::create(MEMBERS_AUTHORITY)?, Authority::create(CLIENTS_AUTHORITY)?];
-        write(&keys, &both.concat(), change)?;
+        write(&keys, &Authorities::create()?, change)?;
         out.note(format_args!("keep {} secret: only this command needs it", keys.display()));
         Ok(())
     }
@@ -124,7 +111,8 @@ impl Folder<'_> {
         let keys = self.keys();
         let remedy = "restore it, replace it with `--rotate add`, or pass another --dir";
         ensure!(keys.exists(), "{} is missing: {remedy}", keys.display());
-        let authorities = Authorities::read(&keys, self.trusted())
+        let authorities = fs::read(&keys)
+            .and_then(|file| Authorities::parse(&file, self.trusted()))
             .with_context(|| format!("cannot use {} ({remedy})", keys.display()))?;
         // Old keys from a backup would turn a rotation around, and keep the stolen files valid.
         let mut older = self.trusted().filter(|section| section.tag() == MEMBERS_AUTHORITY).skip(1);
@@ -167,30 +155,11 @@ fn is_authority(section: &Pem) -> bool {
     [MEMBERS_AUTHORITY, CLIENTS_AUTHORITY].contains(&section.tag())
 }
 
-/// Returns the certificate of the holder of a file, or `None` if the file is corrupt.
-fn own_certificate(sections: &[Pem]) -> Option<Certificate> {
-    let section = sections.iter().find(|section| section.tag() == "CERTIFICATE")?;
-    Certificate::from_der(section.contents()).ok()
-}
-
 /// Returns when the certificate in a file expires, or `None` if the file is corrupt.
 fn read_expiry(path: &Path) -> Option<Timestamp> {
     let certificate = own_certificate(&pem::parse_many(fs::read(path).ok()?).ok()?)?;
     let since_epoch = certificate.tbs_certificate().validity().not_after.to_unix_duration();
     Timestamp::UNIX_EPOCH.checked_add(since_epoch).ok()
-}
-
-/// Accepts a name that is safe as the name of a file, even on a case-insensitive file system.
-pub(crate) fn parse_name(name: &str) -> Result<String> {
-    let is_plain = |character: char| matches!(character, 'a'..='z' | '0'..='9');
-    ensure!(
-        name.len() <= MAX_NAME_BYTES
-            && name.starts_with(is_plain)
-            && name.chars().all(|character| is_plain(character) || "-_.".contains(character)),
-        "use up to {MAX_NAME_BYTES} of the characters a-z, 0-9 and, except at the start, -_."
-    );
-    ensure!(!name.ends_with(".pem"), "omit the extension .pem");
-    Ok(name.to_owned())
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -213,115 +182,6 @@ impl FileChange {
     }
 }
 
-struct Authorities {
-    members: Authority,
-    clients: Authority,
-    /// The certificates of the authorities that a rotation is replacing.
-    previous: Vec<Pem>,
-}
-
-impl Authorities {
-    /// Reads the keys. `trusted` are the authorities that the members trust.
-    fn read<'a>(path: &Path, trusted: impl Iterator<Item = &'a Pem>) -> Result<Self> {
-        let sections = pem::parse_many(fs::read(path)?)?;
-        let members = Authority::find(&sections, MEMBERS_AUTHORITY)?;
-        let clients = Authority::find(&sections, CLIENTS_AUTHORITY)?;
-        let previous = trusted.filter(|authority| !sections.contains(authority)).cloned().collect();
-        Ok(Self { members, clients, previous })
-    }
-
-    fn signer(&self, name: &str) -> &Authority {
-        if name == MEMBERS { &self.members } else { &self.clients }
-    }
-
-    /// Returns the authorities that the file `name` must contain.
-    fn trusted_by(&self, name: &str) -> Vec<Pem> {
-        let all = [&self.members.certificate, &self.clients.certificate].into_iter();
-        let is_needed = |section: &&Pem| name == MEMBERS || section.tag() == MEMBERS_AUTHORITY;
-        all.chain(&self.previous).filter(is_needed).cloned().collect()
-    }
-
-    /// Returns the sections of the file `name`, with a new key.
-    fn issue(&self, name: &str, lifetime: Duration) -> Result<Vec<Pem>> {
-        let now = SystemTime::now();
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.not_before = (now - CLOCK_MARGIN).into();
-        params.not_after = (now + lifetime).into();
-        params.is_ca = IsCa::ExplicitNoCa;
-        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
-        params.use_authority_key_identifier_extension = true;
-        if name == MEMBERS {
-            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
-            params.subject_alt_names.push(SanType::DnsName(ANY_MEMBER.try_into()?));
-        }
-        let key = new_key()?;
-        let certificate = params.signed_by(&key, &self.signer(name).issuer)?;
-        let mut sections = self.trusted_by(name);
-        // The key is last, so that a file that is cut short is never valid.
-        sections.push(Pem::new("CERTIFICATE", certificate.der().to_vec()));
-        sections.push(Pem::new("PRIVATE KEY", key.serialize_der()));
-        Ok(sections)
-    }
-}
-
-struct Authority {
-    certificate: Pem,
-    issuer: Issuer<'static, KeyPair>,
-}
-
-impl Authority {
-    /// Returns the sections with the certificate and the key of a new authority.
-    fn create(label: &str) -> Result<[Pem; 2]> {
-        let key = new_key()?;
-        let certificate = Self::params(label).self_signed(&key)?;
-        let key = Pem::new(Self::key_label(label), key.serialize_der());
-        Ok([Pem::new(label, certificate.der().to_vec()), key])
-    }
-
-    fn find(sections: &[Pem], label: &str) -> Result<Self> {
-        let find = |label: &str| {
-            let section = sections.iter().find(|section| section.tag() == label);
-            section.with_context(|| format!("the section {label} is missing"))
-        };
-        let key = KeyPair::try_from(find(&Self::key_label(label))?.contents())?;
-        Ok(Self {
-            certificate: find(label)?.clone(),
-            issuer: Issuer::new(Self::params(label), key),
-        })
-    }
-
-    /// Returns whether the certificate in a file names this authority as its signer.
-    fn has_issued(&self, sections: &[Pem]) -> bool {
-        let signer_of = |certificate: Certificate| {
-            let extension = certificate.tbs_certificate().get_extension::<AuthorityKeyIdentifier>();
-            extension.ok()??.1.key_identifier
-        };
-        let own = Self::params(self.certificate.tag()).key_identifier(self.issuer.key());
-        own_certificate(sections).and_then(signer_of).is_some_and(|signer| signer.as_bytes() == own)
-    }
-
-    /// Returns the fields of an authority. The name must never change, because a renewal takes it
-    /// from here, and not from the stored certificate.
-    fn params(label: &str) -> CertificateParams {
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, label.to_lowercase());
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.not_after = rcgen::date_time_ymd(4096, 1, 1);
-        params
-    }
-
-    fn key_label(label: &str) -> String {
-        format!("{label} PRIVATE KEY")
-    }
-}
-
-/// Returns a P-256 key. The default is P-384, with which handshakes take several times as long.
-fn new_key() -> Result<KeyPair> {
-    Ok(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?)
-}
-
 /// Returns the sections of the files in `dir` that this command has written, by their names.
 fn read_bundles(dir: &Path, out: &mut Output) -> Result<BTreeMap<String, Vec<Pem>>> {
     let mut bundles = BTreeMap::new();
@@ -331,7 +191,7 @@ fn read_bundles(dir: &Path, out: &mut Output) -> Result<BTreeMap<String, Vec<Pem
     for entry in fs::read_dir(dir)? {
         let file = entry?.file_name();
         let name = file.to_str().and_then(|file| file.strip_suffix(".pem"));
-        let Some(Ok(name)) = name.map(parse_name) else { continue };
+        let Some(Ok(name)) = name.map(parse_client_name) else { continue };
         let content = fs::read(dir.join(&file)).with_context(|| format!("{name}.pem"))?;
         let sections = pem::parse_many(content).unwrap_or_default();
         if sections.iter().any(|section| section.tag() == MEMBERS_AUTHORITY) {
@@ -360,10 +220,9 @@ fn create_dir(dir: &Path) -> Result<()> {
 /// Writes a file atomically, because a running member may read it. A new file is private.
 fn write(path: &Path, sections: &[Pem], change: FileChange) -> Result<()> {
     let dir = path.parent().expect("the file is in a directory");
-    let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
     let attempt = || {
         let mut file = NamedTempFile::new_in(dir)?;
-        file.write_all(pem::encode_many_config(sections, config).as_bytes())?;
+        file.write_all(encode_sections(sections).as_bytes())?;
         file.as_file().sync_all()?;
         if change == FileChange::Created {
             file.persist_noclobber(path)?;

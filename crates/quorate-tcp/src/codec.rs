@@ -214,8 +214,8 @@ fn truncated() -> io::Error {
 }
 
 /// Returns an error for data that violates the protocol.
-pub(crate) fn invalid_data(text: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, text.into())
+pub(crate) fn invalid_data(text: impl std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, text.to_string())
 }
 
 #[cfg(test)]

@@ -94,6 +94,8 @@ mod clients;
 mod codec;
 mod connection_limit;
 mod counters;
+#[cfg(feature = "credentials")]
+mod dev_folder;
 mod dial;
 mod endpoint;
 mod frames;
@@ -137,6 +139,8 @@ pub use transport::TcpTransport;
 pub mod internals {
     pub use crate::address_check::AddressCheck;
     pub use crate::clients::ClientAdmission;
+    #[cfg(feature = "credentials")]
+    pub use crate::dev_folder::DevFolder;
     pub use crate::logging::LogRateLimit;
     pub use crate::resolver::HostResolver;
     pub use crate::socket::{Socket, SocketListener};
@@ -145,9 +149,14 @@ pub mod internals {
         ProcessCluster, ProcessOutput, ProcessSignal, TestAuthority, TestProcess, reserve_address,
         reserve_port,
     };
+    #[cfg(all(feature = "credentials", any(feature = "aws-lc-rs", feature = "ring")))]
+    pub use crate::tls::authorities::{
+        AUTHORITIES_FILE, Authorities, Authority, encode_sections, own_certificate,
+        parse_client_name,
+    };
     pub use crate::tls::{
-        ANY_MEMBER, AllowedNames, CLIENTS_AUTHORITY, MEMBERS_AUTHORITY, MemberNameCheck, OPERATOR,
-        PeerCertificate, TlsContext, TlsOptions, client_credentials, wait_for_distrust,
+        ANY_MEMBER, AllowedNames, CLIENTS_AUTHORITY, MEMBERS, MEMBERS_AUTHORITY, MemberNameCheck,
+        OPERATOR, PeerCertificate, TlsContext, TlsOptions, client_credentials, wait_for_distrust,
     };
     pub use crate::transport::{PeerListener, mixed_transport};
 }
@@ -161,4 +170,20 @@ mod pages {
     struct Tutorial;
     #[doc = include_str!("../../../docs/guides/administration.md")]
     struct Administration;
+    #[doc = include_str!("../../../docs/guides/clients.md")]
+    struct Clients;
+    #[doc = include_str!("../../../docs/guides/data-model.md")]
+    struct DataModel;
+    #[doc = include_str!("../../../docs/guides/groups-and-shards.md")]
+    struct GroupsAndShards;
+    #[doc = include_str!("../../../docs/guides/jobs.md")]
+    struct Jobs;
+    #[doc = include_str!("../../../docs/guides/locks-and-elections.md")]
+    struct LocksAndElections;
+    #[doc = include_str!("../../../docs/guides/schedules.md")]
+    struct Schedules;
+    #[doc = include_str!("../../../docs/guides/testing-your-service.md")]
+    struct TestingYourService;
+    #[doc = include_str!("../../../docs/guides/watch.md")]
+    struct Watch;
 }

@@ -169,6 +169,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
             election_timeout: Duration::from_secs(1),
             min_ttl: MIN_TTL,
             min_session_ttl: MIN_SESSION_TTL,
+            ends_sessions_with_boot: false,
             slow_call_threshold: Duration::ZERO,
         }),
         state: Mutex::new(state),

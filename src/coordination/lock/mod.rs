@@ -28,7 +28,7 @@ use crate::error::Result;
 /// earlier callers, on any member, have released the lock, and then receives a [`LockGuard`].
 ///
 /// Locks with different names are independent. The keys of a lock are
-/// [reserved](crate::guides::locks_and_elections#names-and-keys), so data, an election or a queue
+/// [reserved](crate::guides::coordination_rules#names-and-keys), so data, an election or a queue
 /// can have the same name.
 ///
 /// **The lock is not re-entrant**, like [`std::sync::Mutex`]. A second acquire with the same

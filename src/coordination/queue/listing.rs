@@ -64,7 +64,7 @@ impl JobCounts {
 /// The state of a job, returned by [`Queue::list`] and [`Queue::info`].
 ///
 /// The cluster's clock measures the durations. It can miss a part of an outage: see the
-/// [guide](crate::guides::jobs#time).
+/// [reference](crate::guides::job_rules#time).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]

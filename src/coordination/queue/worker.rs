@@ -92,7 +92,8 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
     /// # }
     /// ```
     ///
-    /// The [guide](crate::guides::jobs) shows how a generic function spawns a worker.
+    /// The [reference](crate::guides::job_rules#your-own-loop) shows how a generic function
+    /// spawns a worker.
     pub fn work<F, E>(
         &self,
         work: F,

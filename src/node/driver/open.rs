@@ -241,6 +241,7 @@ fn limits(config: &Config) -> Limits {
         election_timeout: config.election_timeout,
         min_ttl: config.min_ttl(),
         min_session_ttl: config.min_session_ttl(),
+        ends_sessions_with_boot: config.ends_sessions_with_boot,
         slow_call_threshold: config.slow_call_threshold,
         formats: config.formats,
     }

@@ -4,6 +4,8 @@
 
 #[path = "replicas/copies.rs"]
 mod copies;
+#[path = "replicas/dev.rs"]
+mod dev;
 #[path = "replicas/roles.rs"]
 mod roles;
 #[path = "replicas/rotation.rs"]
@@ -31,6 +33,9 @@ async fn process() -> anyhow::Result<()> {
     if kind == "client" {
         quorate_tcp::connect_from_env().await?.put("from", "worker").await?;
         return Ok(());
+    }
+    if kind == "dev" {
+        return dev::replica().await;
     }
     if kind == "scheduler" {
         return roles::scheduler().await;

@@ -1,5 +1,6 @@
 //! Tests of the simulator through its public API.
 
+mod guide;
 mod log_events;
 mod runs;
 mod scheduler;

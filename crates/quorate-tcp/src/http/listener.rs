@@ -66,7 +66,7 @@ pub fn serve(
     };
     let public = bind(probes_address).map_err(|error| explain("probes", error))?;
     let private = bind(page_address).map_err(|error| explain("page", error))?;
-    HttpListener::new(node, &runtime, public, private)
+    HttpListener::new(node, &runtime, public, private, None)
 }
 
 /// The ports of [`serve`]. Dropping this closes them.
@@ -74,27 +74,46 @@ pub fn serve(
 pub struct HttpListener {
     probes_address: SocketAddr,
     page_address: SocketAddr,
+    dashboard_url: String,
     _tasks: [ScopedTask; 2],
     _runtime: ChosenRuntime,
 }
 
 impl HttpListener {
     /// Serves the probes on `public`, and the page on `private`. Both belong to `runtime`.
+    ///
+    /// With a `secret`, all paths of the dashboard begin with it.
     pub(crate) fn new(
         node: &Node,
         runtime: &ChosenRuntime,
         public: TcpListener,
         private: TcpListener,
+        secret: Option<&str>,
     ) -> io::Result<Self> {
         let probes_address = public.local_addr()?;
         let page_address = private.local_addr()?;
-        let mut page = overview(node).route("/", get(async || Redirect::temporary("overview")));
+        let (mut page, dashboard_url) = match secret {
+            None => (
+                overview(node).route("/", get(async || Redirect::temporary("overview"))),
+                format!("http://{page_address}/"),
+            ),
+            Some(secret) => (
+                Router::new().nest(&format!("/{secret}"), overview(node)).fallback(ask_for_secret),
+                format!("http://{page_address}/{secret}/overview"),
+            ),
+        };
         if page_address.ip().is_loopback() {
             page = page.layer(from_fn(check_host));
         }
         let tasks = [(public, probes(node)), (private, page)]
             .map(|(listener, routes)| ScopedTask::spawn(&runtime.handle, accept(listener, routes)));
-        Ok(Self { probes_address, page_address, _tasks: tasks, _runtime: runtime.clone() })
+        Ok(Self {
+            probes_address,
+            page_address,
+            dashboard_url,
+            _tasks: tasks,
+            _runtime: runtime.clone(),
+        })
     }
 
     /// Returns the address of `/live` and `/ready`.
@@ -105,6 +124,11 @@ impl HttpListener {
     /// Returns the address of the dashboard and of its JSON.
     pub fn page_addr(&self) -> SocketAddr {
         self.page_address
+    }
+
+    /// Returns the URL of the dashboard. In dev mode, it contains a secret.
+    pub fn dashboard_url(&self) -> &str {
+        &self.dashboard_url
     }
 }
 
@@ -140,6 +164,13 @@ async fn accept(listener: TcpListener, routes: Router) {
         tasks.retain(|task| !task.is_finished());
         tasks.push(ScopedTask::spawn(&Handle::current(), run));
     }
+}
+
+async fn ask_for_secret() -> (StatusCode, &'static str) {
+    (
+        StatusCode::FORBIDDEN,
+        "open the address in the log of the replica, or in .quorate/dashboard\n",
+    )
 }
 
 async fn check_host(request: Request, next: Next) -> Response {

@@ -2,7 +2,7 @@
 //! `http`.
 //!
 //! The routes only read, and have no login. The
-//! [guide](quorate::guides::administration#the-page-and-the-probes) lists them.
+//! [guide](quorate::guides::administration#the-dashboard-and-the-probes) lists them.
 //!
 //! ```no_run
 //! # fn example(node: quorate::Node) -> std::io::Result<()> {

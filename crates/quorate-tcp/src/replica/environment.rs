@@ -13,8 +13,9 @@ use serde::de::value::{Error, SeqDeserializer, StrDeserializer};
 use serde::de::{DeserializeSeed, Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
 
-use super::ReplicaSettings;
-use super::settings::{invalid, missing};
+use super::settings::{all_missing, invalid};
+use super::{ReplicaSettings, dev};
+use crate::dev_folder::DevFolder;
 
 const PREFIX: &str = "QUORATE_";
 
@@ -33,10 +34,16 @@ pub(super) fn read_settings(
         (name.starts_with(PREFIX) && !value.is_empty()).then_some((name, value))
     });
     let mut unread = UnreadVariables(named.collect());
-    for setting in ["name", "data_dir"] {
-        if !unread.0.contains_key(&variable_of(setting)) {
-            return Err(missing(setting));
-        }
+    let dev = unread.take_dev_folder()?;
+    if !(unread.has("name") && unread.has("data_dir")) {
+        // The application may set the other three in its code, but more often it has not.
+        let is_set = |setting: &str| {
+            unread.has(setting) || (setting == "credentials" && unread.has("tls_cert"))
+        };
+        let required = ["name", "data_dir", "address", "seeds", "credentials"];
+        return Err(all_missing(&Vec::from_iter(
+            required.into_iter().filter(|setting| !is_set(setting)),
+        )));
     }
     let settings = ReplicaSettings::deserialize(&mut unread)
         .map_err(|error| quorate::Error::new(ErrorKind::Config, error.to_string()))?;
@@ -46,12 +53,30 @@ pub(super) fn read_settings(
         let text = format!("{variable} is not a setting: correct its spelling, or remove it");
         return Err(quorate::Error::new(ErrorKind::Config, text));
     }
-    Ok(settings)
+    Ok(ReplicaSettings { dev, ..settings })
 }
 
 struct UnreadVariables(BTreeMap<String, OsString>);
 
 impl UnreadVariables {
+    fn has(&self, setting: &str) -> bool {
+        self.0.contains_key(&variable_of(setting))
+    }
+
+    /// Returns the folder of the dev mode if that is on, and adds the defaults of the mode.
+    fn take_dev_folder(&mut self) -> quorate::Result<Option<DevFolder>> {
+        let Some(value) = self.0.remove(&variable_of("dev")) else { return Ok(None) };
+        let is_dev = bool::deserialize(VariableText(&value.to_string_lossy()));
+        if !is_dev.map_err(|error| invalid("dev", error))? {
+            return Ok(None);
+        }
+        let path = self.0.remove(&variable_of("data_dir"));
+        let folder = DevFolder::new(path.unwrap_or_else(|| DevFolder::DEFAULT.into()));
+        self.0.insert(variable_of("data_dir"), folder.data_dir().into());
+        self.0.entry(variable_of("name")).or_insert_with(|| dev::NAME.into());
+        Ok(Some(folder))
+    }
+
     /// Returns whether Kubernetes has set a variable, for a service whose name has the prefix.
     ///
     /// Each service has a variable `NAME_SERVICE_HOST`, and several for its ports.
@@ -99,7 +124,7 @@ impl<'de> MapAccess<'de> for VariableFields<'_> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, Error> {
-        let is_set = |field| field == NODE_FIELD || self.unread.0.contains_key(&variable_of(field));
+        let is_set = |field| field == NODE_FIELD || self.unread.has(field);
         let Some(field) = self.fields.find(|field| is_set(**field)) else { return Ok(None) };
         self.current = field;
         seed.deserialize(StrDeserializer::new(field)).map(Some)

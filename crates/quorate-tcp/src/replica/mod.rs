@@ -4,11 +4,13 @@
 //! |---|---|
 //! | `settings.rs` | the settings, their checks, and the default addresses |
 //! | `environment.rs` | reads the settings from variables |
+//! | `dev.rs` | the dev mode: one replica without set-up |
 //! | `memory.rs` | the default budget for the memory, in a container |
 //! | `roles.rs` | the work that a replica runs and stops |
 //! | `signals.rs` | SIGTERM and Ctrl-C |
 //! | `supervisor.rs` | the first readiness, and the beginning of the stop |
 
+mod dev;
 mod environment;
 mod memory;
 mod roles;
@@ -24,12 +26,12 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use futures_util::FutureExt;
-use quorate::{Error, ErrorKind, Node, Result, Store};
+use quorate::{Config, Error, ErrorKind, Node, Result, Store};
 
 use self::memory::with_default_budget;
 pub use self::roles::{Roles, Task};
 pub use self::settings::ReplicaSettings;
-use self::settings::name_directory;
+use self::settings::{ReplicaPorts, name_directory};
 use self::signals::Signals;
 use self::supervisor::{CLOSE_TIMEOUT, Supervisor};
 use crate::clients::bind;
@@ -37,7 +39,7 @@ use crate::http::HttpListener;
 use crate::logging::log_event;
 use crate::runtime::ChosenRuntime;
 use crate::scoped_task::ScopedTask;
-use crate::{ClientListener, TcpTransport, serve_clients};
+use crate::{ClientListener, ClientPortTls, TcpTransport, serve_clients};
 
 /// A member with TLS, a port for clients, the probes, the dashboard, and an orderly stop on a
 /// signal.
@@ -55,7 +57,8 @@ use crate::{ClientListener, TcpTransport, serve_clients};
 /// }
 /// ```
 ///
-/// Empty replicas wait until an operator
+/// With `QUORATE_DEV=true`, this program runs as [one replica](ReplicaSettings::dev) without any
+/// other setting. Otherwise empty replicas wait until an operator
 /// [bootstraps the cluster](quorate::guides::running_a_cluster#the-first-start). A host that needs
 /// more control uses the parts: [`TcpTransport`], [`Node`], [`serve_clients`] and
 /// [`http::serve`](crate::http::serve).
@@ -108,32 +111,37 @@ impl Replica {
         // install the handlers before anything that can take long.
         let supervisor = Arc::<Supervisor>::default();
         let signal_task = stop_on_signal(&runtime, &name, &supervisor)?;
-        let (tls, clients_tls) = settings.load_certificates()?;
-        let ReplicaSettings { node: config, access, .. } = settings;
-        let config = with_default_budget(config, Path::new("/"));
+        let config = with_default_budget(settings.node.clone(), Path::new("/"));
 
         // A large node opens slowly, so first bind the three ports that do not need the node.
-        let transport = ports.members.bind(|addresses| TcpTransport::bind(addresses, tls))?;
         let (probes, page) = {
             let _context = runtime.handle.enter();
             (ports.probes.bind(bind)?, ports.page.bind(bind)?)
         };
-        let node = tokio::select! {
-            opened = Node::open(config, transport) => opened.map_err(name_directory)?,
+        let (node, clients_tls) = tokio::select! {
+            opened = open_node(&settings, config, &ports) => opened?,
             () = supervisor.stopping() => {
                 let text = "a signal has stopped the replica while its node was opening";
                 return Err(Error::new(ErrorKind::Closed, text));
             }
         };
+        let ReplicaSettings { access, dev, .. } = settings;
         let access = move |client: &str| access.get(client).cloned();
         let clients =
             ports.clients.bind(|addresses| serve_clients(&node, addresses, clients_tls, access))?;
-        let http = HttpListener::new(&node, &runtime, probes, page)
+        let secret = dev
+            .as_ref()
+            .map(|folder| folder.secret().map_err(|error| dev::unusable(folder, &error)));
+        let http = HttpListener::new(&node, &runtime, probes, page, secret.transpose()?.as_deref())
             .map_err(|error| failed("serve the probes", &error))?;
+        if let Some(folder) = &dev {
+            let published = folder.publish(&clients.local_addr().to_string(), http.dashboard_url());
+            published.map_err(|error| dev::unusable(folder, &error))?;
+        }
         log_event(|| {
             tracing::info!(
                 member = name, clients = %clients.local_addr(), probes = %http.probes_addr(),
-                page = %http.page_addr(), "the replica is listening"
+                dashboard = %http.dashboard_url(), "the replica is listening"
             );
         });
         let tasks = [signal_task, supervise(&runtime, &node, &supervisor)];
@@ -242,6 +250,22 @@ impl fmt::Debug for Replica {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Replica").field("name", &self.name).finish_non_exhaustive()
     }
+}
+
+/// Opens the node with its transport. Also returns the certificates of the port for clients.
+async fn open_node(
+    settings: &ReplicaSettings,
+    config: Config,
+    ports: &ReplicaPorts,
+) -> Result<(Node, ClientPortTls)> {
+    if let Some(folder) = &settings.dev {
+        let node = dev::open_node(folder, config).await?;
+        let clients = settings.access.keys().map(String::as_str);
+        return Ok((node, dev::load_certificates(folder, clients)?));
+    }
+    let (tls, clients_tls) = settings.load_certificates()?;
+    let transport = ports.members.bind(|addresses| TcpTransport::bind(addresses, tls))?;
+    Ok((Node::open(config, transport).await.map_err(name_directory)?, clients_tls))
 }
 
 fn stop_on_signal(

@@ -9,8 +9,10 @@ use std::path::PathBuf;
 use quorate::{Access, Config, Error, ErrorKind, Result};
 use serde::Deserialize;
 
+use super::dev;
 use super::environment::{read_settings, variable_of};
 use crate::address::{AddressPart, parts};
+use crate::dev_folder::DevFolder;
 use crate::tls::{ClientPortTls, OPERATOR, Tls};
 
 /// The settings of a [`Replica`](crate::Replica), from the environment, from code or from a file.
@@ -61,6 +63,9 @@ pub struct ReplicaSettings {
     pub listen_page: Option<SocketAddr>,
     #[serde(skip, default = "only_operator")]
     pub(super) access: BTreeMap<String, Access>,
+    /// Set in dev mode.
+    #[serde(skip)]
+    pub(super) dev: Option<DevFolder>,
 }
 
 impl ReplicaSettings {
@@ -78,13 +83,37 @@ impl ReplicaSettings {
             listen_probes: None,
             listen_page: None,
             access: only_operator(),
+            dev: None,
         }
+    }
+
+    /// Creates the settings of [one replica](quorate::guides::running_a_cluster#one-replica) for
+    /// development, which keeps all its files in `folder`. `QUORATE_DEV=true` selects them too.
+    ///
+    /// The replica is a cluster of one, listens only on loopback, and needs no bootstrap and no
+    /// certificates. **Its data has no second copy.**
+    ///
+    /// ```no_run
+    /// # async fn example() -> quorate::Result<()> {
+    /// use quorate_tcp::{Replica, ReplicaSettings};
+    ///
+    /// let replica = Replica::open(ReplicaSettings::dev(".quorate")).await?;
+    /// replica.store().put("color", "green").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn dev(folder: impl Into<PathBuf>) -> Self {
+        let folder = DevFolder::new(folder);
+        let node = Config::new(dev::NAME, folder.data_dir());
+        Self { dev: Some(folder), ..Self::new(node) }
     }
 
     /// Reads each field, and each setting of [`Config`], from a variable such as `QUORATE_SEEDS`.
     ///
     /// A list has commas, and an empty variable counts as missing. Any other variable that begins
-    /// with `QUORATE_` is an error, except for those that Kubernetes adds for a service.
+    /// with `QUORATE_` is an error, except for those that Kubernetes adds for a service. With
+    /// `QUORATE_DEV=true`, the defaults are those of [`dev`](Self::dev), and `QUORATE_DATA_DIR` is
+    /// its folder, by default `.quorate`.
     ///
     /// # Errors
     ///
@@ -105,9 +134,15 @@ impl ReplicaSettings {
 
     /// Checks the address and the seeds, and returns where the replica listens.
     pub(super) fn ports(&self) -> Result<ReplicaPorts> {
-        let address = self.node.get_address().unwrap_or_default();
+        let address = if self.dev.is_some() {
+            dev::check(self)?;
+            dev::ADDRESS
+        } else {
+            self.check_complete()?;
+            check_addresses("seeds", self.node.get_seeds().iter().flat_map(|seed| parts(seed)))?;
+            self.node.get_address().unwrap_or_default()
+        };
         let own = check_addresses("address", parts(address))?;
-        check_addresses("seeds", self.node.get_seeds().iter().flat_map(|seed| parts(seed)))?;
 
         let ip = match own.host() {
             "localhost" => Some(Ipv4Addr::LOCALHOST.into()),
@@ -135,7 +170,7 @@ impl ReplicaSettings {
                     return Err(invalid(setting, "its default port is above 65535: set it"));
                 }
             };
-            Ok(ReplicaPort { setting, addresses })
+            Ok(ReplicaPort { setting, addresses, follows_address: self.dev.is_none() })
         };
         Ok(ReplicaPorts {
             members: choose("listen_members", self.listen_members, &public, 0)?,
@@ -145,14 +180,36 @@ impl ReplicaSettings {
         })
     }
 
-    /// Returns the certificates of the port for members, and those of the port for clients.
-    pub(super) fn load_certificates(&self) -> Result<(Tls, ClientPortTls)> {
-        let files = [
+    fn check_complete(&self) -> Result<()> {
+        let required = [
+            ("address", self.node.get_address().is_some()),
+            ("seeds", !self.node.get_seeds().is_empty()),
+            (
+                "credentials",
+                self.credentials.is_some()
+                    || self.tls_files().iter().any(|(_, file)| file.is_some()),
+            ),
+        ];
+        let absent = required.iter().filter(|(_, is_set)| !is_set).map(|(setting, _)| *setting);
+        match Vec::from_iter(absent)[..] {
+            [] => Ok(()),
+            ref absent => Err(all_missing(absent)),
+        }
+    }
+
+    /// Returns the settings for certificates from elsewhere.
+    pub(super) fn tls_files(&self) -> [(&'static str, &Option<PathBuf>); 4] {
+        [
             ("tls_ca", &self.tls_ca),
             ("tls_cert", &self.tls_cert),
             ("tls_key", &self.tls_key),
             ("tls_clients_ca", &self.tls_clients_ca),
-        ];
+        ]
+    }
+
+    /// Returns the certificates of the port for members, and those of the port for clients.
+    pub(super) fn load_certificates(&self) -> Result<(Tls, ClientPortTls)> {
+        let files = self.tls_files();
         match (&self.credentials, files.iter().find(|(_, file)| file.is_some())) {
             (None, None) => Err(missing("credentials")),
             (Some(_), Some((other, _))) => {
@@ -221,6 +278,8 @@ pub(super) struct ReplicaPort {
     setting: &'static str,
     /// The first address that can be bound is used. There is at least one.
     pub(super) addresses: Vec<SocketAddr>,
+    /// Whether the setting `address` determines the default.
+    follows_address: bool,
 }
 
 impl ReplicaPort {
@@ -230,13 +289,17 @@ impl ReplicaPort {
         bind: impl FnOnce(&'a [SocketAddr]) -> io::Result<T>,
     ) -> Result<T> {
         bind(&self.addresses).map_err(|error| {
-            let text = format!(
-                "cannot listen at {}: {error}: set {}, or choose an {} whose port and the next \
-                 three ports are free",
+            let mut text = format!(
+                "cannot listen at {}: {error}: set {}",
                 self.addresses[0],
-                describe(self.setting),
-                describe("address")
+                describe(self.setting)
             );
+            if self.follows_address {
+                let address = describe("address");
+                text = format!(
+                    "{text}, or choose an {address} whose port and the next three ports are free"
+                );
+            }
             Error::new(ErrorKind::Io, text)
         })
     }
@@ -260,8 +323,17 @@ pub(super) fn name_directory(mut error: Error) -> Error {
     error
 }
 
-pub(super) fn missing(setting: &str) -> Error {
-    let text = format!("{} is missing: set it to {}", describe(setting), meaning_of(setting));
+fn missing(setting: &str) -> Error {
+    all_missing(&[setting])
+}
+
+/// Names each setting on its own line, so that one attempt shows all that is left to do.
+pub(super) fn all_missing(settings: &[&str]) -> Error {
+    let line = |setting: &&str| {
+        format!("{} is missing: set it to {}\n", describe(setting), meaning_of(setting))
+    };
+    let lines: String = settings.iter().map(line).collect();
+    let text = format!("{lines}or set only QUORATE_DEV=true, to run one replica for development");
     Error::new(ErrorKind::Config, text)
 }
 

@@ -1,14 +1,17 @@
 //! The settings of a replica. The tests of `quorate-cli` run replicas, in processes of their own.
 
 use std::net::TcpListener;
+use std::path::Path;
 use std::time::Duration;
 
-use quorate::Config;
 use quorate::admin::AlarmKind;
+use quorate::{Config, LocalNetwork, Node};
 
 use super::environment::read_settings;
 use super::{Replica, ReplicaSettings};
+use crate::dev_folder::DevFolder;
 use crate::test_kit::{TestAuthority, reserve_port};
+use crate::tests::TIMEOUT;
 use crate::tests::clients::wait_until;
 
 const PORT_VARIABLES: [&str; 4] =
@@ -230,4 +233,65 @@ async fn a_port_in_use_is_named_with_its_remedy() {
         let changes = format!("{variables};{name}={used}");
         assert_fails(&changes, name, &format!("cannot listen at {used}")).await;
     }
+}
+
+#[tokio::test]
+async fn all_missing_settings_are_named_together_with_the_dev_mode() {
+    for (changes, count) in
+        [("NAME=;DATA_DIR=;ADDRESS=;SEEDS=", 5), ("ADDRESS=;SEEDS=;DEV=false", 3)]
+    {
+        let text = async { Replica::open(read(changes)?).await }.await.unwrap_err().to_string();
+        assert_eq!(text.matches("is missing").count(), count, "{text}");
+        assert!(text.contains("QUORATE_DEV=true"), "{text}");
+    }
+}
+
+/// Returns the variables of a replica in dev mode, with free ports.
+fn dev_variables(folder: &Path) -> String {
+    let ports =
+        Vec::from_iter(PORT_VARIABLES[1..].iter().map(|name| format!("{name}=127.0.0.1:0")));
+    format!("DEV=true;NAME=;ADDRESS=;SEEDS=;DATA_DIR={};{}", folder.display(), ports.join(";"))
+}
+
+/// CFG-47
+#[tokio::test]
+async fn the_dev_mode_refuses_the_settings_of_a_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let variables = dev_variables(&dir.path().join("dev"));
+    for (change, remedy) in [
+        ("SEEDS=a:1", "runs alone"),
+        ("ADDRESS=a:1", "runs alone"),
+        ("CREDENTIALS=members.pem", "runs alone"),
+        ("TLS_KEY=key", "runs alone"),
+        ("LISTEN_MEMBERS=127.0.0.1:1", "runs alone"),
+        ("LISTEN_CLIENTS=0.0.0.0:0", "loopback"),
+        ("LISTEN_PAGE=0.0.0.0:0", "loopback"),
+        ("DEV=1", "use true or false"),
+    ] {
+        let (name, _) = change.split_once('=').unwrap();
+        assert_fails(&format!("{variables};{change}"), &format!("QUORATE_{name}"), remedy).await;
+    }
+    assert!(!dir.path().join("dev").exists());
+}
+
+/// CFG-47: In the second case, the folder of the dev mode has served a cluster that has grown.
+#[tokio::test]
+async fn the_dev_mode_refuses_the_directory_of_a_larger_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let folder = DevFolder::new(dir.path().join("dev"));
+    folder.prepare().unwrap();
+    let network = LocalNetwork::new();
+    let mut nodes = Vec::new();
+    for (name, data_dir) in [("dev", folder.data_dir()), ("b", dir.path().join("b"))] {
+        let config = Config::new(name, data_dir).seeds(["dev", "b"]).bootstrap_if_all_empty(true);
+        nodes.push(Node::open(config.voters(2), network.endpoint()).await.unwrap());
+    }
+    for node in &nodes {
+        node.wait_ready(TIMEOUT).await.unwrap();
+    }
+    for node in &nodes {
+        node.close(TIMEOUT).await.unwrap();
+    }
+    assert_fails(&dev_variables(&dir.path().join("b")), "QUORATE_DATA_DIR", "other files").await;
+    assert_fails(&dev_variables(folder.path()), "QUORATE_DATA_DIR", "has 2 members").await;
 }

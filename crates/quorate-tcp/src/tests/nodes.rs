@@ -103,3 +103,19 @@ fn a_node_that_has_halted_closes_its_port_after_an_envelope_or_a_message_of_the_
         }
     }
 }
+
+#[test]
+fn the_transport_keeps_the_contract_of_the_library() {
+    for uses_tls in [false, true] {
+        let authority = crate::test_kit::TestAuthority::new();
+        let open = move |name: &str, address: &str| {
+            if !uses_tls {
+                return crate::TcpTransport::bind_without_tls(address);
+            }
+            authority.issue(name, 2090);
+            crate::TcpTransport::bind(address, authority.read(name, &authority))
+        };
+        let addresses = [(); 3].map(|()| crate::test_kit::reserve_address());
+        quorate::check_transport(addresses, 1 << 20, open).wait().unwrap();
+    }
+}

@@ -27,6 +27,8 @@ pub const CLIENTS_AUTHORITY: &str = "QUORATE CLIENTS AUTHORITY";
 pub const ANY_MEMBER: &str = "any-member.quorate.invalid";
 /// The name of the client that administers a cluster.
 pub const OPERATOR: &str = "operator";
+/// The name of the members' file, without its extension.
+pub const MEMBERS: &str = "members";
 
 /// The remedy for an expired bundle.
 pub(super) const RENEW: &str = "run `quorate credentials --renew`, and use the new file";

@@ -5,6 +5,7 @@
 //! | `options.rs` | the files, the allowed names and the cipher suites |
 //! | `provider.rs` | chooses the provider of cryptography |
 //! | `bundle.rs` | the files of `quorate credentials` |
+//! | `authorities.rs` | issues these files |
 //! | `client_port.rs` | the certificates of the port for clients |
 //! | `context.rs` | the handshakes, and the certificate of the other side of a connection |
 //! | `files.rs` | reads the files again and again, and warns before a certificate expires |
@@ -28,6 +29,8 @@
 //!   names the cause of a rejection and its remedy instead.
 
 mod advice;
+#[cfg(all(feature = "credentials", any(feature = "aws-lc-rs", feature = "ring")))]
+pub(crate) mod authorities;
 mod bundle;
 mod certificate;
 mod client_port;
@@ -47,7 +50,7 @@ use std::path::PathBuf;
 use quorate::Peer;
 
 pub use self::bundle::{
-    ANY_MEMBER, CLIENTS_AUTHORITY, CertificateHolder, MEMBERS_AUTHORITY, OPERATOR,
+    ANY_MEMBER, CLIENTS_AUTHORITY, CertificateHolder, MEMBERS, MEMBERS_AUTHORITY, OPERATOR,
 };
 pub use self::client_port::ClientPortTls;
 pub use self::context::{PeerCertificate, TlsContext, wait_for_distrust};

@@ -1,0 +1,76 @@
+//! One replica in dev mode.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use super::*;
+
+/// Longer than the test waits for a leader, so that only a revocation lets the next boot lead.
+const TTL: Duration = Duration::from_secs(3600);
+
+pub(super) async fn replica() -> anyhow::Result<()> {
+    let settings = ReplicaSettings::from_env()?.allow("worker", Access::all());
+    let replica = Replica::open(settings).await?;
+    let store = replica.store();
+    let lead = store.election("test").lead("", async |leader| {
+        assert!(leader.valid_until() > Instant::now(), "the deadline is as in production");
+        let starts = store.range(quorate::KeyRange::prefix("start/")).await?.kvs.len();
+        store.put(format!("start/{starts}"), "").ttl(TTL).await?;
+        println!("leading");
+        leader.stopping().await;
+        Ok(())
+    });
+    replica.run(lead.ttl(TTL)).await
+}
+
+fn without_cluster(mut command: Command) -> Command {
+    command.env_remove("QUORATE_ENDPOINTS").env_remove("QUORATE_CREDENTIALS");
+    command
+}
+
+/// Returns the status line and the body of a response.
+fn get(address: &str, path: &str) -> String {
+    let mut socket = TcpStream::connect(address).unwrap();
+    write!(socket, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
+    let mut response = String::new();
+    socket.read_to_string(&mut response).unwrap();
+    response
+}
+
+/// CFG-48
+#[test]
+fn one_variable_runs_a_private_replica_that_leads_again_after_a_kill() {
+    let mut service = Service::new();
+    let mut command = without_cluster(service.command("dev", ""));
+    command.env("QUORATE_DEV", "true");
+    command.envs(
+        ["CLIENTS", "PROBES", "PAGE"].map(|port| (format!("QUORATE_LISTEN_{port}"), "127.0.0.1:0")),
+    );
+    service.processes.start("dev", command).wait_for("the data has no second copy");
+    service.next_leader();
+    service.processes.kill("dev");
+    service.processes.restart("dev");
+    service.next_leader();
+
+    let run = |line: &str| {
+        let out = without_cluster(service.program(line)).output().unwrap();
+        (out.status.code(), String::from_utf8([out.stdout, out.stderr].concat()).unwrap())
+    };
+    assert_eq!(run("status").0, Some(0), "{}", run("status").1);
+    let (_, keys) = run("keys --prefix start/");
+    assert!(keys.contains("start/0") && keys.contains("start/1"), "other leases stay: {keys}");
+    assert_eq!(run("put k v --credentials .quorate/credentials/worker.pem").0, Some(0));
+    for stranger in ["--no-tls", "--credentials credentials/operator.pem"] {
+        assert_ne!(run(&format!("get k --timeout 2 {stranger}")).0, Some(0), "{stranger}");
+    }
+
+    let folder = service.processes.root().join(".quorate");
+    assert_eq!(folder.metadata().unwrap().permissions().mode() & 0o777, 0o700);
+    assert!(fs::read_to_string(folder.join(".gitignore")).unwrap().lines().any(|line| line == "*"));
+    let url = fs::read_to_string(folder.join("dashboard")).unwrap();
+    let (address, path) = url.trim().strip_prefix("http://").unwrap().split_once('/').unwrap();
+    assert!(get(address, &format!("/{path}.json")).contains(r#""test""#));
+    for path in ["/", "/overview.json", "/guess/overview.json"] {
+        assert!(get(address, path).contains(" 403 "), "{path}");
+    }
+}

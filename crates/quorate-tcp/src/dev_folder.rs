@@ -1,0 +1,174 @@
+//! The private folder of a replica in dev mode, which the CLI reads too.
+//!
+//! | file | content |
+//! |---|---|
+//! | `.gitignore` | ignores the whole folder, and marks it as one of these |
+//! | `data/` | the data directory of the node |
+//! | `credentials/` | the files of `quorate credentials`, for the operator and each allowed client |
+//! | `endpoint` | the address of the port for clients |
+//! | `secret` | the beginning of all paths of the dashboard, which has no login |
+//! | `dashboard` | the address of the dashboard, for the developer |
+#![expect(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "these files are not data of the node"
+)]
+#![cfg_attr(not(feature = "replica"), expect(dead_code, reason = "the CLI only reads the folder"))]
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+/// The content of `.gitignore`.
+const MARKER: &str = "# The folder of a replica of quorate in dev mode.\n*\n";
+
+/// The folder of a replica in dev mode.
+#[derive(Clone, Debug)]
+pub struct DevFolder(PathBuf);
+
+impl DevFolder {
+    /// The default path, in the working directory.
+    pub const DEFAULT: &str = ".quorate";
+
+    /// Names a folder, which need not exist.
+    pub fn new(path: impl Into<PathBuf>) -> Self {
+        Self(path.into())
+    }
+
+    /// Returns the address of the port for clients, or `None` if no replica has run here.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the folder cannot be read, or belongs to another user.
+    pub fn endpoint(&self) -> io::Result<Option<String>> {
+        let endpoint = read_if_exists(&self.0.join("endpoint"))?;
+        if endpoint.is_some() {
+            self.check_owner()?;
+        }
+        Ok(endpoint.map(|endpoint| endpoint.trim().to_owned()))
+    }
+
+    /// Returns the path of the credentials with this name.
+    pub fn credentials(&self, name: &str) -> PathBuf {
+        self.credentials_dir().join(format!("{name}.pem"))
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub(crate) fn data_dir(&self) -> PathBuf {
+        self.0.join("data")
+    }
+
+    /// Creates the folder if it is missing or empty, and makes it private. Refuses any other one.
+    pub(crate) fn prepare(&self) -> io::Result<()> {
+        let mut builder = DirBuilder::new();
+        #[cfg(unix)]
+        std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+        builder.recursive(true).create(&self.0)?;
+        self.check_owner()?;
+        let marker = self.0.join(".gitignore");
+        let is_empty = fs::read_dir(&self.0)?.next().is_none();
+        if !is_empty && read_if_exists(&marker)?.as_deref() != Some(MARKER) {
+            return Err(io::Error::other(
+                "it has other files, perhaps of a larger cluster: choose a new folder",
+            ));
+        }
+        #[cfg(unix)]
+        fs::set_permissions(&self.0, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
+        if is_empty {
+            write_synced(&marker, MARKER)?;
+        }
+        builder.create(self.credentials_dir())
+    }
+
+    /// Creates the missing credentials. Existing ones stay, because clients may have copies.
+    #[cfg(any(feature = "aws-lc-rs", feature = "ring"))]
+    pub(crate) fn issue<'a>(&self, clients: impl Iterator<Item = &'a str>) -> io::Result<()> {
+        use crate::tls::authorities::{
+            AUTHORITIES_FILE, Authorities, encode_sections, parse_client_name,
+        };
+
+        /// The files of a developer should never need a renewal.
+        const LIFETIME: std::time::Duration = std::time::Duration::from_secs(36_500 * 24 * 3600);
+
+        let keys = read_or_create(&self.credentials_dir().join(AUTHORITIES_FILE), || {
+            Ok(encode_sections(&Authorities::create()?))
+        })?;
+        let authorities = Authorities::parse(keys.as_bytes(), std::iter::empty())?;
+        for name in clients.chain([crate::tls::MEMBERS]) {
+            parse_client_name(name)
+                .map_err(|error| io::Error::other(format!("the client {name:?}: {error}")))?;
+            let issue = || Ok(encode_sections(&authorities.issue(name, LIFETIME)?));
+            read_or_create(&self.credentials(name), issue)?;
+        }
+        Ok(())
+    }
+
+    #[cfg(not(any(feature = "aws-lc-rs", feature = "ring")))]
+    pub(crate) fn issue<'a>(&self, _: impl Iterator<Item = &'a str>) -> io::Result<()> {
+        Err(io::Error::other("enable the feature `aws-lc-rs` or `ring` of quorate-tcp"))
+    }
+
+    /// Returns the secret of the dashboard. It stays the same, so that an open browser continues.
+    pub(crate) fn secret(&self) -> io::Result<String> {
+        read_or_create(&self.0.join("secret"), || {
+            let mut bytes = [0; 16];
+            getrandom::fill(&mut bytes).map_err(|error| io::Error::other(error.to_string()))?;
+            Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
+        })
+    }
+
+    /// Records where the replica listens.
+    pub(crate) fn publish(&self, endpoint: &str, dashboard: &str) -> io::Result<()> {
+        replace(&self.0.join("endpoint"), &format!("{endpoint}\n"))?;
+        replace(&self.0.join("dashboard"), &format!("{dashboard}\n"))
+    }
+
+    fn credentials_dir(&self) -> PathBuf {
+        self.0.join("credentials")
+    }
+
+    /// Another user could have prepared the folder, to read the keys or to receive the requests.
+    fn check_owner(&self) -> io::Result<()> {
+        let metadata = fs::metadata(&self.0)?;
+        #[cfg(unix)]
+        if std::os::unix::fs::MetadataExt::uid(&metadata) != rustix::process::geteuid().as_raw() {
+            return Err(io::Error::new(
+                io::ErrorKind::PermissionDenied,
+                "it belongs to another user",
+            ));
+        }
+        if metadata.is_dir() { Ok(()) } else { Err(io::ErrorKind::NotADirectory.into()) }
+    }
+}
+
+fn read_if_exists(path: &Path) -> io::Result<Option<String>> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        content => content.map(Some),
+    }
+}
+
+fn read_or_create(path: &Path, create: impl FnOnce() -> io::Result<String>) -> io::Result<String> {
+    if let Some(content) = read_if_exists(path)? {
+        return Ok(content);
+    }
+    let content = create()?;
+    replace(path, &content)?;
+    Ok(content)
+}
+
+/// Writes a file so that neither a reader nor a crash sees a part of it.
+fn replace(path: &Path, content: &str) -> io::Result<()> {
+    let part = path.with_extension("part");
+    write_synced(&part, content)?;
+    fs::rename(part, path)
+}
+
+fn write_synced(path: &Path, content: &str) -> io::Result<()> {
+    let mut file = File::create(path)?;
+    file.write_all(content.as_bytes())?;
+    file.sync_all()
+}

@@ -9,88 +9,77 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::{Response, ResponseSender};
-use crate::error::{Error, ErrorKind};
 use crate::state_machine::{
-    EntryRole, StateMachine, Turn, TurnQuery, entry_priority, queue_directory,
+    EntryChange, EntryRole, StateMachine, Turn, TurnQuery, entry_priority, queue_directory,
 };
 
-/// The maximum total size of all waiters. The last waiter that is accepted may exceed it.
-const MAX_BYTES: usize = 64 << 20;
-
-/// The bytes that each waiter counts toward `MAX_BYTES`, in addition to its key.
-const WAITER_BYTES: usize = 256;
-
-/// With fewer bytes than this, it is not worthwhile to search for callers that have left.
-const MIN_SWEEP_BYTES: usize = 64 * WAITER_BYTES;
+/// With fewer waiters than this, it is not worthwhile to search for callers that have left.
+const MIN_SWEEP_WAITERS: usize = 64;
 
 /// The key of a waiter's entry, and a number that tells the waiters of one entry apart.
 type WaiterId = (Bytes, u64);
 
 /// The pending [`Lookup::AwaitTurn`](super::Lookup::AwaitTurn) requests of a node.
+///
+/// The link of each client limits its waits. A common limit would let one client make the locks of
+/// all others fail.
 #[derive(Default)]
 pub struct TurnWaiters {
     waiters: BTreeMap<WaiterId, (TurnQuery, ResponseSender)>,
+    /// The directory and the priority of each waiter that a new candidate can outrank.
+    candidates: BTreeSet<(Bytes, u32, WaiterId)>,
     /// The waiters that the next call of `resolve` examines.
     unchecked: BTreeSet<WaiterId>,
     last_number: u64,
-    bytes: usize,
     /// The size at which the callers that have left are removed: twice the size after last time.
     sweep_at: usize,
 }
 
 impl TurnWaiters {
-    /// Adds a waiter. Returns the response that refuses it if there are too many.
-    pub fn add(
-        &mut self,
-        mut query: TurnQuery,
-        response: ResponseSender,
-    ) -> Option<(ResponseSender, Response)> {
-        if self.bytes >= self.sweep_at.clamp(MIN_SWEEP_BYTES, MAX_BYTES) {
+    pub fn add(&mut self, mut query: TurnQuery, response: ResponseSender) {
+        if self.waiters.len() >= self.sweep_at.max(MIN_SWEEP_WAITERS) {
             self.waiters.retain(|_, (_, response)| !response.is_closed());
-            self.bytes = self.waiters.keys().map(waiter_bytes).sum();
-            self.sweep_at = 2 * self.bytes;
-        }
-        if self.bytes >= MAX_BYTES {
-            let text = format!(
-                "too many callers wait for locks and elections: {} bytes (limit {MAX_BYTES})",
-                self.bytes
-            );
-            return Some((response, Response::Failed(Error::new(ErrorKind::Overloaded, text))));
+            self.candidates.retain(|(.., id)| self.waiters.contains_key(id));
+            self.sweep_at = 2 * self.waiters.len();
         }
 
         // Copy the key, so that the waiter does not keep the frame of a client in memory.
         query.key = Bytes::copy_from_slice(&query.key);
         self.last_number += 1;
         let id = (query.key.clone(), self.last_number);
-        self.bytes += waiter_bytes(&id);
+        self.candidates.extend(candidate_of(&id, &query));
         self.unchecked.insert(id.clone());
         self.waiters.insert(id, (query, response));
-        None
     }
 
     /// Notes the result of [`StateMachine::take_changed_entries`].
-    pub fn on_changes(&mut self, changed: Option<Vec<Bytes>>) {
-        let Some(changed) = changed else {
+    pub fn on_changes(&mut self, changes: Option<Vec<EntryChange>>) {
+        let Some(changes) = changes else {
             self.unchecked.extend(self.waiters.keys().cloned());
             return;
         };
         if self.waiters.is_empty() {
             return;
         }
-        for key in changed {
-            let own = self.waiters.range((key.clone(), 0)..=(key.clone(), u64::MAX));
-            self.unchecked.extend(own.map(|(id, _)| id.clone()));
-
-            let Some(priority) = entry_priority(&key) else { continue };
-            let directory = queue_directory(&key);
-            let later = self.waiters.range((directory.clone(), 0)..);
-            for (id, (query, _)) in later.take_while(|((key, _), _)| key.starts_with(&directory)) {
-                if let EntryRole::Candidate(own) | EntryRole::Leader(own) = query.role
-                    && own < priority
-                {
-                    self.unchecked.insert(id.clone());
+        // The highest priority that has entered each election.
+        let mut entered = BTreeMap::<Bytes, u32>::new();
+        for change in changes {
+            match change {
+                EntryChange::Admitted(key) | EntryChange::Left(key) => {
+                    let own = self.waiters.range((key.clone(), 0)..=(key, u64::MAX));
+                    self.unchecked.extend(own.map(|(id, _)| id.clone()));
+                }
+                EntryChange::Entered(key) => {
+                    let Some(priority) = entry_priority(&key) else { continue };
+                    let highest = entered.entry(queue_directory(&key)).or_default();
+                    *highest = priority.max(*highest);
                 }
             }
+        }
+        for (directory, priority) in entered {
+            let first_with = |priority| (directory.clone(), priority, WaiterId::default());
+            let outranked = self.candidates.range(first_with(0)..first_with(priority));
+            self.unchecked.extend(outranked.map(|(.., id)| id.clone()));
         }
     }
 
@@ -107,8 +96,10 @@ impl TurnWaiters {
                 // The end of an unfinished command can grant the turn without a further change.
                 return machine.has_unfinished_command();
             }
+            if let Some(candidate) = candidate_of(id, query) {
+                self.candidates.remove(&candidate);
+            }
             let (_, response) = self.waiters.remove(id).expect("the waiter was just found");
-            self.bytes -= waiter_bytes(id);
             respond(response, Response::Turn(turn));
             false
         });
@@ -119,6 +110,12 @@ impl TurnWaiters {
     }
 }
 
-fn waiter_bytes((key, _): &WaiterId) -> usize {
-    WAITER_BYTES + key.len()
+/// Returns the item of a waiter in [`TurnWaiters::candidates`], if it has one.
+fn candidate_of(id: &WaiterId, query: &TurnQuery) -> Option<(Bytes, u32, WaiterId)> {
+    match query.role {
+        EntryRole::Candidate(priority) | EntryRole::Leader(priority) => {
+            Some((queue_directory(&query.key), priority, id.clone()))
+        }
+        EntryRole::Waiter => None,
+    }
 }

@@ -293,6 +293,7 @@ impl StateMachine {
         let progress =
             CommandProgress { source, steps: 0, max_changes, last_step: index, began_at };
         let detached = Vec::new();
+        self.state.leases.wait_queues.begin_command();
         self.run_step(UnfinishedCommand { origin, client, command, detached, progress }, index)
     }
 

@@ -124,8 +124,8 @@ pub use restriction::{ClientStamp, KeyIdentity, Restriction};
 pub use state_snapshot::{StateSnapshot, decode_sections, encode_sections};
 pub use unfinished::{KEYS_PER_CHANGE, MAX_CHANGES};
 pub use wait_queues::{
-    EntryRole, PRIORITY_MARKER, Sharing, Turn, TurnQuery, entry_priority, entry_suffix, is_reader,
-    queue_directory,
+    EntryChange, EntryRole, PRIORITY_MARKER, Sharing, Turn, TurnQuery, entry_priority,
+    entry_suffix, is_reader, queue_directory,
 };
 
 use crate::base::codec::impl_encode;

@@ -171,6 +171,7 @@ impl StateMachine {
         }
 
         let mut detached = Vec::new();
+        self.state.leases.wait_queues.begin_command();
         for repeated in 0..progress.steps {
             self.read_step_values(&command, max_changes)?;
             let leases = &mut self.state.leases;

@@ -34,10 +34,22 @@ pub struct WaitQueues {
     waiters: BTreeSet<(Bytes, Revision, Bytes)>,
     /// The holders of each queue that has any, by its directory.
     holders: BTreeMap<Bytes, HolderCount>,
-    /// The directory, the [number](entry_number), the token and the key of each numbered entry.
-    numbered: BTreeSet<(Bytes, u64, Revision, Bytes)>,
+    /// The directory, the permits, the token and the key of each entry of a semaphore.
+    permits: BTreeSet<(Bytes, u64, Revision, Bytes)>,
+    /// The priority of each candidate that has one, by its directory, its token and its key.
+    priorities: BTreeMap<(Bytes, Revision, Bytes), u32>,
+    /// The number of commands that have begun and may need several steps.
+    commands: u64,
     /// See [`StateMachine::take_changed_entries`]. Nothing is collected before its first call.
-    changed: Option<Vec<Bytes>>,
+    changed: Option<Vec<EntryChange>>,
+}
+
+/// What has happened to the entry with a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum EntryChange {
+    Entered(Bytes),
+    Admitted(Bytes),
+    Left(Bytes),
 }
 
 /// When an entry became a holder.
@@ -54,6 +66,8 @@ struct IndexedEntry {
     token: Revision,
     /// `None` while the entry waits.
     hold: Option<HoldStart>,
+    /// The value of [`WaitQueues::commands`] when the entry became a holder.
+    admitted_in: u64,
 }
 
 /// Asks for the turn of an entry.
@@ -109,6 +123,11 @@ impl WaitQueues {
         self.now = HoldStart { clock_ms, is_restored: false };
     }
 
+    /// Notes the begin of a command that may stay unfinished.
+    pub(super) fn begin_command(&mut self) {
+        self.commands += 1;
+    }
+
     /// Returns whether a leased key is an entry of a wait queue.
     pub(super) fn tracks(key: &[u8], lease: LeaseId) -> bool {
         is_entry_name(last_segment(key), lease) && Sharing::of(key).is_some()
@@ -122,25 +141,31 @@ impl WaitQueues {
         }
         let key = Bytes::copy_from_slice(key);
         let directory = queue_directory(&key);
-        self.entries.insert(key.clone(), IndexedEntry { token, hold: None });
-        if let Some(number) = entry_number(&key) {
-            self.numbered.insert((directory.clone(), number, token, key.clone()));
+        self.entries.insert(key.clone(), IndexedEntry { token, hold: None, admitted_in: 0 });
+        if let Some(permits) = entry_permits(&key) {
+            self.permits.insert((directory.clone(), permits, token, key.clone()));
         }
-        self.note_change(&key);
+        if let Some(priority) = entry_priority(&key) {
+            self.priorities.insert((directory.clone(), token, key.clone()), priority);
+        }
+        self.note_change(EntryChange::Entered(key.clone()));
         self.waiters.insert((directory.clone(), token, key));
         self.admit_waiters(&directory);
     }
 
     /// Records that a key was detached from its lease.
     pub(super) fn remove(&mut self, key: &[u8]) {
-        let Some((key, IndexedEntry { token, hold })) = self.entries.remove_entry(key) else {
+        let Some((key, IndexedEntry { token, hold, .. })) = self.entries.remove_entry(key) else {
             return;
         };
         let directory = queue_directory(&key);
-        if let Some(number) = entry_number(&key) {
-            self.numbered.remove(&(directory.clone(), number, token, key.clone()));
+        if let Some(permits) = entry_permits(&key) {
+            self.permits.remove(&(directory.clone(), permits, token, key.clone()));
         }
-        self.note_change(&key);
+        if entry_priority(&key).is_some() {
+            self.priorities.remove(&(directory.clone(), token, key.clone()));
+        }
+        self.note_change(EntryChange::Left(key.clone()));
         if hold.is_some() {
             let holders = self.holders.get_mut(&directory).expect("each holder is counted");
             holders.count -= 1;
@@ -158,8 +183,10 @@ impl WaitQueues {
             let (_, token, key) = &first;
             let Some(holders) = self.holders_with(directory, key) else { return };
             self.holders.insert(directory.clone(), holders);
-            self.entries.insert(key.clone(), IndexedEntry { token: *token, hold: Some(self.now) });
-            self.note_change(key);
+            let holder =
+                IndexedEntry { token: *token, hold: Some(self.now), admitted_in: self.commands };
+            self.entries.insert(key.clone(), holder);
+            self.note_change(EntryChange::Admitted(key.clone()));
             self.waiters.remove(&first);
         }
     }
@@ -175,9 +202,9 @@ impl WaitQueues {
         Sharing::of(key)?.admit(self.holders.get(directory).copied().unwrap_or_default(), key)
     }
 
-    fn note_change(&mut self, key: &Bytes) {
+    fn note_change(&mut self, change: EntryChange) {
         if let Some(changed) = &mut self.changed {
-            changed.push(key.clone());
+            changed.push(change);
         }
     }
 
@@ -186,7 +213,9 @@ impl WaitQueues {
         self.entries.get(key)?.hold
     }
 
-    fn turn(&self, query: &TurnQuery) -> Turn {
+    /// Returns the turn of an entry. An unfinished command grants no turn: the caller could not
+    /// read the last writes of the previous holder yet.
+    fn turn(&self, query: &TurnQuery, is_unfinished: bool) -> Turn {
         let directory = queue_directory(&query.key);
         let is_holder = match query.token {
             None => {
@@ -194,23 +223,29 @@ impl WaitQueues {
                     && self.holders_with(&directory, &query.key).is_some()
             }
             Some(token) => match self.entries.get(&query.key) {
-                Some(entry) if entry.token == token => entry.hold.is_some(),
+                Some(entry) if entry.token == token => {
+                    entry.hold.is_some() && !(is_unfinished && entry.admitted_in == self.commands)
+                }
                 _ => return Turn::Gone,
             },
         };
         let own = query.token.unwrap_or(Revision::new(u64::MAX));
 
         if let Some(permits) = entry_permits(&query.key) {
-            let lower = self.numbers(&directory, 0..=permits - 1);
-            let higher = self.numbers(&directory, permits.saturating_add(1)..=u64::MAX);
+            let lower = self.with_permits(&directory, 0..=permits - 1);
+            let higher = self.with_permits(&directory, permits.saturating_add(1)..=u64::MAX);
             let is_other = |(count, token): &(u64, Revision)| *count != permits && *token < own;
             if let Some((count, _)) = lower.chain(higher).find(is_other) {
                 return Turn::OtherPermits(count);
             }
         }
         let is_outranked = |priority: u32| {
-            let mut higher = self.numbers(&directory, u64::from(priority) + 1..=u64::MAX);
-            higher.any(|(_, token)| token > own)
+            // Begin with the newest entry, because its arrival is the usual cause of the query.
+            let end = (directory.clone(), Revision::new(u64::MAX), Bytes::new());
+            let newest_first = self.priorities.range(..end).rev();
+            newest_first
+                .take_while(|((queue, token, _), _)| *queue == directory && *token > own)
+                .any(|(_, other)| *other > priority)
         };
         match query.role {
             EntryRole::Waiter | EntryRole::Candidate(_) if is_holder => Turn::Granted,
@@ -223,14 +258,14 @@ impl WaitQueues {
         }
     }
 
-    /// Returns the number and the token of each entry of a queue whose number is in `range`.
-    fn numbers(
+    /// Returns the permits and the token of each entry of a queue whose permits are in `range`.
+    fn with_permits(
         &self,
         directory: &Bytes,
         range: RangeInclusive<u64>,
     ) -> impl Iterator<Item = (u64, Revision)> {
         let first = (directory.clone(), *range.start(), Revision::default(), Bytes::new());
-        let found = self.numbered.range(first..);
+        let found = self.permits.range(first..);
         let found = found
             .take_while(move |(queue, number, ..)| queue == directory && range.contains(number));
         found.map(|(_, number, token, _)| (*number, *token))
@@ -240,22 +275,13 @@ impl WaitQueues {
 impl StateMachine {
     /// Returns the turn of an entry, as of the published revision.
     pub fn turn(&self, query: &TurnQuery) -> Turn {
-        let turn = self.state.leases.wait_queues.turn(query);
-        // The index is ahead of the readers while a command is unfinished. If that command has
-        // removed an earlier holder, the caller could not read the holder's last writes yet.
-        let is_early = || {
-            let directory = queue_directory(&query.key);
-            let mut detached = self.unfinished.iter().flat_map(|unfinished| &unfinished.detached);
-            detached.any(|kv| kv.key().starts_with(&directory))
-        };
-        if turn == Turn::Granted && is_early() { Turn::Waiting } else { turn }
+        self.state.leases.wait_queues.turn(query, self.unfinished.is_some())
     }
 
-    /// Returns the keys of the entries that have entered, left or become holders since the last
-    /// call.
+    /// Returns the changes of entries since the last call.
     ///
     /// The first call returns `None`, because any entry can differ from those of an earlier state.
-    pub fn take_changed_entries(&mut self) -> Option<Vec<Bytes>> {
+    pub fn take_changed_entries(&mut self) -> Option<Vec<EntryChange>> {
         self.state.leases.wait_queues.changed.replace(Vec::new())
     }
 }
@@ -344,11 +370,6 @@ fn entry_permits(key: &[u8]) -> Option<u64> {
     entry_suffix(key)?.parse().ok().filter(|permits| *permits > 0)
 }
 
-/// Returns the number by which an entry concerns the others in its queue: a priority, or permits.
-fn entry_number(key: &[u8]) -> Option<u64> {
-    entry_permits(key).or_else(|| entry_priority(key).map(u64::from))
-}
-
 fn last_segment(key: &[u8]) -> &[u8] {
     key.rsplit(|byte| *byte == b'/').next().unwrap_or_default()
 }
@@ -393,12 +414,13 @@ mod tests {
             };
             for now in 1..999 {
                 queues.set_clock(now);
+                queues.begin_command();
                 queues.changed = Some(Vec::new());
                 if rng.usize(..9) < keys.len() {
                     let key = keys.remove(rng.usize(..keys.len()));
                     let token = queues.entries[&key].token;
                     queues.remove(&key);
-                    assert_eq!(queues.turn(&query(&key, Some(token))), Turn::Gone);
+                    assert_eq!(queues.turn(&query(&key, Some(token)), false), Turn::Gone);
                 } else {
                     let lease = LeaseId::new(now);
                     let rest = match kind {
@@ -408,7 +430,7 @@ mod tests {
                     let key =
                         Bytes::from([&kind.directory(b"n").unwrap(), rest.as_bytes()].concat());
                     assert_eq!(
-                        queues.turn(&query(&key, None)),
+                        queues.turn(&query(&key, None), false),
                         expected_turn(kind, &keys, &key, &[])
                     );
                     queues.add(&key, lease, Revision::new(now));
@@ -418,13 +440,16 @@ mod tests {
                     let expected = expected_turn(kind, &keys[..at], key, &keys[at + 1..]);
                     let token = queues.entries[key].token;
                     assert_eq!(
-                        queues.turn(&query(key, Some(token))),
+                        queues.turn(&query(key, Some(token)), false),
                         expected,
                         "{kind:?} at {now}"
                     );
+                    let is_granted = queues.turn(&query(key, Some(token)), true) == Turn::Granted;
+                    assert_eq!(is_granted, starts.contains_key(key), "only earlier holders count");
                     if expected == Turn::Granted && !starts.contains_key(key) {
                         starts.insert(key.clone(), now);
-                        assert!(queues.changed.as_ref().unwrap().contains(key));
+                        let admitted = EntryChange::Admitted(key.clone());
+                        assert!(queues.changed.as_ref().unwrap().contains(&admitted));
                     }
                     let start = queues.start_of(key).map(|start| start.clock_ms);
                     assert_eq!(start, starts.get(key).copied(), "{kind:?} at {now}");
@@ -433,8 +458,9 @@ mod tests {
             for key in keys {
                 queues.remove(&key);
             }
-            let WaitQueues { entries, waiters, holders, numbered, .. } = queues;
-            assert_eq!(entries.len() + waiters.len() + holders.len() + numbered.len(), 0);
+            let WaitQueues { entries, waiters, holders, permits, priorities, .. } = queues;
+            assert_eq!(entries.len() + waiters.len() + holders.len(), 0);
+            assert_eq!(permits.len() + priorities.len(), 0);
         }
     }
 }

@@ -347,7 +347,7 @@ impl FakeNodeState {
         {
             let (queue, standing_claim) = match (**lookup).clone() {
                 Lookup::AwaitTurn(query) => {
-                    self.responses.extend(self.turn_waiters.add(query, response).map(to_result));
+                    self.turn_waiters.add(query, response);
                     self.resolve_turns();
                     return;
                 }

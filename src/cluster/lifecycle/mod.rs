@@ -35,8 +35,6 @@ mod view;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use self::healing::Healing;
 pub use self::healing::{DirectoryState, SearchCause};
 use self::obstacle::{ObstacleLog, obstacle};
@@ -65,7 +63,7 @@ use crate::requests::WaitStage;
 use crate::requests::{LeaseInfo, LeaseReleases, ManagedLease};
 use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::queue::JobIndex;
-use crate::state_machine::{MachineLimits, StateMachine};
+use crate::state_machine::{EntryChange, MachineLimits, StateMachine};
 
 /// What a node has recovered from its data directory.
 pub struct RecoveredMember {
@@ -564,7 +562,7 @@ impl Core {
     }
 
     /// See [`StateMachine::take_changed_entries`].
-    pub fn take_changed_entries(&mut self) -> Option<Vec<Bytes>> {
+    pub fn take_changed_entries(&mut self) -> Option<Vec<EntryChange>> {
         self.serving.machine.take_changed_entries()
     }
 

@@ -214,7 +214,7 @@ impl Links {
         }
     }
 
-    /// Runs once per tick on the leader, and proposes a padded entry if a follower waits in vain.
+    /// Runs once per tick on the leader, and proposes a padded entry after an overdue write.
     ///
     /// A link that loses a forwarded write can be at fault at either end. Only a large entry shows
     /// whether the links of this leader to the other voters work.

@@ -205,7 +205,7 @@ impl Lock {
         ContenderQuery::new(&self.store, &self.name, Sharing::Permits(1))
     }
 
-    /// Returns the rule of a lock: each caller waits for the entry directly before its own.
+    /// Returns the rule of a lock: each caller waits for all earlier entries.
     fn rule(&self) -> Result<LockRule> {
         Ok(LockRule::new(&self.store, self.name.directory()?))
     }

@@ -22,7 +22,7 @@ use crate::base::ids::{LeaseId, Revision};
 use crate::base::sync::Mutex;
 use crate::base::waker_set::{WakerSet, WakerSlot};
 use crate::coordination::role::run_unless;
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 use crate::requests::{Lookup, Request};
 use crate::state_machine::lease::LeaseFilter;
 
@@ -84,6 +84,18 @@ impl ClaimWatch {
         }
     }
 
+    /// Ends an earlier claim on the job of `fence`. A read of the keys would take it for this one.
+    pub(super) fn end_earlier(&self, fence: &Fence) {
+        let mut state = self.claims.state.lock();
+        let is_earlier = |other: &Arc<Fence>| other.token() < fence.token();
+        if !state.fences.get(&fence.key).is_some_and(is_earlier) {
+            return;
+        }
+        let ended = state.fences.remove(&fence.key).expect("the claim was just found");
+        drop(state);
+        ended.mark_removed();
+    }
+
     pub(super) fn remove(&self, fence: &Arc<Fence>) {
         let mut state = self.claims.state.lock();
         if state.fences.get(&fence.key) == Some(fence) {
@@ -119,6 +131,8 @@ impl WatchedClaims {
                     self.keep_only(&found.keys, found.header.revision);
                     PAUSE_PER_KEY * u32::try_from(found.keys.len()).unwrap_or(u32::MAX)
                 }
+                // The list shrinks when jobs end, and the fences protect the store until then.
+                Err(error) if error.kind() == ErrorKind::TooLarge => RETRY_PAUSE,
                 // The client can no longer detect a loss, so the claims count as lost.
                 Err(error) if ends_loops(error.kind()) => {
                     self.keep_only(&[], Revision::new(u64::MAX));

@@ -336,8 +336,10 @@ impl HeldClaim {
         // The key, the directory and the id share one allocation.
         let full_key = job.shared(JobPart::State(JobState::Claimed));
         let key = store.scope().strip_key(&full_key);
-        let fence = if worker.as_ref().is_some_and(|worker| worker.watch.is_some()) {
-            Fence::watched_by_holder(store, session_ref, key, claimed.token)?
+        let fence = if let Some(watch) = worker.as_ref().and_then(|worker| worker.watch.as_ref()) {
+            let fence = Fence::watched_by_holder(store, session_ref, key, claimed.token)?;
+            watch.end_earlier(&fence);
+            fence
         } else {
             Fence::unmonitored(store, session_ref, key, claimed.token)?
         };

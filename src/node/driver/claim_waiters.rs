@@ -14,7 +14,7 @@ use crate::state_machine::StateMachine;
 /// With fewer leases than this, it is not worthwhile to search for those that have ended.
 const MIN_SWEEP_LEN: usize = 64;
 
-/// The leases for which a worker has asked. Their number is at most twice that of all leases.
+/// The leases for which a worker has asked. There are at most twice as many as live leases.
 #[derive(Default)]
 pub(super) struct ClaimWaiters {
     leases: BTreeMap<LeaseId, WatchedLease>,

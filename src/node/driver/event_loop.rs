@@ -509,7 +509,8 @@ impl Driver {
         let machine = self.core.machine();
         let refusal = match *lookup {
             Lookup::AwaitTurn(query) if query.token.is_some() => {
-                self.turn_waiters.add(query, response)
+                self.turn_waiters.add(query, response);
+                None
             }
             Lookup::AwaitClaimEnd { lease, filter, after } => {
                 if machine.leases().find(lease, &filter).is_none() {

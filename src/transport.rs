@@ -66,7 +66,8 @@ impl Peer {
 /// Implement `Drop` to close connections and ports.
 ///
 /// ```no_run
-/// # fn example(config: quorate::Config, transport: impl quorate::Transport) -> quorate::Result<()> {
+/// # use quorate::{Config, Result, Transport};
+/// # fn example(config: Config, transport: impl Transport) -> Result<()> {
 /// let node = quorate::Node::open(config, transport).wait()?;
 /// # Ok(())
 /// # }
@@ -128,9 +129,9 @@ pub trait Transport: Send + Sync + 'static {
     /// Sends a message of at most 64 KiB to every node at `address`, without blocking.
     ///
     /// A node without a Raft leader sends such messages to its [seeds](crate::Config::seeds) a few
-    /// times in each election timeout. Members also send them to silent members, and every node
-    /// answers. They can be lost like envelopes, and the rules of [`send`](Self::send) for threads
-    /// and panics apply.
+    /// times in each election timeout. Members also send them to unreachable members, and every
+    /// node answers. They can be lost like envelopes, and the rules of [`send`](Self::send) for
+    /// threads and panics apply.
     ///
     /// Send [`Inbox::name`] and [`Inbox::address`] along. The receiver may be in any cluster or in
     /// none. Its transport checks that the sender has proved the name or the address, and then

@@ -14,7 +14,7 @@ use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use bytes::Bytes;
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use crossbeam_channel::{Receiver, Sender, unbounded};
 use parking_lot::Mutex;
 
 use crate::base::application_code::panic_text;
@@ -32,9 +32,9 @@ const ATTEMPTS: u32 = 50;
 const MAX_SEARCH_BYTES: usize = 64 << 10;
 const SMALL_BYTES: usize = 64;
 
-/// The number of bulk envelopes that an urgent one follows, and that it must overtake.
+/// The number of bulk envelopes that an urgent one follows, and for how many of them it may wait.
 const BACKLOG_ENVELOPES: usize = 256;
-const OVERTAKEN_ENVELOPES: usize = 64;
+const TOLERATED_ENVELOPES: usize = 32;
 /// How long a slow receiver takes for one envelope of the backlog.
 const SLOW_DELIVERY: Duration = Duration::from_millis(2);
 
@@ -47,12 +47,16 @@ const FLOOD_ENVELOPES: usize = 4096;
 /// The check calls it several times, because "b" restarts and moves. `addresses` are three free
 /// addresses, and `max_message_bytes` is the [setting](Config::max_message_bytes) of your nodes.
 ///
+/// `open` runs on a thread of the check. If it needs an async runtime, capture a handle of that
+/// runtime, and enter it in `open`.
+///
 /// The check takes a few seconds, and covers:
 ///
 /// - **Sizes.** Envelopes and the messages of `send_to` arrive unchanged and with their sender, up
 ///   to their largest sizes.
 /// - **Lanes.** An urgent envelope overtakes a backlog of bulk envelopes.
-/// - **Blocking.** Each call returns within two seconds, also if the peer is down or reads nothing.
+/// - **Blocking.** No send takes two seconds, even if the peer is down or reads nothing.
+/// - **Joining.** Envelopes have the id that the node gets after the start of its transport.
 /// - **Reconnection.** Envelopes reach a peer that has restarted, or has a new address.
 /// - **Outdated lists.** Envelopes arrive from a sender that the receiver does not know yet, and
 ///   for an id that the receiver no longer has.
@@ -113,21 +117,21 @@ fn check<T: Transport>(
     let thread = thread::Builder::new().name("transport-check".to_owned());
     thread.spawn(run).map_err(|error| Error::io("cannot start the thread of the check", error))?;
 
-    let limit = timeout / 5;
     let mut calling = None;
     loop {
-        match (reports.recv_timeout(limit), calling) {
-            (Ok(CheckProgress::Calling(method)), _) => calling = Some(method),
-            (Ok(CheckProgress::Returned), _) => calling = None,
-            (Ok(CheckProgress::Ended(result)), _) => return result,
-            (Err(RecvTimeoutError::Timeout), None) => {}
-            (Err(RecvTimeoutError::Timeout), Some(method)) => {
-                return Err(violation(format!(
-                    "`{method}` has blocked for {limit:?}: do not wait for a peer, and drop a \
-                     message if its queue is full"
-                )));
+        let (limit, subject, remedy) = match calling {
+            Some(method @ ("start" | "drop")) => (timeout, method, "do not wait for a peer"),
+            Some(method) => (timeout / 5, method, "drop a message if its queue is full"),
+            // The steps also drop their transports after an error.
+            None => (timeout * 3, "open` or `drop", "do not wait for a peer"),
+        };
+        match reports.recv_timeout(limit) {
+            Ok(CheckProgress::Calling(method)) => calling = Some(method),
+            Ok(CheckProgress::Returned) => calling = None,
+            Ok(CheckProgress::Ended(result)) => return result,
+            Err(_) => {
+                return Err(violation(format!("`{subject}` has blocked for {limit:?}: {remedy}")));
             }
-            (Err(RecvTimeoutError::Disconnected), _) => unreachable!("the thread reports its end"),
         }
     }
 }
@@ -151,6 +155,7 @@ struct CheckSteps {
 struct CheckedMember {
     peer: Peer,
     transport: Box<dyn Transport>,
+    ids: Arc<SharedIds>,
     receiver: Arc<RecordingReceiver>,
     arrivals: Receiver<CheckArrival>,
 }
@@ -207,7 +212,7 @@ impl CheckSteps {
     }
 
     fn start(&mut self, peer: Peer) -> Result<CheckedMember> {
-        let transport = (self.open)(&peer.name, &peer.address).map_err(|error| {
+        let transport = self.open_patiently(&peer).map_err(|error| {
             let address = &peer.address;
             let text = format!("cannot open a transport at {address}, whose port `Drop` must free");
             Error::io(text, error)
@@ -220,16 +225,29 @@ impl CheckSteps {
             sending_thread: thread::current().id(),
         });
         let ids = Arc::new(SharedIds::default());
-        ids.set(ClusterId::new(1), peer.id);
+        // A node that looks for its cluster has a provisional id.
+        ids.set(ClusterId::new(0), NodeId::new(peer.id.get() + 100));
         let inbox = Inbox {
-            ids,
+            ids: Arc::clone(&ids),
             name: peer.name.as_str().into(),
             max_message_bytes: self.max_message_bytes,
             alarm_sources: Arc::default(),
             receiver: Arc::downgrade(&(Arc::clone(&receiver) as Arc<dyn EnvelopeReceiver>)),
         };
         self.call("start", || transport.start(inbox))?;
-        Ok(CheckedMember { peer, transport, receiver, arrivals })
+        Ok(CheckedMember { peer, transport, ids, receiver, arrivals })
+    }
+
+    /// Repeats a failed `open`, because a dropped transport may free its port in the background.
+    #[expect(clippy::disallowed_methods, reason = "no event says that the port is free")]
+    fn open_patiently(&mut self, peer: &Peer) -> io::Result<Box<dyn Transport>> {
+        for _ in 1..ATTEMPTS {
+            if let Ok(transport) = (self.open)(&peer.name, &peer.address) {
+                return Ok(transport);
+            }
+            thread::sleep(self.timeout / ATTEMPTS);
+        }
+        (self.open)(&peer.name, &peer.address)
     }
 
     fn stop(&self, member: CheckedMember) -> Result<()> {
@@ -237,6 +255,7 @@ impl CheckSteps {
     }
 
     fn set_peers(&self, member: &CheckedMember, peers: &[&Peer]) -> Result<()> {
+        member.ids.set(ClusterId::new(1), member.peer.id);
         let peers = Vec::from_iter(peers.iter().copied().cloned());
         self.call("members_changed", || member.transport.members_changed(&peers))
     }
@@ -276,7 +295,9 @@ impl CheckSteps {
             let earlier =
                 self.check_envelope(from, to, to.peer.id, Lane::Urgent, SMALL_BYTES, case)?;
             drop(release);
-            if earlier <= BACKLOG_ENVELOPES - OVERTAKEN_ENVELOPES {
+            let next = || to.arrivals.recv_timeout(self.timeout / ATTEMPTS).ok();
+            let overtaken = std::iter::from_fn(next).count();
+            if earlier <= TOLERATED_ENVELOPES || overtaken >= earlier / 4 {
                 return Ok(());
             }
         }

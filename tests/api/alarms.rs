@@ -310,7 +310,7 @@ fn keys_that_outgrow_the_budget_are_an_alarm_and_values_are_not() -> Result<()> 
     wait_for_alarm(&cluster, 0, AlarmKind::Memory);
     store.delete(KeyRange::prefix("key/")).wait()?;
     // No compaction removes the deletions of the newest revision.
-    store.put("later", "").wait()?;
+    store.compact(store.put("later", "").wait()?.header.revision).wait()?;
     wait_for_no_alarm(&cluster, 0, AlarmKind::Memory);
     Ok(())
 }

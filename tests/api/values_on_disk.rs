@@ -307,7 +307,7 @@ fn a_running_member_salvages_the_keys_whose_values_are_not_lost() {
     let lost = Vec::from_iter(rescue.lost_keys.iter().map(|lost| lost.key.clone()));
     assert_eq!(lost, [key(1), key(2)]);
     assert_eq!(Backup::read(cluster.path("saved")).wait().unwrap(), rescue.backup);
-    assert_eq!(rescue.backup.keys, 1);
+    assert_eq!(rescue.backup.keys, 2, "the small key, and the filler of the eviction");
 }
 
 /// Corrupts a file in a way that depends on `number`. Returns false if the file is gone.

@@ -80,6 +80,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
         &["std::fs"],
         &[
             "src/base/vfs/disk.rs",
+            "crates/quorate-tcp/src/dev_folder.rs",
             "crates/quorate-tcp/src/replica/memory.rs",
             "crates/quorate-tcp/src/tls/files.rs",
         ],
@@ -117,6 +118,8 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
             "src/base/wall_clock.rs",
             "src/coordination/queue/enqueue.rs",
             "src/coordination/schedule/",
+            // Certificates contain dates.
+            "crates/quorate-tcp/src/tls/authorities.rs",
         ],
         "the wall clock can jump, so only schedules and `Enqueue::at` use it",
     ),

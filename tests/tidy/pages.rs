@@ -281,13 +281,14 @@ fn every_path_that_a_page_names_exists() {
 #[test]
 fn the_readme_is_short_and_shows_the_commands_that_ci_runs() {
     let readme = include_str!("../../README.md");
-    let ci = include_str!("../../.ci/run");
     assert!(readme.lines().count() <= 170, "{} lines", readme.lines().count());
-    let ci = ci.replace(" --locked", "");
-    for command in ["cargo run --release --example quickstart", "cargo test --workspace"] {
+    for (command, script) in [
+        ("cargo run --release --example quickstart", include_str!("../../.ci/full")),
+        ("cargo test --workspace", include_str!("../../.ci/run")),
+    ] {
         let shows = |line: &str| line.split('#').next().map(str::trim) == Some(command);
         assert!(readme.lines().any(shows), "README.md does not show `{command}`");
-        assert!(ci.contains(command), ".ci/run does not run `{command}`");
+        assert!(script.replace(" --locked", "").contains(command), "no script runs `{command}`");
     }
 }
 

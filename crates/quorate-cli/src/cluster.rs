@@ -51,18 +51,21 @@ impl Cluster {
         let mut endpoints: Vec<_> =
             endpoints.filter(|endpoint| !endpoint.is_empty()).cloned().collect();
         let mut credentials = arguments.get_one::<PathBuf>("credentials").cloned();
-        if endpoints.is_empty() {
-            let folder = DevFolder::new(DevFolder::DEFAULT);
-            let endpoint =
-                folder.endpoint().with_context(|| format!("cannot use {}", DevFolder::DEFAULT))?;
-            endpoints.push(endpoint.context(
-                "no cluster is named: pass the members' ports for clients as --endpoints, set \
-                 QUORATE_ENDPOINTS, or use the working directory of a replica with QUORATE_DEV",
-            )?);
-            credentials.get_or_insert_with(|| folder.credentials(OPERATOR));
-        }
         let files =
             ["tls-ca", "tls-cert", "tls-key"].map(|name| arguments.get_one::<PathBuf>(name));
+        // Credentials show that the operator means a real cluster, and has forgotten its endpoints.
+        if endpoints.is_empty() && credentials.is_none() && files == [None; 3] {
+            let folder = DevFolder::new(DevFolder::DEFAULT);
+            let endpoint = folder.endpoint();
+            endpoints
+                .extend(endpoint.with_context(|| format!("cannot use {}", DevFolder::DEFAULT))?);
+            credentials = Some(folder.credentials(OPERATOR));
+        }
+        ensure!(
+            !endpoints.is_empty(),
+            "no cluster is named: pass the members' ports for clients as --endpoints, or set \
+             QUORATE_ENDPOINTS; without credentials, the CLI uses a dev replica in ./.quorate"
+        );
         let tls = match (&credentials, files) {
             _ if arguments.get_flag("no-tls") => None,
             (Some(file), [None, None, None]) => {

@@ -4,10 +4,9 @@
 //! |---|---|
 //! | `.gitignore` | ignores the whole folder, and marks it as one of these |
 //! | `data/` | the data directory of the node |
-//! | `credentials/` | the files of `quorate credentials`, for the operator and each allowed client |
+//! | `credentials/` | the files of `quorate credentials`, for each client that is allowed |
 //! | `endpoint` | the address of the port for clients |
-//! | `secret` | the beginning of all paths of the dashboard, which has no login |
-//! | `dashboard` | the address of the dashboard, for the developer |
+//! | `dashboard` | the address of the dashboard, with its secret |
 #![expect(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -39,7 +38,7 @@ impl DevFolder {
     ///
     /// # Errors
     ///
-    /// Fails if the folder cannot be read, or belongs to another user.
+    /// Fails if the folder cannot be read, or if another user could have written it.
     pub fn endpoint(&self) -> io::Result<Option<String>> {
         let endpoint = read_if_exists(&self.0.join("endpoint"))?;
         if endpoint.is_some() {
@@ -111,15 +110,6 @@ impl DevFolder {
         Err(io::Error::other("enable the feature `aws-lc-rs` or `ring` of quorate-tcp"))
     }
 
-    /// Returns the secret of the dashboard. It stays the same, so that an open browser continues.
-    pub(crate) fn secret(&self) -> io::Result<String> {
-        read_or_create(&self.0.join("secret"), || {
-            let mut bytes = [0; 16];
-            getrandom::fill(&mut bytes).map_err(|error| io::Error::other(error.to_string()))?;
-            Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
-        })
-    }
-
     /// Records where the replica listens.
     pub(crate) fn publish(&self, endpoint: &str, dashboard: &str) -> io::Result<()> {
         replace(&self.0.join("endpoint"), &format!("{endpoint}\n"))?;
@@ -139,6 +129,11 @@ impl DevFolder {
                 io::ErrorKind::PermissionDenied,
                 "it belongs to another user",
             ));
+        }
+        #[cfg(unix)]
+        if std::os::unix::fs::MetadataExt::mode(&metadata) & 0o022 != 0 {
+            let text = "other users can write to it: choose a new folder";
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
         }
         if metadata.is_dir() { Ok(()) } else { Err(io::ErrorKind::NotADirectory.into()) }
     }
@@ -168,7 +163,10 @@ fn replace(path: &Path, content: &str) -> io::Result<()> {
 }
 
 fn write_synced(path: &Path, content: &str) -> io::Result<()> {
-    let mut file = File::create(path)?;
+    let mut options = File::options();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    let mut file = options.write(true).create(true).truncate(true).open(path)?;
     file.write_all(content.as_bytes())?;
     file.sync_all()
 }

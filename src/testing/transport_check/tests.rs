@@ -14,6 +14,7 @@ enum TransportMistake {
     TruncatesLargeEnvelopes,
     OmitsSearch,
     NamesTheReceiver,
+    KeepsItsFirstId,
     SharesOneQueue,
     WaitsForRoom,
     KeepsItsPort,
@@ -39,7 +40,7 @@ struct ThreadTransport {
     mistake: Option<TransportMistake>,
     ports: TestPorts,
     address: String,
-    inbox: OnceLock<Inbox>,
+    inbox: OnceLock<(Inbox, NodeId)>,
     peers: Arc<Mutex<Vec<Peer>>>,
     queues: Mutex<BTreeMap<(NodeId, Lane), Sender<Bytes>>>,
 }
@@ -50,10 +51,12 @@ impl ThreadTransport {
     }
 
     fn connect(&self, peer: Peer) -> Sender<Bytes> {
-        let (queue, envelopes) = bounded(1_000);
+        let (queue, envelopes) = bounded(128);
         let mistake = self.mistake;
         let ports = Arc::clone(&self.ports);
-        let from = self.inbox.get().unwrap().id();
+        let (inbox, first_id) = self.inbox.get().unwrap();
+        let from =
+            if self.makes(TransportMistake::KeepsItsFirstId) { *first_id } else { inbox.id() };
         thread::spawn(move || {
             let mut first = None;
             for envelope in envelopes {
@@ -79,7 +82,7 @@ impl ThreadTransport {
 
 impl Transport for ThreadTransport {
     fn start(&self, inbox: Inbox) {
-        self.inbox.set(inbox.clone()).unwrap();
+        self.inbox.set((inbox.clone(), inbox.id())).unwrap();
         let port = TestPort { inbox, peers: Arc::clone(&self.peers) };
         self.ports.lock().insert(self.address.clone(), port);
     }
@@ -116,7 +119,7 @@ impl Transport for ThreadTransport {
         let port = self.ports.lock().get(address).cloned();
         if let Some(port) = port.filter(|_| !self.makes(TransportMistake::OmitsSearch)) {
             let _ =
-                port.inbox.deliver_from(self.inbox.get().unwrap().name(), &self.address, message);
+                port.inbox.deliver_from(self.inbox.get().unwrap().0.name(), &self.address, message);
         }
     }
 }
@@ -159,6 +162,7 @@ fn each_typical_mistake_fails_with_its_reason() {
         (TransportMistake::TruncatesLargeEnvelopes, "arrives changed, with 65507 bytes"),
         (TransportMistake::OmitsSearch, "from `send_to` is lost"),
         (TransportMistake::NamesTheReceiver, "arrives from Member"),
+        (TransportMistake::KeepsItsFirstId, "arrives from Member"),
         (TransportMistake::SharesOneQueue, "give each lane its own queue"),
         (TransportMistake::WaitsForRoom, "`send` has blocked"),
         (TransportMistake::KeepsItsPort, "`Drop` must free"),

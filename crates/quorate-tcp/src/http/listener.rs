@@ -65,7 +65,7 @@ pub fn serve(
         io::Error::new(error.kind(), format!("cannot bind the address of the {what}: {error}"))
     };
     let public = bind(probes_address).map_err(|error| explain("probes", error))?;
-    let private = bind(page_address).map_err(|error| explain("page", error))?;
+    let private = bind(page_address).map_err(|error| explain("dashboard", error))?;
     HttpListener::new(node, &runtime, public, private, None)
 }
 
@@ -181,5 +181,5 @@ async fn check_host(request: Request, next: Next) -> Response {
     if host.is_none_or(|host| host.is_ok_and(|authority| is_local(authority.host()))) {
         return next.run(request).await;
     }
-    (StatusCode::MISDIRECTED_REQUEST, "open this page as localhost\n").into_response()
+    (StatusCode::MISDIRECTED_REQUEST, "open the dashboard as localhost\n").into_response()
 }

@@ -57,9 +57,8 @@ pub(super) async fn open_node(folder: &DevFolder, config: Config) -> Result<Node
         return Err(unusable(folder, &io::Error::other(problem)));
     }
     let folder = folder.path().display();
-    log_event(|| {
-        tracing::warn!(member = node.status().name, %folder, "dev mode: the data has no second copy");
-    });
+    let member = node.status().name;
+    log_event(|| tracing::warn!(member, %folder, "dev mode: the data has no second copy"));
     Ok(node)
 }
 
@@ -72,6 +71,14 @@ pub(super) fn load_certificates<'a>(
     let loaded =
         folder.issue(clients).and_then(|()| Tls::from_credentials(&file)?.for_clients(&file));
     loaded.map_err(|error| unusable(folder, &error))
+}
+
+/// Returns a secret for the dashboard. Each start has a new one, because another user could listen
+/// at the port while the replica is down, and receive the old secret from an open browser.
+pub(super) fn new_secret() -> io::Result<String> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).map_err(|error| io::Error::other(error.to_string()))?;
+    Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
 }
 
 pub(super) fn unusable(folder: &DevFolder, error: &io::Error) -> Error {

@@ -47,7 +47,7 @@ pub(super) fn read_settings(
     }
     let settings = ReplicaSettings::deserialize(&mut unread)
         .map_err(|error| quorate::Error::new(ErrorKind::Config, error.to_string()))?;
-    // A replica can share its environment with the program `quorate`.
+    // A replica can share its environment with the CLI.
     unread.0.remove(&variable_of("endpoints"));
     if let Some(variable) = unread.0.keys().find(|variable| !unread.is_service_link(variable)) {
         let text = format!("{variable} is not a setting: correct its spelling, or remove it");
@@ -69,6 +69,12 @@ impl UnreadVariables {
         let is_dev = bool::deserialize(VariableText(&value.to_string_lossy()));
         if !is_dev.map_err(|error| invalid("dev", error))? {
             return Ok(None);
+        }
+        if self.has("wal_dir") {
+            return Err(invalid(
+                "wal_dir",
+                "the dev mode keeps all files in its folder: remove it",
+            ));
         }
         let path = self.0.remove(&variable_of("data_dir"));
         let folder = DevFolder::new(path.unwrap_or_else(|| DevFolder::DEFAULT.into()));

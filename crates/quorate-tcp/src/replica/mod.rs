@@ -35,11 +35,12 @@ use self::settings::{ReplicaPorts, name_directory};
 use self::signals::Signals;
 use self::supervisor::{CLOSE_TIMEOUT, Supervisor};
 use crate::clients::bind;
+use crate::dev_folder::DevFolder;
 use crate::http::HttpListener;
 use crate::logging::log_event;
 use crate::runtime::ChosenRuntime;
 use crate::scoped_task::ScopedTask;
-use crate::{ClientListener, ClientPortTls, TcpTransport, serve_clients};
+use crate::{ClientListener, ClientPortTls, TcpTransport, Tls, serve_clients};
 
 /// A member with TLS, a port for clients, the probes, the dashboard, and an orderly stop on a
 /// signal.
@@ -111,6 +112,12 @@ impl Replica {
         // install the handlers before anything that can take long.
         let supervisor = Arc::<Supervisor>::default();
         let signal_task = stop_on_signal(&runtime, &name, &supervisor)?;
+        let mode = match &settings.dev {
+            Some(folder) => ReplicaMode::Dev(folder),
+            None => settings
+                .load_certificates()
+                .map(|(tls, clients)| ReplicaMode::Cluster(tls, clients))?,
+        };
         let config = with_default_budget(settings.node.clone(), Path::new("/"));
 
         // A large node opens slowly, so first bind the three ports that do not need the node.
@@ -119,7 +126,7 @@ impl Replica {
             (ports.probes.bind(bind)?, ports.page.bind(bind)?)
         };
         let (node, clients_tls) = tokio::select! {
-            opened = open_node(&settings, config, &ports) => opened?,
+            opened = open_node(mode, config, &settings, &ports) => opened?,
             () = supervisor.stopping() => {
                 let text = "a signal has stopped the replica while its node was opening";
                 return Err(Error::new(ErrorKind::Closed, text));
@@ -129,10 +136,9 @@ impl Replica {
         let access = move |client: &str| access.get(client).cloned();
         let clients =
             ports.clients.bind(|addresses| serve_clients(&node, addresses, clients_tls, access))?;
-        let secret = dev
-            .as_ref()
-            .map(|folder| folder.secret().map_err(|error| dev::unusable(folder, &error)));
-        let http = HttpListener::new(&node, &runtime, probes, page, secret.transpose()?.as_deref())
+        let secret = dev.is_some().then(dev::new_secret).transpose();
+        let secret = secret.map_err(|error| failed("get random numbers", &error))?;
+        let http = HttpListener::new(&node, &runtime, probes, page, secret.as_deref())
             .map_err(|error| failed("serve the probes", &error))?;
         if let Some(folder) = &dev {
             let published = folder.publish(&clients.local_addr().to_string(), http.dashboard_url());
@@ -252,20 +258,30 @@ impl fmt::Debug for Replica {
     }
 }
 
+enum ReplicaMode<'a> {
+    Dev(&'a DevFolder),
+    /// The certificates of the port for members, and those of the port for clients.
+    Cluster(Tls, ClientPortTls),
+}
+
 /// Opens the node with its transport. Also returns the certificates of the port for clients.
 async fn open_node(
-    settings: &ReplicaSettings,
+    mode: ReplicaMode<'_>,
     config: Config,
+    settings: &ReplicaSettings,
     ports: &ReplicaPorts,
 ) -> Result<(Node, ClientPortTls)> {
-    if let Some(folder) = &settings.dev {
-        let node = dev::open_node(folder, config).await?;
-        let clients = settings.access.keys().map(String::as_str);
-        return Ok((node, dev::load_certificates(folder, clients)?));
+    match mode {
+        ReplicaMode::Dev(folder) => {
+            let node = dev::open_node(folder, config).await?;
+            let clients = settings.access.keys().map(String::as_str);
+            Ok((node, dev::load_certificates(folder, clients)?))
+        }
+        ReplicaMode::Cluster(tls, clients_tls) => {
+            let transport = ports.members.bind(|addresses| TcpTransport::bind(addresses, tls))?;
+            Ok((Node::open(config, transport).await.map_err(name_directory)?, clients_tls))
+        }
     }
-    let (tls, clients_tls) = settings.load_certificates()?;
-    let transport = ports.members.bind(|addresses| TcpTransport::bind(addresses, tls))?;
-    Ok((Node::open(config, transport).await.map_err(name_directory)?, clients_tls))
 }
 
 fn stop_on_signal(

@@ -180,21 +180,18 @@ impl ReplicaSettings {
         })
     }
 
+    /// Fails without an address or seeds. The error also names missing credentials.
     fn check_complete(&self) -> Result<()> {
-        let required = [
-            ("address", self.node.get_address().is_some()),
-            ("seeds", !self.node.get_seeds().is_empty()),
-            (
-                "credentials",
-                self.credentials.is_some()
-                    || self.tls_files().iter().any(|(_, file)| file.is_some()),
-            ),
-        ];
-        let absent = required.iter().filter(|(_, is_set)| !is_set).map(|(setting, _)| *setting);
-        match Vec::from_iter(absent)[..] {
-            [] => Ok(()),
-            ref absent => Err(all_missing(absent)),
+        let has_address = self.node.get_address().is_some();
+        let has_seeds = !self.node.get_seeds().is_empty();
+        if has_address && has_seeds {
+            return Ok(());
         }
+        let has_credentials = self.credentials.is_some() || self.tls_cert.is_some();
+        let all =
+            [("address", has_address), ("seeds", has_seeds), ("credentials", has_credentials)];
+        let absent = all.iter().filter(|(_, is_set)| !is_set).map(|(setting, _)| *setting);
+        Err(all_missing(&Vec::from_iter(absent)))
     }
 
     /// Returns the settings for certificates from elsewhere.

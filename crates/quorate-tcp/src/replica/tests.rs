@@ -266,6 +266,7 @@ async fn the_dev_mode_refuses_the_settings_of_a_cluster() {
         ("LISTEN_MEMBERS=127.0.0.1:1", "runs alone"),
         ("LISTEN_CLIENTS=0.0.0.0:0", "loopback"),
         ("LISTEN_PAGE=0.0.0.0:0", "loopback"),
+        ("WAL_DIR=wal", "in its folder"),
         ("DEV=1", "use true or false"),
     ] {
         let (name, _) = change.split_once('=').unwrap();

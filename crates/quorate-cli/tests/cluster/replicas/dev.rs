@@ -59,12 +59,15 @@ fn one_variable_runs_a_private_replica_that_leads_again_after_a_kill() {
     assert_eq!(run("status").0, Some(0), "{}", run("status").1);
     let (_, keys) = run("keys --prefix start/");
     assert!(keys.contains("start/0") && keys.contains("start/1"), "other leases stay: {keys}");
-    assert_eq!(run("put k v --credentials .quorate/credentials/worker.pem").0, Some(0));
-    for stranger in ["--no-tls", "--credentials credentials/operator.pem"] {
-        assert_ne!(run(&format!("get k --timeout 2 {stranger}")).0, Some(0), "{stranger}");
-    }
-
     let folder = service.processes.root().join(".quorate");
+    let endpoint = fs::read_to_string(folder.join("endpoint")).unwrap();
+    let put =
+        |access| run(&format!("put k v --timeout 5 --endpoints {} {access}", endpoint.trim())).0;
+    assert_eq!(put("--credentials .quorate/credentials/worker.pem"), Some(0));
+    assert_ne!(put("--credentials credentials/operator.pem"), Some(0));
+    assert_ne!(put("--no-tls"), Some(0));
+    assert!(run("get k --credentials credentials/operator.pem").1.contains("no cluster is named"));
+
     assert_eq!(folder.metadata().unwrap().permissions().mode() & 0o777, 0o700);
     assert!(fs::read_to_string(folder.join(".gitignore")).unwrap().lines().any(|line| line == "*"));
     let url = fs::read_to_string(folder.join("dashboard")).unwrap();

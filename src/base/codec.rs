@@ -310,6 +310,7 @@ macro_rules! impl_encode {
 pub(crate) use impl_encode;
 
 impl Encode for u64 {
+    #[inline]
     fn encode_to(&self, out: &mut impl ByteWriter) {
         if out.format() == IntegerFormat::FixedWidth {
             out.buffer().put_u64_le(*self);
@@ -323,6 +324,7 @@ impl Encode for u64 {
         out.put_byte(rest.to_le_bytes()[0]);
     }
 
+    #[inline]
     fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
         if reader.format == IntegerFormat::FixedWidth {
             return reader.u64(what);

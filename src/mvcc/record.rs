@@ -411,11 +411,13 @@ impl Record {
     }
 
     /// Returns the header and the key.
+    #[inline]
     fn head(&self) -> &[u8] {
         &self.as_bytes()[..self.key_at() + self.key_len()]
     }
 
     /// Returns the value. Panics if the record is a stub, whose value is only on disk.
+    #[inline]
     pub fn value(&self) -> &[u8] {
         assert!(!self.is_stub(), "a stub is filled in before its value is used");
         &self.as_bytes()[self.key_at() + self.key_len()..]
@@ -425,6 +427,7 @@ impl Record {
         Revision::new(self.tag().main())
     }
 
+    #[inline]
     pub fn position(&self) -> Position {
         (self.main(), u32::try_from(self.number(SUB)).expect("a sub-revision has 32 bits"))
     }
@@ -446,6 +449,7 @@ impl Record {
         if self.is_tombstone() { 0 } else { self.number(UPDATES).wrapping_add(1) }
     }
 
+    #[inline]
     pub fn lease(&self) -> LeaseId {
         LeaseId::new(self.number(LEASE))
     }

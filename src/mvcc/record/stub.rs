@@ -29,6 +29,7 @@ impl Record {
     }
 
     /// Returns the length of the value, whether it is in memory or on disk.
+    #[inline]
     pub fn value_len(&self) -> usize {
         match self.as_bytes().last_chunk::<STUB_TAIL_BYTES>() {
             Some(&[a, b, c, d, ..]) if self.is_stub() => u32::from_le_bytes([a, b, c, d]) as usize,
@@ -37,11 +38,13 @@ impl Record {
     }
 
     /// Returns the record's encoded length with its value included, even if the record is a stub.
+    #[inline]
     pub fn whole_bytes(&self) -> usize {
         if self.is_stub() { self.head().len() + self.value_len() } else { self.as_bytes().len() }
     }
 
     /// Returns the length of the value if it may leave the memory, or else 0.
+    #[inline]
     pub fn large_value_bytes(&self) -> usize {
         let len = self.value_len();
         let is_pinned = len <= MAX_PINNED_VALUE_BYTES

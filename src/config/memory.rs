@@ -31,6 +31,17 @@ impl Config {
         self.within_budget(self.snapshot_log_bytes, 32 << 20, 8)
     }
 
+    /// Returns the size of the unsaved values from which writes wait for the running snapshot.
+    ///
+    /// That snapshot saves about `snapshot_log_bytes`, and the writes may add as much meanwhile.
+    pub(crate) fn throttle_bytes(&self) -> u64 {
+        if self.memory_bytes.is_none() {
+            return u64::MAX;
+        }
+        let two_snapshots = self.effective_snapshot_log_bytes().saturating_mul(2);
+        two_snapshots.max(self.effective_value_memory_bytes())
+    }
+
     /// Returns the size at which the history is compacted, or `None` if all history is kept.
     pub(crate) fn max_history_bytes(&self) -> Option<u64> {
         (!self.retain_all).then(|| self.within_budget(self.retain_bytes, 64 << 20, 8))

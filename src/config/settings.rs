@@ -295,9 +295,11 @@ define_config! {
     ///
     /// A budget never changes a setting that you have set. With a small one, the history is
     /// compacted sooner, more values are read from the disk, and a burst of writes can fail with
-    /// [`Overloaded`](crate::ErrorKind::Overloaded). The budget never limits the data. All keys
-    /// stay in memory, and the node raises an [alarm](crate::admin::AlarmKind::Memory) if they
-    /// alone exceed the budget.
+    /// [`Overloaded`](crate::ErrorKind::Overloaded). A value can leave the memory only after a
+    /// snapshot has saved it, so the writes through this node wait while its snapshots lag.
+    ///
+    /// The budget never limits the data. All keys stay in memory, and the node raises an
+    /// [alarm](crate::admin::AlarmKind::Memory) if they alone exceed the budget.
     ///
     /// The Raft leader compacts the history of all members, so use the same budget on all of them.
     /// Default: none. In a container, a `Replica` of `quorate-tcp` takes a third of the memory

@@ -386,6 +386,8 @@ impl RaftReplica {
             for (owner, response) in WriteHandler::new(serving, self).take_refused() {
                 self.complete_write(serving, owner, response, serving.cx.now);
             }
+            let is_throttled = self.snapshots.lags(&serving.cx, serving.machine.mvcc());
+            WriteHandler::new(serving, self).throttle(is_throttled);
             WriteHandler::new(serving, self).send();
             serving.reads.start_round(&mut serving.cx, &mut self.consensus);
 

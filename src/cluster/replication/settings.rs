@@ -24,6 +24,8 @@ pub struct ReplicationSettings {
     /// The space that a disk keeps free in addition to the space for the next snapshot.
     pub disk_margin_bytes: u64,
     pub value_memory_bytes: u64,
+    /// The size of the unsaved values from which callers wait for the running snapshot.
+    pub throttle_bytes: u64,
     pub scrub_interval: Duration,
     pub max_message_bytes: usize,
     pub max_request_bytes: usize,
@@ -96,6 +98,7 @@ pub fn test_settings() -> ReplicationSettings {
         disk_margin_bytes: 0,
         snapshot_catchup_entries: 0,
         value_memory_bytes: 0,
+        throttle_bytes: u64::MAX,
         scrub_interval: second,
         max_message_bytes: MIN_MESSAGE_BYTES,
         max_request_bytes: MIN_MESSAGE_BYTES,

@@ -261,6 +261,7 @@ fn replica_settings(config: &Config, machine_limits: MachineLimits) -> Replicati
         disk_margin_bytes: config.disk_margin_bytes(),
         snapshot_catchup_entries: config.snapshot_catchup_entries,
         value_memory_bytes: config.effective_value_memory_bytes(),
+        throttle_bytes: config.throttle_bytes(),
         scrub_interval: config.scrub_interval,
         max_message_bytes: config.max_message_bytes,
         max_request_bytes: config.max_request_bytes,

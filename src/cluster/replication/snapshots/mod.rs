@@ -278,6 +278,12 @@ impl Snapshots {
             && mvcc.value_bytes() > cx.settings.value_memory_bytes
     }
 
+    /// Returns whether callers write faster than the snapshots save their values, which cannot
+    /// leave the memory before that.
+    pub fn lags(&self, cx: &Context, mvcc: &Mvcc) -> bool {
+        self.writing.is_some() && self.unsaved_value_bytes(mvcc) > cx.settings.throttle_bytes
+    }
+
     fn unsaved_value_bytes(&self, mvcc: &Mvcc) -> u64 {
         // Saturate, because the two counts can belong to different states: after this node becomes
         // a new member, the old member's state stays in memory until a snapshot replaces it.

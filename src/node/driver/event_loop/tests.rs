@@ -16,7 +16,7 @@ use crate::base::format::Format;
 use crate::base::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Term};
 use crate::base::sync::oneshot;
 use crate::cluster::consensus::Ticket;
-use crate::cluster::io::DiskInput;
+use crate::cluster::io::{DiskInput, SnapshotInput};
 use crate::cluster::lifecycle::{DirectoryState, RecoveredMember};
 use crate::cluster::members::SecretSeed;
 use crate::cluster::replication::{MemberIdentity, ReplicationSettings, StoredLog};
@@ -206,6 +206,32 @@ fn an_iteration_is_not_earlier_than_its_input() {
     member.advance_clock(ms(10));
     member.run_until_idle();
     assert!(!member.has_lease());
+}
+
+/// CFG-49: The harness never completes a snapshot.
+#[test]
+fn with_a_budget_writes_wait_for_a_snapshot_that_lags_but_renewals_do_not() {
+    let mut member = SingleMember::with_settings(|settings| {
+        settings.snapshot_log_bytes = 1_000;
+        settings.throttle_bytes = 2_000;
+    });
+    member.write(&Command::Grant { lease: LEASE, ttl: 60_000, scope: Bytes::new(), process: None });
+    let put = Command::Put(PutCommand::new("k".into(), vec![0; 1_500].into()));
+    member.write(&put);
+    // An iteration for a tick starts the snapshot.
+    member.advance_clock(crate::cluster::replication::test_settings().tick);
+    member.run_until_idle();
+    member.write(&put);
+
+    let waiting = member.start(&put);
+    let renewed = member.submit(Request::KeepAlive(LEASE));
+    member.run_until_idle();
+    assert!(renewed.has_message() && !waiting.has_message());
+
+    let failed = SnapshotInput::Failed { received: None, reason: "a test".to_owned() };
+    member.mailbox.push_report(failed.into());
+    member.run_until_idle();
+    assert!(waiting.has_message(), "no snapshot runs for which it could wait");
 }
 
 /// `WAT-33`: a watcher that requires a leader ends after three election timeouts without one. The

@@ -24,6 +24,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The endpoints of a cluster.
 pub(crate) struct Cluster {
     endpoints: Vec<String>,
+    /// Whether the endpoint is from the folder of a replica in dev mode.
+    is_dev: bool,
     tls: Option<Tls>,
     pub(crate) timeout: Duration,
     /// The value of `--node`. If it is set, only the node with this name may be chosen.
@@ -54,7 +56,8 @@ impl Cluster {
         let files =
             ["tls-ca", "tls-cert", "tls-key"].map(|name| arguments.get_one::<PathBuf>(name));
         // Credentials show that the operator means a real cluster, and has forgotten its endpoints.
-        if endpoints.is_empty() && credentials.is_none() && files == [None; 3] {
+        let is_dev = endpoints.is_empty() && credentials.is_none() && files == [None; 3];
+        if is_dev {
             let folder = DevFolder::new(DevFolder::DEFAULT);
             let endpoint = folder.endpoint();
             endpoints
@@ -80,7 +83,7 @@ impl Cluster {
             ),
         };
         let timeout = Duration::from_secs(*arguments.get_one("timeout").expect("it has a default"));
-        Ok(Self { endpoints, tls, timeout, node: arguments.get_one("node").cloned() })
+        Ok(Self { endpoints, is_dev, tls, timeout, node: arguments.get_one("node").cloned() })
     }
 
     /// Connects as an ordinary client, which needs a quorum.
@@ -226,7 +229,9 @@ impl Cluster {
             return Err(Error::new(ErrorKind::Unavailable, text).into());
         }
         let newest = nodes.into_iter().max_by_key(|node| node.summary.store.applied);
-        newest.ok_or_else(|| no_answer(failures))
+        let hint = "the dev replica of ./.quorate does not seem to run";
+        let explain = |error: anyhow::Error| if self.is_dev { error.context(hint) } else { error };
+        newest.ok_or_else(|| explain(no_answer(failures)))
     }
 
     /// Like [`only_node`](Self::only_node), but waits up to the timeout for the node to start.

@@ -170,7 +170,7 @@ impl ReplicaSettings {
                     return Err(invalid(setting, "its default port is above 65535: set it"));
                 }
             };
-            Ok(ReplicaPort { setting, addresses, follows_address: self.dev.is_none() })
+            Ok(ReplicaPort { setting, addresses, is_dev: self.dev.is_some() })
         };
         Ok(ReplicaPorts {
             members: choose("listen_members", self.listen_members, &public, 0)?,
@@ -275,8 +275,7 @@ pub(super) struct ReplicaPort {
     setting: &'static str,
     /// The first address that can be bound is used. There is at least one.
     pub(super) addresses: Vec<SocketAddr>,
-    /// Whether the setting `address` determines the default.
-    follows_address: bool,
+    is_dev: bool,
 }
 
 impl ReplicaPort {
@@ -286,17 +285,18 @@ impl ReplicaPort {
         bind: impl FnOnce(&'a [SocketAddr]) -> io::Result<T>,
     ) -> Result<T> {
         bind(&self.addresses).map_err(|error| {
-            let mut text = format!(
-                "cannot listen at {}: {error}: set {}",
-                self.addresses[0],
-                describe(self.setting)
-            );
-            if self.follows_address {
-                let address = describe("address");
-                text = format!(
-                    "{text}, or choose an {address} whose port and the next three ports are free"
-                );
-            }
+            let remedy = if self.is_dev {
+                "for a second dev replica, set QUORATE_LISTEN_CLIENTS, QUORATE_LISTEN_PROBES and \
+                 QUORATE_LISTEN_PAGE to 127.0.0.1:0"
+                    .to_owned()
+            } else {
+                format!(
+                    "set {}, or choose an {} whose port and the next three ports are free",
+                    describe(self.setting),
+                    describe("address")
+                )
+            };
+            let text = format!("cannot listen at {}: {error}: {remedy}", self.addresses[0]);
             Error::new(ErrorKind::Io, text)
         })
     }

@@ -7,9 +7,8 @@ export CARGO_TERM_COLOR="${CARGO_TERM_COLOR:-auto}"
 # Nothing may need `protoc`.
 export PROTOC=/bin/false
 
-# All features but `jemalloc`, whose build takes minutes.
+# All features but those that take minutes to compile: `jemalloc` and the instrumented tests.
 features=quorate-examples/metrics,quorate-examples/serde,quorate-examples/tokio,quorate-load/tcp
-features+=,quorate-instrumented/bugs,quorate-instrumented/threads
 interop=crates/quorate-etcd/interop
 
 checks=0

@@ -147,7 +147,18 @@ impl Operator {
                 world.machines.iter().find(|node| has_spare && node.is_corrupt && is_other(node));
             node.map(|node| node.name.clone())
         };
+        // If too many voters have corrupt disks, none can be wiped until the standbys vote too.
+        let needed_voters = |world: &World| {
+            let members = world.machines.newest()?.machine().members();
+            let is_stuck = is_idle(world) && !world.machines.has_quorum_of(|node| !node.is_corrupt);
+            let count = members.iter().len();
+            (is_stuck && members.target_voters() < count).then_some(count)
+        };
         while !may_stop(&self.world()) {
+            let count = needed_voters(&self.world());
+            if let Some(count) = count {
+                self.call_with_retries(None, |members| members.set_voters(count)).await?;
+            }
             let name = corrupt(&self.world());
             if let Some(name) = name {
                 self.restart_empty(&name)?;

@@ -37,12 +37,16 @@ pub(super) fn check_cleanup(
     let wait = other_store.rw_lock("0").read(&other.session).timeout(wait_timeout);
     expect_timeout(cluster, "the read-write lock", &write, cluster.block_on(wait)?);
 
-    let permit = cluster.block_on(store.semaphore("0", 1).acquire(session))?;
-    let wait = other_store.semaphore("0", 1).acquire(&other.session).timeout(wait_timeout);
-    expect_timeout(cluster, "the semaphore", &permit, cluster.block_on(wait)?);
+    // A single permit follows the rule of a lock, and the random requests rarely exhaust several.
+    let semaphore = store.semaphore("1", 2);
+    let first_permit = cluster.block_on(semaphore.acquire(session))?;
+    let second_permit = cluster.block_on(semaphore.acquire(session))?;
+    let permits = first_permit.and_then(|first| Ok((first, second_permit?)));
+    let wait = other_store.semaphore("1", 2).acquire(&other.session).timeout(wait_timeout);
+    expect_timeout(cluster, "the semaphore", &permits, cluster.block_on(wait)?);
 
-    // Two guards are dropped, and one is released explicitly.
-    drop((lock, permit));
+    // The write lock is released explicitly, and the other guards are dropped.
+    drop((lock, permits));
     if let Ok(write) = write {
         match cluster.block_on(write.release())? {
             Ok(true) => {}

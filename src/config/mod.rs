@@ -142,7 +142,7 @@ impl Config {
     /// This function is [unstable](crate#stability).
     ///
     /// **Use it only for a member that never has others.** They could end such a session before its
-    /// [`valid_until`](crate::lease::Session::valid_until), which, unlike with
+    /// [`valid_until`](crate::Session::valid_until), which, unlike with
     /// [`end_on_crash`](crate::lease::OpenSession::end_on_crash), stays in the future.
     #[must_use]
     pub fn end_sessions_with_boot(mut self) -> Self {

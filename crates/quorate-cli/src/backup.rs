@@ -14,7 +14,7 @@ use crate::{commands, rows};
 /// Writes a temporary file, and renames it to the output once it is durable and verified.
 pub(crate) fn run(arguments: &ArgMatches, out: &mut Output) -> Result<()> {
     let output = commands::path_of(arguments, "output");
-    ensure!(output != "-", "a backup cannot go to the standard output: name a file");
+    ensure!(output != Path::new("-"), "a backup cannot go to the standard output: name a file");
     let output = std::path::absolute(output)?;
     let failed = || format!("cannot create {}", output.display());
     ensure!(output.symlink_metadata().is_err(), "{} exists: choose a new name", output.display());

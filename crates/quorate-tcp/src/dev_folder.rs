@@ -146,6 +146,7 @@ fn read_if_exists(path: &Path) -> io::Result<Option<String>> {
     }
 }
 
+#[cfg(any(feature = "aws-lc-rs", feature = "ring"))]
 fn read_or_create(path: &Path, create: impl FnOnce() -> io::Result<String>) -> io::Result<String> {
     if let Some(content) = read_if_exists(path)? {
         return Ok(content);

@@ -2,7 +2,9 @@
 
 use std::fmt;
 use std::io::{self, IoSlice};
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::SocketAddr;
+#[cfg(unix)]
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -13,6 +15,7 @@ use tokio::net::{UnixListener, UnixStream};
 
 /// The placeholder address of either end of a Unix socket, for logs and connection limits. It
 /// cannot clash with a TCP address, because no TCP connection has port 0.
+#[cfg(unix)]
 pub(crate) const UNIX_ADDRESS: SocketAddr =
     SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0));
 

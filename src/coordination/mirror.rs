@@ -66,6 +66,15 @@ impl Directory {
     }
 }
 
+/// What has changed in a [`DirectoryMirror`] since its last item.
+#[derive(Debug)]
+pub(super) enum DirectoryChange {
+    /// The directory was listed, so any key can differ.
+    Listed,
+    /// These keys were put or deleted.
+    Keys(Vec<Vec<u8>>),
+}
+
 /// A [`Directory`] that follows the store.
 ///
 /// As a [`Pull`], the mirror yields an item after it was opened, and again after changes.
@@ -73,8 +82,8 @@ impl Directory {
 pub(super) struct DirectoryMirror {
     reflector: Reflector,
     pub(super) directory: Directory,
-    /// Whether the keys have changed since the mirror last yielded an item.
-    is_changed: bool,
+    /// The next item. `None` if nothing has changed since the last one.
+    change: Option<DirectoryChange>,
     end_state: WatchEndState,
 }
 
@@ -88,7 +97,8 @@ impl DirectoryMirror {
         let watch = context.store.watch(KeyRange::prefix(prefix));
         let (reflector, contents) = Reflector::open(context, watch, monitor).await?;
         let directory = Directory::new(&contents);
-        Ok(Self { reflector, directory, is_changed: true, end_state: WatchEndState::default() })
+        let change = Some(DirectoryChange::Listed);
+        Ok(Self { reflector, directory, change, end_state: WatchEndState::default() })
     }
 
     /// Yields the result of `derive` whenever it differs from `last`.
@@ -100,7 +110,7 @@ impl DirectoryMirror {
     ) -> PullResult<T> {
         loop {
             match self.try_pull(waker) {
-                PullResult::Item(()) => match derive(&self.directory) {
+                PullResult::Item(_) => match derive(&self.directory) {
                     Ok(state) if last.as_ref() == Some(&state) => {}
                     Ok(state) => return PullResult::Item(last.insert(state).clone()),
                     Err(error) => return PullResult::End(WatchEnd::Failed(error)),
@@ -114,28 +124,31 @@ impl DirectoryMirror {
 }
 
 impl Pull for DirectoryMirror {
-    type Item = ();
+    type Item = DirectoryChange;
 
-    fn try_pull(&mut self, waker: Option<&Waker>) -> PullResult<()> {
+    fn try_pull(&mut self, waker: Option<&Waker>) -> PullResult<DirectoryChange> {
         loop {
             match self.reflector.try_pull(waker) {
                 PullResult::Item(RangeUpdate::Changed(batch)) => {
                     for event in batch.events() {
                         self.directory.apply(event);
-                        self.is_changed = true;
+                        let change = self.change.get_or_insert(DirectoryChange::Keys(Vec::new()));
+                        if let DirectoryChange::Keys(keys) = change {
+                            keys.push(event.kv().key().to_vec());
+                        }
                     }
                 }
                 PullResult::Item(RangeUpdate::Listed(contents)) => {
                     self.directory = Directory::new(&contents);
-                    self.is_changed = true;
+                    self.change = Some(DirectoryChange::Listed);
                 }
                 PullResult::End(end) => return PullResult::End(end),
-                PullResult::Pending | PullResult::Yield if self.is_changed => {
-                    self.is_changed = false;
-                    return PullResult::Item(());
+                PullResult::Pending => {
+                    return self.change.take().map_or(PullResult::Pending, PullResult::Item);
                 }
-                PullResult::Pending => return PullResult::Pending,
-                PullResult::Yield => return PullResult::Yield,
+                PullResult::Yield => {
+                    return self.change.take().map_or(PullResult::Yield, PullResult::Item);
+                }
             }
         }
     }

@@ -16,9 +16,8 @@
 /// In the result, the workers' shard counts differ by at most one, and as few shards as possible
 /// change their owner.
 ///
-/// The result stays the same when a worker releases a shard that must move, or claims a shard that
-/// is assigned to it. So the workers agree throughout a rebalance, even if they see different
-/// stages of it.
+/// The result stays the same after each [planned step](is_planned). So the workers agree throughout
+/// a rebalance, even if they see different stages of it.
 pub(super) fn assign(workers: usize, owners: &[Option<usize>]) -> Vec<Option<usize>> {
     if workers == 0 {
         return vec![None; owners.len()];
@@ -57,9 +56,18 @@ pub(super) fn assign(workers: usize, owners: &[Option<usize>]) -> Vec<Option<usi
     assigned
 }
 
+/// Returns whether the change of a shard's owner from `old` to `new` is a step towards `assignee`:
+/// another worker has released the shard, or the assignee has claimed it.
+pub(super) fn is_planned<W: PartialEq>(assignee: &W, old: Option<&W>, new: Option<&W>) -> bool {
+    match new {
+        Some(new) => new == assignee,
+        None => old != Some(assignee),
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use super::assign;
+    use super::{assign, is_planned};
 
     /// Parses one letter for each shard: its worker, or "-".
     fn parse(owners: &str) -> Vec<Option<usize>> {
@@ -110,10 +118,16 @@ mod tests {
                     |to: &Vec<_>| owners.iter().zip(to).filter(|(old, new)| old != new).count();
                 assert!(is_balanced(workers, &assigned), "{owners:?}");
                 assert_eq!(Some(moves(&assigned)), balanced.iter().map(moves).min(), "{owners:?}");
-                for shard in (0..5).filter(|shard| owners[*shard] != assigned[*shard]) {
-                    let mut next = owners.clone();
-                    next[shard] = assigned[shard].filter(|_| owners[shard].is_none());
-                    assert_eq!(assign(workers, &next), assigned, "{owners:?}, then {next:?}");
+                for (shard, assignee) in assigned.iter().flatten().enumerate() {
+                    let old = owners[shard].as_ref();
+                    assert!(is_planned(assignee, old, Some(assignee)));
+                    assert!(is_planned(assignee, old, None) || old == Some(assignee));
+                    let candidates = (0..workers).map(Some).chain([None]);
+                    for new in candidates.filter(|new| is_planned(assignee, old, new.as_ref())) {
+                        let mut next = owners.clone();
+                        next[shard] = new;
+                        assert_eq!(assign(workers, &next), assigned, "{owners:?}, then {next:?}");
+                    }
                 }
             }
         }

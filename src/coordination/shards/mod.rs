@@ -288,14 +288,18 @@ impl ShardKeys {
         [&self.owners[..], index.to_string().as_bytes()].concat().into()
     }
 
+    /// Returns the shard whose owner key is `key`, or `None` for any other key.
+    fn index_of(&self, key: &[u8]) -> Option<usize> {
+        let name = str::from_utf8(key.strip_prefix(&self.owners[..])?).ok()?;
+        name.parse().ok().filter(|index| *index < self.count)
+    }
+
     /// Returns each shard's owner key, by shard index. `None` means that the shard has no owner.
     fn read_owners<'a>(&'a self, directory: &'a Directory) -> Vec<Option<&'a KeyValue>> {
         let mut owners = vec![None; self.count];
         for kv in directory.below(&self.owners) {
-            let name = str::from_utf8(&kv.key()[self.owners.len()..]).ok();
-            let index = name.and_then(|name| name.parse::<usize>().ok());
-            if let Some(owner) = index.and_then(|index| owners.get_mut(index)) {
-                *owner = Some(kv);
+            if let Some(index) = self.index_of(kv.key()) {
+                owners[index] = Some(kv);
             }
         }
         owners

@@ -2,9 +2,10 @@
 //!
 //! The worker learns what it owns only from its mirror of the keys, never from a response. So a
 //! write with an unknown outcome needs no special handling. The worker has one watcher, one timer
-//! and at most one write in flight, however many shards it owns.
+//! and at most one write in flight, however many shards it owns. An event makes it look only at the
+//! shards that the event concerns, unless the assignment changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -15,7 +16,7 @@ use std::time::Duration;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
-use super::assignment::assign;
+use super::assignment::{assign, is_planned};
 use super::slot::{ShardRun, ShardRunEnd, ShardSlot, SlotAction};
 use super::{Shard, ShardKeys, Shards};
 use crate::api::call::{Call, CallContext};
@@ -30,7 +31,7 @@ use crate::base::log_limit::LogLimit;
 use crate::base::time::Instant;
 use crate::coordination::group::{newest_by_name, register};
 use crate::coordination::guard::LockGuard;
-use crate::coordination::mirror::DirectoryMirror;
+use crate::coordination::mirror::{DirectoryChange, DirectoryMirror};
 use crate::coordination::role::{RoleLog, StopCause, Tenure};
 use crate::coordination::wait_queue::EnterOptions;
 use crate::error::{ErrorKind, Result};
@@ -92,8 +93,9 @@ pub(super) async fn serve<E: fmt::Display>(
 /// The current and the intended ownership of all shards, by index.
 struct ShardPlan {
     owners: Vec<Option<Ownership>>,
-    /// Whether this worker should own the shard.
-    is_assigned: Vec<bool>,
+    /// The lease of the worker that should own each shard. `None` if this worker takes no part in
+    /// the assignment.
+    assignees: Option<Vec<LeaseId>>,
 }
 
 /// The lease and the fencing token of a shard's owner, as read from the owner key.
@@ -101,6 +103,12 @@ struct ShardPlan {
 struct Ownership {
     lease: LeaseId,
     token: Revision,
+}
+
+impl Ownership {
+    fn new(kv: &KeyValue) -> Self {
+        Self { lease: kv.lease(), token: kv.create_revision() }
+    }
 }
 
 /// A transaction in flight that claims or releases shards.
@@ -128,10 +136,17 @@ struct ShardWorker {
     /// The worker's registration key. `None` after the worker was asked to stop.
     registration: Option<LockGuard>,
     mirror: DirectoryMirror,
-    /// The cached plan. It is reset only when the mirror or the registration changes. So the worker
-    /// does not recompute it each time a shard's work fails.
+    /// `None` after a change that can alter the assignment, until `reconcile` has made a new plan.
     plan: Option<ShardPlan>,
     slots: Vec<Option<ShardSlot>>,
+    /// The shards that `reconcile` must look at.
+    changed: BTreeSet<usize>,
+    /// The time at which each slot is due, with its shard.
+    agenda: BTreeSet<(Instant, usize)>,
+    /// The shards that are assigned to this worker and have no owner.
+    claims: BTreeSet<usize>,
+    /// The tokens of the shards that this worker still owns, and whose work has stopped.
+    releases: BTreeMap<usize, Revision>,
     /// Whether something has happened since the last call of `reconcile`.
     is_outdated: bool,
     write: Option<ShardWrite>,
@@ -186,6 +201,10 @@ impl ShardWorker {
             registration: Some(registration),
             mirror,
             plan: None,
+            changed: BTreeSet::new(),
+            agenda: BTreeSet::new(),
+            claims: BTreeSet::new(),
+            releases: BTreeMap::new(),
             is_outdated: true,
             write: None,
             awaited_revision: Revision::default(),
@@ -223,9 +242,15 @@ impl ShardWorker {
             }
         }
 
-        while let Poll::Ready(changed) = self.mirror.poll_item(context) {
-            changed?;
-            self.plan = None;
+        while let Poll::Ready(change) = self.mirror.poll_item(context) {
+            match change? {
+                DirectoryChange::Keys(keys) => {
+                    for key in keys {
+                        self.note_change(&key);
+                    }
+                }
+                DirectoryChange::Listed => self.plan = None,
+            }
             self.is_outdated = true;
         }
 
@@ -239,91 +264,132 @@ impl ShardWorker {
         Ok(())
     }
 
+    /// Updates the plan after the mirror has changed `key`, or discards the plan.
+    fn note_change(&mut self, key: &[u8]) {
+        let (Some(plan), Some(index)) = (&mut self.plan, self.keys.index_of(key)) else {
+            self.plan = None;
+            return;
+        };
+        let owner = self.mirror.directory.get(key).map(Ownership::new);
+        let old = plan.owners[index].map(|old| old.lease);
+        let new = owner.map(|new| new.lease);
+        plan.owners[index] = owner;
+        self.changed.insert(index);
+        if let Some(assignees) = &plan.assignees
+            && !is_planned(&assignees[index], old.as_ref(), new.as_ref())
+        {
+            self.plan = None;
+        }
+    }
+
     /// Stops, releases and claims shards. Returns the work to start.
     fn reconcile(&mut self, tenure: &Tenure) -> Result<Vec<ShardRun>> {
         let now = self.store.now();
-        let lease = self.session_ref.lease();
-        let ShardPlan { owners, is_assigned } = match self.plan.take() {
+        let plan = match self.plan.take() {
             Some(plan) => plan,
-            None => self.new_plan()?,
+            None => {
+                self.changed = (0..self.keys.count).collect();
+                self.new_plan()?
+            }
         };
-
-        let leave_cause = tenure.stop.cause().filter(|_| self.registration.is_none());
+        self.changed.extend(self.agenda.range(..=(now, usize::MAX)).map(|(_, index)| *index));
         let mut runs = Vec::new();
-        let mut releases = Vec::new();
-        let mut claims = Vec::new();
-        for (index, owner) in owners.iter().enumerate() {
-            let token = owner.filter(|owner| owner.lease == lease).map(|owner| owner.token);
-            if self.slots[index].is_none()
-                && let Some(token) = token
-            {
-                let session_ref = self.session_ref.clone();
-                let key = self.keys.owner(index);
-                let fence = Fence::watched_by_holder(&self.store, session_ref, key, token)?;
-                let log = self.shard_log.clone();
-                self.slots[index] =
-                    Some(ShardSlot::new(index, fence, now, self.monitor.retry(), log));
-            }
-            let Some(slot) = &mut self.slots[index] else {
-                if is_assigned[index] && owner.is_none() {
-                    claims.push(index);
-                }
-                continue;
-            };
-
-            let is_owned = token == Some(slot.token());
-            if !is_owned {
-                slot.mark_lost();
-            } else if let Some(cause) = leave_cause {
-                // The loop has one grace period for all shards.
-                slot.stop(cause, None);
-            } else if !is_assigned[index] {
-                slot.stop(StopCause::Reassigned, Some(now.after(tenure.grace)));
-            }
-            match slot.advance(now, tenure) {
-                SlotAction::Wait => {}
-                SlotAction::Dropped => {
-                    if self.drop_log.allows(now) {
-                        tenure.log.dropped_work(tenure.grace);
-                    }
-                }
-                SlotAction::Start(run) => runs.push(run),
-                SlotAction::Release if is_owned => releases.push((index, slot.token())),
-                SlotAction::Release => {
-                    self.slots[index] = None;
-                    self.is_outdated = true;
-                }
-            }
+        for index in std::mem::take(&mut self.changed) {
+            runs.extend(self.reconcile_shard(index, &plan, now, tenure)?);
         }
+        self.plan = Some(plan);
 
         if self.retry_at.is_some_and(|at| at <= now) {
             self.retry_at = None;
         }
         let revision = self.mirror.directory.revision;
         if self.write.is_none() && self.retry_at.is_none() && revision >= self.awaited_revision {
-            let txn = self.release_txn(&releases).or_else(|| self.claim_txn(&claims));
+            let txn = self.release_txn().or_else(|| self.claim_txn());
             self.write = txn.map(|txn| ShardWrite { txn, derived_at: revision });
             if self.write.is_none() {
                 self.write_retry.reset();
             }
         }
         self.set_timer(now);
-        self.plan = Some(ShardPlan { owners, is_assigned });
         Ok(runs)
     }
 
-    fn new_plan(&mut self) -> Result<ShardPlan> {
-        let ownership =
-            |kv: &KeyValue| Ownership { lease: kv.lease(), token: kv.create_revision() };
-        let keys = self.keys.read_owners(&self.mirror.directory);
-        let owners: Vec<_> = keys.into_iter().map(|kv| kv.map(ownership)).collect();
-        Ok(ShardPlan { is_assigned: self.own_assignment(&owners)?, owners })
+    /// Advances the slot of one shard, and notes what it waits for. Returns the work to start.
+    fn reconcile_shard(
+        &mut self,
+        index: usize,
+        plan: &ShardPlan,
+        now: Instant,
+        tenure: &Tenure,
+    ) -> Result<Option<ShardRun>> {
+        let lease = self.session_ref.lease();
+        let owner = plan.owners[index];
+        let is_assigned = plan.assignees.as_ref().is_some_and(|leases| leases[index] == lease);
+        self.claims.remove(&index);
+        self.releases.remove(&index);
+
+        let token = owner.filter(|owner| owner.lease == lease).map(|owner| owner.token);
+        if self.slots[index].is_none()
+            && let Some(token) = token
+        {
+            let session_ref = self.session_ref.clone();
+            let key = self.keys.owner(index);
+            let fence = Fence::watched_by_holder(&self.store, session_ref, key, token)?;
+            let log = self.shard_log.clone();
+            self.slots[index] = Some(ShardSlot::new(index, fence, now, self.monitor.retry(), log));
+        }
+        let Some(slot) = &mut self.slots[index] else {
+            if is_assigned && owner.is_none() {
+                self.claims.insert(index);
+            }
+            return Ok(None);
+        };
+
+        if let Some(due) = slot.due {
+            self.agenda.remove(&(due, index));
+        }
+        let is_owned = token == Some(slot.token());
+        let leave_cause = tenure.stop.cause().filter(|_| self.registration.is_none());
+        if !is_owned {
+            slot.mark_lost();
+        } else if let Some(cause) = leave_cause {
+            // The loop has one grace period for all shards.
+            slot.stop(cause, None);
+        } else if !is_assigned {
+            slot.stop(StopCause::Reassigned, Some(now.after(tenure.grace)));
+        }
+        let action = slot.advance(now, tenure);
+        self.agenda.extend(slot.due.map(|due| (due, index)));
+
+        match action {
+            SlotAction::Wait => {}
+            SlotAction::Dropped => {
+                if self.drop_log.allows(now) {
+                    tenure.log.dropped_work(tenure.grace);
+                }
+            }
+            SlotAction::Start(run) => return Ok(Some(run)),
+            SlotAction::Release if is_owned => {
+                self.releases.insert(index, slot.token());
+            }
+            SlotAction::Release => {
+                self.slots[index] = None;
+                self.changed.insert(index);
+                self.is_outdated = true;
+            }
+        }
+        Ok(None)
     }
 
-    /// Returns for each shard whether this worker should own it. Fails if the worker's registration
-    /// is lost.
-    fn own_assignment(&mut self, owners: &[Option<Ownership>]) -> Result<Vec<bool>> {
-        let Some(registration) = &self.registration else { return Ok(vec![false; owners.len()]) };
+    fn new_plan(&mut self) -> Result<ShardPlan> {
+        let keys = self.keys.read_owners(&self.mirror.directory);
+        let owners: Vec<_> = keys.into_iter().map(|kv| kv.map(Ownership::new)).collect();
+        Ok(ShardPlan { assignees: self.assignees(&owners)?, owners })
+    }
+
+    /// Returns the [assignees](ShardPlan::assignees). Fails if the worker's registration is lost.
+    fn assignees(&mut self, owners: &[Option<Ownership>]) -> Result<Option<Vec<LeaseId>>> {
+        let Some(registration) = &self.registration else { return Ok(None) };
         let entry = registration.entry();
         if !self.mirror.directory.get(&entry.key).is_some_and(|kv| entry.matches(kv)) {
             return Err(entry.lost_error());
@@ -335,28 +401,27 @@ impl ShardWorker {
         let has_count = |kv: &&KeyValue| kv.key().ends_with(suffix.as_bytes());
         let registered =
             newest_by_name(self.mirror.directory.below(&self.keys.workers).filter(has_count));
-        let workers: BTreeMap<LeaseId, usize> =
-            registered.values().map(|kv| kv.lease()).zip(0..).collect();
-        let count = registered.len();
-        let Some(own) = workers.get(&self.session_ref.lease()) else {
+        let leases: Vec<LeaseId> = registered.values().map(|kv| kv.lease()).collect();
+        let workers: BTreeMap<LeaseId, usize> = leases.iter().copied().zip(0..).collect();
+        if !workers.contains_key(&self.session_ref.lease()) {
             let name = &self.name;
             let text =
                 format!("a newer worker has the name {name:?}: give each worker its own name");
             self.name_conflict.report(&text);
-            return Ok(vec![false; owners.len()]);
-        };
+            return Ok(None);
+        }
         self.name_conflict.reset();
         let owners: Vec<_> =
             owners.iter().map(|owner| workers.get(&owner.as_ref()?.lease).copied()).collect();
-        Ok(assign(count, &owners).into_iter().map(|worker| worker == Some(*own)).collect())
+        Ok(assign(leases.len(), &owners).into_iter().map(|worker| Some(leases[worker?])).collect())
     }
 
-    fn release_txn(&self, releases: &[(usize, Revision)]) -> Option<Txn> {
-        if releases.is_empty() {
+    fn release_txn(&self) -> Option<Txn> {
+        if self.releases.is_empty() {
             return None;
         }
         let mut txn = self.store.unfenced().txn();
-        for (index, token) in releases.iter().take(self.batch_len()) {
+        for (index, token) in self.releases.iter().take(self.batch_len()) {
             let key = self.keys.owner(*index);
             txn = txn
                 .when(Compare::create_revision(key.clone()).equals(*token))
@@ -365,12 +430,12 @@ impl ShardWorker {
         Some(txn)
     }
 
-    fn claim_txn(&self, claims: &[usize]) -> Option<Txn> {
-        if claims.is_empty() {
+    fn claim_txn(&self) -> Option<Txn> {
+        if self.claims.is_empty() {
             return None;
         }
         let mut txn = self.store.txn();
-        for key in claims.iter().take(self.batch_len()).map(|index| self.keys.owner(*index)) {
+        for key in self.claims.iter().take(self.batch_len()).map(|index| self.keys.owner(*index)) {
             txn = txn.when(Compare::absent(key.clone()));
             txn = txn.then(Op::put(key, self.name.clone()).lease(self.session_ref.lease()));
         }
@@ -388,8 +453,7 @@ impl ShardWorker {
     }
 
     fn set_timer(&mut self, now: Instant) {
-        let due =
-            self.slots.iter().flatten().filter_map(|slot| slot.due).chain(self.retry_at).min();
+        let due = self.agenda.first().map(|(due, _)| *due).into_iter().chain(self.retry_at).min();
         if due != self.timer.as_ref().map(|timer| timer.due) {
             self.timer = due.map(|due| {
                 let span = due.since(now);
@@ -403,6 +467,10 @@ impl ShardWorker {
     /// Records that the work of a shard has ended.
     fn finish(&mut self, end: ShardRunEnd) {
         let slot = self.slots[end.index].as_mut().expect("a slot outlives its work");
+        if let Some(due) = slot.due {
+            self.agenda.remove(&(due, end.index));
+        }
+        self.changed.insert(end.index);
         slot.finish(self.store.now(), end);
         self.is_outdated = true;
     }

@@ -16,7 +16,7 @@ Workloads:
   watch-same watch-distinct watch-same-paced watch-distinct-paced watch-idle
   lease lease-expiry idle-sessions mutex jobs idle-jobs failover
   lock-burst lock-hand-over semaphore-hand-over election-hand-over
-  scheduled-runs waiting-schedules slow-jobs uneven-workers
+  shard-moves scheduled-runs waiting-schedules slow-jobs uneven-workers
   join member-changes (with --members 3) resize (with --members 1)
   rest soak (not together with others)
   noisy (with --features tcp)

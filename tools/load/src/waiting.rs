@@ -41,6 +41,8 @@ pub(crate) enum WaitingLoad {
     LockBurst,
     /// Each caller acquires the same object, and releases it at once.
     HandOver(Contended),
+    /// A second worker joins and leaves in turn, and so half of the shards move.
+    ShardMoves,
     /// One schedule is due every 10 ms, and the others once a day.
     ScheduledRuns,
     /// Each schedule is due every second, and waits for its last job, which no worker takes.
@@ -65,6 +67,7 @@ impl WaitingLoad {
             "lock-hand-over" => Self::HandOver(Contended::Lock),
             "semaphore-hand-over" => Self::HandOver(Contended::Semaphore),
             "election-hand-over" => Self::HandOver(Contended::Election),
+            "shard-moves" => Self::ShardMoves,
             "scheduled-runs" => Self::ScheduledRuns,
             "waiting-schedules" => Self::WaitingSchedules,
             "slow-jobs" => Self::SlowJobs,
@@ -77,6 +80,7 @@ impl WaitingLoad {
         match self {
             Self::LockBurst => &[1_000, 10_000],
             Self::HandOver(_) => &[100, 1_000],
+            Self::ShardMoves => &[1_600, 16_000],
             Self::ScheduledRuns => &[0, 2_000, 20_000],
             Self::WaitingSchedules => &[50, 500],
             Self::SlowJobs => &[2_000, 20_000],
@@ -106,6 +110,7 @@ impl Bench {
                     match load {
                         WaitingLoad::LockBurst => run.lock_burst().await,
                         WaitingLoad::HandOver(object) => run.hand_overs(object).await,
+                        WaitingLoad::ShardMoves => run.shard_moves().await,
                         WaitingLoad::ScheduledRuns => run.scheduled_runs().await,
                         WaitingLoad::WaitingSchedules => run.waiting_schedules().await,
                         WaitingLoad::SlowJobs => run.slow_jobs().await,
@@ -146,6 +151,36 @@ impl WaitingRun<'_> {
         }
         self.measure(&mut callers, || turns.load(Ordering::Relaxed)).await?;
         Ok(session.close().await?)
+    }
+
+    async fn shard_moves(&self) -> BoxResult<()> {
+        let starts = Arc::new(AtomicU64::new(0));
+        let worker = |name: &str| {
+            let starts = Arc::clone(&starts);
+            let mut task = Tasks::new();
+            task.spawn(self.store.shards("s", self.size).run(name, async move |shard| {
+                starts.fetch_add(1, Ordering::Relaxed);
+                shard.stopping().await;
+                quorate::Result::<()>::Ok(())
+            }));
+            task
+        };
+        let started = || starts.load(Ordering::Relaxed);
+        let size = self.size as u64;
+        let _first = worker("first");
+        wait_until(async || Ok(started() >= size)).await?;
+
+        let meter = Meter::start(&self.bench.cluster);
+        let begun = Instant::now();
+        while begun.elapsed() < self.bench.options.span {
+            let before = started();
+            let second = worker("second");
+            wait_until(async || Ok(started() >= before + size / 2)).await?;
+            drop(second);
+            wait_until(async || Ok(started() >= before + size / 2 * 2)).await?;
+        }
+        self.emit(meter, started() - size, begun.elapsed(), ResultRecord::new());
+        Ok(())
     }
 
     async fn scheduled_runs(&self) -> BoxResult<()> {

@@ -238,3 +238,29 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     path.push(suffix);
     path.into()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::simulated_disk::{MemoryDisk, Plan};
+
+    #[test]
+    fn the_error_of_a_backup_says_whether_its_file_exists() {
+        let dir = tempfile::tempdir().unwrap();
+        let source = dir.path().join("backup");
+        Backup::write(&source, &BackupHead::new(Revision::new(1)), []).unwrap();
+        let bytes = std::fs::read(source).unwrap();
+        let (temp, path) = (Path::new("dir/backup.part"), Path::new("dir/backup"));
+        // The first operation is the rename, and the second is the sync of the directory.
+        for (operation, file, text) in
+            [(0, temp, "cannot create dir/backup"), (1, path, "dir/backup exists, but the sync")]
+        {
+            let disk = MemoryDisk::new();
+            disk.put(temp, &bytes);
+            disk.plan(Plan::FailAt(operation));
+            let error = Backup::publish(&disk, temp, path).unwrap_err();
+            assert!(error.to_string().contains(text), "{error}");
+            assert_eq!(disk.paths(), [file]);
+        }
+    }
+}

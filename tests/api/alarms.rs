@@ -285,6 +285,25 @@ fn a_cursor_in_the_future_is_an_alarm_wherever_its_record_is() -> Result<()> {
     Ok(())
 }
 
+/// ALM-14: Each lease stores its scope, so a few leases with a long scope reach the limit.
+#[test]
+fn the_leases_of_a_client_are_an_alarm_before_its_puts_with_a_ttl_fail() -> Result<()> {
+    let cluster = open(1);
+    let client = cluster.connect(&[0], "app", Access::all());
+    let scoped = client.scoped(vec![b'x'; 900_000]);
+    for _ in 0..24 {
+        scoped.grant(DAY).wait()?;
+    }
+    assert_eq!(problems(&cluster, 0, AlarmKind::ClientLeases), [""; 0]);
+    let last = scoped.grant(DAY).wait()?.id;
+    wait_for_alarm(&cluster, 0, AlarmKind::ClientLeases);
+    assert!(problems(&cluster, 0, AlarmKind::ClientLeases)[0].contains("\"app\""));
+    client.put("k", "").ttl(DAY).wait()?;
+    scoped.revoke(last).wait()?;
+    wait_for_no_alarm(&cluster, 0, AlarmKind::ClientLeases);
+    Ok(())
+}
+
 /// ALM-15
 #[test]
 fn a_cluster_that_has_outgrown_its_one_voter_is_an_alarm() {

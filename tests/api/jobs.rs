@@ -29,6 +29,7 @@ test_both! {
     the_neighbors_of_a_job_that_kills_its_worker_finish,
     workers_drain_a_queue_at_the_quota,
     a_worker_starts_after_all_jobs_of_a_full_store_have_failed,
+    a_store_that_retains_all_refuses_no_claim_failure_or_ack,
     a_good_job_waits_for_one_attempt_of_each_failing_job,
     the_last_change_of_each_object_is_synced_last,
     a_handler_awaits_the_result_of_its_job,
@@ -392,6 +393,34 @@ async fn a_worker_starts_after_all_jobs_of_a_full_store_have_failed(via: Via) ->
     assert!(stores[0].lock("l").try_acquire(&session).await?.is_some());
     jobs.retry(&jobs.list(JobState::Dead).await?[0].id).await?;
     Ok(jobs.work(async |_| anyhow::Ok(())).until(drained(&jobs)).await?)
+}
+
+/// JOB-14: The history of the jobs uses up the reserve of the locks, until a compaction.
+async fn a_store_that_retains_all_refuses_no_claim_failure_or_ack(via: Via) -> Result<()> {
+    let (_cluster, stores) = via.open_with(1, |_, config| {
+        config.max_request_bytes(1 << 16).quota_bytes(1 << 16).retain_all(true)
+    });
+    let store = &stores[0];
+    store.put("data", vec![7; 50_000]).await?;
+    let session = store.session(TTL).await?;
+    let jobs = store.queue("jobs");
+    while jobs.enqueue("").await.is_ok() {}
+    for _ in 0..jobs.counts().await?.ready {
+        let job = jobs.claim(&session).await?;
+        let id = job.id().to_owned();
+        job.reject("x".repeat(128)).await?;
+        jobs.retry(&id).await?;
+    }
+    while let Some(job) = jobs.try_claim(&session).await? {
+        job.ack().await?;
+    }
+    assert_eq!(jobs.counts().await?, JobCounts::default());
+
+    let lock = store.lock("l");
+    assert_eq!(lock.try_acquire(&session).await.unwrap_err().kind(), ErrorKind::NoSpace);
+    store.compact(store.header()?.revision).physical().await?;
+    assert!(lock.try_acquire(&session).await?.is_some());
+    Ok(())
 }
 
 /// JOB-2

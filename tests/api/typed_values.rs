@@ -1,6 +1,6 @@
 //! Typed values in queues, caches and transactions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ test_both! {
     a_typed_cache_decodes_reads_and_changes,
     an_undecodable_value_hides_no_other_key_of_a_range,
     a_transaction_reads_and_keeps_the_lease_of_a_key,
+    a_compare_and_set_of_a_hash_map_fails_only_after_another_write,
     typed_requests_have_options_and_are_operations_of_transactions,
 }
 
@@ -148,5 +149,21 @@ async fn a_transaction_reads_and_keeps_the_lease_of_a_key(via: Via) -> anyhow::R
     assert_eq!(store.get("leased").await?.kv.unwrap().value(), b"1");
     session.close().await?;
     assert_eq!(store.range(..).await?.count, 1);
+    Ok(())
+}
+
+/// The documentation of `encode` advises this condition. The bytes of equal maps can differ.
+async fn a_compare_and_set_of_a_hash_map_fails_only_after_another_write(
+    via: Via,
+) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let maps = store.typed::<HashMap<u8, u8>>();
+    maps.put("k", (0..50).map(|key| (key, 0)).collect::<HashMap<u8, u8>>()).await?;
+    let old = maps.get("k").await?.unwrap();
+    for succeeds in [true, false] {
+        let unchanged = Compare::mod_revision("k").equals(old.kv.mod_revision());
+        let txn = store.txn().when(unchanged).then(maps.put("k", HashMap::<u8, u8>::new()));
+        assert_eq!(txn.await?.succeeded(), succeeds);
+    }
     Ok(())
 }

@@ -340,6 +340,17 @@ fn an_ack_makes_room_for_the_enqueues_of_its_transaction() {
     assert_eq!(drain(&queue, &session), "second");
 }
 
+#[test]
+fn an_ack_enqueues_the_id_of_its_job_again_only_without_a_window() {
+    for (window, enqueued) in [(Duration::ZERO, "second"), (Duration::from_secs(60), "")] {
+        let (_, queue, session) = open_queue();
+        let request = |value| queue.enqueue(value).id("a").id_window(window);
+        request("first").wait().unwrap();
+        claim(&queue, &session).ack().then(request("second")).wait().unwrap();
+        assert_eq!(drain(&queue, &session), enqueued);
+    }
+}
+
 /// JOB-21
 #[test]
 fn a_paused_queue_accepts_jobs_and_acks_but_no_claims() {

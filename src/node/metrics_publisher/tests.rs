@@ -220,6 +220,30 @@ fn ready_jobs_are_an_alarm_after_a_minute_without_a_claim_or_a_pause() -> crate:
     Ok(())
 }
 
+/// ALM-12
+#[test]
+fn ready_jobs_are_an_alarm_after_five_minutes_in_which_the_only_claim_hangs() -> crate::Result<()> {
+    let node = ThreadlessNode::lead();
+    let session = node.store().session(HOUR).wait()?;
+    let queue = node.store().queue("q");
+    let is_raised_after = |seconds: u64| {
+        let mut driver = node.shared.driver.lock();
+        let now = driver.core.estimate_clock();
+        driver.core.jobs_mut().find_unclaimed(now);
+        driver.core.jobs_mut().find_unclaimed(now + seconds * 1000);
+        drop(driver);
+        node.shared.alarms().iter().any(|alarm| alarm.kind == AlarmKind::StuckJobs)
+    };
+    for _ in 0..2 {
+        queue.enqueue("").wait()?;
+    }
+    let hanging = queue.claim(&session).wait()?;
+    assert_eq!([200, 300].map(is_raised_after), [false, true]);
+    hanging.ack().wait()?;
+    assert!(!is_raised_after(3600));
+    Ok(())
+}
+
 /// MEM-37.
 #[test]
 fn the_metrics_have_the_label_of_the_cluster_after_a_join() {

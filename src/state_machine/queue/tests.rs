@@ -520,3 +520,28 @@ fn a_queue_is_stuck_only_if_its_claim_is_unlimited_and_unusually_old() {
         assert_eq!(tester.0.jobs().unclaimed_queues(&all).count(), 0);
     }
 }
+
+/// ALM-12
+#[test]
+fn the_ack_of_a_slow_job_delays_the_alarm_of_its_queue() {
+    const MINUTE: u64 = 60_000;
+    let all = crate::mvcc::RangeSet::of(&KeyRange::all());
+    let lease = LeaseId::new(8);
+    let mut tester = QueueTester::new(100);
+    tester.apply(&Command::Grant { lease, ttl: 99 * MINUTE, scope: Bytes::new(), process: None });
+    for id in ["a", "b", "c"] {
+        tester.apply(&Command::Job(job(new_job(id, 0))));
+    }
+    tester.apply(&Command::Claim(ClaimCommand { lease, ..batch(1, 1) }));
+    tester.complete(&Command::Tick { advance: 2 * MINUTE });
+    let stored = tester.keys().into_iter().find(|kv| kv.lease() == lease).unwrap();
+    let claim = ClaimRef { id: "a".into(), token: stored.create_revision(), lease };
+    tester.apply(&Command::Job(job(JobChange::Ack { claim, result: Bytes::new() })));
+    tester.apply(&Command::Claim(ClaimCommand { lease, ..batch(2, 1) }));
+    let jobs = tester.0.jobs_mut();
+    let has_alarm = |minutes: &u64| {
+        jobs.find_unclaimed(minutes * MINUTE);
+        jobs.unclaimed_queues(&all).count() == 1
+    };
+    assert_eq!((0..20).find(has_alarm), Some(8));
+}

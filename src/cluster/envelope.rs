@@ -45,6 +45,7 @@ const KIND_CHUNK_ACK: u8 = 7;
 const KIND_PIECE: u8 = 8;
 const KIND_HELLO: u8 = 10;
 const KIND_PROGRESS: u8 = 11;
+const KIND_RECORDS: u8 = 14;
 const KIND_LINKS: u8 = 16;
 
 /// The maximum number of records that one request asks for.
@@ -280,7 +281,7 @@ bodies! {
     KIND_PROGRESS Progress { 0: report }
     12 Hash { report: report, wants_reply: wants_reply }
     13 FetchRecords { request: request, positions: positions }
-    14 Records { request: request, records: records }
+    KIND_RECORDS Records { request: request, records: records }
     15 Crash { 0: report }
     KIND_LINKS Links { 0: report }
 }
@@ -347,6 +348,11 @@ const MIN_PIECE_BYTES: usize = 1 << 10;
 impl MessagePiece {
     /// The encoded size of a piece without its content.
     pub const HEADER_BYTES: usize = 21;
+
+    /// Returns whether the whole message is [`EnvelopeBody::Records`].
+    pub fn has_records(&self) -> bool {
+        self.kind == KIND_RECORDS
+    }
 
     /// Returns the size of the largest piece that fits into an envelope.
     pub fn max_bytes(max_envelope_bytes: usize) -> usize {

@@ -130,6 +130,11 @@ impl Message {
         self.0.msg_type == MessageType::MsgAppend
     }
 
+    /// Returns whether this is the response to an append.
+    pub fn is_append_response(&self) -> bool {
+        self.0.msg_type == MessageType::MsgAppendResponse
+    }
+
     /// Returns whether an append begins with an entry that a quorum already has.
     pub fn has_committed_entries(&self) -> bool {
         self.first_index().is_some_and(|index| index <= self.0.commit)

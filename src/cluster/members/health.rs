@@ -279,8 +279,8 @@ impl<'a> HealthHandler<'a> {
         } else {
             self.cx.peers.clear_reports();
             if self.admission.is_admitted() {
-                let Self { cx, machine, consensus, disk, writes, health, .. } = self;
-                health.links.report(cx, machine.conf(), consensus, disk, writes);
+                let Self { cx, machine, consensus, disk, snapshots, writes, health, .. } = self;
+                health.links.report(cx, machine.conf(), consensus, disk, snapshots, writes);
             }
         }
         self.note_invitations();

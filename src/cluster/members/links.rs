@@ -23,7 +23,7 @@ use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::EnvelopeBody;
 use crate::cluster::replication::Context;
 use crate::cluster::replication::disk::DiskState;
-use crate::cluster::replication::snapshots::{OutgoingTransfer, Snapshots};
+use crate::cluster::replication::snapshots::Snapshots;
 use crate::requests::PendingWrites;
 use crate::state_machine::Command;
 
@@ -52,7 +52,7 @@ pub struct LinkReport {
     /// The last entry from the current leader that has arrived, or 0.
     pub received: Index,
     /// Whether the sender has a reason for missing acknowledgements, other than a broken link: a
-    /// large message is still arriving, or its disk is slow or full.
+    /// large message is still arriving, its disk is slow or full, or a snapshot waits for it.
     pub is_busy: bool,
     /// Whether a write of the sender has been pending for a whole period.
     pub has_overdue_write: bool,
@@ -85,8 +85,6 @@ pub struct Links {
 struct FollowerLinks {
     /// The last entry that the follower has acknowledged.
     matched: Index,
-    /// How much of the current snapshot the follower has acknowledged.
-    stored_bytes: u64,
     /// For how long the follower has lacked entries, and has made no progress.
     idle_time: Duration,
     report: LinkReport,
@@ -128,11 +126,13 @@ impl Links {
         conf: &ConfState,
         consensus: &Consensus,
         disk: &DiskState,
+        snapshots: &Snapshots,
         writes: &PendingWrites,
     ) {
         let leader = cx.role.leader;
         let is_receiving = leader.is_some_and(|leader| cx.peers.take_bulk_arrival(leader));
         self.is_busy |= is_receiving || disk.is_overdue() || disk.is_full();
+        self.is_busy |= snapshots.delays_transfer(cx);
         let is_period_over = cx.now >= self.next_report_at;
         let has_overdue_write = is_period_over && writes.oldest_sequence() < self.next_sequence;
         if is_period_over {
@@ -191,18 +191,14 @@ impl Links {
         for peer in status.peers {
             let follower = self.followers.get_or_default(peer.id);
             let was_stalled = follower.is_stalled(cx);
-            let transfer = snapshots.outgoing.get(&peer.id);
-            let stored_bytes = transfer.map_or(0, |transfer| transfer.acked);
-            let has_advanced =
-                peer.matched > follower.matched || stored_bytes > follower.stored_bytes;
+            let has_advanced = peer.matched > follower.matched;
             follower.matched = peer.matched;
-            follower.stored_bytes = stored_bytes;
             if cx.peers.is_lost(peer.id) {
                 *follower = FollowerLinks::default();
             } else if has_advanced || peer.matched >= status.last_index {
                 follower.idle_time = Duration::ZERO;
-            } else if !peer.needs_snapshot || transfer.is_some_and(OutgoingTransfer::awaits_ack) {
-                // The time to write or to check a snapshot does not count.
+            } else if !peer.needs_snapshot || snapshots.awaits_receiver(peer.id) {
+                // The time in which this leader writes or reads a snapshot does not count.
                 follower.idle_time = follower.idle_time.saturating_add(cx.settings.tick);
             }
             if follower.is_stalled(cx) && !was_stalled {

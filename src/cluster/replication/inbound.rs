@@ -60,6 +60,8 @@ pub enum ReplicaMessage {
         request: u64,
         records: FetchedRecords,
     },
+    /// A piece of [`Records`](Self::Records) that does not complete them.
+    RecordsPiece,
     Hash {
         report: HashReport,
         wants_reply: bool,
@@ -120,6 +122,8 @@ impl<'a> EnvelopeHandler<'a> {
                     if !has_room {
                         message.remove_entries();
                     }
+                } else if message.is_append_response() {
+                    cx.peers.note_append_response(from);
                 }
                 self.step(from, message)?;
             }
@@ -160,10 +164,12 @@ impl<'a> EnvelopeHandler<'a> {
                 snapshots.on_ack(cx, from, transfer, stored_bytes, stage);
             }
             EnvelopeBody::Piece(piece) => {
+                let has_records = piece.has_records();
                 if let Some((kind, body)) = cx.peers.add_piece(from, piece, cx.now) {
                     *envelope = envelope.clone().with_body(kind, body);
                     return self.handle(envelope);
                 }
+                return Ok(has_records.then_some(ReplicaMessage::RecordsPiece));
             }
         }
         Ok(None)

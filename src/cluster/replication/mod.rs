@@ -15,6 +15,7 @@
 //! | `snapshots` | takes snapshots, and transfers them between members |
 //! | `value_reads` | reads values that are not in memory |
 //! | `repair` | scrubs the history files, and repairs them |
+//! | `loss_timer` | adapts the timeouts of `snapshots` and `repair` to the speed of a link |
 //! | `state_checks` | compares the state with other members |
 //! | `log_cache` | discards applied entries from memory |
 //! | `retention` | compacts automatically |
@@ -49,6 +50,7 @@ pub mod inspect;
 mod leadership;
 mod lease_clock;
 mod log_cache;
+mod loss_timer;
 pub(super) mod peers;
 mod reads;
 mod repair;

@@ -24,6 +24,7 @@ use crate::base::ids::{BootId, Incarnation, Index, NodeId, Term};
 use crate::base::members::{ClusterView, ViewMember};
 use crate::base::time::Instant;
 use crate::base::vec_map::VecMap;
+use crate::cluster::consensus::Message;
 use crate::cluster::envelope::{
     Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, MessagePiece,
 };
@@ -43,6 +44,9 @@ pub const MAX_STRANGERS: usize = 8;
 /// forged. One tick is not enough, because the first tick can occur in the same iteration that adds
 /// the node.
 const UNVERIFIED_TICKS: u8 = 2;
+
+/// The size from which an append is too costly to repeat after each heartbeat.
+const LARGE_APPEND_BYTES: usize = 4 << 10;
 
 /// The size of the largest message that any member sends, in bytes, with space for its headers.
 pub const MAX_LARGE_MESSAGE_BYTES: usize = MAX_REQUEST_BYTES + (4 << 10);
@@ -102,6 +106,8 @@ pub struct PeerInfo {
     /// The last report of a full disk that the member has sent to this leader.
     pub disk_report: Option<DiskReport>,
     pub last_append: LastAppend,
+    /// The first index of the last large append to the member, until it responds to any append.
+    unanswered_append: Option<u64>,
 }
 
 /// An address that receives the messages for a member for a while, instead of the recorded address.
@@ -438,14 +444,36 @@ impl Peers {
         message
     }
 
-    /// Records that a forwarded write from a member has arrived.
+    /// Removes the entries from a large append if a copy of them may still be crossing the link.
+    ///
+    /// Consensus repeats an append after each heartbeat while it probes a member, and the copies
+    /// would fill a slow link. The empty append is queued after the first copy. So its response
+    /// shows that this copy has arrived or is lost.
+    pub fn omit_entries_in_flight(&mut self, to: NodeId, message: &mut Message) {
+        if let Some(first) = message.first_index()
+            && message.size_hint() >= LARGE_APPEND_BYTES
+            && let Some(peer) = self.by_id.get_mut(&to)
+            && peer.unanswered_append.replace(first) == Some(first)
+        {
+            message.remove_entries();
+        }
+    }
+
+    pub fn note_append_response(&mut self, from: NodeId) {
+        if let Some(peer) = self.by_id.get_mut(&from) {
+            peer.unanswered_append = None;
+        }
+    }
+
+    /// Records that a forwarded write or a part of a snapshot has arrived from a member.
     pub fn note_bulk_arrival(&mut self, from: NodeId) {
         if let Some(peer) = self.by_id.get_mut(&from) {
             peer.has_bulk_arrival = true;
         }
     }
 
-    /// Returns whether a piece or a forwarded write has arrived since the last call.
+    /// Returns whether a piece, or another bulk message that shows progress, has arrived since the
+    /// last call.
     pub fn take_bulk_arrival(&mut self, from: NodeId) -> bool {
         self.by_id.get_mut(&from).is_some_and(|peer| std::mem::take(&mut peer.has_bulk_arrival))
     }

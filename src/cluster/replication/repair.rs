@@ -21,10 +21,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::time::Duration;
 
 use super::RaftReplica;
 use super::ServingState;
 use super::context::Context;
+use super::loss_timer::LossTimer;
 use super::snapshots::Snapshots;
 use super::value_reads::{ReadFailure, ValueReads};
 use crate::base::codec::byte_strings;
@@ -39,6 +41,10 @@ use crate::state_machine::StateMachine;
 /// A repair pauses after restoring this many bytes, until a snapshot has saved the restored values.
 const MAX_UNSAVED_REPAIR_BYTES: usize = 64 << 20;
 
+/// The bit that is set in the id of each request of a repair. Snapshot transfers use the same
+/// message with other ids.
+const REPAIR_REQUEST: u64 = 1 << 63;
+
 /// The progress of the scrub and of repairs. See the module documentation.
 #[derive(Debug)]
 pub struct Repair {
@@ -52,9 +58,10 @@ pub struct Repair {
     /// The number of repairs that have ended.
     ended: u64,
     fetch: Option<RepairFetch>,
-    /// The id of the last `FetchRecords` request. Its highest bit is set, so that it differs from
-    /// the ids that snapshot transfers use for the same message.
+    /// The id of the last `FetchRecords` request.
     last_request: u64,
+    /// The timeout after which a fetch asks the next peer.
+    timer: LossTimer,
     /// Whether to request a snapshot when the repair ends. The snapshot rewrites the corrupt files.
     needs_snapshot: bool,
     /// The size of the values that were restored since a repair has last requested a snapshot.
@@ -116,7 +123,6 @@ struct RepairFetch {
     peers: Vec<NodeId>,
     /// The positions for which that member has not answered yet, in ascending order.
     asked: Vec<Position>,
-    sent_at: Instant,
     /// Whether each member so far has given a final answer.
     is_conclusive: bool,
     /// The positions whose records the leader has freed.
@@ -139,7 +145,7 @@ impl RepairFetch {
 }
 
 impl Repair {
-    pub fn new(boot: BootId, now: Instant) -> Self {
+    pub fn new(boot: BootId, now: Instant, election_timeout: Duration) -> Self {
         Self {
             corrupt: CorruptRanges::default(),
             reported: CorruptRanges::default(),
@@ -147,7 +153,8 @@ impl Repair {
             is_running: false,
             ended: 0,
             fetch: None,
-            last_request: 1 << 63 | u64::from(boot.count) << 31,
+            last_request: REPAIR_REQUEST | u64::from(boot.count) << 31,
+            timer: LossTimer::new(now, election_timeout),
             needs_snapshot: false,
             unsaved_bytes: 0,
             is_paused: false,
@@ -194,6 +201,17 @@ impl Repair {
         self.scrubbed_at = Some(now);
     }
 
+    pub fn is_own_request(request: u64) -> bool {
+        request & REPAIR_REQUEST != 0
+    }
+
+    /// Waits longer for the current request, because records from this member are still arriving.
+    pub fn postpone_request(&mut self, now: Instant, from: NodeId) {
+        if self.fetch.as_ref().is_some_and(|fetch| fetch.peers.last() == Some(&from)) {
+            self.timer.postpone(now);
+        }
+    }
+
     /// Asks the current peer for the values for which it has not answered yet.
     ///
     /// Ends the fetch if no value is missing, or if no peer is left to ask.
@@ -209,7 +227,7 @@ impl Repair {
             return;
         };
         self.last_request += 1;
-        fetch.sent_at = cx.now;
+        self.timer.start_step(cx.now);
         let positions = fetch.asked.iter().copied().collect();
         cx.send(to, &EnvelopeBody::FetchRecords { request: self.last_request, positions });
     }
@@ -232,7 +250,6 @@ impl Repair {
             missing: asked.iter().copied().collect(),
             peers,
             asked,
-            sent_at: cx.now,
             is_conclusive: true,
             freed: BTreeSet::new(),
         });
@@ -334,7 +351,7 @@ impl<'a> RepairHandler<'a> {
         }
 
         if let Some(fetch) = &mut repair.fetch
-            && cx.now.since(fetch.sent_at) >= cx.settings.election
+            && repair.timer.expire(cx)
         {
             fetch.is_conclusive = false;
             fetch.next_peer();
@@ -369,6 +386,7 @@ impl<'a> RepairHandler<'a> {
     /// Handles records that another member has sent for a repair.
     pub fn on_records(&mut self, from: NodeId, request: u64, records: &FetchedRecords) {
         let Self { cx, repair, machine, .. } = self;
+        repair.postpone_request(cx.now, from);
         let Some(fetch) = &mut repair.fetch else { return };
         if fetch.peers.last() != Some(&from) || request != repair.last_request {
             return;
@@ -389,7 +407,11 @@ impl<'a> RepairHandler<'a> {
         }
         fetch.is_conclusive &= records.is_final && answered > 0;
         repair.restored += restored;
-        repair.needs_snapshot |= restored > 0;
+        if restored > 0 {
+            repair.needs_snapshot = true;
+            // A quick response without values says nothing about the link to the next peer.
+            repair.timer.finish_step(cx);
+        }
 
         // If the size limit has cut the response short, ask the same peer for the rest.
         fetch.asked.drain(..answered);

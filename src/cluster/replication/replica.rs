@@ -106,7 +106,7 @@ impl RaftReplica {
             proposals: Proposals::default(),
             lease_clock: LeaseTicker::new(now, settings.election),
             snapshots,
-            repair: Repair::new(identity.boot, now),
+            repair: Repair::new(identity.boot, now, settings.election),
             checks: StateChecks::new(now.after(settings.state_check_interval)),
             log_cache: LogCache::default(),
             transfer: None,
@@ -264,9 +264,15 @@ impl RaftReplica {
                 let mvcc = serving.machine.mvcc();
                 self.snapshots.on_fetch(&mut serving.cx, mvcc, from, request, positions);
             }
+            ReplicaMessage::Records { request, records } if Repair::is_own_request(request) => {
+                RepairHandler::new(serving, self).on_records(from, request, &records);
+            }
             ReplicaMessage::Records { request, records } => {
                 self.snapshots.on_records(&mut serving.cx, from, request, &records.items);
-                RepairHandler::new(serving, self).on_records(from, request, &records);
+            }
+            ReplicaMessage::RecordsPiece => {
+                self.snapshots.postpone_request(&mut serving.cx, from);
+                self.repair.postpone_request(serving.cx.now, from);
             }
         }
         Ok(())
@@ -443,6 +449,7 @@ impl RaftReplica {
             match effect {
                 ConsensusEffect::Send { to, mut message } => {
                     limit_repetitions(cx, to, &mut message);
+                    cx.peers.omit_entries_in_flight(to, &mut message);
                     cx.send(to, &EnvelopeBody::Raft(message));
                 }
                 ConsensusEffect::Persist(log_write) => {

@@ -12,19 +12,19 @@ use crate::rng::SimRng;
 use crate::{Builder, Cluster, Seed};
 use quorate::internals::repetitions;
 use quorate::members::{MemberInfo, MemberList};
-use quorate::{Config, Status};
+use quorate::{Config, Status, Store};
 
 /// The election timeout.
 const SECOND: Duration = Duration::from_secs(1);
 
 const MTU: usize = 1_400;
 
+fn small_envelopes(config: Config) -> Config {
+    config.heartbeat_interval(SECOND / 10).election_timeout(SECOND).max_message_bytes(64 << 10)
+}
+
 fn builder(seed: u64) -> Builder {
-    let defaults = |config: Config| {
-        let config = config.heartbeat_interval(SECOND / 10).election_timeout(SECOND);
-        config.max_message_bytes(64 << 10)
-    };
-    Builder::new(Seed::new(seed)).config(defaults)
+    Builder::new(Seed::new(seed)).config(small_envelopes)
 }
 
 fn status(cluster: &Cluster, name: &str) -> Status {
@@ -164,29 +164,103 @@ fn followers_that_forward_over_slow_links_do_not_stall() {
     assert!(!cluster.run_until(SECOND * 20, has_stall).unwrap());
 }
 
-/// MEM-51
-#[test]
-fn a_follower_that_gets_no_chunk_of_its_snapshot_stalls() {
-    let snapshots = |config: Config| {
-        let config = config.heartbeat_interval(SECOND / 10).election_timeout(SECOND);
-        config.snapshot_count(10).snapshot_catchup_entries(0)
-    };
-    let Scenario { cluster, leader, others: [one, _] } =
-        Scenario::of(Builder::new(Seed::new(7)).config(snapshots));
-    cluster.crash(&one).unwrap();
-    let store = cluster.store(&leader).unwrap();
-    for number in 0..200 {
-        store.put(format!("key {number}"), vec![0; 500]).wait().unwrap();
-    }
+/// Returns a cluster whose first follower is down, and needs a snapshot for the writes of `write`.
+fn with_missed_writes(write: impl FnOnce(&Store)) -> Scenario {
+    let snapshots = |config| small_envelopes(config).snapshot_count(10).snapshot_catchup_entries(0);
+    let scenario = Scenario::of(Builder::new(Seed::new(7)).config(snapshots));
+    let Scenario { cluster, leader, others: [one, _] } = &scenario;
+    let missed = status(cluster, one).raft.last_index.next();
+    cluster.crash(one).unwrap();
+    write(&scenario.store(leader));
     cluster.run_for(SECOND * 30).unwrap();
-    let before = status(&cluster, &leader).raft.first_index;
-    assert!(before.get() > 100, "{before}");
-    cluster.limit_envelope_size(&one, 400).unwrap();
-    cluster.start(&one).unwrap();
-    let is_stalled = |cluster: &Cluster| list(cluster, &leader).named(&one).unwrap().is_stalled;
-    assert!(cluster.run_until(SECOND * 15, is_stalled).unwrap());
-    cluster.heal();
-    assert!(cluster.run_until(SECOND * 15, |cluster| !is_stalled(cluster)).unwrap());
+    assert!(status(cluster, leader).raft.first_index > missed);
+    scenario
+}
+
+fn put_values(store: &Store, count: usize, bytes: usize) {
+    for number in 0..count {
+        store.put(format!("key {number}"), vec![0; bytes]).wait().unwrap();
+    }
+}
+
+/// MEM-51: The first limit drops the chunk of the snapshot file, and the second only the records.
+#[test]
+fn a_follower_that_gets_no_large_part_of_its_snapshot_stalls() {
+    for max_bytes in [400, 4_000] {
+        let Scenario { cluster, leader, others: [one, _] } =
+            with_missed_writes(|store| put_values(store, 200, 500));
+        cluster.limit_envelope_size(&one, max_bytes).unwrap();
+        cluster.start(&one).unwrap();
+        let is_stalled = |cluster: &Cluster| list(cluster, &leader).named(&one).unwrap().is_stalled;
+        assert!(cluster.run_until(SECOND * 15, is_stalled).unwrap(), "{max_bytes} bytes");
+        cluster.heal();
+        assert!(cluster.run_until(SECOND * 15, |cluster| !is_stalled(cluster)).unwrap());
+    }
+}
+
+/// Checks that a follower receives about `bytes` bytes of missed writes at nearly the speed of its
+/// link, whether its disk is old or empty.
+fn check_catch_up(bytes: u32, write: fn(&Store)) {
+    // An envelope takes from one to more than four election timeouts.
+    for (rate, is_wiped) in [(60_000, false), (60_000, true), (15_000, false)] {
+        let Scenario { cluster, leader, others: [one, _] } = with_missed_writes(write);
+        if is_wiped {
+            cluster.wipe(&one).unwrap();
+        }
+        catch_up(&cluster, &leader, &one, bytes, rate);
+    }
+}
+
+/// Starts `follower` with a link of `rate` bytes a second, and waits for it to receive `bytes`.
+fn catch_up(cluster: &Cluster, leader: &str, follower: &str, bytes: u32, rate: u32) {
+    let target = status(cluster, leader).raft.applied;
+    cluster.limit_bandwidth(follower, NonZeroU32::new(rate).unwrap()).unwrap();
+    cluster.start(follower).unwrap();
+    let has_caught_up = |cluster: &Cluster| {
+        assert!(list(cluster, leader).members.iter().all(|member| !member.is_stalled));
+        let applied = |node: &mut SimNode| node.core().map(|core| core.status().raft.applied);
+        cluster.with_machine(follower, applied).unwrap() >= Some(target)
+    };
+    let limit = SECOND * (bytes / rate * 3 / 2 + 10);
+    assert!(cluster.run_until(limit, has_caught_up).unwrap(), "{rate} bytes a second");
+}
+
+/// DUR-31, MEM-51
+#[test]
+fn the_records_of_a_snapshot_cross_a_slow_link() {
+    check_catch_up(1_200_000, |store| put_values(store, 120, 10_000));
+}
+
+/// DUR-31, MEM-51: Each value is sent in five pieces. Until the first piece arrives, the follower
+/// requests up to four copies of the first value.
+#[test]
+fn a_record_in_pieces_crosses_a_slow_link() {
+    check_catch_up(6 * 300_000, |store| {
+        put_values(store, 20, 1);
+        put_values(store, 2, 300_000);
+        put_values(store, 20, 1);
+    });
+}
+
+/// DUR-31, MEM-51: After a restart, the leader probes the follower with an append of 32 KiB.
+#[test]
+fn the_entries_after_a_restart_cross_a_slow_link() {
+    let Scenario { cluster, leader, others: [one, _] } = Scenario::of(builder(7));
+    cluster.crash(&one).unwrap();
+    put_values(&cluster.store(&leader).unwrap(), 20, 10_000);
+    cluster.run_for(SECOND * 5).unwrap();
+    catch_up(&cluster, &leader, &one, 200_000, 15_000);
+}
+
+/// DUR-31, MEM-51: The file lists each lease.
+#[test]
+fn a_large_snapshot_file_crosses_a_slow_link() {
+    check_catch_up(450_000, |store| {
+        for _ in 0..5_000 {
+            store.grant(SECOND * 3_600).wait().unwrap();
+        }
+        put_values(store, 20, 10_000);
+    });
 }
 
 /// MEM-30, MEM-53

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::records::RecordsRequest;
 use super::{Snapshots, WINDOW_CHUNKS, chunk_bytes};
 use crate::base::entry::SnapshotMetadata;
 use crate::base::ids::{Index, NodeId, Term};
@@ -11,7 +10,9 @@ use crate::cluster::consensus::{Consensus, Message};
 use crate::cluster::envelope::{EnvelopeBody, TransferStage};
 use crate::cluster::io::{Output, SnapshotFile};
 use crate::cluster::replication::context::Context;
+use crate::cluster::replication::loss_timer::LossTimer;
 use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::PositionList;
 use crate::state_machine::StateMachine;
 
 /// The maximum number of received chunks that wait for the disk.
@@ -39,6 +40,8 @@ pub struct IncomingTransfer {
     pub pending_chunks: u64,
     /// When the last message from the sender arrived.
     pub(super) last_heard: Instant,
+    /// The timeout of the requests for records.
+    pub(super) timer: LossTimer,
     pub(super) state: IncomingState,
 }
 
@@ -49,8 +52,8 @@ pub(super) enum IncomingState {
     Receiving,
     /// The file is complete. The disk verifies it, stores records, or decodes the state.
     Verifying,
-    /// This member has requested records from the sender, and waits for them.
-    Fetching(RecordsRequest),
+    /// This member has requested these records from the sender, and waits for them.
+    Fetching(PositionList),
     /// Consensus was told to install the decoded state, and has neither accepted nor ignored it.
     Proposed(Box<StagedState>),
     /// Consensus has accepted the decoded state, and installs it after the next log write.
@@ -73,7 +76,7 @@ impl IncomingTransfer {
         ) && now.since(self.last_heard) >= timeout
     }
 
-    fn acknowledge(&self, cx: &mut Context, stage: TransferStage) {
+    pub(super) fn acknowledge(&self, cx: &mut Context, stage: TransferStage) {
         let Self { from, transfer, stored_bytes, .. } = *self;
         cx.send(from, &EnvelopeBody::ChunkAck { transfer, stored_bytes, stage });
     }
@@ -91,7 +94,8 @@ impl Snapshots {
         file: SnapshotFile,
     ) {
         // After a snapshot could not be stored, ignore offers for a while. The leader repeats them.
-        if cx.now < self.retry_at {
+        self.has_ignored_offer = cx.now < self.retry_at;
+        if self.has_ignored_offer {
             return;
         }
         if file.metadata.index <= applied {
@@ -138,6 +142,7 @@ impl Snapshots {
             stored_bytes: 0,
             pending_chunks: 0,
             last_heard: cx.now,
+            timer: LossTimer::new(cx.now, cx.settings.retry_interval()),
             state: IncomingState::Opening,
         });
     }
@@ -166,6 +171,10 @@ impl Snapshots {
         };
         let Some(incoming) = self.incoming.as_mut().filter(is_accepted) else { return };
         incoming.last_heard = cx.now;
+        // A link that loses all other chunks can still pass the short last one, again and again.
+        if end < incoming.file.file_bytes || (offset > 0 && offset == incoming.next_offset) {
+            cx.peers.note_bulk_arrival(from);
+        }
         if offset != incoming.next_offset {
             incoming.acknowledge(cx, TransferStage::Receiving);
             return;
@@ -241,6 +250,20 @@ impl Snapshots {
         if let Some(incoming) = self.incoming.take_if(|incoming| incoming.file.hash == hash) {
             incoming.acknowledge(cx, TransferStage::Rejected);
         }
+    }
+
+    /// Returns whether an offered snapshot waits for this member, and not for its sender.
+    pub fn delays_transfer(&self, cx: &Context) -> bool {
+        let is_working = |incoming: &IncomingTransfer| match incoming.state {
+            IncomingState::Receiving => incoming.pending_chunks > 0,
+            IncomingState::Fetching(_) => false,
+            IncomingState::Opening
+            | IncomingState::Verifying
+            | IncomingState::Proposed(_)
+            | IncomingState::Installing(_) => true,
+        };
+        (self.has_ignored_offer && cx.now < self.retry_at)
+            || self.incoming.as_ref().is_some_and(is_working)
     }
 
     /// Returns whether consensus must still accept or ignore the received snapshot.

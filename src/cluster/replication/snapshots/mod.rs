@@ -93,6 +93,8 @@ pub struct Snapshots {
     pub log_bytes: u64,
     /// When snapshots may be attempted again, after a snapshot could not be stored.
     pub retry_at: Instant,
+    /// Whether the last offer of a snapshot arrived before `retry_at`.
+    has_ignored_offer: bool,
     /// The delay between the last failed snapshot and the next one.
     retry_delay: Duration,
     /// The free disk space just before the latest (or imminent) attempt to store a snapshot. After
@@ -144,6 +146,7 @@ impl Snapshots {
             is_requested: false,
             log_bytes: 0,
             retry_at: Instant::default(),
+            has_ignored_offer: false,
             retry_delay: Duration::ZERO,
             free_bytes: 0,
             failure: None,

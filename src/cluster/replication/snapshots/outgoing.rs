@@ -9,6 +9,7 @@ use crate::base::time::Instant;
 use crate::cluster::envelope::{EnvelopeBody, TransferStage};
 use crate::cluster::io::{Output, SnapshotFile};
 use crate::cluster::replication::context::Context;
+use crate::cluster::replication::loss_timer::LossTimer;
 use crate::mvcc::{Mvcc, ValueFiles};
 
 /// The maximum number of chunks that are being read from disk for one receiver.
@@ -25,7 +26,7 @@ pub struct OutgoingTransfer {
     /// fetched the snapshot's records.
     pub(super) files: Option<Arc<dyn ValueFiles>>,
     /// The receiver has stored all bytes before this offset.
-    pub acked: u64,
+    acked: u64,
     /// All bytes before this offset have been requested from the disk. `None` until the receiver
     /// has responded to the last offer.
     requested: Option<u64>,
@@ -35,6 +36,13 @@ pub struct OutgoingTransfer {
     last_progress: Instant,
     /// When the snapshot was last offered.
     last_offer: Instant,
+    /// The timeout of the chunks that were sent.
+    timer: LossTimer,
+    /// The offset whose acknowledgement ends the timer's step. A step is a whole window, because
+    /// the acknowledgements of a window can arrive together.
+    step_end: u64,
+    /// Whether this member could not read the records that the receiver has last requested.
+    pub(super) has_failed_read: bool,
 }
 
 impl OutgoingTransfer {
@@ -44,9 +52,18 @@ impl OutgoingTransfer {
         self.requested.map_or(0, |requested| requested - self.acked)
     }
 
-    /// Returns whether chunks were sent, and are not acknowledged yet.
-    pub fn awaits_ack(&self) -> bool {
-        self.pending_reads == 0 && self.requested.is_some_and(|requested| requested > self.acked)
+    /// Advances the timer. Returns whether an envelope may have been lost, so that the offer must
+    /// be repeated.
+    fn check_for_loss(&mut self, cx: &Context) -> bool {
+        if self.pending_reads > 0 {
+            // With a slow disk, a new offer would only cause more reads.
+            false
+        } else if self.requested.is_some_and(|requested| requested > self.acked) {
+            // The response to an offer makes this member send these chunks again.
+            self.timer.expire(cx)
+        } else {
+            cx.now.since(self.last_progress.max(self.last_offer)) >= cx.settings.retry_interval()
+        }
     }
 
     fn offer(&self) -> EnvelopeBody {
@@ -83,9 +100,19 @@ impl Snapshots {
             pending_reads: 0,
             last_progress: cx.now,
             last_offer: cx.now,
+            timer: LossTimer::new(cx.now, cx.settings.retry_interval()),
+            step_end: 0,
+            has_failed_read: false,
         };
         cx.send(to, &outgoing.offer());
         self.outgoing.insert(to, outgoing);
+    }
+
+    /// Returns whether a snapshot is being sent to a member, and does not wait for the local disk.
+    pub fn awaits_receiver(&self, to: NodeId) -> bool {
+        let has_read = |sent: &OutgoingTransfer| sent.pending_reads == 0 && !sent.has_failed_read;
+        self.outgoing.get(&to).is_some_and(has_read)
+            && self.reading.iter().all(|(member, _)| *member != to)
     }
 
     /// Records a failed result for a transfer that consensus requested, but that will not start.
@@ -119,19 +146,23 @@ impl Snapshots {
             }
             TransferStage::Receiving => {}
         }
-        if stored_bytes > outgoing.acked || outgoing.requested.is_none() {
-            outgoing.last_progress = cx.now;
+        let chunk_bytes = chunk_bytes(cx.peers.max_envelope_bytes(from));
+        let window = WINDOW_CHUNKS * u64::from(chunk_bytes);
+        if stored_bytes > outgoing.acked && stored_bytes >= outgoing.step_end {
+            outgoing.timer.finish_step(cx);
+            outgoing.step_end = stored_bytes + window;
+        } else {
+            outgoing.timer.postpone(cx.now);
         }
         // The first response to an offer sets the start offset. It can be lower than an earlier
         // acknowledgement, because a receiver can lose stored chunks when it restarts. Later
         // responses only increase the offset.
         if outgoing.requested.is_none() || stored_bytes > outgoing.acked {
             outgoing.acked = stored_bytes;
+            outgoing.last_progress = cx.now;
         }
 
         let mut requested = outgoing.requested.unwrap_or(stored_bytes).max(stored_bytes);
-        let chunk_bytes = chunk_bytes(cx.peers.max_envelope_bytes(from));
-        let window = WINDOW_CHUNKS * u64::from(chunk_bytes);
         let window_end = (outgoing.acked + window).min(outgoing.file.file_bytes);
         // Request chunks up to the end of the window, but limit the pending disk reads too. A
         // delayed acknowledgement can move the window while chunks of the previous window are still
@@ -181,6 +212,7 @@ impl Snapshots {
         let Some(outgoing) = outgoing else { return };
         outgoing.pending_reads =
             outgoing.pending_reads.checked_sub(1).expect("the transfer has requested the chunk");
+        outgoing.timer.postpone(cx.now);
         cx.send(to, &EnvelopeBody::Chunk { transfer, offset, bytes });
     }
 
@@ -195,20 +227,15 @@ impl Snapshots {
     /// Repeats the offers of stalled transfers, and ends transfers that stay stalled.
     pub fn tick(&mut self, cx: &mut Context) {
         let now = cx.now;
-        let retry_interval = cx.settings.retry_interval();
         let stall_timeout = cx.settings.stall_timeout();
         let mut stalled = Vec::new();
         for (&to, outgoing) in self.outgoing.iter_mut() {
-            let idle_time = now.since(outgoing.last_progress);
-            if idle_time >= stall_timeout {
+            if now.since(outgoing.last_progress) >= stall_timeout {
                 stalled.push(to);
-            } else if idle_time.min(now.since(outgoing.last_offer)) >= retry_interval
-                // Do not repeat the offer while chunks are still being read. With a slow disk, a
-                // new offer would only cause more reads.
-                && outgoing.pending_reads == 0
-            {
+            } else if outgoing.check_for_loss(cx) {
                 outgoing.last_offer = now;
                 outgoing.requested = None;
+                outgoing.step_end = 0;
                 cx.send(to, &outgoing.offer());
             }
         }

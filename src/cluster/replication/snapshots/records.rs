@@ -10,8 +10,7 @@ use bytes::Bytes;
 use super::Snapshots;
 use super::incoming::IncomingState;
 use crate::base::ids::NodeId;
-use crate::base::time::Instant;
-use crate::cluster::envelope::{EnvelopeBody, FetchedRecords, HEADER_BYTES};
+use crate::cluster::envelope::{EnvelopeBody, FetchedRecords, HEADER_BYTES, TransferStage};
 use crate::cluster::io::{Output, RecordsRead};
 use crate::cluster::replication::context::Context;
 use crate::mvcc::{Mvcc, PositionList};
@@ -22,13 +21,6 @@ pub const MAX_READS_PER_MEMBER: usize = 2;
 /// The maximum size of the records in a response. A single record can be larger.
 const MAX_RECORDS_BYTES: usize = 2 << 20;
 
-/// This member's pending request for the next records of an incoming snapshot.
-#[derive(Debug)]
-pub(super) struct RecordsRequest {
-    positions: PositionList,
-    sent_at: Instant,
-}
-
 impl Snapshots {
     /// Requests the records that the staged snapshot still lacks.
     pub fn on_records_wanted(&mut self, cx: &mut Context, hash: u64, positions: PositionList) {
@@ -38,7 +30,8 @@ impl Snapshots {
         {
             self.last_request += 1;
             incoming.last_heard = cx.now;
-            incoming.state = IncomingState::Fetching(RecordsRequest { positions, sent_at: cx.now });
+            incoming.state = IncomingState::Fetching(positions);
+            incoming.timer.start_step(cx.now);
             self.send_request(cx, true);
         }
     }
@@ -46,25 +39,38 @@ impl Snapshots {
     /// Sends the request for records if it is new, or if its response is overdue.
     pub(super) fn send_request(&mut self, cx: &mut Context, is_new: bool) {
         if let Some(incoming) = &mut self.incoming
-            && let IncomingState::Fetching(RecordsRequest { positions, sent_at }) =
-                &mut incoming.state
-            && (is_new || cx.now.since(*sent_at) >= cx.settings.retry_interval())
+            && let IncomingState::Fetching(positions) = &incoming.state
+            && (is_new || incoming.timer.expire(cx))
         {
-            *sent_at = cx.now;
             let request = self.last_request;
             let positions = positions.clone();
             cx.send(incoming.from, &EnvelopeBody::FetchRecords { request, positions });
         }
     }
 
+    /// Waits longer for the current request, because records from this member are still arriving.
+    pub fn postpone_request(&mut self, cx: &mut Context, from: NodeId) {
+        if let Some(incoming) = &mut self.incoming
+            && incoming.from == from
+            && matches!(incoming.state, IncomingState::Verifying | IncomingState::Fetching(_))
+        {
+            incoming.last_heard = cx.now;
+            incoming.timer.postpone(cx.now);
+            // The offers of the sender are queued after the records, and it must not give up.
+            incoming.acknowledge(cx, TransferStage::Receiving);
+        }
+    }
+
     /// Passes records to the disk if they are the response to the current request.
     pub fn on_records(&mut self, cx: &mut Context, from: NodeId, request: u64, records: &Bytes) {
+        cx.peers.note_bulk_arrival(from);
+        self.postpone_request(cx, from);
         if let Some(incoming) = &mut self.incoming
             && (incoming.from, self.last_request) == (from, request)
             && matches!(incoming.state, IncomingState::Fetching(_))
         {
             incoming.state = IncomingState::Verifying;
-            incoming.last_heard = cx.now;
+            incoming.timer.finish_step(cx);
             cx.push(Output::StageRecords { hash: incoming.file.hash, records: records.clone() });
         }
     }
@@ -104,6 +110,9 @@ impl Snapshots {
         records: Option<FetchedRecords>,
     ) {
         let was_pending = self.reading.remove(&(to, request));
+        if let Some(outgoing) = self.outgoing.get_mut(&to) {
+            outgoing.has_failed_read = records.is_none();
+        }
         if was_pending && let Some(records) = records {
             cx.send(to, &EnvelopeBody::Records { request, records });
         }

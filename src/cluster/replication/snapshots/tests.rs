@@ -119,6 +119,28 @@ fn a_sender_of_many_offers_cannot_fill_the_queue_to_the_disk() {
     assert!(offer(&mut snapshots, &mut cx, 7) && !offer(&mut snapshots, &mut cx, 8));
 }
 
+/// MEM-51
+#[test]
+fn a_transfer_waits_for_the_receiver_only_while_its_disk_works() {
+    let mut snapshots = Snapshots::new(BootId::new(0));
+    let mut cx = context();
+    let machine = StateMachine::new(Genesis::default());
+    offer(&mut snapshots, &mut cx, 1);
+    assert!(snapshots.delays_transfer(&cx), "it opens the file");
+    snapshots.on_staged(&mut cx, &machine, 1, 0);
+    assert!(!snapshots.delays_transfer(&cx), "it waits for a chunk");
+    snapshots.on_chunk(&mut cx, PEER, 1, 0, Bytes::from(vec![0; 5_000]));
+    assert!(snapshots.delays_transfer(&cx), "it stores the chunk");
+    snapshots.on_staged(&mut cx, &machine, 1, 5_000);
+    assert!(snapshots.delays_transfer(&cx), "it verifies the file");
+    snapshots.on_records_wanted(&mut cx, 1, std::iter::empty().collect());
+    assert!(!snapshots.delays_transfer(&cx), "it waits for records");
+    snapshots.on_failed(&cx, Some(1), "the disk is full".to_owned());
+    assert!(!snapshots.delays_transfer(&cx), "it has no offer");
+    offer(&mut snapshots, &mut cx, 1);
+    assert!(snapshots.delays_transfer(&cx), "it ignores the offer");
+}
+
 /// DUR-23. Each attempt fills the disk, and frees its files after the failure.
 #[test]
 fn only_room_from_elsewhere_ends_the_delay_after_a_failed_snapshot() {

@@ -1,5 +1,6 @@
 //! Members whose values are on disk: interrupted rewrites, slow reads and corrupt values.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -217,6 +218,24 @@ fn a_read_waits_for_the_member_with_the_good_copy() {
     assert!(error.to_string().contains("\"k\""), "{error}");
     let got = scenario.block_on(get(ELECTION * 20)).unwrap().unwrap();
     assert_eq!(*got.kv.unwrap().value(), value(b'x'));
+}
+
+/// DUR-31: The value takes three election timeouts to cross a link. The leader may lack it too, and
+/// says so immediately.
+#[test]
+fn a_value_is_repaired_over_a_slow_link() {
+    for corrupt in [&["c"][..], &["a", "c"]] {
+        let scenario = MemberScenario::with(3, on_disk);
+        let large = vec![b'x'; 600_000];
+        scenario.block_on(scenario.store("a").unwrap().put("k", large.clone())).unwrap().unwrap();
+        scenario.evict_all();
+        for name in corrupt {
+            scenario.limit_bandwidth(name, NonZeroU32::new(200_000).unwrap()).unwrap();
+            scenario.corrupt_value(name, b'x');
+        }
+        let get = scenario.store("c").unwrap().get("k").timeout(ELECTION * 20);
+        assert!(*scenario.block_on(get).unwrap().unwrap().kv.unwrap().value() == large);
+    }
 }
 
 /// DUR-29: A member whose disk reports an error may still have the value.

@@ -25,6 +25,9 @@ use crate::mvcc::KeyValue;
 pub const PRIORITY_MARKER: char = 'p';
 
 /// The live entries of all wait queues. The maps share one copy of each key.
+///
+/// Most queues have a single entry. Maps of their own would cost each of them several tree nodes,
+/// so all queues share the maps, and the directory is part of the map's key.
 #[derive(Clone, Debug, Default)]
 pub struct WaitQueues {
     /// The start of a hold that begins now.
@@ -123,7 +126,7 @@ impl WaitQueues {
         self.now = HoldStart { clock_ms, is_restored: false };
     }
 
-    /// Notes the begin of a command that may stay unfinished.
+    /// Notes the start of a command that may stay unfinished.
     pub(super) fn begin_command(&mut self) {
         self.commands += 1;
     }
@@ -316,7 +319,7 @@ impl Sharing {
         match ReservedKey::parse(key).map(|key| key.kind) {
             None | Some(ReservedKind::Lock | ReservedKind::Election) => Some(Self::Permits(1)),
             Some(ReservedKind::RwLock) => Some(Self::ReadWrite),
-            Some(ReservedKind::Semaphore) => entry_suffix(key)?.parse().ok().map(Self::Permits),
+            Some(ReservedKind::Semaphore) => entry_permits(key)?.try_into().ok().map(Self::Permits),
             Some(ReservedKind::DoubleBarrier) => Some(Self::Permits(usize::MAX)),
             Some(
                 ReservedKind::Barrier

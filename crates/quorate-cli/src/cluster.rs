@@ -236,8 +236,8 @@ impl Cluster {
 
     /// Like [`only_node`](Self::only_node), but waits up to the timeout for the node to start.
     pub(crate) fn wait_for_only_node(&self, out: &mut Output) -> Result<ClusterNode> {
-        let hint = "the node may still be starting, or the endpoint is not its port for clients, \
-                    by default its own port + 1";
+        let hint = "the node may still be starting; if not, check that the endpoint has its port \
+                    for clients, which by default is the replica's port + 1";
         let explain = |error| if can_retry(&error) { error.context(hint) } else { error };
         self.retry(out, |_| self.only_node().map_err(explain))
     }

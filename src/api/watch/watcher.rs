@@ -29,7 +29,7 @@ use crate::mvcc::{Event, KeyValue, Query, RangePage};
 /// A slow watcher receives larger batches. It needs little memory: its position, and at most 1 MB
 /// for the last events in its range, which all watchers of the range share. After a compaction, the
 /// changes that it has not delivered yet stay available, up to `max_watch_history_bytes` and
-/// `max_pinned_revisions`. A watcher that is further behind ends with [`WatchEnd::Compacted`].
+/// `max_pinned_revisions`. A watcher that lags further ends with [`WatchEnd::Compacted`].
 /// Dropping the watcher ends it.
 ///
 /// ```no_run

@@ -5,7 +5,7 @@
 //! slots for them (`node/driver/job_waiters.rs`). All members count the same claims, and so agree
 //! without a message. The counts are not part of the state, and affect no command.
 //!
-//! A worker falls behind only while it has a free slot. Otherwise a slow worker would receive all
+//! A worker's lag grows only while it has a free slot. Otherwise a slow worker would receive all
 //! jobs after a burst, until it had as many as the fast ones.
 
 use std::collections::{BTreeMap, BTreeSet};

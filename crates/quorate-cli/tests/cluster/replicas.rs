@@ -194,7 +194,7 @@ fn roles_make_their_last_writes_before_the_node_closes() {
 fn bootstrap_waits_for_a_replica_that_starts() {
     let mut service = Service::new();
     let bootstrap = service.program("bootstrap --node a --timeout 60");
-    service.processes.start("bootstrap", bootstrap).wait_for("its own port + 1");
+    service.processes.start("bootstrap", bootstrap).wait_for("the replica's port + 1");
     service.start(0, "1");
     service.processes.take("bootstrap").succeeds();
 }

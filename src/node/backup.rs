@@ -245,6 +245,7 @@ mod tests {
     use crate::testing::simulated_disk::{MemoryDisk, Plan};
 
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "`Backup::write` uses the real disk")]
     fn the_error_of_a_backup_says_whether_its_file_exists() {
         let dir = tempfile::tempdir().unwrap();
         let source = dir.path().join("backup");

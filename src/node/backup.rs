@@ -251,7 +251,8 @@ mod tests {
         let source = dir.path().join("backup");
         Backup::write(&source, &BackupHead::new(Revision::new(1)), []).unwrap();
         let bytes = std::fs::read(source).unwrap();
-        let (temp, path) = (Path::new("dir/backup.part"), Path::new("dir/backup"));
+        let temp = Path::new("dir/backup.part");
+        let path = Path::new("dir/backup");
         // The first operation is the rename, and the second is the sync of the directory.
         for (operation, file, text) in
             [(0, temp, "cannot create dir/backup"), (1, path, "dir/backup exists, but the sync")]

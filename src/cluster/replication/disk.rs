@@ -20,7 +20,6 @@
 //! therefore resumes automatically when there is room again.
 
 use super::context::Context;
-use super::peers::LastAppend;
 use crate::base::ids::{Index, NodeId};
 use crate::base::time::Instant;
 use crate::cluster::consensus::Message;
@@ -367,24 +366,6 @@ impl DiskState {
             rooms.clone().filter(|other| other >= room).count() > voters.len() / 2
         };
         [DiskRoom::Data, DiskRoom::Cleanup, DiskRoom::Renewals].into_iter().find(has_majority)
-    }
-}
-
-/// Removes the entries from `message` if they were sent recently and the disk of `to` is full.
-///
-/// Otherwise the same entries would be sent very often: consensus repeats an append after each
-/// heartbeat, and each read round sends a heartbeat.
-pub fn limit_repetitions(cx: &mut Context, to: NodeId, message: &mut Message) {
-    if let Some(first) = message.first_index()
-        && peer_room(cx, to) < DiskRoom::Data
-        && let Some(peer) = cx.peers.by_id.get_mut(&to)
-    {
-        let LastAppend { first_index, sent_at } = peer.last_append;
-        if first == first_index && cx.now.since(sent_at) < cx.settings.election / 4 {
-            message.remove_entries();
-        } else {
-            peer.last_append = LastAppend { first_index: first, sent_at: cx.now };
-        }
     }
 }
 

@@ -20,6 +20,7 @@ use super::context::Context;
 use super::crashes::CrashReport;
 use super::disk::DiskState;
 use super::reads::{PendingReads, ReadWaiter};
+use super::repeated_appends::note_append_response;
 use super::snapshots::Snapshots;
 use super::state_checks::HashReport;
 use crate::base::application_code::log_event;
@@ -123,7 +124,7 @@ impl<'a> EnvelopeHandler<'a> {
                         message.remove_entries();
                     }
                 } else if message.is_append_response() {
-                    cx.peers.note_append_response(from);
+                    note_append_response(cx, from);
                 }
                 self.step(from, message)?;
             }

@@ -20,11 +20,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use twox_hash::XxHash3_64;
 
 use super::disk::DiskReport;
+use super::repeated_appends::LastAppend;
 use crate::base::ids::{BootId, Incarnation, Index, NodeId, Term};
 use crate::base::members::{ClusterView, ViewMember};
 use crate::base::time::Instant;
 use crate::base::vec_map::VecMap;
-use crate::cluster::consensus::Message;
 use crate::cluster::envelope::{
     Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, MessagePiece,
 };
@@ -44,9 +44,6 @@ pub const MAX_STRANGERS: usize = 8;
 /// forged. One tick is not enough, because the first tick can occur in the same iteration that adds
 /// the node.
 const UNVERIFIED_TICKS: u8 = 2;
-
-/// The size from which an append is too costly to repeat after each heartbeat.
-const LARGE_APPEND_BYTES: usize = 4 << 10;
 
 /// The size of the largest message that any member sends, in bytes, with space for its headers.
 pub const MAX_LARGE_MESSAGE_BYTES: usize = MAX_REQUEST_BYTES + (4 << 10);
@@ -106,8 +103,6 @@ pub struct PeerInfo {
     /// The last report of a full disk that the member has sent to this leader.
     pub disk_report: Option<DiskReport>,
     pub last_append: LastAppend,
-    /// The first index of the last large append to the member, until it responds to any append.
-    unanswered_append: Option<u64>,
 }
 
 /// An address that receives the messages for a member for a while, instead of the recorded address.
@@ -122,14 +117,6 @@ pub struct Detour {
 pub struct LastHello {
     pub received_at: Instant,
     pub boot_count: u32,
-}
-
-/// The last append that this leader sent to a member whose disk was full. The leader uses it to
-/// limit how often it repeats the append.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct LastAppend {
-    pub first_index: u64,
-    pub sent_at: Instant,
 }
 
 impl PeerInfo {
@@ -442,27 +429,6 @@ impl Peers {
         // A link that loses all other pieces can still pass the short last one, again and again.
         peer.has_bulk_arrival |= is_full_size || peer.incoming.bytes() != bytes_before;
         message
-    }
-
-    /// Removes the entries from a large append if a copy of them may still be crossing the link.
-    ///
-    /// Consensus repeats an append after each heartbeat while it probes a member, and the copies
-    /// would fill a slow link. The empty append is queued after the first copy. So its response
-    /// shows that this copy has arrived or is lost.
-    pub fn omit_entries_in_flight(&mut self, to: NodeId, message: &mut Message) {
-        if let Some(first) = message.first_index()
-            && message.size_hint() >= LARGE_APPEND_BYTES
-            && let Some(peer) = self.by_id.get_mut(&to)
-            && peer.unanswered_append.replace(first) == Some(first)
-        {
-            message.remove_entries();
-        }
-    }
-
-    pub fn note_append_response(&mut self, from: NodeId) {
-        if let Some(peer) = self.by_id.get_mut(&from) {
-            peer.unanswered_append = None;
-        }
     }
 
     /// Records that a forwarded write or a part of a snapshot has arrived from a member.

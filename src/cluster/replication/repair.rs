@@ -201,6 +201,7 @@ impl Repair {
         self.scrubbed_at = Some(now);
     }
 
+    /// Returns whether a request for records belongs to a repair, and not to a snapshot transfer.
     pub fn is_own_request(request: u64) -> bool {
         request & REPAIR_REQUEST != 0
     }

@@ -6,12 +6,12 @@ use super::apply::{ApplyHandler, ApplyQueue, CompletedWrite};
 use super::client_responses::ClientResponses;
 use super::context::{Context, DueWork};
 use super::crashes::{CrashHandler, Crashes};
-use super::disk::limit_repetitions;
 use super::inbound::{EnvelopeHandler, ReplicaMessage};
 use super::leadership::{LeadershipHandler, LeadershipTransfer, resign};
 use super::lease_clock::LeaseTicker;
 use super::log_cache::{KEPT_QUEUE_ITEMS, LogCache, LogCacheHandler};
 use super::repair::{Repair, RepairHandler};
+use super::repeated_appends::omit_repeated_entries;
 use super::serving_state::ServingState;
 use super::snapshots::{SnapshotHandler, Snapshots};
 use super::state_checks::{StateCheckHandler, StateChecks};
@@ -448,8 +448,7 @@ impl RaftReplica {
             }
             match effect {
                 ConsensusEffect::Send { to, mut message } => {
-                    limit_repetitions(cx, to, &mut message);
-                    cx.peers.omit_entries_in_flight(to, &mut message);
+                    omit_repeated_entries(cx, to, &mut message);
                     cx.send(to, &EnvelopeBody::Raft(message));
                 }
                 ConsensusEffect::Persist(log_write) => {

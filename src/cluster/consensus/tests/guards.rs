@@ -138,7 +138,8 @@ fn a_conf_change_that_the_crate_has_encoded_is_decoded() {
 /// DUR-23
 #[test]
 fn a_full_member_receives_the_same_entries_four_times_in_an_election_timeout() {
-    use crate::cluster::replication::disk::{DiskReport, DiskRoom, limit_repetitions};
+    use crate::cluster::replication::disk::{DiskReport, DiskRoom};
+    use crate::cluster::replication::repeated_appends::omit_repeated_entries;
 
     let mut cx = crate::cluster::replication::context::tests::context();
     let to = crate::NodeId::new(3);
@@ -149,7 +150,7 @@ fn a_full_member_receives_the_same_entries_four_times_in_an_election_timeout() {
         cx.now = cx.now.after(cx.settings.election / 100);
         cx.peers.by_id.get_mut(&to).unwrap().disk_report =
             Some(DiskReport { room: DiskRoom::Cleanup, reported_at: cx.now });
-        limit_repetitions(&mut cx, to, &mut append);
+        omit_repeated_entries(&mut cx, to, &mut append);
         if append.first_index().is_some() {
             sent.push(index);
         }

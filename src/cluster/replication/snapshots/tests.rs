@@ -4,7 +4,7 @@ use super::*;
 use crate::base::entry::SnapshotMetadata;
 use crate::base::format::Format;
 use crate::base::ids::Term;
-use crate::cluster::envelope::TransferStage;
+use crate::cluster::envelope::{FetchedRecords, TransferStage};
 use crate::cluster::replication::context::tests::context;
 use crate::state_machine::Genesis;
 
@@ -83,6 +83,53 @@ fn a_restarted_receiver_gets_one_window_at_a_time() {
     snapshots.tick(&mut cx);
     ack(&mut snapshots, &mut cx, 1);
     assert_eq!(complete_reads(&mut snapshots, &mut cx).len(), 4);
+}
+
+/// DUR-31
+#[test]
+fn acknowledgements_that_arrive_together_do_not_shorten_the_timeout() {
+    let mut snapshots = Snapshots::new(BootId::new(0));
+    let mut cx = context();
+    let chunk = u64::from(chunk_bytes(cx.settings.max_message_bytes));
+    let window_time = cx.settings.retry_interval() * 2;
+    let ack = |snapshots: &mut Snapshots, cx: &mut Context, chunks: u64| {
+        snapshots.on_ack(cx, PEER, 1, chunks * chunk, TransferStage::Receiving);
+        complete_reads(snapshots, cx);
+    };
+    send(&mut snapshots, &mut cx, 100 * chunk);
+    ack(&mut snapshots, &mut cx, 0);
+    cx.now = cx.now.after(window_time);
+    for chunks in 1..=WINDOW_CHUNKS {
+        ack(&mut snapshots, &mut cx, chunks);
+    }
+
+    cx.now = cx.now.after(window_time);
+    snapshots.tick(&mut cx);
+    assert!(outputs(&mut cx).is_empty(), "the next window takes as long as the last one");
+    cx.now = cx.now.after(window_time);
+    snapshots.tick(&mut cx);
+    assert!(matches!(*outputs(&mut cx), [Output::Send { .. }]), "a new offer");
+}
+
+/// MEM-51
+#[test]
+fn a_sender_that_cannot_read_records_does_not_blame_the_receiver() {
+    let mut snapshots = Snapshots::new(BootId::new(0));
+    let mut cx = context();
+    let fetch = |snapshots: &mut Snapshots, cx: &mut Context, request: u64| {
+        snapshots.on_fetch(cx, &Mvcc::new(), PEER, request, std::iter::empty().collect());
+    };
+    send(&mut snapshots, &mut cx, 100);
+    assert!(snapshots.awaits_receiver(PEER));
+    fetch(&mut snapshots, &mut cx, 1);
+    assert!(!snapshots.awaits_receiver(PEER), "the read is pending");
+    snapshots.on_records_read(&mut cx, PEER, 1, None);
+    assert!(!snapshots.awaits_receiver(PEER), "the read has failed");
+
+    fetch(&mut snapshots, &mut cx, 2);
+    let records = FetchedRecords { items: Bytes::new(), is_final: true };
+    snapshots.on_records_read(&mut cx, PEER, 2, Some(records));
+    assert!(snapshots.awaits_receiver(PEER));
 }
 
 /// Passes an offer to the receiver. Returns whether it opens a staging file.

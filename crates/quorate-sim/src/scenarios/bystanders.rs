@@ -369,16 +369,12 @@ fn the_clients_spread_again_after_the_members_have_restarted_in_turn() {
             neighborhood.hold(&neighborhood.client(&format!("worker{at}")), SECOND * 10);
         }
         for member in neighborhood.cluster.names() {
+            neighborhood.run(SECOND * 2);
             neighborhood.cluster.crash(&member).unwrap();
             neighborhood.run(SECOND * 2);
             neighborhood.cluster.start(&member).unwrap();
-            neighborhood.run(SECOND * 2);
         }
-        assert!(
-            neighborhood.clients_by_member(45)[2] < 10,
-            "{:?}",
-            neighborhood.clients_by_member(45)
-        );
+        assert_eq!(neighborhood.clients_by_member(45)[2], 0, "seed {seed}");
         neighborhood.run(SECOND * 40);
         let counts = neighborhood.clients_by_member(45);
         assert!(counts.iter().all(|count| (11..=19).contains(count)), "seed {seed}: {counts:?}");

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use quorate_tcp::Tls;
 use quorate_tcp::internals::{
     ProcessCluster, ProcessOutput, ProcessSignal, TestAuthority, reserve_port,
@@ -27,6 +28,13 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The number of addresses. Nine replicas can run.
 const ADDRESSES: usize = 9;
+
+/// Lets only one cluster of a debug build run at a time.
+///
+/// Nodes open connections to search for an unreachable member, and an unoptimized TLS handshake
+/// takes about 10 ms. With the short timeouts of these tests, the searches of three clusters use up
+/// a core, so that the members stay unreachable.
+static DEBUG_CLUSTER: Mutex<()> = Mutex::new(());
 
 /// The program of the replicas, and their load.
 pub(crate) struct WorkloadOptions {
@@ -89,6 +97,8 @@ pub(crate) struct FleetWorkload {
     operator_tls: Tls,
     /// Owns the directory from which `operator_tls` reads its files.
     _operator_authority: TestAuthority,
+    /// The lock of [`DEBUG_CLUSTER`]. As the last field, it is released after the processes end.
+    _turn: Option<MutexGuard<'static, ()>>,
 }
 
 /// A replica, which may be running.
@@ -122,6 +132,7 @@ struct RunningReplica {
 impl FleetWorkload {
     /// Creates a cluster without replicas.
     pub(crate) fn new(options: WorkloadOptions) -> Self {
+        let turn = cfg!(debug_assertions).then(|| DEBUG_CLUSTER.lock());
         let authority = TestAuthority::new();
         let operators = TestAuthority::new();
         operators.issue("operator", 2090);
@@ -142,6 +153,7 @@ impl FleetWorkload {
             responses: BTreeMap::new(),
             operator_tls: operators.read("operator", &authority),
             _operator_authority: operators,
+            _turn: turn,
             authority,
             options,
         }

@@ -428,12 +428,18 @@ impl Cluster {
     /// Returns each lease with its remaining TTL, according to the leader.
     pub(crate) fn remaining_ttls(&self) -> Vec<(LeaseId, Duration)> {
         let world = self.shared.world.lock();
-        let mut replicas = world.machines.iter().filter_map(SimNode::core);
-        let leads = |core: &&Core| core.role() == ConsensusRole::Leader;
-        let Some(leader) = replicas.find(leads) else { return Vec::new() };
+        let Some(leader) = find_leader(&world.machines) else { return Vec::new() };
         let left =
             |lease| Some((lease, leader.lease_info(lease, &LeaseFilter::default())?.remaining_ttl));
         leader.machine().leases().ids_by_expiry().filter_map(left).collect()
+    }
+
+    /// Returns the least remaining TTL of the leases that hold a job, according to the leader.
+    pub(crate) fn least_worker_ttl(&self) -> Option<Duration> {
+        let world = self.shared.world.lock();
+        let leader = find_leader(&world.machines)?;
+        let expiry = leader.machine().first_worker_expiry()?;
+        Some(Duration::from_millis(expiry.saturating_sub(leader.estimate_clock())))
     }
 
     /// Returns the number of snapshots that a member has installed since it was opened.
@@ -452,4 +458,8 @@ impl Cluster {
         };
         world.machines.iter().find(has_lease).map(|node| node.name.clone())
     }
+}
+
+fn find_leader(machines: &[SimNode]) -> Option<&Core> {
+    machines.iter().filter_map(SimNode::core).find(|core| core.role() == ConsensusRole::Leader)
 }

@@ -18,6 +18,9 @@ use quorate::internals::deadline;
 /// A tick is a log entry that replicates the lease clock.
 const CHECKPOINT_ELECTIONS: u32 = 10;
 
+/// The TTL that a new leader leaves to a lease that holds a job, in election timeouts.
+const WORKER_GRACE_ELECTIONS: u32 = 2;
+
 /// The age and the remaining TTL of the test lease at the moment when all members restart.
 ///
 /// The age is greater than the time by which a restart may set the lease clock back. Otherwise, the
@@ -60,7 +63,7 @@ impl LeaderChange {
 /// tick (a log entry with the lease clock) took to reach the new leader. It is at most the time
 /// that the members take to settle in this function. It also never exceeds a checkpoint interval,
 /// because the next tick is due then. After a restart of all members (`LSE-18`), the lag may be a
-/// whole checkpoint interval.
+/// whole checkpoint interval. An election can add to the delay, as [`force_election`] explains.
 pub(super) fn check_expiry(
     cluster: &Cluster,
     settings: &RunSettings,
@@ -103,7 +106,7 @@ pub(super) fn check_expiry(
     }
 
     let begun = cluster.clock().now();
-    let allowed_delay =
+    let mut allowed_delay =
         settings.election + if change == LeaderChange::Restart { checkpoint } else { lag };
     if absent.as_ref().is_some_and(|absent| cluster.installed_snapshots(absent) > 0) {
         cluster.record_rare_path(RarePath::LeasesInSnapshot);
@@ -112,7 +115,7 @@ pub(super) fn check_expiry(
         LeaderChange::Transfer | LeaderChange::ReturningMember => {
             transfer_leadership(cluster, absent);
         }
-        LeaderChange::Election => force_election(cluster, settings)?,
+        LeaderChange::Election => allowed_delay += force_election(cluster, settings)?,
         LeaderChange::Restart => {}
     }
     let changed_at = cluster.clock().now();
@@ -131,12 +134,26 @@ pub(super) fn check_expiry(
 }
 
 /// Pauses the leader until the others can have replaced it, and waits until the cluster settles.
-fn force_election(cluster: &Cluster, settings: &RunSettings) -> Result<(), Failure> {
-    let Some(leader) = cluster.leader() else { return Ok(()) };
+///
+/// Returns the most time that the new leader may leave out of the lease clock. That is zero, unless
+/// a tick may have been in flight or a lease holds a job.
+fn force_election(cluster: &Cluster, settings: &RunSettings) -> Result<Duration, Failure> {
+    let Some(leader) = cluster.leader() else { return Ok(Duration::ZERO) };
+    let was_settled = cluster.is_settled();
+    let worker_ttl = cluster.least_worker_ttl();
+
+    let paused_at = cluster.clock().now();
     cluster.pause(&leader, settings.election * 3).expect("the leader is a member");
     cluster.run_for(settings.election * 4)?;
     cluster.run_until(settings.election * RECOVERY_ELECTIONS, Cluster::is_settled)?;
-    Ok(())
+    let outage = cluster.clock().now().saturating_sub(paused_at);
+
+    // The new leader applies a tick that was in flight only after the election.
+    let for_late_tick = if was_settled { Duration::ZERO } else { outage };
+    // It also leaves out the time that would end a worker's lease too soon.
+    let needed_ttl = outage + settings.election * WORKER_GRACE_ELECTIONS;
+    let for_worker = worker_ttl.map_or(Duration::ZERO, |ttl| needed_ttl.saturating_sub(ttl));
+    Ok(for_late_tick.max(for_worker))
 }
 
 /// Grants a lease that is never renewed, and records that it must last for its full TTL.

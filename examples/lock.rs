@@ -59,16 +59,13 @@ fn main() -> Result<(), BoxError> {
 
 fn demonstrate(store: &Store) -> Result<(), BoxError> {
     let mut printer = Printer::default();
-    let paused = store.session(Duration::from_secs(10)).wait()?;
-    let other = store.session(Duration::from_secs(10)).wait()?;
-
-    let first = store.lock("printer").acquire(&paused).wait()?;
+    let first = store.lock("printer").acquire().wait()?;
     work(&first, &mut printer, "page 1")?;
     println!("the first holder has token {} and prints page 1", first.token());
 
-    // The first holder is paused until its lease expires. To save time, the lease is revoked here.
-    store.revoke(paused.lease()).wait()?;
-    let second = store.lock("printer").acquire(&other).wait()?;
+    // The first holder is paused until its lease expires. To save time, its key is deleted here.
+    store.delete(first.key()).wait()?;
+    let second = store.lock("printer").acquire().wait()?;
     work(&second, &mut printer, "page 2")?;
     println!("the second holder has token {} and prints page 2", second.token());
 

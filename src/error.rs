@@ -30,6 +30,7 @@ struct Inner {
     message: String,
     cause: Option<Arc<dyn std::error::Error + Send + Sync>>,
     outcome: WriteOutcome,
+    is_contended: bool,
 }
 
 /// The kind of an error: see [`Error::kind`](crate::Error::kind).
@@ -82,7 +83,7 @@ pub enum ErrorKind {
     NoSpace,
     /// A bounded queue is full (backpressure). The call changed nothing: retry after a pause.
     Overloaded,
-    /// The deadline has passed.
+    /// The deadline has passed. If a lock was busy until then, [`Error::is_contended`] is true.
     Timeout,
     /// No Raft leader is known, or the Raft leader has changed. A later retry may succeed.
     Unavailable,
@@ -163,6 +164,7 @@ impl Error {
             message: message.into(),
             cause: None,
             outcome: WriteOutcome::NotApplied,
+            is_contended: false,
         }))
     }
 
@@ -329,6 +331,28 @@ impl Error {
         use ErrorKind::{Lost, NoSpace, Overloaded, Timeout, Unavailable};
 
         matches!(self.0.kind, Lost | NoSpace | Overloaded | Timeout | Unavailable)
+    }
+
+    /// Returns whether a call has timed out because other callers held a lock or led an election.
+    ///
+    /// The caller was in the wait queue, and its node or client was in contact with a quorum. After
+    /// any other [`Timeout`](ErrorKind::Timeout), the cluster has not responded in time.
+    ///
+    /// ```
+    /// fn http_status(error: &quorate::Error) -> u16 {
+    ///     if error.is_contended() { 409 } else { 503 }
+    /// }
+    /// ```
+    #[doc(alias("busy", "409"))]
+    pub fn is_contended(&self) -> bool {
+        self.0.is_contended
+    }
+
+    /// Returns the timeout error of a caller that has waited for other callers.
+    pub(crate) fn contended(message: String) -> Self {
+        let mut error = Self::new(ErrorKind::Timeout, message);
+        error.0.is_contended = true;
+        error
     }
 
     /// Returns whether an argument is invalid: the same call always fails.

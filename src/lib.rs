@@ -37,7 +37,7 @@
 //!
 //! # Locks and elections
 //!
-//! A [`Session`] holds locks and leaderships, and the node renews it in the background. If the
+//! Locks and leaderships belong to a [`Session`], which the node renews in the background. If the
 //! process fails, the session expires and others can take over. Use the guard to write the data
 //! that the lock protects, because its transactions commit only while the lock is held.
 //!
@@ -51,13 +51,14 @@
 //! # let config = Config::new("solo", dir).bootstrap_if_all_empty(true);
 //! # let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
 //! # let store = node.store();
-//! let session = store.session(Duration::from_secs(10)).wait()?;
-//!
-//! let guard = store.lock("stock").acquire(&session).wait()?;
+//! let guard = store.lock("stock").acquire().timeout(Duration::from_secs(2)).wait()?;
 //! guard.store().put("shoes", "41").wait()?;
+//! guard.release().wait()?;
 //!
-//! let leadership = store.election("cron").campaign(&session, "solo").wait()?;
-//! leadership.store().put("cron/last", "backup").wait()?;
+//! let lead = store.election("cron").lead("solo", async |leadership| {
+//!     leadership.store().put("cron/last", "backup").await.map(drop)
+//! });
+//! lead.wait()?;
 //! # node.close(Duration::from_secs(5)).wait()
 //! # }
 //! ```
@@ -215,7 +216,8 @@
 //! - [`admin`] with [`Node::monitor`], except for [`Alarm`](admin::Alarm),
 //!   [`AlarmKind`](admin::AlarmKind) and [`AlarmSource`](admin::AlarmSource)
 //! - [`inspect`]
-//! - [`Node::suspend_timeouts`] with [`TimeoutSuspension`], and [`Config::end_sessions_with_boot`]
+//! - [`Node::suspend_timeouts`] with [`TimeoutSuspension`], [`Node::stop_guards`], and
+//!   [`Config::end_sessions_with_boot`]
 //! - [`backup`] with [`Backup::write`] and [`Node::backup_reader`]
 //! - [`Attributes`](kv::Attributes), and the functions that return, compare or await them
 //! - in `quorate-tcp`, `administer` and the JSON of the dashboard
@@ -441,10 +443,7 @@ pub mod lease {
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// use std::time::Duration;
-///
-/// let session = store.session(Duration::from_secs(10)).await?;
-/// let guard = store.lock("report").acquire(&session).await?;
+/// let guard = store.lock("report").acquire().await?;
 /// println!("holding the lock with the token {}", guard.token());
 /// guard.release().await?;
 /// # Ok(())
@@ -452,7 +451,7 @@ pub mod lease {
 /// ```
 pub mod lock {
     pub use crate::coordination::{
-        Contender, Contenders, LeasedKey, Lock, LockGuard, RwLock, Semaphore,
+        Acquire, Contender, Contenders, LeasedKey, Lock, LockGuard, Release, RwLock, Semaphore,
     };
 }
 

@@ -184,3 +184,29 @@ fn verify_holds_no_values_and_a_replay_changes_the_members() {
     let state = Inspector::open(cluster.dir(0)).unwrap().status().unwrap().state.unwrap();
     assert_eq!((state.members.len(), state.keys >= 100), (2, true));
 }
+
+/// REC-83: An error that read the queue would allocate for each waiter.
+#[test]
+fn the_timeout_of_a_lock_costs_the_same_however_many_callers_wait() {
+    let _exclusive = EXCLUSIVE.lock();
+    let (_cluster, store) = open(1, |config| config);
+    let _guard = store.lock("l").acquire().wait().unwrap();
+    let leases = Vec::from_iter((0..2_000).map(|_| store.grant(MINUTE * 10).wait().unwrap().id));
+    let time_out = || {
+        let before = ALLOCATOR.stats().allocations;
+        let request = store.lock("l").acquire().timeout(Duration::from_millis(1));
+        let error = request.wait().unwrap_err().to_string();
+        (ALLOCATOR.stats().allocations - before, error)
+    };
+    // Other threads allocate too, so take the cheapest of some attempts.
+    let cheapest = || (0..10).map(|_| time_out()).min().unwrap();
+    let (alone, _) = cheapest();
+
+    for lease in leases {
+        let key = [&b"\xffquorate/lock/l/"[..], lease.to_string().as_bytes()].concat();
+        store.put(key, "").lease(lease).wait().unwrap();
+    }
+    let (crowded, error) = cheapest();
+    assert!(error.contains("waiting callers: 20"), "{error}");
+    assert!(crowded < alone + 500, "{crowded} allocations instead of {alone}");
+}

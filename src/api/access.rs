@@ -4,8 +4,9 @@
 //! requests of its clients a second time. Leases and [conditions](Access::only_while) can change
 //! until a write is applied, so the state machine checks them (`state_machine/restriction.rs`).
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
+use crate::base::codec::Encode;
 use crate::error::{Error, Result};
 use crate::mvcc::{IntoBytes, KeyRange, RangeSet};
 use crate::state_machine::lease::LeaseFilter;
@@ -426,6 +427,21 @@ impl Access {
             ),
             None => format!("this restricted handle may not {action}"),
         })
+    }
+}
+
+impl Access {
+    /// Returns bytes that identify this access. They are never decoded.
+    pub(super) fn encode(&self) -> Bytes {
+        let Self { readable, writable, has_maintenance, has_administration, conditions, client } =
+            self;
+        let mut encoded = BytesMut::new();
+        readable.encode_to(&mut encoded);
+        writable.encode_to(&mut encoded);
+        (*has_maintenance, *has_administration).encode_to(&mut encoded);
+        conditions.encode_to(&mut encoded);
+        client.encode_to(&mut encoded);
+        encoded.freeze()
     }
 }
 

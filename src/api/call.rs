@@ -9,6 +9,7 @@
 //! Both kinds have the same methods. [`impl_call`] adds them to a builder.
 
 mod background;
+mod deadline;
 mod lazy;
 mod method_call;
 mod notice;
@@ -23,7 +24,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-pub(crate) use self::background::on_response;
+pub(crate) use self::background::{on_response, run_after};
+use self::deadline::{CallLimit, Obstacle, limit_steps};
 pub(crate) use self::lazy::LazyCall;
 pub(crate) use self::method_call::{Method, MethodCall, PlainMethod, SubmitContext, Submitted};
 pub use self::notice::Notice;
@@ -48,7 +50,7 @@ const MAX_RESPONSE_DELAY: Duration = Duration::from_millis(25);
 /// A request that does nothing until the caller awaits it or calls [`wait`](Self::wait).
 ///
 /// Most methods that have no options return a `Call`, for example
-/// [`Lock::acquire`](crate::lock::Lock::acquire). Their documentation lists the errors. Requests
+/// [`Store::revoke`](crate::Store::revoke). Their documentation lists the errors. Requests
 /// with options, such as [`Put`](crate::kv::Put), have their own types with the same methods.
 ///
 /// A call works on every async runtime, and also without one. It can be dropped at any time:
@@ -59,12 +61,11 @@ const MAX_RESPONSE_DELAY: Duration = Duration::from_millis(25);
 ///   other clients, for example for a lock, stops waiting and leaves nothing behind.
 ///
 /// ```no_run
-/// # async fn example(store: quorate::Store, session: quorate::Session) -> quorate::Result<()> {
+/// # async fn example(store: quorate::Store, lease: quorate::LeaseId) -> quorate::Result<()> {
 /// use std::time::Duration;
 ///
-/// let lock = store.lock("stock");
-/// let guard = lock.acquire(&session).await?;
-/// guard.release().timeout(Duration::from_secs(1)).await?;
+/// store.keep_alive(lease).await?;
+/// store.revoke(lease).timeout(Duration::from_secs(1)).await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -72,17 +73,22 @@ const MAX_RESPONSE_DELAY: Duration = Duration::from_millis(25);
 pub struct Call<T> {
     store: Store,
     timeout: Option<Duration>,
-    /// What the call waits for, as in the error "the deadline passed before {goal}". With a goal,
-    /// `timeout` applies to the whole call. Without a goal, it applies to each request.
-    goal: Option<&'static str>,
-    /// Describes why the call is still waiting. The description is appended to the timeout error.
-    obstacle: Option<Box<dyn Fn() -> String + Send>>,
+    /// With a goal, `timeout` applies to the whole call. Without one, it applies to each request.
+    goal: Option<CallGoal<T>>,
+    obstacle: Option<Obstacle>,
     state: CallState<T>,
+}
+
+struct CallGoal<T> {
+    /// What the call waits for, as in the error "the deadline passed before {text}".
+    text: &'static str,
+    /// Always [`limit_steps`]. With the pointer, `Call` itself needs no bound on `T`.
+    limit_steps: fn(StepFuture<T>, Arc<CallLimit>) -> Result<StepFuture<T>>,
 }
 
 enum CallState<T> {
     New(Box<dyn FnOnce(CallContext) -> StepFuture<T> + Send>),
-    Running { steps: StepFuture<T>, timer: Option<PendingResponse> },
+    Running { steps: StepFuture<T>, limit: Option<Arc<CallLimit>> },
     Ended,
 }
 
@@ -96,6 +102,8 @@ pub(crate) struct CallContext {
     /// Whether the calling thread writes the node's log while it waits. This is true only for a
     /// blocking call without a timeout.
     runs_log_io: bool,
+    /// The timeout of the whole call, if it has one.
+    limit: Option<Arc<CallLimit>>,
 }
 
 impl<T> Call<T> {
@@ -120,15 +128,18 @@ impl<T> Call<T> {
     /// for other clients.
     ///
     /// `goal` is the end of the timeout error: "the deadline passed before {goal}".
-    pub(crate) fn waits_until(mut self, goal: &'static str) -> Self {
-        self.goal = Some(goal);
+    pub(crate) fn waits_until(mut self, goal: &'static str) -> Self
+    where
+        T: 'static,
+    {
+        self.goal = Some(CallGoal { text: goal, limit_steps });
         self
     }
 
-    /// Appends ": " and the result of `obstacle` to the timeout error.
+    /// Makes the timeout error say why the call was waiting. The error runs `obstacle` once.
     pub(crate) fn explain_timeout(
         mut self,
-        obstacle: impl Fn() -> String + Send + 'static,
+        obstacle: impl Fn() -> String + Send + Sync + 'static,
     ) -> Self {
         self.obstacle = Some(Box::new(obstacle));
         self
@@ -145,7 +156,8 @@ impl<T> Call<T> {
     ///   the write may have taken effect.
     /// - A call that waits for other clients has no timeout, but each of its requests has one. A
     ///   request that times out is repeated if that is safe. If it is not, for example in `try_`
-    ///   methods, barriers and queues, the call fails with `Timeout` too.
+    ///   methods, barriers and queues, the call fails with `Timeout` too. With a timeout, such a
+    ///   call stops waiting at its deadline even if it is not polled, and then returns `Timeout`.
     ///
     /// A blocking call with a timeout returns at most 50 ms after the timeout, even if the disk
     /// hangs. A blocking call without a timeout may write the log on the caller's thread, and then
@@ -174,46 +186,51 @@ impl<T> Call<T> {
 
     /// Creates the future that runs the call's steps, unless the call has started already.
     fn start(&mut self, is_blocking: bool) -> Result<()> {
-        if !matches!(self.state, CallState::New(_)) {
-            return Ok(());
-        }
-
-        let limits_whole_call = self.goal.is_some();
-        let timer = match self.timeout {
-            // A blocking call does not need a timer, because its thread wakes at the deadline.
-            Some(timeout) if limits_whole_call && !is_blocking => {
-                Some(self.store.start(Request::Timer, timeout)?)
+        let steps = match std::mem::replace(&mut self.state, CallState::Ended) {
+            CallState::New(steps) => steps,
+            started => {
+                self.state = started;
+                return Ok(());
             }
-            _ => None,
         };
 
-        if let CallState::New(steps) = std::mem::replace(&mut self.state, CallState::Ended) {
-            let timeout = if limits_whole_call { None } else { self.timeout };
+        let limit = self.goal.as_ref().zip(self.timeout).map(|(goal, timeout)| {
+            Arc::new(CallLimit {
+                store: self.store.clone(),
+                timeout,
+                goal: goal.text,
+                obstacle: self.obstacle.take(),
+                is_queued: AtomicBool::new(false),
+            })
+        });
+        let mut steps = steps(CallContext {
+            store: self.store.clone(),
+            timeout: if self.goal.is_some() { None } else { self.timeout },
             // A call with a timeout must not write the log, because the disk could block its thread
             // beyond the timeout.
-            let runs_log_io = is_blocking && self.timeout.is_none();
-            let steps = steps(CallContext { store: self.store.clone(), timeout, runs_log_io });
-            self.state = CallState::Running { steps, timer };
+            runs_log_io: is_blocking && self.timeout.is_none(),
+            limit: limit.clone(),
+        });
+        // A blocking call does not need a timer, because its thread wakes at the deadline.
+        if !is_blocking && let (Some(goal), Some(limit)) = (&self.goal, &limit) {
+            steps = (goal.limit_steps)(steps, Arc::clone(limit))?;
         }
+        self.state = CallState::Running { steps, limit };
         Ok(())
     }
 
     /// Returns the error for a call that has stopped waiting before its steps have completed.
     fn no_result_error(&self) -> Error {
-        match (self.timeout, self.goal) {
-            (None, _) => self.store.shutdown_error(),
-            (Some(_), Some(goal)) => match &self.obstacle {
-                Some(obstacle) => timeout_error(&format!("{goal}: {}", obstacle())),
-                None => timeout_error(goal),
-            },
-            // The pending request may be a write that the cluster still applies.
-            (Some(_), None) => timeout_error("the node responded").with_unknown_outcome(),
+        if let CallState::Running { limit: Some(limit), .. } = &self.state {
+            return limit.error();
         }
+        if self.timeout.is_none() {
+            return self.store.shutdown_error();
+        }
+        // The pending request may be a write that the cluster still applies.
+        Error::new(ErrorKind::Timeout, "the deadline passed before the node responded")
+            .with_unknown_outcome()
     }
-}
-
-fn timeout_error(goal: &str) -> Error {
-    Error::new(ErrorKind::Timeout, format!("the deadline passed before {goal}"))
 }
 
 impl<T> Future for Call<T> {
@@ -222,15 +239,10 @@ impl<T> Future for Call<T> {
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<T>> {
         let this = self.get_mut();
         this.start(false)?;
-        let CallState::Running { steps, timer } = &mut this.state else {
+        let CallState::Running { steps, .. } = &mut this.state else {
             return Poll::Ready(Err(polled_after_completion()));
         };
-        let mut result = steps.as_mut().poll(context);
-        if let (Poll::Pending, Some(timer)) = (&result, timer)
-            && let Poll::Ready(expired) = Pin::new(timer).poll(context)
-        {
-            result = Poll::Ready(Err(expired.err().unwrap_or_else(|| this.no_result_error())));
-        }
+        let result = steps.as_mut().poll(context);
         if result.is_ready() {
             this.state = CallState::Ended;
         }
@@ -255,12 +267,35 @@ impl<T> fmt::Debug for Call<T> {
 impl CallContext {
     /// Returns the context for requests that a future makes outside of a [`Call`].
     pub(crate) fn new(store: Store) -> Self {
-        Self { store, timeout: None, runs_log_io: false }
+        Self { store, timeout: None, runs_log_io: false, limit: None }
     }
 
     /// Like [`new`](Self::new), but each request waits as long as possible.
     pub(crate) fn without_timeout(store: Store) -> Self {
         Self { timeout: Some(Duration::MAX), ..Self::new(store) }
+    }
+
+    /// Returns whether the whole call has a timeout of zero.
+    pub(crate) fn has_no_time(&self) -> bool {
+        self.limit.as_ref().is_some_and(|limit| limit.timeout.is_zero())
+    }
+
+    /// Runs `wait`, in which the caller waits for its turn. A timeout meanwhile is
+    /// [contended](Error::is_contended).
+    pub(crate) async fn while_queued<T>(&self, wait: impl Future<Output = T>) -> T {
+        struct Queued<'a>(&'a AtomicBool);
+
+        impl Drop for Queued<'_> {
+            fn drop(&mut self) {
+                self.0.store(false, Ordering::SeqCst);
+            }
+        }
+
+        let _queued = self.limit.as_ref().map(|limit| {
+            limit.is_queued.store(true, Ordering::SeqCst);
+            Queued(&limit.is_queued)
+        });
+        wait.await
     }
 
     /// Runs a request builder, such as a [`Get`](crate::kv::Get).

@@ -2,73 +2,118 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use super::Store;
 use super::call::{CallContext, FromResponse, MethodCall, PlainMethod, on_response};
 use super::kv::encode_command;
-use super::txn::{Compare, Op, Txn, TxnResponse};
-use crate::base::ids::{LeaseId, Revision};
+use super::txn::{Op, Txn, TxnConverter, TxnResponse, txn_response};
+use crate::base::ids::LeaseId;
 use crate::error::{Error, Result};
-use crate::requests::{PendingDeletion, Request, Submission, SubmitMode, must_repeat_cleanup};
-use crate::state_machine::{Command, CommandResponse};
+use crate::requests::{
+    LeavingKey, PendingDeletion, Request, Submission, SubmitMode, must_repeat_cleanup,
+};
+use crate::state_machine::txn::{TxnCommand, TxnCommandResponse};
+use crate::state_machine::{Command, CommandResponse, KeyAge};
 
-/// The deletion of a key that its caller no longer needs.
+/// The deletion of a key that its caller no longer needs: see [`TxnCommand::release`].
 ///
-/// The deletion is conditional, which makes it safe to repeat: it never deletes a key that was
-/// created again, or that is attached to another lease. The lease condition also allows a client to
-/// delete its own wait queue entry after it has lost access to that key.
+/// Its condition on the lease allows a client to delete its own wait queue entry after it has lost
+/// access to that key.
 #[derive(Clone)]
 pub(crate) struct KeyDeletion {
     store: Store,
+    /// The key, with the prefix of its scope.
     key: Bytes,
     lease: LeaseId,
     age: KeyAge,
 }
 
-/// Identifies the version of the key that a [`KeyDeletion`] may delete.
-#[derive(Clone, Copy)]
-pub(crate) enum KeyAge {
-    /// The key was created at this revision.
-    CreatedAt(Revision),
-    /// The last write of the key has this revision.
-    WrittenAt(Revision),
-    /// A write with an unknown outcome may have created the key after this revision.
-    CreatedAfter(Revision),
-}
-
 impl KeyDeletion {
+    /// `key` lacks the prefix of `store`.
     pub(crate) fn new(store: &Store, key: Bytes, lease: LeaseId, age: KeyAge) -> Self {
+        Self::of_full_key(store, store.scope().add_prefix(key), lease, age)
+    }
+
+    pub(super) fn of_full_key(store: &Store, key: Bytes, lease: LeaseId, age: KeyAge) -> Self {
         Self { store: store.unfenced(), key, lease, age }
     }
 
-    pub(crate) fn txn(&self) -> Txn {
-        let key = || self.key.clone();
-        let age = match self.age {
-            KeyAge::CreatedAt(at) => Compare::create_revision(key()).equals(at),
-            KeyAge::WrittenAt(at) => Compare::mod_revision(key()).equals(at),
-            KeyAge::CreatedAfter(at) => Compare::create_revision(key()).greater_than(at),
-        };
-        let attached = Compare::lease(key()).equals(self.lease);
-        self.store.txn().when(attached).when(age).then(Op::delete(key()))
+    fn command(&self) -> Command {
+        Command::Txn(TxnCommand::release(self.key.clone(), self.lease, self.age))
+    }
+
+    /// Deletes the key, and returns whether it still existed.
+    ///
+    /// If the write fails, also after the future was dropped, the backend retries it, and
+    /// `on_failure` runs.
+    pub(crate) async fn run(
+        self,
+        context: &CallContext,
+        on_failure: impl FnOnce() + Send + 'static,
+    ) -> Result<bool> {
+        let store = self.store.clone();
+        let key = self.key.clone();
+        let payload = encode_command(&store, &self.command());
+        let tracked = TrackedTxn::new(&store, payload, move |result| {
+            if result.is_err() {
+                self.run_later();
+                on_failure();
+            }
+        });
+        Ok(tracked?.deleting(key).run(context).await?.succeeded)
     }
 
     /// Leaves the deletion to the backend, which retries until it is applied.
     ///
     /// The backend waits until no delayed write can create the key any more.
     pub(crate) fn run_later(&self) {
-        // `to_command` fails only for an empty key, and then there is nothing to delete.
-        let Ok(txn) = self.txn().call.to_command() else { return };
         let key_exists = !matches!(self.age, KeyAge::CreatedAfter(_));
-        let pending = PendingDeletion::new(Command::Txn(txn), key_exists);
+        let pending = PendingDeletion::new(self.command(), key_exists);
         self.store.backend().lease_releases().delete_later(pending);
     }
 
     /// Submits the deletion without waiting. If it fails, the backend retries it.
     pub(crate) fn run_in_background(self) {
-        // `to_command` fails only for an empty key, and then there is nothing to delete.
-        let Ok(txn) = self.txn().call.to_command() else { return };
-        self.store.write_in_background(Command::Txn(txn));
+        let leaving = LeavingKey::new(self.store.backend().lease_releases(), self.key.clone());
+        self.store.repeat_in_background(PendingDeletion::new(self.command(), true), Some(leaving));
+    }
+}
+
+/// A transaction whose last operation deletes the key of a holder. It is encoded already, so the
+/// holder can mark its key as lost before the transaction is submitted.
+pub(crate) struct FinalTxn {
+    converter: TxnConverter,
+    payload: BytesMut,
+}
+
+impl FinalTxn {
+    /// `store` must have the fence of `key`. Fails like a transaction that is not submitted.
+    pub(crate) fn new(store: &Store, ops: Vec<Op>, key: Bytes) -> Result<Self> {
+        let txn = store.txn().then(ops).then(Op::delete(key));
+        let command = txn.call.to_command()?;
+        command.check(store.limits().max_txn_ops, store.scope().prefix_len())?;
+        let payload = encode_command(store, &Command::Txn(command))?;
+        Ok(Self { converter: txn.call.into_converter(), payload })
+    }
+
+    /// Runs the transaction. If it fails, `deletion` runs in the background instead.
+    pub(crate) async fn run(
+        self,
+        deletion: KeyDeletion,
+        context: &CallContext,
+    ) -> Result<TxnResponse> {
+        let Self { converter, payload } = self;
+        let key = deletion.key.clone();
+        let tracked = TrackedTxn::new(&converter.store, Ok(payload), move |result| {
+            if result.is_err() {
+                deletion.run_in_background();
+            }
+        });
+        let applied = tracked?.deleting(key).run(context).await?;
+        let mut response = converter.convert(applied).await?;
+        response.responses.pop();
+        Ok(response)
     }
 }
 
@@ -78,17 +123,19 @@ impl Store {
     /// If the write fails, the backend repeats it until it is applied. The command must be valid,
     /// because nothing checks it before it reaches the log.
     pub(crate) fn write_in_background(&self, command: Command) {
-        self.repeat_in_background(PendingDeletion::new(command, true));
+        self.repeat_in_background(PendingDeletion::new(command, true), None);
     }
 
     /// Like [`write_in_background`](Self::write_in_background), under the fences and the conditions
     /// of this handle.
     pub(crate) fn write_restricted_in_background(&self, command: Command) {
         let restriction = self.scope().restriction(&command);
-        self.repeat_in_background(PendingDeletion { command, key_exists: true, restriction });
+        let pending = PendingDeletion { command, key_exists: true, restriction };
+        self.repeat_in_background(pending, None);
     }
 
-    fn repeat_in_background(&self, pending: PendingDeletion) {
+    /// Drops `leaving` after the first attempt.
+    fn repeat_in_background(&self, pending: PendingDeletion, leaving: Option<LeavingKey>) {
         let request = Request::Write(pending.encode());
         let (submission, receiver) = Submission::new(request, self.limits().request_timeout);
         let backend = Arc::clone(self.backend());
@@ -102,6 +149,7 @@ impl Store {
             if !is_done {
                 backend.lease_releases().delete_later(pending);
             }
+            drop(leaving);
         });
     }
 
@@ -119,73 +167,79 @@ impl Store {
     }
 }
 
-type Cleanup = Box<dyn FnOnce(Result<&TxnResponse, &Error>) + Send>;
-
 /// A write transaction with a `cleanup` callback. The callback runs if the transaction fails, or if
 /// it is dropped while pending.
 ///
 /// After a drop, `cleanup` runs when the result arrives, and receives that result. If the backend
 /// ends first, `cleanup` does not run. In that case the backend also stops renewing its leases. So
 /// if the transaction has attached a key to such a lease, the key expires.
-///
-/// The keys in the response have no values.
-pub(crate) struct TrackedTxn {
+pub(super) struct TrackedTxn<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> {
     call: MethodCall<PlainMethod<CommandResponse, true>>,
     /// `None` after the response has arrived.
-    pending: Option<PendingTxn>,
+    cleanup: Option<F>,
+    /// The full key that is leaving if this value is dropped while the write is pending.
+    deleted_key: Option<Bytes>,
 }
 
-/// What a [`TrackedTxn`] needs when its response arrives.
-struct PendingTxn {
-    /// The builder of the transaction. It converts the response.
-    txn: Txn,
-    cleanup: Cleanup,
-}
-
-impl TrackedTxn {
-    pub(crate) fn new(
-        txn: Txn,
-        cleanup: impl FnOnce(Result<&TxnResponse, &Error>) + Send + 'static,
-    ) -> Result<Self> {
-        let store = txn.call.store();
-        let command = txn.call.to_command().map(Command::Txn);
-        match command.and_then(|command| encode_command(store, &command)) {
+impl<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> TrackedTxn<F> {
+    /// `payload` is the result of [`encode_command`].
+    pub(super) fn new(store: &Store, payload: Result<BytesMut>, cleanup: F) -> Result<Self> {
+        match payload {
             Ok(payload) => {
                 let call = MethodCall::new(store, PlainMethod::new(Request::Write(payload)));
-                Ok(Self { call, pending: Some(PendingTxn { txn, cleanup: Box::new(cleanup) }) })
+                Ok(Self { call, cleanup: Some(cleanup), deleted_key: None })
             }
             Err(error) => {
-                cleanup(Err(&error));
+                cleanup(Err(error.clone()));
                 Err(error)
             }
         }
     }
 
-    pub(crate) async fn run(mut self, context: &CallContext) -> Result<TxnResponse> {
-        let result = self.call.complete(context).await;
-        self.finish(result)
+    /// Declares that the transaction or its cleanup deletes `key`.
+    pub(super) fn deleting(mut self, key: Bytes) -> Self {
+        self.deleted_key = Some(key);
+        self
     }
 
-    fn finish(mut self, result: Result<CommandResponse>) -> Result<TxnResponse> {
-        let PendingTxn { txn, cleanup } =
-            self.pending.take().expect("only this method and `drop` take it");
-        let result = result.and_then(|response| txn.call.convert_applied(response));
+    pub(super) async fn run(mut self, context: &CallContext) -> Result<TxnCommandResponse> {
+        let result = self.call.complete(context).await.and_then(txn_response);
+        let cleanup = self.cleanup.take().expect("only this method and `drop` take it");
         if let Err(error) = &result {
-            cleanup(Err(error));
+            cleanup(Err(error.clone()));
         }
         result
     }
 }
 
-impl Drop for TrackedTxn {
+impl<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> Drop for TrackedTxn<F> {
     fn drop(&mut self) {
         let Some(receiver) = self.call.take_receiver() else { return };
-        let Some(PendingTxn { txn, cleanup }) = self.pending.take() else { return };
-        on_response(self.call.store(), receiver, move |result| {
+        let Some(cleanup) = self.cleanup.take() else { return };
+        let store = self.call.store();
+        let releases = store.backend().lease_releases();
+        let leaving = self.deleted_key.take().map(|key| LeavingKey::new(releases, key));
+        on_response(store, receiver, move |result| {
             if let Ok(result) = result {
-                let response = result.and_then(CommandResponse::from_response);
-                cleanup(response.and_then(|response| txn.call.convert_applied(response)).as_ref());
+                cleanup(result.and_then(CommandResponse::from_response).and_then(txn_response));
             }
+            drop(leaving);
         });
     }
+}
+
+/// Runs `txn` as a [`TrackedTxn`]. The keys in the response have no values.
+pub(crate) async fn run_tracked(
+    txn: Txn,
+    context: &CallContext,
+    cleanup: impl FnOnce(Result<&TxnResponse, &Error>) + Send + 'static,
+) -> Result<TxnResponse> {
+    let command = txn.call.to_command().map(Command::Txn);
+    let converter = Arc::new(txn.call.into_converter());
+    let payload = command.and_then(|command| encode_command(&converter.store, &command));
+    let shared = Arc::clone(&converter);
+    let tracked = TrackedTxn::new(&converter.store, payload, move |result| {
+        cleanup(result.and_then(|response| shared.convert_now(response)).as_ref());
+    });
+    converter.convert_now(tracked?.run(context).await?)
 }

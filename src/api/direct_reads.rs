@@ -20,7 +20,7 @@ use crate::base::vec_map::{VecMap, VecSet};
 use crate::error::{Error, Result};
 use crate::mvcc::{KeyRange, KeyValue, MvccReader, RangePage};
 use crate::requests::{Freshness, LocalData, Lookup, MAX_NAMED_LEASES, Request, Response};
-use crate::state_machine::KeyIdentity;
+use crate::state_machine::{KeyIdentity, QueueSummary};
 
 impl<Q: ReadQuery> Method for Read<Q> {
     type BackendResponse = Response;
@@ -123,6 +123,18 @@ impl Store {
         self.is_client()
     }
 
+    /// Returns whether a write can be applied, and yet lose the results of its reads. That happens
+    /// if a client repeats the write on a member that no longer has its response.
+    pub(crate) fn can_lose_reads(&self) -> bool {
+        self.is_client()
+    }
+
+    /// Returns whether the backend limits how many calls may wait. A node only limits the requests
+    /// that it has not processed yet.
+    pub(super) fn limits_waits(&self) -> bool {
+        self.is_client()
+    }
+
     /// Starts a watcher and reads its range. Returns `None` if that needs the network or the disk.
     pub(super) fn list_now(&self, watch: &Watch) -> Result<Option<(Watcher, RangePage)>> {
         let Some(local) = self.backend().local() else { return Ok(None) };
@@ -146,6 +158,25 @@ impl Store {
                 return Some(result);
             }
         }
+    }
+
+    /// Describes a wait queue as this node knows it, and returns up to `max_holders` of its
+    /// holders. The cost does not depend on the length of the queue.
+    ///
+    /// Returns `None` on a client, and if the handle may not read the queue.
+    pub(crate) fn queue_summary(
+        &self,
+        directory: Bytes,
+        max_holders: usize,
+    ) -> Option<(QueueSummary, Vec<KeyValue>)> {
+        let local = self.backend().local()?;
+        let directory = self.scope().full_key(directory).ok()?;
+        self.scope().check_read(&KeyRange::prefix(&directory)).ok()?;
+        let summary = local.queue_summary(&directory, max_holders);
+        let reader = local.reader().ok()?;
+        let found = summary.first_holders.iter().filter_map(|key| reader.get(key, None).ok()?.1);
+        let holders = found.map(|kv| self.scope().strip_kv(kv.without_value())).collect();
+        Some((summary, holders))
     }
 
     /// Returns the node's reader. Must not be called on a client.

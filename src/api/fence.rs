@@ -8,21 +8,22 @@ use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::api::call::{Notice, PendingResponse};
+use crate::api::call::{Notice, PendingResponse, run_after};
 use crate::api::retry::pause;
 use crate::api::watch::Watcher;
-use crate::api::{ReservedKey, SessionRef, Store};
+use crate::api::{ReservedKey, SessionHold, SessionRef, Store, check_guards_allowed};
 use crate::base::ids::Revision;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
+use crate::base::time::Instant;
 use crate::base::waker_set::{WakerSet, WakerSlot};
 use crate::error::{Error, Result};
 use crate::mvcc::KeyValue;
-use crate::requests::{Lookup, Request, Response};
+use crate::requests::{HoldKind, Lookup, Request, Response};
 use crate::state_machine::queue::JobKey;
 use crate::state_machine::{CommandResponse, KeyIdentity, Rejection};
 
@@ -79,14 +80,25 @@ pub(crate) struct Fence {
     pub(super) identity: KeyIdentity,
     /// Whether the key is known to be gone or is being deleted. Never becomes false again.
     is_removed: AtomicBool,
-    /// The tasks to wake when `is_removed` becomes true, or when the response to `lookup` arrives.
-    /// Most claims of jobs end before a task waits for them, and never need the set.
-    removal_wakers: Mutex<Option<Arc<WakerSet>>>,
+    state: Mutex<FenceState>,
     /// On a client, the request that completes when the key is gone. `None` on a node, and if the
     /// holder watches the key.
     lookup: Option<Mutex<KeyLookup>>,
     /// Whether the holder watches the key itself, and reports its loss with `mark_removed`.
     is_watched_by_holder: bool,
+}
+
+#[derive(Default)]
+struct FenceState {
+    /// The tasks to wake when `is_removed` becomes true, or when the response to `lookup` arrives.
+    /// Most claims of jobs end before a task waits for them, and never need the set.
+    removal_wakers: Option<Arc<WakerSet>>,
+    /// Keeps the session open while a caller or a promise relies on the key.
+    hold: Option<SessionHold>,
+    /// The latest deadline that `valid_until` has returned to the holder.
+    promised_until: Instant,
+    /// Whether the work of the holder was dropped. `promised_until` is final then.
+    is_work_dropped: bool,
 }
 
 /// The request with which a client waits until its key is gone.
@@ -165,7 +177,7 @@ impl Fence {
             key,
             identity,
             is_removed: AtomicBool::new(false),
-            removal_wakers: Mutex::default(),
+            state: Mutex::default(),
             lookup: None,
             is_watched_by_holder: true,
         })
@@ -174,15 +186,79 @@ impl Fence {
     /// Records that the key is gone. The caller must hold no lock: see [`WakerSet::wake`].
     pub(crate) fn mark_removed(&self) {
         if !self.is_removed.swap(true, Ordering::SeqCst) {
-            let wakers = self.removal_wakers.lock().clone();
+            let mut state = self.state.lock();
+            let wakers = state.removal_wakers.clone();
+            let hold = state.hold.take();
+            drop(state);
             if let Some(wakers) = wakers {
                 wakers.wake();
             }
+            drop(hold);
         }
     }
 
+    /// Makes the key keep its session open, because a direct call returns it to its caller.
+    ///
+    /// Fails if the session has ended, or if the guards of the backend were asked to finish.
+    pub(crate) fn hold_for_caller(&self) -> Result<()> {
+        self.set_hold(&mut self.state.lock(), HoldKind::Guard);
+        // Check after the hold is counted. A concurrent stop or close then either sees the hold, or
+        // is seen here.
+        check_guards_allowed(&self.store)?;
+        if self.session_ref.is_lost() { Err(self.lost_error()) } else { Ok(()) }
+    }
+
+    /// Takes the hold of the key. A release keeps it, so that no revocation overtakes its write.
+    pub(crate) fn take_hold(&self) -> Option<SessionHold> {
+        self.state.lock().hold.take()
+    }
+
+    /// Records that the holder may rely on the key until `deadline`, and returns that time.
+    ///
+    /// After the work was dropped, the time of the release is fixed, and limits the result.
+    pub(super) fn promise(&self, deadline: Instant) -> Instant {
+        let mut state = self.state.lock();
+        if !state.is_work_dropped && !self.session_ref.managed_lease.is_tied {
+            state.promised_until = state.promised_until.max(deadline);
+            self.set_hold(&mut state, HoldKind::Promise);
+        }
+        if state.is_work_dropped { deadline.min(state.promised_until) } else { deadline }
+    }
+
+    /// Gives the key a hold, unless it has one or is removed.
+    fn set_hold(&self, state: &mut FenceState, kind: HoldKind) {
+        if !self.is_removed() {
+            state.hold.get_or_insert_with(|| SessionHold::of(self.session_ref.clone(), kind));
+        }
+    }
+
+    /// Forgets the deadlines that were promised to the work of a loop, because it has returned.
+    pub(crate) fn forget_promise(&self) {
+        let mut state = self.state.lock();
+        state.promised_until = Instant::default();
+        let hold = state.hold.take();
+        drop(state);
+        drop(hold);
+    }
+
+    /// Marks the key as lost, because its work is dropped. A step of that work may still run on
+    /// another thread, and rely on a result of `valid_until`.
+    ///
+    /// If such a deadline is in the future, the session stays open until then, and the result must
+    /// release the key. Otherwise the caller releases the key as usual.
+    pub(crate) fn on_work_dropped(&self) -> Option<PromisedKey> {
+        // Take a new hold first, so that a concurrent close never finds the key without one.
+        let hold = SessionHold::of(self.session_ref.clone(), HoldKind::Promise);
+        let mut state = self.state.lock();
+        state.is_work_dropped = true;
+        let until = state.promised_until;
+        drop(state);
+        self.mark_removed();
+        (until > self.store.now()).then_some(PromisedKey { hold, until })
+    }
+
     fn removal_wakers(&self) -> Arc<WakerSet> {
-        Arc::clone(self.removal_wakers.lock().get_or_insert_default())
+        Arc::clone(self.state.lock().removal_wakers.get_or_insert_default())
     }
 
     fn is_removed(&self) -> bool {
@@ -203,10 +279,15 @@ impl Fence {
     ///
     /// The session check is exact. The key check uses a member's state, which may be out of date.
     pub(crate) fn is_lost(&self) -> bool {
-        self.is_removed()
-            || self.session_ref.is_lost()
-            || !self.key_exists()
-            || self.outer().is_some_and(|outer| outer.is_lost())
+        if self.is_removed() {
+            return true;
+        }
+        if self.session_ref.is_lost() || self.outer().is_some_and(|outer| outer.is_lost()) {
+            // This also gives up the hold, so that no stop waits for a lost guard.
+            self.mark_removed();
+            return true;
+        }
+        !self.key_exists()
     }
 
     /// Returns whether the key exists, as far as this process knows.
@@ -233,9 +314,12 @@ impl Fence {
 
     /// Returns the time until which the key is certain to exist, unless another client removes it.
     ///
-    /// This needs no I/O. After the key is lost, the returned time is never in the future.
-    pub(crate) fn valid_until(&self) -> Instant {
-        let own = self.session_ref.valid_until(|| self.is_lost());
+    /// This needs no I/O. After the key is lost, the returned time is never in the future. The
+    /// result is a promise: see [`on_work_dropped`](Self::on_work_dropped).
+    pub(crate) fn valid_until(&self) -> std::time::Instant {
+        let deadline = self.session_ref.managed_lease.deadline();
+        let deadline = if self.is_removed() { deadline } else { self.promise(deadline) };
+        let own = self.session_ref.valid_until(deadline, || self.is_lost());
         self.outer().map_or(own, |outer| own.min(outer.valid_until()))
     }
 
@@ -263,7 +347,7 @@ impl Fence {
         let name = name.escape_ascii();
         let failure = self.lookup.as_ref().and_then(|lookup| lookup.lock().failure());
         let cause = if self.session_ref.is_lost() {
-            "its session has ended: acquire it again with a new session".to_owned()
+            "its session has ended: acquire it again".to_owned()
         } else if let Some(failure) = failure {
             format!("its key cannot be watched ({failure}): acquire it again")
         } else {
@@ -341,6 +425,25 @@ impl Fence {
             }
             _ => Ok(()),
         }
+    }
+}
+
+/// A key whose work was dropped before the deadline that was promised to it.
+#[must_use = "the key must be released at the deadline"]
+pub(crate) struct PromisedKey {
+    hold: SessionHold,
+    until: Instant,
+}
+
+impl PromisedKey {
+    /// Runs `release` at the deadline. If the backend ends first, the lease is left to expire.
+    pub(crate) fn release_at_deadline(self, release: impl FnOnce() + Send + 'static) {
+        let Self { hold, until } = self;
+        let store = hold.store.clone();
+        run_after(&store, until.since(store.now()), move || {
+            release();
+            drop(hold);
+        });
     }
 }
 

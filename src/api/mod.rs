@@ -46,6 +46,7 @@ pub(crate) mod response;
 pub(crate) mod retry;
 pub(crate) mod scope;
 mod session;
+mod session_hold;
 mod store;
 mod store_backend;
 #[cfg(test)]
@@ -69,7 +70,7 @@ pub(crate) use call::block_on;
 pub use call::{Call, Notice};
 use chunks::ChunksQuery;
 pub use chunks::{ChunkIter, ChunkedRead, NextChunk, RangeChunks};
-pub(crate) use cleanup::{KeyAge, KeyDeletion, TrackedTxn};
+pub(crate) use cleanup::{FinalTxn, KeyDeletion, run_tracked};
 pub(crate) use cluster::{bootstrap, transfer_leader, wait_ready};
 pub(crate) use direct_reads::{client_names, member_names};
 pub(crate) use fence::{Fence, FenceChanged, run_fenced};
@@ -92,9 +93,13 @@ pub(crate) use scope::Scope;
 use session::OpenMethod;
 pub use session::{OpenSession, Session};
 pub(crate) use session::{SessionRef, map_missing_lease, session_lease};
+pub(crate) use session_hold::{SessionHold, check_guards_allowed, guards_stopping, stop_guards};
 pub use store::Store;
 pub use transact::{Isolation, Transact, TransactResponse, Transaction};
-pub(crate) use turns::{read_turn, turn_query, wait_for_turn};
+pub(crate) use turns::{
+    CreatedEntry, EntryWrite, check_not_own_lock, read_turn, turn_query, wait_for_own_releases,
+    wait_for_turn,
+};
 pub use txn::{Compare, IntoOps, Op, OpResponse, Operand, Txn, TxnOp, TxnResponse};
 #[cfg(feature = "serde")]
 pub use typed::{
@@ -106,11 +111,12 @@ pub use watch::{
     WatchIter, WatchSet, WatchUpdate, Watcher,
 };
 
+pub(crate) use crate::requests::WaiterKey;
 pub(crate) use crate::requests::quota::max_holder_puts;
 pub(crate) use crate::state_machine::reserved::{
     ReservedKey, ReservedKind, escape_name, unescape_name,
 };
 pub(crate) use crate::state_machine::{
-    EntryRole, PRIORITY_MARKER, SHARD_COUNT_KEY, Sharing, Turn, TurnQuery, entry_suffix,
-    is_entry_name, is_reader,
+    EntryRole, KeyAge, PRIORITY_MARKER, QueueSummary, SHARD_COUNT_KEY, Sharing, Turn, TurnQuery,
+    entry_suffix, is_entry_name, is_reader,
 };

@@ -108,6 +108,11 @@ impl Scope {
         self.bounds.as_ref()?.access.as_ref()
     }
 
+    /// Returns bytes that are equal for two scopes exactly if their access is.
+    pub(super) fn encoded_access(&self) -> Bytes {
+        self.access().map(|access| access.encode()).unwrap_or_default()
+    }
+
     /// Fails unless the handle may read `full_range`, whose keys must already include the prefix.
     pub(crate) fn check_read(&self, full_range: &KeyRange) -> Result<()> {
         self.access().map_or(Ok(()), |access| access.check_read(full_range))
@@ -249,7 +254,7 @@ impl Scope {
         key.slice(self.prefix_len().min(key.len())..)
     }
 
-    fn add_prefix(&self, key: Bytes) -> Bytes {
+    pub(super) fn add_prefix(&self, key: Bytes) -> Bytes {
         let Some(prefix) = self.own_prefix() else { return key };
         let mut joined = BytesMut::with_capacity(prefix.len() + key.len());
         joined.put_slice(prefix);

@@ -12,16 +12,20 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use crate::api::Store;
+use crate::api::{Fence, SessionHold, Store};
+use bytes::Bytes;
+
 use crate::api::call::{
     Call, CallContext, Method, MethodCall, Notice, Steps, SubmitContext, Submitted, impl_call,
 };
 use crate::api::kv::{encode_command, write_error};
 use crate::api::lease::{effective_ttl, renew_command};
-use crate::base::ids::LeaseId;
+use crate::base::ids::{LeaseId, Revision};
 use crate::base::waker_set::WakerSlot;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{self, LeaseOpened, LeaseOpening, ManagedLease, Request, closing_error};
+use crate::requests::{
+    self, HoldKind, LeaseOpened, LeaseOpening, ManagedLease, Request, WaiterKey, closing_error,
+};
 use crate::state_machine::{Command, CommandResponse, Rejection};
 
 /// A request that opens a [`Session`], created by [`Store::session`](crate::Store::session).
@@ -130,7 +134,7 @@ impl OpenSession {
     /// ```no_run
     /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
     /// let session = store.session(std::time::Duration::from_secs(10)).end_on_crash().await?;
-    /// let guard = store.lock("stock").acquire(&session).await?;
+    /// let guard = store.lock("stock").acquire().session(&session).await?;
     /// guard.store().put("shoes", "41").await?;
     /// # Ok(())
     /// # }
@@ -178,6 +182,7 @@ impl Method for OpenMethod {
             LeaseOpened::Managed(unclaimed) => {
                 let session_ref =
                     SessionRef { store: store.unfenced(), managed_lease: unclaimed.claim() };
+                session_ref.managed_lease.set_cluster(store.info().cluster);
                 if let Some(lease) = self.adopted
                     && session_ref.managed_lease.is_tied
                 {
@@ -188,8 +193,8 @@ impl Method for OpenMethod {
                     )));
                 }
 
-                let owner = Arc::new(SessionOwner(session_ref.clone()));
-                let session = Session { session_ref, _owner: Some(owner) };
+                let hold = SessionHold::of(session_ref.clone(), HoldKind::Handle);
+                let session = Session { session_ref, _hold: Some(hold), fence: None };
                 // The TTL started when the request was made, and the request may have waited a long
                 // time for a leader. If less than a third of the TTL is left, drop this session and
                 // open a new session.
@@ -218,9 +223,12 @@ impl Method for OpenMethod {
 /// holds. This deadline passes before the cluster ends the lease, even if this process was
 /// suspended. Check it before every step that requires the session.
 ///
-/// A session is cheap to clone, for example for each task of a process. Dropping the last clone
-/// stops the renewals and revokes the lease in the background. [`close`](Self::close) and
-/// [`orphan`](Self::orphan) end the session for all clones.
+/// A session is cheap to clone. It stays open while a clone exists, and while a guard, a leadership
+/// or a job that was acquired with it is held. After that, the lease is revoked in the background.
+/// [`close`](Self::close) and [`orphan`](Self::orphan) end the session for all of them. An
+/// unexpected loss is a [log event](crate::guides::metrics).
+///
+/// A [lock](crate::lock::Lock) needs no session of your own.
 ///
 /// ```no_run
 /// # fn example(store: quorate::Store) -> quorate::Result<()> {
@@ -240,11 +248,11 @@ impl Method for OpenMethod {
 pub struct Session {
     session_ref: SessionRef,
     /// `None` if this handle does not keep the session open.
-    _owner: Option<Arc<SessionOwner>>,
+    _hold: Option<SessionHold>,
+    /// The key of the leader that has received this handle. It must last until each deadline that
+    /// the handle returns.
+    fence: Option<Arc<Fence>>,
 }
-
-/// Ends a session when this owner is dropped. All clones of a [`Session`] share one owner.
-struct SessionOwner(SessionRef);
 
 impl Session {
     /// Returns the id of the lease, for [`Put::lease`](crate::kv::Put::lease).
@@ -275,13 +283,20 @@ impl Session {
     /// On Linux, the clock does not advance while the machine is suspended. So after a suspend, the
     /// deadline can be in the future although the lease has expired.
     pub fn valid_until(&self) -> Instant {
-        self.session_ref.valid_until(|| false)
+        self.session_ref.valid_until(self.deadline(), || self.is_lost())
     }
 
     /// Returns the time until [`valid_until`](Self::valid_until), or zero if the session has ended.
     pub fn remaining(&self) -> Duration {
-        let is_tied = self.session_ref.managed_lease.is_tied;
-        if is_tied { Duration::ZERO } else { self.session_ref.remaining() }
+        let deadline = self.deadline();
+        let has_passed = self.session_ref.managed_lease.is_tied || self.is_lost();
+        if has_passed { Duration::ZERO } else { deadline.since(self.session_ref.store.now()) }
+    }
+
+    /// Returns the deadline for the caller, which may rely on it from now on.
+    fn deadline(&self) -> crate::base::time::Instant {
+        let deadline = self.session_ref.managed_lease.deadline();
+        self.fence.as_ref().map_or(deadline, |fence| fence.promise(deadline))
     }
 
     /// Returns whether the session has ended. Everything that was acquired with it is then lost.
@@ -357,16 +372,17 @@ impl Session {
     }
 
     /// Returns a second handle to a session. Dropping this handle does not end the session.
-    pub(crate) fn shared(session_ref: &SessionRef) -> Self {
-        Self { session_ref: session_ref.clone(), _owner: None }
+    pub(crate) fn without_hold(session_ref: &SessionRef) -> Self {
+        Self { session_ref: session_ref.clone(), _hold: None, fence: None }
+    }
+
+    /// Returns a handle [without a hold](Self::without_hold) to the session of a leader's key.
+    pub(crate) fn of_fence(fence: &Arc<Fence>) -> Self {
+        Self { fence: Some(Arc::clone(fence)), ..Self::without_hold(&fence.session_ref) }
     }
 
     pub(crate) fn session_ref(&self) -> &SessionRef {
         &self.session_ref
-    }
-
-    pub(crate) fn store(&self) -> &Store {
-        &self.session_ref.store
     }
 }
 
@@ -375,26 +391,16 @@ impl fmt::Debug for Session {
         f.debug_struct("Session")
             .field("lease", &self.lease())
             .field("ttl", &self.ttl())
-            .field("remaining", &self.remaining())
+            .field("remaining", &self.session_ref.remaining())
             .finish_non_exhaustive()
-    }
-}
-
-impl Drop for SessionOwner {
-    fn drop(&mut self) {
-        let SessionRef { store, managed_lease } = &self.0;
-        // If the session ended earlier, leave the lease alone: another session may have adopted it.
-        if self.0.end() {
-            store.write_in_background(managed_lease.id().revocation());
-        }
     }
 }
 
 /// A reference to a session, for guards and pending requests. It can outlive the session.
 #[derive(Clone)]
 pub(crate) struct SessionRef {
-    store: Store,
-    managed_lease: Arc<ManagedLease>,
+    pub(super) store: Store,
+    pub(super) managed_lease: Arc<ManagedLease>,
 }
 
 impl SessionRef {
@@ -430,21 +436,47 @@ impl SessionRef {
         self.remaining().saturating_sub(requests::warning_time(self.ttl()))
     }
 
+    /// Returns whether work that may be running relies on a key of this session.
+    pub(crate) fn is_relied_on(&self) -> bool {
+        self.managed_lease.is_relied_on()
+    }
+
+    pub(super) fn waiter_key(&self, full_key: Bytes, seen: Revision) -> WaiterKey {
+        WaiterKey::new(&self.managed_lease, full_key, seen)
+    }
+
     /// Revokes the lease in the background if the session is lost. The lease may still exist then.
     pub(crate) fn revoke_if_lost(&self) {
-        if self.is_lost() {
+        if self.is_lost() && !self.is_relied_on() {
             self.managed_lease.revoke_later();
         }
     }
 
     /// Ends the session. Returns whether it was valid until now.
-    fn end(&self) -> bool {
-        let Self { store, managed_lease } = self;
-        let now = store.now();
-        let was_held = !managed_lease.has_ended(now);
-        managed_lease.release(now);
-        managed_lease.wakers.wake();
+    pub(super) fn end(&self) -> bool {
+        let was_held = !self.is_lost();
+        if was_held {
+            self.managed_lease.expect_end();
+        }
+        self.mark_lost();
         was_held
+    }
+
+    /// Ends the session, because its lease is gone.
+    pub(crate) fn mark_lost(&self) {
+        self.managed_lease.release(self.store.now());
+        self.managed_lease.announce_end();
+    }
+
+    /// Asks the cluster whether the lease is gone, and if so ends the session.
+    ///
+    /// A client would otherwise learn of a revocation only at its next renewal.
+    pub(crate) async fn check_lease(&self) -> Result<()> {
+        let found = self.run(self.store.time_to_live(self.lease()).timeout(self.ttl())).await?;
+        if found.granted.is_none() {
+            self.mark_lost();
+        }
+        Ok(())
     }
 
     /// Returns whether the session has ended.
@@ -459,13 +491,16 @@ impl SessionRef {
         if lease.has_ended(now) { Duration::ZERO } else { lease.deadline().since(now) }
     }
 
-    /// Returns the session's deadline. Until then, a key that is attached to its lease does not
-    /// expire.
+    /// Converts a `deadline` of the session for the caller. Until then, a key that is attached to
+    /// its lease does not expire.
     ///
     /// `is_lost` reports whether that key is lost. If it is, or if the session was opened with
     /// `end_on_crash`, the returned time is never in the future.
-    pub(crate) fn valid_until(&self, is_lost: impl FnOnce() -> bool) -> Instant {
-        let deadline = self.managed_lease.deadline();
+    pub(super) fn valid_until(
+        &self,
+        deadline: crate::base::time::Instant,
+        is_lost: impl FnOnce() -> bool,
+    ) -> Instant {
         // Call `is_lost` before reading the clock. In the opposite order, the key could be lost
         // between the two steps, and the result would be earlier than the loss.
         let has_passed = self.managed_lease.is_tied || is_lost();

@@ -344,9 +344,13 @@ impl Store {
 
     /// Ends the sessions of a [client](crate::client), and closes it for all its handles.
     ///
-    /// Call this before the process exits, so that other clients can acquire its locks immediately.
-    /// New requests fail with [`Closed`](ErrorKind::Closed). The call waits for pending writes
-    /// and for the revocations. Dropping the last handle does the same in the background.
+    /// Call this before the process exits, so that its waiting callers leave their queues and its
+    /// leases are revoked. New requests fail with [`Closed`](ErrorKind::Closed). The call waits for
+    /// pending writes and for the revocations. Dropping the last handle does the same in the
+    /// background.
+    ///
+    /// Release all guards first. If a guard is still held, its work may be running, so its lease is
+    /// left to expire with a warning, unless it has `end_on_crash`.
     ///
     /// # Errors
     ///

@@ -1,18 +1,26 @@
 //! The internal methods through which a `Store` reaches its backend, a node or a client.
 
+use std::fmt::Write;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::{Bytes, BytesMut};
+
 use super::call::{FromResponse, MethodCall, PendingResponse, PlainMethod, block_on};
 use super::{Scope, Store};
+use crate::base::ids::LeaseId;
+use crate::base::lock_record::LockEvent;
 use crate::base::role_records::RoleRecord;
 use crate::base::time::Instant;
 use crate::error::{Error, Result};
 use crate::requests::{
     Backend, BackendInfo, Limits, Request, Submission, SubmitMode, shutdown_error,
 };
+
+/// The length of three numbers in hexadecimal, two hyphens, and the 0 that marks a client.
+const MAX_NAME_BYTES: usize = 3 * 16 + 3;
 
 impl Store {
     pub(crate) fn new(backend: Arc<dyn Backend>) -> Self {
@@ -103,6 +111,11 @@ impl Store {
         self.backend.roles().get(kind, &[prefix, name].concat(), &[prefix, directory].concat())
     }
 
+    /// Counts an event in the metrics of locks. Without the metrics, `event` is not called.
+    pub(crate) fn count_lock_event(&self, event: impl FnOnce() -> LockEvent) {
+        self.backend.roles().locks.add(event);
+    }
+
     pub(crate) fn limits(&self) -> Limits {
         self.backend.limits()
     }
@@ -120,16 +133,21 @@ impl Store {
         self.backend.lease_releases().unique_number(self.info().revision.get())
     }
 
-    /// Returns a new name of the form `<member or client id>-<counter>`, in hexadecimal.
+    /// Returns `directory`, followed by `<lease>-<member or client id>-<counter>` and `suffix`.
     ///
-    /// The name of a client begins with 0, so it differs from all names of members. The counter is
-    /// never below the current revision, so after a restart it resumes from that revision.
-    pub(crate) fn unique_name(&self) -> String {
+    /// The numbers are hexadecimal. The id of a client begins with 0, so it differs from all ids of
+    /// members. The counter is never below the current revision, so after a restart it resumes from
+    /// that revision.
+    pub(crate) fn unique_key(&self, directory: &[u8], lease: LeaseId, suffix: &str) -> Bytes {
         let info = self.info();
         let number = self.backend.lease_releases().unique_number(info.revision.get());
-        match info.client {
-            Some(client) => format!("0{client:x}-{number:x}"),
-            None => format!("{}-{number:x}", info.member),
-        }
+        let mut key = BytesMut::with_capacity(directory.len() + MAX_NAME_BYTES + suffix.len());
+        key.extend_from_slice(directory);
+        let written = match info.client {
+            Some(client) => write!(key, "{lease}-0{client:x}-{number:x}{suffix}"),
+            None => write!(key, "{lease}-{}-{number:x}{suffix}", info.member),
+        };
+        written.expect("the buffer can grow");
+        key.freeze()
     }
 }

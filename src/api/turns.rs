@@ -1,16 +1,139 @@
-//! Asks the member for the turn of an entry in a wait queue (`requests/turns.rs`).
+//! Creates an entry in a wait queue, and asks the member for its turn (`requests/turns.rs`).
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::Store;
 use super::call::{CallContext, FromResponse, unexpected_response};
+use super::cleanup::{KeyDeletion, TrackedTxn};
+use super::kv::encode_command;
+use super::retry::pause;
+use super::{SessionRef, Store};
 use crate::base::ids::Revision;
-use crate::error::{Error, Result};
-use crate::mvcc::KeyRange;
-use crate::requests::{Lookup, Request};
-use crate::state_machine::{EntryRole, Turn, TurnQuery, queue_directory};
+use crate::error::{Error, ErrorKind, Result, WriteOutcome};
+use crate::mvcc::{KeyRange, Query};
+use crate::requests::{Lookup, Request, WaiterKey};
+use crate::state_machine::txn::{
+    CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
+    PutCommand, TxnCommand,
+};
+use crate::state_machine::{Command, EntryRole, KeyAge, Sharing, Turn, TurnQuery, queue_directory};
+
+/// The pause after a member had no room for the request of a waiter.
+const OVERLOAD_PAUSE: Duration = Duration::from_millis(100);
+
+/// The write that creates an entry. Its keys lack the prefix of the handle.
+pub(crate) struct EntryWrite<'a> {
+    pub(crate) key: &'a Bytes,
+    pub(crate) value: &'a Bytes,
+    /// Another key that must not exist.
+    pub(crate) require_absent: Option<&'a Bytes>,
+    /// The key and the token of an entry that must exist, and that the write deletes.
+    pub(crate) replaces: Option<(&'a Bytes, Revision)>,
+    /// Whether the write also counts the keys of the queue, which can save asking for the turn.
+    pub(crate) counts_entries: bool,
+}
+
+/// An entry that an [`EntryWrite`] has created.
+pub(crate) struct CreatedEntry {
+    pub(crate) token: Revision,
+    /// Whether the write has found no other key in the queue. The entry is then a holder.
+    pub(crate) is_alone: bool,
+    pub(crate) waiter_key: WaiterKey,
+}
+
+impl EntryWrite<'_> {
+    /// Runs the write. Returns `None` if one of its conditions did not hold.
+    ///
+    /// If the write fails or is dropped, any key that it has created is deleted in the background.
+    pub(crate) async fn run(
+        self,
+        store: &Store,
+        session_ref: &SessionRef,
+        context: &CallContext,
+    ) -> Result<Option<CreatedEntry>> {
+        let key = store.scope().full_key(self.key.clone())?;
+        let lease = session_ref.lease();
+        let seen = store.info().revision;
+        let payload = encode_command(store, &self.to_command(store, &key, session_ref)?);
+        let waiter_key = session_ref.waiter_key(key.clone(), seen);
+
+        let handle = store.clone();
+        let created = key.clone();
+        let tracked = TrackedTxn::new(store, payload, move |result| {
+            let deletion = |age| KeyDeletion::of_full_key(&handle, created, lease, age);
+            match result {
+                Ok(done) if done.succeeded => {
+                    deletion(KeyAge::CreatedAt(done.revision)).run_in_background();
+                }
+                // The write may have created the key, or may still create it. Delete the key later,
+                // but only if it was created after `seen`. An older key is not from this write.
+                Err(error) if error.outcome() == WriteOutcome::Unknown => {
+                    deletion(KeyAge::CreatedAfter(seen)).run_later();
+                }
+                _ => {}
+            }
+        });
+        let done = tracked?.deleting(key).run(context).await?;
+        let is_alone = matches!(
+            done.responses.last(),
+            Some(OpCommandResponse::Range { page, .. }) if self.counts_entries && page.count == 1
+        );
+        Ok(done.succeeded.then_some(CreatedEntry { token: done.revision, is_alone, waiter_key }))
+    }
+
+    fn to_command(&self, store: &Store, key: &Bytes, session_ref: &SessionRef) -> Result<Command> {
+        let range_of = |key: &Bytes| store.scope().full_key(key.clone()).map(KeyRange::key);
+        let equals =
+            |range, target| CompareCondition { range, operator: CompareOperator::Equal, target };
+        let mut compares = vec![equals(KeyRange::key(key.clone()), CompareTarget::Version(0))];
+        let put = PutCommand::new(key.clone(), self.value.clone());
+        let mut success = Vec::with_capacity(2);
+        success.push(OpCommand::Put(PutCommand { lease: session_ref.lease(), ..put }));
+
+        if let Some(key) = self.require_absent {
+            compares.push(equals(range_of(key)?, CompareTarget::Version(0)));
+        }
+        if let Some((key, token)) = self.replaces {
+            compares.push(equals(range_of(key)?, CompareTarget::CreateRevision(token)));
+            success.push(OpCommand::Delete(DeleteCommand { range: range_of(key)?, prev: false }));
+        }
+        if self.counts_entries {
+            // Counting the newest keys takes logarithmic time, however many callers wait.
+            let queue = Query::new(readable_queue(store, key)?);
+            success.push(OpCommand::Range(Query { count_only: true, ..queue }));
+        }
+        Ok(Command::Txn(TxnCommand { compares, success, failure: Vec::new() }))
+    }
+}
+
+/// Fails if an entry with this key would wait for a guard whose fence `store` has.
+///
+/// Such a wait could never end with a guard: the waiter fails as soon as that guard is released.
+pub(crate) fn check_not_own_lock(store: &Store, key: impl FnOnce() -> Bytes) -> Result<()> {
+    let scope = store.scope();
+    if scope.fence().is_none() {
+        return Ok(());
+    }
+    scope.check_fences()?;
+    let key = scope.full_key(key())?;
+    let directory = queue_directory(&key);
+    let held = scope.fences().map(|fence| &fence.identity.key);
+    let held = Vec::from_iter(held.filter(|held| queue_directory(held) == directory));
+    let keys = held.iter().copied().chain([&key]).map(|key| &key[..]);
+    if Sharing::of(&key).is_none_or(|sharing| sharing.holders(keys) > held.len()) {
+        return Ok(());
+    }
+    Err(Error::invalid(
+        "this call would wait for the guard through whose store it is made: a lock is not \
+         re-entrant, so pass the guard on instead",
+    ))
+}
+
+/// Waits until the entries that this process is giving up have left the queue of `query`.
+pub(crate) async fn wait_for_own_releases(store: &Store, query: &TurnQuery) {
+    store.backend().lease_releases().leaving.wait_for(&queue_directory(&query.key)).await;
+}
 
 /// Returns the query for an entry of `store`. Fails unless the handle may read the entry's queue.
 pub(crate) fn turn_query(
@@ -20,13 +143,20 @@ pub(crate) fn turn_query(
     role: EntryRole,
 ) -> Result<TurnQuery> {
     let key = store.scope().full_key(key)?;
-    let directory = queue_directory(&key);
+    readable_queue(store, &key)?;
+    Ok(TurnQuery { key, token, role })
+}
+
+/// Returns the keys of the queue of an entry. Fails unless the handle may read them.
+fn readable_queue(store: &Store, full_key: &Bytes) -> Result<KeyRange> {
+    let directory = queue_directory(full_key);
     // The member would count such an entry toward the queue in whose directory the scope is.
     if directory.len() <= store.scope().prefix_len() {
         return Err(Error::invalid("the scope is among the reserved keys: use another prefix"));
     }
-    store.scope().check_read(&KeyRange::prefix(directory))?;
-    Ok(TurnQuery { key, token, role })
+    let range = KeyRange::prefix(directory);
+    store.scope().check_read(&range)?;
+    Ok(range)
 }
 
 /// Returns the current turn of an entry.
@@ -36,9 +166,23 @@ pub(crate) async fn read_turn(context: &CallContext, query: TurnQuery) -> Result
 
 /// Waits until an entry need not wait any longer. Never returns [`Turn::Waiting`].
 pub(crate) async fn wait_for_turn(store: &Store, query: TurnQuery) -> Result<Turn> {
-    let role = query.role;
-    let response = store.start(Request::lookup(Lookup::AwaitTurn(query)), Duration::MAX)?.await?;
-    match (Turn::from_response(response)?, role) {
+    let response = loop {
+        let request = Request::lookup(Lookup::AwaitTurn(query.clone()));
+        let result = match store.start(request, Duration::MAX) {
+            Ok(response) => response.await,
+            // The limit of a client on its own waits lasts as long as they do.
+            Err(error) if store.limits_waits() => return Err(error),
+            Err(error) => Err(error),
+        };
+        match result {
+            // The member is busy, but the caller has its place in the queue already.
+            Err(error) if error.kind() == ErrorKind::Overloaded => {
+                pause(store, OVERLOAD_PAUSE).await?;
+            }
+            result => break result?,
+        }
+    };
+    match (Turn::from_response(response)?, query.role) {
         (Turn::Waiting, _) | (Turn::Outranked, EntryRole::Waiter) => Err(unexpected_response()),
         (turn, _) => Ok(turn),
     }

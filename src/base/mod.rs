@@ -8,9 +8,13 @@ pub mod application_code;
 pub mod clock;
 pub mod codec;
 pub mod deferred_tasks;
+#[cfg(feature = "metrics")]
+pub mod duration_histogram;
 pub mod entry;
 pub mod format;
 pub mod ids;
+pub mod latch;
+pub mod lock_record;
 pub mod log_limit;
 pub mod members;
 mod park;

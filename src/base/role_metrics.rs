@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use metrics::{Key, Label, Metadata};
+use metrics::{Key, Label, Metadata, Recorder};
 
+use super::duration_histogram::DurationHistogram;
+use super::lock_record::LockCounts;
 use super::role_records::{RoleCounts, RoleRecords};
 
 const METADATA: Metadata<'static> =
@@ -19,6 +21,19 @@ pub(crate) const COUNTERS: [CounterDefinition; 3] = [
     ("quorate_role_gains_total", "roles that this process has gained", |counts| counts.gains),
     ("quorate_role_failures_total", "errors and panics of the work", |counts| counts.failures),
     ("quorate_role_stalls_total", "stalls of the work", |counts| counts.stalls),
+];
+
+/// The counters of locks: their names and descriptions.
+pub(crate) const LOCK_COUNTERS: [(&str, &str); 3] = [
+    ("quorate_lock_grants_total", "guards that callers have received"),
+    ("quorate_lock_timeouts_total", "requests for a lock whose timeout has passed"),
+    ("quorate_lock_losses_total", "guards that were lost before they were released or dropped"),
+];
+
+/// The histograms of locks, in seconds: their names and descriptions.
+pub(crate) const LOCK_HISTOGRAMS: [(&str, &str); 2] = [
+    ("quorate_lock_wait_duration_seconds", "time from the request to the guard"),
+    ("quorate_lock_hold_duration_seconds", "time until a guard was released or dropped"),
 ];
 
 /// The values that one node or client wants to contribute to gauges.
@@ -71,6 +86,9 @@ impl RoleMetrics {
         labels: &[Label],
         gauges: &mut GaugeValues,
     ) {
+        if let Some(counts) = records.locks.take() {
+            publish_locks(&counts, labels);
+        }
         for record in records.all() {
             let counts = record.counts();
             let own = [Label::new("kind", record.kind), Label::new("name", record.name.clone())];
@@ -87,5 +105,33 @@ impl RoleMetrics {
             }
             *published = counts;
         }
+    }
+}
+
+fn publish_locks(counts: &LockCounts, labels: &[Label]) {
+    let LockCounts { grants, timeouts, losses, waits, holds } = counts;
+    for ((name, description), increase) in LOCK_COUNTERS.into_iter().zip([grants, timeouts, losses])
+    {
+        metrics::describe_counter!(name, description);
+        metrics::counter!(name, labels.to_vec()).increment(*increase);
+    }
+    for (definition, histogram) in LOCK_HISTOGRAMS.into_iter().zip([waits, holds]) {
+        metrics::with_recorder(|recorder| {
+            publish_histogram(recorder, definition, labels, histogram);
+        });
+    }
+}
+
+pub(crate) fn publish_histogram(
+    recorder: &dyn Recorder,
+    (name, description): (&'static str, &'static str),
+    labels: &[Label],
+    histogram: &DurationHistogram,
+) {
+    recorder.describe_histogram(name.into(), None, description.into());
+    let published = recorder.register_histogram(&Key::from_parts(name, labels.to_vec()), &METADATA);
+    for (duration, count) in histogram.counts() {
+        let count = usize::try_from(count).unwrap_or(usize::MAX);
+        published.record_many(duration.as_secs_f64(), count);
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::alarm::{Alarm, AlarmKind};
+use super::lock_record::LockRecord;
 use super::sync::Mutex;
 use super::time::Instant;
 
@@ -26,9 +27,14 @@ const ALARM_FAILURES: usize = 3;
 /// The maximum number of roles that the alarms of one kind name.
 const MAX_ALARMS: usize = 5;
 
-/// The records of all roles of a node or a client, by kind and by name.
+/// The records of all roles of a node or a client.
 #[derive(Default)]
-pub struct RoleRecords(Mutex<BTreeMap<&'static str, BTreeMap<String, Arc<RoleRecord>>>>);
+pub struct RoleRecords {
+    /// The records of the loops, by kind and by name.
+    loops: Mutex<BTreeMap<&'static str, BTreeMap<String, Arc<RoleRecord>>>>,
+    /// The locks that callers acquire without a loop.
+    pub locks: LockRecord,
+}
 
 /// The record of one role.
 pub struct RoleRecord {
@@ -66,7 +72,7 @@ impl RoleRecords {
         let shorten = |bytes: &[u8]| bytes[..bytes.len().min(MAX_NAME_BYTES)].to_vec();
         let mut name = shorten(name).escape_ascii().to_string();
         let mut directory = shorten(directory);
-        let mut kinds = self.0.lock();
+        let mut kinds = self.loops.lock();
         let records = kinds.entry(kind).or_default();
         if records.len() >= MAX_NAMES && !records.contains_key(&name) {
             name.clear();
@@ -79,7 +85,7 @@ impl RoleRecords {
     }
 
     pub fn all(&self) -> Vec<Arc<RoleRecord>> {
-        self.0.lock().values().flat_map(BTreeMap::values).cloned().collect()
+        self.loops.lock().values().flat_map(BTreeMap::values).cloned().collect()
     }
 
     /// Returns the alarms about the roles whose keys are readable.

@@ -1,8 +1,9 @@
 //! A set of tasks that are woken together.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Wake, Waker};
+use std::task::{Poll, Wake, Waker};
 
 use crate::base::application_code::contain_panics;
 use crate::base::sync::Mutex;
@@ -30,6 +31,17 @@ impl WakerSet {
     pub fn wake(&self) {
         let wakers = std::mem::take(&mut self.state.lock().wakers);
         contain_panics("a waker", wakers.into_values(), |waker: Waker| waker.wake());
+    }
+
+    /// Waits until `is_met` returns true. The code that makes it true must wake this set.
+    pub async fn wait_until(self: &Arc<Self>, is_met: impl Fn() -> bool) {
+        let mut waker = WakerSlot::new(self);
+        poll_fn(|context| {
+            // Set the waker first. Otherwise the change could happen unnoticed after the check.
+            waker.set(context.waker());
+            if is_met() { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
     }
 }
 

@@ -3,15 +3,17 @@
 use std::fmt;
 use std::future::{Future, pending};
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::role::{ProgressPromise, ProgressReporter, StopSignal, run_unless};
-use super::wait_queue::{WaitQueueEntry, leave};
-use crate::api::call::{Call, CallContext, Notice};
-use crate::api::{KeyAge, KeyDeletion, SessionRef, Store};
+use super::release::Release;
+use super::role::{ProgressPromise, ProgressReporter, StopRequest, StopSignal, run_unless};
+use super::wait_queue::WaitQueueEntry;
+use crate::api::call::{CallContext, Notice};
+use crate::api::{Op, Store, TxnResponse};
 use crate::base::ids::Revision;
+use crate::base::lock_record::LockEvent;
+use crate::base::time::Instant;
 use crate::error::Result;
 
 /// The ownership of a [`Lock`](crate::lock::Lock), of an [`RwLock`](crate::lock::RwLock), or of a
@@ -27,12 +29,13 @@ use crate::error::Result;
 /// There is one exception: another client can take the lock away, by revoking the lease or deleting
 /// the key. Then only [`store`](Self::store) and the [`token`](Self::token) protect the data.
 ///
-/// The guard does not borrow the session and can outlive it. The lock is lost when the session
-/// ends. Dropping the guard releases the lock in the background.
+/// The guard keeps its session open until it is released, dropped or found to be lost. The lock is
+/// lost when the session ends. Dropping the guard releases the lock in the background. If the node
+/// or the client closes while the guard is held, the lock stays until its session expires.
 ///
 /// ```no_run
-/// # async fn example(store: quorate::Store, session: quorate::Session) -> quorate::Result<()> {
-/// let guard = store.lock("stock").acquire(&session).await?;
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// let guard = store.lock("stock").acquire().await?;
 /// while !guard.is_lost() {
 ///     guard.store().put("shoes", "41").await?;
 /// }
@@ -43,8 +46,9 @@ use crate::error::Result;
 pub struct LockGuard {
     entry: Arc<WaitQueueEntry>,
     store: Store,
-    /// The signal that asks the holder to finish. `None` if nothing supervises the holder's work.
-    stop: Option<StopSignal>,
+    stop: StopRequest,
+    /// When the caller has received the guard, if the metrics of locks still have to count its end.
+    granted_at: Option<Instant>,
     /// Whether a `RoleLoop` has passed this guard to the user's work closure. The `RoleLoop` then
     /// owns the entry, and dropping this guard releases nothing.
     is_of_work: bool,
@@ -57,30 +61,36 @@ impl LockGuard {
         Self {
             store: entry.fenced_store(),
             entry: Arc::new(entry),
-            stop: None,
+            stop: StopRequest::default(),
+            granted_at: None,
             is_of_work: false,
             progress: None,
         }
     }
 
-    /// Creates a guard for a key that the caller has just created.
-    ///
-    /// If the guard cannot be created, deletes the key.
-    pub(super) fn created(
-        store: &Store,
-        session_ref: SessionRef,
-        key: Bytes,
-        revision: Revision,
-    ) -> Result<Self> {
-        let lease = session_ref.lease();
-        let age = KeyAge::CreatedAt(revision);
-        match WaitQueueEntry::new(store, session_ref, key.clone(), revision) {
-            Ok(entry) => Ok(Self::new(entry)),
-            Err(error) => {
-                KeyDeletion::new(store, key, lease, age).run_in_background();
-                Err(error)
-            }
-        }
+    /// Prepares the guard to be returned by a direct call. It then keeps its session open, and the
+    /// stop of its node waits for it. If this fails, the key is deleted.
+    pub(super) fn for_caller(mut self) -> Result<Self> {
+        self.entry.mark_holder();
+        self.entry.hold_for_caller()?;
+        self.stop.is_direct = true;
+        Ok(self)
+    }
+
+    /// Counts the guard in the metrics of locks. `started_at` is the time of the request.
+    pub(super) fn count_grant(&mut self, started_at: Instant) {
+        self.store.count_lock_event(|| {
+            let now = *self.granted_at.insert(self.store.now());
+            LockEvent::Granted { waited: now.since(started_at) }
+        });
+    }
+
+    fn count_end(&mut self) {
+        let Some(granted_at) = self.granted_at.take() else { return };
+        self.store.count_lock_event(|| LockEvent::Ended {
+            held: self.store.now().since(granted_at),
+            was_lost: self.is_lost(),
+        });
     }
 
     /// Creates the guard that a `RoleLoop` passes to the user's work closure. Dropping this guard
@@ -89,7 +99,8 @@ impl LockGuard {
         Self {
             store: entry.fenced_store(),
             entry,
-            stop: Some(stop.clone()),
+            stop: StopRequest { signal: Some(stop.clone()), is_direct: false },
+            granted_at: None,
             is_of_work: true,
             progress: None,
         }
@@ -105,23 +116,32 @@ impl LockGuard {
 
     /// Returns the signal that [`is_stopping`](Self::is_stopping) shows, and creates it if needed.
     pub(super) fn stop_signal(&mut self) -> StopSignal {
-        self.stop.get_or_insert_default().clone()
+        self.stop.signal.get_or_insert_default().clone()
     }
 
     /// Returns the signal that [`is_stopping`](Self::is_stopping) shows, if the guard has one.
     pub(super) fn stop(&self) -> Option<&StopSignal> {
-        self.stop.as_ref()
+        self.stop.signal.as_ref()
     }
 
     pub(super) fn set_stop(&mut self, stop: &StopSignal) {
-        self.stop = Some(stop.clone());
+        self.stop.signal = Some(stop.clone());
     }
 
     /// Runs `work`. Fails if the guard is lost before `work` has completed.
     ///
     /// If `work` releases the guard itself, the guard does not count as lost, and `work` runs to
     /// its end. Reporting a loss would make the `RoleLoop` run `work` again.
+    ///
+    /// If `work` is dropped, the key stays until the latest time that `valid_until` has returned.
     pub(super) async fn run_while_held<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+        // For the guard of a loop's work, the loop does this with its own guard.
+        let mut running = RunningWork((!self.is_of_work).then_some(&self.entry));
+        let work = async {
+            let output = work.await;
+            running.0 = None;
+            output
+        };
         let is_released = || self.entry.is_released_by_work();
         let lost = async {
             self.lost().await;
@@ -203,7 +223,12 @@ impl LockGuard {
     /// [`Session::valid_until`](crate::Session::valid_until). After the guard is lost, or if the
     /// session [ends on a crash](crate::lease::OpenSession::end_on_crash), the time is never in the
     /// future.
-    pub fn valid_until(&self) -> Instant {
+    ///
+    /// A stop keeps this promise. If the node closes, or a loop drops the work to which it has
+    /// passed this guard, the key stays at least until the latest time that this call has returned.
+    /// But dropping a guard that you have acquired yourself releases it. So move such a guard into
+    /// a step that runs on another thread.
+    pub fn valid_until(&self) -> std::time::Instant {
         self.entry.valid_until()
     }
 
@@ -226,25 +251,22 @@ impl LockGuard {
         self.entry.lost()
     }
 
-    /// Returns whether the holder should finish, because its loop has asked it to stop or the guard
-    /// is lost.
+    /// Returns whether the holder should finish, because it was asked to stop or the guard is lost.
     ///
-    /// Only the work of a [`RoleLoop`](crate::role::RoleLoop) or of
-    /// [`Leadership::run`](crate::election::Leadership::run) is asked to stop. The work still holds
-    /// its role during the [`grace`](crate::role::RoleLoop::grace) period, so it can save its
-    /// state.
+    /// The work of a [`RoleLoop`](crate::role::RoleLoop) still holds its role during the
+    /// [`grace`](crate::role::RoleLoop::grace) period, so it can save its state. Any other guard is
+    /// asked to stop when its replica stops, after the roles and tasks have ended.
     ///
-    /// The work is also asked to stop if its session cannot be renewed, when an eighth of the TTL
-    /// is left. It can then clean up elsewhere, but its writes to the store will probably fail.
+    /// The work of a loop or of [`Leadership::run`](crate::election::Leadership::run) is also asked
+    /// to stop if its session cannot be renewed, when an eighth of the TTL is
+    /// left. It can then clean up elsewhere, but its writes to the store will probably fail.
     pub fn is_stopping(&self) -> bool {
-        self.stop.as_ref().is_some_and(StopSignal::is_raised) || self.is_lost()
+        self.stop.is_raised(&self.store) || self.is_lost()
     }
 
     /// Waits until the holder [should finish](Self::is_stopping).
     pub fn stopping(&self) -> Notice {
-        let stop = self.stop.clone().unwrap_or_default();
-        let lost = self.lost();
-        Notice::new(&self.store, async move { run_unless(stop.raised(), lost).await.unwrap_or(()) })
+        self.stop.raised_or(&self.store, self.lost())
     }
 
     /// Reports that the work is not stuck, to a loop with a `progress_timeout`.
@@ -257,28 +279,36 @@ impl LockGuard {
         }
     }
 
-    /// Releases the lock, and returns whether it was still held.
-    ///
-    /// `false` means that the key was already gone, so another client may have held the lock
-    /// meanwhile. That is not an error. If the call is dropped, the lock is released in the
-    /// background.
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`Put`](crate::kv::Put) that do not concern keys. After an error, the lock is
-    /// released in the background.
+    /// Releases the lock, optionally together with the last writes of the holder: see [`Release`].
     #[doc(alias = "Unlock")]
-    pub fn release(self) -> Call<bool> {
-        let store = self.entry.store.clone();
-        Call::new(&store, async move |context| self.leave(&context).await)
+    pub fn release(self) -> Release {
+        Release::new(self)
     }
 
     /// See [`release`](Self::release).
-    pub(super) async fn leave(self, context: &CallContext) -> Result<bool> {
-        if self.is_of_work() {
+    pub(super) async fn leave(mut self, context: &CallContext) -> Result<bool> {
+        self.before_leaving();
+        let leave = self.entry.leave(context);
+        // The request cleans up after itself, so the guard must not outlast its start.
+        drop(self);
+        leave.await
+    }
+
+    /// See [`Release::then`].
+    pub(super) async fn leave_with(
+        mut self,
+        ops: Vec<Op>,
+        context: &CallContext,
+    ) -> Result<TxnResponse> {
+        self.before_leaving();
+        self.entry.leave_with(&self.store, ops, context).await
+    }
+
+    fn before_leaving(&mut self) {
+        self.count_end();
+        if self.is_of_work {
             self.entry.mark_released_by_work();
         }
-        leave(Arc::clone(&self.entry), Some(self), context).await
     }
 }
 
@@ -290,8 +320,20 @@ impl fmt::Debug for LockGuard {
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
+        self.count_end();
         if !self.is_of_work {
             self.entry.leave_in_background();
+        }
+    }
+}
+
+/// Tells an entry that its work was dropped. The field is `None` after the work has returned.
+struct RunningWork<'a>(Option<&'a Arc<WaitQueueEntry>>);
+
+impl Drop for RunningWork<'_> {
+    fn drop(&mut self) {
+        if let Some(entry) = self.0 {
+            entry.on_work_dropped();
         }
     }
 }

@@ -17,6 +17,7 @@
 //! This module reaches the store only through a `Store`, so every type works on a client as it does
 //! on a node.
 
+mod acquire;
 mod barrier;
 mod election;
 mod group;
@@ -25,6 +26,7 @@ mod lock;
 mod mirror;
 mod name;
 mod queue;
+mod release;
 mod role;
 mod rwlock;
 mod schedule;
@@ -34,6 +36,7 @@ mod shards;
 mod tests;
 mod wait_queue;
 
+pub use acquire::Acquire;
 pub use barrier::{Barrier, BarrierGuard, DoubleBarrier};
 pub use election::{Election, Leader, Leadership, Observed, Observer};
 pub use group::{Group, GroupMember, GroupWatcher};
@@ -42,6 +45,7 @@ pub use lock::Lock;
 pub use queue::{
     Ack, Claim, Enqueue, Job, JobCounts, JobInfo, ListJobs, Outcome, Queue, Receipt, WorkerOptions,
 };
+pub use release::Release;
 pub use role::{HolderOptions, RoleHandle, RoleLoop, RoleStatus, WorkError};
 pub use rwlock::RwLock;
 #[cfg(any(test, feature = "internals"))]
@@ -75,8 +79,8 @@ impl Store {
     /// Returns a lock that has one holder at a time: see [`Lock`].
     ///
     /// ```no_run
-    /// # async fn run(store: quorate::Store, session: quorate::Session) -> quorate::Result<()> {
-    /// let guard = store.lock("report").acquire(&session).await?;
+    /// # async fn run(store: quorate::Store) -> quorate::Result<()> {
+    /// let guard = store.lock("report").acquire().await?;
     /// guard.release().await?;
     /// # Ok(())
     /// # }

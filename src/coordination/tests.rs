@@ -48,14 +48,14 @@ fn drop_after(node: &FakeNode, steps: usize, mut call: AnyCall) -> bool {
 }
 
 const ACQUISITIONS: [(&str, RecipeCall); 13] = [
-    ("acquire", |store, session| any(store.lock("l").acquire(session))),
-    ("try_acquire", |store, session| any(store.lock("l").try_acquire(session))),
-    ("read", |store, session| any(store.rw_lock("rw").read(session))),
-    ("write", |store, session| any(store.rw_lock("rw").write(session))),
-    ("try_read", |store, session| any(store.rw_lock("rw").try_read(session))),
-    ("try_write", |store, session| any(store.rw_lock("rw").try_write(session))),
-    ("permit", |store, session| any(store.semaphore("s", 1).acquire(session))),
-    ("try permit", |store, session| any(store.semaphore("s", 1).try_acquire(session))),
+    ("acquire", |store, session| any(store.lock("l").acquire().session(session))),
+    ("try_acquire", |store, session| any(store.lock("l").try_acquire().session(session))),
+    ("read", |store, session| any(store.rw_lock("rw").read().session(session))),
+    ("write", |store, session| any(store.rw_lock("rw").write().session(session))),
+    ("try_read", |store, session| any(store.rw_lock("rw").try_read().session(session))),
+    ("try_write", |store, session| any(store.rw_lock("rw").try_write().session(session))),
+    ("permit", |store, session| any(store.semaphore("s", 1).acquire().session(session))),
+    ("try permit", |store, session| any(store.semaphore("s", 1).try_acquire().session(session))),
     ("campaign", |store, session| any(store.election("l").campaign(session, ""))),
     ("lead", |store, _| any(store.election("l").lead("", async |_| Ok::<_, Error>(())))),
     ("enter alone", |store, session| any(store.double_barrier("d", 1).enter(session))),
@@ -79,7 +79,11 @@ fn no_dropped_acquisition_leaves_a_key_or_a_lease() {
             let lock = store.lock("l");
             let rw_lock = store.rw_lock("rw");
             let permits = store.semaphore("s", 1);
-            let held = [lock.acquire(&other), rw_lock.write(&other), permits.acquire(&other)];
+            let held = [
+                lock.acquire().session(&other),
+                rw_lock.write().session(&other),
+                permits.acquire().session(&other),
+            ];
             let _leader = is_held.then(|| store.election("l").campaign(&other, "").wait().unwrap());
             let _guards = is_held.then(|| held.map(|call| call.wait().unwrap()));
             let before = all_keys(&store);
@@ -95,7 +99,7 @@ fn no_dropped_acquisition_leaves_a_key_or_a_lease() {
 #[test]
 fn no_dropped_release_leaves_a_key() {
     let releases: [RecipeCall; 4] = [
-        |store, session| any(store.lock("l").acquire(session).wait().unwrap().release()),
+        |store, session| any(store.lock("l").acquire().session(session).wait().unwrap().release()),
         |store, session| any(store.double_barrier("d", 1).enter(session).wait().unwrap().leave()),
         |store, session| {
             let leadership = store.election("e").campaign(session, "").wait().unwrap();
@@ -156,7 +160,7 @@ fn two_dropped_calls_of_one_lease_leave_the_queue() {
         let (node, store) = responding_node();
         let session = open_session(&store);
         let other = open_session(&store);
-        let _guard = store.lock("l").acquire(&other).wait().unwrap();
+        let _guard = store.lock("l").acquire().session(&other).wait().unwrap();
         let mut earlier = store.lock("l").acquire_with_lease(session.lease());
         assert!(poll_once(&mut earlier).is_none());
         drop_after(&node, steps, any(store.lock("l").acquire_with_lease(session.lease())));

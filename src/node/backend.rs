@@ -1,6 +1,7 @@
 //! The traits through which handles, such as a `Store`, use a running node.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::shared::NodeShared;
@@ -18,6 +19,7 @@ use crate::requests::{
     Backend, BackendInfo, ConnectionState, LeaseReleases, Limits, LocalData, MAX_NAMED_LEASES,
     Scheduler, Submission, SubmitMode,
 };
+use crate::state_machine::QueueSummary;
 
 /// How long a caller's thread polls for its response before it blocks. This applies after the
 /// thread has synced the log itself.
@@ -53,7 +55,7 @@ impl Backend for NodeShared {
         &self.watch_hub
     }
 
-    fn lease_releases(&self) -> &LeaseReleases {
+    fn lease_releases(&self) -> &Arc<LeaseReleases> {
         &self.lease_releases
     }
 
@@ -190,6 +192,10 @@ impl LocalData for NodeShared {
 
     fn member_name(&self, member: NodeId) -> Option<String> {
         self.with_core(|core| Some(core.machine().members().get(member)?.name.clone()))
+    }
+
+    fn queue_summary(&self, directory: &[u8], max_holders: usize) -> QueueSummary {
+        self.with_core(|core| core.machine().queue_summary(directory, max_holders))
     }
 
     fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String> {

@@ -450,6 +450,18 @@ impl Node {
         let _ = self.store().start(Request::BeginStop, Duration::MAX);
     }
 
+    /// Asks the holders of guards to finish, and waits up to `grace` until no guard is left.
+    ///
+    /// This function is [unstable](crate#stability).
+    ///
+    /// Call it just before [`close`](Self::close). It concerns the guards, leaderships and jobs of
+    /// direct calls, which then see [`stopping`](crate::lock::LockGuard::stopping). From now on, a
+    /// call that would return another one fails with [`Closed`](ErrorKind::Closed), unless it is
+    /// made through the store of a guard. The call itself never fails.
+    pub fn stop_guards(&self, grace: Duration) -> Call<()> {
+        crate::api::stop_guards(&self.store(), grace)
+    }
+
     /// Closes the member and releases its data directory, which can be opened again immediately.
     ///
     /// 1. New writes and linearizable reads fail with [`Closed`](ErrorKind::Closed), and have no
@@ -458,9 +470,10 @@ impl Node {
     /// 2. A Raft leader transfers its leadership to another voter, within a quarter of the timeout.
     /// 3. The pending requests complete, unless the node has had no Raft leader for three election
     ///    timeouts. Meanwhile the node ends its [sessions](crate::Session) and revokes their
-    ///    leases, so that other sessions can acquire their locks and leaderships immediately. A
-    ///    session that was given up with [`orphan`](crate::Session::orphan) keeps its lease. In the
-    ///    same time, a voter hands its vote over, if a
+    ///    leases, and its waiting callers leave their queues. If a guard is still held, its work
+    ///    may be running, so its lease is left to expire with a warning, unless it has
+    ///    `end_on_crash`. A session that was given up with [`orphan`](crate::Session::orphan) keeps
+    ///    its lease. In the same time, a voter hands its vote over, if a
     ///    [standby](crate::guides::life_of_a_member#voters-and-standbys) can take it. If the last
     ///    standby has just gone or been promoted, a voter waits about an election timeout for the
     ///    other voters to learn of it. After [`begin_stop`](Self::begin_stop), it can also wait for

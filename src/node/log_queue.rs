@@ -13,6 +13,8 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+#[cfg(feature = "metrics")]
+use crate::base::duration_histogram::DurationHistogram;
 use crate::base::ids::Index;
 use crate::base::sync::channel::{self, Receiver, RecvTimeoutError, Sender};
 use crate::base::sync::{Condvar, Mutex};
@@ -21,8 +23,6 @@ use crate::cluster::io::{DiskInput, Input, LogWrite};
 use crate::cluster::lifecycle::Core;
 use crate::error::{Error, ErrorKind, Result};
 use crate::node::driver::LogStorage;
-#[cfg(feature = "metrics")]
-use crate::requests::duration_histogram::DurationHistogram;
 use crate::storage::{LogRoom, WalStats};
 
 use super::shared::{NodeShared, panic_error};

@@ -16,11 +16,11 @@ use metrics::{Key, Label, Metadata, Recorder};
 
 use super::shared::NodeShared;
 use crate::base::alarm::{Alarm, AlarmKind};
+use crate::base::duration_histogram::DurationHistogram;
 use crate::base::ids::ClusterId;
-use crate::base::role_metrics::{GaugeShares, GaugeValues, RoleMetrics};
+use crate::base::role_metrics::{GaugeShares, GaugeValues, RoleMetrics, publish_histogram};
 use crate::base::status::{RaftRole, Status};
 use crate::base::time::Instant;
-use crate::requests::duration_histogram::DurationHistogram;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -285,20 +285,6 @@ impl<'a> MetricsPublisher<'a> {
 impl Drop for MetricsPublisher<'_> {
     fn drop(&mut self) {
         self.publish();
-    }
-}
-
-fn publish_histogram(
-    recorder: &dyn Recorder,
-    (name, description): (&'static str, &'static str),
-    labels: &[Label],
-    histogram: &DurationHistogram,
-) {
-    recorder.describe_histogram(name.into(), None, description.into());
-    let published = recorder.register_histogram(&Key::from_parts(name, labels.to_vec()), &METADATA);
-    for (duration, count) in histogram.counts() {
-        let count = usize::try_from(count).unwrap_or(usize::MAX);
-        published.record_many(duration.as_secs_f64(), count);
     }
 }
 

@@ -5,6 +5,7 @@
 //! without threads. The same handles therefore work with every kind of backend.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::MvccReader;
 use crate::mvcc::watch::WatchSource;
-use crate::state_machine::Command;
+use crate::state_machine::{Command, QueueSummary};
 
 /// A node or a client, which serves the requests of handles.
 pub trait Backend: Scheduler {
@@ -32,7 +33,7 @@ pub trait Backend: Scheduler {
     fn watches(&self) -> &dyn WatchSource;
 
     /// Returns the queue through which callers ask the backend to release leases and delete keys.
-    fn lease_releases(&self) -> &LeaseReleases;
+    fn lease_releases(&self) -> &Arc<LeaseReleases>;
 
     /// Returns the records through which roles report to the alarms and the metrics.
     fn roles(&self) -> &RoleRecords;
@@ -173,6 +174,9 @@ pub trait LocalData {
 
     /// Returns the name of a member, as far as this member knows.
     fn member_name(&self, member: NodeId) -> Option<String>;
+
+    /// Describes the wait queue in `directory`, with up to `max_holders` of its holders.
+    fn queue_summary(&self, directory: &[u8], max_holders: usize) -> QueueSummary;
 
     /// Maps each of `leases` to the name of the client that granted it. Omits leases without a
     /// client.

@@ -20,14 +20,14 @@
 //! | `turns.rs` | the callers that wait for their turn in a wait queue |
 //! | `leases/mod.rs` | the writes that the agent makes for leases |
 //! | `leases/managed.rs` | what the holder of a lease shares with the agent that renews it |
+//! | `leases/holds.rs` | what keeps a session open, and what a close must not release |
+//! | `leases/shared.rs` | the sessions that a backend keeps for locks |
+//! | `leases/leaving.rs` | the entries of wait queues whose deletion is on its way |
 //! | `leases/renewals.rs` | when the agent renews each lease |
 //! | `leases/pending_deletions.rs` | the abandoned keys that the agent deletes |
 //! | `slow_calls.rs` | the warning that explains a slow call |
-//! | `duration_histogram.rs` | the durations of writes, log syncs and jobs, for the metrics |
 
 mod backend;
-#[cfg(feature = "metrics")]
-pub mod duration_histogram;
 pub mod leases;
 pub mod quota;
 mod request;
@@ -46,6 +46,8 @@ pub use self::backend::{
     Scheduler, Submission, SubmitMode, check_response_size, response_lost, shutdown_error,
     stopping_error,
 };
+pub use self::leases::holds::{HoldKind, WaiterKey};
+pub use self::leases::leaving::LeavingKey;
 #[cfg(any(test, feature = "internals"))]
 pub use self::leases::managed::MAX_PENDING_DELETIONS;
 pub use self::leases::managed::{
@@ -53,6 +55,7 @@ pub use self::leases::managed::{
     PendingDeletion, UnclaimedLease, closing_error, deadline, renewal_advance, warning_time,
 };
 pub use self::leases::pending_deletions::must_repeat_cleanup;
+pub use self::leases::shared::{SessionKey, SharedLease};
 pub use self::leases::{LeaseAgent, LeaseWrite};
 pub use self::request::{
     ChunkPage, ChunkQuery, Freshness, KeyHash, Lookup, MAX_NAMED_LEASES, Request, Response,

@@ -33,7 +33,7 @@ use crate::state_machine::queue::{
     JobChange, JobCommand, JobKey, JobPart, JobState, SHORT_REASON_BYTES,
 };
 use crate::state_machine::reserved::protected_prefix;
-use crate::state_machine::{Command, txn};
+use crate::state_machine::{Command, is_holder_key, txn};
 
 /// The space that a version needs in addition to its key and value, as etcd estimates it.
 const VERSION_BYTES: usize = 256;
@@ -220,7 +220,10 @@ fn freed_bytes(
         reader.pin(None).and_then(|view| view.chunk(&delete.range, None, MAX_FREED_KEYS));
     let mut bytes = 0;
     for kv in first_keys.iter().flatten() {
-        if protected_prefix(delete.range.start(), kv.key()).is_some() {
+        // The key of a lock lives in a reserve. If it counted, each release could turn some of that
+        // reserve into data.
+        let is_kept = protected_prefix(delete.range.start(), kv.key()).is_some();
+        if is_kept || is_holder_key(kv.key(), kv.lease()) {
             continue;
         }
         let is_new = freed.insert(kv.key().to_vec());

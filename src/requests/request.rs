@@ -148,8 +148,8 @@ pub enum Lookup {
     /// The request names keys instead of leases, because a client could guess the ID of a lease.
     /// The member checks that the client may read the keys.
     ClientNames(Vec<Bytes>),
-    /// Returns the turn of an entry in its wait queue. For an entry that does not exist yet, the
-    /// result is linearizable.
+    /// Returns the turn of an entry in its wait queue. For an entry that does not exist yet, every
+    /// result but `Granted` is linearizable.
     Turn(TurnQuery),
 
     // On a node, the caller's task runs the following lookups: see `Store::look_up`.

@@ -28,6 +28,8 @@ pub struct TurnWaiters {
     waiters: BTreeMap<WaiterId, (TurnQuery, ResponseSender)>,
     /// The directory and the priority of each waiter that a new candidate can outrank.
     candidates: BTreeSet<(Bytes, u32, WaiterId)>,
+    /// The directory of each leader, which its successor can outrank.
+    leaders: BTreeSet<(Bytes, WaiterId)>,
     /// The waiters that the next call of `resolve` examines.
     unchecked: BTreeSet<WaiterId>,
     last_number: u64,
@@ -40,6 +42,7 @@ impl TurnWaiters {
         if self.waiters.len() >= self.sweep_at.max(MIN_SWEEP_WAITERS) {
             self.waiters.retain(|_, (_, response)| !response.is_closed());
             self.candidates.retain(|(.., id)| self.waiters.contains_key(id));
+            self.leaders.retain(|(_, id)| self.waiters.contains_key(id));
             self.sweep_at = 2 * self.waiters.len();
         }
 
@@ -48,6 +51,7 @@ impl TurnWaiters {
         self.last_number += 1;
         let id = (query.key.clone(), self.last_number);
         self.candidates.extend(candidate_of(&id, &query));
+        self.leaders.extend(leader_of(&id, &query));
         self.unchecked.insert(id.clone());
         self.waiters.insert(id, (query, response));
     }
@@ -64,6 +68,9 @@ impl TurnWaiters {
         // The highest priority that has entered each election.
         let mut entered = BTreeMap::<Bytes, u32>::new();
         for change in changes {
+            if let EntryChange::Entered(key) | EntryChange::Left(key) = &change {
+                self.check_leader_of(key);
+            }
             match change {
                 EntryChange::Admitted(key) | EntryChange::Left(key) => {
                     let own = self.waiters.range((key.clone(), 0)..=(key, u64::MAX));
@@ -83,6 +90,17 @@ impl TurnWaiters {
         }
     }
 
+    /// Examines the leader of the election of `key` again, because its successor may be new.
+    fn check_leader_of(&mut self, key: &Bytes) {
+        if self.leaders.is_empty() {
+            return;
+        }
+        let directory = queue_directory(key);
+        let later = self.leaders.range((directory.clone(), WaiterId::default())..);
+        let leaders = later.take_while(|(found, _)| *found == directory);
+        self.unchecked.extend(leaders.map(|(_, id)| id.clone()));
+    }
+
     /// Responds to the callers that need not wait any longer. The state must be published.
     pub fn resolve(
         &mut self,
@@ -99,6 +117,9 @@ impl TurnWaiters {
             if let Some(candidate) = candidate_of(id, query) {
                 self.candidates.remove(&candidate);
             }
+            if let Some(leader) = leader_of(id, query) {
+                self.leaders.remove(&leader);
+            }
             let (_, response) = self.waiters.remove(id).expect("the waiter was just found");
             respond(response, Response::Turn(turn));
             false
@@ -112,10 +133,11 @@ impl TurnWaiters {
 
 /// Returns the item of a waiter in [`TurnWaiters::candidates`], if it has one.
 fn candidate_of(id: &WaiterId, query: &TurnQuery) -> Option<(Bytes, u32, WaiterId)> {
-    match query.role {
-        EntryRole::Candidate(priority) | EntryRole::Leader(priority) => {
-            Some((queue_directory(&query.key), priority, id.clone()))
-        }
-        EntryRole::Waiter => None,
-    }
+    let EntryRole::Candidate(priority) = query.role else { return None };
+    Some((queue_directory(&query.key), priority, id.clone()))
+}
+
+/// Returns the item of a waiter in [`TurnWaiters::leaders`], if it has one.
+fn leader_of(id: &WaiterId, query: &TurnQuery) -> Option<(Bytes, WaiterId)> {
+    matches!(query.role, EntryRole::Leader(_)).then(|| (queue_directory(&query.key), id.clone()))
 }

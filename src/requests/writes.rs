@@ -26,9 +26,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
-#[cfg(feature = "metrics")]
-use super::duration_histogram::DurationHistogram;
 use super::{AgentContext, AgentEvent, LeaseWrite, RequestId};
+#[cfg(feature = "metrics")]
+use crate::base::duration_histogram::DurationHistogram;
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind};
 use crate::requests::Response;

@@ -251,6 +251,8 @@ impl Command {
     pub fn encode_with(&self, restriction: &Restriction) -> BytesMut {
         let value_bytes = match self {
             Self::Put(put) => put.key.len() + put.value.len(),
+            // Enough for the entry of a lock, or for its release.
+            Self::Txn(_) => 320,
             Self::Claim(claim) => claim.queue.len() + 32 * (claim.acks.len() + 1),
             Self::Job(command) => {
                 command.queue.len() + command.new_job().map_or(0, |job| job.value.len())

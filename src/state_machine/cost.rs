@@ -31,33 +31,60 @@ const NEW_JOB_COST: usize = 256;
 /// The cost of each ack and each claim in a batch: about the size of such a write by itself.
 const BATCHED_JOB_COST: usize = 128;
 
+/// The result of [`estimate_write`].
+pub struct WriteEstimate {
+    pub cost: usize,
+    /// Whether the cost is the same in every state.
+    pub is_fixed: bool,
+    /// The command, if the estimate had to decode it.
+    pub command: Option<Command>,
+}
+
 /// Returns the cost of a payload from [`Command::encode`], if `machine` applied it now.
-pub fn write_cost(payload: &[u8], machine: &StateMachine) -> usize {
+pub fn estimate_write(payload: &[u8], machine: &StateMachine) -> WriteEstimate {
+    let fixed = |cost| WriteEstimate { cost, is_fixed: true, command: None };
     if Command::encoded_enqueue_target(payload).is_some() {
-        return payload.len() + NEW_JOB_COST;
+        return fixed(payload.len() + NEW_JOB_COST);
     }
     if !Command::encoded_may_need_values(payload)
         && !Command::encoded_may_scan(payload)
         && Command::encoded_claim_source(payload).is_none()
     {
-        return payload.len();
+        return fixed(payload.len());
     }
     let mvcc = machine.mvcc();
-    let work = match decode_unstamped(payload) {
-        Some(Command::Put(put)) => put_cost(&put, mvcc),
+    let command = decode_unstamped(payload);
+    let work = match &command {
+        Some(Command::Put(put)) => put_cost(put, mvcc),
         Some(Command::Delete(delete)) => range_cost(&delete.range, CHANGE_COST, mvcc),
-        Some(Command::Txn(txn)) => txn_cost(&txn, mvcc),
+        Some(Command::Txn(txn)) => txn_cost(txn, mvcc),
         Some(Command::Claim(claim)) => {
             let claimed = claim.max_jobs.min(machine.jobs().claimable_count(&claim.queue));
             (claim.acks.len() + claimed) * BATCHED_JOB_COST
         }
         Some(Command::Revoke { lease, .. }) => {
-            let keys = machine.leases().get(lease).map_or(0, |lease| lease.keys().len());
+            let keys = machine.leases().get(*lease).map_or(0, |lease| lease.keys().len());
             keys.saturating_mul(CHANGE_COST)
         }
         _ => 0,
     };
-    work.saturating_add(payload.len())
+    let is_fixed = matches!(&command, Some(Command::Txn(txn)) if has_fixed_cost(txn));
+    WriteEstimate { cost: work.saturating_add(payload.len()), is_fixed, command }
+}
+
+/// Returns whether [`txn_cost`] depends on no stored value and no number of keys.
+fn has_fixed_cost(txn: &TxnCommand) -> bool {
+    let is_fixed_compare = |compare: &CompareCondition| {
+        compare.range.single().is_some() && !matches!(compare.target, CompareTarget::Value(_))
+    };
+    let is_fixed_op = |op: &OpCommand| match op {
+        OpCommand::Put(put) => !put.ignore_value,
+        OpCommand::Delete(delete) => delete.range.single().is_some(),
+        OpCommand::Txn(nested) => has_fixed_cost(nested),
+        OpCommand::Job(_) | OpCommand::Range(_) => true,
+    };
+    txn.compares.iter().all(is_fixed_compare)
+        && txn.success.iter().chain(&txn.failure).all(is_fixed_op)
 }
 
 /// Returns the cost of the conditions, and of the more expensive branch.

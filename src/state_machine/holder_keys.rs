@@ -4,13 +4,16 @@
 //! They differ from other keys of a lease in two ways. They may use the space that the quota and
 //! the disk keep in reserve, and the lease's owner may always delete them.
 
+use bytes::Bytes;
+
 use super::Command;
 use super::reserved::ReservedKind;
 use super::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, PutCommand,
     TxnCommand,
 };
-use crate::base::ids::LeaseId;
+use crate::base::ids::{LeaseId, Revision};
+use crate::mvcc::KeyRange;
 
 /// The maximum size of a holder key plus its value. A larger put counts as ordinary data, and may
 /// not use the reserved space.
@@ -32,8 +35,7 @@ pub fn is_entry_name(name: &[u8], lease: LeaseId) -> bool {
         !part.is_empty() && part.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
     };
     let mut parts = name.split(|byte| *byte == b'-');
-    // Each leased key is checked, so format the id only for the few names that can match.
-    let is_lease = |part: &[u8]| is_hex(part) && part == lease.to_string().as_bytes();
+    let is_lease = |part: &[u8]| is_hex(part) && is_hex_of(part, lease);
     if lease == LeaseId::new(0) || !parts.next().is_some_and(is_lease) {
         return false;
     }
@@ -47,8 +49,14 @@ pub fn is_entry_name(name: &[u8], lease: LeaseId) -> bool {
     }
 }
 
+/// Returns whether hexadecimal digits are the id of `lease`, without padding.
+fn is_hex_of(digits: &[u8], lease: LeaseId) -> bool {
+    let number = str::from_utf8(digits).ok().and_then(|text| u64::from_str_radix(text, 16).ok());
+    number == Some(lease.get()) && !digits.starts_with(b"0")
+}
+
 /// Returns whether `key`, attached to `lease`, is a wait queue entry or marks a shard's owner.
-fn is_holder_key(key: &[u8], lease: LeaseId) -> bool {
+pub fn is_holder_key(key: &[u8], lease: LeaseId) -> bool {
     let name = key.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
     is_entry_name(name, lease)
         || (lease != LeaseId::new(0) && ReservedKind::Shards.split(key).is_some())
@@ -91,6 +99,11 @@ impl Command {
         }
     }
 
+    /// Returns whether the command only gives up a lease, a lock or a claim.
+    pub fn is_release(&self) -> bool {
+        matches!(self, Self::Revoke { .. }) || self.released_lease().is_some()
+    }
+
     /// Returns the affected lease if the command only deletes a holder key or gives up a job claim.
     ///
     /// Such a command reveals only keys that are attached to this lease. The owner of the lease may
@@ -104,7 +117,40 @@ impl Command {
     }
 }
 
+/// Identifies the version of a key that a [release](TxnCommand::release) may delete.
+#[derive(Clone, Copy, Debug)]
+pub enum KeyAge {
+    /// The key was created at this revision.
+    CreatedAt(Revision),
+    /// The last write of the key has this revision.
+    WrittenAt(Revision),
+    /// A write with an unknown outcome may have created the key after this revision.
+    CreatedAfter(Revision),
+}
+
 impl TxnCommand {
+    /// Returns the transaction that deletes a key which its holder no longer needs.
+    ///
+    /// The deletion is conditional, which makes it safe to repeat: it never deletes a key that was
+    /// created again, or that is attached to another lease.
+    pub fn release(key: Bytes, lease: LeaseId, age: KeyAge) -> Self {
+        use CompareOperator::{Equal, Greater};
+
+        let range = KeyRange::key(key);
+        let compare =
+            |operator, target| CompareCondition { range: range.clone(), operator, target };
+        let age = match age {
+            KeyAge::CreatedAt(at) => compare(Equal, CompareTarget::CreateRevision(at)),
+            KeyAge::WrittenAt(at) => compare(Equal, CompareTarget::ModRevision(at)),
+            KeyAge::CreatedAfter(at) => compare(Greater, CompareTarget::CreateRevision(at)),
+        };
+        Self {
+            compares: vec![compare(Equal, CompareTarget::Lease(lease)), age],
+            success: vec![OpCommand::Delete(DeleteCommand { range, prev: false })],
+            failure: Vec::new(),
+        }
+    }
+
     /// Returns the lease if this transaction only deletes one holder key, on the condition that the
     /// key's lease and revision match.
     fn released_lease(&self) -> Option<LeaseId> {

@@ -110,9 +110,9 @@ pub use command::{
     encoded_raise, encoded_sequence, set_header,
 };
 pub use command_response::{CommandResponse, Rejection};
-pub use cost::{SMALL_WRITE_BYTES, STEP_COST, write_cost};
+pub use cost::{SMALL_WRITE_BYTES, STEP_COST, estimate_write};
 pub use dedup::MAX_WINDOW;
-pub use holder_keys::{SHARD_COUNT_KEY, is_entry_name};
+pub use holder_keys::{KeyAge, SHARD_COUNT_KEY, is_entry_name, is_holder_key};
 pub use lease_keys::LeaseKeys;
 pub use members::{
     Announcement, Candidacy, InviteCommand, Member, MemberChange, MemberRejection, Membership,
@@ -124,8 +124,8 @@ pub use restriction::{ClientStamp, KeyIdentity, Restriction};
 pub use state_snapshot::{StateSnapshot, decode_sections, encode_sections};
 pub use unfinished::{KEYS_PER_CHANGE, MAX_CHANGES};
 pub use wait_queues::{
-    EntryChange, EntryRole, PRIORITY_MARKER, Sharing, Turn, TurnQuery, entry_priority,
-    entry_suffix, is_reader, queue_directory,
+    EntryChange, EntryRole, PRIORITY_MARKER, QueueSummary, Sharing, Turn, TurnQuery,
+    entry_priority, entry_suffix, is_reader, queue_directory,
 };
 
 use crate::base::codec::impl_encode;

@@ -100,7 +100,8 @@ pub fn protected_prefix<'k>(range_start: &[u8], key: &'k [u8]) -> Option<&'k [u8
 
 /// Escapes "/" and "%" in a name, so that the name forms a single segment of a key.
 pub fn escape_name(name: &[u8]) -> Vec<u8> {
-    let mut escaped = Vec::with_capacity(name.len());
+    let special = name.iter().filter(|byte| matches!(byte, b'%' | b'/')).count();
+    let mut escaped = Vec::with_capacity(name.len() + 2 * special);
     for byte in name {
         match byte {
             b'%' => escaped.put_slice(b"%25"),
@@ -140,18 +141,28 @@ pub struct ReservedKey<'a> {
 impl<'a> ReservedKey<'a> {
     /// Parses a reserved key. Returns `None` unless it has a known kind and a name followed by "/".
     pub fn parse(key: &'a [u8]) -> Option<Self> {
+        let ReservedParts { scope, kind, escaped_name, rest } = ReservedParts::parse(key)?;
+        Some(Self { scope, kind, name: unescape_name(escaped_name), rest })
+    }
+}
+
+/// Like [`ReservedKey`], but without the allocation for the name.
+pub(super) struct ReservedParts<'a> {
+    scope: &'a [u8],
+    pub(super) kind: ReservedKind,
+    escaped_name: &'a [u8],
+    pub(super) rest: &'a [u8],
+}
+
+impl<'a> ReservedParts<'a> {
+    pub(super) fn parse(key: &'a [u8]) -> Option<Self> {
         let prefix_len = reserved_prefix_len(key)?;
         let mut parts = key[prefix_len..].splitn(3, |byte| *byte == b'/');
         let kind = parts.next()?;
-        let name = parts.next()?;
+        let escaped_name = parts.next()?;
         let rest = parts.next()?;
         let kind = *ReservedKind::ALL.iter().find(|known| known.name() == kind)?;
-        Some(Self {
-            scope: &key[..prefix_len - RESERVED_MARKER.len()],
-            kind,
-            name: unescape_name(name),
-            rest,
-        })
+        Some(Self { scope: &key[..prefix_len - RESERVED_MARKER.len()], kind, escaped_name, rest })
     }
 }
 

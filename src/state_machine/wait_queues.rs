@@ -9,14 +9,15 @@
 //! operators. They are not replicated, and no response depends on them: an exact replicated time
 //! would cost a tick for each acquisition and each release.
 
+use std::borrow::Cow;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
 use super::StateMachine;
 use super::holder_keys::is_entry_name;
-use super::reserved::{ReservedKey, ReservedKind};
+use super::reserved::{ReservedKind, ReservedParts};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::KeyValue;
@@ -24,27 +25,48 @@ use crate::mvcc::KeyValue;
 /// The letter before the priority, in the suffix of a candidate's key.
 pub const PRIORITY_MARKER: char = 'p';
 
-/// The live entries of all wait queues. The maps share one copy of each key.
-///
-/// Most queues have a single entry. Maps of their own would cost each of them several tree nodes,
-/// so all queues share the maps, and the directory is part of the map's key.
+/// The live entries of all wait queues.
 #[derive(Clone, Debug, Default)]
 pub struct WaitQueues {
     /// The start of a hold that begins now.
     now: HoldStart,
-    entries: BTreeMap<Bytes, IndexedEntry>,
-    /// The directory, the token and the key of each entry that is not a holder.
-    waiters: BTreeSet<(Bytes, Revision, Bytes)>,
-    /// The holders of each queue that has any, by its directory.
-    holders: BTreeMap<Bytes, HolderCount>,
-    /// The directory, the permits, the token and the key of each entry of a semaphore.
-    permits: BTreeSet<(Bytes, u64, Revision, Bytes)>,
-    /// The priority of each candidate that has one, by its directory, its token and its key.
-    priorities: BTreeMap<(Bytes, Revision, Bytes), u32>,
+    /// The queues that have entries, by their directories.
+    queues: BTreeMap<Bytes, IndexedQueue>,
     /// The number of commands that have begun and may need several steps.
     commands: u64,
     /// See [`StateMachine::take_changed_entries`]. Nothing is collected before its first call.
     changed: Option<Vec<EntryChange>>,
+}
+
+#[derive(Clone, Debug)]
+enum IndexedQueue {
+    /// The key and the entry of a holder that has always been alone. Most queues never have a
+    /// second entry, and maps would cost each of them several tree nodes.
+    Single(Bytes, IndexedEntry),
+    Shared(Box<SharedQueue>),
+}
+
+/// The entries of one wait queue. The maps share one copy of each key.
+#[derive(Clone, Debug, Default)]
+struct SharedQueue {
+    entries: BTreeMap<Bytes, IndexedEntry>,
+    /// The token and the key of each holder.
+    holders: BTreeSet<(Revision, Bytes)>,
+    /// The token and the key of each entry that is not a holder.
+    waiters: BTreeSet<(Revision, Bytes)>,
+    /// The permits, the token and the key of each entry of a semaphore.
+    permits: BTreeSet<(u64, Revision, Bytes)>,
+    /// The priority of each candidate that has one, by its token and its key.
+    priorities: BTreeMap<(Revision, Bytes), u32>,
+}
+
+/// The first holders of a wait queue, and its length.
+#[derive(Debug, Default)]
+pub struct QueueSummary {
+    /// The keys of the oldest holders.
+    pub first_holders: Vec<Bytes>,
+    pub holders: usize,
+    pub waiters: usize,
 }
 
 /// What has happened to the entry with a key.
@@ -90,7 +112,7 @@ pub enum EntryRole {
     Waiter,
     /// The caller also waits for a newer entry whose priority is higher than this one.
     Candidate(u32),
-    /// The caller waits only for such an entry.
+    /// The caller waits only until the first waiter has a higher priority than this one.
     Leader(u32),
 }
 
@@ -143,66 +165,53 @@ impl WaitQueues {
             return;
         }
         let key = Bytes::copy_from_slice(key);
-        let directory = queue_directory(&key);
-        self.entries.insert(key.clone(), IndexedEntry { token, hold: None, admitted_in: 0 });
-        if let Some(permits) = entry_permits(&key) {
-            self.permits.insert((directory.clone(), permits, token, key.clone()));
-        }
-        if let Some(priority) = entry_priority(&key) {
-            self.priorities.insert((directory.clone(), token, key.clone()), priority);
-        }
         self.note_change(EntryChange::Entered(key.clone()));
-        self.waiters.insert((directory.clone(), token, key));
-        self.admit_waiters(&directory);
+        let holder = self.new_holder(token);
+        let admitted = match self.queues.entry(queue_directory(&key)) {
+            Entry::Vacant(vacant) => {
+                vacant.insert(IndexedQueue::Single(key.clone(), holder));
+                self.note_change(EntryChange::Admitted(key));
+                return;
+            }
+            Entry::Occupied(occupied) => {
+                let queue = occupied.into_mut().make_shared();
+                queue.insert(key, IndexedEntry { hold: None, ..holder });
+                queue.admit_waiters(holder)
+            }
+        };
+        self.note_admitted(admitted);
     }
 
     /// Records that a key was detached from its lease.
     pub(super) fn remove(&mut self, key: &[u8]) {
-        let Some((key, IndexedEntry { token, hold, .. })) = self.entries.remove_entry(key) else {
-            return;
-        };
-        let directory = queue_directory(&key);
-        if let Some(permits) = entry_permits(&key) {
-            self.permits.remove(&(directory.clone(), permits, token, key.clone()));
-        }
-        if entry_priority(&key).is_some() {
-            self.priorities.remove(&(directory.clone(), token, key.clone()));
-        }
-        self.note_change(EntryChange::Left(key.clone()));
-        if hold.is_some() {
-            let holders = self.holders.get_mut(&directory).expect("each holder is counted");
-            holders.count -= 1;
-            if holders.count == 0 {
-                self.holders.remove(&directory);
+        let holder = self.new_holder(Revision::default());
+        let directory = &key[..directory_len(key)];
+        let Some(queue) = self.queues.get_mut(directory) else { return };
+        let Some((key, _)) = queue.get(key) else { return };
+        let key = key.clone();
+        let admitted = match queue {
+            IndexedQueue::Shared(queue) if queue.entries.len() > 1 => {
+                queue.remove(&key);
+                queue.admit_waiters(holder)
             }
-        } else {
-            self.waiters.remove(&(directory.clone(), token, key));
+            _ => {
+                self.queues.remove(directory);
+                Vec::new()
+            }
+        };
+        self.note_change(EntryChange::Left(key));
+        self.note_admitted(admitted);
+    }
+
+    /// Returns an entry that becomes a holder now.
+    fn new_holder(&self, token: Revision) -> IndexedEntry {
+        IndexedEntry { token, hold: Some(self.now), admitted_in: self.commands }
+    }
+
+    fn note_admitted(&mut self, keys: Vec<Bytes>) {
+        for key in keys {
+            self.note_change(EntryChange::Admitted(key));
         }
-        self.admit_waiters(&directory);
-    }
-
-    fn admit_waiters(&mut self, directory: &Bytes) {
-        while let Some(first) = self.first_waiter(directory).cloned() {
-            let (_, token, key) = &first;
-            let Some(holders) = self.holders_with(directory, key) else { return };
-            self.holders.insert(directory.clone(), holders);
-            let holder =
-                IndexedEntry { token: *token, hold: Some(self.now), admitted_in: self.commands };
-            self.entries.insert(key.clone(), holder);
-            self.note_change(EntryChange::Admitted(key.clone()));
-            self.waiters.remove(&first);
-        }
-    }
-
-    fn first_waiter(&self, directory: &Bytes) -> Option<&(Bytes, Revision, Bytes)> {
-        let mut later =
-            self.waiters.range((directory.clone(), Revision::default(), Bytes::new())..);
-        later.next().filter(|(found, ..)| found == directory)
-    }
-
-    /// Returns the holders of a queue with its first waiter `key`, or `None` if it has to wait.
-    fn holders_with(&self, directory: &Bytes, key: &[u8]) -> Option<HolderCount> {
-        Sharing::of(key)?.admit(self.holders.get(directory).copied().unwrap_or_default(), key)
     }
 
     fn note_change(&mut self, change: EntryChange) {
@@ -213,19 +222,21 @@ impl WaitQueues {
 
     /// Returns since when the entry with this key is a holder, or `None` if it is not one.
     pub fn start_of(&self, key: &[u8]) -> Option<HoldStart> {
-        self.entries.get(key)?.hold
+        let (_, entry) = self.queue_of(key)?.get(key)?;
+        entry.hold
+    }
+
+    fn queue_of(&self, key: &[u8]) -> Option<&IndexedQueue> {
+        self.queues.get(&key[..directory_len(key)])
     }
 
     /// Returns the turn of an entry. An unfinished command grants no turn: the caller could not
     /// read the last writes of the previous holder yet.
     fn turn(&self, query: &TurnQuery, is_unfinished: bool) -> Turn {
-        let directory = queue_directory(&query.key);
+        let queue = self.queue_of(&query.key).map(IndexedQueue::as_shared).unwrap_or_default();
         let is_holder = match query.token {
-            None => {
-                self.first_waiter(&directory).is_none()
-                    && self.holders_with(&directory, &query.key).is_some()
-            }
-            Some(token) => match self.entries.get(&query.key) {
+            None => queue.waiters.is_empty() && queue.has_room_for(&query.key),
+            Some(token) => match queue.entries.get(&query.key) {
                 Some(entry) if entry.token == token => {
                     entry.hold.is_some() && !(is_unfinished && entry.admitted_in == self.commands)
                 }
@@ -233,45 +244,118 @@ impl WaitQueues {
             },
         };
         let own = query.token.unwrap_or(Revision::new(u64::MAX));
-
-        if let Some(permits) = entry_permits(&query.key) {
-            let lower = self.with_permits(&directory, 0..=permits - 1);
-            let higher = self.with_permits(&directory, permits.saturating_add(1)..=u64::MAX);
-            let is_other = |(count, token): &(u64, Revision)| *count != permits && *token < own;
-            if let Some((count, _)) = lower.chain(higher).find(is_other) {
-                return Turn::OtherPermits(count);
-            }
+        if let Some(count) = entry_permits(&query.key).and_then(|n| queue.other_permits(n, own)) {
+            return Turn::OtherPermits(count);
         }
-        let is_outranked = |priority: u32| {
-            // Begin with the newest entry, because its arrival is the usual cause of the query.
-            let end = (directory.clone(), Revision::new(u64::MAX), Bytes::new());
-            let newest_first = self.priorities.range(..end).rev();
-            newest_first
-                .take_while(|((queue, token, _), _)| *queue == directory && *token > own)
-                .any(|(_, other)| *other > priority)
-        };
         match query.role {
             EntryRole::Waiter | EntryRole::Candidate(_) if is_holder => Turn::Granted,
-            EntryRole::Candidate(priority) | EntryRole::Leader(priority)
-                if is_outranked(priority) =>
-            {
+            EntryRole::Candidate(priority) if queue.has_newer_above(priority, own) => {
                 Turn::Outranked
             }
+            EntryRole::Leader(priority) if queue.successor_priority() > priority => Turn::Outranked,
             _ => Turn::Waiting,
         }
     }
 
-    /// Returns the permits and the token of each entry of a queue whose permits are in `range`.
-    fn with_permits(
-        &self,
-        directory: &Bytes,
-        range: RangeInclusive<u64>,
-    ) -> impl Iterator<Item = (u64, Revision)> {
-        let first = (directory.clone(), *range.start(), Revision::default(), Bytes::new());
-        let found = self.permits.range(first..);
-        let found = found
-            .take_while(move |(queue, number, ..)| queue == directory && range.contains(number));
-        found.map(|(_, number, token, _)| (*number, *token))
+    fn keys(&self) -> Vec<Bytes> {
+        let keys = |queue: &IndexedQueue| Vec::from_iter(queue.as_shared().entries.keys().cloned());
+        self.queues.values().flat_map(keys).collect()
+    }
+}
+
+impl IndexedQueue {
+    fn get(&self, key: &[u8]) -> Option<(&Bytes, &IndexedEntry)> {
+        match self {
+            Self::Single(own, entry) => (own == key).then_some((own, entry)),
+            Self::Shared(queue) => queue.entries.get_key_value(key),
+        }
+    }
+
+    fn as_shared(&self) -> Cow<'_, SharedQueue> {
+        match self {
+            Self::Single(key, entry) => {
+                let mut queue = SharedQueue::default();
+                queue.insert(key.clone(), *entry);
+                Cow::Owned(queue)
+            }
+            Self::Shared(queue) => Cow::Borrowed(queue),
+        }
+    }
+
+    fn make_shared(&mut self) -> &mut SharedQueue {
+        if let Self::Single(..) = self {
+            *self = Self::Shared(Box::new(self.as_shared().into_owned()));
+        }
+        let Self::Shared(queue) = self else { unreachable!("the queue was just converted") };
+        queue
+    }
+}
+
+impl SharedQueue {
+    fn insert(&mut self, key: Bytes, entry: IndexedEntry) {
+        let token = entry.token;
+        if let Some(permits) = entry_permits(&key) {
+            self.permits.insert((permits, token, key.clone()));
+        }
+        if let Some(priority) = entry_priority(&key) {
+            self.priorities.insert((token, key.clone()), priority);
+        }
+        let group = if entry.hold.is_some() { &mut self.holders } else { &mut self.waiters };
+        group.insert((token, key.clone()));
+        self.entries.insert(key, entry);
+    }
+
+    fn remove(&mut self, key: &Bytes) {
+        let entry = self.entries.remove(key).expect("the caller has found the entry");
+        if let Some(permits) = entry_permits(key) {
+            self.permits.remove(&(permits, entry.token, key.clone()));
+        }
+        let position = (entry.token, key.clone());
+        self.priorities.remove(&position);
+        let group = if entry.hold.is_some() { &mut self.holders } else { &mut self.waiters };
+        group.remove(&position);
+    }
+
+    /// Turns the first waiters into copies of `holder` while there is room. Returns their keys.
+    fn admit_waiters(&mut self, holder: IndexedEntry) -> Vec<Bytes> {
+        let mut admitted = Vec::new();
+        while self.waiters.first().is_some_and(|(_, key)| self.has_room_for(key)) {
+            let (token, key) = self.waiters.pop_first().expect("there is a waiter");
+            self.entries.insert(key.clone(), IndexedEntry { token, ..holder });
+            self.holders.insert((token, key.clone()));
+            admitted.push(key);
+        }
+        admitted
+    }
+
+    /// Returns whether the entry with this key can hold together with the current holders.
+    fn has_room_for(&self, key: &[u8]) -> bool {
+        let are_readers = self.holders.first().is_some_and(|(_, holder)| is_reader(holder));
+        let holders = HolderCount { count: self.holders.len(), are_readers };
+        Sharing::of(key).is_some_and(|sharing| sharing.admit(holders, key).is_some())
+    }
+
+    /// Returns the permits of an entry that is older than `token`, if they differ from `permits`.
+    fn other_permits(&self, permits: u64, token: Revision) -> Option<u64> {
+        let first_with = |permits| (permits, Revision::default(), Bytes::new());
+        let lower = self.permits.range(..first_with(permits));
+        let higher = self.permits.range(first_with(permits.saturating_add(1))..);
+        let mut others = lower.chain(higher).filter(|(count, ..)| *count != permits);
+        others.find(|(_, other, _)| *other < token).map(|(count, ..)| *count)
+    }
+
+    /// Returns whether a candidate that is newer than `token` has a priority above `priority`.
+    fn has_newer_above(&self, priority: u32, token: Revision) -> bool {
+        // Begin with the newest entry, because its arrival is the usual cause of the query.
+        let newest_first = self.priorities.iter().rev();
+        newest_first
+            .take_while(|((other, _), _)| *other > token)
+            .any(|(_, other)| *other > priority)
+    }
+
+    /// Returns the priority of the candidate that would lead next.
+    fn successor_priority(&self) -> u32 {
+        self.waiters.first().and_then(|first| self.priorities.get(first)).copied().unwrap_or(0)
     }
 }
 
@@ -279,6 +363,18 @@ impl StateMachine {
     /// Returns the turn of an entry, as of the published revision.
     pub fn turn(&self, query: &TurnQuery) -> Turn {
         self.state.leases.wait_queues.turn(query, self.unfinished.is_some())
+    }
+
+    /// Describes the wait queue in `directory`, with up to `max_holders` of its holders.
+    pub fn queue_summary(&self, directory: &[u8], max_holders: usize) -> QueueSummary {
+        let queue = self.state.leases.wait_queues.queues.get(directory);
+        let queue = queue.map(IndexedQueue::as_shared).unwrap_or_default();
+        let first_holders = queue.holders.iter().take(max_holders).map(|(_, key)| key.clone());
+        QueueSummary {
+            first_holders: first_holders.collect(),
+            holders: queue.holders.len(),
+            waiters: queue.waiters.len(),
+        }
     }
 
     /// Returns the changes of entries since the last call.
@@ -292,7 +388,7 @@ impl StateMachine {
 /// Compares only the keys, because the times differ between members with equal states.
 impl PartialEq for WaitQueues {
     fn eq(&self, other: &Self) -> bool {
-        self.entries.keys().eq(other.entries.keys())
+        self.keys() == other.keys()
     }
 }
 
@@ -316,7 +412,7 @@ struct HolderCount {
 impl Sharing {
     /// Returns the rule for the entry with this key, or `None` if its kind has no holders.
     pub fn of(key: &[u8]) -> Option<Self> {
-        match ReservedKey::parse(key).map(|key| key.kind) {
+        match ReservedParts::parse(key).map(|key| key.kind) {
             None | Some(ReservedKind::Lock | ReservedKind::Election) => Some(Self::Permits(1)),
             Some(ReservedKind::RwLock) => Some(Self::ReadWrite),
             Some(ReservedKind::Semaphore) => entry_permits(key)?.try_into().ok().map(Self::Permits),
@@ -331,11 +427,11 @@ impl Sharing {
         }
     }
 
-    /// Returns the number of holders among sorted entries.
-    pub fn holders(self, entries: &[KeyValue]) -> usize {
+    /// Returns the number of holders among entries, given their keys in the order of their tokens.
+    pub fn holders<'a>(self, keys: impl IntoIterator<Item = &'a [u8]>) -> usize {
         let mut holders = HolderCount::default();
-        for kv in entries {
-            let Some(more) = self.admit(holders, kv.key()) else { break };
+        for key in keys {
+            let Some(more) = self.admit(holders, key) else { break };
             holders = more;
         }
         holders.count
@@ -379,8 +475,12 @@ fn last_segment(key: &[u8]) -> &[u8] {
 
 /// Returns the prefix that the key of an entry shares with the other entries of its queue.
 pub fn queue_directory(key: &Bytes) -> Bytes {
-    let rest = ReservedKey::parse(key).map_or_else(|| last_segment(key), |parsed| parsed.rest);
-    key.slice(..key.len() - rest.len())
+    key.slice(..directory_len(key))
+}
+
+fn directory_len(key: &[u8]) -> usize {
+    let rest = ReservedParts::parse(key).map_or_else(|| last_segment(key), |parsed| parsed.rest);
+    key.len() - rest.len()
 }
 
 #[cfg(test)]
@@ -403,6 +503,10 @@ mod tests {
         }
     }
 
+    fn token_of(queues: &WaitQueues, key: &[u8]) -> Revision {
+        queues.queue_of(key).unwrap().get(key).unwrap().1.token
+    }
+
     /// REC-7, REC-8, REC-17, REC-36
     #[test]
     fn a_hold_starts_when_no_earlier_entry_is_in_its_way() {
@@ -421,7 +525,7 @@ mod tests {
                 queues.changed = Some(Vec::new());
                 if rng.usize(..9) < keys.len() {
                     let key = keys.remove(rng.usize(..keys.len()));
-                    let token = queues.entries[&key].token;
+                    let token = token_of(&queues, &key);
                     queues.remove(&key);
                     assert_eq!(queues.turn(&query(&key, Some(token)), false), Turn::Gone);
                 } else {
@@ -441,7 +545,7 @@ mod tests {
                 }
                 for (at, key) in keys.iter().enumerate() {
                     let expected = expected_turn(kind, &keys[..at], key, &keys[at + 1..]);
-                    let token = queues.entries[key].token;
+                    let token = token_of(&queues, key);
                     assert_eq!(
                         queues.turn(&query(key, Some(token)), false),
                         expected,
@@ -454,6 +558,14 @@ mod tests {
                         let admitted = EntryChange::Admitted(key.clone());
                         assert!(queues.changed.as_ref().unwrap().contains(&admitted));
                     }
+                    if at == 0 && kind == ReservedKind::Election {
+                        let priority = entry_priority(key);
+                        let role = EntryRole::Leader(priority.unwrap());
+                        let turn =
+                            queues.turn(&TurnQuery { role, ..query(key, Some(token)) }, false);
+                        let next = keys.get(1).and_then(|next| entry_priority(next));
+                        assert_eq!(turn == Turn::Outranked, next > priority, "at {now}");
+                    }
                     let start = queues.start_of(key).map(|start| start.clock_ms);
                     assert_eq!(start, starts.get(key).copied(), "{kind:?} at {now}");
                 }
@@ -461,9 +573,7 @@ mod tests {
             for key in keys {
                 queues.remove(&key);
             }
-            let WaitQueues { entries, waiters, holders, permits, priorities, .. } = queues;
-            assert_eq!(entries.len() + waiters.len() + holders.len(), 0);
-            assert_eq!(permits.len() + priorities.len(), 0);
+            assert!(queues.queues.is_empty());
         }
     }
 }

@@ -80,7 +80,7 @@ pub use crate::state_machine::{
     CLIENT_WINDOW, COMMAND_HEADER_BYTES, ClientStamp, KeyIdentity, MAX_ORIGINS, MachineLimits,
     Rejection, Restriction, decode_proposal, decode_request,
 };
-pub use crate::state_machine::{EntryRole, TurnQuery};
+pub use crate::state_machine::{EntryRole, QueueSummary, TurnQuery};
 pub use crate::storage::{
     DirLock, InitialContents, InitialSnapshot, LogRoom, OpenedStorage, SnapshotFileId,
     SnapshotHeader, SnapshotInfo, StorageOptions, WalStats, has_data,
@@ -238,6 +238,11 @@ pub fn members(backend: &Arc<dyn Backend>) -> crate::members::Members {
 pub fn begin_stop(backend: &Arc<dyn Backend>) -> Result<()> {
     Store::new(Arc::clone(backend)).start(Request::BeginStop, Duration::MAX)?;
     Ok(())
+}
+
+/// Asks the guards of a node to finish, as [`Node::stop_guards`](crate::Node::stop_guards) does.
+pub fn stop_guards(backend: &Arc<dyn Backend>, grace: Duration) -> Call<()> {
+    crate::api::stop_guards(&Store::new(Arc::clone(backend)), grace)
 }
 
 /// Ends the sessions of a node, as [`Node::close`](crate::Node::close) does, without waiting.

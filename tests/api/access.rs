@@ -161,12 +161,12 @@ fn reads_and_writes(store: &Store, session: &Session) -> Attempts {
         store.queue("q").clear(),
         store.queue("q").claim(session),
         store.queue("q").try_claim(session),
-        store.lock("l").acquire(session),
-        store.lock("l").try_acquire(session),
+        store.lock("l").acquire().session(session),
+        store.lock("l").try_acquire().session(session),
         store.lock("l").acquire_with_lease(session.lease()),
-        store.rw_lock("l").read(session),
-        store.rw_lock("l").try_write(session),
-        store.semaphore("l", 2).acquire(session),
+        store.rw_lock("l").read().session(session),
+        store.rw_lock("l").try_write().session(session),
+        store.semaphore("l", 2).acquire().session(session),
         store.election("e").campaign(session, ""),
         store.election("e").campaign_with_lease(session.lease(), ""),
         store.double_barrier("d", 1).enter(session),
@@ -192,7 +192,7 @@ fn maintenance(store: &Store) -> Attempts {
 fn every_call_outside_the_access_is_denied_and_has_no_effect(via: Via) {
     let (cluster, store) = open_restricted(via);
     let session = store.session(TTL).wait().unwrap();
-    let guard = store.lock("granted").acquire(&session).wait().unwrap();
+    let guard = store.lock("granted").acquire().session(&session).wait().unwrap();
     let claimed = store.scoped("rw/").queue("q").claim(&session).wait().unwrap();
     let before = cluster.store_at(0).range(..).wait().unwrap();
     for scope in ["no/", "w/"] {
@@ -231,7 +231,7 @@ fn calls_within_the_access_succeed(via: Via) {
         store.txn().when(Compare::exists("r/k")).then(Op::delete("w/k")).or_else(Op::get("rw/k")),
         store.transact(async |tx| tx.get("r/k").await.and_then(|_| tx.put("rw/k", ""))),
         store.scoped("rw/").queue("q").claim(&session),
-        store.scoped("rw/").lock("l").acquire(&session),
+        store.scoped("rw/").lock("l").acquire().session(&session),
         store.scoped("rw/").election("e").campaign(&session, ""),
         store.keep_alive(session.lease()),
         session.clone().close(),
@@ -332,11 +332,12 @@ fn a_client_that_has_lost_its_access_can_only_give_up_what_it_holds() {
         let session = client.session(TTL).wait().unwrap();
         let before = count();
         let data = client.put("rw/data", "").lease(session.lease()).wait().unwrap().header;
-        let guard = client.scoped("rw/").lock("l").acquire(&session).wait().unwrap();
+        let guard = client.scoped("rw/").lock("l").acquire().session(&session).wait().unwrap();
         let dropped = client.scoped("rw/").election("e").campaign(&session, "v").wait().unwrap();
         let claim = client.scoped("rw/").queue("q").claim(&session).wait().unwrap();
-        let permit = client.scoped("rw/").semaphore("s", 2).acquire(&session).wait().unwrap();
-        let reader = client.scoped("rw/").rw_lock("r").read(&session).wait().unwrap();
+        let permit =
+            client.scoped("rw/").semaphore("s", 2).acquire().session(&session).wait().unwrap();
+        let reader = client.scoped("rw/").rw_lock("r").read().session(&session).wait().unwrap();
         let cache = client.cache("rw/k").wait().unwrap();
         // Another party attaches a key, which the client could never read.
         cluster.store_at(0).put("no/theirs", "").lease(session.lease()).wait().unwrap();

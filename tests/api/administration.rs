@@ -145,7 +145,7 @@ fn a_client_sees_only_the_keys_that_it_may_read() -> Result<()> {
     for scope in ["own/", "other/"].map(|prefix| store.scoped(prefix)) {
         scope.put("key", "value").wait()?;
         scope.queue("jobs").enqueue("job").wait()?;
-        guards.push(scope.lock("lock").acquire(&session).wait()?);
+        guards.push(scope.lock("lock").acquire().session(&session).wait()?);
     }
     let admin = admin(&node, Access::none().read(KeyRange::prefix("own/")));
     let overview = admin.overview()?;
@@ -173,7 +173,7 @@ fn the_overview_and_the_lists_name_members_and_clients() -> Result<()> {
     let store = node.store();
     let client = connect(connector(&node, "worker", Access::all())).wait()?;
     let sessions = [client.session(TIMEOUT * 9).wait()?, store.session(TIMEOUT * 9).wait()?];
-    let _guard = client.lock("report").acquire(&sessions[0]).wait()?;
+    let _guard = client.lock("report").acquire().session(&sessions[0]).wait()?;
     let _leader = store.scoped("eu/").election("cron").campaign(&sessions[1], "value").wait()?;
     let jobs = client.queue("mail");
     for id in ["1", "2", "3"] {
@@ -304,10 +304,10 @@ fn a_holder_has_its_address_and_the_time_since_its_turn_came() -> Result<()> {
         (store.lock("l"), store.session(TIMEOUT * 9).wait().unwrap())
     });
     let (lock, session) = &first;
-    let _guard = lock.acquire(session).wait()?;
+    let _guard = lock.acquire().session(session).wait()?;
     let waiter = std::thread::spawn(move || {
         let (lock, session) = second;
-        (lock.acquire(&session).wait().unwrap(), session)
+        (lock.acquire().session(&session).wait().unwrap(), session)
     });
     let summary = || node.monitor().overview().wait().unwrap().locks.remove(0);
     let held = || summary().holders[0].held.unwrap().duration;

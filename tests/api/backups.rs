@@ -28,7 +28,7 @@ fn a_cluster_begins_with_a_backup() {
     store.put("b", "3").wait().unwrap();
     store.delete("b").wait().unwrap();
     let session = store.session(TTL).wait().unwrap();
-    let guard = store.lock("l").acquire(&session).wait().unwrap();
+    let guard = store.lock("l").acquire().session(&session).wait().unwrap();
     let kept = store.range(..).wait().unwrap();
     let made = old.at(0).backup(old.path("backup")).wait().unwrap();
     assert_eq!((made.revision, made.keys), (kept.header.revision, 2));
@@ -61,7 +61,7 @@ fn a_cluster_begins_with_a_backup() {
     // The backup contains the lock. It is free after its lease is revoked.
     new.store_at(0).revoke(session.lease()).wait().unwrap();
     let session = new.store_at(0).session(TTL).wait().unwrap();
-    let next = new.store_at(0).lock("l").acquire(&session).wait().unwrap();
+    let next = new.store_at(0).lock("l").acquire().session(&session).wait().unwrap();
     assert!(next.token() > guard.token() && next.token() > late.header.revision);
     new.assert_equal_hashes();
 

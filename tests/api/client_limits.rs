@@ -74,7 +74,7 @@ fn a_client_repeats_a_cleanup_that_the_cluster_has_rejected() {
     // With a lease of its own, the release would not depend on the attribute.
     let lease = store.grant(TTL).wait().unwrap().id;
     let session = worker.session(TTL).lease(lease).wait().unwrap();
-    let guard = worker.lock("jobs").acquire(&session).wait().unwrap();
+    let guard = worker.lock("jobs").acquire().session(&session).wait().unwrap();
     store.attributes().put("frozen", "").wait().unwrap();
     assert_eq!(guard.release().wait().unwrap_err().kind(), ErrorKind::Conflict);
     // The first of these writes lets the client propose the deletion again, if it has not yet.
@@ -83,7 +83,7 @@ fn a_client_repeats_a_cleanup_that_the_cluster_has_rejected() {
     }
     store.attributes().delete("frozen").wait().unwrap();
     let own = store.session(TTL).wait().unwrap();
-    drop(store.lock("jobs").acquire(&own).timeout(TIMEOUT).wait().unwrap());
+    drop(store.lock("jobs").acquire().session(&own).timeout(TIMEOUT).wait().unwrap());
 }
 
 #[test]
@@ -108,5 +108,5 @@ fn concurrent_writes_leave_the_reserve_of_the_quota() {
     let errors: Vec<_> = puts.into_iter().filter_map(|put| put.wait().err()).collect();
     assert!(errors.iter().all(|error| error.kind() == ErrorKind::NoSpace), "{errors:?}");
     let session = store.session(TIMEOUT).wait().unwrap();
-    let _guard = store.lock("cleanup").acquire(&session).wait().unwrap();
+    let _guard = store.lock("cleanup").acquire().session(&session).wait().unwrap();
 }

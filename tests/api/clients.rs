@@ -90,7 +90,7 @@ fn a_client_keeps_its_lock_and_its_waiting_calls_when_its_member_ends() {
     let cluster = open(3);
     let (client, _) = moving_client(&cluster);
     let session = client.session(TTL).wait().unwrap();
-    let guard = client.lock("l").acquire(&session).wait().unwrap();
+    let guard = client.lock("l").acquire().session(&session).wait().unwrap();
     let claim = begin(client.queue("q").claim(&session));
     let before = client.put("k", "v").wait().unwrap().header;
     let member = (0..3).find(|member| cluster.id(*member) == before.member).unwrap();
@@ -155,8 +155,9 @@ fn a_watcher_resumes_on_another_member_without_a_gap() {
 fn disconnecting_ends_the_sessions_and_all_calls() {
     let cluster = open(1);
     let client = cluster.connect(&[0], "worker", Access::all());
-    let session = client.session(TTL).wait().unwrap();
-    let guard = client.lock("l").acquire(&session).wait().unwrap();
+    // Any other session with a guard would be left to expire (REC-81).
+    let session = client.session(TTL).end_on_crash().wait().unwrap();
+    let guard = client.lock("l").acquire().session(&session).wait().unwrap();
     let mut watcher = client.watch("k").start().unwrap();
     let claim = begin(client.queue("q").claim(&session));
     let put = Started::new(client.put("last", "v"));
@@ -199,7 +200,7 @@ fn a_client_cleans_up_and_ends_with_its_last_handle() {
     let inner = cluster.connector(&[0], "w", Access::all());
     let client = connect(DroppedConnector { inner, _sender: sender }).wait().unwrap();
     let session = client.session(TTL).wait().unwrap();
-    let guard = client.lock("l").acquire(&session).wait().unwrap();
+    let guard = client.lock("l").acquire().session(&session).wait().unwrap();
     let cache = client.cache(..).wait().unwrap();
     let claim = begin(client.queue("q").claim(&session));
     drop(client);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate::lock::{Contender, Contenders};
-use quorate::{Call, ErrorKind, KeyRange, LeaseId, LocalCluster, NodeId};
+use quorate::{ErrorKind, KeyRange, LeaseId, LocalCluster, NodeId};
 
 use super::cluster::{ClusterChecks, TIMEOUT};
 use super::via::{Via, test_both};
@@ -29,7 +29,10 @@ fn assert_names(via: Via, contenders: &Contenders, expected: [&str; 2]) {
 }
 
 /// Runs a call in the background, and waits until its key exists.
-pub(crate) async fn enter<T: Send + 'static>(cluster: &LocalCluster, call: Call<T>) {
+pub(crate) async fn enter<T: Send + 'static>(
+    cluster: &LocalCluster,
+    call: impl Future<Output = T> + Send + 'static,
+) {
     let mut keys = cluster.store_at(0).watch(..).list().await.unwrap().watcher;
     tokio::spawn(async move {
         let _guard = call.await;
@@ -47,8 +50,8 @@ async fn holders_and_waiters_are_listed_with_their_members(via: Via) -> anyhow::
     let at_c = c.session(TTL).await?;
     assert_eq!(a.lock("l").contenders().await?, Contenders::default());
 
-    let guard = b.lock("l").acquire(&at_b).await?;
-    enter(&cluster, c.lock("l").acquire(&at_c)).await;
+    let guard = b.lock("l").acquire().session(&at_b).await?;
+    enter(&cluster, c.lock("l").acquire().session(&at_c)).await;
     enter(&cluster, a.lock("l").acquire_with_lease(a.grant(TTL).await?.id)).await;
     let contenders = a.lock("l").contenders().await?;
     assert_names(via, &contenders, ["m1", "m2 -"]);
@@ -56,14 +59,14 @@ async fn holders_and_waiters_are_listed_with_their_members(via: Via) -> anyhow::
     assert_eq!((*member, *lease), ((via == Via::Node).then(|| cluster.id(1)), at_b.lease()));
     assert_eq!((*token, key), (guard.token(), guard.key()));
 
-    enter(&cluster, c.rw_lock("rw").read(&at_c)).await;
-    enter(&cluster, a.rw_lock("rw").read(&at_a)).await;
-    enter(&cluster, b.rw_lock("rw").write(&at_b)).await;
-    enter(&cluster, c.rw_lock("rw").read(&at_c)).await;
+    enter(&cluster, c.rw_lock("rw").read().session(&at_c)).await;
+    enter(&cluster, a.rw_lock("rw").read().session(&at_a)).await;
+    enter(&cluster, b.rw_lock("rw").write().session(&at_b)).await;
+    enter(&cluster, c.rw_lock("rw").read().session(&at_c)).await;
     assert_names(via, &b.rw_lock("rw").contenders().await?, ["m2 m0", "m1 m2"]);
 
     for (store, session) in [(&b, &at_b), (&a, &at_a), (&c, &at_c)] {
-        enter(&cluster, store.semaphore("s", 2).acquire(session)).await;
+        enter(&cluster, store.semaphore("s", 2).acquire().session(session)).await;
         enter(&cluster, store.election("e").campaign(session, "value")).await;
     }
     assert_names(via, &c.semaphore("s", 2).contenders().await?, ["m1 m0", "m2"]);
@@ -78,18 +81,18 @@ async fn a_timeout_names_the_holder(via: Via) -> anyhow::Result<()> {
     let b = stores[1].clone();
     let at_a = a.session(TTL).await?;
     let at_b = b.session(TTL).await?;
-    let _lock = b.lock("l").acquire(&at_b).await?;
+    let _lock = b.lock("l").acquire().session(&at_b).await?;
     let _leader = b.election("l").campaign(&at_b, "").await?;
-    let _writer = b.rw_lock("rw").write(&at_b).await?;
-    let _permit = b.semaphore("s", 1).acquire(&at_b).await?;
+    let _writer = b.rw_lock("rw").write().session(&at_b).await?;
+    let _permit = b.semaphore("s", 1).acquire().session(&at_b).await?;
     cluster.catch_up(0);
     let short = Duration::from_millis(1);
     let errors = [
-        a.lock("l").acquire(&at_a).timeout(short).await.unwrap_err(),
+        a.lock("l").acquire().session(&at_a).timeout(short).await.unwrap_err(),
         a.lock("l").acquire_with_lease(at_a.lease()).timeout(short).await.unwrap_err(),
         a.election("l").campaign(&at_a, "").timeout(short).await.unwrap_err(),
-        a.rw_lock("rw").read(&at_a).timeout(short).await.unwrap_err(),
-        a.semaphore("s", 1).acquire(&at_a).timeout(short).wait().unwrap_err(),
+        a.rw_lock("rw").read().session(&at_a).timeout(short).await.unwrap_err(),
+        a.semaphore("s", 1).acquire().session(&at_a).timeout(short).wait().unwrap_err(),
     ];
     for error in errors {
         let holder = match via {
@@ -107,7 +110,7 @@ async fn an_id_has_the_same_text_in_keys_errors_and_debug_output(via: Via) -> an
     let session = store.session(TTL).await?;
     let lease = session.lease();
     let member = cluster.id(0);
-    let _guard = store.lock("l").acquire(&session).await?;
+    let _guard = store.lock("l").acquire().session(&session).await?;
     // The id of a client begins with 0.
     let owner = if via == Via::Node { format!("{member}-") } else { "0".to_owned() };
     let keys = store

@@ -49,7 +49,15 @@ fn a_role_that_ends_on_a_crash_is_free_at_once() {
         cluster.crash(leader).wait().unwrap();
         let store = cluster.store_at(others[0]);
         let session = store.session(Duration::from_secs(60)).wait().unwrap();
-        drop(store.lock("l").acquire(&session).timeout(Duration::from_secs(60)).wait().unwrap());
+        drop(
+            store
+                .lock("l")
+                .acquire()
+                .session(&session)
+                .timeout(Duration::from_secs(60))
+                .wait()
+                .unwrap(),
+        );
         assert_eq!(holder.join().unwrap().unwrap_err().kind(), ErrorKind::Closed);
     }
 }
@@ -62,7 +70,7 @@ fn a_crash_ends_a_session_although_the_next_election_is_late() {
     let others = [(leader + 1) % 3, (leader + 2) % 3];
     let store = cluster.store_at(leader);
     let session = store.session(Duration::from_secs(3_600)).end_on_crash().wait().unwrap();
-    let _guard = store.lock("l").acquire(&session).wait().unwrap();
+    let _guard = store.lock("l").acquire().session(&session).wait().unwrap();
     let cut = LinkFaults::default().cut();
     for (from, to) in [(others[0], others[1]), (others[1], others[0])] {
         // The read makes the member learn of the leader's boot.
@@ -75,7 +83,7 @@ fn a_crash_ends_a_session_although_the_next_election_is_late() {
 
     cluster.network().heal_all();
     let session = store.session(TIMEOUT).wait().unwrap();
-    drop(store.lock("l").acquire(&session).timeout(TIMEOUT).wait().unwrap());
+    drop(store.lock("l").acquire().session(&session).timeout(TIMEOUT).wait().unwrap());
 }
 
 /// `LIN-14`: a leader that is closed transfers its leadership, so no election timeout passes.

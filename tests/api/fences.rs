@@ -42,10 +42,10 @@ async fn only_the_handle_of_the_current_leadership_writes(via: Via) -> Result<()
 async fn a_nested_guard_is_lost_with_the_outer_one_and_can_be_released(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
     let short = store.session(TTL / 2).await?;
-    let outer = store.lock("outer").acquire(&short).await?;
+    let outer = store.lock("outer").acquire().session(&short).await?;
     let fenced = outer.store();
     let session = fenced.session(TTL).await?;
-    let inner = fenced.lock("inner").acquire(&session).await?;
+    let inner = fenced.lock("inner").acquire().session(&session).await?;
     inner.store().txn().then(fenced.put("k", "1")).await?;
     assert!(inner.valid_until() < session.valid_until() - TTL / 4);
 
@@ -66,13 +66,14 @@ async fn a_nested_guard_is_lost_with_the_outer_one_and_can_be_released(via: Via)
 async fn a_waiting_caller_fails_when_its_fence_is_lost(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
     let session = store.session(TTL).await?;
-    let outer = store.lock("outer").acquire(&session).await?;
-    let _holder = store.lock("l").acquire(&session).await?;
+    let outer = store.lock("outer").acquire().session(&session).await?;
+    let _holder = store.lock("l").acquire().session(&session).await?;
     let _leader = store.election("e").campaign(&session, "a").await?;
     let claim = tokio::spawn(outer.store().queue("q").claim(&session).timeout(TIMEOUT));
     let leased = outer.store().lock("l").acquire_with_lease(session.lease());
     let leased = tokio::spawn(leased.timeout(TIMEOUT));
-    let acquire = tokio::spawn(outer.store().lock("l").acquire(&session).timeout(TIMEOUT));
+    let acquire =
+        tokio::spawn(outer.store().lock("l").acquire().session(&session).timeout(TIMEOUT));
     let lead = outer.store().election("e").lead("b", async |_| Ok::<_, quorate::Error>(()));
     let lead = tokio::spawn(tokio::time::timeout(TIMEOUT, lead));
     while store.range(..).await?.count < 6 {
@@ -94,14 +95,14 @@ async fn a_call_that_cannot_be_fenced_is_refused(via: Via) -> Result<()> {
     let mut fenced = store.clone();
     let mut guards = Vec::new();
     for depth in 0..16 {
-        let guard = fenced.lock(depth.to_string()).acquire(&session).await?;
+        let guard = fenced.lock(depth.to_string()).acquire().session(&session).await?;
         fenced = guard.store().clone();
         guards.push(guard);
     }
     fenced.put("k", "1").await?;
     assert!(fenced.txn().then(Op::get("k")).await?.get(0)?.kv.is_some());
     let errors = [
-        fenced.lock("l").acquire(&session).await.unwrap_err(),
+        fenced.lock("l").acquire().session(&session).await.unwrap_err(),
         fenced.txn().then(Op::get("k")).serializable().await.unwrap_err(),
         fenced.disconnect().await.unwrap_err(),
         store.txn().then(fenced.put("k", "2")).await.unwrap_err(),
@@ -109,6 +110,6 @@ async fn a_call_that_cannot_be_fenced_is_refused(via: Via) -> Result<()> {
         store.transact(async |tx| tx.enqueue(fenced.queue("q").enqueue(""))).await.unwrap_err(),
     ];
     assert!(errors.iter().all(|error| error.is_invalid() && !error.is_transient()), "{errors:?}");
-    drop(store.lock("l").acquire(&session).timeout(TIMEOUT).await?);
+    drop(store.lock("l").acquire().session(&session).timeout(TIMEOUT).await?);
     Ok(())
 }

@@ -262,7 +262,7 @@ async fn a_scheduler_enqueues_only_while_it_leads(via: Via) -> anyhow::Result<()
 async fn a_function_commits_only_while_its_lock_is_held(via: Via) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
     let session = store.session(TTL).await?;
-    let guard = store.lock("stock").acquire(&session).await?;
+    let guard = store.lock("stock").acquire().session(&session).await?;
     let sold = guard.store().transact(async |tx| {
         if tx.get("shoes").await?.is_none() {
             store.put("shoes", "41").await?;
@@ -285,12 +285,13 @@ async fn a_session_ends_with_its_last_clone_or_when_one_is_closed(via: Via) -> a
     let session = store.session(TTL).await?;
     let lock = store.lock("l");
     let clone = session.clone();
-    let guard = tokio::spawn(async move { lock.acquire(&clone).await }).await??;
+    let guard = tokio::spawn(async move { lock.acquire().session(&clone).await }).await??;
     let last = session.clone();
     drop(session);
-    assert!(!guard.is_lost() && !last.is_lost());
+    assert!(guard.release().await? && !last.is_lost());
+    let ended = last.lost();
     drop(last);
-    assert!(guard.is_lost());
+    ended.await;
 
     let session = store.session(TTL).await?;
     session.clone().close().await?;

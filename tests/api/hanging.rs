@@ -48,7 +48,7 @@ fn a_call_returns_by_its_timeout_while_the_disk_hangs() {
     let cluster = open_with(1, move |_, config| config.vfs(disk.clone()));
     let store = cluster.store_at(0);
     let session = store.session(TIMEOUT).wait().unwrap();
-    let guard = store.lock("held").acquire(&session).wait().unwrap();
+    let guard = store.lock("held").acquire().session(&session).wait().unwrap();
     store.queue("q").enqueue("job").wait().unwrap();
     faults.block_syncs();
     assert_returns(
@@ -63,7 +63,9 @@ fn a_call_returns_by_its_timeout_while_the_disk_hangs() {
                 store.transact(async |tx| tx.put("k", "w")).timeout(SHORT_TIMEOUT).wait()
             });
             assert_times_out(|| guard.release().timeout(SHORT_TIMEOUT).wait());
-            assert_times_out(|| store.lock("l").acquire(&session).timeout(SHORT_TIMEOUT).wait());
+            assert_times_out(|| {
+                store.lock("l").acquire().session(&session).timeout(SHORT_TIMEOUT).wait()
+            });
             assert_times_out(|| store.queue("q").claim(&session).timeout(SHORT_TIMEOUT).wait());
             assert_eq!(cluster.at(0).status().halted, None);
             assert_times_out(|| cluster.at(0).close(SHORT_TIMEOUT).wait());

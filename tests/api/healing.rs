@@ -186,7 +186,7 @@ fn handles_stay_valid_across_a_healing() {
         seen.extend(batch.events().iter().map(|event| event.kv().mod_revision()));
     }
     assert_eq!(seen, written);
-    drop(store.lock("l").acquire(&session).wait().unwrap());
+    drop(store.lock("l").acquire().session(&session).wait().unwrap());
     cluster.assert_equal_hashes();
 }
 

@@ -390,7 +390,7 @@ async fn a_worker_starts_after_all_jobs_of_a_full_store_have_failed(via: Via) ->
     let worker = jobs.work(async |_| Err("x".repeat(1000))).max_attempts(1);
     worker.concurrency(64).until(drained(&jobs)).await?;
     let session = stores[0].session(TTL).await?;
-    assert!(stores[0].lock("l").try_acquire(&session).await?.is_some());
+    assert!(stores[0].lock("l").try_acquire().session(&session).await?.is_some());
     jobs.retry(&jobs.list(JobState::Dead).await?[0].id).await?;
     Ok(jobs.work(async |_| anyhow::Ok(())).until(drained(&jobs)).await?)
 }
@@ -417,9 +417,9 @@ async fn a_store_that_retains_all_refuses_no_claim_failure_or_ack(via: Via) -> R
     assert_eq!(jobs.counts().await?, JobCounts::default());
 
     let lock = store.lock("l");
-    assert_eq!(lock.try_acquire(&session).await.unwrap_err().kind(), ErrorKind::NoSpace);
+    assert_eq!(lock.try_acquire().session(&session).await.unwrap_err().kind(), ErrorKind::NoSpace);
     store.compact(store.header()?.revision).physical().await?;
-    assert!(lock.try_acquire(&session).await?.is_some());
+    assert!(lock.try_acquire().session(&session).await?.is_some());
     Ok(())
 }
 
@@ -509,7 +509,7 @@ async fn a_full_store_pauses_resumes_and_records_outcomes(via: Via) -> Result<()
 
     let pause = |number| stores[0].queue(format!("{number:3000}")).pause().wait();
     assert_eq!((0..100).find_map(|number| pause(number).err()).unwrap().kind(), ErrorKind::NoSpace);
-    assert!(stores[0].lock("l".repeat(3_500)).try_acquire(&session).await?.is_some());
+    assert!(stores[0].lock("l".repeat(3_500)).try_acquire().session(&session).await?.is_some());
     Ok(())
 }
 

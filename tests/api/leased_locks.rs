@@ -36,7 +36,7 @@ fn leases_and_sessions_wait_in_one_queue(via: Via) {
     let [a, b] = [0, 1].map(|member| stores[member].scoped("tenant/"));
     let session = a.session(TTL).wait().unwrap();
     let lease = grant(&b, 0xab);
-    let guard = a.lock("l").etcd_layout().acquire(&session).wait().unwrap();
+    let guard = a.lock("l").etcd_layout().acquire().session(&session).wait().unwrap();
     let held = thread::scope(|scope| {
         let waiter = scope
             .spawn(|| b.lock("l").etcd_layout().acquire_with_lease(lease).timeout(TIMEOUT).wait());
@@ -48,11 +48,11 @@ fn leases_and_sessions_wait_in_one_queue(via: Via) {
         held
     });
     assert_eq!(held.key, "l/ab");
-    assert!(a.lock("l").etcd_layout().try_acquire(&session).wait().unwrap().is_none());
+    assert!(a.lock("l").etcd_layout().try_acquire().session(&session).wait().unwrap().is_none());
     let again = a.lock("l").etcd_layout().acquire_with_lease(lease).wait().unwrap();
     assert_eq!(again.create_revision, held.create_revision);
     b.delete(held.key).wait().unwrap();
-    assert!(a.lock("l").etcd_layout().try_acquire(&session).wait().unwrap().is_some());
+    assert!(a.lock("l").etcd_layout().try_acquire().session(&session).wait().unwrap().is_some());
 }
 
 /// REC-45

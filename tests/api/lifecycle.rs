@@ -72,8 +72,10 @@ fn closing_a_node_passes_on_what_its_sessions_hold() {
         let member = if closes_leader { cluster.leader() } else { cluster.roles()[1] };
         let store = cluster.store_at(member);
         let next = cluster.store_at((member + 1) % 3);
-        let session = store.session(LONG_TTL).wait().unwrap();
-        let guard = store.lock("l").acquire(&session).wait().unwrap();
+        let plain = store.session(LONG_TTL).wait().unwrap();
+        // A close leaves any other session with a guard to expire (REC-81).
+        let session = store.session(LONG_TTL).end_on_crash().wait().unwrap();
+        let guard = store.lock("l").acquire().session(&session).wait().unwrap();
         let leadership = store.election("e").campaign(&session, "old").wait().unwrap();
         store.queue("q").enqueue("job").wait().unwrap();
         let claimed = store.queue("q").claim(&session).wait().unwrap();
@@ -85,9 +87,10 @@ fn closing_a_node_passes_on_what_its_sessions_hold() {
         assert!(session.is_lost() && guard.is_lost() && leadership.is_lost());
         assert!(claimed.is_lost());
         let heir = next.session(LONG_TTL).wait().unwrap();
-        drop(next.lock("l").acquire(&heir).timeout(TIMEOUT).wait().unwrap());
+        drop(next.lock("l").acquire().session(&heir).timeout(TIMEOUT).wait().unwrap());
         drop(next.election("e").campaign(&heir, "new").timeout(TIMEOUT).wait().unwrap());
         next.queue("q").claim(&heir).timeout(TIMEOUT).wait().unwrap().ack().wait().unwrap();
+        assert!(next.time_to_live(plain.lease()).wait().unwrap().granted.is_none());
         let left = next.time_to_live(orphaned_lease).wait().unwrap();
         assert!(left.granted.is_some(), "the orphaned lease was revoked");
         next.revoke(orphaned_lease).wait().unwrap();
@@ -103,13 +106,12 @@ fn a_leader_with_a_hanging_disk_passes_on_its_locks() {
     let leader = cluster.leader();
     let store = cluster.store_at(leader);
     let next = cluster.store_at((leader + 1) % 3);
-    let session = store.session(LONG_TTL).wait().unwrap();
-    let guard = store.lock("l").acquire(&session).wait().unwrap();
+    let guard = store.lock("l").acquire().ttl(LONG_TTL).end_on_crash().wait().unwrap();
     disks[leader].block_syncs();
     std::thread::scope(|scope| {
         let closing = scope.spawn(|| cluster.stop(leader).wait());
         let heir = next.session(LONG_TTL).wait().unwrap();
-        let acquired = next.lock("l").acquire(&heir).timeout(TIMEOUT).wait();
+        let acquired = next.lock("l").acquire().session(&heir).timeout(TIMEOUT).wait();
         let is_lost = guard.is_lost();
         let is_closed = closing.is_finished();
         disks[leader].unblock_syncs();

@@ -36,6 +36,14 @@ pub(crate) fn has_warned(node: &Node, texts: &[&str]) -> bool {
     })
 }
 
+/// Returns the warnings of all nodes and clients that contain `text`.
+pub(crate) fn warnings_with(text: &str) -> Vec<String> {
+    let events = EVENTS.lock();
+    let found =
+        events.iter().filter(|(level, fields)| *level == Level::WARN && fields.contains(text));
+    found.map(|(_, fields)| fields.clone()).collect()
+}
+
 struct EventRecorder;
 
 impl Subscriber for EventRecorder {

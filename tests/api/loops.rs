@@ -282,7 +282,7 @@ fn a_schedule_refuses_the_jobs_that_a_transaction_refuses(via: Via) {
     let (_cluster, store) = via.open_single();
     let (_other_cluster, other) = via.open_single();
     let session = store.session(TIMEOUT).wait().unwrap();
-    let guard = store.lock("l").acquire(&session).wait().unwrap();
+    let guard = store.lock("l").acquire().session(&session).wait().unwrap();
     let fenced = guard.store();
     for (runner, producer, is_valid) in [
         (&store, fenced, false),
@@ -344,7 +344,7 @@ fn the_errors_of_jobs_leave_the_reserve_to_locks(via: Via) {
     }
     let live_bytes = cluster.at(0).status().store.live_bytes;
     assert!(live_bytes < QUOTA + QUOTA / 50, "{live_bytes}");
-    store.lock("l").acquire(&session).wait().unwrap().release().wait().unwrap();
+    store.lock("l").acquire().session(&session).wait().unwrap().release().wait().unwrap();
     queue.clear().wait().unwrap();
     assert_eq!(cluster.at(0).status().store.live_bytes, 0);
 }

@@ -20,14 +20,14 @@ const TTL: Duration = Duration::from_secs(600);
 fn a_lock_is_apart_from_the_data_below_its_name(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
     let session = store.session(TTL).wait()?;
-    let guard = store.lock("users/7").acquire(&session).wait()?;
+    let guard = store.lock("users/7").acquire().session(&session).wait()?;
     let numbers = guard.store().typed::<u32>();
     let data = || KeyRange::prefix("users/7/");
     numbers.put("users/7/age", 41).wait()?;
     assert_eq!(numbers.range(data()).wait()?.kvs.len(), 1);
     assert_eq!(guard.store().delete(data()).wait()?.deleted, 1);
     numbers.put("users/7/age", 42).wait()?;
-    assert!(store.lock("users/7").try_acquire(&session).wait()?.is_none());
+    assert!(store.lock("users/7").try_acquire().session(&session).wait()?.is_none());
 
     store.delete(guard.key().clone()).wait()?;
     let error = numbers.put("users/7/age", 43).wait().unwrap_err().to_string();
@@ -44,12 +44,20 @@ fn keep<T: Send + 'static>(call: quorate::Call<T>) -> Result<Box<dyn Send>> {
     Ok(Box::new(call.timeout(TIMEOUT).wait()?))
 }
 
+fn keep_lock(request: quorate::lock::Acquire) -> Result<Box<dyn Send>> {
+    Ok(Box::new(request.timeout(TIMEOUT).wait()?))
+}
+
 const KINDS: [(&str, GrantByName, KeepByName); 7] = [
     ("queue", Access::queue, |store, _, name| Ok(Box::new(store.queue(name).enqueue("").wait()?))),
-    ("lock", Access::lock, |store, session, name| keep(store.lock(name).acquire(session))),
-    ("rw-lock", Access::rw_lock, |store, session, name| keep(store.rw_lock(name).write(session))),
+    ("lock", Access::lock, |store, session, name| {
+        keep_lock(store.lock(name).acquire().session(session))
+    }),
+    ("rw-lock", Access::rw_lock, |store, session, name| {
+        keep_lock(store.rw_lock(name).write().session(session))
+    }),
     ("semaphore", Access::semaphore, |store, session, name| {
-        keep(store.semaphore(name, 1).acquire(session))
+        keep_lock(store.semaphore(name, 1).acquire().session(session))
     }),
     ("election", Access::election, |store, session, name| {
         keep(store.election(name).campaign(session, ""))

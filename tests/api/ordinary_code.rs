@@ -207,7 +207,7 @@ async fn a_put_with_options_needs_its_access_and_its_fence(via: Via) -> anyhow::
     );
 
     let session = store.session(MINUTE).await?;
-    let guard = store.lock("l").acquire(&session).await?;
+    let guard = store.lock("l").acquire().session(&session).await?;
     let fenced = guard.store().clone();
     guard.release().await?;
     assert_eq!(fenced.put("k", "1").ttl(MINUTE).await.unwrap_err().kind(), ErrorKind::Lost);

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use quorate::election::Observed;
-use quorate::{Call, ErrorKind, KeyRange, LeaseId, Op, Store};
+use quorate::{ErrorKind, KeyRange, LeaseId, Op, Store};
 use tokio::task::JoinHandle;
 
 use super::cluster::{ClusterChecks, TIMEOUT, hasty, value};
@@ -26,9 +26,12 @@ test_both! {
 const TTL: Duration = Duration::from_secs(60);
 
 /// Runs a call in the background, and waits until it has created its key.
-async fn enter<T: Send + 'static>(store: &Store, call: Call<T>) -> JoinHandle<quorate::Result<T>> {
+async fn enter<T: Send + 'static>(
+    store: &Store,
+    call: impl Future<Output = quorate::Result<T>> + Send + 'static,
+) -> JoinHandle<quorate::Result<T>> {
     let mut keys = store.watch(..).list().await.unwrap().watcher;
-    let task = tokio::spawn(call.timeout(TIMEOUT));
+    let task = tokio::spawn(async { tokio::time::timeout(TIMEOUT, call).await.unwrap() });
     tokio::time::timeout(TIMEOUT, keys.next()).await.unwrap();
     task
 }
@@ -88,7 +91,10 @@ async fn a_session_outlives_its_ttl_and_ends_with_its_lease(via: Via) -> anyhow:
     let revoked = cluster.store_at(0).revoke(session.lease()).await;
     assert!(revoked.is_ok() || session.is_lost(), "{revoked:?}");
     tokio::time::timeout(TIMEOUT, session.lost()).await?;
-    assert_eq!(store.lock("l").acquire(&session).await.unwrap_err().kind(), ErrorKind::Lost);
+    assert_eq!(
+        store.lock("l").acquire().session(&session).await.unwrap_err().kind(),
+        ErrorKind::Lost
+    );
     Ok(())
 }
 
@@ -96,7 +102,7 @@ async fn a_guard_notices_that_its_key_is_deleted(via: Via) -> anyhow::Result<()>
     let (_cluster, stores) = via.open(3);
     let store = stores[0].clone();
     let session = store.session(TTL).await?;
-    let guard = store.lock("l").try_acquire(&session).await?.unwrap();
+    let guard = store.lock("l").try_acquire().session(&session).await?.unwrap();
     assert!(!guard.is_lost() && guard.valid_until() > Instant::now());
     stores[1].delete(guard.key().clone()).await?;
     tokio::time::timeout(TIMEOUT, guard.lost()).await?;
@@ -109,18 +115,19 @@ async fn readers_share_a_lock_and_permits_are_counted(via: Via) -> anyhow::Resul
     let (_cluster, store) = via.open_single();
     let session = store.session(TTL).await?;
     let lock = store.rw_lock("rw");
-    let readers = [lock.read(&session).await?, lock.try_read(&session).await?.unwrap()];
-    let writer = enter(&store, lock.write(&session)).await;
-    assert!(lock.try_read(&session).await?.is_none() && !writer.is_finished());
+    let readers =
+        [lock.read().session(&session).await?, lock.try_read().session(&session).await?.unwrap()];
+    let writer = enter(&store, lock.write().session(&session)).await;
+    assert!(lock.try_read().session(&session).await?.is_none() && !writer.is_finished());
     drop(readers);
     let writer = writer.await??;
-    assert!(lock.try_write(&session).await?.is_none() && writer.release().await?);
+    assert!(lock.try_write().session(&session).await?.is_none() && writer.release().await?);
 
     let semaphore = store.scoped("other/").semaphore("s", 2);
-    let first = semaphore.acquire(&session).await?;
-    let _second = semaphore.acquire(&session).await?;
-    let third = enter(&store.scoped("other/"), semaphore.acquire(&session)).await;
-    assert!(semaphore.try_acquire(&session).await?.is_none() && !third.is_finished());
+    let first = semaphore.acquire().session(&session).await?;
+    let _second = semaphore.acquire().session(&session).await?;
+    let third = enter(&store.scoped("other/"), semaphore.acquire().session(&session)).await;
+    assert!(semaphore.try_acquire().session(&session).await?.is_none() && !third.is_finished());
     let token = first.token();
     assert!(first.release().await? && third.await??.token() > token);
     Ok(())

@@ -118,7 +118,7 @@ async fn a_restricted_runner_in_a_scope_skips_what_it_may_not_enqueue(via: Via) 
 async fn a_runner_ends_with_the_guard_of_its_store(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
     let session = store.session(TTL).await?;
-    let guard = store.lock("l").acquire(&session).await?;
+    let guard = store.lock("l").acquire().session(&session).await?;
     let tick = Schedule::every("tick", INTERVAL, guard.store().queue("q").enqueue("v"));
     let runner = tokio::spawn(guard.store().schedules().run([tick]));
     next_job(&store, "q").await?;

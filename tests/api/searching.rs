@@ -52,7 +52,7 @@ fn calls_that_start_during_the_search_complete_after_it() {
     assert_eq!((late.cluster, late.member), (early.cluster, id));
     assert!(block_on(read).unwrap().kv.is_some());
     let session = block_on(session).unwrap();
-    drop(store.lock("l").acquire(&session).wait().unwrap());
+    drop(store.lock("l").acquire().session(&session).wait().unwrap());
     block_on(ready).unwrap();
     assert!(block_on(list).unwrap().named("m0").is_some());
     let mut revisions = Vec::new();

@@ -202,7 +202,7 @@ fn an_operator_bootstraps_inspects_steers_and_restores_a_cluster() {
     cluster.check("members remove c", 2, "--yes");
     let worker = cluster.worker();
     let session = worker.session(MINUTE * 9).wait().unwrap();
-    let _guard = worker.lock("in both").acquire(&session).wait().unwrap();
+    let _guard = worker.lock("in both").acquire().session(&session).wait().unwrap();
     cluster.check("backup saved --node a", 0, "revision");
     assert!(cluster.processes.log("a").contains(r#"client="operator" action="make a backup""#));
     for (command, key) in [("keys", ""), ("get", " color"), ("history", " color"), ("usage", "")] {
@@ -318,7 +318,7 @@ fn jobs_are_handled_in_every_state(cluster: &Deployment) {
 fn locks_and_jobs_are_found_and_freed(cluster: &Deployment) {
     let worker = cluster.worker();
     let session = worker.session(MINUTE * 9).wait().unwrap();
-    let guard = worker.lock("report").acquire(&session).wait().unwrap();
+    let guard = worker.lock("report").acquire().session(&session).wait().unwrap();
     let jobs = worker.scoped("eu/").queue("mail");
     for id in ["1", "2", "3"] {
         jobs.enqueue("text").id(id).wait().unwrap();
@@ -355,6 +355,9 @@ fn locks_and_jobs_are_found_and_freed(cluster: &Deployment) {
     let holder: Value = serde_json::from_str(&cluster.check("locks --json", 0, "")).unwrap();
     assert_eq!([&holder["name"], &holder["client"]], ["report", "worker"]);
     let lease = holder["lease"].as_str().unwrap();
+    let hanging = worker.lock("export").acquire().session(&session).wait().unwrap();
+    cluster.check("unlock export --yes", 0, "export (lock) is held by client \"worker\"");
+    hanging.lost().wait();
     cluster.check(&format!("revoke {lease}"), 2, "the locks [report]");
     cluster.check(&format!("revoke {lease} --yes"), 0, "");
     guard.lost().wait();

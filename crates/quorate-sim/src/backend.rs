@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use crate::local_clock::system_time;
 use quorate::internals::{
     Backend, BackendInfo, Core, ErrorInternals, ErrorKind, Instant, LeaseReleases, Limits,
-    LocalData, Mailbox, MvccReader, RoleRecords, Scheduler, Submission, SubmitMode, WatchHub,
-    WatchSource,
+    LocalData, Mailbox, MvccReader, QueueSummary, RoleRecords, Scheduler, Submission, SubmitMode,
+    WatchHub, WatchSource,
 };
 use quorate::{ClusterId, Error, Format, Index, LeaseId, NodeId, Result, Term};
 
@@ -30,6 +30,14 @@ pub(super) trait Runtime: Send + Sync {
     /// Returns the client of each lease in `leases`. Returns `None` if the member is down or the
     /// world is locked.
     fn clients_of(&self, position: usize, leases: &[LeaseId]) -> Option<BTreeMap<LeaseId, String>>;
+
+    /// Describes a wait queue. Returns `None` if the member is down or the world is locked.
+    fn queue_summary(
+        &self,
+        position: usize,
+        directory: &[u8],
+        max_holders: usize,
+    ) -> Option<QueueSummary>;
 
     /// Returns whether the simulation is running, which means that the caller is a simulated task.
     fn is_running(&self) -> bool;
@@ -200,7 +208,7 @@ impl Backend for SimBackend {
         &self.watches
     }
 
-    fn lease_releases(&self) -> &LeaseReleases {
+    fn lease_releases(&self) -> &Arc<LeaseReleases> {
         &self.lease_releases
     }
 
@@ -273,6 +281,14 @@ impl LocalData for SimBackend {
 
     fn member_name(&self, member: NodeId) -> Option<String> {
         self.names.lock().by_id.get(&member).cloned()
+    }
+
+    fn queue_summary(&self, directory: &[u8], max_holders: usize) -> QueueSummary {
+        let runtime = self.runtime.upgrade();
+        let summary = |runtime: Arc<dyn Runtime>| {
+            runtime.queue_summary(self.position, directory, max_holders)
+        };
+        runtime.and_then(summary).unwrap_or_default()
     }
 
     fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String> {

@@ -22,6 +22,9 @@ pub(super) struct SimClient {
     pub(super) host: Arc<SimClientHost>,
     pub(super) clock: LocalClock,
     pub(super) is_running: bool,
+    /// Whether a workload has begun to stop the client.
+    #[cfg(feature = "selftest")]
+    pub(super) is_closing: bool,
     /// The time at which the pause of the process ends.
     pub(super) paused_until: u64,
 }

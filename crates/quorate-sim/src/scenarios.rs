@@ -12,12 +12,14 @@ mod job_clock;
 mod jobs;
 mod large_requests;
 mod links;
+mod locks;
 mod loops;
 mod members;
 mod message_sizes;
 mod roles;
 mod schedules;
 mod shards;
+mod stops;
 mod workers;
 
 use std::pin::Pin;
@@ -77,7 +79,7 @@ impl Scenario {
     }
 
     fn lock(&self, name: &str, session: &Session) -> LockGuard {
-        self.wait(self.store(name).lock("l").acquire(session)).unwrap()
+        self.wait(self.store(name).lock("l").acquire().session(session)).unwrap()
     }
 
     /// Makes a call in the background. Returns a slot that receives the result of the call.
@@ -97,7 +99,7 @@ impl Scenario {
 
     /// Requests the lock while another session holds it. Returns a slot for the result.
     fn waiter(&self, name: &str, session: &Session) -> Arc<Mutex<Option<Result<LockGuard>>>> {
-        let slot = self.start(self.store(name).lock("l").acquire(session));
+        let slot = self.start(self.store(name).lock("l").acquire().session(session));
         assert!(slot.lock().is_none(), "the request did not wait for the lock");
         slot
     }
@@ -114,7 +116,7 @@ fn a_waiter_acquires_a_lock_whose_release_was_compacted() {
     let other_session = scenario.session(other);
     let guard = scenario.lock(one, &own_session);
     let store = scenario.store(other);
-    let mut acquire = store.lock("l").acquire(&other_session);
+    let mut acquire = store.lock("l").acquire().session(&other_session);
     // The request makes progress only when it is polled here.
     let mut poll_once = || {
         let polled = Pin::new(&mut acquire).poll(&mut Context::from_waker(Waker::noop()));
@@ -147,7 +149,8 @@ fn a_waiter_acquires_a_lock_whose_release_was_in_a_snapshot() {
     let own_session = scenario.session(one);
     let other_session = scenario.session(other);
     let guard = scenario.lock(one, &own_session);
-    let acquired = scenario.start(scenario.store(other).lock("l").acquire(&other_session));
+    let acquired =
+        scenario.start(scenario.store(other).lock("l").acquire().session(&other_session));
 
     scenario.cluster.isolate(other).unwrap();
     assert!(scenario.wait(guard.release()).unwrap());
@@ -191,7 +194,7 @@ fn a_thousand_waiters_acquire_in_order() {
     let session = scenario.session(&scenario.leader);
     let order: Arc<Mutex<Vec<Revision>>> = Arc::default();
     for _ in 0..1_000 {
-        let acquire = scenario.store(&scenario.leader).lock("l").acquire(&session);
+        let acquire = scenario.store(&scenario.leader).lock("l").acquire().session(&session);
         let order = order.clone();
         scenario.cluster.spawn(async move {
             let guard = acquire.await.unwrap();

@@ -11,7 +11,7 @@ use crate::backend::Runtime;
 use crate::tasks::Tasks;
 use crate::world::World;
 use quorate::LeaseId;
-use quorate::internals::Instant;
+use quorate::internals::{Instant, QueueSummary};
 
 /// The simulation and its tasks.
 ///
@@ -114,6 +114,17 @@ impl Runtime for Simulation {
         let world = self.world.try_lock()?;
         let core = world.machines[position].core()?;
         Some(core.machine().leases().clients_of(leases))
+    }
+
+    fn queue_summary(
+        &self,
+        position: usize,
+        directory: &[u8],
+        max_holders: usize,
+    ) -> Option<QueueSummary> {
+        let world = self.world.try_lock()?;
+        let core = world.machines[position].core()?;
+        Some(core.machine().queue_summary(directory, max_holders))
     }
 
     fn is_running(&self) -> bool {

@@ -71,7 +71,7 @@ async fn run_client(address: &str) -> Result<()> {
     store.keep_alive(leased.lease()).await?;
 
     let session = store.session(TIMEOUT).await?;
-    let guard = store.lock("lock").acquire(&session).await?;
+    let guard = store.lock("lock").acquire().session(&session).await?;
     let mut watcher = store.watch(KeyRange::key("done")).from_revision(guard.token()).start()?;
     let queue = guard.store().queue("jobs");
     queue.enqueue("new").ordering_key("key").await?;

@@ -64,7 +64,7 @@ async fn run_queues(member: Store, client: Store) -> quorate::Result<()> {
 async fn work(store: Store, name: &str) -> quorate::Result<()> {
     let session = store.session(HOUR).await?;
     let jobs = store.queue(name);
-    let _guard = store.lock(name).acquire(&session).await?;
+    let _guard = store.lock(name).acquire().session(&session).await?;
     for number in 1..=7 {
         jobs.enqueue("").id(format!("order-{number}")).await?;
     }

@@ -3,12 +3,26 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
 use crate::api::Store;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicUsize, Ordering};
 use crate::base::sync::oneshot::{AsyncReceiver, RecvError};
 use crate::error::Result;
+use crate::requests::{Request, Submission, SubmitMode};
+
+/// Runs `task` on the thread of the backend after `span`. Drops it if the backend ends first.
+pub(crate) fn run_after(store: &Store, span: Duration, task: impl FnOnce() + Send + 'static) {
+    let (submission, receiver) = Submission::new(Request::Pause, span);
+    if store.backend().submit(submission, SubmitMode::Deferred).is_ok() {
+        on_response(store, receiver.into_future(), move |expired| {
+            if matches!(expired, Ok(Ok(_))) {
+                task();
+            }
+        });
+    }
+}
 
 /// Calls `callback` with the response when it arrives, without blocking the caller.
 ///

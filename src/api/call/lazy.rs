@@ -36,6 +36,18 @@ impl<O, T> LazyCall<O, T> {
         }
     }
 
+    /// Returns a call with the same options and timeout, which `make` creates. If this call has
+    /// started, it is dropped, and the new call fails.
+    pub(crate) fn remake<U>(self, make: fn(O) -> Call<U>) -> LazyCall<O, U>
+    where
+        O: 'static,
+        U: 'static,
+    {
+        let remake =
+            |UnstartedCall { options, .. }| UnstartedCall { options, make: Box::new(make) };
+        LazyCall { unstarted: self.unstarted.map(remake), timeout: self.timeout, call: None }
+    }
+
     pub(crate) fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = Some(timeout);
     }

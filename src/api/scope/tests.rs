@@ -397,7 +397,7 @@ impl HandleTester {
             }
             LeaseTestOp::List => format!("{:?}", store.leases().wait()?.leases),
             LeaseTestOp::Lock(name) => {
-                let guard = store.lock(name.clone()).try_acquire(&self.session).wait()?;
+                let guard = store.lock(name.clone()).try_acquire().session(&self.session).wait()?;
                 let token = guard.as_ref().map(|guard| self.relative_revision(guard.token()));
                 self.guards.borrow_mut().extend(guard);
                 format!("{token:?}")

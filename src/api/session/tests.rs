@@ -50,9 +50,9 @@ fn a_session_holds_locks_in_its_scope_only() {
     let session = open(&inside);
     let adopted = store.session(secs(10)).lease(session.lease()).wait().unwrap();
     for session in [&session, &adopted] {
-        let error = store.lock("l").acquire(session).wait().unwrap_err();
+        let error = store.lock("l").acquire().session(session).wait().unwrap_err();
         assert!(error.is_invalid() && error.to_string().contains("scope"), "{error}");
-        drop(inside.scoped("b/").lock("l").acquire(session).wait().unwrap());
+        drop(inside.scoped("b/").lock("l").acquire().session(session).wait().unwrap());
     }
 }
 
@@ -248,8 +248,8 @@ fn sessions_with_the_same_lease_use_different_keys() {
     let (_, store) = fake_node(FakeMode::RespondAtOnce);
     let opener = store.session(secs(60)).wait().unwrap();
     let adopter = store.session(secs(60)).lease(opener.lease()).wait().unwrap();
-    let guard = block_on(store.lock("a").acquire(&opener)).unwrap();
-    let other = block_on(store.lock("b").acquire(&adopter)).unwrap();
+    let guard = block_on(store.lock("a").acquire().session(&opener)).unwrap();
+    let other = block_on(store.lock("b").acquire().session(&adopter)).unwrap();
     let name = |key: &[u8]| key.split(|byte| *byte == b'/').next_back().map(<[u8]>::to_vec);
     assert_ne!(name(guard.key()), name(other.key()), "the names differ even between queues");
 }

@@ -25,8 +25,8 @@ use crate::requests::{
 };
 use crate::state_machine::lease::{Lease, LeaseFilter};
 use crate::state_machine::{
-    COMMAND_HEADER_BYTES, Command, CommandResponse, Genesis, LeaseKeys, Member, Origin, Rejection,
-    StateMachine, decode_standing_claim, set_origin,
+    COMMAND_HEADER_BYTES, Command, CommandResponse, Genesis, LeaseKeys, Member, Origin,
+    QueueSummary, Rejection, StateMachine, decode_standing_claim, set_origin,
 };
 
 pub const MEMBER: NodeId = NodeId::new(7);
@@ -588,7 +588,7 @@ impl Backend for FakeNode {
         &self.watch_hub
     }
 
-    fn lease_releases(&self) -> &LeaseReleases {
+    fn lease_releases(&self) -> &Arc<LeaseReleases> {
         &self.lease_releases
     }
 
@@ -671,6 +671,10 @@ impl LocalData for FakeNode {
 
     fn member_name(&self, member: NodeId) -> Option<String> {
         Some(self.state.lock().machine.members().get(member)?.name.clone())
+    }
+
+    fn queue_summary(&self, directory: &[u8], max_holders: usize) -> QueueSummary {
+        self.state.lock().machine.queue_summary(directory, max_holders)
     }
 
     fn clients_of(&self, leases: &[LeaseId]) -> BTreeMap<LeaseId, String> {

@@ -77,7 +77,7 @@ fn history_does_not_count() {
     node.set_quota(live + 2 * COST);
     for _ in 0..100 {
         store.put("key", "value").wait().unwrap();
-        let guard = store.lock("l").acquire(&session).wait().unwrap();
+        let guard = store.lock("l").acquire().session(&session).wait().unwrap();
         guard.release().wait().unwrap();
     }
     assert_eq!(node.live_bytes(), live);
@@ -140,7 +140,7 @@ fn a_full_store_rejects_only_data() {
     store.get("a1").wait().unwrap();
     store.txn().then((Op::get("a1"), Op::delete("x"))).wait().unwrap();
     // A client can still acquire a lock, which it may need to free memory.
-    let guard = store.lock("l").acquire(&session).wait().unwrap();
+    let guard = store.lock("l").acquire().session(&session).wait().unwrap();
     guard.store().txn().then(Op::delete("a1")).wait().unwrap();
     store.compact(store.delete("a2").wait().unwrap().header.revision).wait().unwrap();
     guard.release().wait().unwrap();
@@ -177,16 +177,30 @@ fn a_full_store_accepts_a_write_that_frees_space() {
     store.queue("q").claim(&session).wait().unwrap().ack().wait().unwrap();
 }
 
+/// REC-86: Otherwise each lock and its release could add a key to a full store.
+#[test]
+fn the_key_that_a_release_deletes_makes_no_room_for_its_writes() {
+    let (node, store, _) = node();
+    // With this much data, the reserve for writes that free space has room for the put.
+    for number in 0..100 {
+        store.put(format!("b{number}"), vec![0; 100]).wait().unwrap();
+    }
+    node.set_quota(node.live_bytes());
+    let release = || store.lock("l").acquire().wait().unwrap().release();
+    assert_no_space(&[release().then(Op::put("key", "")).wait().err()]);
+    release().then(Op::put("a0", "smaller")).wait().unwrap();
+}
+
 /// LSE-25
 #[test]
 fn an_eighth_above_the_quota_no_lock_is_acquired_but_leases_are_granted() {
     let (node, store, session) = node();
-    let guard = store.lock("l").acquire(&session).wait().unwrap();
+    let guard = store.lock("l").acquire().session(&session).wait().unwrap();
     node.set_quota(node.live_bytes() / 9 * 8);
     store.grant(TTL).wait().unwrap();
     drop(store.session(TTL).wait().unwrap());
     let rejected = [
-        store.lock("m").try_acquire(&session).wait().err(),
+        store.lock("m").try_acquire().session(&session).wait().err(),
         store.put("b", "").lease(LEASE).wait().err(),
     ];
     assert_no_space(&rejected);

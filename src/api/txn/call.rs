@@ -107,26 +107,13 @@ impl TxnCall {
         result.map(|result| self.convert_response(result?))
     }
 
-    pub(in crate::api) fn store(&self) -> &Store {
-        &self.store
-    }
-
     pub(in crate::api) fn to_command(&self) -> Result<TxnCommand> {
         self.op.to_command(&self.store)
     }
 
-    /// Converts the result of the command from [`to_command`](Self::to_command) into a
-    /// `TxnResponse`. Runs the transaction's remaining reads without yielding.
-    ///
-    /// The keys in the result have no values, so that this never waits for the disk.
-    pub(in crate::api) fn convert_applied(&self, response: CommandResponse) -> Result<TxnResponse> {
-        let mut response = txn_response(response)?;
-        let mut reads = RangeReads::default();
-        let revision = response.revision;
-        let failed = |cause| read_failed(revision, cause);
-        while !run_read_step(&mut reads, &mut response).map_err(failed)? {}
-        response.for_each_kv(&mut |kv| *kv = kv.clone().without_value());
-        self.convert_response(response)
+    /// Returns what converts the result of the command from [`to_command`](Self::to_command).
+    pub(in crate::api) fn into_converter(self) -> TxnConverter {
+        TxnConverter { store: self.store, op: self.op }
     }
 
     fn request_mut(&mut self) -> &mut TxnRequest {
@@ -138,6 +125,37 @@ impl TxnCall {
     }
 
     fn convert_response(&self, response: TxnCommandResponse) -> Result<TxnResponse> {
+        TxnResponse::new(&self.op, &self.store, response)
+    }
+}
+
+/// Converts the result of a transaction that was submitted without its builder.
+pub(in crate::api) struct TxnConverter {
+    pub(in crate::api) store: Store,
+    op: TxnOp,
+}
+
+impl TxnConverter {
+    /// Runs the remaining reads of the transaction, and returns its whole response.
+    pub(in crate::api) async fn convert(
+        &self,
+        response: TxnCommandResponse,
+    ) -> Result<TxnResponse> {
+        let response = complete_reads(&self.store, response, None)?.complete().await?;
+        TxnResponse::new(&self.op, &self.store, response)
+    }
+
+    /// Like [`convert`](Self::convert), but never yields and never waits for the disk. So the keys
+    /// in the result have no values.
+    pub(in crate::api) fn convert_now(
+        &self,
+        mut response: TxnCommandResponse,
+    ) -> Result<TxnResponse> {
+        let mut reads = RangeReads::default();
+        let revision = response.revision;
+        let failed = |cause| read_failed(revision, cause);
+        while !run_read_step(&mut reads, &mut response).map_err(failed)? {}
+        response.for_each_kv(&mut |kv| *kv = kv.clone().without_value());
         TxnResponse::new(&self.op, &self.store, response)
     }
 }
@@ -163,7 +181,7 @@ impl Method for TxnMethod {
     }
 }
 
-fn txn_response(response: CommandResponse) -> Result<TxnCommandResponse> {
+pub(in crate::api) fn txn_response(response: CommandResponse) -> Result<TxnCommandResponse> {
     match response {
         CommandResponse::Txn(response) => Ok(response),
         other => Err(write_error("transaction", other)),

@@ -15,7 +15,7 @@ mod tests;
 use std::time::Duration;
 
 pub(crate) use self::call::complete_reads;
-pub(super) use self::call::{TxnCall, TxnRequest};
+pub(super) use self::call::{TxnCall, TxnConverter, TxnRequest, txn_response};
 pub use self::compare::{Compare, Operand};
 pub(crate) use self::ops::check_handle;
 pub use self::ops::{IntoOps, Op};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::state::ClientContext;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, nanos};
 use crate::client::frame::{ClientFrame, MAX_FLIGHT_BYTES, MAX_READS, WAIT_OVERHEAD_BYTES};
 use crate::client::stream::LinkStream;
 use crate::error::{Error, ErrorKind};
@@ -23,6 +23,8 @@ pub(super) struct ClientLookups {
     unsent_reads: BTreeSet<u64>,
     /// The ids of the lookups that wait for a change and have not been sent on the current link.
     unsent_waits: BTreeSet<u64>,
+    /// The ids of the [monitors](LookupKind::Monitor) that are held back, and until when.
+    delayed_waits: BTreeMap<u64, Instant>,
     /// The ids of the lookups for which a `Cancel` frame must be sent.
     cancelled: Vec<u64>,
     /// The number of pending reads, sent or not.
@@ -33,6 +35,17 @@ pub(super) struct ClientLookups {
     sent_bytes: usize,
     /// The total size of the lookups that wait for a change. `MAX_WAIT_BYTES` limits it.
     wait_bytes: usize,
+}
+
+/// When a lookup is sent, and when it ends.
+#[derive(Clone, Copy)]
+pub(super) enum LookupKind {
+    /// A read with this deadline.
+    Read(Instant),
+    Wait,
+    /// A wait for the loss of a guard's key. It is sent after up to a heartbeat interval, because
+    /// most guards are released sooner, and each monitor costs the member a watcher.
+    Monitor,
 }
 
 struct PendingLookup {
@@ -54,22 +67,53 @@ impl ClientLookups {
         &mut self,
         cx: &mut ClientContext,
         lookup: Option<Bytes>,
-        deadline: Option<Instant>,
+        kind: LookupKind,
         response: ResponseSender,
     ) {
         let id = cx.next_id();
+        let deadline = if let LookupKind::Read(deadline) = kind { Some(deadline) } else { None };
         let pending = PendingLookup { lookup, deadline, response };
-        if let Some(deadline) = deadline {
-            cx.add_deadline(deadline);
-            self.reads += 1;
-            self.read_bytes += pending.bytes();
-            self.unsent_reads.insert(id);
-        } else {
+        match kind {
+            LookupKind::Read(deadline) => {
+                cx.add_deadline(deadline);
+                self.reads += 1;
+                self.read_bytes += pending.bytes();
+                self.unsent_reads.insert(id);
+                cx.has_output = true;
+            }
+            LookupKind::Wait => {
+                self.unsent_waits.insert(id);
+                cx.has_output = true;
+            }
+            LookupKind::Monitor => {
+                // Round the time, so that one tick serves many monitors.
+                let step = nanos(cx.heartbeat() / 2).max(1);
+                let at = (cx.now.nanos() / step + 2).saturating_mul(step);
+                self.delayed_waits.insert(id, Instant::from_nanos(at));
+            }
+        }
+        if deadline.is_none() {
             self.wait_bytes += WAIT_OVERHEAD_BYTES + pending.bytes();
-            self.unsent_waits.insert(id);
         }
         self.pending.insert(id, pending);
-        cx.has_output = true;
+    }
+
+    /// Lets the link send the monitors that are due, unless their guards are gone.
+    pub(super) fn start_monitors(&mut self, cx: &mut ClientContext) {
+        while let Some(due) =
+            self.delayed_waits.first_entry().filter(|first| *first.get() <= cx.now)
+        {
+            let (id, _) = due.remove_entry();
+            if self.pending[&id].response.is_closed() {
+                self.complete(cx, id, Response::Done);
+            } else {
+                self.unsent_waits.insert(id);
+            }
+        }
+    }
+
+    pub(super) fn next_monitor_at(&self) -> Option<Instant> {
+        self.delayed_waits.first_key_value().map(|(_, at)| *at)
     }
 
     pub(super) fn on_new_link(&mut self) {
@@ -78,7 +122,7 @@ impl ClientLookups {
         for (id, pending) in &self.pending {
             if pending.deadline.is_some() {
                 self.unsent_reads.insert(*id);
-            } else {
+            } else if !self.delayed_waits.contains_key(id) {
                 self.unsent_waits.insert(*id);
             }
         }
@@ -145,7 +189,9 @@ impl ClientLookups {
     /// reply.
     pub(super) fn cancel_dropped(&mut self, cx: &mut ClientContext) {
         for id in self.ids_where(|pending| pending.response.is_closed()) {
-            let is_sent = !self.unsent_waits.contains(&id) && !self.unsent_reads.contains(&id);
+            let is_sent = !self.unsent_waits.contains(&id)
+                && !self.unsent_reads.contains(&id)
+                && !self.delayed_waits.contains_key(&id);
             if is_sent && cx.route.is_some() {
                 if self.pending[&id].deadline.is_some() {
                     continue;
@@ -178,6 +224,7 @@ impl ClientLookups {
         } else {
             self.wait_bytes -= WAIT_OVERHEAD_BYTES + pending.bytes();
             self.unsent_waits.remove(&id);
+            self.delayed_waits.remove(&id);
         }
         cx.wakeups.responses.push((pending.response, response));
     }

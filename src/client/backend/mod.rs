@@ -232,7 +232,7 @@ impl Backend for ClientHandle {
         &self.0
     }
 
-    fn lease_releases(&self) -> &LeaseReleases {
+    fn lease_releases(&self) -> &Arc<LeaseReleases> {
         &self.0.lease_releases
     }
 

@@ -9,14 +9,13 @@ use bytes::Bytes;
 
 use super::balancer::ClientBalancer;
 use super::connection::ClientConnection;
-use super::lookups::ClientLookups;
+use super::lookups::{ClientLookups, LookupKind};
 use super::watchers::ClientWatchers;
 use super::writes::ClientWrites;
 use crate::base::application_code::{contain_panics, log_event};
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{BootId, ClusterId, Incarnation, NodeId};
 use crate::base::time::Instant;
-use crate::base::waker_set::WakerSet;
 use crate::client::frame::{
     ClientFrame, FRAME_OVERHEAD_BYTES, MAX_WAIT_BYTES, MemberFrame, MemberMessage,
 };
@@ -25,8 +24,8 @@ use crate::client::stream::LinkStream;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::RemoteEnd;
 use crate::requests::{
-    AgentContext, AgentSettings, BackendInfo, Deadlines, Limits, ManagedLease, Request, RequestId,
-    Response, ResponseSender, SlowCallLog, Submission, Timers,
+    AgentContext, AgentSettings, BackendInfo, Deadlines, Limits, Lookup, ManagedLease, Request,
+    RequestId, Response, ResponseSender, SlowCallLog, Submission, Timers,
 };
 use crate::state_machine::Origin;
 use crate::transport::Lane;
@@ -180,10 +179,14 @@ impl ClientState {
             Request::Pause => self.pauses.add_unlimited(deadline, response),
             Request::ContactLoss => self.contact_watchers.add_unlimited((), response),
             Request::EndSessions => self.begin_close(timeout).responses.push(response),
-            Request::Read => self.lookups.add(cx, None, Some(deadline), response),
+            Request::Read => self.lookups.add(cx, None, LookupKind::Read(deadline), response),
             Request::Lookup(lookup) => {
-                let deadline = if lookup.waits() { None } else { Some(deadline) };
-                self.lookups.add(cx, encoded_lookup, deadline, response);
+                let kind = match *lookup {
+                    Lookup::AwaitKeyGone(_) => LookupKind::Monitor,
+                    _ if lookup.waits() => LookupKind::Wait,
+                    _ => LookupKind::Read(deadline),
+                };
+                self.lookups.add(cx, encoded_lookup, kind, response);
             }
             write => self.writes.add(cx, write, deadline, response),
         }
@@ -278,6 +281,7 @@ impl ClientState {
             self.writes.expire(cx);
             self.lookups.expire(cx);
         }
+        self.lookups.start_monitors(cx);
         if self.upkeep_at <= cx.now {
             self.upkeep_at = cx.now.after(cx.limits.election_timeout / 2);
             self.lookups.cancel_dropped(cx);
@@ -330,6 +334,7 @@ impl ClientState {
         let optional = [
             self.timers.next_due(),
             self.pauses.next_due(),
+            self.lookups.next_monitor_at(),
             self.contact_watchers.next_due().map(|()| self.connection.contact_ends_at(cx)),
             self.writes.leases.managed.next_due(),
             self.closing.as_ref().map(|closing| closing.deadline),
@@ -659,7 +664,7 @@ impl ClientWakeups {
         // Wake the sessions and watchers first, so that the caller of a write finds them up to
         // date.
         for lease in &self.lost_leases {
-            WakerSet::wake(&lease.wakers);
+            lease.announce_end();
         }
         contain_panics("a waker", self.wakers, Waker::wake);
         contain_panics("the waker of a call", self.responses, |(sender, response)| {

@@ -417,6 +417,7 @@ impl Core {
 
     /// Ends all managed leases when the node stops. The caller must wake the waiters of each one.
     pub fn end_managed_leases(&mut self) -> Vec<Arc<ManagedLease>> {
+        self.serving.leases.releases.close();
         self.serving.leases.managed.end_where(self.serving.cx.now, |_| true)
     }
 
@@ -438,9 +439,7 @@ impl Core {
 
     /// Returns and resets the histogram of how long callers waited for their writes to be applied.
     #[cfg(feature = "metrics")]
-    pub fn take_write_durations(
-        &mut self,
-    ) -> crate::requests::duration_histogram::DurationHistogram {
+    pub fn take_write_durations(&mut self) -> crate::base::duration_histogram::DurationHistogram {
         std::mem::take(&mut self.serving.writes.durations)
     }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::wait_for_event;
 use crate::api::call::{Call, CallContext};
-use crate::api::{Compare, KeyValue, Op, ReservedKind, Session, SessionRef, Store};
+use crate::api::{Compare, KeyValue, Op, ReservedKind, Session, SessionHold, SessionRef, Store};
 use crate::base::ids::Revision;
 use crate::coordination::guard::LockGuard;
 use crate::coordination::name::ObjectName;
@@ -77,10 +77,11 @@ impl DoubleBarrier {
     /// - The errors of [`Txn`](crate::txn::Txn).
     pub fn enter(&self, session: &Session) -> Call<BarrierGuard> {
         let prepared =
-            self.keys().and_then(|keys| Ok((SessionRef::new(&self.store, session)?, keys)));
+            self.keys().and_then(|keys| Ok((SessionHold::new(&self.store, session)?, keys)));
         let enter = async move |context| {
-            let (session_ref, keys) = prepared?;
-            session_ref.run(keys.enter(&session_ref, &context)).await
+            let (session, keys) = prepared?;
+            let entered = session.run(keys.enter(&session, &context)).await?;
+            Ok(BarrierGuard { guard: entered.guard.for_caller()?, ..entered })
         };
         Call::new(&self.store, enter).waits_until("all participants had entered")
     }

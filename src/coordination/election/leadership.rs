@@ -9,7 +9,7 @@ use crate::api::retry::LoopMonitor;
 use crate::api::{EntryRole, IntoBytes, Session};
 use crate::coordination::guard::LockGuard;
 use crate::coordination::role::{StopCause, run_unless};
-use crate::coordination::wait_queue::{WaitQueue, leave};
+use crate::coordination::wait_queue::WaitQueue;
 use crate::error::{Error, ErrorKind};
 
 /// The leadership of an elected candidate.
@@ -41,7 +41,7 @@ pub struct Leadership {
 
 impl Leadership {
     pub(super) fn new(guard: LockGuard, queue: WaitQueue, priority: u32) -> Self {
-        let session = Session::shared(&guard.entry().session_ref);
+        let session = Session::of_fence(guard.entry());
         Self { guard, session, queue, priority }
     }
 
@@ -49,12 +49,13 @@ impl Leadership {
     ///
     /// Use it for locks, claims and keys that the leader needs. They are lost together with the
     /// leadership when the session ends. Resigning does not end the session, and a clone of this
-    /// handle does not keep it open.
+    /// handle does not keep it open. A guard or a job does, even after the work has ended.
     ///
     /// ```no_run
     /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
     /// let lead = store.election("cron").lead("node 3", async |leadership| {
-    ///     store.lock("report").acquire(leadership.session()).await?.release().await.map(drop)
+    ///     let guard = store.lock("report").acquire().session(leadership.session()).await?;
+    ///     guard.release().await.map(drop)
     /// });
     /// lead.await?;
     /// # Ok(())
@@ -103,13 +104,13 @@ impl Leadership {
             if is_of_work {
                 entry.mark_released_by_work();
             }
-            leave(entry, None, &context).await
+            entry.leave(&context).await
         })
     }
 
-    /// Waits until a candidate with a higher priority is ready to lead, or the leadership is lost.
+    /// Waits until the next candidate has a higher priority, or the leadership is lost.
     ///
-    /// A candidate is ready after its [delay](super::Election::preempt_delay). The work of
+    /// A priority counts after its [delay](super::Election::preempt_delay). The work of
     /// [`lead`](super::Election::lead) is then [stopping](LockGuard::is_stopping), so it runs again
     /// in a later term even if it returns `Ok`.
     pub fn outranked(&self) -> Notice {

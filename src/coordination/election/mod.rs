@@ -8,7 +8,8 @@
 //! always enters at the end of the queue, because fencing tokens must increase. If it has a higher
 //! priority than a waiting candidate before it, the waiting candidate moves to the end of the
 //! queue: one transaction deletes its key and creates a new one. The leader keeps its position. It
-//! can detect that it is [outranked](Leadership::outranked), and may then resign.
+//! is [outranked](Leadership::outranked) when the first waiting candidate has a higher priority,
+//! and may then resign. Later candidates do not count, because a dead one before them never moves.
 //!
 //! During its [delay](Election::preempt_delay), a candidate has a key that ends in `-w5`, which
 //! the others ignore. It then replaces the key itself. The others could not measure the delay,
@@ -46,8 +47,8 @@ use crate::api::call::{Call, CallContext};
 use crate::api::retry::{LoopMonitor, pause};
 use crate::api::watch::Reflector;
 use crate::api::{
-    EntryRole, IntoBytes, KeyValue, PRIORITY_MARKER, ReservedKind, Session, SessionRef, Store,
-    Turn, decode_text,
+    EntryRole, IntoBytes, KeyValue, PRIORITY_MARKER, ReservedKind, Session, SessionHold,
+    SessionRef, Store, Turn, decode_text,
 };
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;
@@ -136,6 +137,10 @@ impl Election {
     /// [`preempt_delay`](Self::preempt_delay). It does not depose the leader: the leader
     /// [detects](Leadership::outranked) such a candidate, and [`lead`](Self::lead) and
     /// [`run`](Leadership::run) then resign.
+    ///
+    /// Waiting candidates let a higher priority pass. Dead candidates do not, and neither do those
+    /// of etcd's clients and of [`campaign_with_lease`](Self::campaign_with_lease). While such a
+    /// candidate is next, the leader stays.
     #[must_use]
     pub fn priority(mut self, priority: u32) -> Self {
         self.priority = priority;
@@ -171,20 +176,21 @@ impl Election {
     /// The candidate enters the wait queue when the call is first polled. That costs one write. If
     /// the call is dropped or times out, the candidate withdraws in the background. It is safe to
     /// campaign again after any error. Each campaign is a separate candidate, even with the same
-    /// session.
+    /// session. The call and the leadership keep the session open.
     ///
     /// # Errors
     ///
-    /// The errors of [`Lock::acquire`](crate::lock::Lock::acquire).
+    /// The errors of [`Acquire`](crate::lock::Acquire) with a session of your own.
     #[doc(alias = "elect")]
     pub fn campaign(&self, session: &Session, value: impl IntoBytes) -> Call<Leadership> {
         let prepared = self.prepare(session);
         let value = value.into_bytes();
-        let priority = self.priority;
-        let delay = self.preempt_delay.unwrap_or(session.ttl().saturating_mul(PREEMPT_DELAY_TTLS));
+        let election = self.clone();
         let campaign = async move |context| {
-            let (queue, session_ref) = prepared?;
-            session_ref.run(campaign(queue, &session_ref, value, priority, delay, &context)).await
+            let (queue, session) = prepared?;
+            let elected = election.win(&queue, &session, value, &context);
+            let guard = session.run(elected).await?.for_caller()?;
+            Ok(Leadership::new(guard, queue, election.priority))
         };
         let call = Call::new(&self.store, campaign).waits_until("this caller was elected");
         self.contender_query().explain(call, session.lease())
@@ -284,8 +290,8 @@ impl Election {
         let prepared = self.prepare(session);
         let key = key.into_bytes();
         Call::new(&self.store, async move |context| {
-            let (queue, session_ref) = prepared?;
-            let lease = session_ref.lease();
+            let (queue, session) = prepared?;
+            let lease = session.lease();
             let is_leader = first(&queue, &context).await?.is_some_and(|kv| {
                 kv.key() == key && kv.create_revision() == token && kv.lease() == lease
             });
@@ -297,8 +303,8 @@ impl Election {
             // Take the priority from the candidate's key, because this handle may have a different
             // priority.
             let priority = own_priority(&key);
-            let guard = LockGuard::new(WaitQueueEntry::new(&queue.store, session_ref, key, token)?);
-            Ok(Leadership::new(guard, queue, priority))
+            let entry = WaitQueueEntry::new(&queue.store, SessionRef::clone(&session), key, token)?;
+            Ok(Leadership::new(LockGuard::new(entry).for_caller()?, queue, priority))
         })
     }
 
@@ -319,9 +325,70 @@ impl Election {
         ContenderQuery::new(&self.store, &self.name, Sharing::Permits(1))
     }
 
-    fn prepare(&self, session: &Session) -> Result<(WaitQueue, SessionRef)> {
+    fn prepare(&self, session: &Session) -> Result<(WaitQueue, SessionHold)> {
         let queue = WaitQueue::new(&self.store, &self.name)?;
-        Ok((queue, SessionRef::new(&self.store, session)?))
+        Ok((queue, SessionHold::new(&self.store, session)?))
+    }
+
+    /// Enters `queue`, and waits until this candidate leads. The caller must wrap this in
+    /// [`SessionRef::run`].
+    async fn win(
+        &self,
+        queue: &WaitQueue,
+        session_ref: &SessionRef,
+        value: Bytes,
+        context: &CallContext,
+    ) -> Result<LockGuard> {
+        let priority = self.priority;
+        let default_delay = session_ref.ttl().saturating_mul(PREEMPT_DELAY_TTLS);
+        let preempt_delay = self.preempt_delay.unwrap_or(default_delay);
+        let store = &queue.store;
+        let is_delayed = priority > 0 && !preempt_delay.is_zero();
+        let mut preempts_at = is_delayed.then(|| store.now().after(preempt_delay));
+        let suffix =
+            priority_suffix(if is_delayed { DELAYED_MARKER } else { PRIORITY_MARKER }, priority);
+        let mut options = EnterOptions { value, suffix, ..EnterOptions::default() };
+        queue.check_not_own(&options)?;
+        let mut guard = queue.enter(session_ref, &options, context).await?;
+        loop {
+            let entry = guard.entry();
+            let turn = context.while_queued(entry.wait_turn(EntryRole::Candidate(priority)));
+            let turn = match preempts_at {
+                None => turn.await?,
+                Some(at) => match run_unless(turn, pause(store, at.since(store.now()))).await {
+                    Err(turn) => turn?,
+                    Ok(paused) => {
+                        paused?;
+                        entry.turn(&CallContext::without_timeout(store.clone())).await?
+                    }
+                },
+            };
+            if turn == Turn::Granted {
+                return Ok(guard);
+            }
+            if preempts_at.take_if(|at| *at <= store.now()).is_some() {
+                options.suffix = priority_suffix(PRIORITY_MARKER, priority);
+            }
+
+            // The delay has passed, or a newer candidate has a higher priority. So move to the end
+            // of the queue. The transaction that creates the new entry also deletes the old one.
+            options.replaces = Some(Arc::clone(entry));
+            let moved = queue.enter(session_ref, &options, context).await;
+            options.replaces = None;
+            guard = match moved {
+                Err(error)
+                    if error.kind() == ErrorKind::Timeout
+                        || error.outcome() == WriteOutcome::Unknown =>
+                {
+                    // The outcome is unknown, so either the old or the new entry exists. The node
+                    // deletes the new entry in the background. Drop `guard` to delete the old
+                    // entry, and enter the queue again.
+                    drop(guard);
+                    queue.enter(session_ref, &options, context).await?
+                }
+                moved => moved?,
+            };
+        }
     }
 }
 
@@ -329,63 +396,6 @@ impl Election {
 async fn first(queue: &WaitQueue, context: &CallContext) -> Result<Option<KeyValue>> {
     let (_, first) = queue.first(ReadMode::Linearizable(context)).await?;
     Ok(first)
-}
-
-async fn campaign(
-    queue: WaitQueue,
-    session_ref: &SessionRef,
-    value: Bytes,
-    priority: u32,
-    preempt_delay: Duration,
-    context: &CallContext,
-) -> Result<Leadership> {
-    let store = &queue.store;
-    let is_delayed = priority > 0 && !preempt_delay.is_zero();
-    let mut preempts_at = is_delayed.then(|| store.now().after(preempt_delay));
-    let suffix =
-        priority_suffix(if is_delayed { DELAYED_MARKER } else { PRIORITY_MARKER }, priority);
-    let mut options = EnterOptions { value, suffix, ..EnterOptions::default() };
-    let mut guard = queue.enter(session_ref, &options, context).await?;
-    loop {
-        let entry = guard.entry();
-        let turn = entry.wait_turn(EntryRole::Candidate(priority));
-        let turn = match preempts_at {
-            None => turn.await?,
-            Some(at) => match run_unless(turn, pause(store, at.since(store.now()))).await {
-                Err(turn) => turn?,
-                Ok(paused) => {
-                    paused?;
-                    entry.turn(&CallContext::without_timeout(store.clone())).await?
-                }
-            },
-        };
-        if turn == Turn::Granted {
-            break;
-        }
-        if preempts_at.take_if(|at| *at <= store.now()).is_some() {
-            options.suffix = priority_suffix(PRIORITY_MARKER, priority);
-        }
-
-        // The delay has passed, or a newer candidate has a higher priority. So move to the end of
-        // the queue. The transaction that creates the new entry also deletes the old one.
-        options.replaces = Some(Arc::clone(entry));
-        let moved = queue.enter(session_ref, &options, context).await;
-        options.replaces = None;
-        guard = match moved {
-            Err(error)
-                if error.kind() == ErrorKind::Timeout
-                    || error.outcome() == WriteOutcome::Unknown =>
-            {
-                // The outcome is unknown, so either the old or the new entry exists. The node
-                // deletes the new entry in the background. Drop `guard` to delete the old entry,
-                // and enter the queue again.
-                drop(guard);
-                queue.enter(session_ref, &options, context).await?
-            }
-            moved => moved?,
-        };
-    }
-    Ok(Leadership::new(guard, queue, priority))
 }
 
 fn priority_suffix(marker: char, priority: u32) -> String {

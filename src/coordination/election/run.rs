@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::{Election, Leadership};
 use crate::api::IntoBytes;
-use crate::api::call::BackgroundTask;
+use crate::api::call::{BackgroundTask, CallContext};
 use crate::api::retry::pause;
 use crate::coordination::role::{
     DEFAULT_GRACE, HolderOptions, RoleLoop, StopCause, Tenure, TenureError, WorkError, keep_role,
@@ -81,9 +81,11 @@ impl Election {
         tenure: Tenure,
         work: impl AsyncFnOnce(Leadership) -> Result<(), E>,
     ) -> Result<(), TenureError<E>> {
-        let mut leadership = self.campaign(&tenure.session, value).await?;
-        leadership.guard.set_stop(&tenure.stop);
-        let queue = leadership.queue.clone();
+        let (queue, session) = self.prepare(&tenure.session)?;
+        let context = CallContext::new(self.store.clone());
+        let mut guard = Box::pin(self.win(&queue, &session, value, &context)).await?;
+        guard.set_stop(&tenure.stop);
+        let leadership = Leadership::new(guard, queue.clone(), self.priority);
         let _task = leadership.stop_when_outranked();
         tenure
             .run_work(&leadership, |guard| work(Leadership::new(guard, queue, self.priority)))
@@ -106,7 +108,8 @@ impl Leadership {
     /// even if another candidate leads by then. Therefore write shared data through
     /// [`store`](crate::lock::LockGuard::store).
     ///
-    /// If the future of `run` is dropped, the leader resigns in the background.
+    /// If the future of `run` is dropped, the leader resigns in the background. Dropped work keeps
+    /// the leadership until the latest time that `valid_until` has returned to it.
     ///
     /// # Errors
     ///
@@ -139,10 +142,10 @@ impl Leadership {
             pause(&self.queue.store, DEFAULT_GRACE).await?;
             Err(Error::new(ErrorKind::Lost, stop.cause().map_or("", StopCause::describe)))
         };
-        let output = match run_unless(overdue, self.guard.run_while_held(work(&self))).await {
-            Ok(result) | Err(result) => result,
-        };
-        if !self.is_lost() {
+        let ended = run_unless(overdue, self.guard.run_while_held(work(&self))).await;
+        let is_overdue = ended.is_err();
+        let (Ok(output) | Err(output)) = ended;
+        if is_overdue || !self.is_lost() {
             // If this fails, the node deletes the key in the background.
             let _ = self.resign().await;
         }

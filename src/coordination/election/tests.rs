@@ -265,8 +265,7 @@ fn an_outranked_leader_is_notified_and_waiting_candidates_move_back() {
         .preempt_delay(Duration::ZERO)
         .campaign(&sessions[2], "three");
     assert!(poll_once(&mut third).is_none());
-    notify_and_poll(&node, &mut outranked).unwrap();
-    assert!(first.outranked().wait_timeout(Duration::ZERO));
+    assert!(notify_and_poll(&node, &mut outranked).is_none(), "the second would lead next");
 
     let before =
         store.range(KeyRange::prefix(reserved("#election/e/"))).wait().unwrap().header.revision;
@@ -283,6 +282,8 @@ fn an_outranked_leader_is_notified_and_waiting_candidates_move_back() {
     node.notify_watchers(Instant::default());
     assert!(poll_once(&mut third).is_none() && poll_once(&mut second).is_none());
     assert_eq!(node.revision(), before.next(), "it moves only once");
+    notify_and_poll(&node, &mut outranked).unwrap();
+    assert!(first.outranked().wait_timeout(Duration::ZERO));
 
     drop(first);
     let third = notify_and_poll(&node, &mut third).unwrap().unwrap();

@@ -8,13 +8,14 @@ use std::marker::PhantomData;
 
 use bytes::Bytes;
 
+use super::acquire::Acquire;
 use super::guard::LockGuard;
 use super::role::{HolderOptions, RoleLoop, Tenure, TenureError, WorkError, keep_role};
 use super::wait_queue::{
     ContenderQuery, Contenders, LeasedKey, LockRule, Sharing, wait_with_lease,
 };
-use crate::api::call::Call;
-use crate::api::{ReservedKind, Session, Store};
+use crate::api::call::{Call, CallContext};
+use crate::api::{ReservedKind, SessionRef, Store};
 use crate::base::ids::LeaseId;
 use crate::coordination::name::ObjectName;
 use crate::error::Result;
@@ -24,16 +25,17 @@ use crate::error::Result;
 /// Created by [`Store::lock`](crate::Store::lock). A `Lock` is cheap to clone, and does not hold
 /// the lock itself.
 ///
-/// A caller [acquires](Self::acquire) the lock with a [session](crate::Session). It waits until all
-/// earlier callers, on any member, have released the lock, and then receives a [`LockGuard`].
+/// A caller that [acquires](Self::acquire) the lock waits until all earlier callers, on any member,
+/// have released it, and then receives a [`LockGuard`]. If its process dies, the lock is freed when
+/// its [session](Acquire#the-session) expires.
 ///
 /// Locks with different names are independent. The keys of a lock are
 /// [reserved](crate::guides::coordination_rules#names-and-keys), so data, an election or a queue
-/// can have the same name.
+/// can have the same name. A read-write lock or a semaphore with that name does not exclude it.
 ///
-/// **The lock is not re-entrant**, like [`std::sync::Mutex`]. A second acquire with the same
-/// session blocks until the first guard is released. So two tasks of one process exclude each other
-/// as two processes do, and a task that acquires the lock twice deadlocks.
+/// **The lock is not re-entrant**, like [`std::sync::Mutex`]. A second acquire blocks until the
+/// first guard is released. So two tasks of one process exclude each other as two processes do, and
+/// a task that acquires the lock twice deadlocks.
 ///
 /// To protect data, write it through [`LockGuard::store`], or send [`LockGuard::token`] to the
 /// system that stores the data, which must reject older tokens. Holding the lock is not enough,
@@ -44,8 +46,7 @@ use crate::error::Result;
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
 /// use std::time::Duration;
 ///
-/// let session = store.session(Duration::from_secs(10)).await?;
-/// let guard = store.lock("stock").acquire(&session).await?;
+/// let guard = store.lock("stock").acquire().timeout(Duration::from_secs(2)).await?;
 /// guard.store().put("shoes", "41").await?;
 /// guard.release().await?;
 /// # Ok(())
@@ -119,46 +120,32 @@ impl Lock {
         tenure: Tenure,
         work: impl AsyncFnOnce(LockGuard) -> Result<T, E>,
     ) -> Result<Option<T>, TenureError<E>> {
-        let guard = self.acquire(&tenure.session).await?;
+        let session_ref = SessionRef::new(&self.store, &tenure.session)?;
+        let context = CallContext::new(self.store.clone());
+        let guard = Box::pin(self.rule()?.acquire(&session_ref, &context)).await?;
         tenure.run_work(&guard, |guard| work(guard)).await.map(Some)
     }
 
     /// Acquires the lock after all earlier callers have released it.
     ///
-    /// The caller enters the wait queue when the call is first polled. That costs one write. No
-    /// further write is needed to become the holder. If the call is dropped or times out, the
-    /// caller leaves the wait queue in the background, even if its turn has come. To keep the
-    /// position in a loop with `select!`, create the call before the loop and poll it by `&mut`.
-    ///
-    /// # Errors
-    ///
-    /// - [`Lost`](crate::ErrorKind::Lost) if the session ends, or if another client deletes the
-    ///   key of the caller in the wait queue.
-    /// - [`Timeout`](crate::ErrorKind::Timeout) after a [`timeout`](Call::timeout).
-    /// - [`is_invalid`](crate::Error::is_invalid) if the name is empty, or if the session belongs
-    ///   to another node or scope.
-    /// - The errors of [`Put`](crate::kv::Put) that do not concern keys.
-    ///
-    /// The lock is not held after an error.
+    /// [`Acquire`] describes the options and the errors. Set a [`timeout`](Acquire::timeout) to
+    /// limit the wait.
     #[doc(alias = "lock")]
-    pub fn acquire(&self, session: &Session) -> Call<LockGuard> {
-        LockRule::acquire(self.rule(), session, self.contender_query())
+    pub fn acquire(&self) -> Acquire {
+        Acquire::waiting(self.rule(), self.contender_query())
     }
 
     /// Acquires the lock if no other caller holds it or waits for it, and otherwise returns `None`.
     ///
-    /// The call first reads the wait queue, with a linearizable read, and enters it with one write
-    /// if the lock is free. So a failed attempt usually blocks no other caller. If another caller
-    /// enters the queue between the read and the write, this caller leaves it again. It also leaves
-    /// the queue if the call is dropped.
+    /// If the member knows that the lock is held, the call confirms that with a linearizable read,
+    /// and writes nothing. Otherwise it enters the wait queue with one write, and leaves it again
+    /// if another caller was faster. A guard that this process has just dropped does not count.
     ///
-    /// # Errors
-    ///
-    /// The errors of [`acquire`](Self::acquire). Set a [`timeout`](Call::timeout) to limit how long
-    /// the call may take if the cluster does not respond.
+    /// [`Acquire`] describes the options and the errors. Without a [`timeout`](Acquire::timeout),
+    /// the call fails if the cluster does not respond to a request in time.
     #[doc(alias = "TryLock")]
-    pub fn try_acquire(&self, session: &Session) -> Call<Option<LockGuard>> {
-        LockRule::try_acquire(self.rule(), session)
+    pub fn try_acquire(&self) -> Acquire<Option<LockGuard>> {
+        Acquire::trying(self.rule(), self.contender_query())
     }
 
     /// Acquires the lock for a lease that the caller renews itself, without a session.

@@ -24,7 +24,7 @@ fn secs(seconds: u64) -> Duration {
 }
 
 fn acquired(store: &Store, session: &Session) -> LockGuard {
-    store.lock("l").acquire(session).wait().unwrap()
+    store.lock("l").acquire().session(session).wait().unwrap()
 }
 
 fn keys(store: &Store) -> Vec<String> {
@@ -43,7 +43,7 @@ fn the_key_is_in_a_directory_and_has_the_lease_in_its_name() {
     assert!(kv.key().starts_with(&reserved(&format!("#lock/l/{:x}-7-", session.lease().get()))));
     assert_eq!((kv.lease(), kv.value()), (session.lease(), &b""[..]));
     assert_eq!((kv.create_revision(), kv.version()), (guard.token(), 1), "REC-6");
-    assert!(store.lock("").acquire(&session).wait().unwrap_err().is_invalid());
+    assert!(store.lock("").acquire().session(&session).wait().unwrap_err().is_invalid());
 }
 
 /// REC-8
@@ -52,7 +52,8 @@ fn each_entry_waits_for_the_one_before_it() {
     let (node, store) = responding_node();
     let sessions = [(); 3].map(|()| open_session(&store));
     let first = acquired(&store, &sessions[0]);
-    let [mut second, mut third] = [1, 2].map(|index| store.lock("l").acquire(&sessions[index]));
+    let [mut second, mut third] =
+        [1, 2].map(|index| store.lock("l").acquire().session(&sessions[index]));
     let signal = WakeSignal::new();
     assert!(poll_once(&mut second).is_none() && signal.poll(&mut third).is_none());
     node.take_log();
@@ -75,7 +76,7 @@ fn an_entry_that_leaves_from_the_middle_unblocks_no_other() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let first = acquired(&store, &session);
-    let [mut second, mut third] = [(); 2].map(|()| store.lock("l").acquire(&session));
+    let [mut second, mut third] = [(); 2].map(|()| store.lock("l").acquire().session(&session));
     assert!(poll_once(&mut second).is_none() && poll_once(&mut third).is_none(), "REC-13");
     drop(second);
     node.notify_watchers(Instant::default());
@@ -90,7 +91,8 @@ fn a_waiter_fails_when_its_entry_is_lost() {
     let (node, store) = responding_node();
     let sessions = [(); 3].map(|()| open_session(&store));
     let _first = acquired(&store, &sessions[0]);
-    let [mut second, mut third] = [1, 2].map(|index| store.lock("l").acquire(&sessions[index]));
+    let [mut second, mut third] =
+        [1, 2].map(|index| store.lock("l").acquire().session(&sessions[index]));
     assert!(poll_once(&mut second).is_none() && poll_once(&mut third).is_none());
     // Another client revokes the lease of the second waiter.
     store.revoke(sessions[1].lease()).wait().unwrap();
@@ -99,7 +101,7 @@ fn a_waiter_fails_when_its_entry_is_lost() {
     node.advance_clock(secs(10));
     assert_eq!(notify_and_poll(&node, &mut third).unwrap().unwrap_err().kind(), ErrorKind::Lost);
     node.take_log();
-    let late = store.lock("l").acquire(&sessions[2]).wait().unwrap_err();
+    let late = store.lock("l").acquire().session(&sessions[2]).wait().unwrap_err();
     assert!(
         late.kind() == ErrorKind::Lost && node.take_log().is_empty(),
         "there is no request: {late}"
@@ -112,7 +114,7 @@ fn the_end_of_a_session_wakes_its_waiters() {
     let (node, store) = responding_node();
     let sessions = [open_session(&store), open_session(&store)];
     let _first = acquired(&store, &sessions[0]);
-    let mut second = store.lock("l").acquire(&sessions[1]);
+    let mut second = store.lock("l").acquire().session(&sessions[1]);
     let signal = WakeSignal::new();
     assert!(signal.poll(&mut second).is_none());
     let managed_lease = &node.managed_leases()[1];
@@ -129,7 +131,10 @@ fn no_entry_is_created_without_a_lease() {
     let (_, store) = responding_node();
     let session = open_session(&store);
     store.revoke(session.lease()).wait().unwrap();
-    assert_eq!(store.lock("l").acquire(&session).wait().unwrap_err().kind(), ErrorKind::Lost);
+    assert_eq!(
+        store.lock("l").acquire().session(&session).wait().unwrap_err().kind(),
+        ErrorKind::Lost
+    );
 }
 
 /// REC-12: The node retries the deletion of the key until it is applied. Until then, the lock is
@@ -177,14 +182,14 @@ fn the_node_repeats_a_failed_release() {
 fn a_failed_try_creates_no_entry() {
     let (node, store) = responding_node();
     let sessions = [(); 2].map(|()| open_session(&store));
-    let guard = store.lock("l").try_acquire(&sessions[0]).wait().unwrap().unwrap();
+    let guard = store.lock("l").try_acquire().session(&sessions[0]).wait().unwrap().unwrap();
     node.take_log();
-    assert!(store.lock("l").try_acquire(&sessions[1]).wait().unwrap().is_none());
+    assert!(store.lock("l").try_acquire().session(&sessions[1]).wait().unwrap().is_none());
     let log = node.take_log();
     assert!(!log.iter().any(|line| line.starts_with("write")), "{log:?}");
     assert_eq!(keys(&store).len(), 1);
     drop(guard);
-    assert!(block_on(store.lock("l").try_acquire(&sessions[1])).unwrap().is_some());
+    assert!(block_on(store.lock("l").try_acquire().session(&sessions[1])).unwrap().is_some());
 }
 
 /// REC-11: Another client enters the queue between the read and the write of `try_acquire`.
@@ -193,7 +198,7 @@ fn a_try_that_is_too_late_deletes_its_entry() {
     let (node, store) = responding_node();
     let sessions = [(); 2].map(|()| open_session(&store));
     node.set_mode(FakeMode::Hold);
-    let mut trying = store.lock("l").try_acquire(&sessions[1]);
+    let mut trying = store.lock("l").try_acquire().session(&sessions[1]);
     assert!(poll_once(&mut trying).is_none());
     node.respond();
     assert!(poll_once(&mut trying).is_none(), "its write is pending");
@@ -237,7 +242,7 @@ fn release_returns_whether_the_lock_was_held() {
     }
     // The request is dropped before it is polled, or after it has completed.
     for is_polled in [false, true] {
-        let guard = store.lock("m").acquire(&session).wait().unwrap();
+        let guard = store.lock("m").acquire().session(&session).wait().unwrap();
         let mut release = guard.release();
         assert!(!is_polled || poll_once(&mut release).is_some());
         drop(release);
@@ -336,7 +341,7 @@ fn a_guard_is_valid_as_long_as_its_session() {
     notify_and_poll(&node, &mut lost).unwrap();
 
     let session = open_session(&store);
-    let guard = store.lock("m").acquire(&session).wait().unwrap();
+    let guard = store.lock("m").acquire().session(&session).wait().unwrap();
     session.close().wait().unwrap();
     let now = node.system_time(node.now());
     assert!(guard.is_lost() && guard.valid_until() <= now, "closed before its deadline");
@@ -350,15 +355,15 @@ fn errors_name_the_lock_and_the_cause() {
     let sessions = [(); 2].map(|()| open_session(&store));
     let guard = acquired(&store, &sessions[0]);
     let acquire = |session| {
-        let acquire = store.lock("l").acquire(session);
-        acquire.timeout(Duration::ZERO).wait().unwrap_err().to_string()
+        let acquire = store.lock("l").acquire().session(session);
+        acquire.timeout(secs(1)).wait().unwrap_err().to_string()
     };
     assert!(acquire(&sessions[0]).contains("this session already holds \"l\""));
     let lease = sessions[0].lease();
     let token = guard.token();
     let held = format!("\"l\" is held by member \"a\" (lease {lease}, token {token})");
     assert!(acquire(&sessions[1]).ends_with(&format!("{held}; waiting callers: 1")));
-    drop(sessions);
+    sessions[0].clone().orphan();
     let error = guard.store().txn().then(Op::put("k", "v")).wait().unwrap_err().to_string();
     assert!(error.starts_with("\"l\" is no longer held, because its session has ended"), "{error}");
 }
@@ -369,17 +374,17 @@ fn names_that_begin_alike_do_not_interfere() {
     let (_, store) = responding_node();
     let session = open_session(&store);
     let acquire = |store: &Store, name: &'static str| {
-        store.lock(name).acquire(&session).timeout(Duration::ZERO).wait().unwrap()
+        store.lock(name).acquire().session(&session).timeout(secs(1)).wait().unwrap()
     };
     let _test = acquire(&store, "test");
     let _testa = acquire(&store, "testa");
     let _below = acquire(&store, "test/a");
     let _scoped = acquire(&store.scoped("test/"), "x");
-    assert!(store.lock("test/a").try_acquire(&session).wait().unwrap().is_none());
+    assert!(store.lock("test/a").try_acquire().session(&session).wait().unwrap().is_none());
     let lock = store.rw_lock("test");
-    let _reader = lock.read(&session).timeout(Duration::ZERO).wait().unwrap();
-    assert!(lock.try_write(&session).wait().unwrap().is_none());
-    assert!(store.semaphore("a", 3).try_acquire(&session).wait().unwrap().is_some());
+    let _reader = lock.read().session(&session).timeout(secs(1)).wait().unwrap();
+    assert!(lock.try_write().session(&session).wait().unwrap().is_none());
+    assert!(store.semaphore("a", 3).try_acquire().session(&session).wait().unwrap().is_some());
 }
 
 /// REC-7: With etcd's layout, applications may store data in the directory of a lock.
@@ -389,19 +394,19 @@ fn data_in_the_directory_blocks_no_entry() {
     let session = open_session(&store);
     for _ in 0..2 {
         let lock = store.lock("l").etcd_layout();
-        let guard = lock.acquire(&session).timeout(Duration::ZERO).wait().unwrap();
+        let guard = lock.acquire().session(&session).timeout(secs(1)).wait().unwrap();
         let data = ["l/shoes", "l/41", "l/2024-10-15", "l/read/5", "l/"];
         for key in data {
             guard.store().txn().then(Op::put(key, "41")).wait().unwrap();
         }
         assert!(guard.release().wait().unwrap());
-        assert!(lock.try_acquire(&session).wait().unwrap().is_some());
+        assert!(lock.try_acquire().session(&session).wait().unwrap().is_some());
         for lock in [store.rw_lock("l"), store.rw_lock("l/read")] {
-            drop(lock.write(&session).timeout(Duration::ZERO).wait().unwrap());
-            assert!(lock.try_write(&session).wait().unwrap().is_some());
+            drop(lock.write().session(&session).timeout(secs(1)).wait().unwrap());
+            assert!(lock.try_write().session(&session).wait().unwrap().is_some());
         }
         let semaphore = store.semaphore("l", 3);
-        assert!(semaphore.acquire(&session).timeout(Duration::ZERO).wait().is_ok());
+        assert!(semaphore.acquire().session(&session).timeout(secs(1)).wait().is_ok());
     }
 }
 
@@ -419,9 +424,9 @@ fn the_previous_entry_is_found_among_many_other_keys() {
     fill("older");
     let first = acquired(&store, &sessions[0]);
     fill("newer");
-    let mut second = store.lock("l").acquire(&sessions[1]);
+    let mut second = store.lock("l").acquire().session(&sessions[1]);
     assert!(poll_once(&mut second).is_none());
-    assert!(store.lock("l").try_acquire(&sessions[1]).wait().unwrap().is_none());
+    assert!(store.lock("l").try_acquire().session(&sessions[1]).wait().unwrap().is_none());
     drop(first);
     let _second = notify_and_poll(&node, &mut second).unwrap().unwrap();
 }
@@ -442,7 +447,7 @@ fn a_key_without_its_lease_holds_nothing() {
     node.hold(requests);
     node.respond();
     assert_eq!(notify_and_poll(&node, &mut late).unwrap().unwrap_err().kind(), ErrorKind::Lost);
-    let second = store.lock("l").acquire(&sessions[1]).timeout(Duration::ZERO).wait().unwrap();
+    let second = store.lock("l").acquire().session(&sessions[1]).timeout(secs(1)).wait().unwrap();
     assert!(first.is_lost() && !second.is_lost());
     assert!(!first.release().wait().unwrap(), "the key belongs to its last writer");
 }
@@ -453,7 +458,7 @@ fn a_scoped_lock_is_within_its_prefix() {
     let (_, store) = responding_node();
     let session = open_session(&store);
     let scoped = store.scoped("t/");
-    let guard = scoped.lock("l").acquire(&session).wait().unwrap();
+    let guard = scoped.lock("l").acquire().session(&session).wait().unwrap();
     assert!(guard.key().starts_with(&reserved("#lock/l/")));
     assert_eq!(store.range(KeyRange::prefix(reserved("t/#lock/l/"))).wait().unwrap().count, 1);
     guard.store().txn().then(Op::put("k", "1")).wait().unwrap();
@@ -469,7 +474,7 @@ fn etcd_clients_wait_in_the_same_queue() {
     let theirs = store.grant(secs(10)).wait().unwrap().id;
     let key = format!("l/{:x}", theirs.get());
     store.put(key.clone(), "").lease(theirs).wait().unwrap();
-    let mut ours = store.lock("l").etcd_layout().acquire(&session);
+    let mut ours = store.lock("l").etcd_layout().acquire().session(&session);
     assert!(poll_once(&mut ours).is_none());
     store.delete(key).wait().unwrap();
     let _guard = notify_and_poll(&node, &mut ours).unwrap().unwrap();
@@ -480,7 +485,7 @@ fn a_waiter_reads_the_queue_again_after_a_compaction() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let first = acquired(&store, &session);
-    let mut second = store.lock("l").acquire(&session);
+    let mut second = store.lock("l").acquire().session(&session);
     assert!(poll_once(&mut second).is_none());
     drop(first);
     let now = store.put("x", "1").wait().unwrap().header.revision;
@@ -493,7 +498,7 @@ fn a_waiter_reads_the_queue_again_after_a_compaction() {
 fn a_session_of_another_node_is_refused() {
     let (_, store) = responding_node();
     let (_, other) = responding_node();
-    let error = store.lock("l").acquire(&open_session(&other)).wait().unwrap_err();
+    let error = store.lock("l").acquire().session(&open_session(&other)).wait().unwrap_err();
     assert!(error.is_invalid(), "{error}");
 }
 
@@ -507,7 +512,7 @@ fn an_adopted_lease_with_old_keys_finds_a_free_name() {
     for name in ["5-7-4", "5-7-5", "5-7-6"] {
         store.put(reserved(&format!("#lock/l/{name}")), "").lease(lease).wait().unwrap();
     }
-    let waits = store.lock("l").acquire(&session).timeout(Duration::ZERO).wait();
+    let waits = store.lock("l").acquire().session(&session).timeout(secs(1)).wait();
     assert_eq!(waits.unwrap_err().kind(), ErrorKind::Timeout, "it waits after those entries");
 }
 
@@ -524,7 +529,7 @@ fn calls_and_guards_can_move_to_other_threads() {
     let lock = store.lock("l");
     let election = store.election("e");
     shared(&(lock.clone(), election.clone()));
-    movable(&lock.acquire(&session));
+    movable(&lock.acquire().session(&session));
     let guard = acquired(&store, &session);
     shared(&guard);
     movable(&guard.store().txn().then(Op::put("a", "1")));

@@ -7,7 +7,7 @@ use super::job::Job;
 use super::listing::is_paused;
 use super::{Queue, short_millis, ttl_millis};
 use crate::api::call::{Call, CallContext, LazyCall, impl_call};
-use crate::api::{KeyRange, RangeRead, Session, SessionRef, run_fenced};
+use crate::api::{KeyRange, RangeRead, Session, SessionHold, SessionRef, run_fenced};
 use crate::error::{Error, Result};
 use crate::state_machine::queue::{JobPart, JobState, RetryPolicy};
 
@@ -42,22 +42,23 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
         })
     }
 
-    fn claim_call<R, F: Future<Output = Result<R>> + Send + 'static>(
+    fn claim_call<R: 'static, F: Future<Output = Result<R>> + Send + 'static>(
         &self,
         session: &Session,
         goal: &'static str,
         claim: impl FnOnce(Self, Consumer) -> F + Send + 'static,
     ) -> Claim<R> {
         let queue = self.clone();
-        let session_ref = SessionRef::new(&self.store, session);
+        let session = SessionHold::new(&self.store, session);
         let call = LazyCall::new(ClaimOptions::default(), move |options| {
             let store = queue.store.clone();
             let steps = async move |context: CallContext| {
-                let session_ref = session_ref?;
+                let session = session?;
+                let session_ref = SessionRef::clone(&session);
                 let store = context.store.clone();
                 let consumer =
-                    Consumer::new(context, queue.directory()?, session_ref.clone(), options, None)?;
-                session_ref.run(run_fenced(&store, claim(queue, consumer))).await
+                    Consumer::new(context, queue.directory()?, session_ref, options, None)?;
+                session.run(run_fenced(&store, claim(queue, consumer))).await
             };
             Call::new(&store, steps).waits_until(goal)
         });
@@ -81,7 +82,9 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
         loop {
             let mut batch = consumer.claim(Vec::new(), 1).await?;
             if let Some(job) = batch.jobs.pop().and_then(|job| job.decode(self, None)) {
-                job.claim.fence.monitor().inspect_err(|_| job.claim.release_in_background())?;
+                let fence = &job.claim.fence;
+                let prepared = fence.monitor().and_then(|()| fence.hold_for_caller());
+                prepared.inspect_err(|_| job.claim.release_in_background())?;
                 return Ok(Some(job));
             }
             if batch.ready == 0 {

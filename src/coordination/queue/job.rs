@@ -19,7 +19,7 @@ use crate::api::{
 use crate::base::ids::Revision;
 use crate::base::sync::OnceLock;
 use crate::base::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use crate::coordination::role::{StopSignal, run_unless};
+use crate::coordination::role::{StopRequest, StopSignal};
 use crate::error::{Error, ErrorKind, Result};
 use crate::state_machine::Command;
 use crate::state_machine::queue::{
@@ -68,7 +68,7 @@ pub struct Job<T: ?Sized = [u8]> {
     ordering_key: Option<Bytes>,
     metadata: JobMetadata,
     pub(super) claim: Arc<HeldClaim>,
-    stop: StopSignal,
+    stop: StopRequest,
 }
 
 impl Job {
@@ -108,7 +108,7 @@ impl<T: ?Sized> Job<T> {
             ordering_key: claimed.ordering_key.clone(),
             metadata,
             claim,
-            stop: stop.unwrap_or_default(),
+            stop: StopRequest { is_direct: stop.is_none(), signal: stop },
         }
     }
 
@@ -176,27 +176,25 @@ impl<T: ?Sized> Job<T> {
     ///
     /// A time limit or a cancellation can end the claim earlier. If the session
     /// [ends on a crash](crate::lease::OpenSession::end_on_crash), the time is never in the future.
+    ///
+    /// If a worker drops the work, the claim lasts until the latest time that this call has
+    /// returned. If the process exits before that, the claim expires, which costs an attempt.
     pub fn valid_until(&self) -> Instant {
         self.claim.fence.valid_until()
     }
 
-    /// Returns whether the work should end soon, because its worker is stopping or the claim has
-    /// ended.
+    /// Returns whether the work should end soon, because its worker or its replica is stopping or
+    /// the claim has ended.
     ///
     /// Work that ends early must [`release`](Self::release) the job. Returning `Ok` without a
     /// release acknowledges the job, and returning an error costs an attempt.
     pub fn is_stopping(&self) -> bool {
-        self.stop.is_raised() || self.is_lost()
+        self.stop.is_raised(&self.claim.fence.store) || self.is_lost()
     }
 
     /// Waits until the work [should end](Self::is_stopping).
     pub fn stopping(&self) -> Notice {
-        let stop = self.stop.clone();
-        let lost = self.lost();
-        Notice::new(
-            self.store(),
-            async move { run_unless(stop.raised(), lost).await.unwrap_or(()) },
-        )
+        self.stop.raised_or(self.store(), self.lost())
     }
 
     /// Deletes the job, because it is done: see [`Ack`].
@@ -421,9 +419,30 @@ impl HeldClaim {
 
     /// Ends the claim without waiting, unless this process has ended it already.
     fn end_in_background(&self, change: impl FnOnce() -> JobChange) {
+        if self.has_ended() {
+            return;
+        }
+        // Keep the session open until the write is submitted, because its end releases the job.
+        let _hold = self.fence.take_hold();
         let had_ended = self.mark_ended();
         if !had_ended {
             self.fence.store.write_in_background(Command::Job(self.command(change())));
+        }
+    }
+
+    /// Releases the job because its work is dropped, but not before a promised deadline.
+    pub(super) fn on_work_dropped(&self) {
+        if self.has_ended() {
+            return;
+        }
+        let Some(promised) = self.fence.on_work_dropped() else {
+            return self.release_in_background();
+        };
+        let had_ended = self.mark_ended();
+        if !had_ended {
+            let store = self.fence.store.clone();
+            let release = self.command(JobChange::Release { claim: self.to_ref(), delay: 0 });
+            promised.release_at_deadline(move || store.write_in_background(Command::Job(release)));
         }
     }
 

@@ -375,6 +375,6 @@ impl Drop for ReleaseOnDrop {
         if self.claim.is_taken_away() {
             self.claim.log_loss();
         }
-        self.claim.release_in_background();
+        self.claim.on_work_dropped();
     }
 }

@@ -44,7 +44,7 @@ use futures_util::FutureExt;
 pub(super) use self::handle::{EndOnDrop, RoleControl};
 pub use self::handle::{RoleHandle, RoleStatus};
 pub(super) use self::log::RoleLog;
-pub(super) use self::stop::{StopCause, StopSignal, run_unless};
+pub(super) use self::stop::{StopCause, StopRequest, StopSignal, run_unless};
 use self::tenure::run_tenures;
 pub(super) use self::tenure::{Tenure, TenureError};
 pub(super) use self::watchdog::{ProgressPromise, ProgressReporter};
@@ -54,6 +54,9 @@ use crate::api::Store;
 use crate::api::call::polled_after_completion;
 use crate::coordination::name::ObjectName;
 use crate::error::Error;
+
+/// The TTL of the sessions of loops and locks, unless the caller chooses otherwise.
+pub(super) const DEFAULT_TTL: Duration = Duration::from_secs(10);
 
 /// How long work can continue after it was asked to stop, unless the caller chooses otherwise.
 pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(5);
@@ -76,6 +79,11 @@ pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 /// The loop ends when the work returns `Ok` without being asked to stop, or after a
 /// [stop](Self::until). It releases the role before it completes. If the loop is dropped or cut off
 /// from the cluster, the role is released in the background.
+///
+/// Dropping the work does not stop a step that it has started on another thread. So if the loop
+/// drops its work, or is dropped, the role lasts until the latest time that
+/// [`valid_until`](crate::lock::LockGuard::valid_until) has returned to that work. The loop does
+/// not wait for that. Work that returns, or has never asked, hands its role over immediately.
 ///
 /// Each gain and each end of the role is a [log event](crate::guides::metrics).
 ///
@@ -176,9 +184,8 @@ pub(super) enum OverdueAction {
 
 impl Default for RoleOptions {
     fn default() -> Self {
-        let ttl = Duration::from_secs(10);
         Self {
-            ttl,
+            ttl: DEFAULT_TTL,
             grace: DEFAULT_GRACE,
             stall_timeout: None,
             progress_timeout: None,

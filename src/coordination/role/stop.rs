@@ -1,18 +1,17 @@
 //! Two ways to end running work: a signal that asks it to stop, and dropping its future.
 
-use std::future::{Future, poll_fn};
+use std::future::{Future, pending, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
 use futures_util::FutureExt;
 
-use crate::api::call::BackgroundTask;
+use crate::api::call::{BackgroundTask, Notice};
 use crate::api::retry::pause;
-use crate::api::{SessionRef, Store};
+use crate::api::{SessionRef, Store, guards_stopping};
+use crate::base::latch::Latch;
 use crate::base::sync::Mutex;
-use crate::base::sync::atomic::{AtomicBool, Ordering};
-use crate::base::waker_set::{WakerSet, WakerSlot};
 use crate::error::Error;
 
 /// Asks work to stop. All clones share the signal, and it is never reset.
@@ -55,7 +54,7 @@ impl StopCause {
 impl StopSignal {
     /// Asks the work to stop, and starts its grace period.
     ///
-    /// The caller must hold no lock: see [`WakerSet::wake`].
+    /// The caller must hold no lock: see [`Latch::set`].
     pub(in crate::coordination) fn raise(&self, cause: StopCause) {
         self.ask(cause);
         self.0.grace_started.set();
@@ -113,32 +112,33 @@ impl StopSignal {
     }
 }
 
-/// A flag that is set once, and for which tasks can wait.
-#[derive(Debug, Default)]
-pub(super) struct Latch {
-    is_set: AtomicBool,
-    wakers: Arc<WakerSet>,
+/// What can ask the holder of a guard or of a job to finish.
+#[derive(Clone, Debug, Default)]
+pub(in crate::coordination) struct StopRequest {
+    /// The signal of the loop that supervises the holder's work, if there is one.
+    pub(in crate::coordination) signal: Option<StopSignal>,
+    /// Whether the holder comes from a direct call, so that the stop of its node concerns it.
+    pub(in crate::coordination) is_direct: bool,
 }
 
-impl Latch {
-    /// Sets the flag. The caller must hold no lock: see [`WakerSet::wake`].
-    pub(super) fn set(&self) {
-        self.is_set.store(true, Ordering::SeqCst);
-        self.wakers.wake();
+impl StopRequest {
+    pub(in crate::coordination) fn is_raised(&self, store: &Store) -> bool {
+        self.signal.as_ref().is_some_and(StopSignal::is_raised)
+            || (self.is_direct && guards_stopping(store).is_set())
     }
 
-    fn is_set(&self) -> bool {
-        self.is_set.load(Ordering::SeqCst)
-    }
-
-    pub(super) async fn wait(&self) {
-        let mut waker = WakerSlot::new(&self.wakers);
-        poll_fn(|context| {
-            // Set the waker first. Otherwise the flag could be set unnoticed after the check.
-            waker.set(context.waker());
-            if self.is_set() { Poll::Ready(()) } else { Poll::Pending }
+    /// Waits until the holder is asked to finish, or until `lost` completes.
+    pub(in crate::coordination) fn raised_or(&self, store: &Store, lost: Notice) -> Notice {
+        let Self { signal, is_direct } = self.clone();
+        let handle = store.clone();
+        Notice::new(store, async move {
+            let signal = signal.unwrap_or_default();
+            let node_stop = async {
+                if is_direct { guards_stopping(&handle).wait().await } else { pending().await }
+            };
+            // The result only says which of the three has happened.
+            let _ = run_unless(run_unless(signal.raised(), node_stop), lost).await;
         })
-        .await;
     }
 }
 

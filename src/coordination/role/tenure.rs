@@ -29,7 +29,7 @@ const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// One pass of the loop: a session with which a role is acquired and held.
 pub(in crate::coordination) struct Tenure {
-    /// A shared handle to the session. Only the loop keeps the session open.
+    /// A handle that does not keep the session open.
     pub(in crate::coordination) session: Session,
     /// Raised when the work must finish.
     pub(in crate::coordination) stop: StopSignal,
@@ -158,7 +158,7 @@ where
             Ok(session) => {
                 retry.clear_obstacle();
                 let tenure = Tenure {
-                    session: Session::shared(session.session_ref()),
+                    session: Session::without_hold(session.session_ref()),
                     stop,
                     grace: options.grace,
                     log: log.clone(),
@@ -307,6 +307,11 @@ fn ends_loop<E: WorkError<K>, K>(failure: &WorkFailure<E>, policy: FailurePolicy
 /// Releases the role by closing its session. Waits only while the cluster can respond.
 async fn release(store: &Store, session: Session) {
     let session_ref = session.session_ref().clone();
+    if session_ref.is_relied_on() {
+        // Dropped work may still run. The session closes when its deadline has passed, and the
+        // guards that it has acquired with this session are gone.
+        return;
+    }
     // `select` polls the close first, which ends the session. If closing fails, the backend revokes
     // the lease later.
     if let Either::Right(_) = select(session.close(), pin!(contact_lost(store))).await {

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use super::stop::Latch;
 use super::{RoleLog, run_unless};
 use crate::api::call::BackgroundTask;
 use crate::api::retry::pause;
 use crate::api::{SessionRef, Store};
+use crate::base::latch::Latch;
 use crate::base::sync::Mutex;
 use crate::base::time::Instant;
 use crate::error::Result;

@@ -9,10 +9,11 @@ mod tests;
 
 use bytes::Bytes;
 
+use super::acquire::Acquire;
 use super::guard::LockGuard;
 use super::wait_queue::{ContenderQuery, Contenders, LockRule, Sharing};
 use crate::api::call::Call;
-use crate::api::{ReservedKind, Session, Store};
+use crate::api::{ReservedKind, Store};
 use crate::coordination::name::ObjectName;
 use crate::error::Result;
 
@@ -26,16 +27,15 @@ use crate::error::Result;
 /// time deadlocks if a writer has requested it in between.
 ///
 /// As with a [`Lock`](crate::lock::Lock), write the protected data through [`LockGuard::store`], or
-/// send the token to the system that stores the data. All methods have the errors of
-/// [`Lock::acquire`](crate::lock::Lock::acquire). If a call is dropped or times out, the caller
-/// leaves the wait queue in the background.
+/// send the token to the system that stores the data. [`Acquire`] describes the options and the
+/// errors of all four requests.
 ///
 /// ```no_run
-/// # async fn example(store: quorate::Store, session: quorate::Session) -> quorate::Result<()> {
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
 /// let stock = store.rw_lock("stock");
-/// let read_guard = stock.read(&session).await?;
+/// let read_guard = stock.read().await?;
 /// read_guard.release().await?;
-/// let write_guard = stock.write(&session).await?;
+/// let write_guard = stock.write().await?;
 /// write_guard.store().put("shoes", "41").await?;
 /// # Ok(())
 /// # }
@@ -53,25 +53,25 @@ impl RwLock {
     }
 
     /// Acquires the lock for reading, after all earlier writers.
-    pub fn read(&self, session: &Session) -> Call<LockGuard> {
-        LockRule::acquire(self.read_rule(), session, self.contender_query())
+    pub fn read(&self) -> Acquire {
+        Acquire::waiting(self.read_rule(), self.contender_query())
     }
 
     /// Acquires the lock for writing, after all earlier callers.
-    pub fn write(&self, session: &Session) -> Call<LockGuard> {
-        LockRule::acquire(self.write_rule(), session, self.contender_query())
+    pub fn write(&self) -> Acquire {
+        Acquire::waiting(self.write_rule(), self.contender_query())
     }
 
     /// Acquires the lock for reading if no writer holds it or waits for it, and otherwise returns
     /// `None`.
-    pub fn try_read(&self, session: &Session) -> Call<Option<LockGuard>> {
-        LockRule::try_acquire(self.read_rule(), session)
+    pub fn try_read(&self) -> Acquire<Option<LockGuard>> {
+        Acquire::trying(self.read_rule(), self.contender_query())
     }
 
     /// Acquires the lock for writing if no caller holds it or waits for it, and otherwise returns
     /// `None`.
-    pub fn try_write(&self, session: &Session) -> Call<Option<LockGuard>> {
-        LockRule::try_acquire(self.write_rule(), session)
+    pub fn try_write(&self) -> Acquire<Option<LockGuard>> {
+        Acquire::trying(self.write_rule(), self.contender_query())
     }
 
     /// Returns the holders and the waiting callers, with the names of their members.

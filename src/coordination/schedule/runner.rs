@@ -25,7 +25,7 @@ use crate::api::retry::{LoopMonitor, Retry, pause};
 use crate::api::watch::{Pull, RangeUpdate, Reflector};
 use crate::api::{KeyValue, Store, run_fenced};
 use crate::base::codec::checksum;
-use crate::base::ids::Revision;
+use crate::base::ids::{LeaseId, Revision};
 use crate::base::log_limit::{LOG_PAUSE, LogLimit};
 use crate::base::time::Instant;
 use crate::base::wall_clock::WallClock;
@@ -93,7 +93,7 @@ impl ScheduleRunner {
         let steps = async move {
             let RoleControl { monitor, loop_stop, .. } = &*running.0;
             let clock = without_jumps(&context.store, clock);
-            let rank = checksum(0, context.store.unique_name().as_bytes()) % 256;
+            let rank = checksum(0, &context.store.unique_key(b"", LeaseId::default(), "")) % 256;
             let runner = RunnerContext { context: &context, clock: &clock, monitor, rank };
             // Declare and run concurrently. A full store refuses declarations, and that must not
             // hold up the schedules that are already stored.

@@ -14,10 +14,11 @@ mod tests;
 
 use bytes::Bytes;
 
+use super::acquire::Acquire;
 use super::guard::LockGuard;
 use super::wait_queue::{ContenderQuery, Contenders, LockRule, Sharing};
 use crate::api::call::Call;
-use crate::api::{ReservedKind, Session, Store};
+use crate::api::{ReservedKind, Store};
 use crate::coordination::name::ObjectName;
 use crate::error::{Error, Result};
 
@@ -33,9 +34,9 @@ use crate::error::{Error, Result};
 /// at the same time may fail too, and can retry.
 ///
 /// ```no_run
-/// # async fn example(store: quorate::Store, session: quorate::Session) -> quorate::Result<()> {
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
 /// let uploads = store.semaphore("uploads", 3);
-/// let permit = uploads.acquire(&session).await?;
+/// let permit = uploads.acquire().await?;
 /// println!("holds one of three permits, with token {}", permit.token());
 /// permit.release().await?;
 /// # Ok(())
@@ -60,10 +61,9 @@ impl Semaphore {
     /// # Errors
     ///
     /// [`is_invalid`](crate::Error::is_invalid) if the number of permits is 0, or if an earlier
-    /// caller has specified a different number. Otherwise the errors of
-    /// [`Lock::acquire`](crate::lock::Lock::acquire).
-    pub fn acquire(&self, session: &Session) -> Call<LockGuard> {
-        LockRule::acquire(self.rule(), session, self.contender_query())
+    /// caller has specified a different number. Otherwise the errors of [`Acquire`].
+    pub fn acquire(&self) -> Acquire {
+        Acquire::waiting(self.rule(), self.contender_query())
     }
 
     /// Acquires a permit if one is free, and otherwise returns `None`.
@@ -71,8 +71,8 @@ impl Semaphore {
     /// Like [`Lock::try_acquire`](crate::lock::Lock::try_acquire), a failed attempt usually writes
     /// nothing. Errors and the effect of dropping the call are the same as for
     /// [`acquire`](Self::acquire).
-    pub fn try_acquire(&self, session: &Session) -> Call<Option<LockGuard>> {
-        LockRule::try_acquire(self.rule(), session)
+    pub fn try_acquire(&self) -> Acquire<Option<LockGuard>> {
+        Acquire::trying(self.rule(), self.contender_query())
     }
 
     /// Returns the holders of permits and the waiting callers, with the names of their members.

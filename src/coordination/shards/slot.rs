@@ -78,6 +78,23 @@ impl ShardSlot {
         self.guard.entry().mark_removed();
     }
 
+    /// Gives up running work. The key stays until the deadline that was promised to it.
+    pub(super) fn on_work_dropped(&self) {
+        if self.running.is_some() {
+            self.guard.entry().on_work_dropped();
+        }
+    }
+
+    /// Returns whether the key must stay for dropped work. A timer deletes it then.
+    pub(super) fn is_promised(&self) -> bool {
+        self.guard.entry().is_promised()
+    }
+
+    /// Deletes the key in the background, unless it is [promised](Self::is_promised).
+    pub(super) fn leave_in_background(&self) {
+        self.guard.entry().leave_in_background();
+    }
+
     /// Aborts the work if it is overdue or the shard is lost, and returns the worker's next action.
     pub(super) fn advance(&mut self, now: Instant, tenure: &Tenure) -> SlotAction {
         let is_lost = self.guard.is_lost();
@@ -87,10 +104,12 @@ impl ShardSlot {
         }
 
         match &self.running {
-            Some(running) if is_lost => running.abort(),
-            Some(running) if is_due => {
+            Some(running) if is_lost || is_due => {
                 running.abort();
-                return SlotAction::Dropped;
+                self.on_work_dropped();
+                if !is_lost {
+                    return SlotAction::Dropped;
+                }
             }
             None if is_lost || self.stop.is_raised() => {
                 self.due = None;
@@ -116,6 +135,7 @@ impl ShardSlot {
     pub(super) fn finish(&mut self, now: Instant, end: ShardRunEnd) {
         self.running = None;
         self.due = None;
+        self.guard.entry().forget_promise();
         if let Some(failure) = end.failure {
             self.retry
                 .report(&format_args!("the work of shard {} has failed: {failure}", end.index));

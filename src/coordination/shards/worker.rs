@@ -369,6 +369,7 @@ impl ShardWorker {
                 }
             }
             SlotAction::Start(run) => return Ok(Some(run)),
+            SlotAction::Release if is_owned && slot.is_promised() => {}
             SlotAction::Release if is_owned => {
                 self.releases.insert(index, slot.token());
             }
@@ -478,6 +479,12 @@ impl ShardWorker {
 
 impl Drop for ShardWorker {
     fn drop(&mut self) {
+        let slots = || self.slots.iter().flatten();
+        slots().for_each(ShardSlot::on_work_dropped);
+        if self.session_ref.is_relied_on() {
+            // The session stays open for some shards, so its close cannot release the others.
+            slots().for_each(ShardSlot::leave_in_background);
+        }
         // After an outage, the cluster can keep the lease of a lost session for another TTL. No
         // worker could claim its shards meanwhile, although their work has ended.
         self.session_ref.revoke_if_lost();

@@ -110,7 +110,7 @@ impl Backend for FakeClient {
         self.node.watches()
     }
 
-    fn lease_releases(&self) -> &LeaseReleases {
+    fn lease_releases(&self) -> &Arc<LeaseReleases> {
         self.node.lease_releases()
     }
 
@@ -160,8 +160,8 @@ fn a_hand_over_needs_no_read() {
     let (client, store, _) = connect();
     let session = open_session(&store);
     let lock = store.rw_lock("l");
-    let reader = lock.read(&session).wait().unwrap();
-    let mut writer = lock.write(&session);
+    let reader = lock.read().session(&session).wait().unwrap();
+    let mut writer = lock.write().session(&session);
     assert!(poll_once(&mut writer).is_none());
     assert!(reader.release().wait().unwrap());
     let writer = client.notify_and_poll(&mut writer).unwrap().unwrap();
@@ -175,8 +175,8 @@ fn a_turn_is_not_granted_to_an_entry_that_is_gone() {
     let (client, store, member) = connect();
     let session = open_session(&store);
     let lock = store.rw_lock("l");
-    let _first = lock.write(&session).wait().unwrap();
-    let mut second = lock.write(&session);
+    let _first = lock.write().session(&session).wait().unwrap();
+    let mut second = lock.write().session(&session);
     assert!(poll_once(&mut second).is_none());
     // The member has not reported the loss yet.
     member.delete(KeyRange::prefix(reserved("#"))).wait().unwrap();
@@ -224,7 +224,10 @@ fn a_key_whose_loss_cannot_be_detected_is_deleted() {
     store.queue("q").enqueue("a").wait().unwrap();
     let job_keys = all_keys(&member);
     client.state.lock().is_overloaded = true;
-    assert_eq!(store.lock("l").acquire(&session).wait().unwrap_err().kind(), ErrorKind::Overloaded);
+    assert_eq!(
+        store.lock("l").acquire().session(&session).wait().unwrap_err().kind(),
+        ErrorKind::Overloaded
+    );
     assert_eq!(
         store.queue("q").try_claim(&session).wait().unwrap_err().kind(),
         ErrorKind::Overloaded
@@ -236,12 +239,12 @@ fn a_key_whose_loss_cannot_be_detected_is_deleted() {
 fn contenders_on_a_client_have_no_member() {
     let (client, store, member) = connect();
     let sessions = [&member, &store].map(open_session);
-    let _guard = member.lock("l").acquire(&sessions[0]).wait().unwrap();
-    let mut waiter = store.lock("l").acquire(&sessions[1]);
+    let _guard = member.lock("l").acquire().session(&sessions[0]).wait().unwrap();
+    let mut waiter = store.lock("l").acquire().session(&sessions[1]);
     assert!(poll_once(&mut waiter).is_none());
     // The read of a read-write lock then needs two transactions.
     client.state.lock().max_txn_ops = Some(1);
-    let _writer = store.rw_lock("l").write(&sessions[1]).wait().unwrap();
+    let _writer = store.rw_lock("l").write().session(&sessions[1]).wait().unwrap();
     assert_eq!(store.rw_lock("l").contenders().wait().unwrap().holders.len(), 1);
     let contenders = store.lock("l").contenders().wait().unwrap();
     assert_eq!(contenders, member.lock("l").contenders().wait().unwrap());

@@ -359,7 +359,7 @@ fn a_loop_ends_with_the_fence_of_its_handle() {
     for (name, start) in LOOPS {
         let (node, store) = responding_node();
         let session = open_session(&store);
-        let guard = store.lock("outer").acquire(&session).wait().unwrap();
+        let guard = store.lock("outer").acquire().session(&session).wait().unwrap();
         let mut running = start(guard.store());
         assert!(settle(&node, &mut running.future).is_none(), "{name}");
         drop(guard);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::view::WaitQueueReader;
 use super::{ReadMode, Selection, Sharing};
 use crate::api::call::{Call, CallContext};
-use crate::api::{KeyValue, Store, client_names, member_names};
+use crate::api::{KeyValue, QueueSummary, Store, client_names, member_names};
 use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, NodeId, Revision};
 use crate::coordination::name::ObjectName;
@@ -55,7 +55,8 @@ pub struct Contender {
     pub member_name: Option<String>,
     /// If the caller is a [client](crate::client), the name under which a member has accepted it.
     pub client: Option<String>,
-    /// The lease. [Revoking](crate::Store::revoke) it removes the caller.
+    /// The lease. The callers of one process usually share it, so [revoking](crate::Store::revoke)
+    /// it takes all their locks away. To remove only this caller, delete its `key`.
     pub lease: LeaseId,
     /// The fencing token: the revision at which the caller entered the wait queue.
     pub token: Revision,
@@ -84,24 +85,27 @@ impl ContenderQuery {
 
     /// Creates a call that reads the holders and the waiters linearizably.
     pub(in crate::coordination) fn call(self) -> Call<Contenders> {
-        Call::new(&self.store.clone(), async move |context| {
-            self.read(ReadMode::Linearizable(&context), &context).await
-        })
+        Call::new(&self.store.clone(), async move |context| self.read(&context).await)
     }
 
     /// Adds the current holders to the timeout error of `call`. `lease` is the waiting caller's
     /// lease.
     pub(in crate::coordination) fn explain<T>(self, call: Call<T>, lease: LeaseId) -> Call<T> {
-        call.explain_timeout(move || self.describe(lease))
+        call.explain_timeout(move || self.describe(Some(lease)))
     }
 
-    async fn read(&self, mode: ReadMode<'_>, context: &CallContext) -> Result<Contenders> {
+    pub(in crate::coordination) fn store(&self) -> &Store {
+        &self.store
+    }
+
+    async fn read(&self, context: &CallContext) -> Result<Contenders> {
         let directories = match self.sharing {
             Sharing::Permits(_) => vec![self.name.directory()?],
             Sharing::ReadWrite => vec![self.name.key("read/")?, self.name.key("write/")?],
         };
         let queries: Vec<_> =
             directories.iter().map(|directory| (directory, Selection::All)).collect();
+        let mode = ReadMode::Linearizable(context);
         let view =
             WaitQueueReader { store: &self.store, own_key: None, mode }.read(&queries).await?;
         let mut entries = view.entries.concat();
@@ -111,45 +115,54 @@ impl ContenderQuery {
         entries.retain(|kv| kv.create_revision() <= view.revision);
         entries.sort_by_key(KeyValue::create_revision);
 
-        let holders = self.sharing.holders(&entries);
-        let mut holders_first: Vec<Contender> = entries.iter().map(Contender::new).collect();
-        let members = holders_first.iter().filter_map(|contender| contender.member).collect();
-        let names = member_names(context, members).await?;
-        let clients = client_names(context, &entries).await?;
-        for contender in &mut holders_first {
-            contender.client = clients.get(&contender.lease).cloned();
-            contender.member_name = contender.member.and_then(|id| names.get(&id).cloned());
-        }
-        let waiters = holders_first.split_off(holders);
-        Ok(Contenders { holders: holders_first, waiters })
+        let mut holders = name_contenders(&entries, context).await?;
+        let waiters = holders.split_off(self.sharing.holders(entries.iter().map(KeyValue::key)));
+        Ok(Contenders { holders, waiters })
     }
 
-    /// Describes the current holders, for a timeout error. `lease` is the waiting caller's lease.
-    fn describe(&self, lease: LeaseId) -> String {
+    /// Describes the current holders, for a timeout error. The cost does not depend on the number
+    /// of waiters. `lease` is the lease of the waiting caller, if it has chosen one.
+    pub(in crate::coordination) fn describe(&self, lease: Option<LeaseId>) -> String {
         let name = self.name.escape_ascii();
-        let query = self.clone();
-        let read = async move |context| query.read(ReadMode::Waiting, &context).await;
-        let Some(contenders) = self.store.read_now(Call::new(&self.store, read)) else {
+        let Some((summary, holders)) = self.first_holders() else {
             return format!("call `contenders` to list the holders of \"{name}\"");
         };
-        let Contenders { holders, waiters } = contenders.unwrap_or_default();
         if holders.is_empty() {
-            return format!(
-                "this member knows no holder of \"{name}\": check that it has a leader"
-            );
+            return format!("this member knows no holder of \"{name}\"");
         }
 
-        let named = holders.iter().take(MAX_NAMED_HOLDERS).map(Contender::to_string);
-        let mut text = format!("\"{name}\" is held by {}", named.collect::<Vec<_>>().join(", "));
-        if holders.len() > MAX_NAMED_HOLDERS {
-            text += &format!(" and {} more", holders.len() - MAX_NAMED_HOLDERS);
+        let named = Vec::from_iter(holders.iter().map(Contender::to_string));
+        let mut text = format!("\"{name}\" is held by {}", named.join(", "));
+        if summary.holders > named.len() {
+            text += &format!(" and {} more", summary.holders - named.len());
         }
-        text += &format!("; waiting callers: {}", waiters.len());
-        if holders.iter().chain(&waiters).filter(|other| other.lease == lease).count() > 1 {
-            text += &format!("; this session already holds \"{name}\" or waits for it");
+        text += &format!("; waiting callers: {}", summary.waiters);
+        if holders.iter().any(|holder| Some(holder.lease) == lease) {
+            text += &format!("; this session already holds \"{name}\"");
         }
         text
     }
+
+    /// Returns what this node knows of the queue, and its oldest holders. `None` on a client.
+    fn first_holders(&self) -> Option<(QueueSummary, Vec<Contender>)> {
+        let directory = self.name.directory().ok()?;
+        let (summary, entries) = self.store.queue_summary(directory, MAX_NAMED_HOLDERS)?;
+        let name = async move |context| name_contenders(&entries, &context).await;
+        Some((summary, self.store.read_now(Call::new(&self.store, name))?.ok()?))
+    }
+}
+
+/// Returns the contender of each entry, with the name of its member or client.
+async fn name_contenders(entries: &[KeyValue], context: &CallContext) -> Result<Vec<Contender>> {
+    let mut contenders = Vec::from_iter(entries.iter().map(Contender::new));
+    let members = contenders.iter().filter_map(|contender| contender.member).collect();
+    let names = member_names(context, members).await?;
+    let clients = client_names(context, entries).await?;
+    for contender in &mut contenders {
+        contender.client = clients.get(&contender.lease).cloned();
+        contender.member_name = contender.member.and_then(|id| names.get(&id).cloned());
+    }
+    Ok(contenders)
 }
 
 impl Contender {

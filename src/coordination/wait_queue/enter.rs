@@ -6,9 +6,7 @@ use bytes::Bytes;
 
 use super::{ReadMode, WaitQueue, WaitQueueEntry};
 use crate::api::call::CallContext;
-use crate::api::{
-    Compare, KeyAge, KeyDeletion, Op, SessionRef, TrackedTxn, Txn, map_missing_lease,
-};
+use crate::api::{EntryWrite, SessionRef, check_not_own_lock, map_missing_lease};
 use crate::base::ids::LeaseId;
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, ErrorKind, Result, WriteOutcome};
@@ -31,6 +29,10 @@ pub(in crate::coordination) struct EnterOptions {
     /// An older entry to replace with the new entry. If the older entry's key is gone, no entry is
     /// created.
     pub(in crate::coordination) replaces: Option<Arc<WaitQueueEntry>>,
+    /// Whether the write also finds out if the entry is alone, and so a holder.
+    pub(in crate::coordination) counts_entries: bool,
+    /// Whether the caller must not wait, not even for an entry of its own first write.
+    pub(in crate::coordination) is_single_attempt: bool,
 }
 
 impl EnterOptions {
@@ -40,7 +42,7 @@ impl EnterOptions {
     /// entry waits until the node has deleted the first. With `require_absent` or `replaces`,
     /// however, the first write can make the condition of the second one fail.
     fn can_repeat(&self) -> bool {
-        self.require_absent.is_none() && self.replaces.is_none()
+        self.require_absent.is_none() && self.replaces.is_none() && !self.is_single_attempt
     }
 }
 
@@ -58,19 +60,26 @@ impl WaitQueue {
         context: &CallContext,
     ) -> Result<LockGuard> {
         let mut names_taken = 0;
+        let mut counts_entries = options.counts_entries;
         while names_taken < MAX_NAME_ATTEMPTS {
-            match self.create_entry(session_ref, options, context).await {
+            match self.create_entry(session_ref, options, counts_entries, context).await {
                 Ok(Some(guard)) => return Ok(guard),
                 Ok(None) if options.require_absent.is_some() => {
                     return Err(Error::new(ErrorKind::Conflict, "the wait queue is closed"));
                 }
                 Ok(None) => names_taken += 1,
                 Err(error) if error.kind() == ErrorKind::Timeout && options.can_repeat() => {}
+                // The member may lack only the count. So repeat the write without it.
+                Err(error)
+                    if counts_entries && self.is_unanswered(&error) && options.can_repeat() =>
+                {
+                    counts_entries = false;
+                }
                 Err(error) => return Err(map_missing_lease(error)),
             }
             if let Some(entry) = &options.replaces {
                 // This fails if the key of the old entry is gone.
-                entry.inspect(&[], ReadMode::Waiting).await?;
+                Box::pin(entry.inspect(&[], ReadMode::Waiting)).await?;
             }
         }
         Err(Error::invalid(format!(
@@ -83,57 +92,43 @@ impl WaitQueue {
         &self,
         session_ref: &SessionRef,
         options: &EnterOptions,
+        counts_entries: bool,
         context: &CallContext,
     ) -> Result<Option<LockGuard>> {
         self.store.check_open()?;
         self.store.check_pending_deletions()?;
-        let lease = session_ref.lease();
-        let seen_revision = self.store.info().revision;
-        let key = self.new_key(lease, options);
-
-        // If the write fails or the call is dropped, delete any key that the write has created.
-        let store = self.store.clone();
-        let created = key.clone();
-        let txn = self.build_txn(&key, lease, options);
-        let tracked = TrackedTxn::new(txn, move |result| match result {
-            Ok(done) if done.succeeded() => {
-                let age = KeyAge::CreatedAt(done.header.revision);
-                KeyDeletion::new(&store, created, lease, age).run_in_background();
-            }
-            // The write may have created the key, or may still create it. Delete the key later, but
-            // only if it was created after `seen_revision`. An older key is not from this write.
-            Err(error) if error.outcome() == WriteOutcome::Unknown => {
-                KeyDeletion::new(&store, created, lease, KeyAge::CreatedAfter(seen_revision))
-                    .run_later();
-            }
-            _ => {}
-        });
-
-        let done = tracked?.run(context).await?;
-        if !done.succeeded() {
+        let key = self.new_key(session_ref.lease(), options);
+        let write = EntryWrite {
+            key: &key,
+            value: &options.value,
+            require_absent: options.require_absent.as_ref(),
+            replaces: options.replaces.as_ref().map(|entry| (&entry.key, entry.token())),
+            counts_entries,
+        };
+        let Some(created) = write.run(&self.store, session_ref, context).await? else {
             return Ok(None);
-        }
+        };
         if let Some(replaced) = &options.replaces {
             replaced.mark_deleted();
         }
-        LockGuard::created(&self.store, session_ref.clone(), key, done.header.revision).map(Some)
+        let entry = WaitQueueEntry::created(&self.store, session_ref.clone(), key, created)?;
+        Ok(Some(LockGuard::new(entry)))
+    }
+
+    /// Fails if a new entry would wait for a guard whose fence the handle has.
+    pub(in crate::coordination) fn check_not_own(&self, options: &EnterOptions) -> Result<()> {
+        check_not_own_lock(&self.store, || self.new_key(LeaseId::default(), options))
     }
 
     /// Returns a key for an entry that this member or client has not used yet.
     pub(super) fn new_key(&self, lease: LeaseId, options: &EnterOptions) -> Bytes {
-        let name = format!("{lease}-{}{}", self.store.unique_name(), options.suffix);
-        [&self.directory[..], name.as_bytes()].concat().into()
+        self.store.unique_key(&self.directory, lease, &options.suffix)
     }
 
-    fn build_txn(&self, key: &Bytes, lease: LeaseId, options: &EnterOptions) -> Txn {
-        let mut txn = self.store.txn().when(Compare::absent(key.clone()));
-        if let Some(key) = &options.require_absent {
-            txn = txn.when(Compare::absent(key.clone()));
-        }
-        if let Some(entry) = &options.replaces {
-            txn = txn.when(Compare::create_revision(entry.key.clone()).equals(entry.token()));
-        }
-        let deletion = options.replaces.as_ref().map(|entry| Op::delete(entry.key.clone()));
-        txn.then((Op::put(key.clone(), options.value.clone()).lease(lease), deletion))
+    /// Returns whether a write may have failed only because the results of its reads are lost.
+    fn is_unanswered(&self, error: &Error) -> bool {
+        self.store.can_lose_reads()
+            && error.kind() == ErrorKind::Unavailable
+            && error.outcome() == WriteOutcome::Unknown
     }
 }

@@ -7,10 +7,13 @@ use bytes::Bytes;
 
 use super::view::{EntryQuery, ReadMode, WaitQueueReader, WaitQueueView};
 use crate::api::call::CallContext;
-use crate::api::{Fence, KeyAge, KeyDeletion, SessionRef, Store, TrackedTxn};
+use crate::api::{
+    CreatedEntry, Fence, FinalTxn, KeyAge, KeyDeletion, Op, SessionHold, SessionRef, Store,
+    TxnResponse, WaiterKey,
+};
 use crate::base::ids::Revision;
+use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
-use crate::coordination::guard::LockGuard;
 use crate::error::Result;
 
 /// A key in a wait queue, with what this process knows about it.
@@ -25,6 +28,16 @@ pub(in crate::coordination) struct WaitQueueEntry {
     /// Whether the user's work in a `RoleLoop` has released the guard itself. The loop then does
     /// not treat the entry as lost.
     released_by_work: AtomicBool,
+    /// Makes a backend that closes delete the key. `None` after the turn of the entry has come.
+    waiter_key: Mutex<Option<WaiterKey>>,
+    /// Whether the key stays until a deadline that was promised to dropped work.
+    is_promised: AtomicBool,
+}
+
+/// An entry that has begun to leave. It keeps the session open until this value is dropped.
+struct LeavingEntry {
+    deletion: KeyDeletion,
+    hold: Option<SessionHold>,
 }
 
 impl WaitQueueEntry {
@@ -38,12 +51,38 @@ impl WaitQueueEntry {
         Fence::new(store, session_ref, key, create_revision).map(Self::from_fence)
     }
 
+    /// Creates the entry for a key that the caller has just created. A failure deletes the key.
+    pub(super) fn created(
+        store: &Store,
+        session_ref: SessionRef,
+        key: Bytes,
+        CreatedEntry { token, is_alone, waiter_key }: CreatedEntry,
+    ) -> Result<Self> {
+        let lease = session_ref.lease();
+        let entry = Self::new(store, session_ref, key.clone(), token).inspect_err(|_| {
+            KeyDeletion::new(store, key, lease, KeyAge::CreatedAt(token)).run_in_background();
+        })?;
+        Ok(Self { waiter_key: Mutex::new((!is_alone).then_some(waiter_key)), ..entry })
+    }
+
     pub(in crate::coordination) fn from_fence(fence: Fence) -> Self {
         Self {
             fence: Arc::new(fence),
             deletion_requested: AtomicBool::new(false),
             released_by_work: AtomicBool::new(false),
+            waiter_key: Mutex::default(),
+            is_promised: AtomicBool::new(false),
         }
+    }
+
+    /// Returns whether the turn of the entry is known to have come.
+    pub(super) fn is_holder(&self) -> bool {
+        self.waiter_key.lock().is_none()
+    }
+
+    /// Records that the turn of the entry has come.
+    pub(in crate::coordination) fn mark_holder(&self) {
+        *self.waiter_key.lock() = None;
     }
 
     /// Runs `queries` and checks this entry's own key in the same read. Fails if the entry is lost.
@@ -80,16 +119,67 @@ impl WaitQueueEntry {
         self.released_by_work.load(Ordering::SeqCst)
     }
 
+    /// Marks the entry as lost, because its work is dropped.
+    ///
+    /// If a deadline that `valid_until` has returned is still in the future, the key is deleted
+    /// only then, and leaving earlier has no effect.
+    pub(in crate::coordination) fn on_work_dropped(&self) {
+        let Some(promised) = self.fence.on_work_dropped() else { return };
+        if let Some(leaving) = self.start_leaving() {
+            self.is_promised.store(true, Ordering::SeqCst);
+            promised.release_at_deadline(|| leaving.deletion.run_in_background());
+        }
+    }
+
+    /// Returns whether [`on_work_dropped`](Self::on_work_dropped) has delayed the deletion of the key.
+    pub(in crate::coordination) fn is_promised(&self) -> bool {
+        self.is_promised.load(Ordering::SeqCst)
+    }
+
     /// Marks the entry as lost and deletes its key in the background.
     pub(in crate::coordination) fn leave_in_background(&self) {
-        if let Some(deletion) = self.start_leaving() {
+        if let Some(LeavingEntry { deletion, hold: _hold }) = self.start_leaving() {
             deletion.run_in_background();
         }
     }
 
-    /// Returns the `KeyDeletion` for the caller to run, or `None` if a deletion was already
-    /// requested.
-    fn start_leaving(&self) -> Option<KeyDeletion> {
+    /// Deletes the key. Returns whether it still existed.
+    ///
+    /// The caller must poll the result. If the request then fails or is dropped, the key is deleted
+    /// in the background.
+    pub(in crate::coordination) fn leave<'a>(
+        self: &Arc<Self>,
+        context: &'a CallContext,
+    ) -> impl Future<Output = Result<bool>> + use<'a> {
+        let leaving = self.start_leaving();
+        let entry = Arc::clone(self);
+        let on_failure = move || entry.deletion_requested.store(false, Ordering::SeqCst);
+        async move {
+            let Some(LeavingEntry { deletion, hold: _hold }) = leaving else { return Ok(false) };
+            deletion.run(context, on_failure).await
+        }
+    }
+
+    /// Runs `ops` and deletes the key, in one transaction of the entry's fenced `store`.
+    ///
+    /// If the request fails or is dropped, the key is deleted in the background.
+    pub(in crate::coordination) async fn leave_with(
+        &self,
+        store: &Store,
+        ops: Vec<Op>,
+        context: &CallContext,
+    ) -> Result<TxnResponse> {
+        let txn = FinalTxn::new(store, ops, self.key.clone());
+        let txn = txn.inspect_err(|_| self.leave_in_background())?;
+        let Some(LeavingEntry { deletion, hold: _hold }) = self.start_leaving() else {
+            return Err(self.lost_error());
+        };
+        txn.run(deletion, context).await
+    }
+
+    /// Returns the deletion for the caller to run, or `None` if one was already requested.
+    fn start_leaving(&self) -> Option<LeavingEntry> {
+        let hold = self.take_hold();
         // Mark the entry as lost first: once the key is deleted, the next client can take its turn.
         self.mark_removed();
         let was_requested = self.deletion_requested.swap(true, Ordering::SeqCst);
@@ -98,7 +188,8 @@ impl WaitQueueEntry {
         }
         let lease = self.session_ref.lease();
         let age = KeyAge::CreatedAt(self.token());
-        Some(KeyDeletion::new(&self.store, self.key.clone(), lease, age))
+        let deletion = KeyDeletion::new(&self.store, self.key.clone(), lease, age);
+        Some(LeavingEntry { deletion, hold })
     }
 }
 
@@ -108,26 +199,4 @@ impl Deref for WaitQueueEntry {
     fn deref(&self) -> &Arc<Fence> {
         &self.fence
     }
-}
-
-/// Deletes the key of an entry. Returns whether the key still existed.
-///
-/// `guard` is the entry's guard, and this function drops it. It is `None` if the holder keeps the
-/// guard, as a leader that resigns does. If the request fails or is dropped, the key is deleted in
-/// the background.
-pub(in crate::coordination) async fn leave(
-    entry: Arc<WaitQueueEntry>,
-    guard: Option<LockGuard>,
-    context: &CallContext,
-) -> Result<bool> {
-    let deletion = entry.start_leaving();
-    drop(guard);
-    let Some(deletion) = deletion else { return Ok(false) };
-    let tracked = TrackedTxn::new(deletion.txn(), move |result| {
-        if result.is_err() {
-            deletion.run_later();
-            entry.deletion_requested.store(false, Ordering::SeqCst);
-        }
-    });
-    Ok(tracked?.run(context).await?.succeeded())
 }

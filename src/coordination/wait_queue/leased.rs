@@ -19,8 +19,8 @@ use super::view::WaitQueueReader;
 use super::{ContenderQuery, ReadMode, Selection, Sharing, WaitQueue, is_wait_queue_entry};
 use crate::api::call::{Call, CallContext};
 use crate::api::{
-    Compare, EntryRole, Header, KeyAge, KeyDeletion, KeyValue, Op, ReservedKey, Store, TrackedTxn,
-    Turn, TxnResponse, read_turn, run_fenced, turn_query, wait_for_turn,
+    Compare, EntryRole, Header, KeyAge, KeyDeletion, KeyValue, Op, ReservedKey, Store, Turn,
+    TxnResponse, check_not_own_lock, read_turn, run_fenced, run_tracked, turn_query, wait_for_turn,
 };
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;
@@ -105,6 +105,7 @@ impl LeasedEntry {
         }
         let key = Bytes::from([&queue.directory[..], lease.to_string().as_bytes()].concat());
         queue.store.check_pending_deletions()?;
+        check_not_own_lock(&queue.store, || key.clone())?;
 
         let create = Op::put(key.clone(), value.clone().unwrap_or_default()).lease(lease);
         // Update an existing key only if it is already attached to `lease`. Otherwise the update
@@ -117,7 +118,7 @@ impl LeasedEntry {
 
         let cleanup_queue = queue.clone();
         let cleanup_key = key.clone();
-        let tracked = TrackedTxn::new(txn, move |result| {
+        let tracked = run_tracked(txn, context, move |result| {
             let Ok(done) = result else { return };
             // If the key existed before this write, another call may hold the lock with it. Delete
             // such a key only if an older entry proves that the key is still waiting.
@@ -129,7 +130,7 @@ impl LeasedEntry {
             KeyDeletion::new(&cleanup_queue.store, cleanup_key, lease, age).run_in_background();
         });
 
-        let done = tracked?.run(context).await?;
+        let done = tracked.await?;
         let entered_at = done.header.revision;
         let (create_revision, is_settled) = if done.succeeded() {
             (entered_at, false)
@@ -151,7 +152,7 @@ impl LeasedEntry {
             let unlimited = CallContext::without_timeout(store.clone());
             self.is_settled = read_turn(&unlimited, query.clone()).await? != Turn::Waiting;
         }
-        let turn = wait_for_turn(&store, query).await?;
+        let turn = context.while_queued(wait_for_turn(&store, query)).await?;
 
         let reader =
             WaitQueueReader { store: &store, own_key: Some(&key), mode: ReadMode::Waiting };
@@ -176,7 +177,7 @@ impl LeasedEntry {
             .when(Compare::create_revision(self.key.clone()).equals(self.create_revision))
             .when(Compare::lease(self.key.clone()).equals(self.lease))
             .then(put(&self.key, self.lease, None));
-        let done = TrackedTxn::new(txn, |_| ())?.run(context).await?;
+        let done = run_tracked(txn, context, |_| ()).await?;
         if done.succeeded() { Ok(()) } else { Err(lost_error(&self.key)) }
     }
 
@@ -221,13 +222,13 @@ pub(in crate::coordination) async fn hold_key(
     let txn = store.txn().when(Compare::absent(key.clone()));
     let txn = txn.then(Op::put(key.clone(), "").lease(lease));
     let txn = txn.or_else(Op::put(key.clone(), "").ignore_value().ignore_lease());
-    let tracked = TrackedTxn::new(txn, move |result| {
+    let tracked = run_tracked(txn, context, move |result| {
         if let Some(done) = result.ok().filter(|done| done.succeeded()) {
             let age = KeyAge::WrittenAt(done.header.revision);
             KeyDeletion::new(&store, key, lease, age).run_in_background();
         }
     });
-    Ok(tracked?.run(context).await?.succeeded())
+    Ok(tracked.await?.succeeded())
 }
 
 /// Returns a put with a lease. If `value` is `None`, the key keeps its current value.

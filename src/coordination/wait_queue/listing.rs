@@ -71,7 +71,7 @@ pub(crate) fn list_contenders(
         entries.sort_by_key(KeyValue::create_revision);
         let kinds: Vec<_> = entries.iter().filter_map(classify).map(|(_, kind)| kind).collect();
         let sharing = Sharing::of(entries[0].key()).expect("the entry is a contender");
-        let holders = sharing.holders(&entries);
+        let holders = sharing.holders(entries.iter().map(KeyValue::key));
         for (nth, (kv, kind)) in entries.iter().zip(kinds).enumerate() {
             visit(&name, kind, nth < holders, Contender::new(kv));
         }

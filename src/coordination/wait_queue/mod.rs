@@ -60,7 +60,7 @@ pub(super) use self::changes::WaitQueueChanged;
 pub(super) use self::contenders::ContenderQuery;
 pub use self::contenders::{Contender, Contenders};
 pub(super) use self::enter::EnterOptions;
-pub(super) use self::entry::{WaitQueueEntry, leave};
+pub(super) use self::entry::WaitQueueEntry;
 pub use self::leased::LeasedKey;
 pub(super) use self::leased::{hold_key, wait_with_lease};
 pub(super) use self::rule::LockRule;

@@ -2,9 +2,12 @@
 
 use bytes::Bytes;
 
-use super::{ContenderQuery, EnterOptions, WaitQueue};
-use crate::api::call::{Call, CallContext};
-use crate::api::{EntryRole, Session, SessionRef, Store, Turn, read_turn, turn_query};
+use super::{EnterOptions, WaitQueue};
+use crate::api::call::CallContext;
+use crate::api::{
+    EntryRole, SessionRef, Store, Turn, read_turn, turn_query, wait_for_own_releases,
+};
+use crate::base::ids::LeaseId;
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, Result};
 
@@ -18,7 +21,7 @@ impl LockRule {
     pub(in crate::coordination) fn new(store: &Store, directory: Bytes) -> Self {
         Self {
             queue: WaitQueue { store: store.clone(), directory },
-            options: EnterOptions::default(),
+            options: EnterOptions { counts_entries: true, ..EnterOptions::default() },
         }
     }
 
@@ -28,67 +31,53 @@ impl LockRule {
         self
     }
 
-    /// Creates a call that enters the queue and waits for its turn.
-    pub(in crate::coordination) fn acquire(
-        rule: Result<Self>,
-        session: &Session,
-        contenders: ContenderQuery,
-    ) -> Call<LockGuard> {
-        let prepared = rule.and_then(|rule| Ok((rule.session_ref(session)?, rule)));
-        let acquire = async move |context: CallContext| {
-            let (session_ref, rule) = prepared?;
-            let steps = async {
-                let guard = rule.queue.enter(&session_ref, &rule.options, &context).await?;
-                let turn = guard.entry().wait_turn(EntryRole::Waiter).await;
-                if let Err(error) = turn.and_then(|turn| rule.is_granted(turn)) {
-                    // Leave before returning, so that the next caller does not find this entry. If
-                    // that fails, the node deletes the entry in the background.
-                    let _ = guard.leave(&context).await;
-                    return Err(error);
-                }
-                Ok(guard)
-            };
-            session_ref.run(steps).await
-        };
-        let call = Call::new(session.store(), acquire).waits_until("the lock was acquired");
-        contenders.explain(call, session.lease())
+    /// Enters the queue, and waits for the turn. The caller must wrap this in [`SessionRef::run`].
+    pub(in crate::coordination) async fn acquire(
+        &self,
+        session_ref: &SessionRef,
+        context: &CallContext,
+    ) -> Result<LockGuard> {
+        self.queue.check_not_own(&self.options)?;
+        let guard = self.queue.enter(session_ref, &self.options, context).await?;
+        if guard.entry().is_holder() {
+            return Ok(guard);
+        }
+        let turn = context.while_queued(guard.entry().wait_turn(EntryRole::Waiter)).await;
+        if let Err(error) = turn.and_then(|turn| self.is_granted(turn)) {
+            // Leave before returning, so that the next caller does not find this entry. If that
+            // fails, the node deletes the entry in the background.
+            let _ = Box::pin(guard.leave(context)).await;
+            return Err(error);
+        }
+        Ok(guard)
     }
 
-    /// Creates a call that acquires a lock only if it need not wait.
-    ///
-    /// The call asks for the turn first, so a failed attempt usually creates no entry. If another
-    /// client enters the queue before the write, the new entry is deleted again.
-    pub(in crate::coordination) fn try_acquire(
-        rule: Result<Self>,
-        session: &Session,
-    ) -> Call<Option<LockGuard>> {
-        let prepared = rule.and_then(|rule| Ok((rule.session_ref(session)?, rule)));
-        let acquire = async move |context: CallContext| {
-            let (session_ref, rule) = prepared?;
-            session_ref.run(rule.enter_if_free(&session_ref, &context)).await
-        };
-        Call::new(session.store(), acquire).waits_until("the attempt completed")
+    /// Returns whether a new entry might hold the lock immediately. `false` is linearizable.
+    pub(in crate::coordination) async fn looks_free(&self, context: &CallContext) -> Result<bool> {
+        let store = &self.queue.store;
+        let key = self.queue.new_key(LeaseId::default(), &self.options);
+        let query = turn_query(store, key, None, EntryRole::Waiter)?;
+        wait_for_own_releases(store, &query).await;
+        self.is_granted(read_turn(context, query).await?)
     }
 
-    async fn enter_if_free(
+    /// Enters the queue, and leaves it again unless the entry is a holder.
+    pub(in crate::coordination) async fn try_acquire(
         &self,
         session_ref: &SessionRef,
         context: &CallContext,
     ) -> Result<Option<LockGuard>> {
-        let key = self.queue.new_key(session_ref.lease(), &self.options);
-        let query = turn_query(&self.queue.store, key, None, EntryRole::Waiter)?;
-        if !self.is_granted(read_turn(context, query).await?)? {
-            return Ok(None);
+        let options = EnterOptions { is_single_attempt: true, ..self.options.clone() };
+        let guard = self.queue.enter(session_ref, &options, context).await?;
+        if guard.entry().is_holder() {
+            return Ok(Some(guard));
         }
-
-        // Check again after entering, because another caller may have entered meanwhile.
-        let guard = self.queue.enter(session_ref, &self.options, context).await?;
         let is_granted = guard.entry().turn(context).await.and_then(|turn| self.is_granted(turn));
         if matches!(is_granted, Ok(true)) {
             return Ok(Some(guard));
         }
         // If this fails, the node deletes the entry in the background.
-        let _ = guard.leave(context).await;
+        let _ = Box::pin(guard.leave(context)).await;
         is_granted?;
         Ok(None)
     }
@@ -101,9 +90,5 @@ impl LockRule {
             "earlier callers specified {count} permits, not {permits}: use the same number or \
              another name"
         )))
-    }
-
-    fn session_ref(&self, session: &Session) -> Result<SessionRef> {
-        SessionRef::new(&self.queue.store, session)
     }
 }

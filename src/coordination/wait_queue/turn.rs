@@ -28,6 +28,9 @@ impl WaitQueueEntry {
         if turn == Turn::Gone {
             self.mark_removed();
         }
+        if turn == Turn::Granted {
+            self.mark_holder();
+        }
         if self.is_lost() { Err(self.lost_error()) } else { Ok(turn) }
     }
 }

@@ -23,8 +23,8 @@ use crate::requests::{
     StageTimes, Timers, TurnWaiters,
 };
 use crate::state_machine::{
-    Command, CommandResponse, KEYS_PER_CHANGE, LeaseKeys, MAX_CHANGES, MemberChange, TurnQuery,
-    decode_standing_claim,
+    Command, CommandResponse, KEYS_PER_CHANGE, LeaseKeys, MAX_CHANGES, MemberChange, Turn,
+    TurnQuery, decode_standing_claim,
 };
 
 use super::claim_waiters::ClaimWaiters;
@@ -382,7 +382,7 @@ impl Driver {
 
     /// Registers a request, and returns the input for the core.
     ///
-    /// Returns `None` for a timer or a wait, which the driver handles without the core.
+    /// Returns `None` for a request that the driver handles without the core, such as a timer.
     fn register_request(
         &mut self,
         mut pending: PendingRequest,
@@ -410,6 +410,14 @@ impl Driver {
                 deadline,
             }),
             Request::Lookup(lookup) => match **lookup {
+                // Only a refusal needs a quorum. If the lock looks free, the caller enters the
+                // queue, and learns the truth from that write.
+                Lookup::Turn(ref query @ TurnQuery { token: None, .. })
+                    if self.core.machine().turn(query) == Turn::Granted =>
+                {
+                    self.responses.push(pending, Response::Turn(Turn::Granted));
+                    return None;
+                }
                 Lookup::Lease { .. } | Lookup::Turn(TurnQuery { token: None, .. }) => {
                     Input::Request(RequestInput::Read { request_id, deadline })
                 }
@@ -702,7 +710,7 @@ impl Responses {
             pending.response.send(response.into_result());
         });
         for lease in &self.lost_leases {
-            lease.wakers.wake();
+            lease.announce_end();
         }
     }
 
@@ -719,7 +727,7 @@ impl Responses {
     pub fn drop_silently(self) {
         drop(self.responses);
         for lease in &self.lost_leases {
-            lease.wakers.wake();
+            lease.announce_end();
         }
     }
 }

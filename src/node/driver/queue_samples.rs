@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::base::duration_histogram::DurationHistogram;
 use crate::cluster::lifecycle::Core;
-use crate::requests::duration_histogram::DurationHistogram;
 use crate::state_machine::queue::{AttemptResult, EndedAttempt, QueueCounts};
 
 /// The number of queues that have series of their own.

@@ -2,8 +2,8 @@
 //!
 //! All members share one log, and a lease renewal waits for every entry before it. To keep that
 //! wait short, a member has only a [`SendWindow`] of writes in flight. Further writes wait in a
-//! [`FairQueue`], which divides the [cost](write_cost) equally among the shares. A share is a named
-//! group of callers, such as the clients with one name. Renewals never wait in this queue.
+//! [`FairQueue`], which divides the [cost](estimate_write) equally among the shares. A share is a
+//! named group of callers, such as the clients with one name. Renewals never wait in this queue.
 //!
 //! Small writes have a window of their own, so a slow or lost larger write does not stop them. A
 //! flood of larger ones also pauses for them (`flood_pause.rs`).
@@ -33,7 +33,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{Deadlines, Limits, Request, Response, quota};
 use crate::state_machine::queue::SMALL_CLAIM_BYTES;
 use crate::state_machine::{
-    Command, SMALL_WRITE_BYTES, STEP_COST, StateMachine, decode_unstamped, write_cost,
+    Command, SMALL_WRITE_BYTES, STEP_COST, StateMachine, decode_unstamped, estimate_write,
 };
 
 /// Renewals up to this size skip the queue. This size is enough to renew the maximum number of
@@ -75,11 +75,15 @@ pub(super) struct WriteQueue {
     large_at: Instant,
 }
 
-/// The [cost](write_cost) of a write, and the queue that it belongs to.
+/// The [cost](estimate_write) of a write, and the queue that it belongs to.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct WriteCost {
     pub(super) bytes: usize,
     class: WriteClass,
+    /// Whether the cost is the same in every state.
+    is_fixed: bool,
+    /// The result of [`is_release`], if the estimate has decoded the write anyway.
+    is_release: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -147,8 +151,8 @@ impl WriteQueue {
             return Some(request);
         }
 
-        let flow =
-            FlowId { share: request.share.clone(), is_release: is_release(&request.request) };
+        let is_release = cost.is_release.unwrap_or_else(|| is_release(&request.request));
+        let flow = FlowId { share: request.share.clone(), is_release };
         let own = self.waiting(request.cost).backlog_of(&flow);
         if let Err(error) = self.check_share(own) {
             self.failed.push((request, error));
@@ -219,9 +223,11 @@ impl WriteQueue {
             } else {
                 return None;
             };
-            // Estimate the cost again. It depends on the store's state, which may have changed
+            // Estimate the cost again if it depends on the store's state, which may have changed
             // while the write was queued.
-            if let Some(cost) = estimate_cost(&request.request, machine) {
+            if !request.cost.is_fixed
+                && let Some(cost) = estimate_cost(&request.request, machine)
+            {
                 request.cost = cost;
             }
             if let Err(error) = self.check_quota(&request, machine) {
@@ -349,7 +355,8 @@ fn estimate_cost(request: &Request, machine: &StateMachine) -> Option<WriteCost>
     if Command::encoded_keeps_leases(payload) && payload.len() <= MAX_RENEWAL_BYTES {
         return None;
     }
-    let bytes = write_cost(payload, machine);
+    let estimate = estimate_write(payload, machine);
+    let bytes = estimate.cost;
     let is_claim = || Command::encoded_claim_source(payload).is_some();
     let class = match bytes {
         ..=SMALL_WRITE_BYTES => WriteClass::Small,
@@ -357,7 +364,9 @@ fn estimate_cost(request: &Request, machine: &StateMachine) -> Option<WriteCost>
         STEP_COST.. => WriteClass::Large,
         _ => WriteClass::Medium,
     };
-    Some(WriteCost { bytes, class })
+    let is_small = payload.len() <= SMALL_WRITE_BYTES;
+    let is_release = estimate.command.map(|command| is_small && command.is_release());
+    Some(WriteCost { bytes, class, is_fixed: estimate.is_fixed, is_release })
 }
 
 /// Returns whether a request only gives up a lease, a lock or a claim.
@@ -365,7 +374,5 @@ pub(super) fn is_release(request: &Request) -> bool {
     let Request::Write(payload) = request else { return false };
     payload.len() <= SMALL_WRITE_BYTES
         && Command::encoded_put_key(payload).is_none()
-        && decode_unstamped(payload).is_some_and(|command| {
-            matches!(command, Command::Revoke { .. }) || command.released_lease().is_some()
-        })
+        && decode_unstamped(payload).is_some_and(|command| command.is_release())
 }

@@ -328,6 +328,38 @@ fn a_node_publishes_its_roles() {
     assert_eq!(publish(), ["0", "1", "1"]);
 }
 
+/// REC-88
+#[test]
+fn the_events_of_all_locks_share_their_series() {
+    use crate::api::tests::fake::stepping::{poll_once, responding_node};
+
+    let (node, store) = responding_node();
+    let released = store.lock("a").acquire().wait().unwrap();
+    let lost = store.semaphore("b", 1).acquire().wait().unwrap();
+    let mut late = store.lock("a").acquire().timeout(Duration::from_secs(1));
+    assert!(poll_once(&mut late).is_none());
+    node.advance_clock(Duration::from_secs(2));
+    assert!(poll_once(&mut late).unwrap().unwrap_err().is_contended());
+    released.release().wait().unwrap();
+    store.delete(lost.key()).wait().unwrap();
+    drop(lost);
+
+    let recorder = TextRecorder::default();
+    let mut metrics = ClientMetrics::default();
+    for _ in 0..2 {
+        metrics::with_local_recorder(&recorder, || {
+            let state = ConnectionState::Connected;
+            metrics.publish(Instant::default(), ClusterId::new(1), &state, node.roles());
+        });
+        let text = recorder.render();
+        let names = role_metrics::LOCK_COUNTERS.map(|(name, _)| name);
+        assert_eq!(names.map(|name| value(&text, name)), ["2", "1", "1"]);
+        let counts = role_metrics::LOCK_HISTOGRAMS.map(|(name, _)| format!("{name}_count"));
+        assert_eq!(counts.map(|name| value(&text, &name).to_owned()), ["2", "2"]);
+        assert!(!text.contains("name="), "{text}");
+    }
+}
+
 /// ALM-13
 #[test]
 fn the_clients_of_a_process_add_up_their_roles_and_alarms() {
@@ -409,12 +441,18 @@ fn documented_rows() -> Vec<String> {
     let held = format!("| `{}` | gauge | {} |", role_metrics::HELD, role_metrics::HELD_DESCRIPTION);
     let roles =
         role_metrics::COUNTERS.map(|(name, text, _)| format!("| `{name}` | counter | {text} |"));
+    let lock_counters =
+        role_metrics::LOCK_COUNTERS.map(|(name, text)| format!("| `{name}` | counter | {text} |"));
+    let lock_histograms = role_metrics::LOCK_HISTOGRAMS
+        .map(|(name, text)| format!("| `{name}` | histogram | {text} |"));
     gauges
         .chain([alarms])
         .chain(counters)
         .chain(histograms)
         .chain([clients, held])
         .chain(roles)
+        .chain(lock_counters)
+        .chain(lock_histograms)
         .chain(queues)
         .collect()
 }

@@ -22,6 +22,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
+use super::holds::{LeaseHolds, LiveGuards};
+use super::leaving::LeavingKeys;
+use super::shared::SharedSessions;
 use crate::base::codec::impl_encode;
 use crate::base::ids::{Index, LeaseId, Revision};
 use crate::base::sync::Mutex;
@@ -135,16 +138,20 @@ pub struct ManagedLease {
     deadline: AtomicU64,
     /// Whether the holder has stalled. The agent then suspends the renewals.
     is_stalled: AtomicBool,
+    pub(super) holds: Mutex<LeaseHolds>,
     /// The tasks that wait for the end of the lease.
     pub wakers: Arc<WakerSet>,
     pub releases: Arc<LeaseReleases>,
 }
 
-/// The queues through which callers tell the agent about released leases and keys to delete.
+/// What callers share with the agent, such as the queues of released leases and of keys to delete.
 ///
 /// A released lease may be reported twice.
 #[derive(Debug, Default)]
 pub struct LeaseReleases {
+    pub sessions: SharedSessions,
+    pub guards: LiveGuards,
+    pub leaving: LeavingKeys,
     /// Whether the backend is closing, and has ended all managed leases.
     is_closed: AtomicBool,
     /// Whether `releases` has entries. Can be read without locking `releases`.
@@ -271,6 +278,12 @@ impl LeaseReleases {
         Err(Error::new(ErrorKind::Overloaded, text))
     }
 
+    /// Returns whether a key is leaving, or a deletion is unfinished.
+    pub(super) fn is_deleting(&self) -> bool {
+        // Look at the keys first, because a key whose write has failed becomes a deletion.
+        !self.leaving.is_empty() || self.pending_count.load(Ordering::SeqCst) > 0
+    }
+
     /// Takes the deletions that were reported since the last call.
     pub fn take_deletions(&self) -> Vec<PendingDeletion> {
         if !self.has_deletions.load(Ordering::SeqCst) {
@@ -333,6 +346,7 @@ impl Drop for UnclaimedLease {
     fn drop(&mut self) {
         if let Some(lease) = self.lease.take() {
             // Pass an arbitrary end time, because the lease has no holder that could read it.
+            lease.expect_end();
             lease.release(Instant::default());
             if !self.is_adopted {
                 lease.revoke_later();
@@ -360,6 +374,7 @@ impl ManagedLease {
             is_tied: false,
             deadline: AtomicU64::new(deadline_nanos(deadline)),
             is_stalled: AtomicBool::new(false),
+            holds: Mutex::default(),
             wakers: Arc::default(),
             releases: Arc::clone(releases),
         }
@@ -430,7 +445,7 @@ impl ManagedLease {
         true
     }
 
-    /// Ends the lease now. The caller must call [`WakerSet::wake`] afterwards.
+    /// Ends the lease now. The caller must call [`announce_end`](Self::announce_end) afterwards.
     pub fn end(&self, now: Instant) {
         let ended = |old: u64| (old & ENDED == 0).then(|| old.min(deadline_nanos(now)) | ENDED);
         // If the lease has already ended, keep the time of its end.

@@ -14,9 +14,12 @@
 //!   one result for each: 5000, not found, 3000 ◄────────────┘
 //! ```
 
+pub mod holds;
+pub mod leaving;
 pub mod managed;
 pub mod pending_deletions;
 pub mod renewals;
+pub mod shared;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -87,6 +90,8 @@ pub struct LeaseAgent {
     failed_deletions: VecDeque<FailedDeletion>,
     /// Whether a [`LeaseWrite::LastTick`] is pending.
     awaits_last_tick: bool,
+    /// Whether the close has left a lease to expire. No revocation deletes the keys of that lease.
+    has_expiring_lease: bool,
     /// The pending requests to end all sessions. Several callers can close a node at once.
     sessions_end: Vec<RequestId>,
 }
@@ -110,6 +115,7 @@ impl LeaseAgent {
             releases,
             failed_deletions: VecDeque::new(),
             awaits_last_tick: false,
+            has_expiring_lease: false,
             sessions_end: Vec::new(),
         }
     }
@@ -188,7 +194,7 @@ impl LeaseAgent {
         }
     }
 
-    /// Ends all sessions and revokes their leases, because the backend closes.
+    /// Ends all sessions, because the backend closes. Revokes the leases that no work relies on.
     ///
     /// The revocations are retried until they commit, like the deletions of abandoned keys.
     pub fn end_sessions(&mut self, cx: &mut impl AgentContext, request_id: RequestId) {
@@ -196,8 +202,9 @@ impl LeaseAgent {
         // its holder released without revoking it must not be revoked, but left to expire.
         self.process_releases();
         self.releases.close();
+        self.managed.iter().for_each(ManagedLease::begin_close);
         for lease in self.managed.end_where(cx.now(), |_| true) {
-            lease.revoke_later();
+            self.has_expiring_lease |= lease.give_up();
             cx.report_lost(lease);
         }
         self.sessions_end.push(request_id);
@@ -223,7 +230,9 @@ impl LeaseAgent {
     ///
     /// Without a leader, no deletion can commit, so the response is sent at once.
     pub fn respond_if_sessions_ended(&mut self, cx: &mut impl AgentContext, is_leaderless: bool) {
-        if is_leaderless || (self.deletions.is_empty() && !self.awaits_last_tick) {
+        let is_deleting =
+            !self.deletions.is_empty() || (self.has_expiring_lease && self.releases.is_deleting());
+        if is_leaderless || !(is_deleting || self.awaits_last_tick) {
             for request_id in self.sessions_end.drain(..) {
                 cx.respond(request_id, Response::Done);
             }
@@ -242,7 +251,6 @@ impl LeaseAgent {
     /// Handles the managed leases that are due, and submits the waiting renewals and deletions.
     pub fn maintain(&mut self, cx: &mut impl AgentContext, writes: &mut PendingWrites) {
         self.process_releases();
-        self.deletions.add_reported(writes.next_sequence());
         while let Some(due) = self.managed.take_due(cx.now()) {
             match due {
                 DueLease::Renew(id, deadline) => {
@@ -253,6 +261,7 @@ impl LeaseAgent {
                 DueLease::Lost(lease) => cx.report_lost(lease),
             }
         }
+        self.deletions.add_reported(writes.next_sequence());
         // Submit writes only while there is a route (a known leader, or a link to a member).
         // Otherwise they could not be sent, and would fill the window of pending writes. The
         // renewals that accumulate in the meantime later share one write.

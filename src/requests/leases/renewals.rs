@@ -12,8 +12,8 @@
 //! ```
 //!
 //! A lease is managed until it ends: its deadline passes, the replicated state no longer contains
-//! it, its holder releases it, or the backend stops. The end is final, and wakes all tasks that
-//! wait for it.
+//! it, its holder releases it, it is shared and idle, or the backend stops. The end is final, and
+//! wakes all tasks that wait for it.
 //!
 //! At most [`MAX_MANAGED_LEASES`] are managed. Each lease reserves a slot before it is requested.
 //! The slot is free as soon as the holder releases the lease.
@@ -90,6 +90,10 @@ impl ManagedLeases {
         self.leases.len() + self.reserved
     }
 
+    pub fn iter(&self) -> impl Iterator<Item = &ManagedLease> {
+        self.leases.values().map(|scheduled| &*scheduled.lease)
+    }
+
     /// Reserves a slot for a lease before it is opened. Returns false if no slot is free.
     pub fn reserve_slot(&mut self) -> bool {
         let has_slot = self.len() < MAX_MANAGED_LEASES;
@@ -155,6 +159,7 @@ impl ManagedLeases {
         let (_, (id, number)) = self.due.first().copied().filter(|(at, _)| *at <= now)?;
         let ScheduledLease { lease, .. } =
             self.leases.get(&(id, number)).expect("each timer has a lease");
+        lease.close_if_idle(now);
         if lease.has_ended(now) {
             return self.remove(id, number).map(DueLease::Lost);
         }

@@ -252,7 +252,7 @@ fn default_sessions_survive_a_restart_of_haproxy() {
     let worker = quorate_tcp::connect(&endpoints, tls).wait().unwrap();
     let ttl = Duration::from_secs(20);
     let session = worker.session(ttl).wait().unwrap();
-    let guard = worker.lock("report").acquire(&session).wait().unwrap();
+    let guard = worker.lock("report").acquire().session(&session).wait().unwrap();
     proxy.kill();
     cluster.wait_for("locks --node a", "no quorum has confirmed a", 1);
     let _proxy = TestProcess::start("haproxy", &mut command);

@@ -114,6 +114,8 @@ struct GuardedWrite {
     name: QueueName,
     mode: HoldMode,
     token: Revision,
+    /// Whether the transaction also releases the lock.
+    releases: bool,
     /// Whether the transaction was reported as committed. `None` if its outcome is unknown.
     written: Option<bool>,
 }
@@ -166,7 +168,14 @@ impl WaitQueues {
 
     /// Records that a guard is about to write this value to the fenced key of its wait queue.
     pub fn begin_write(&mut self, name: &QueueName, mode: HoldMode, token: Revision, value: Bytes) {
-        self.writes.insert(value, GuardedWrite { name: name.clone(), mode, token, written: None });
+        let name = name.clone();
+        self.writes
+            .insert(value, GuardedWrite { name, mode, token, releases: false, written: None });
+    }
+
+    /// Records that the write of `value` is part of the release of its lock.
+    pub fn mark_release(&mut self, value: &Bytes) {
+        self.writes.get_mut(value).expect("the write has begun").releases = true;
     }
 
     /// Records whether the write of `value` was reported as committed.
@@ -184,7 +193,7 @@ impl WaitQueues {
             let Some(kv) = &change.kv else { continue };
             let Some(write) = self.writes.get(&kv.value) else { continue };
             let at = change.at.0;
-            let GuardedWrite { name, mode, token, .. } = write;
+            let GuardedWrite { name, mode, token, releases, .. } = write;
             if seen.insert(&kv.value, at).is_some() {
                 return Err(format!("INV-6: {:?} was written twice", kv.value));
             }
@@ -200,7 +209,13 @@ impl WaitQueues {
                 ));
             }
             before.push((*token, *mode));
-            if !is_held(model, name, *token, at) {
+            if *releases && !is_released(model, name, *token, at) {
+                return Err(format!(
+                    "REC-14: the release of {name:?} with token {token} wrote at revision {at}, \
+                     but did not delete its key at that revision"
+                ));
+            }
+            if !releases && !is_held(model, name, *token, at) {
                 return Err(format!(
                     "REC-14: the write to {name:?} at revision {at} has token {token}, which did \
                      not hold the lock"
@@ -264,6 +279,12 @@ fn check_could_hold(
             format!("REC-7: {token} of {name:?} was deleted before {first}, which is older")
         }
     })
+}
+
+/// Returns whether the wait queue entry with `token` was deleted at revision `at`.
+fn is_released(model: &Model, name: &QueueName, token: Revision, at: Revision) -> bool {
+    entries(model, name)
+        .any(|(created, deleted_at)| created.at.0 == token && deleted_at == Some(at))
 }
 
 /// Returns whether the wait queue entry with `token` existed when a value was written at revision

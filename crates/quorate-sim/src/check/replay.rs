@@ -42,7 +42,7 @@ use quorate::internals::{
     BootId, Command, CommandResponse, ConfState, Core, Entry, EntryKind, Incarnation,
     MachineLimits, Origin, Record, Rejection, StateMachine, decode_proposal,
 };
-use quorate::{ClusterId, Index, NodeId, Revision, Term};
+use quorate::{ClusterId, Index, LeaseId, NodeId, Revision, Term};
 
 /// The replay of a cluster, which its checkers and clients share.
 pub type SharedReplay = Arc<Mutex<Replay>>;
@@ -57,6 +57,8 @@ pub struct Replay {
     pub clients: ReplayedClients,
     /// The newest entry that is not upkeep of the cluster, even if it had no effect.
     pub last_request: Option<LoggedRequest>,
+    /// The leases that members and clients have renewed as sessions.
+    pub renewed_sessions: BTreeSet<LeaseId>,
     /// The replay's private state machine, which applies the same entries as the model. `None`
     /// until a cluster has opened.
     machine: Option<StateMachine>,
@@ -251,6 +253,12 @@ impl Replay {
         ) {
             self.last_request =
                 Some(LoggedRequest { index: entry.index, command: command.clone() });
+        }
+
+        if let Command::Renew { leases, .. } = &command {
+            // Only the renewal of a session names the index of the grant.
+            let sessions = leases.iter().filter(|(_, granted_at)| granted_at.get() > 0);
+            self.renewed_sessions.extend(sessions.map(|(lease, _)| *lease));
         }
 
         let may_apply = self.may_apply(&origin);

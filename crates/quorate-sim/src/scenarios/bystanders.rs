@@ -52,7 +52,8 @@ impl Neighborhood {
     /// Holds a lock until the end of the test. A `ttl` of zero selects the shortest TTL.
     fn hold(&mut self, store: &Store, ttl: Duration) {
         let session = store.session(ttl).wait().unwrap();
-        let guard = store.lock(format!("lock{}", self.holders.len())).acquire(&session).wait();
+        let guard =
+            store.lock(format!("lock{}", self.holders.len())).acquire().session(&session).wait();
         self.holders.push((session, guard.unwrap()));
     }
 
@@ -295,7 +296,7 @@ fn nearly_full_disks_recover_after_a_deletion() {
 
         let job = store.queue("jobs").claim(&session).wait().unwrap();
         job.ack().then(Op::put("result", "ok")).wait().unwrap();
-        let guard = store.lock("cleanup").acquire(&session).wait().unwrap();
+        let guard = store.lock("cleanup").acquire().session(&session).wait().unwrap();
         guard.store().txn().then(Op::delete(KeyRange::prefix("data/0/"))).wait().unwrap();
         assert!((0..filled / 4).all(|at| put(format!("more/{at}"))), "seed {seed}");
         neighborhood.finish();

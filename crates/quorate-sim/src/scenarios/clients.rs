@@ -158,7 +158,7 @@ fn a_session_outlives_a_member_that_fails_in_any_way() {
             let member = if is_leader { &scenario.leader } else { &scenario.others[0] };
             let store = scenario.client("worker", member);
             let session = scenario.wait(store.session(Duration::ZERO)).unwrap();
-            let guard = scenario.wait(store.lock("l").acquire(&session)).unwrap();
+            let guard = scenario.wait(store.lock("l").acquire().session(&session)).unwrap();
             // The fault begins just before a renewal.
             scenario.run(session.ttl() / 3 - SECOND / 5);
             fault(&scenario, member).unwrap();
@@ -216,7 +216,7 @@ fn a_member_that_lags_does_not_serve_a_client() {
     scenario.cluster.reset_connection("worker").unwrap();
     let read = scenario.wait(store.get("k").serializable()).unwrap();
     assert!(read.header.revision >= written && read.kv.is_some());
-    assert!(scenario.wait(store.lock("l").try_acquire(&session)).unwrap().is_none());
+    assert!(scenario.wait(store.lock("l").try_acquire().session(&session)).unwrap().is_none());
 }
 
 #[test]
@@ -238,7 +238,7 @@ fn the_entry_of_a_dropped_call_is_deleted_although_it_arrives_late() {
     let store = scenario.client("worker", "a");
     let session = scenario.wait(store.session(TTL * 10)).unwrap();
     scenario.cluster.hold_connection("worker", SECOND * 4).unwrap();
-    let acquire = store.lock("l").acquire(&session).timeout(SECOND / 2);
+    let acquire = store.lock("l").acquire().session(&session).timeout(SECOND / 2);
     assert_eq!(scenario.wait(acquire).unwrap_err().kind(), ErrorKind::Timeout);
     scenario.run(SECOND * 6);
     assert_eq!((scenario.count(LOCK_KEYS), session.is_lost()), (0, false));
@@ -249,7 +249,7 @@ fn a_dead_client_loses_its_locks_and_claims() {
     let scenario = Scenario::for_clients();
     let store = scenario.client("worker", "a");
     let session = scenario.wait(store.session(TTL)).unwrap();
-    let guard = scenario.wait(store.lock("l").acquire(&session)).unwrap();
+    let guard = scenario.wait(store.lock("l").acquire().session(&session)).unwrap();
     scenario.wait(store.queue("jobs").enqueue("job").id("job")).unwrap();
     let _claim = scenario.wait(store.queue("jobs").claim(&session)).unwrap();
     scenario.cluster.crash_client("worker").unwrap();

@@ -351,7 +351,7 @@ fn a_session_that_ends_on_a_crash_promises_no_time_and_cannot_be_adopted() {
     for store in [scenario.store(&scenario.leader), scenario.client("worker", &scenario.leader)] {
         let tied = scenario.tied_session(&store);
         let plain = scenario.wait(store.session(LONG_TTL)).unwrap();
-        let guard = scenario.wait(store.lock("l").acquire(&tied)).unwrap();
+        let guard = scenario.wait(store.lock("l").acquire().session(&tied)).unwrap();
         let before = guard.valid_until();
         scenario.run(ELECTION);
         assert!(guard.valid_until() < plain.valid_until().checked_sub(LONG_TTL / 2).unwrap());

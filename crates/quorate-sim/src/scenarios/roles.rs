@@ -24,23 +24,23 @@ const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(10);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn builder(seed: u64) -> Builder {
+pub(super) fn builder(seed: u64) -> Builder {
     let defaults = |config: Config| config.heartbeat_interval(MS * 100).election_timeout(SECOND);
     Builder::new(Seed::new(seed)).config(defaults)
 }
 
 /// Where a role or an observer runs.
 #[derive(Clone, Copy, Debug)]
-enum Host {
+pub(super) enum Host {
     RaftLeader,
     Follower,
     Client,
 }
 
-const HOSTS: [Host; 3] = [Host::RaftLeader, Host::Follower, Host::Client];
+pub(super) const HOSTS: [Host; 3] = [Host::RaftLeader, Host::Follower, Host::Client];
 
 impl Host {
-    fn store(self, scenario: &Scenario) -> Store {
+    pub(super) fn store(self, scenario: &Scenario) -> Store {
         match self {
             Self::RaftLeader => scenario.store(&scenario.leader),
             Self::Follower => scenario.store(&scenario.others[0]),
@@ -49,7 +49,7 @@ impl Host {
     }
 
     /// Cuts the host off. A client can still reach all members, but none of them has a quorum.
-    fn cut_off(self, scenario: &Scenario) {
+    pub(super) fn cut_off(self, scenario: &Scenario) {
         let names = match self {
             Self::RaftLeader => vec![scenario.leader.clone()],
             Self::Follower => vec![scenario.others[0].clone()],

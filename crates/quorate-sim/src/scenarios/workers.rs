@@ -298,7 +298,7 @@ fn a_standing_claim_has_the_fence_of_its_worker() {
         let scenario = Scenario::for_workers();
         let store = scenario.client("worker", "a");
         let session = scenario.wait(store.session(HOUR)).unwrap();
-        let guard = scenario.wait(store.lock("l").acquire(&session)).unwrap();
+        let guard = scenario.wait(store.lock("l").acquire().session(&session)).unwrap();
         scenario.start(guard.store().queue("q").work(|_| pending::<Result<()>>()).ttl(HOUR));
         scenario.cluster.pause_client("worker", SECOND).unwrap();
         if is_lost {
@@ -466,7 +466,7 @@ fn the_acks_of_a_fenced_worker_are_repeated_under_its_fence() {
         let scenario = Scenario::of(builder);
         let store = scenario.endpoint("a", client);
         let session = scenario.wait(store.session(HOUR)).unwrap();
-        let guard = scenario.wait(store.lock("l").acquire(&session)).unwrap();
+        let guard = scenario.wait(store.lock("l").acquire().session(&session)).unwrap();
         scenario.add_jobs("a", 50);
         let runs = Attempts::default();
         let recorded = Arc::clone(&runs);
@@ -571,7 +571,7 @@ fn a_client_with_many_running_jobs_takes_locks_and_notices_cancellations() {
     };
     wait_for_running(JOBS, SECOND * 30);
     let session = scenario.wait(client.session(HOUR)).unwrap();
-    drop(scenario.wait(client.lock("l").acquire(&session)).unwrap());
+    drop(scenario.wait(client.lock("l").acquire().session(&session)).unwrap());
 
     assert!(scenario.wait(queue.cancel("a")).unwrap());
     wait_for_running(JOBS - 1, SECOND);

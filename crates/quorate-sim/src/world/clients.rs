@@ -41,6 +41,8 @@ impl Clients {
             host: Arc::new(SimClientHost::new(runtime, position)),
             clock,
             is_running: true,
+            #[cfg(feature = "selftest")]
+            is_closing: false,
             paused_until: 0,
         });
         position

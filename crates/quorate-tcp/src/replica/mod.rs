@@ -33,7 +33,7 @@ pub use self::roles::{Roles, Task};
 pub use self::settings::ReplicaSettings;
 use self::settings::{ReplicaPorts, name_directory};
 use self::signals::Signals;
-use self::supervisor::{CLOSE_TIMEOUT, Supervisor};
+use self::supervisor::{Supervisor, close};
 use crate::clients::bind;
 use crate::dev_folder::DevFolder;
 use crate::http::HttpListener;
@@ -171,8 +171,11 @@ impl Replica {
     ///
     /// 1. `/ready` fails, and all roles are asked to stop. Each can finish its work and write
     ///    within its [grace period](quorate::role::RoleLoop::grace), and then releases what it
-    ///    holds. Work that blocks its thread delays this step.
-    /// 2. The node [closes](Node::close) within 10 seconds, and hands over its vote. If the quorum
+    ///    holds. Work that blocks its thread delays this step. Locks work as usual meanwhile.
+    /// 2. The guards that are left, for example in a spawned server, see
+    ///    [`stopping`](quorate::lock::LockGuard::stopping), and have 5 seconds together. Other
+    ///    callers get no lock any more. A lock that is still held after that expires with its TTL.
+    /// 3. The node [closes](Node::close) within 10 seconds, and hands over its vote. If the quorum
     ///    needs the node, it first [waits](Node::begin_stop) for other replicas that are stopping.
     ///
     /// Make this call the end of `main`. All closures of the roles then have the error type of
@@ -194,7 +197,7 @@ impl Replica {
         // The supervisor makes this call too, but perhaps not before the close.
         self.node.begin_stop();
         let halt = self.node.halted().now_or_never();
-        let closed = self.node.close(CLOSE_TIMEOUT).await;
+        let closed = close(&self.node).await;
         if let Some(panic) = self.supervisor.take_panic() {
             resume_unwind(panic);
         }

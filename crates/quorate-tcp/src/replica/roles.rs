@@ -19,7 +19,7 @@ use super::Replica;
 use crate::logging::log_event;
 
 /// The default of [`Task::grace`].
-const DEFAULT_GRACE: Duration = Duration::from_secs(5);
+pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 
 /// The work that [`Replica::run`] accepts.
 ///

@@ -8,7 +8,7 @@ use quorate::admin::AlarmKind;
 use quorate::{Config, LocalNetwork, Node};
 
 use super::environment::read_settings;
-use super::{Replica, ReplicaSettings};
+use super::{Replica, ReplicaSettings, Task};
 use crate::dev_folder::DevFolder;
 use crate::test_kit::{TestAuthority, reserve_port};
 use crate::tests::TIMEOUT;
@@ -193,6 +193,29 @@ async fn a_replica_stops_when_the_application_asks_or_a_loop_has_wrong_arguments
             if name.is_empty() { Err(true) } else { Ok(()) }
         );
     }
+}
+
+/// REC-82: The handler is spawned, so `run` does not know it.
+#[tokio::test]
+async fn a_stopping_replica_waits_for_the_guard_of_a_handler() {
+    let folder = tempfile::tempdir().unwrap();
+    let replica = Replica::open(read(&dev_variables(folder.path())).unwrap()).await.unwrap();
+    let store = replica.store();
+    let guard = store.lock("handler").acquire().await.unwrap();
+    let task = Task::new(async {
+        replica.stop();
+        // Locks work as usual while a task runs.
+        let last = store.lock("task").acquire().await?;
+        assert!(!last.is_stopping());
+        last.release().await
+    });
+    let handler = tokio::spawn(async move {
+        guard.stopping().await;
+        guard.store().put("step", "").await?;
+        guard.release().then(quorate::Op::put("done", "")).await
+    });
+    replica.run::<quorate::Error>(task).await.unwrap();
+    handler.await.unwrap().unwrap();
 }
 
 /// ALM-10

@@ -197,7 +197,7 @@ fn a_client_continues_at_the_next_address_with_its_session_and_its_watcher() {
     let seeds = seeds.chain([CLOSED_PORT.to_owned()]);
     let store = connect(seeds, member.client_tls("worker")).timeout(TIMEOUT).wait().unwrap();
     let session = store.session(TIMEOUT).wait().unwrap();
-    let guard = store.lock("lock").acquire(&session).wait().unwrap();
+    let guard = store.lock("lock").acquire().session(&session).wait().unwrap();
     let mut watcher = store.watch(KeyRange::key("key")).start().unwrap();
 
     listeners.retain(|listener| listener.connections() == 0);

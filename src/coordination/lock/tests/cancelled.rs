@@ -12,20 +12,20 @@ fn a_cancelled_acquire_leaves_the_queue() {
     let (node, store) = responding_node();
     let sessions = [(); 2].map(|()| open_session(&store));
     let first = acquired(&store, &sessions[0]);
-    let mut second = store.lock("l").acquire(&sessions[1]);
+    let mut second = store.lock("l").acquire().session(&sessions[1]);
     assert!(poll_once(&mut second).is_none());
     assert_eq!(keys(&store).len(), 2);
     drop(second);
     assert_eq!(keys(&store).len(), 1);
 
     // A call that times out leaves the queue too.
-    let mut third = store.lock("l").acquire(&sessions[1]).timeout(secs(1));
+    let mut third = store.lock("l").acquire().session(&sessions[1]).timeout(secs(1));
     assert!(poll_once(&mut third).is_none());
     node.advance_clock(Duration::from_millis(999));
     assert!(poll_once(&mut third).is_none());
     node.advance_clock(Duration::from_millis(1));
     assert_eq!(notify_and_poll(&node, &mut third).unwrap().unwrap_err().kind(), ErrorKind::Timeout);
-    let late = store.lock("l").acquire(&sessions[1]).timeout(Duration::ZERO).wait();
+    let late = store.lock("l").acquire().session(&sessions[1]).timeout(Duration::ZERO).wait();
     assert_eq!(late.unwrap_err().kind(), ErrorKind::Timeout);
     assert_eq!(keys(&store).len(), 1);
     drop(first);
@@ -39,7 +39,7 @@ fn a_key_created_for_a_dropped_call_is_deleted() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     node.set_mode(FakeMode::Hold);
-    let mut acquire = store.lock("l").acquire(&session);
+    let mut acquire = store.lock("l").acquire().session(&session);
     assert!(poll_once(&mut acquire).is_none());
     node.take_log();
     drop(acquire);
@@ -57,7 +57,7 @@ fn a_key_that_may_have_been_created_is_deleted() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     node.set_mode(FakeMode::Hold);
-    let mut acquire = store.lock("l").acquire(&session);
+    let mut acquire = store.lock("l").acquire().session(&session);
     assert!(poll_once(&mut acquire).is_none());
     node.set_response(FakeResponse::UnknownOutcome);
     node.respond();
@@ -77,7 +77,7 @@ fn a_key_that_a_dropped_call_may_have_created_is_deleted() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     node.set_mode(FakeMode::Hold);
-    let mut acquire = store.lock("l").acquire(&session);
+    let mut acquire = store.lock("l").acquire().session(&session);
     assert!(poll_once(&mut acquire).is_none());
     drop(acquire);
     assert!(node.take_keys_to_delete().is_empty(), "no deletion while the write is pending");
@@ -106,7 +106,7 @@ fn too_many_pending_deletions_reject_new_entries() {
     }
     let guard = acquired(&store, &session);
     add_pending_deletion(0);
-    let refused = store.lock("other").acquire(&session).wait().unwrap_err();
+    let refused = store.lock("other").acquire().session(&session).wait().unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Overloaded, "{refused}");
     assert!(!guard.is_lost(), "existing guards stay valid");
     assert_eq!(keys(&store).len(), 1);
@@ -120,7 +120,7 @@ fn a_write_that_times_out_is_repeated() {
     let session = open_session(&store);
     node.set_mode(FakeMode::Hold);
     node.take_log();
-    let mut acquire = store.lock("l").acquire(&session);
+    let mut acquire = store.lock("l").acquire().session(&session);
     assert!(poll_once(&mut acquire).is_none());
     assert_eq!(node.take_log(), ["write, 5s, Async"]);
     node.set_response(FakeResponse::Fail(ErrorKind::Timeout));
@@ -138,7 +138,7 @@ fn a_write_that_times_out_is_repeated() {
     drop(guard);
     node.set_response(FakeResponse::Fail(ErrorKind::Timeout));
     assert_eq!(
-        store.lock("l").try_acquire(&session).wait().unwrap_err().kind(),
+        store.lock("l").try_acquire().session(&session).wait().unwrap_err().kind(),
         ErrorKind::Timeout
     );
 }
@@ -154,13 +154,13 @@ fn a_key_that_existed_before_stays() {
     store.put(name.clone(), "").lease(session.lease()).wait().unwrap();
     node.set_response(FakeResponse::UnknownOutcome);
     assert_eq!(
-        store.lock("l").acquire(&session).wait().unwrap_err().outcome(),
+        store.lock("l").acquire().session(&session).wait().unwrap_err().outcome(),
         WriteOutcome::Unknown
     );
     node.set_response(FakeResponse::Normal);
     assert_eq!(keys(&store), [String::from_utf8_lossy(&name)], "the attempt used the same name");
     // The next attempt uses another name.
-    let mut next = store.lock("l").acquire(&session);
+    let mut next = store.lock("l").acquire().session(&session);
     assert!(poll_once(&mut next).is_none());
     assert_eq!(keys(&store).len(), 2);
 }

@@ -24,7 +24,7 @@ const WRITES: [FencedWrite; 13] = [
     |store, _| boxed(store.queue("q").enqueue("job")),
     |store, _| boxed(store.queue("q").clear()),
     |store, session| boxed(store.queue("q").claim(session)),
-    |store, session| boxed(store.lock("m").acquire(session)),
+    |store, session| boxed(store.lock("m").acquire().session(session)),
     |store, session| boxed(store.barrier("b").hold_with(session)),
     |store, session| boxed(store.revoke(session.lease())),
     |store, _| boxed(store.compact(Revision::new(2))),
@@ -38,7 +38,7 @@ fn the_cluster_checks_every_fence_of_every_write() {
             let (node, store) = responding_node();
             let session = open_session(&store);
             store.txn().then((Op::put("k", "1"), store.queue("q").enqueue("job"))).wait().unwrap();
-            let outer = store.lock("outer").acquire(&session).wait().unwrap();
+            let outer = store.lock("outer").acquire().session(&session).wait().unwrap();
             let guards = [acquired(outer.store(), &session), outer];
 
             node.set_mode(FakeMode::Hold);

@@ -223,7 +223,7 @@ fn a_worker_that_cannot_work_ends_with_the_reason() {
     assert!(work(&queue.store).concurrency(0).wait().unwrap_err().is_invalid());
     let denied = queue.store.restricted(crate::Access::none());
     assert_eq!(work(&denied).wait().unwrap_err().kind(), ErrorKind::PermissionDenied);
-    let guard = queue.store.lock("l").acquire(&session).wait().unwrap();
+    let guard = queue.store.lock("l").acquire().session(&session).wait().unwrap();
     let mut fenced = work(guard.store());
     assert!(poll_once(&mut fenced).is_none());
     drop(guard);
@@ -237,7 +237,7 @@ fn an_ack_is_repeated_under_the_fence_and_the_conditions_of_its_worker() {
         let (node, queue, session) = open_queue();
         enqueue(&queue, "a");
         let store = queue.store();
-        let guard = store.lock("l").acquire(&session).wait().unwrap();
+        let guard = store.lock("l").acquire().session(&session).wait().unwrap();
         let restricted = guard.store().restricted(crate::Access::all().only_while("frozen", None));
         let worker = restricted.queue("q").work(async |_| {
             node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));

@@ -2,15 +2,14 @@
 
 use proptest::prelude::*;
 
-use crate::api::Call;
 use crate::api::tests::fake::stepping::{notify_and_poll, open_session, responding_node};
-use crate::coordination::LockGuard;
+use crate::coordination::{Acquire, LockGuard};
 use crate::testing::effort::proptest_cases;
 
 /// A caller that waits for a lock or holds it.
 struct LockCaller {
     is_writer: bool,
-    call: Call<LockGuard>,
+    call: Acquire,
     guard: Option<LockGuard>,
 }
 
@@ -33,9 +32,9 @@ proptest! {
                 Some(at) if at < callers.len() => drop(callers.remove(at)),
                 _ => {
                     let call = match permits {
-                        Some(permits) => store.semaphore("l", permits).acquire(&session),
-                        None if is_writer => store.rw_lock("l").write(&session),
-                        None => store.rw_lock("l").read(&session),
+                        Some(permits) => store.semaphore("l", permits).acquire().session(&session),
+                        None if is_writer => store.rw_lock("l").write().session(&session),
+                        None => store.rw_lock("l").read().session(&session),
                     };
                     callers.push(LockCaller { is_writer, call, guard: None });
                 }

@@ -38,8 +38,8 @@ fn a_resignation_wakes_the_tasks_that_wait_for_the_loss() {
 fn a_key_that_loses_its_lease_is_lost() {
     let (node, store) = responding_node();
     let session = open_session(&store);
-    let guard = store.lock("l").acquire(&session).wait().unwrap();
-    let mut second = store.lock("l").acquire(&session);
+    let guard = store.lock("l").acquire().session(&session).wait().unwrap();
+    let mut second = store.lock("l").acquire().session(&session);
     assert!(notify_and_poll(&node, &mut second).is_none());
     let mut lost = guard.lost();
     assert!(notify_and_poll(&node, &mut lost).is_none());
@@ -53,7 +53,7 @@ fn a_key_that_loses_its_lease_is_lost() {
     );
     store.put(of_second.key().to_vec(), "").wait().unwrap();
     assert_eq!(notify_and_poll(&node, &mut second).unwrap().unwrap_err().kind(), ErrorKind::Lost);
-    let mut third = store.lock("l").acquire(&session);
+    let mut third = store.lock("l").acquire().session(&session);
     assert!(notify_and_poll(&node, &mut third).is_none());
     store.put(guard.key().clone(), "").wait().unwrap();
     assert!(notify_and_poll(&node, &mut lost).is_some());

@@ -119,7 +119,7 @@ async fn use_leases(store: Store, kind: u8, key: Bytes) -> Result<()> {
     let session = store.session(TTL).await?;
     black_box((session.valid_until(), session.remaining()));
     match kind {
-        9 => drop(store.lock(&key).acquire(&session).await?),
+        9 => drop(store.lock(&key).acquire().session(&session).await?),
         10 => {
             let leadership = store.election(&key).campaign(&session, "value").await?;
             black_box(format!("{:?}", store.election(&key).leader().await?));

@@ -51,6 +51,9 @@ struct LeaseRecord {
     term: Term,
     /// Whether a client has revoked the lease, or may have done so.
     revoked: bool,
+    /// Whether the holder has given up the session. The library then revokes the lease as soon as
+    /// no guard and no work relies on it.
+    closed: bool,
     ended: Option<LeaseEnd>,
 }
 
@@ -125,7 +128,8 @@ impl Leases {
     pub fn begin(&mut self, lease: LeaseId, ttl: Duration, from: Index, term: Term) {
         if self.leases.get(&lease).is_none_or(|record| record.ended.is_some()) {
             self.claims.retain(|claim| claim.lease != lease);
-            let record = LeaseRecord { ttl, from, term, revoked: false, ended: None };
+            let record =
+                LeaseRecord { ttl, from, term, revoked: false, closed: false, ended: None };
             self.leases.insert(lease, record);
             // Check every member again, because the lease may have ended while its grant was on the
             // way to a client.
@@ -148,6 +152,23 @@ impl Leases {
         }
     }
 
+    /// Records that the holder has given up the session of the lease, but not its guards.
+    pub fn record_close(&mut self, lease: LeaseId) {
+        if let Some(record) = self.leases.get_mut(&lease).filter(|record| record.ended.is_none()) {
+            record.closed = true;
+        }
+    }
+
+    /// Records that `process` closes, and so gives up all of its sessions.
+    pub fn record_close_of(&mut self, process: NodeId) {
+        self.on_member_ended(process);
+        let own = self.claims.iter().filter(|claim| claim.node == process);
+        let sessions = own.filter(|claim| claim.managed.is_some()).map(|claim| claim.lease);
+        for lease in Vec::from_iter(sessions) {
+            self.record_close(lease);
+        }
+    }
+
     /// Records that `lease` may end early once `process` has stopped.
     pub fn tie(&mut self, lease: LeaseId, process: NodeId) {
         self.tied.insert(lease, process);
@@ -164,7 +185,7 @@ impl Leases {
         }
     }
 
-    /// Returns whether the lease may end before the deadline of its holder.
+    /// Returns whether the lease may end before the deadline of a guard.
     pub fn may_end_early(&self, lease: LeaseId) -> bool {
         self.unreliable_clocks || self.leases.get(&lease).is_none_or(|record| record.revoked)
     }
@@ -205,7 +226,7 @@ impl Leases {
             for (lease, record) in running {
                 if record.from <= applied && !exists(*lease) {
                     let (true_time, clocks) = clocks();
-                    if !record.revoked && record.term < term {
+                    if !record.revoked && !record.closed && record.term < term {
                         self.expired_in_later_term += 1;
                     }
                     record.ended = Some(LeaseEnd { by: node, true_time, clocks });
@@ -229,7 +250,7 @@ impl Leases {
             let latest = *latest;
             let true_time = Duration::from_nanos(true_time.nanos());
             let over = latest.since(at);
-            if latest > at && !record.revoked && !self.unreliable_clocks {
+            if latest > at && !record.revoked && !record.closed && !self.unreliable_clocks {
                 return Err(format!(
                     "LSE-11: lease {lease} was ended by member {by} at {true_time:?}, {over:?} \
                      before the deadline of its holder at member {node}"

@@ -74,7 +74,7 @@ impl CheckedLoad {
 fn count(number: usize, writer: &Store, observer: &Store, progress: &WriterProgress) {
     let key = format!("counters/{number}");
     let session = writer.session(SESSION_TTL).wait().unwrap();
-    let guard = writer.lock(format!("locks/{number}")).acquire(&session).wait().unwrap();
+    let guard = writer.lock(format!("locks/{number}")).acquire().session(&session).wait().unwrap();
     let mut watcher = observer.watch(&key).from_revision(guard.token()).start().unwrap();
     let mut unseen = VecDeque::new();
     let mut writes = 0_u64;

@@ -5,7 +5,7 @@ use super::scans::compare_all;
 use super::*;
 use crate::error::{ErrorKind, WriteOutcome};
 use crate::state_machine::txn::{CompareOperator, CompareTarget};
-use crate::state_machine::{STEP_COST, write_cost};
+use crate::state_machine::{STEP_COST, estimate_write};
 
 type Receiver = oneshot::Receiver<Result<Response>>;
 
@@ -188,7 +188,7 @@ fn a_larger_write_in_flight_holds_up_no_small_one() {
 #[test]
 fn short_commands_cost_the_keys_that_they_touch() {
     let member = SingleMember::filled(MAX_CHANGES, b"").with_room();
-    assert!(write_cost(&revoke().encode(), member.driver.core.machine()) >= STEP_COST);
+    assert!(estimate_write(&revoke().encode(), member.driver.core.machine()).cost >= STEP_COST);
 }
 
 /// SEL-21

@@ -1,4 +1,4 @@
-//! A histogram of the durations of writes, log syncs or jobs, for the metrics.
+//! A histogram of the durations of writes, log syncs, jobs or locks, for the metrics.
 
 use std::time::Duration;
 

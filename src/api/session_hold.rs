@@ -1,0 +1,113 @@
+//! Holds, which keep a session open, and the sessions that a backend keeps for locks.
+//!
+//! `requests/leases/holds.rs` counts the holds.
+
+use std::ops::Deref;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::select;
+
+use super::call::Call;
+use super::retry::pause;
+use super::{Session, SessionRef, Store};
+use crate::base::latch::Latch;
+use crate::error::Result;
+use crate::requests::{HoldKind, SessionKey, SharedLease, stopping_error};
+
+/// Keeps a session open. Dropping the last hold closes it in the background, unless it is shared.
+pub(crate) struct SessionHold {
+    session_ref: SessionRef,
+    kind: HoldKind,
+}
+
+impl SessionHold {
+    /// Returns a hold for a call of `store`. Fails like [`SessionRef::new`].
+    pub(crate) fn new(store: &Store, session: &Session) -> Result<Self> {
+        Ok(Self::of(SessionRef::new(store, session)?, HoldKind::Handle))
+    }
+
+    pub(super) fn of(session_ref: SessionRef, kind: HoldKind) -> Self {
+        session_ref.managed_lease.add_hold(kind);
+        Self { session_ref, kind }
+    }
+
+    /// Returns a hold on the session that the backend keeps for handles like `store`.
+    ///
+    /// Opens that session if there is none, with the errors of [`Store::session`].
+    pub(crate) async fn shared(store: &Store, ttl: Duration, is_tied: bool) -> Result<Self> {
+        let scope = store.scope();
+        let key =
+            SessionKey { scope: scope.lease_scope(), access: scope.encoded_access(), ttl, is_tied };
+        let sessions = &store.backend().lease_releases().sessions;
+        loop {
+            let open = || open_shared(store.unfenced(), key.clone()).boxed();
+            match sessions.get(store.now(), &key, open) {
+                SharedLease::Opening(opening) => opening.await?,
+                SharedLease::Open(managed_lease) => {
+                    let session_ref = SessionRef { store: store.unfenced(), managed_lease };
+                    return Ok(Self::of(session_ref, HoldKind::Handle));
+                }
+            }
+        }
+    }
+}
+
+async fn open_shared(store: Store, key: SessionKey) -> Result<()> {
+    let open = store.session(key.ttl);
+    let opened = if key.is_tied { open.end_on_crash() } else { open }.await;
+    let lease = opened.as_ref().ok().map(|session| &session.session_ref().managed_lease);
+    store.backend().lease_releases().sessions.insert(key, lease);
+    opened.map(drop)
+}
+
+impl Clone for SessionHold {
+    fn clone(&self) -> Self {
+        Self::of(self.session_ref.clone(), self.kind)
+    }
+}
+
+impl Deref for SessionHold {
+    type Target = SessionRef;
+
+    fn deref(&self) -> &SessionRef {
+        &self.session_ref
+    }
+}
+
+impl Drop for SessionHold {
+    fn drop(&mut self) {
+        let SessionRef { store, managed_lease } = &self.session_ref;
+        let must_close = managed_lease.remove_hold(self.kind);
+        // If the session ended earlier, leave the lease alone: another session may have adopted it.
+        if must_close && self.session_ref.end() {
+            store.write_in_background(managed_lease.id().revocation());
+        }
+    }
+}
+
+/// Returns the flag that asks the guards of direct calls to finish.
+pub(crate) fn guards_stopping(store: &Store) -> &Latch {
+    &store.backend().lease_releases().guards.stop
+}
+
+/// Fails if a call of `store` must not return a guard, because the guards were asked to finish.
+///
+/// The close would follow before a new holder could do its work, and its lock would stay for a TTL.
+/// A call through a fenced handle is part of work that is finishing, so it may continue.
+pub(crate) fn check_guards_allowed(store: &Store) -> Result<()> {
+    let is_refused = guards_stopping(store).is_set() && store.scope().fence().is_none();
+    if is_refused { Err(stopping_error()) } else { Ok(()) }
+}
+
+/// Implements [`Node::stop_guards`](crate::Node::stop_guards).
+pub(crate) fn stop_guards(store: &Store, grace: Duration) -> Call<()> {
+    Call::new(store, async move |context| {
+        let releases = Arc::clone(context.store.backend().lease_releases());
+        // The pause fails only if the backend has ended, and all guards are lost then.
+        select(pin!(releases.guards.stop_all()), pin!(pause(&context.store, grace))).await;
+        Ok(())
+    })
+}

@@ -1,0 +1,242 @@
+//! What keeps a session open, and what the close of a node or a client must not release.
+//!
+//! A session of the application ends when its last *hold* is dropped. A shared session
+//! (`shared.rs`) ends when the agent has found it without a hold for a whole renewal interval.
+//!
+//! A hold for a guard or a promise also stands for work that may be running. A backend that closes
+//! does not revoke such a lease, but leaves it to expire. The keys of the callers that wait with
+//! that lease would then block others, so the agent deletes them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::managed::{ManagedLease, PendingDeletion};
+use crate::base::application_code::log_event;
+use crate::base::ids::{ClusterId, Revision};
+use crate::base::latch::Latch;
+use crate::base::sync::atomic::{AtomicUsize, Ordering};
+use crate::base::time::Instant;
+use crate::base::waker_set::WakerSet;
+use crate::state_machine::txn::TxnCommand;
+use crate::state_machine::{Command, KeyAge};
+
+/// Why a session is held open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HoldKind {
+    /// A `Session`, or a call that uses the session.
+    Handle,
+    /// A guard, a leadership or a job that a caller has received from a direct call.
+    Guard,
+    /// A key of a loop, whose work has asked until when the key is valid.
+    Promise,
+}
+
+/// The holds and the waiters of one managed lease.
+#[derive(Debug, Default)]
+pub(super) struct LeaseHolds {
+    handles: usize,
+    guards: usize,
+    promises: usize,
+    /// Whether the lease stays open without a hold, until it is idle.
+    is_shared: bool,
+    /// Whether a hold has ended since the agent last looked.
+    was_used: bool,
+    /// Whether work has relied on the lease since its backend began to close. `None` before that.
+    is_needed_at_close: Option<bool>,
+    /// The full key of each waiter, and a revision from before its creation, by a serial number.
+    waiters: BTreeMap<u64, (Bytes, Revision)>,
+    last_waiter: u64,
+    end_event: EndEvent,
+    /// The cluster that has granted the lease, for the log.
+    cluster: ClusterId,
+}
+
+/// What is logged when a lease has ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum EndEvent {
+    #[default]
+    Lost,
+    LeftToExpire,
+    /// The end was expected, or is logged already.
+    Nothing,
+}
+
+impl LeaseHolds {
+    fn count_mut(&mut self, kind: HoldKind) -> &mut usize {
+        match kind {
+            HoldKind::Handle => &mut self.handles,
+            HoldKind::Guard => &mut self.guards,
+            HoldKind::Promise => &mut self.promises,
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.handles == 0 && !self.is_relied_on()
+    }
+
+    fn is_relied_on(&self) -> bool {
+        self.guards + self.promises > 0
+    }
+}
+
+impl ManagedLease {
+    pub fn add_hold(&self, kind: HoldKind) {
+        let mut holds = self.holds.lock();
+        *holds.count_mut(kind) += 1;
+        if holds.is_needed_at_close.is_some() && holds.is_relied_on() {
+            holds.is_needed_at_close = Some(true);
+        }
+        drop(holds);
+        if kind == HoldKind::Guard {
+            self.releases.guards.count.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    /// Removes a hold. Returns whether the caller must close the session. The caller must hold no
+    /// lock: see [`WakerSet::wake`].
+    pub fn remove_hold(&self, kind: HoldKind) -> bool {
+        let mut holds = self.holds.lock();
+        *holds.count_mut(kind) -= 1;
+        holds.was_used = true;
+        let must_close = holds.is_empty() && !holds.is_shared;
+        drop(holds);
+        if kind == HoldKind::Guard {
+            self.releases.guards.remove();
+        }
+        must_close
+    }
+
+    /// Returns whether work that may be running relies on a key of this lease.
+    pub fn is_relied_on(&self) -> bool {
+        self.holds.lock().is_relied_on()
+    }
+
+    /// Lets the lease stay open without a hold.
+    pub(super) fn share(&self) {
+        self.holds.lock().is_shared = true;
+    }
+
+    /// Closes a shared lease that has had no hold since the last call.
+    ///
+    /// A caller that takes a hold at this moment finds that the session is lost, and opens another.
+    pub(super) fn close_if_idle(&self, now: Instant) {
+        let mut holds = self.holds.lock();
+        let was_used = std::mem::take(&mut holds.was_used);
+        if holds.is_shared && holds.is_empty() && !was_used {
+            holds.end_event = EndEvent::Nothing;
+            self.end(now);
+            drop(holds);
+            self.revoke_later();
+        }
+    }
+
+    /// Records the holds before a close ends the lease. A holder that then finds its guard lost
+    /// gives up its hold, although one of its steps may still run.
+    pub(super) fn begin_close(&self) {
+        let mut holds = self.holds.lock();
+        holds.is_needed_at_close = Some(holds.is_relied_on());
+    }
+
+    /// Gives up a lease that has [ended](Self::end) after [`begin_close`](Self::begin_close).
+    ///
+    /// Returns whether the lease is left to expire. A tied lease never is, because its holders were
+    /// promised nothing.
+    pub(super) fn give_up(&self) -> bool {
+        let mut holds = self.holds.lock();
+        if self.is_tied || holds.is_needed_at_close != Some(true) {
+            drop(holds);
+            self.revoke_later();
+            return false;
+        }
+        holds.end_event = EndEvent::LeftToExpire;
+        let waiters = std::mem::take(&mut holds.waiters);
+        drop(holds);
+        for (key, seen) in waiters.into_values() {
+            let deletion = TxnCommand::release(key, self.lease(), KeyAge::CreatedAfter(seen));
+            self.releases.delete_later(PendingDeletion::new(Command::Txn(deletion), false));
+        }
+        true
+    }
+
+    pub fn set_cluster(&self, cluster: ClusterId) {
+        self.holds.lock().cluster = cluster;
+    }
+
+    /// Records that the holder ends the lease on purpose, so that its end is not logged.
+    pub fn expect_end(&self) {
+        self.holds.lock().end_event = EndEvent::Nothing;
+    }
+
+    /// Logs the end of the lease unless it was expected, and wakes the tasks that wait for it.
+    ///
+    /// The caller must hold no lock: see [`WakerSet::wake`].
+    pub fn announce_end(&self) {
+        let mut holds = self.holds.lock();
+        let event = std::mem::replace(&mut holds.end_event, EndEvent::Nothing);
+        let cluster = holds.cluster;
+        drop(holds);
+        let lease = self.lease();
+        let ttl = self.ttl();
+        match event {
+            EndEvent::Lost if !self.is_closed() => log_event(move || {
+                tracing::warn!(%cluster, %lease, ?ttl, "a session was lost");
+            }),
+            EndEvent::LeftToExpire => log_event(move || {
+                tracing::warn!(%cluster, %lease, ?ttl, "leaving a held session to expire");
+            }),
+            EndEvent::Lost | EndEvent::Nothing => {}
+        }
+        self.wakers.wake();
+    }
+}
+
+/// Records a key as that of a waiter, until this value is dropped.
+#[derive(Debug)]
+pub struct WaiterKey {
+    lease: Arc<ManagedLease>,
+    number: u64,
+}
+
+impl WaiterKey {
+    /// `key` includes the prefix of its scope, and is created after the revision `seen`.
+    pub fn new(lease: &Arc<ManagedLease>, key: Bytes, seen: Revision) -> Self {
+        let mut holds = lease.holds.lock();
+        holds.last_waiter += 1;
+        let number = holds.last_waiter;
+        holds.waiters.insert(number, (key, seen));
+        Self { lease: Arc::clone(lease), number }
+    }
+}
+
+impl Drop for WaiterKey {
+    fn drop(&mut self) {
+        self.lease.holds.lock().waiters.remove(&self.number);
+    }
+}
+
+/// The holds for guards, of all sessions of a backend.
+#[derive(Debug, Default)]
+pub struct LiveGuards {
+    count: AtomicUsize,
+    /// Set when the guards must finish, because the backend will close.
+    pub stop: Latch,
+    /// The tasks that wait until no guard is left.
+    wakers: Arc<WakerSet>,
+}
+
+impl LiveGuards {
+    fn remove(&self) {
+        let before = self.count.fetch_sub(1, Ordering::SeqCst);
+        if before == 1 && self.stop.is_set() {
+            self.wakers.wake();
+        }
+    }
+
+    /// Asks the guards to stop, and waits until none is left.
+    pub async fn stop_all(&self) {
+        self.stop.set();
+        self.wakers.wait_until(|| self.count.load(Ordering::SeqCst) == 0).await;
+    }
+}

@@ -1,0 +1,88 @@
+//! The keys whose deletion this process has begun without waiting for it.
+//!
+//! A caller that has dropped its guard expects the lock to be free. So an attempt to acquire a lock
+//! without waiting must first let these deletions commit.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::managed::LeaseReleases;
+use crate::base::sync::Mutex;
+use crate::base::waker_set::WakerSet;
+
+#[derive(Debug, Default)]
+pub struct LeavingKeys {
+    state: Mutex<LeavingState>,
+    /// The tasks that wait until keys have left.
+    wakers: Arc<WakerSet>,
+}
+
+#[derive(Debug, Default)]
+struct LeavingState {
+    keys: BTreeMap<Bytes, Departure>,
+    last_number: u64,
+}
+
+#[derive(Debug)]
+struct Departure {
+    /// Orders the keys by the time at which they began to leave.
+    number: u64,
+    /// The number of [`LeavingKey`] values for the key.
+    writes: usize,
+}
+
+impl LeavingKeys {
+    pub(super) fn is_empty(&self) -> bool {
+        self.state.lock().keys.is_empty()
+    }
+
+    /// Waits for the keys below `directory` that are leaving now.
+    ///
+    /// Later keys do not count, because a busy lock could otherwise keep the caller waiting.
+    pub async fn wait_for(&self, directory: &Bytes) {
+        let last_number = self.state.lock().last_number;
+        let have_left = || {
+            let state = self.state.lock();
+            let later = state.keys.range::<Bytes, _>(directory..);
+            let mut below = later.take_while(|(key, _)| key.starts_with(directory));
+            below.all(|(_, departure)| departure.number > last_number)
+        };
+        if !have_left() {
+            self.wakers.wait_until(have_left).await;
+        }
+    }
+}
+
+/// Records that a key is leaving, until this value is dropped.
+#[derive(Debug)]
+pub struct LeavingKey {
+    releases: Arc<LeaseReleases>,
+    key: Bytes,
+}
+
+impl LeavingKey {
+    /// `key` includes the prefix of its scope.
+    pub fn new(releases: &Arc<LeaseReleases>, key: Bytes) -> Self {
+        let mut state = releases.leaving.state.lock();
+        state.last_number += 1;
+        let number = state.last_number;
+        state.keys.entry(key.clone()).or_insert(Departure { number, writes: 0 }).writes += 1;
+        Self { releases: Arc::clone(releases), key }
+    }
+}
+
+impl Drop for LeavingKey {
+    fn drop(&mut self) {
+        let leaving = &self.releases.leaving;
+        let mut state = leaving.state.lock();
+        let departure = state.keys.get_mut(&self.key).expect("`new` has added the key");
+        departure.writes -= 1;
+        if departure.writes == 0 {
+            state.keys.remove(&self.key);
+        }
+        drop(state);
+        leaving.wakers.wake();
+    }
+}

@@ -6,8 +6,9 @@
 
 mod guard;
 mod jobs;
+mod promises;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -15,6 +16,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 pub(crate) use self::guard::{Guard, QueueGuard};
+pub(crate) use self::promises::Grant;
+use self::promises::Promises;
 use crate::check::barrier::{self, BarrierRound, BarrierRounds};
 use crate::check::election::{ObservedLeader, ObserverHistory};
 use crate::check::jobs::JobCalls;
@@ -54,6 +57,7 @@ pub(crate) struct HolderRecords {
     pub(crate) schedules: ScheduleCalls,
     rounds: BarrierRounds,
     guards: Vec<GuardRecord>,
+    promises: Promises,
     counts: HolderCounts,
 }
 
@@ -66,9 +70,7 @@ pub(crate) struct HolderCounts {
 
 /// A guard that a client holds or has held.
 struct GuardRecord {
-    name: QueueName,
-    mode: HoldMode,
-    holder: LeaseHolder,
+    grant: Grant,
     guard: Weak<dyn Guard>,
 }
 
@@ -133,6 +135,11 @@ impl HolderChecks {
         self.replay.lock().model.revision()
     }
 
+    /// Returns the leases that were renewed as sessions since the last call.
+    pub(crate) fn take_renewed_sessions(&self) -> BTreeSet<LeaseId> {
+        std::mem::take(&mut self.replay.lock().renewed_sessions)
+    }
+
     /// Records that a holder in `process` was granted `lease`.
     pub(crate) fn record_grant(
         &self,
@@ -144,8 +151,12 @@ impl HolderChecks {
         self.record(|records| records.counts.leases += 1);
         let applied = self.cluster.applied(process);
         let (applied, term) = applied.unwrap_or_else(|| self.replay.lock().applied());
+        let is_closed = matches!(until, Reliance::Renewed(_)) && self.cluster.is_closing(process);
         let mut leases = self.leases.lock();
         leases.begin(lease, ttl, applied, term);
+        if is_closed {
+            leases.record_close(lease);
+        }
         leases.claim(process.node, lease, until);
     }
 
@@ -160,9 +171,15 @@ impl HolderChecks {
         let is_exact = is_member && !world.faults.had_false_crashes;
         drop(world);
         self.leases.lock().tie(lease, process.node);
-        if !is_exact || !self.cluster.is_running(process) {
+        if !is_exact || !self.cluster.is_serving(process) {
             self.leases.lock().record_revoke(lease);
         }
+    }
+
+    /// Records that a process begins to close. This ends its sessions, and a client's watchers.
+    pub(crate) fn record_close_of(&self, process: ProcessId) {
+        self.leases.lock().record_close_of(process.node);
+        self.replay.lock().clients.on_ended(process.node);
     }
 
     // ---- guards
@@ -239,15 +256,16 @@ impl HolderChecks {
         holder: LeaseHolder,
         guard: &Arc<dyn Guard>,
     ) {
-        let name = name.clone();
+        let grant = Grant { name: name.clone(), mode, token: guard.token(), holder };
         let guard = Arc::downgrade(guard);
-        self.record(|records| records.guards.push(GuardRecord { name, mode, holder, guard }));
+        self.record(|records| records.guards.push(GuardRecord { grant, guard }));
         self.check_conflicts();
     }
 
     /// Checks that no two conflicting guards are valid now, each judged by its own member's clock.
     ///
-    /// Guards are exempt if their lease may have been revoked, or if the clocks are unreliable.
+    /// Also checks the deadlines that guards and work have received earlier. Guards are exempt if
+    /// their lease may have been revoked, or if the clocks are unreliable.
     pub(crate) fn check_conflicts(&self) {
         for (name, all) in &self.valid_guards() {
             let modes: Vec<HoldMode> = all.iter().map(|(_, mode)| *mode).collect();
@@ -256,26 +274,7 @@ impl HolderChecks {
                 self.cluster.fail(text);
             }
         }
-    }
-
-    /// Checks that no other client has a valid guard for `name` while `holder` owns it.
-    ///
-    /// Skips the check if the holder's deadline `until` has passed, or if its lease may end early.
-    pub(crate) fn check_alone(
-        &self,
-        name: &QueueName,
-        holder: LeaseHolder,
-        until: std::time::Instant,
-    ) {
-        let now = system_time(self.cluster.local_time(holder.process));
-        let lease = holder.lease;
-        if until <= now || self.leases.lock().may_end_early(lease) {
-            return;
-        }
-        if let Some(others) = self.valid_guards().get(name) {
-            let text = format!("REC-7: {name:?} belongs to {lease}, but {others:?} rely on it");
-            self.cluster.fail(text);
-        }
+        self.check_promises();
     }
 
     /// Returns the tokens of all guards that clients rely on now. Also checks that each guard is
@@ -283,17 +282,19 @@ impl HolderChecks {
     fn valid_guards(&self) -> BTreeMap<QueueName, Vec<(Revision, HoldMode)>> {
         let mut valid: BTreeMap<QueueName, Vec<(Revision, HoldMode)>> = BTreeMap::new();
         let mut records = self.records.lock();
-        records.guards.retain(|held| held.guard.strong_count() > 0);
-        for GuardRecord { name, mode, holder: LeaseHolder { process, lease }, guard } in
-            &records.guards
-        {
+        let HolderRecords { guards, promises, .. } = &mut *records;
+        guards.retain(|held| held.guard.strong_count() > 0);
+        for GuardRecord { grant, guard } in guards.iter() {
+            let Grant { name, mode, holder: LeaseHolder { process, lease }, .. } = grant;
             let Some(guard) = guard.upgrade() else { continue };
-            let is_valid = guard.valid_until() > system_time(self.cluster.local_time(*process));
+            let until = guard.valid_until();
+            let is_valid = until > system_time(self.cluster.local_time(*process));
             if is_valid == (guard.is_lost() || self.leases.lock().is_tied(*lease)) {
                 self.cluster.fail(format!("REC-14: {guard:?} must be either valid or lost"));
             }
             if is_valid && !self.leases.lock().may_end_early(*lease) {
                 valid.entry(name.clone()).or_default().push((guard.token(), *mode));
+                promises.record(grant, until, Some(Arc::downgrade(&guard)));
             }
         }
         valid
@@ -384,11 +385,40 @@ impl Cluster {
 
     /// Returns whether this process is running, and has not begun to close or to leave.
     pub(crate) fn is_serving(&self, process: ProcessId) -> bool {
+        !self.is_closing(process) && self.is_running(process)
+    }
+
+    fn is_closing(&self, process: ProcessId) -> bool {
         let world = self.shared.world.lock();
         let member = world.machines.get(process.position).and_then(SimNode::running);
-        let is_closing = member.is_some_and(|running| running.is_closing);
-        drop(world);
-        !is_closing && self.is_running(process)
+        member.is_some_and(|running| running.is_closing)
+            || world.clients.get(process.position).is_some_and(|client| client.is_closing)
+    }
+
+    pub(crate) fn is_client(&self, process: ProcessId) -> bool {
+        self.shared.world.lock().clients.get(process.position).is_some()
+    }
+
+    /// Records that a running process has begun to stop.
+    pub(crate) fn mark_stopping(&self, process: ProcessId) {
+        let world = &mut *self.shared.world.lock();
+        if let Some(client) = world.clients.get_mut(process.position) {
+            client.is_closing = true;
+        } else if let Some(running) = world.machines[process.position].running_mut() {
+            running.is_closing = true;
+        }
+    }
+
+    /// Kills a process unless it has ended. A member starts again after `downtime`.
+    pub(crate) fn end_process(&self, process: ProcessId, downtime: Duration) {
+        if !self.is_running(process) {
+            return;
+        }
+        if self.is_client(process) {
+            self.shared.world.lock().injector().crash_client(process.position);
+        } else {
+            self.shared.world.lock().injector().restart(process.position, false, downtime);
+        }
     }
 
     /// Returns whether the member's process is paused, or was paused during the last `duration`.

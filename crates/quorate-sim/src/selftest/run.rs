@@ -365,8 +365,8 @@ impl Run {
             .then(|| HolderChecks::new(&cluster, &watch_checks.replay, unreliable_clocks));
         let observers = match &holder_checks {
             Some(holder_checks) => {
-                let min_ttl = settings.election * 3 / 2;
-                HolderWorkload::draw(self.seed, min_ttl, duration, values.is_some())
+                HolderWorkload::draw(self.seed, settings.election, duration, values.is_some())
+                    .changes_members(self.changes_members())
                     .start(&endpoints, holder_checks)
             }
             None => {

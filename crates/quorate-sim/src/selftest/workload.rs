@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 pub(crate) use self::endpoints::{Endpoint, Endpoints};
-pub(crate) use self::holder::{HolderWorkload, election_names};
+pub(crate) use self::holder::{HolderWorkload, SHARED_TTL_ELECTIONS, election_names};
 pub(crate) use self::perform::CheckedCaller;
 pub(crate) use self::schedules::ScheduleWorkload;
 pub(crate) use self::shards::ShardWorkload;

@@ -48,10 +48,8 @@ impl HolderChecks {
             .check_jobs(|calls, replay| calls.check_delivered(&replay.jobs, job, now).map(Some));
         let (Some((lease, first_token)), Some(guard)) = (claim, guard) else { return };
 
-        // The checker may not know this lease yet, because a worker opens its own sessions. The
-        // worker closes them only after it has dropped its jobs.
-        let (applied, term) = self.replay.lock().applied();
-        self.leases.lock().begin_if_unknown(lease, applied, term);
+        // The checker may not know this lease yet, because a worker opens its own sessions.
+        self.record_hidden_lease(lease);
         let name = QueueName::of(&job.name.queue, '#', first_token);
         self.add_guard(&name, HoldMode::Exclusive, LeaseHolder { process, lease }, guard);
     }

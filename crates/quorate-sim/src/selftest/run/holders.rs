@@ -4,6 +4,7 @@ mod cleanup;
 mod expiry;
 mod jobs;
 mod participants;
+mod shared;
 
 use std::time::Duration;
 
@@ -62,7 +63,8 @@ pub(super) fn check_after_faults(
     jobs::drain_queues(endpoints, settings, checks)?;
     jobs::check_hand_overs(endpoints, settings, checks)?;
     ScheduleWorkload::new(endpoints, checks).check_progress()?;
-    check_sessions(endpoints, settings, checks)
+    check_sessions(endpoints, settings, checks)?;
+    shared::check_shared_sessions(endpoints, settings)
 }
 
 /// Checks that no session is lost without a fault (`REC-1`).

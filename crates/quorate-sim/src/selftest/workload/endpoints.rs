@@ -132,7 +132,15 @@ impl Endpoints {
     pub(super) fn draw_member(&self, rng: &mut SimRng) -> Option<Endpoint> {
         let mut names = self.cluster.names();
         names.retain(|name| self.cluster.is_up(name).unwrap_or_default());
-        let name = rng.pick(&names)?.clone();
+        self.member(rng.pick(&names)?.clone())
+    }
+
+    /// Returns the running members.
+    pub(crate) fn members(&self) -> Vec<Endpoint> {
+        self.cluster.names().into_iter().filter_map(|name| self.member(name)).collect()
+    }
+
+    fn member(&self, name: String) -> Option<Endpoint> {
         let process = self.cluster.process_of(&name)?;
         let store = self.cluster.store(&name).ok()?;
         Some(Endpoint { name, process, store })

@@ -13,7 +13,9 @@
 //!   (`barrier.rs`).
 //! - Sometimes it uses a lease without a session, and may or may not renew it.
 //!
-//! Other clients only observe elections, or enqueue jobs, run workers and manage the queues.
+//! Other clients lock through the shared sessions or run loops (`shared.rs`), observe elections, or
+//! enqueue jobs, run workers and manage the queues. In half of the runs, holders also stop their
+//! member gracefully (`stop.rs`).
 //!
 //! Any call can fail while faults occur. The clients ignore a call's result if the checkers verify
 //! the call's effect in the log.
@@ -23,6 +25,8 @@ mod election;
 mod lock;
 mod queue;
 mod request;
+mod shared;
+mod stop;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -33,6 +37,7 @@ use parking_lot::Mutex;
 
 use self::election::AbandonedLeadership;
 pub(crate) use self::request::election_names;
+pub(crate) use self::shared::SHARED_TTL_ELECTIONS;
 use super::endpoints::{Endpoint, Endpoints};
 use super::schedules::ScheduleWorkload;
 use super::waker::with_timeout;
@@ -51,6 +56,9 @@ const PRODUCER: u64 = 1;
 /// The maximum number of clients that run the workers of queues.
 const MAX_WORKERS: u64 = 4;
 
+/// The maximum number of clients that lock through the shared sessions.
+const MAX_SHARING_CLIENTS: u64 = 4;
+
 /// The maximum delay between the loss of a session and the wake-up of a task that awaits it.
 ///
 /// The delay is measured on the member's clock.
@@ -63,6 +71,7 @@ const MAX_WAKE_DELAY: Duration = Duration::from_millis(50);
 pub(crate) struct HolderWorkload {
     rng: SimRng,
     count: u64,
+    election: Duration,
     /// The minimum TTL of the cluster.
     min_ttl: Duration,
     /// The longest TTL that clients request.
@@ -75,27 +84,39 @@ pub(crate) struct HolderWorkload {
     until: Duration,
     /// The minimum size of a value.
     min_value_bytes: usize,
+    /// Whether holders stop their members and clients.
+    has_stops: bool,
+    /// Whether an operator changes the members. It then decides alone which members stop.
+    changes_members: bool,
 }
 
 impl HolderWorkload {
     pub(crate) fn draw(
         seed: Seed,
-        min_ttl: Duration,
+        election: Duration,
         duration: Duration,
         needs_values: bool,
     ) -> Self {
         let mut rng = SimRng::for_component(seed, "holders");
+        let min_ttl = election * 3 / 2;
         let ttl_factor = u32::try_from(2 + rng.below(8)).unwrap_or(2);
         Self {
             count: 1 + rng.below(8),
+            election,
             min_ttl,
             max_ttl: min_ttl * ttl_factor,
             max_session_time: rng.duration(duration / 20, duration / 2),
             timeout: rng.duration(Duration::from_millis(300), Duration::from_secs(4)),
             until: duration,
             min_value_bytes: if needs_values { super::LARGE_VALUE_BYTES } else { 0 },
+            has_stops: rng.chance(500_000),
+            changes_members: false,
             rng,
         }
+    }
+
+    pub(crate) fn changes_members(self, changes_members: bool) -> Self {
+        Self { changes_members, ..self }
     }
 
     /// Starts the clients as tasks, and returns the number of observers.
@@ -108,9 +129,10 @@ impl HolderWorkload {
         let mut observers = 0;
         let shared = Arc::<SharedByHolders>::default();
         let count = self.count.max(PRODUCER) + 1;
-        let workers = self.rng.below(MAX_WORKERS + 1);
+        let last_worker = count + self.rng.below(MAX_WORKERS + 1);
+        let last_sharing = last_worker + 1 + self.rng.below(MAX_SHARING_CLIENTS);
 
-        for number in 0..=count + workers {
+        for number in 0..=last_sharing + self.rng.below(2) {
             let holder = Holder {
                 number,
                 cluster: cluster.clone(),
@@ -122,7 +144,11 @@ impl HolderWorkload {
                 puts: 0,
                 leaked: Vec::new(),
             };
-            if number > count {
+            if number > last_sharing {
+                cluster.spawn(holder.run_roles());
+            } else if number > last_worker {
+                cluster.spawn(holder.run_shared());
+            } else if number > count {
                 cluster.spawn(holder.run_workers());
             } else if number == count {
                 cluster.spawn(holder.manage_jobs());
@@ -167,7 +193,7 @@ struct Holder {
     workload: HolderWorkload,
     shared: Arc<SharedByHolders>,
     puts: u64,
-    /// Guards that the client never releases. Their keys are deleted when their session ends.
+    /// Guards that the client does not release while it uses their sessions.
     leaked: Vec<Arc<dyn Guard>>,
 }
 
@@ -443,17 +469,21 @@ impl Holder {
     ///
     /// Afterwards, the client first checks its session.
     async fn pause_process(&mut self, held: &mut HeldSession, ttl: Duration) {
-        let duration = self.rng.duration(Duration::ZERO, ttl * 2);
-        self.note(|| format!("is paused with {} for {duration:?}", held.member.name));
-        // Skip the pause if it would last beyond the end of the faults.
-        let ends = self.cluster.clock().now() + duration;
-        if self.cluster.is_running(held.member.process) && ends < self.workload.until {
-            self.cluster.pause_process(held.member.process, duration);
-        }
-        self.cluster.clock().sleep(duration).await;
+        self.pause_with(&held.member, ttl).await;
         if !held.view.was_lost && self.check_session(held) {
             self.cluster.record_rare_path(RarePath::HolderPaused);
         }
+    }
+
+    async fn pause_with(&mut self, member: &Endpoint, ttl: Duration) {
+        let duration = self.rng.duration(Duration::ZERO, ttl * 2);
+        self.note(|| format!("is paused with {} for {duration:?}", member.name));
+        // Skip the pause if it would last beyond the end of the faults.
+        let ends = self.cluster.clock().now() + duration;
+        if self.cluster.is_running(member.process) && ends < self.workload.until {
+            self.cluster.pause_process(member.process, duration);
+        }
+        self.cluster.clock().sleep(duration).await;
     }
 
     /// Checks the response of `time_to_live`. A lease must be found until it has ended (`LSE-20`).
@@ -491,9 +521,9 @@ impl Holder {
     /// Checks the session, and returns whether it is lost.
     fn check_session(&self, held: &mut HeldSession) -> bool {
         let now = self.cluster.local_time(held.member.process);
-        let is_running = self.cluster.is_running(held.member.process);
+        let is_serving = self.cluster.is_serving(held.member.process);
         let has_ended = self.checks.leases.lock().has_ended(held.session.lease());
-        let checked = held.view.check(&held.session, now, is_running && !has_ended);
+        let checked = held.view.check(&held.session, now, is_serving && !has_ended);
         checked.unwrap_or_else(|message| {
             self.cluster.fail(format!("{message}: {:?}", held.session));
             true
@@ -511,9 +541,9 @@ impl Holder {
                 self.revoke(&member, lease).await;
                 let limit = held.session.ttl() * 2;
                 self.wait_for_loss(&mut held, limit).await;
-                self.drop_session(held);
+                self.drop_session(held).await;
             }
-            2 | 3 => self.drop_session(held),
+            2 | 3 => self.drop_session(held).await,
             _ => self.close(held).await,
         }
     }
@@ -530,10 +560,17 @@ impl Holder {
         }
     }
 
-    fn drop_session(&self, held: HeldSession) {
-        self.note(|| format!("drops {}", held.session.lease()));
-        self.checks.leases.lock().record_revoke(held.session.lease());
-        drop(held);
+    /// Drops the session. A leaked guard keeps it open, until the client drops that guard too.
+    async fn drop_session(&mut self, held: HeldSession) {
+        let HeldSession { session, has_leaked_key, .. } = held;
+        let ttl = session.ttl();
+        self.note(|| format!("drops {}", session.lease()));
+        self.checks.leases.lock().record_close(session.lease());
+        drop(session);
+        if has_leaked_key {
+            self.pause(ttl * 2).await;
+            drop(self.leaked.pop());
+        }
     }
 
     async fn close(&mut self, held: HeldSession) {
@@ -560,7 +597,7 @@ impl SessionView {
     /// Checks a session, and returns whether it is lost.
     ///
     /// `now` is the reading of the member's clock. `is_alive` is true if the lease still exists and
-    /// the member is still running. In that case, the session may be lost only after its deadline.
+    /// the member does not stop. In that case, the session may be lost only after its deadline.
     fn check(&mut self, session: &Session, now: Instant, is_alive: bool) -> Result<bool, String> {
         let deadline = session.managed_lease().deadline();
         let lost = session.is_lost();

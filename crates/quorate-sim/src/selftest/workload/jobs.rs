@@ -213,13 +213,22 @@ impl JobHandler {
     pub(super) async fn work(self, job: Job) -> Result<(), String> {
         let held = self.receive(job);
         let mut rng = self.rng.lock().fork();
+        let grant = self.checks.grant_of(held.token());
+        if let Some(grant) = &grant {
+            self.checks.check_work(grant, held.valid_until());
+        }
         self.make_progress(&held.0, &mut rng).await;
-        match rng.below(19) {
+        let ending = rng.below(19);
+        match ending {
             0 => pending().await,
-            1 => {
-                held.0.stopping().await;
-                self.finish(&into_job(held), &mut rng).await
-            }
+            1 => held.0.stopping().await,
+            _ => {}
+        }
+
+        if let Some(grant) = &grant {
+            self.checks.end_work(grant);
+        }
+        match ending {
             // Unlike `panic!`, `resume_unwind` does not print a message.
             2 => resume_unwind(Box::new(self.give_up(&held.0, "on purpose"))),
             3..8 => {

@@ -12,13 +12,13 @@ use parking_lot::Mutex;
 
 use super::endpoints::{Endpoint, Endpoints};
 use super::waker::with_timeout;
-use crate::check::lock::HOLDER_SCOPE;
-use crate::check::shards::{SHARDS_NAME, check_balance, check_owner, check_writes};
+use crate::check::lock::{HOLDER_SCOPE, HoldMode, QueueName};
+use crate::check::shards::{SHARDS_NAME, check_balance, check_owner, check_writes, owner_key};
 use crate::cluster::Cluster;
 use crate::failure::Failure;
 use crate::local_clock::system_time;
 use crate::rng::SimRng;
-use crate::selftest::holder_checks::{HolderChecks, ProcessId};
+use crate::selftest::holder_checks::{Grant, HolderChecks, ProcessId};
 use quorate::shards::Shard;
 use quorate::{ErrorKind, Result, Revision, Store};
 
@@ -141,13 +141,26 @@ impl ShardWorkload {
 
     async fn work(&self, shard: Shard, worker: &str, process: ProcessId) -> Result<()> {
         let shard = Arc::new(shard);
-        let clock = self.cluster().clock();
-        let mut rng = self.rng.lock().fork();
         let index = shard.index();
         let token = shard.token();
         self.cluster().note(format!("{worker} works on shard {index} with token {token}"));
         self.checks.check(|_, model| check_owner(model, index, worker, token));
         self.check_alone(&shard, process);
+
+        let key = owner_key(index);
+        let holder = self.checks.holder_of(&key, token, process);
+        let grant = Grant { name: QueueName(key), mode: HoldMode::Exclusive, token, holder };
+        let result = self.write_until_stopped(&shard, &grant).await;
+        self.checks.end_work(&grant);
+        result
+    }
+
+    async fn write_until_stopped(&self, shard: &Shard, grant: &Grant) -> Result<()> {
+        let clock = self.cluster().clock();
+        let mut rng = self.rng.lock().fork();
+        let index = shard.index();
+        let token = shard.token();
+        self.checks.check_work(grant, shard.valid_until());
 
         // Write through a handle kept from earlier work, as a spawned task might do after its
         // worker has lost the shard. `check_writes` verifies that such a write is fenced.
@@ -160,6 +173,7 @@ impl ShardWorkload {
         let ignores_stop = rng.chance(200_000);
         while clock.now() < self.until {
             shard.store().put(data_key(index), token.to_string()).await?;
+            self.checks.check_work(grant, shard.valid_until());
             let pause = rng.duration(Duration::ZERO, MAX_WRITE_PAUSE);
             if ignores_stop {
                 clock.sleep(pause).await;

@@ -29,20 +29,21 @@ pub(super) fn check_cleanup(
     let other_store = other.store.scoped(HOLDER_SCOPE);
     let session = &one.session;
 
-    let lock = cluster.block_on(store.lock("0").acquire(session))?;
-    let wait = other_store.lock("0").acquire(&other.session).timeout(wait_timeout);
+    let lock = cluster.block_on(store.lock("0").acquire().session(session))?;
+    let wait = other_store.lock("0").acquire().session(&other.session).timeout(wait_timeout);
     expect_timeout(cluster, "the lock", &lock, cluster.block_on(wait)?);
 
-    let write = cluster.block_on(store.rw_lock("0").write(session))?;
-    let wait = other_store.rw_lock("0").read(&other.session).timeout(wait_timeout);
+    let write = cluster.block_on(store.rw_lock("0").write().session(session))?;
+    let wait = other_store.rw_lock("0").read().session(&other.session).timeout(wait_timeout);
     expect_timeout(cluster, "the read-write lock", &write, cluster.block_on(wait)?);
 
     // A single permit follows the rule of a lock, and the random requests rarely exhaust several.
     let semaphore = store.semaphore("1", 2);
-    let first_permit = cluster.block_on(semaphore.acquire(session))?;
-    let second_permit = cluster.block_on(semaphore.acquire(session))?;
+    let first_permit = cluster.block_on(semaphore.acquire().session(session))?;
+    let second_permit = cluster.block_on(semaphore.acquire().session(session))?;
     let permits = first_permit.and_then(|first| Ok((first, second_permit?)));
-    let wait = other_store.semaphore("1", 2).acquire(&other.session).timeout(wait_timeout);
+    let wait =
+        other_store.semaphore("1", 2).acquire().session(&other.session).timeout(wait_timeout);
     expect_timeout(cluster, "the semaphore", &permits, cluster.block_on(wait)?);
 
     // The write lock is released explicitly, and the other guards are dropped.

@@ -1,5 +1,6 @@
 //! Checks that leases expire on time after the leader changes or all members restart.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use crate::failure::Failure;
 use crate::rng::SimRng;
 use crate::selftest::holder_checks::HolderChecks;
 use crate::selftest::run::{RECOVERY_ELECTIONS, RunSettings};
+use quorate::LeaseId;
 use quorate::internals::deadline;
 
 /// The maximum number of election timeouts between two ticks.
@@ -100,6 +102,7 @@ pub(super) fn check_expiry(
     // Let the lease age. The log does not record this time, so only the members' clocks measure it.
     cluster.run_for(settings.election * timing.age)?;
     let left = cluster.remaining_ttls();
+    checks.take_renewed_sessions();
     if change == LeaderChange::Restart {
         restart_all(cluster, settings, &mut rng)?;
         cluster.record_rare_path(RarePath::LeasesSurviveRestart);
@@ -120,15 +123,34 @@ pub(super) fn check_expiry(
     }
     let changed_at = cluster.clock().now();
 
+    let mut renewed = BTreeSet::new();
     for (lease, left) in left {
         let until = changed_at.max(begun + left) + allowed_delay;
         cluster.run_for(until.saturating_sub(cluster.clock().now()))?;
-        if let Some(name) = cluster.member_with_lease(lease) {
+        renewed.append(&mut checks.take_renewed_sessions());
+        if let Some(name) = cluster.member_with_lease(lease).filter(|_| !renewed.contains(&lease)) {
             cluster.fail(format!(
                 "LSE-16: lease {lease} had {left:?} left, but {name} still has it \
                  {allowed_delay:?} after its expiry ({change:?})"
             ));
         }
+    }
+    check_idle_sessions(cluster, settings, &renewed)
+}
+
+/// Checks that the sessions end that the library has still renewed after the last holder.
+///
+/// These are idle shared sessions, and sessions that wait for the deadline of dropped work.
+fn check_idle_sessions(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    sessions: &BTreeSet<LeaseId>,
+) -> Result<(), Failure> {
+    let find_open = || sessions.iter().find(|lease| cluster.member_with_lease(**lease).is_some());
+    let bound = settings.election * RECOVERY_ELECTIONS * 2;
+    cluster.run_until(bound, |_| find_open().is_none())?;
+    if let Some(lease) = find_open() {
+        cluster.fail(format!("idle session: lease {lease} exists long after the last holder"));
     }
     Ok(())
 }

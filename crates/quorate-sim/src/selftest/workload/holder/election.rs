@@ -14,7 +14,7 @@ use crate::check::lock::{HoldMode, QueueName};
 use crate::cluster::Cluster;
 use crate::coverage::RarePath;
 use crate::rng::SimRng;
-use crate::selftest::holder_checks::{Guard, HolderChecks, LeaseHolder, ProcessId, QueueGuard};
+use crate::selftest::holder_checks::{Grant, Guard, HolderChecks, QueueGuard};
 use crate::selftest::workload::waker::with_timeout;
 use quorate::election::{Leadership, Observed, Observer};
 use quorate::{ErrorKind, LeaseId, Op, Revision, WriteOutcome};
@@ -37,9 +37,7 @@ struct LeaderWork {
     cluster: Cluster,
     checks: HolderChecks,
     rng: SimRng,
-    name: QueueName,
-    process: ProcessId,
-    lease: LeaseId,
+    grant: Grant,
     timeout: Duration,
     /// The values to write, in this order.
     values: Vec<Bytes>,
@@ -61,9 +59,9 @@ impl LeaderWork {
             self.check(leadership);
             let token = leadership.token();
             self.checks.record(|records| {
-                records.wait_queues.begin_write(&self.name, mode, token, value.clone());
+                records.wait_queues.begin_write(&self.grant.name, mode, token, value.clone());
             });
-            let put = Op::put(self.name.fenced_key(), value.clone());
+            let put = Op::put(self.grant.name.fenced_key(), value.clone());
             let done = leadership.store().txn().then(put).timeout(self.timeout).await;
             let outcome = match done {
                 Ok(done) => Some(done.succeeded()),
@@ -77,14 +75,14 @@ impl LeaderWork {
             self.cluster.clock().sleep(duration).await;
         }
         self.check(leadership);
+        self.checks.end_work(&self.grant);
     }
 
     fn check(&self, leadership: &Leadership) {
         if leadership.is_lost() {
             self.cluster.fail(format!("REC-25: work continues without leadership: {leadership:?}"));
         }
-        let holder = LeaseHolder { process: self.process, lease: self.lease };
-        self.checks.check_alone(&self.name, holder, leadership.valid_until());
+        self.checks.check_work(&self.grant, leadership.valid_until());
     }
 }
 
@@ -104,9 +102,7 @@ impl Holder {
             cluster: self.cluster.clone(),
             checks: self.checks.clone(),
             rng: self.rng.fork(),
-            name,
-            process: held.member.process,
-            lease: held.session.lease(),
+            grant: Grant { name, mode: HoldMode::Exclusive, token, holder: held.holder() },
             timeout: self.workload.timeout,
             is_finished: Arc::default(),
         };
@@ -121,12 +117,12 @@ impl Holder {
             // The leadership is lost. If the session still exists, the cause must be that a
             // candidate with a higher priority has taken over.
             Some(Err(error)) if error.kind() == ErrorKind::Lost => {
-                let is_alive = !self.check_session(held) && self.cluster.is_running(process);
+                let is_alive = !self.check_session(held) && self.cluster.is_serving(process);
                 if is_alive && !self.checks.leases.lock().has_ended(held.session.lease()) {
                     self.cluster.record_rare_path(RarePath::LeaderOutranked);
                 }
             }
-            Some(Err(error)) if self.cluster.is_running(process) => {
+            Some(Err(error)) if self.cluster.is_serving(process) => {
                 self.cluster.fail(format!("REC-25: work fails with {error}"));
             }
             Some(Err(_)) => {}
@@ -160,6 +156,7 @@ impl Holder {
         let token = guard.token();
         self.note(|| format!("leaves the leadership {token} to another client"));
 
+        self.checks.forget_promises(lease);
         let is_released = self.rng.chance(200_000);
         self.shared.abandoned.lock().push(AbandonedLeadership {
             name,
@@ -194,6 +191,10 @@ impl Holder {
                 self.cluster.record_rare_path(RarePath::LeadershipResumed);
                 let guard = Arc::new(QueueGuard::Lead(leadership));
                 let shared_guard: Arc<dyn Guard> = Arc::<QueueGuard>::clone(&guard);
+                if is_released {
+                    // The deletion of the key may still be pending, and acts like a revocation.
+                    self.checks.leases.lock().record_revoke(holder.lease);
+                }
                 self.checks.check_resumed(&name, &full_key, holder, since, &shared_guard);
                 drop(shared_guard);
                 self.use_guard(held, HeldGuard::new(name, scope, HoldMode::Exclusive, guard)).await;

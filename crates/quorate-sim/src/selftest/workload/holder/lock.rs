@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::request::{Acquisition, GuardRequest};
+use super::request::{Acquisition, GuardRequest, RequestSession};
 use super::{HeldSession, Holder, MAX_WAKE_DELAY};
 use crate::check::lock::{HoldMode, QueueName};
 use crate::coverage::RarePath;
 use crate::selftest::holder_checks::{Guard, QueueGuard};
 use crate::selftest::workload::waker::with_timeout;
-use quorate::{Error, ErrorKind, WriteOutcome};
+use quorate::lock::LockGuard;
+use quorate::{Error, ErrorKind, Op, Result, WriteOutcome};
 
 /// A guard that a client holds, and whether the guard was lost at the last check.
 pub(super) struct HeldGuard {
@@ -39,7 +40,7 @@ impl Holder {
     pub(super) async fn lock(&mut self, held: &mut HeldSession) {
         held.has_waited = true;
         let request = GuardRequest::draw(&mut self.rng, &held.member);
-        let granted = match self.request_guard(held, &request).await {
+        let granted = match self.request_guard(RequestSession::Own(&held.session), &request).await {
             Acquisition::Granted(granted) => granted,
             Acquisition::GaveUp => None,
             Acquisition::Failed(error) => {
@@ -81,7 +82,7 @@ impl Holder {
     /// another client's keys.
     pub(super) fn check_error(&self, held: &mut HeldSession, error: &Error) {
         self.note(|| format!("receives an error: {error}"));
-        let is_alive = self.cluster.is_running(held.member.process)
+        let is_alive = self.cluster.is_serving(held.member.process)
             && !self.checks.leases.lock().has_ended(held.session.lease());
         if error.kind() == ErrorKind::Lost && is_alive && !self.check_session(held) {
             self.cluster.fail(format!("REC-9: {:?} is valid, but: {error}", held.session));
@@ -101,12 +102,15 @@ impl Holder {
                 break;
             }
             match self.rng.below(7) {
-                0 | 1 => self.write(&guarded).await,
+                0 | 1 => self.write(&guarded.name, guarded.mode, &guarded.guard).await,
                 6 => self.proclaim(&guarded).await,
                 2 => self.pause_process(held, ttl).await,
                 3 => {
                     let limit = self.rng.duration(Duration::ZERO, ttl);
                     self.wait_for_guard(held, &mut guarded, limit).await;
+                }
+                4 if self.rng.chance(300_000) => {
+                    self.stop_while_holding(&held.member, &guarded.guard).await;
                 }
                 _ => self.pause(ttl / 2).await,
             }
@@ -132,31 +136,62 @@ impl Holder {
         lost
     }
 
-    /// Writes under the lock. The write must fail if the client knows that the lock is lost.
-    async fn write(&mut self, guarded: &HeldGuard) {
-        let token = guarded.guard.token();
+    /// Writes under the lock.
+    pub(super) async fn write(&mut self, name: &QueueName, mode: HoldMode, guard: &LockGuard) {
+        let value = self.begin_write(name, mode, guard);
+        let was_known_lost = guard.is_lost();
+        let put = guard.store().put(name.fenced_key(), value.clone());
+        let result = put.timeout(self.workload.timeout).await.map(drop);
+        self.end_write(&value, was_known_lost, &result, RarePath::GuardLostInTxn);
+    }
+
+    /// Releases the lock, and writes in the same transaction.
+    pub(super) async fn release_with_write(
+        &mut self,
+        name: &QueueName,
+        mode: HoldMode,
+        guard: LockGuard,
+    ) {
+        let value = self.begin_write(name, mode, &guard);
+        self.checks.record(|records| records.wait_queues.mark_release(&value));
+        let was_known_lost = guard.is_lost();
+        let release = guard.release().then(Op::put(name.fenced_key(), value.clone()));
+        let result = release.timeout(self.workload.timeout).await.map(drop);
+        self.end_write(&value, was_known_lost, &result, RarePath::ReleaseRefused);
+    }
+
+    /// Returns a new value, and records that the guard is about to write it.
+    fn begin_write(&mut self, name: &QueueName, mode: HoldMode, guard: &LockGuard) -> Bytes {
+        let token = guard.token();
         let value = Bytes::from(format!("{token} {}", self.value()));
-        let was_known_lost = guarded.guard.is_lost();
-        let HeldGuard { name, mode, .. } = guarded;
         self.checks
-            .record(|records| records.wait_queues.begin_write(name, *mode, token, value.clone()));
-        let put = guarded.guard.store().put(guarded.name.fenced_key(), value.clone());
-        let (outcome, is_lost) = match put.timeout(self.workload.timeout).await {
-            Ok(_) => (Some(true), false),
-            Err(error) => (
-                (error.outcome() == WriteOutcome::NotApplied).then_some(false),
-                error.kind() == ErrorKind::Lost,
-            ),
+            .record(|records| records.wait_queues.begin_write(name, mode, token, value.clone()));
+        value
+    }
+
+    /// Records the result of a write, which must fail if the client knew that the lock was lost.
+    ///
+    /// `if_lost` is the path of a write that finds out about the loss.
+    fn end_write(
+        &self,
+        value: &Bytes,
+        was_known_lost: bool,
+        result: &Result<()>,
+        if_lost: RarePath,
+    ) {
+        let outcome = match result {
+            Ok(()) => Some(true),
+            Err(error) => (error.outcome() == WriteOutcome::NotApplied).then_some(false),
         };
         if let Some(written) = outcome {
-            self.checks.record(|records| records.wait_queues.end_write(&value, written));
+            self.checks.record(|records| records.wait_queues.end_write(value, written));
         }
 
-        if !was_known_lost && is_lost {
-            self.cluster.record_rare_path(RarePath::GuardLostInTxn);
+        if !was_known_lost && result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Lost) {
+            self.cluster.record_rare_path(if_lost);
         }
         if was_known_lost && outcome != Some(false) {
-            self.cluster.fail(format!("REC-14: the lost {:?} can write", guarded.guard));
+            self.cluster.fail(format!("REC-14: a lost guard can write {value:?}"));
         }
     }
 
@@ -197,23 +232,24 @@ impl Holder {
 
     /// Releases, drops, abandons or leaks the guard, at random.
     async fn release_guard(&mut self, held: &mut HeldSession, guarded: HeldGuard) {
-        let HeldGuard { name, scope, guard, was_lost, .. } = guarded;
+        let HeldGuard { name, scope, mode, guard, was_lost } = guarded;
         self.note(|| format!("stops using {}", guard.token()));
+        let choice = self.rng.below(6);
+        if choice == 0 && (matches!(*guard, QueueGuard::Lock(_)) || self.rng.chance(300_000)) {
+            // Leak the guard, so that its key stays until the session ends.
+            held.has_leaked_key = true;
+            self.leaked.push(guard);
+            return;
+        }
         let Ok(guard) = Arc::try_unwrap(guard) else {
             self.cluster.fail("a guard is still in use");
             return;
         };
-        match self.rng.below(6) {
-            0 if matches!(guard, QueueGuard::Lead(_)) && self.rng.chance(700_000) => {
-                self.abandon(held, name, scope, guard);
-            }
-            0 => {
-                // Leak the guard, so that its key stays until the session ends.
-                held.has_leaked_key = true;
-                self.leaked.push(Arc::new(guard));
-            }
-            1 | 2 => drop(guard),
-            _ => {
+        match (choice, guard) {
+            (0, guard) => self.abandon(held, name, scope, guard),
+            (1 | 2, guard) => drop(guard),
+            (3, QueueGuard::Lock(guard)) => self.release_with_write(&name, mode, guard).await,
+            (_, guard) => {
                 let released = guard.release(self.workload.timeout).await;
                 let may_end_early = self.checks.leases.lock().may_end_early(held.session.lease());
                 let is_own = !held.has_resumed;

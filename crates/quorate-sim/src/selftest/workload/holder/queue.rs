@@ -371,7 +371,7 @@ impl Holder {
             1 => store.delete(KeyRange::key(key)).timeout(timeout).await.map(drop),
             _ => store.txn().then(Op::put(key, "forged")).timeout(timeout).await.map(drop),
         };
-        if !result.as_ref().is_err_and(Error::is_invalid) && self.cluster.is_running(member.process)
+        if !result.as_ref().is_err_and(Error::is_invalid) && self.cluster.is_serving(member.process)
         {
             self.cluster
                 .fail(format!("job invariant 1: a plain write of a job returns {result:?}"));

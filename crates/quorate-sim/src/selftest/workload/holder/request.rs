@@ -4,12 +4,13 @@ use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
-use super::{Endpoint, HeldSession, Holder};
+use super::{Endpoint, Holder};
 use crate::check::lock::{HOLDER_SCOPE, HoldMode, QueueName};
 use crate::rng::SimRng;
 use crate::selftest::holder_checks::QueueGuard;
 use crate::selftest::workload::waker::with_timeout;
 use quorate::election::Election;
+use quorate::lock::Lock;
 use quorate::{Error, Result, Session, Store};
 
 /// The number of distinct names for each kind of primitive. It is small, so that clients compete
@@ -30,29 +31,54 @@ pub(super) struct GuardRequest {
 }
 
 /// Starts a request for a guard. The string is the candidate's value, which only elections use.
-type StartRequest = Box<dyn Fn(&Session, String, WaitLimit) -> GuardCall + Send + Sync>;
+type StartRequest = Box<dyn Fn(RequestSession<'_>, String, WaitLimit) -> GuardCall + Send + Sync>;
 
 /// Returns a function that requests a guard by calling the `$try` or `$wait` method of `$lock`.
 macro_rules! start_request {
     ($lock:expr, $try:ident, $wait:ident) => {{
         let lock = $lock;
-        Box::new(move |session: &Session, _: String, wait_limit: WaitLimit| match wait_limit {
-            WaitLimit::Try(limit) => into_guard_call(lock.$try(session).timeout(limit), |guard| {
-                guard.map(QueueGuard::Lock)
-            }),
-            WaitLimit::Timeout(limit) => {
-                into_guard_call(lock.$wait(session).timeout(limit), |guard| {
-                    Some(QueueGuard::Lock(guard))
-                })
-            }
-            WaitLimit::Wait => {
-                into_guard_call(lock.$wait(session), |guard| Some(QueueGuard::Lock(guard)))
+        Box::new(move |session: RequestSession<'_>, _: String, wait_limit: WaitLimit| {
+            let into_guard = |guard| Some(QueueGuard::Lock(guard));
+            match wait_limit {
+                WaitLimit::Try(limit) => {
+                    let call = with_session!(lock.$try(), session).timeout(limit);
+                    into_guard_call(call, |guard| guard.map(QueueGuard::Lock))
+                }
+                WaitLimit::Timeout(limit) => {
+                    into_guard_call(with_session!(lock.$wait(), session).timeout(limit), into_guard)
+                }
+                WaitLimit::Wait => {
+                    into_guard_call(with_session!(lock.$wait(), session), into_guard)
+                }
             }
         })
     }};
 }
 
+/// Sets the [`RequestSession`] of a call.
+macro_rules! with_session {
+    ($call:expr, $session:expr) => {
+        match $session {
+            RequestSession::Own(session) => $call.session(session),
+            RequestSession::Shared { ttl, is_tied: false } => $call.ttl(ttl),
+            RequestSession::Shared { ttl, is_tied: true } => $call.ttl(ttl).end_on_crash(),
+        }
+    };
+}
+
+/// The session of a request.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum RequestSession<'a> {
+    Own(&'a Session),
+    /// The session that the member keeps for these options. Elections have none.
+    Shared {
+        ttl: Duration,
+        is_tied: bool,
+    },
+}
+
 /// The result of a request.
+#[expect(clippy::large_enum_variant, reason = "the caller takes the result apart immediately")]
 pub(super) enum Acquisition {
     /// The guard, or `None` if the client did not want to wait.
     Granted(Option<QueueGuard>),
@@ -69,6 +95,15 @@ enum WaitLimit {
     /// The client waits for up to this duration.
     Timeout(Duration),
     Wait,
+}
+
+/// Draws a lock. Returns its full name, its scope and the handle.
+pub(super) fn draw_lock(rng: &mut SimRng, member: &Endpoint) -> (QueueName, &'static str, Lock) {
+    let (number, name, store) = draw_name(rng, member, "lock");
+    if rng.chance(500_000) {
+        return (name, HOLDER_SCOPE, store.lock(number.to_string()));
+    }
+    (name.clone(), "", member.store.lock(name.0).etcd_layout())
 }
 
 /// Draws an election. Returns its full name, its scope and the handle.
@@ -100,30 +135,32 @@ fn draw_name(rng: &mut SimRng, member: &Endpoint, kind: &str) -> (u64, QueueName
 
 impl GuardRequest {
     pub(super) fn draw(rng: &mut SimRng, member: &Endpoint) -> Self {
-        match rng.below(20) {
+        if rng.chance(700_000) {
+            return Self::draw_without_elections(rng, member);
+        }
+        let (name, scope, election) = draw_election(rng, member);
+        let priority = u32::try_from(rng.below(6).saturating_sub(3)).unwrap_or_default();
+        let delay = [0, 0, 30, 300].map(Duration::from_millis)[rng.position(4)];
+        let election = election.priority(priority).preempt_delay(delay);
+        let start = move |session: RequestSession<'_>, value: String, _: WaitLimit| {
+            let RequestSession::Own(session) = session else {
+                unreachable!("a campaign has its own session")
+            };
+            into_guard_call(election.campaign(session, value), |leadership| {
+                Some(QueueGuard::Lead(leadership))
+            })
+        };
+        Self::new(name, scope, HoldMode::Exclusive, Box::new(start))
+    }
+
+    pub(super) fn draw_without_elections(rng: &mut SimRng, member: &Endpoint) -> Self {
+        match rng.below(14) {
             0..7 => {
-                let (number, name, store) = draw_name(rng, member, "lock");
-                let (scope, lock) = if rng.chance(500_000) {
-                    (HOLDER_SCOPE, store.lock(number.to_string()))
-                } else {
-                    ("", member.store.lock(name.0.clone()).etcd_layout())
-                };
+                let (name, scope, lock) = draw_lock(rng, member);
                 let start = start_request!(lock, try_acquire, acquire);
                 Self::new(name, scope, HoldMode::Exclusive, start)
             }
-            7..13 => {
-                let (name, scope, election) = draw_election(rng, member);
-                let priority = u32::try_from(rng.below(6).saturating_sub(3)).unwrap_or_default();
-                let delay = [0, 0, 30, 300].map(Duration::from_millis)[rng.position(4)];
-                let election = election.priority(priority).preempt_delay(delay);
-                let start = move |session: &Session, value: String, _: WaitLimit| {
-                    into_guard_call(election.campaign(session, value), |leadership| {
-                        Some(QueueGuard::Lead(leadership))
-                    })
-                };
-                Self::new(name, scope, HoldMode::Exclusive, Box::new(start))
-            }
-            13..17 => {
+            7..11 => {
                 let (number, name, store) = draw_name(rng, member, "rw-lock");
                 let lock = store.rw_lock(number.to_string());
                 if rng.chance(600_000) {
@@ -166,17 +203,21 @@ impl Holder {
     /// A request must receive a response after a finite time (`REC-8`).
     pub(super) async fn request_guard(
         &mut self,
-        held: &HeldSession,
+        session: RequestSession<'_>,
         request: &GuardRequest,
     ) -> Acquisition {
-        let limit = self.rng.duration(Duration::ZERO, held.session.ttl() * 2);
+        let ttl = match session {
+            RequestSession::Own(session) => session.ttl(),
+            RequestSession::Shared { ttl, .. } => ttl.max(self.workload.min_ttl),
+        };
+        let limit = self.rng.duration(Duration::ZERO, ttl * 2);
         let wait_limit = match self.rng.below(5) {
             0 => WaitLimit::Try(self.workload.timeout),
             1 => WaitLimit::Timeout(limit),
             _ => WaitLimit::Wait,
         };
         let value = self.value();
-        let call = (request.start)(&held.session, value, wait_limit);
+        let call = (request.start)(session, value, wait_limit);
 
         let gives_up = self.rng.chance(250_000);
         let limit = if gives_up { limit } else { MAX_WAIT };
@@ -185,8 +226,8 @@ impl Holder {
             Some(Err(error)) => Acquisition::Failed(error),
             None if gives_up => Acquisition::GaveUp,
             None => {
-                let lease = held.session.lease();
-                self.cluster.fail(format!("REC-8: no response to a request of lease {lease}"));
+                let name = &request.name;
+                self.cluster.fail(format!("REC-8: no response for {name:?} with {session:?}"));
                 Acquisition::GaveUp
             }
         }

@@ -1,10 +1,11 @@
 #!/usr/bin/env -S python3 -B
-"""Counts the instructions of a put and of a get in two commits, and prints a table.
+"""Counts the instructions and allocations of a put, a get and a lock cycle in two commits.
 
     tools/load/instructions.py BEFORE [AFTER]
 
 A count varies far less than a rate, but does not show cache misses, system calls or waiting. It
-includes the callers and all members. Needs git, cargo and valgrind.
+includes the callers and all members. Needs git, cargo and valgrind. The table omits a workload that
+one of the commits does not have.
 """
 
 import argparse
@@ -20,6 +21,9 @@ ROOT = Path(__file__).resolve().parents[2]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 # The workload, the members, the callers, and the seconds. Puts run long enough for compactions.
 CASES = [("put", 1, 1024, 30), ("put", 3, 1024, 60), ("get-lin", 1, 64, 5), ("get-lin", 3, 64, 5)]
+CASES += [("lock-cycle", 1, 1024, 30)]
+# A call of the allocator in the output of callgrind. Growing an allocation counts too.
+ALLOCATOR_CALL = r"^cfn=(?:malloc|calloc|realloc|posix_memalign)\ncalls=(\d+)"
 
 
 def output(*command, **options):
@@ -42,22 +46,29 @@ def build(commit):
 
 
 def run(program, workload, members, callers, seconds):
-    """Returns the instructions of a whole run, and the operations that it has measured."""
+    """Returns the instructions and the allocations of a whole run, and its measured operations."""
     with tempfile.TemporaryDirectory() as folder:
         counts = Path(folder, "counts")
-        valgrind = ["valgrind", "-q", "--tool=callgrind", "--fair-sched=yes"]
+        valgrind = "valgrind -q --tool=callgrind --fair-sched=yes --compress-strings=no".split()
         options = f"--members {members} --concurrency {callers} --seconds {seconds} --warm 0"
         # With the default timers, a member that valgrind slows down would lose its leadership.
         options += " --keys 10000 --heartbeat-ms 500 --election-ms 5000"
         command = [program, workload, *options.split(), "--dir", folder]
         result = json.loads(output(*valgrind, f"--callgrind-out-file={counts}", *command))
-        return int(re.search(r"^totals: (\d+)", counts.read_text(), re.MULTILINE)[1]), result["ops"]
+        profile = counts.read_text()
+    instructions = int(re.search(r"^totals: (\d+)", profile, re.MULTILINE)[1])
+    allocations = sum(map(int, re.findall(ALLOCATOR_CALL, profile, re.MULTILINE)))
+    return instructions, allocations, result["ops"]
 
 
 def count(program, *case):
-    """Returns the instructions of one operation. A short run cancels out the start and the end."""
-    (short, few), (long, many) = run(program, *case[:-1], 0.5), run(program, *case)
-    return (long - short) / (many - few)
+    """Returns the instructions and the allocations of one operation.
+
+    A short run cancels out the start and the end.
+    """
+    *short, few = run(program, *case[:-1], 0.5)
+    *long, many = run(program, *case)
+    return [(total - base) / (many - few) for total, base in zip(long, short)]
 
 
 def main():
@@ -68,12 +79,16 @@ def main():
     parser.add_argument("after", nargs="?", default="HEAD")
     arguments = parser.parse_args()
     programs = [build(arguments.before), build(arguments.after)]
-    print(f"| workload | members | callers | {arguments.before} | {arguments.after} | ratio |")
-    print("|---|--:|--:|--:|--:|--:|")
+    print(f"| workload | members | callers | | {arguments.before} | {arguments.after} | ratio |")
+    print("|---|--:|--:|---|--:|--:|--:|")
     for case in CASES:
-        before, after = (count(program, *case) for program in programs)
+        if any(case[0] not in output(program, "--help").decode().split() for program in programs):
+            continue
         name = " | ".join(map(str, case[:3]))
-        print(f"| {name} | {before:,.0f} | {after:,.0f} | {after / before:.2f} |", flush=True)
+        counts = (count(program, *case) for program in programs)
+        for unit, before, after in zip(["instructions", "allocations"], *counts):
+            figures = f"{before:,.1f} | {after:,.1f} | {after / before:.2f}"
+            print(f"| {name} | {unit} | {figures} |", flush=True)
 
 
 if __name__ == "__main__":

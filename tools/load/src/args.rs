@@ -8,6 +8,7 @@ use clap::builder::RangedU64ValueParser;
 use clap::{Parser, ValueEnum};
 use quorate::Config;
 
+use crate::locks::cycles::CycleLoad;
 use crate::rest::snapshot_log_bytes;
 
 const WORKLOADS: &str = "\
@@ -15,12 +16,14 @@ Workloads:
   put get-lin get-ser get-under-writes range count txn-cas delete load disk
   watch-same watch-distinct watch-same-paced watch-distinct-paced watch-idle
   lease lease-expiry idle-sessions mutex jobs idle-jobs failover
-  lock-burst lock-hand-over semaphore-hand-over election-hand-over
+  lock-cycle lock-try lock-write lock-release-write one-lock-write one-lock-release-write
+  lock-burst lock-timeouts lock-hand-over semaphore-hand-over election-hand-over
   shard-moves scheduled-runs waiting-schedules slow-jobs uneven-workers
   join member-changes (with --members 3) resize (with --members 1)
   rest soak (not together with others)
   noisy (with --features tcp)
-  with --via clients: put get-lin mutex jobs idle-clients failover soak";
+  with --via clients: put get-lin mutex jobs idle-clients failover soak,
+    and lock-cycle to one-lock-release-write";
 
 /// Measures clusters under load, and prints a line of JSON for each measurement.
 #[derive(Clone, Debug, Parser)]
@@ -155,7 +158,7 @@ pub(crate) struct LoadOptions {
     /// The program that was built from tools/load/etcd-client
     #[arg(long, requires = "etcd")]
     pub(crate) etcd_client: Option<PathBuf>,
-    /// Uses no TLS on any port. Only for the workload `jobs` with --via clients
+    /// Uses no TLS on any port. Only for `jobs` and the cycles of locks, with --via clients
     #[arg(long)]
     pub(crate) without_tls: bool,
     /// The number of log entries between two snapshots [default: the library's default]
@@ -299,8 +302,9 @@ impl LoadOptions {
         if !has_clients && self.etcd.is_some() {
             return Err("--etcd requires --via clients");
         }
-        if has_clients && self.without_tls && self.workloads != ["jobs"] {
-            return Err("--without-tls supports only the workload jobs");
+        let needs_tls = |name: &String| name != "jobs" && CycleLoad::named(name).is_none();
+        if has_clients && self.without_tls && self.workloads.iter().any(needs_tls) {
+            return Err("--without-tls supports only the workload jobs and the cycles of locks");
         }
         if has_clients && [self.claimed, self.delayed, self.dead, self.blocked] != [0; 4] {
             return Err("--via clients supports none of --claimed, --delayed, --dead, --blocked");

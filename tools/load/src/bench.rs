@@ -15,6 +15,7 @@ use crate::callers::{create_callers, fill, merge_results};
 use crate::cluster::LoadCluster;
 use crate::compare_and_set::{ContendedKey, ContendedTransact, OwnKeys};
 use crate::histogram::LatencyHistogram;
+use crate::locks::cycles::CycleLoad;
 use crate::pacer::Pacer;
 use crate::report::{MeasurementSummary, Meter, ResultRecord};
 use crate::stalls::{PeriodUnion, StallDetector};
@@ -66,6 +67,9 @@ impl Bench {
     }
 
     pub(crate) fn run(&mut self, workload: &str) -> BoxResult<()> {
+        if let Some(load) = CycleLoad::named(workload) {
+            return self.lock_cycles(workload, load);
+        }
         match workload {
             "put" => self.puts(),
             "get-ser" => self.gets(true),

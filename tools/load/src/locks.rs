@@ -1,5 +1,7 @@
 //! Measures locks: each caller acquires and releases its own lock, or all use the same one.
 
+pub(crate) mod cycles;
+
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,6 +11,7 @@ use std::time::Duration;
 use quorate::Session;
 use quorate::lock::Lock;
 
+use self::cycles::{CycleBench, CycleLoad};
 use crate::BoxResult;
 use crate::bench::Bench;
 use crate::callers::{LoadCall, LoadCaller, LoadWorkload};
@@ -44,7 +47,7 @@ impl Future for AcquireAndRelease {
         let lock = self.lock.clone();
         let future = self.future.get_or_insert_with(|| {
             Box::pin(async move {
-                let guard = lock.acquire(&session).await?;
+                let guard = lock.acquire().session(&session).await?;
                 let token = guard.token().get();
                 guard.release().await?;
                 Ok(token)
@@ -58,7 +61,7 @@ impl LoadCall for AcquireAndRelease {
     type Response = u64;
 
     fn block(self) -> quorate::Result<u64> {
-        let guard = self.lock.acquire(&self.session).wait()?;
+        let guard = self.lock.acquire().session(&self.session).wait()?;
         let token = guard.token().get();
         guard.release().wait()?;
         Ok(token)
@@ -83,6 +86,13 @@ impl LoadWorkload for LockWorkload {
 }
 
 impl Bench {
+    pub(crate) fn lock_cycles(&self, name: &str, load: CycleLoad) -> BoxResult<()> {
+        let stores = self.cluster.stores()?;
+        let members = self.cluster.process_ids();
+        let Self { options, callers, .. } = self;
+        CycleBench { options, callers, stores, members }.run(name, load)
+    }
+
     pub(crate) fn mutexes(&self) -> BoxResult<()> {
         let variants = [
             ("mutex-uncontended", 1, false),

@@ -41,7 +41,7 @@
 //! `--via clients` has its own workloads, which `clients/mod.rs` describes. `rest.rs` and `soak.rs`
 //! describe the workloads that measure memory and disk use. `clients/noisy.rs` describes `noisy`,
 //! and `jobs.rs` describes `jobs` and `idle-jobs`. `waiting.rs` describes the workloads in which
-//! many callers, schedules or jobs wait.
+//! many callers, schedules or jobs wait, and `locks/cycles.rs` the cycles of locks.
 
 #![expect(
     clippy::disallowed_methods,

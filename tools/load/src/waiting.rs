@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use quorate::client::{LocalConnector, connect};
 use quorate::queue::Queue;
 use quorate::schedule::{MissedRuns, Schedule};
-use quorate::{Access, Session, Store};
+use quorate::{Access, ErrorKind, Session, Store};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -39,6 +39,8 @@ type Tasks = JoinSet<quorate::Result<()>>;
 pub(crate) enum WaitingLoad {
     /// All callers ask together for a lock that is held.
     LockBurst,
+    /// All callers wait for a lock that is held, and time out together after `--seconds`.
+    LockTimeouts,
     /// Each caller acquires the same object, and releases it at once.
     HandOver(Contended),
     /// A second worker joins and leaves in turn, and so half of the shards move.
@@ -64,6 +66,7 @@ impl WaitingLoad {
     pub(crate) fn named(name: &str) -> Option<Self> {
         Some(match name {
             "lock-burst" => Self::LockBurst,
+            "lock-timeouts" => Self::LockTimeouts,
             "lock-hand-over" => Self::HandOver(Contended::Lock),
             "semaphore-hand-over" => Self::HandOver(Contended::Semaphore),
             "election-hand-over" => Self::HandOver(Contended::Election),
@@ -79,6 +82,7 @@ impl WaitingLoad {
     fn sizes(self) -> &'static [usize] {
         match self {
             Self::LockBurst => &[1_000, 10_000],
+            Self::LockTimeouts => &[1_000, 2_000, 4_000],
             Self::HandOver(_) => &[100, 1_000],
             Self::ShardMoves => &[1_600, 16_000],
             Self::ScheduledRuns => &[0, 2_000, 20_000],
@@ -109,6 +113,7 @@ impl Bench {
                 runtime.block_on(async {
                     match load {
                         WaitingLoad::LockBurst => run.lock_burst().await,
+                        WaitingLoad::LockTimeouts => run.lock_timeouts().await,
                         WaitingLoad::HandOver(object) => run.hand_overs(object).await,
                         WaitingLoad::ShardMoves => run.shard_moves().await,
                         WaitingLoad::ScheduledRuns => run.scheduled_runs().await,
@@ -127,14 +132,35 @@ impl WaitingRun<'_> {
     async fn lock_burst(&self) -> BoxResult<()> {
         let session = self.store.session(TTL).await?;
         let lock = self.store.lock("l");
-        let _guard = lock.acquire(&session).await?;
+        let _guard = lock.acquire().session(&session).await?;
         let meter = Meter::start(&self.bench.cluster);
-        let _callers: JoinSet<_> = (0..self.size).map(|_| lock.acquire(&session)).collect();
+        let _callers: JoinSet<_> =
+            (0..self.size).map(|_| lock.acquire().session(&session)).collect();
         sleep(self.bench.options.span).await;
 
         let waiters = lock.contenders().await?.waiters.len();
         self.emit(meter, waiters as u64, self.bench.options.span, ResultRecord::new());
         Ok(session.close().await?)
+    }
+
+    /// Each waiter counts as an operation, which includes entering and leaving the queue.
+    async fn lock_timeouts(&self) -> BoxResult<()> {
+        let lock = self.store.lock("l");
+        let guard = lock.acquire().await?;
+        let meter = Meter::start(&self.bench.cluster);
+        let begun = Instant::now();
+        let timeout = self.bench.options.span;
+        let callers: JoinSet<_> = (0..self.size).map(|_| lock.acquire().timeout(timeout)).collect();
+        for result in callers.join_all().await {
+            let error = result.err().ok_or("a waiter has acquired a lock that is held")?;
+            if error.kind() != ErrorKind::Timeout {
+                return Err(error.into());
+            }
+        }
+        wait_until(async || Ok(lock.contenders().await?.waiters.is_empty())).await?;
+        self.emit(meter, self.size as u64, begun.elapsed(), ResultRecord::new());
+        guard.release().await?;
+        Ok(())
     }
 
     async fn hand_overs(&self, object: Contended) -> BoxResult<()> {
@@ -231,7 +257,8 @@ impl WaitingRun<'_> {
         let meter = Meter::start(&self.bench.cluster);
         sleep(self.bench.options.span).await;
         let mut record = ResultRecord::new();
-        let locked = async { client.lock("l").acquire(&client.session(TTL).await?).await };
+        let locked =
+            async { client.lock("l").acquire().session(&client.session(TTL).await?).await };
         record.set("lock_error", locked.await.err().map(|error| error.to_string()));
         self.emit(meter, 0, self.bench.options.span, record);
 
@@ -325,9 +352,9 @@ async fn take_turns(
 ) -> quorate::Result<()> {
     loop {
         match object {
-            Contended::Lock => store.lock("l").acquire(&session).await?.release().await?,
+            Contended::Lock => store.lock("l").acquire().session(&session).await?.release().await?,
             Contended::Semaphore => {
-                store.semaphore("s", PERMITS).acquire(&session).await?.release().await?
+                store.semaphore("s", PERMITS).acquire().session(&session).await?.release().await?
             }
             Contended::Election => {
                 store.election("e").campaign(&session, "").await?.resign().await?

@@ -1,8 +1,6 @@
 //! `jobs --via clients`: the producers share a client of the leader, and each worker has a client
 //! of its own. The first worker uses the leader too. All clients are in this process.
 
-use quorate::Store;
-
 use super::servers::ServerCluster;
 use crate::BoxResult;
 use crate::args::LoadOptions;
@@ -14,14 +12,7 @@ pub(super) fn measure(options: &LoadOptions) -> BoxResult<()> {
     for at in 0..options.members {
         cluster.serve(at)?;
     }
-    let connect = |number: usize| -> BoxResult<Store> {
-        let settings = cluster.client_settings((leader + number) % options.members);
-        let addresses = [&settings.addresses[0]];
-        if options.without_tls {
-            return Ok(quorate_tcp::connect_without_tls(addresses).wait()?);
-        }
-        Ok(quorate_tcp::connect(addresses, settings.tls()?).wait()?)
-    };
+    let connect = |number| cluster.connect(options, (leader + number) % options.members);
     let members = cluster.process_ids();
     let workers = (0..options.workers).map(connect).collect::<BoxResult<_>>()?;
     let bench = JobBench { options, producers: connect(0)?, workers, members };

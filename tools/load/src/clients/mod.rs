@@ -6,6 +6,7 @@
 //! - `put` and `get-lin`: the callers share `--connections` connections, to all members.
 //! - `mutex`: 16 callers hand one lock over. Each has its own connection.
 //! - `jobs`: `jobs.rs` describes it. etcd has no job queue.
+//! - `lock-cycle` and the other cycles of locks: `locks.rs` describes them. Only quorate runs them.
 //! - `failover`: a member or a client fails. `failover.rs` describes it.
 //! - `soak`: clients come and go for a long time. `soak.rs` describes it.
 //! - `idle-clients`: one member has all clients, each with a session and a watcher. This measures
@@ -14,6 +15,7 @@
 mod failover;
 pub(crate) mod generator;
 mod jobs;
+mod locks;
 mod noisy;
 mod servers;
 mod soak;
@@ -33,6 +35,7 @@ pub(crate) use self::servers::{MEMBER_WORKLOAD, run_member};
 pub(crate) use self::soak::{VISITOR_WORKLOAD, run_visitor};
 use crate::BoxResult;
 use crate::args::LoadOptions;
+use crate::locks::cycles::CycleLoad;
 use crate::machine::{self, CpuTimes};
 use crate::processes::own_command;
 use crate::report::ResultRecord;
@@ -62,6 +65,9 @@ pub(crate) fn measure(workload: &str, options: &LoadOptions) -> BoxResult<()> {
     }
     if workload == "jobs" {
         return jobs::measure(options);
+    }
+    if let Some(load) = CycleLoad::named(workload) {
+        return locks::measure(workload, load, options);
     }
     if workload == "soak" {
         return ClientBench { options, etcd: None }.soak();

@@ -131,7 +131,7 @@ pub(super) fn run_bystander(store: &Store, name: &str, span: Duration) -> Value 
     let mut latencies = LatencyHistogram::new();
     let mut run = || -> BoxResult<()> {
         let session = store.session(Duration::ZERO).wait()?;
-        let guard = store.lock(format!("locks/{name}")).acquire(&session).wait()?;
+        let guard = store.lock(format!("locks/{name}")).acquire().session(&session).wait()?;
         let begun = Instant::now();
         while begun.elapsed() < span {
             let sent = Instant::now();

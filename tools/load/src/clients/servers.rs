@@ -8,7 +8,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate::{Access, Node};
+use quorate::{Access, Node, Store};
 use quorate_tcp::internals::TestAuthority;
 use quorate_tcp::{TcpTransport, Tls, serve_clients_without_tls};
 use serde_json::{Value, json};
@@ -131,6 +131,16 @@ impl ServerCluster {
 
     pub(super) fn member(&mut self, at: usize) -> BoxResult<&mut ChildProcess> {
         Ok(self.members[at].as_mut().ok_or("the member was killed")?)
+    }
+
+    /// Connects a client of quorate in this process to one member.
+    pub(super) fn connect(&self, options: &LoadOptions, at: usize) -> BoxResult<Store> {
+        let settings = self.client_settings(at);
+        let addresses = [&settings.addresses[0]];
+        if options.without_tls {
+            return Ok(quorate_tcp::connect_without_tls(addresses).wait()?);
+        }
+        Ok(quorate_tcp::connect(addresses, settings.tls()?).wait()?)
     }
 
     /// Returns the settings of a client that starts at the member `first`.

@@ -46,7 +46,7 @@ impl LoadClient for Store {
         session: &Session,
         hold: impl FnOnce(u64) + Send,
     ) -> ClientResult<()> {
-        let guard = self.lock("mutex/one").acquire(session).await?;
+        let guard = self.lock("mutex/one").acquire().session(session).await?;
         hold(guard.token().get());
         guard.release().await?;
         Ok(())

@@ -97,7 +97,7 @@ fn file_commands() -> [Command; 3] {
     })
 }
 
-fn cluster_commands() -> [Command; 9] {
+fn cluster_commands() -> [Command; 10] {
     let value = Arg::new("value").value_name("VALUE").help("[default: the standard input]");
     let keys = || range().map(|arg| arg.conflicts_with("key"));
     let selection = ArgGroup::new("keys").args(["key", "prefix", "start", "end"]).multiple(true);
@@ -123,10 +123,20 @@ fn cluster_commands() -> [Command; 9] {
         queues(),
         schedules(),
         Command::new("shards").about("Lists the shards of each worker"),
+        unlock(),
         Command::new("revoke")
-            .about("Ends a session, which releases its locks and claims")
+            .about("Ends a session with all its locks and claims; `unlock` frees only one lock")
             .arg(lease.required(true).value_parser(str::parse::<LeaseId>)),
     ]
+}
+
+fn unlock() -> Command {
+    let name = Arg::new("name").value_name("NAME").help("The name, as `locks` prints it");
+    Command::new("unlock")
+        .about("Frees one holder of a lock, a semaphore or an election")
+        .after_help("The holder may still be running. Its session and its other locks stay.")
+        .arg(name.required(true).value_parser(parse_key))
+        .arg(number("token", "Only the holder with this token; required if there are several"))
 }
 
 fn credentials() -> Command {

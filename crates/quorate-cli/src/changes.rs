@@ -122,6 +122,12 @@ pub(crate) fn revoke(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
         ControlFlow::Continue(())
     })?;
     let keys = Vec::from_iter(found.keys.iter().filter(|key| !is_reserved(key)).cloned());
+    if !locks.is_empty() {
+        out.note(
+            "warning: `revoke` ends all locks of the session, which a whole process can share: to \
+             free one lock, use `quorate unlock NAME`",
+        );
+    }
     let locks = first_names(&locks);
     let keys = first_names(&keys);
     out.confirm(format_args!(

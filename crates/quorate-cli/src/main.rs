@@ -16,6 +16,7 @@ mod output;
 mod queues;
 mod rows;
 mod text;
+mod unlock;
 
 use std::process::ExitCode;
 

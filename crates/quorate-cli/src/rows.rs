@@ -277,6 +277,16 @@ pub(crate) fn lock(entry: &LockEntry) -> Row {
     ]
 }
 
+pub(crate) fn freed_holder(holder: &LockEntry, freed_at: Revision) -> Row {
+    vec![
+        ("name", bytes(&holder.name)),
+        ("kind", text(&holder.kind)),
+        ("token", revision(holder.contender.token)),
+        ("lease", lease(holder.contender.lease)),
+        ("revision", revision(freed_at)),
+    ]
+}
+
 pub(crate) fn usage(usage: &PrefixUsage) -> Row {
     vec![
         ("prefix", bytes(&usage.prefix)),

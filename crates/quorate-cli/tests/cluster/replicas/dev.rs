@@ -37,7 +37,7 @@ fn get(address: &str, path: &str) -> String {
     response
 }
 
-/// CFG-48
+/// CFG-48, MNT-11
 #[test]
 fn one_variable_runs_a_private_replica_that_leads_again_after_a_kill() {
     let mut service = Service::new();
@@ -59,6 +59,10 @@ fn one_variable_runs_a_private_replica_that_leads_again_after_a_kill() {
     assert_eq!(run("status").0, Some(0), "{}", run("status").1);
     let (_, keys) = run("keys --prefix start/");
     assert!(keys.contains("start/0") && keys.contains("start/1"), "other leases stay: {keys}");
+    // The default rights of the operator suffice, and the freed leader campaigns again.
+    let (code, freed) = run("unlock test --yes");
+    assert!(code == Some(0) && freed.contains("test (election) is held by member"), "{freed}");
+    service.next_leader();
     let folder = service.processes.root().join(".quorate");
     let endpoint = fs::read_to_string(folder.join("endpoint")).unwrap();
     let put =

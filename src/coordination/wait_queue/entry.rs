@@ -131,7 +131,7 @@ impl WaitQueueEntry {
         }
     }
 
-    /// Returns whether [`on_work_dropped`](Self::on_work_dropped) has delayed the deletion of the key.
+    /// Returns whether [`on_work_dropped`](Self::on_work_dropped) has delayed the deletion.
     pub(in crate::coordination) fn is_promised(&self) -> bool {
         self.is_promised.load(Ordering::SeqCst)
     }

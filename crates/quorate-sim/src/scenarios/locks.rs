@@ -1,10 +1,11 @@
 //! Locks on the sessions that their node or client keeps, through outages and under overload.
 
 use std::pin::Pin;
-use std::task::{Context, Poll, Waker};
+use std::task::Poll;
 use std::time::Duration;
 
 use super::Scenario;
+use super::dropped_calls::poll_once;
 use super::roles::{HOSTS, Host, builder};
 use quorate::lock::{Acquire, LockGuard};
 use quorate::{Access, Config, ErrorKind, KeyRange, LeaseId, Op, Store};
@@ -68,10 +69,6 @@ impl Scenario {
     fn revision(&self) -> quorate::Revision {
         self.wait(self.store(&self.others[1]).get("k")).unwrap().header.revision
     }
-}
-
-fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
-    Pin::new(future).poll(&mut Context::from_waker(Waker::noop()))
 }
 
 /// REC-78, REC-79
@@ -372,6 +369,15 @@ fn waiters_keep_their_places_if_their_new_member_is_overloaded() {
         scenario.start(async move { request.await.map(|guard| guard.token()) })
     }));
     let revision = scenario.revision();
+
+    // Local writes wait for the disks, and so keep every mailbox full while the client reconnects.
+    for name in &scenario.cluster.names() {
+        scenario.cluster.stall_disk(name, SECOND).unwrap();
+        for put in (0..32).map(|_| scenario.store(name).put("k", "")) {
+            scenario.cluster.spawn(async move { drop(put.await) });
+        }
+    }
+    scenario.run(MS);
     scenario.cluster.reset_connection("app").unwrap();
     scenario.run(SECOND * 3);
     assert!(waiters.iter().all(|waiter| waiter.lock().is_none()));

@@ -7,6 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::Scenario;
+use super::dropped_calls::poll_once;
 use super::locks::{TTL, for_each_case};
 use super::roles::{Host, builder};
 use crate::Cluster;
@@ -41,6 +42,12 @@ fn a_close_leaves_a_held_lock_to_expire_and_removes_the_waiters() {
         let _busy = scenario.wait(kind.acquire(&other, "busy")).unwrap();
         let waiter = scenario.start(kind.acquire(&store, "busy"));
         let next = scenario.start(kind.acquire(&other, "held"));
+        // A waiter that is polled would delete its own key when it sees the close.
+        let mut unpolled = kind.acquire(&store, "busy");
+        for _ in 0..4 {
+            assert!(poll_once(&mut unpolled).is_pending());
+            scenario.run(MS * 100);
+        }
         let entering = kind.acquire(&store, "busy");
         scenario.cluster.spawn(async move { drop(entering.await) });
         drop(released);

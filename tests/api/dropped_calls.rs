@@ -124,6 +124,10 @@ async fn a_node_that_closes_returns_its_undelivered_jobs(via: Via) {
             job = poll_once(&mut claim).await;
         }
         let kept = (!is_dropped && job.is_none()).then_some(claim);
+        // A job that has arrived already would stay with its holder through the close (REC-81).
+        if let Some(job) = job {
+            job.unwrap().release().await.unwrap();
+        }
         via.stop(&cluster, &store);
         if let Some(kept) = kept {
             let error = kept.await.unwrap_err();

@@ -72,8 +72,10 @@ pub(super) fn check_expiry(
     checks: &HolderChecks,
 ) -> Result<(), Failure> {
     let mut rng = SimRng::for_component(cluster.seed(), "peace");
+    // A member can run with a corrupt disk until it restarts, and then needs a quorum to heal.
+    let can_restart = cluster.shared.world.lock().machines.has_quorum_of(|node| !node.is_corrupt);
     let change = match rng.below(4) {
-        0 => LeaderChange::Restart,
+        0 if can_restart => LeaderChange::Restart,
         1 => LeaderChange::ReturningMember,
         2 => LeaderChange::Election,
         _ => LeaderChange::Transfer,

@@ -125,3 +125,23 @@ fn a_delay_continues_after_a_restore() {
     assert_eq!(state(), JobState::Ready);
     new.cluster.settle().unwrap();
 }
+
+/// WAT-10
+#[test]
+fn a_watcher_from_the_compacted_revision_receives_the_last_change_of_each_key() {
+    let scenario = Scenario::new();
+    let store = scenario.store(&scenario.leader);
+    let enqueue = |value| store.queue("q").enqueue(value).ordering_key("k").coalesce();
+    let revision = scenario.wait(store.txn().then(VALUES.map(enqueue))).unwrap().header.revision;
+    let events = || {
+        let mut watcher = store.watch(..).from_revision(revision).start().unwrap();
+        watcher.try_next().unwrap().unwrap().events().to_vec()
+    };
+    let all = events();
+    let mut last_changes = all.clone();
+    last_changes.retain(|event| all.iter().rfind(|last| last.key() == event.key()) == Some(event));
+    assert!(last_changes.len() < all.len());
+
+    scenario.wait(store.compact(revision).physical()).unwrap();
+    assert_eq!(events(), last_changes);
+}

@@ -83,6 +83,14 @@ impl DeliveredEvent {
         bytes(&self.kv) + self.prev.as_ref().map_or(0, bytes)
     }
 
+    /// Returns whether this event has the record of `change`.
+    fn reports(&self, change: &Change) -> bool {
+        match &change.kv {
+            Some(kv) => self.is_put && *kv == self.kv,
+            None => !self.is_put && is_tombstone(&self.kv) && self.kv.modified == self.revision,
+        }
+    }
+
     /// Converts an event from a handle with this scope, and adds the scope to its keys.
     pub fn within(scope: &[u8], event: &Event) -> Self {
         Self {
@@ -137,8 +145,6 @@ pub struct WatcherCheck {
     first: Revision,
     /// The watcher has delivered all events before this revision.
     next: Revision,
-    /// The number of events in revision `next` that earlier fragments have already delivered.
-    fragment_events: usize,
     /// The position of the last delivered event.
     last: Option<Position>,
     /// The consumer has requested a progress notification.
@@ -178,7 +184,6 @@ impl WatcherCheck {
             max_pinned,
             first,
             next: first,
-            fragment_events: 0,
             last: None,
             requested: false,
             cancelled: false,
@@ -227,20 +232,24 @@ impl WatcherCheck {
             return Err(format!("justified (WAT-8): delivers a batch after its end: {ended:?}"));
         }
         let mut last = self.last;
+        let mut positions = Vec::new();
         for event in delivered {
             last = Some(self.check_event(replay, event, last)?);
+            positions.extend(last);
         }
         self.check_bookmark_and_size(replay, delivered, upto, is_fragment)?;
-        let due = self.expected_events(replay, upto, is_fragment);
+        let mut due = self.expected_events(replay, upto, is_fragment);
+        // A fragment may be followed by a change that could also be left out.
+        due.retain(|change| {
+            positions.contains(&change.at)
+                || (change.at.0 > upto && Some(change.at) > last)
+                || !may_be_left_out(replay, change)
+        });
         self.check_complete(delivered, &due, upto, is_fragment)?;
 
         if delivered.is_empty() {
             self.requested = false;
         }
-        let begun = delivered.iter().filter(|event| event.revision > upto).count();
-        let continues_revision = upto.next() == self.next;
-        self.fragment_events =
-            if continues_revision { self.fragment_events + begun } else { begun };
         // Once the watcher has lagged too far, it stays unprotected: a garbage collection that has
         // begun continues even if the watcher catches up.
         self.is_protected &= self.lag(replay) <= self.max_pinned;
@@ -271,16 +280,15 @@ impl WatcherCheck {
         }
         // Without a change that is still to deliver, the checks below explain the mismatch.
         let changes = || replay.model.find(key, revision);
-        let next = changes()
-            .find(|change| Some(change.at) > before && self.options.selects_change(change));
+        let next = changes().find(|change| {
+            Some(change.at) > before
+                && self.options.selects_change(change)
+                && (event.reports(change) || !may_be_left_out(replay, change))
+        });
         let Some(change) = next.or_else(|| changes().last()) else {
             return Err(format!("true (INV-7): delivers {name}, which never happened"));
         };
-        let is_same = match &change.kv {
-            Some(kv) => event.is_put && *kv == event.kv,
-            None => !event.is_put && is_tombstone(&event.kv) && event.kv.modified == revision,
-        };
-        if !is_same {
+        if !event.reports(change) {
             let kv = &event.kv;
             return Err(format!("true (WAT-13): delivers {name} as {kv:?}, expected {change:?}"));
         }
@@ -385,17 +393,9 @@ impl WatcherCheck {
     ) -> Vec<&'a Change> {
         let end = if fragment { upto.next() } else { upto };
         let changes = replay.model.between(self.next.max(self.first)..=end);
-        let mut to_skip = self.fragment_events;
-        let mut due = Vec::new();
-        for change in changes.iter().filter(|change| self.options.selects_change(change)) {
-            if change.at.0 == self.next && to_skip > 0 {
-                // An earlier fragment has delivered this event.
-                to_skip -= 1;
-            } else {
-                due.push(change);
-            }
-        }
-        due
+        // Earlier fragments have delivered the changes up to `last`.
+        let later = changes.iter().filter(|change| Some(change.at) > self.last);
+        later.filter(|change| self.options.selects_change(change)).collect()
     }
 
     /// Checks that a batch contains all events that are `due`, and none of a later revision.
@@ -432,7 +432,7 @@ impl WatcherCheck {
         let key = missing.key.escape_ascii();
         let (revision, _) = missing.at;
         let begun = delivered.last().map(|event| event.revision);
-        let begun = begun.or(Some(self.next).filter(|_| self.fragment_events > 0));
+        let begun = begun.or(self.last.map(|(revision, _)| revision));
         if matched < delivered.len() {
             Err(format!("reliable (WAT-15): skips \"{key}\" at {revision} before a later event"))
         } else if is_fragment && revision > upto {
@@ -498,7 +498,8 @@ impl WatcherCheck {
             return Some("complete (INV-8): did not report the end of its node".to_owned());
         }
         let newest = member.revision;
-        let missing = self.expected_events(replay, newest, false).into_iter().next()?;
+        let due = self.expected_events(replay, newest, false);
+        let missing = due.into_iter().find(|change| !may_be_left_out(replay, change))?;
         let key = missing.key.escape_ascii();
         let (revision, _) = missing.at;
         Some(format!("complete (INV-8, WAT-34): never delivered \"{key}\" at {revision}"))
@@ -538,6 +539,13 @@ impl WatcherCheck {
         let newest = replay.member(self.node).revision;
         self.ended.is_none() && !self.waits_for_future(replay) && self.next <= newest
     }
+}
+
+/// Returns whether a change is compacted, and was replaced within its revision (`WAT-10`).
+fn may_be_left_out(replay: &Replay, change: &Change) -> bool {
+    let (revision, _) = change.at;
+    Some(revision) <= replay.model.compacted()
+        && replay.model.find(&change.key, revision).any(|later| later.at > change.at)
 }
 
 /// Returns whether a record has only a key and a mod revision, as for a deletion.

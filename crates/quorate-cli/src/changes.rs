@@ -116,6 +116,7 @@ pub(crate) fn revoke(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
     cluster.query(&StateQuery::Locks, out, |_, row| {
         if let StateRow::Lock(entry) = row
             && entry.contender.lease == lease
+            && entry.is_holder
         {
             locks.push(entry.name);
         }

@@ -267,6 +267,12 @@ impl Error {
         self
     }
 
+    /// Sets the outcome to [`WriteOutcome::NotApplied`], for a write that is undone if it applies.
+    pub(crate) fn without_effect(mut self) -> Self {
+        self.0.outcome = WriteOutcome::NotApplied;
+        self
+    }
+
     /// Returns the kind of the error.
     ///
     /// Each `is_*` method tests several kinds, a kind with a value, or a cause.

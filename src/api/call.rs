@@ -34,6 +34,8 @@ pub(crate) use self::steps::{Steps, StepsLeft, yield_now};
 pub(crate) use self::task::BackgroundTask;
 use super::kv::encode_command;
 use crate::api::Store;
+use crate::base::ids::Revision;
+use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::base::sync::thread::{self, Thread};
 use crate::error::{Error, ErrorKind, Result};
@@ -136,10 +138,11 @@ impl<T> Call<T> {
         self
     }
 
-    /// Makes the timeout error say why the call was waiting. The error runs `obstacle` once.
+    /// Makes the timeout error say why the call was waiting. The error runs `obstacle` once, with
+    /// the token of the caller if it is [in a wait queue](CallContext::while_queued).
     pub(crate) fn explain_timeout(
         mut self,
-        obstacle: impl Fn() -> String + Send + Sync + 'static,
+        obstacle: impl Fn(Option<Revision>) -> String + Send + Sync + 'static,
     ) -> Self {
         self.obstacle = Some(Box::new(obstacle));
         self
@@ -200,7 +203,7 @@ impl<T> Call<T> {
                 timeout,
                 goal: goal.text,
                 obstacle: self.obstacle.take(),
-                is_queued: AtomicBool::new(false),
+                queued_token: Mutex::default(),
             })
         });
         let mut steps = steps(CallContext {
@@ -280,20 +283,24 @@ impl CallContext {
         self.limit.as_ref().is_some_and(|limit| limit.timeout.is_zero())
     }
 
-    /// Runs `wait`, in which the caller waits for its turn. A timeout meanwhile is
+    /// Runs `wait`, in which the entry with `token` waits for its turn. A timeout meanwhile is
     /// [contended](Error::is_contended).
-    pub(crate) async fn while_queued<T>(&self, wait: impl Future<Output = T>) -> T {
-        struct Queued<'a>(&'a AtomicBool);
+    pub(crate) async fn while_queued<T>(
+        &self,
+        token: Revision,
+        wait: impl Future<Output = T>,
+    ) -> T {
+        struct Queued<'a>(&'a Mutex<Option<Revision>>);
 
         impl Drop for Queued<'_> {
             fn drop(&mut self) {
-                self.0.store(false, Ordering::SeqCst);
+                *self.0.lock() = None;
             }
         }
 
         let _queued = self.limit.as_ref().map(|limit| {
-            limit.is_queued.store(true, Ordering::SeqCst);
-            Queued(&limit.is_queued)
+            *limit.queued_token.lock() = Some(token);
+            Queued(&limit.queued_token)
         });
         wait.await
     }

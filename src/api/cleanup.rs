@@ -57,7 +57,7 @@ impl KeyDeletion {
         let payload = encode_command(&store, &self.command());
         let tracked = TrackedTxn::new(&store, payload, move |result| {
             if result.is_err() {
-                self.run_later();
+                self.run_in_background();
                 on_failure();
             }
         });

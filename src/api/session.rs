@@ -20,6 +20,7 @@ use crate::api::call::{
 };
 use crate::api::kv::{encode_command, write_error};
 use crate::api::lease::{effective_ttl, renew_command};
+use crate::api::retry::pause;
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::waker_set::WakerSlot;
 use crate::error::{Error, ErrorKind, Result};
@@ -27,6 +28,9 @@ use crate::requests::{
     self, HoldKind, LeaseOpened, LeaseOpening, ManagedLease, Request, WaiterKey, closing_error,
 };
 use crate::state_machine::{Command, CommandResponse, Rejection};
+
+/// How often a caller checks for the renewal of a session that is about to expire.
+const RENEWAL_CHECK_PAUSE: Duration = Duration::from_millis(20);
 
 /// A request that opens a [`Session`], created by [`Store::session`](crate::Store::session).
 ///
@@ -434,6 +438,14 @@ impl SessionRef {
     /// Returns the time until the work of this session must be asked to stop.
     pub(crate) fn until_warning(&self) -> Duration {
         self.remaining().saturating_sub(requests::warning_time(self.ttl()))
+    }
+
+    /// Waits while the session is about to expire. Fails if it ends instead of being renewed.
+    pub(crate) async fn wait_for_renewal(&self) -> Result<()> {
+        while self.until_warning().is_zero() {
+            Box::pin(self.run(pause(&self.store, RENEWAL_CHECK_PAUSE))).await?;
+        }
+        Ok(())
     }
 
     /// Returns whether work that may be running relies on a key of this session.

@@ -14,7 +14,7 @@ use super::call::Call;
 use super::retry::pause;
 use super::{Session, SessionRef, Store};
 use crate::base::latch::Latch;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::requests::{HoldKind, SessionKey, SharedLease, stopping_error};
 
 /// Keeps a session open. Dropping the last hold closes it in the background, unless it is shared.
@@ -60,7 +60,8 @@ async fn open_shared(store: Store, key: SessionKey) -> Result<()> {
     let opened = if key.is_tied { open.end_on_crash() } else { open }.await;
     let lease = opened.as_ref().ok().map(|session| &session.session_ref().managed_lease);
     store.backend().lease_releases().sessions.insert(key, lease);
-    opened.map(drop)
+    // A lease that is granted after the error has no key, and expires.
+    opened.map(drop).map_err(Error::without_effect)
 }
 
 impl Clone for SessionHold {

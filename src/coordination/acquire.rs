@@ -7,7 +7,7 @@ use super::guard::LockGuard;
 use super::role::DEFAULT_TTL;
 use super::wait_queue::{ContenderQuery, LockRule};
 use crate::api::call::{Call, CallContext, LazyCall, impl_call};
-use crate::api::{Session, SessionHold, SessionRef, Store, check_guards_allowed};
+use crate::api::{Session, SessionHold, SessionRef, Store, check_guards_allowed, run_fenced};
 use crate::base::lock_record::LockEvent;
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
@@ -54,7 +54,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// - The errors of [`OpenSession`](crate::lease::OpenSession), and those of
 ///   [`Put`](crate::kv::Put) that do not concern keys.
 ///
-/// The lock is not held after an error.
+/// The lock is not held after an error, so the [outcome](Error::outcome) is never unknown.
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct Acquire<R = LockGuard> {
@@ -96,16 +96,18 @@ impl Acquire {
                         Err(error) if error.kind() == ErrorKind::Timeout => continue,
                         session => session?,
                     };
-                    let result = session.run(rule.acquire(&session, &context)).await;
-                    match result.and_then(|guard| hand_over(guard, started_at)) {
+                    let attempt = async {
+                        hand_over(rule.acquire(&session, &context).await?, started_at).await
+                    };
+                    match session.run(attempt).await {
                         Ok(guard) => return Ok(guard),
                         Err(error) => sessions.check_replaceable(&session, error, &context).await?,
                     }
                 }
             });
-            call.waits_until("the lock was acquired").explain_timeout(move || {
+            call.waits_until("the lock was acquired").explain_timeout(move |token| {
                 contenders.store().count_lock_event(|| LockEvent::TimedOut);
-                contenders.describe(own_lease)
+                contenders.describe(own_lease, token)
             })
         })
     }
@@ -117,6 +119,11 @@ impl Acquire<Option<LockGuard>> {
         Self::new(rule, contenders, |LockRequest { contenders, rule, options }| {
             let call = Call::new(contenders.store(), async move |context| {
                 let rule = rule?;
+                if context.has_no_time() {
+                    let text = "the timeout is zero, but the attempt needs a response from the \
+                                cluster: remove the timeout, since it never waits for a holder";
+                    return Err(Error::new(ErrorKind::Timeout, text));
+                }
                 let started_at = context.store.now();
                 let sessions = SessionSource::new(options)?;
                 loop {
@@ -125,9 +132,13 @@ impl Acquire<Option<LockGuard>> {
                         return Ok(None);
                     }
                     let session = sessions.next(&context.store).await?;
-                    let result = session.run(rule.try_acquire(&session, &context)).await;
-                    let hand_over = |guard| hand_over(guard, started_at);
-                    match result.and_then(|guard| guard.map(hand_over).transpose()) {
+                    let attempt = async {
+                        match rule.try_acquire(&session, &context).await? {
+                            Some(guard) => hand_over(guard, started_at).await.map(Some),
+                            None => Ok(None),
+                        }
+                    };
+                    match session.run(attempt).await {
                         Ok(guard) => return Ok(guard),
                         Err(error) => sessions.check_replaceable(&session, error, &context).await?,
                     }
@@ -199,8 +210,8 @@ impl fmt::Debug for LockRequest {
 }
 
 /// Makes `guard` the guard of a direct call, and counts it in the metrics.
-fn hand_over(guard: LockGuard, started_at: Instant) -> Result<LockGuard> {
-    let mut guard = guard.for_caller()?;
+async fn hand_over(guard: LockGuard, started_at: Instant) -> Result<LockGuard> {
+    let mut guard = guard.for_caller().await?;
     guard.count_grant(started_at);
     Ok(guard)
 }
@@ -228,7 +239,7 @@ impl SessionSource {
         check_guards_allowed(store)?;
         match self {
             Self::Shared { ttl, ends_on_crash } => {
-                SessionHold::shared(store, *ttl, *ends_on_crash).await
+                run_fenced(store, SessionHold::shared(store, *ttl, *ends_on_crash)).await
             }
             Self::Own(session) => Ok(session.clone()),
         }

@@ -68,9 +68,18 @@ impl LockGuard {
         }
     }
 
+    /// Like [`for_caller_now`](Self::for_caller_now), but not while the session is about to expire.
+    ///
+    /// After an outage, the turn can come before the renewal. The caller could then lose the guard
+    /// during its first steps.
+    pub(super) async fn for_caller(self) -> Result<Self> {
+        self.entry.session_ref.wait_for_renewal().await?;
+        self.for_caller_now()
+    }
+
     /// Prepares the guard to be returned by a direct call. It then keeps its session open, and the
     /// stop of its node waits for it. If this fails, the key is deleted.
-    pub(super) fn for_caller(mut self) -> Result<Self> {
+    pub(super) fn for_caller_now(mut self) -> Result<Self> {
         self.entry.mark_holder();
         self.entry.hold_for_caller()?;
         self.stop.is_direct = true;

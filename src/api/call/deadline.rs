@@ -12,14 +12,14 @@ use std::time::Duration;
 use super::{PendingResponse, StepFuture};
 use crate::api::Store;
 use crate::base::application_code::contain_panics;
+use crate::base::ids::Revision;
 use crate::base::sync::Mutex;
-use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{ConnectionState, Request, Submission, SubmitMode};
 
 /// Describes the callers that a call has waited for.
-pub(super) type Obstacle = Box<dyn Fn() -> String + Send + Sync>;
+pub(super) type Obstacle = Box<dyn Fn(Option<Revision>) -> String + Send + Sync>;
 
 /// The timeout of a whole call, and what its error says.
 pub(super) struct CallLimit {
@@ -27,17 +27,18 @@ pub(super) struct CallLimit {
     pub(super) timeout: Duration,
     pub(super) goal: &'static str,
     pub(super) obstacle: Option<Obstacle>,
-    /// Whether the caller is in a wait queue, and waits for its turn.
-    pub(super) is_queued: AtomicBool,
+    /// The token of the caller's entry, while it waits for its turn in a wait queue.
+    pub(super) queued_token: Mutex<Option<Revision>>,
 }
 
 impl CallLimit {
     pub(super) fn error(&self) -> Error {
         let text = format!("the deadline passed before {}", self.goal);
         let Some(obstacle) = &self.obstacle else { return Error::new(ErrorKind::Timeout, text) };
-        let obstacle = obstacle();
+        let token = *self.queued_token.lock();
+        let obstacle = obstacle(token);
         let cause = match self.store.connection_state() {
-            ConnectionState::Connected if self.is_queued.load(Ordering::SeqCst) => {
+            ConnectionState::Connected if token.is_some() => {
                 return Error::contended(format!("{text}: {obstacle}"));
             }
             ConnectionState::Connected => {

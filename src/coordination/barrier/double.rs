@@ -81,7 +81,7 @@ impl DoubleBarrier {
         let enter = async move |context| {
             let (session, keys) = prepared?;
             let entered = session.run(keys.enter(&session, &context)).await?;
-            Ok(BarrierGuard { guard: entered.guard.for_caller()?, ..entered })
+            Ok(BarrierGuard { guard: entered.guard.for_caller().await?, ..entered })
         };
         Call::new(&self.store, enter).waits_until("all participants had entered")
     }

@@ -189,7 +189,7 @@ impl Election {
         let campaign = async move |context| {
             let (queue, session) = prepared?;
             let elected = election.win(&queue, &session, value, &context);
-            let guard = session.run(elected).await?.for_caller()?;
+            let guard = session.run(elected).await?.for_caller().await?;
             Ok(Leadership::new(guard, queue, election.priority))
         };
         let call = Call::new(&self.store, campaign).waits_until("this caller was elected");
@@ -304,7 +304,8 @@ impl Election {
             // priority.
             let priority = own_priority(&key);
             let entry = WaitQueueEntry::new(&queue.store, SessionRef::clone(&session), key, token)?;
-            Ok(Leadership::new(LockGuard::new(entry).for_caller()?, queue, priority))
+            // Do not wait with the guard, because dropping the call would then delete the key.
+            Ok(Leadership::new(LockGuard::new(entry).for_caller_now()?, queue, priority))
         })
     }
 
@@ -352,7 +353,8 @@ impl Election {
         let mut guard = queue.enter(session_ref, &options, context).await?;
         loop {
             let entry = guard.entry();
-            let turn = context.while_queued(entry.wait_turn(EntryRole::Candidate(priority)));
+            let turn = entry.wait_turn(EntryRole::Candidate(priority));
+            let turn = context.while_queued(entry.token(), turn);
             let turn = match preempts_at {
                 None => turn.await?,
                 Some(at) => match run_unless(turn, pause(store, at.since(store.now()))).await {

@@ -161,6 +161,8 @@ fn the_node_repeats_a_failed_release() {
                 }
                 drop(release);
                 node.set_response(FakeResponse::Fail(ErrorKind::Overloaded));
+                // The immediate repetition of a pending request fails too.
+                node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
                 node.respond();
             }
         }
@@ -235,7 +237,7 @@ fn release_returns_whether_the_lock_was_held() {
     node.set_response(FakeResponse::Fail(ErrorKind::Timeout));
     assert_eq!(guard.release().wait().unwrap_err().kind(), ErrorKind::Timeout);
     let log = node.take_log();
-    assert_eq!(log.iter().filter(|line| line.starts_with("write")).count(), 7, "{log:?}");
+    assert_eq!(log.iter().filter(|line| line.starts_with("write")).count(), 8, "{log:?}");
     node.set_response(FakeResponse::Normal);
     for deletion in node.take_keys_to_delete() {
         node.apply_write(&deletion.command);

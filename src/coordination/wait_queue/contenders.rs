@@ -91,7 +91,7 @@ impl ContenderQuery {
     /// Adds the current holders to the timeout error of `call`. `lease` is the waiting caller's
     /// lease.
     pub(in crate::coordination) fn explain<T>(self, call: Call<T>, lease: LeaseId) -> Call<T> {
-        call.explain_timeout(move || self.describe(Some(lease)))
+        call.explain_timeout(move |token| self.describe(Some(lease), token))
     }
 
     pub(in crate::coordination) fn store(&self) -> &Store {
@@ -121,14 +121,22 @@ impl ContenderQuery {
     }
 
     /// Describes the current holders, for a timeout error. The cost does not depend on the number
-    /// of waiters. `lease` is the lease of the waiting caller, if it has chosen one.
-    pub(in crate::coordination) fn describe(&self, lease: Option<LeaseId>) -> String {
+    /// of waiters. `lease` is the lease of the waiting caller, if it has chosen one, and `token` is
+    /// the token of its entry.
+    pub(in crate::coordination) fn describe(
+        &self,
+        lease: Option<LeaseId>,
+        token: Option<Revision>,
+    ) -> String {
         let name = self.name.escape_ascii();
         let Some((summary, holders)) = self.first_holders() else {
             return format!("call `contenders` to list the holders of \"{name}\"");
         };
         if holders.is_empty() {
             return format!("this member knows no holder of \"{name}\"");
+        }
+        if holders.iter().any(|holder| Some(holder.token) == token) {
+            return format!("\"{name}\" has become free too late for this call");
         }
 
         let named = Vec::from_iter(holders.iter().map(Contender::to_string));

@@ -75,7 +75,9 @@ impl WaitQueue {
                 {
                     counts_entries = false;
                 }
-                Err(error) => return Err(map_missing_lease(error)),
+                // The write may have deleted the old entry, and no cleanup restores that entry.
+                Err(error) if options.replaces.is_some() => return Err(map_missing_lease(error)),
+                Err(error) => return Err(map_missing_lease(error).without_effect()),
             }
             if let Some(entry) = &options.replaces {
                 // This fails if the key of the old entry is gone.

@@ -152,7 +152,7 @@ impl LeasedEntry {
             let unlimited = CallContext::without_timeout(store.clone());
             self.is_settled = read_turn(&unlimited, query.clone()).await? != Turn::Waiting;
         }
-        let turn = context.while_queued(wait_for_turn(&store, query)).await?;
+        let turn = context.while_queued(create_revision, wait_for_turn(&store, query)).await?;
 
         let reader =
             WaitQueueReader { store: &store, own_key: Some(&key), mode: ReadMode::Waiting };

@@ -42,7 +42,8 @@ impl LockRule {
         if guard.entry().is_holder() {
             return Ok(guard);
         }
-        let turn = context.while_queued(guard.entry().wait_turn(EntryRole::Waiter)).await;
+        let turn = guard.entry().wait_turn(EntryRole::Waiter);
+        let turn = context.while_queued(guard.token(), turn).await;
         if let Err(error) = turn.and_then(|turn| self.is_granted(turn)) {
             // Leave before returning, so that the next caller does not find this entry. If that
             // fails, the node deletes the entry in the background.

@@ -43,14 +43,23 @@ pub(super) struct LeaseHolds {
     is_shared: bool,
     /// Whether a hold has ended since the agent last looked.
     was_used: bool,
-    /// Whether work has relied on the lease since its backend began to close. `None` before that.
-    is_needed_at_close: Option<bool>,
+    close_stage: CloseStage,
     /// The full key of each waiter, and a revision from before its creation, by a serial number.
     waiters: BTreeMap<u64, (Bytes, Revision)>,
     last_waiter: u64,
     end_event: EndEvent,
     /// The cluster that has granted the lease, for the log.
     cluster: ClusterId,
+}
+
+/// What the close of its backend means for a lease.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum CloseStage {
+    #[default]
+    NotClosing,
+    /// No work has relied on the lease since the close began.
+    Unneeded,
+    Needed,
 }
 
 /// What is logged when a lease has ended.
@@ -85,8 +94,8 @@ impl ManagedLease {
     pub fn add_hold(&self, kind: HoldKind) {
         let mut holds = self.holds.lock();
         *holds.count_mut(kind) += 1;
-        if holds.is_needed_at_close.is_some() && holds.is_relied_on() {
-            holds.is_needed_at_close = Some(true);
+        if holds.close_stage == CloseStage::Unneeded && holds.is_relied_on() {
+            holds.close_stage = CloseStage::Needed;
         }
         drop(holds);
         if kind == HoldKind::Guard {
@@ -136,7 +145,8 @@ impl ManagedLease {
     /// gives up its hold, although one of its steps may still run.
     pub(super) fn begin_close(&self) {
         let mut holds = self.holds.lock();
-        holds.is_needed_at_close = Some(holds.is_relied_on());
+        holds.close_stage =
+            if holds.is_relied_on() { CloseStage::Needed } else { CloseStage::Unneeded };
     }
 
     /// Gives up a lease that has [ended](Self::end) after [`begin_close`](Self::begin_close).
@@ -145,7 +155,7 @@ impl ManagedLease {
     /// promised nothing.
     pub(super) fn give_up(&self) -> bool {
         let mut holds = self.holds.lock();
-        if self.is_tied || holds.is_needed_at_close != Some(true) {
+        if self.is_tied || holds.close_stage != CloseStage::Needed {
             drop(holds);
             self.revoke_later();
             return false;

@@ -208,7 +208,7 @@ impl PendingDeletion {
 
 /// Returns the error for sessions of a backend that is closing.
 pub fn closing_error() -> Error {
-    Error::new(ErrorKind::Closed, "the node is closing")
+    Error::new(ErrorKind::Closed, "the node or the client is closing")
 }
 
 impl LeaseReleases {

@@ -8,7 +8,7 @@ use super::Scenario;
 use super::dropped_calls::poll_once;
 use super::roles::{HOSTS, Host, builder};
 use quorate::lock::{Acquire, LockGuard};
-use quorate::{Access, Config, ErrorKind, KeyRange, LeaseId, Op, Store};
+use quorate::{Access, Config, ErrorKind, KeyRange, LeaseId, Op, Store, WriteOutcome};
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -246,6 +246,8 @@ fn a_timeout_says_whether_the_lock_was_busy() {
         let revision = scenario.revision();
         let error = time_out("free", Duration::ZERO);
         assert!(!error.is_contended() && error.to_string().contains("try_acquire"), "{error}");
+        let attempt = kind.try_acquire(&store, "free").timeout(Duration::ZERO);
+        assert!(scenario.wait(attempt).unwrap_err().to_string().contains("remove the timeout"));
         assert_eq!(scenario.revision(), revision);
 
         let queued = scenario.start(kind.acquire(&store, "l").timeout(SECOND * 5));
@@ -280,6 +282,7 @@ fn a_request_that_is_not_polled_leaves_its_queue_at_its_timeout() {
             scenario.run(MS * 100);
             let Poll::Ready(Err(error)) = poll_once(&mut request) else { panic!("no timeout") };
             assert_eq!(error.kind(), ErrorKind::Timeout);
+            assert!(!(is_freed_early && error.to_string().contains("held by")), "{error}");
         }
     });
 }
@@ -304,6 +307,19 @@ fn a_try_waits_for_the_releases_of_its_own_process() {
             }
         });
 
+        // The release fails, because the host is cut off. Its repetition arrives.
+        let guard = scenario.wait(kind.acquire(&store, "l")).unwrap();
+        host.cut_off(scenario);
+        let release = guard.release().timeout(Duration::from_nanos(1));
+        let own = store.clone();
+        let cluster = scenario.cluster.clone();
+        let attempt = async move {
+            release.await.unwrap_err();
+            cluster.heal();
+            kind.try_acquire(&own, "l").await
+        };
+        assert!(scenario.wait(attempt).unwrap().is_some(), "{host:?} {kind:?}");
+
         // A refusal writes nothing, not even a grant.
         let _guard = scenario.wait(kind.acquire(&other, "l")).unwrap();
         scenario.run(TTL);
@@ -316,13 +332,56 @@ fn a_try_waits_for_the_releases_of_its_own_process() {
 /// REC-11
 #[test]
 fn a_try_without_a_quorum_fails() {
-    for_each_case(|scenario, host, kind, store, _| {
+    for_each_case(|scenario, host, kind, store, other| {
+        let _holder = scenario.wait(kind.acquire(&other, "held")).unwrap();
         drop(scenario.wait(kind.acquire(&store, "warm")).unwrap());
+        scenario.run(MS * 100);
         host.cut_off(scenario);
-        let attempt = scenario.start(kind.try_acquire(&store, "l").ttl(TTL));
+        // The second TTL has no session yet.
+        let attempts = [("free", TTL), ("free", TTL * 2), ("held", TTL)]
+            .map(|(name, ttl)| scenario.start(kind.try_acquire(&store, name).ttl(ttl)));
         scenario.run(TTL * 3);
-        let error = attempt.lock().take().unwrap().unwrap_err();
-        assert!(error.is_transient() && !error.is_contended(), "{host:?} {kind:?}: {error}");
+        for attempt in attempts {
+            let error = attempt.lock().take().unwrap().unwrap_err();
+            assert!(error.is_transient() && !error.is_contended(), "{host:?} {kind:?}: {error}");
+            assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{host:?} {kind:?}: {error}");
+        }
+    });
+}
+
+/// REC-79: The member of the waiter learns of the turn, but its renewals do not arrive.
+#[test]
+fn no_guard_arrives_while_its_session_is_about_to_expire() {
+    for kind in [Kind::Lock, Kind::Writer, Kind::Permit] {
+        let scenario = Scenario::of(builder(7));
+        let [follower, other] = &scenario.others;
+        let holder = scenario.wait(kind.acquire(&scenario.store(other), "l")).unwrap();
+        let waiter = scenario.start(kind.acquire(&scenario.store(follower), "l"));
+        scenario.run(SECOND * 2);
+        scenario.cluster.cut(follower, &scenario.leader).unwrap();
+        scenario.run(SECOND * 7);
+        let token = holder.token();
+        scenario.wait(holder.release()).unwrap();
+        scenario.run(MS * 200);
+        let known = scenario.store(follower).header().unwrap().revision;
+        assert!(known == scenario.revision() && waiter.lock().is_none(), "{kind:?}");
+
+        scenario.cluster.heal();
+        scenario.run(SECOND * 2);
+        let guard = waiter.lock().take().unwrap().unwrap();
+        assert!(!guard.is_lost() && guard.token() == token.next(), "{kind:?}");
+    }
+}
+
+/// REC-79: The request never gets a session, and has no timeout.
+#[test]
+fn a_request_that_is_opening_its_session_fails_with_its_fence() {
+    for_each_case(|scenario, host, kind, store, _| {
+        let outer = scenario.wait(kind.acquire(&store, "outer")).unwrap();
+        host.cut_off(scenario);
+        let inner = scenario.start(kind.acquire(outer.store(), "inner").ttl(TTL * 2));
+        scenario.run(TTL + SECOND);
+        assert_eq!(inner.lock().take().unwrap().unwrap_err().kind(), ErrorKind::Lost);
     });
 }
 

@@ -62,7 +62,7 @@ fn a_key_that_may_have_been_created_is_deleted() {
     node.set_response(FakeResponse::UnknownOutcome);
     node.respond();
     let error = notify_and_poll(&node, &mut acquire).unwrap().unwrap_err();
-    assert_eq!(error.outcome(), WriteOutcome::Unknown, "{error}");
+    assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error}");
     assert_eq!(keys(&store).len(), 1);
     assert!(node.take_held().is_empty(), "the node decides when to delete it");
     let deletions = node.take_keys_to_delete();
@@ -155,7 +155,7 @@ fn a_key_that_existed_before_stays() {
     node.set_response(FakeResponse::UnknownOutcome);
     assert_eq!(
         store.lock("l").acquire().session(&session).wait().unwrap_err().outcome(),
-        WriteOutcome::Unknown
+        WriteOutcome::NotApplied
     );
     node.set_response(FakeResponse::Normal);
     assert_eq!(keys(&store), [String::from_utf8_lossy(&name)], "the attempt used the same name");

@@ -97,8 +97,8 @@ pub(crate) use session_hold::{SessionHold, check_guards_allowed, guards_stopping
 pub use store::Store;
 pub use transact::{Isolation, Transact, TransactResponse, Transaction};
 pub(crate) use turns::{
-    CreatedEntry, EntryWrite, check_not_own_lock, read_turn, turn_query, wait_for_own_releases,
-    wait_for_turn,
+    CreatedEntry, EntryWrite, check_not_own_lock, is_leader, list_leadership, read_turn,
+    turn_query, wait_for_own_releases, wait_for_turn,
 };
 pub use txn::{Compare, IntoOps, Op, OpResponse, Operand, Txn, TxnOp, TxnResponse};
 #[cfg(feature = "serde")]
@@ -111,8 +111,8 @@ pub use watch::{
     WatchIter, WatchSet, WatchUpdate, Watcher,
 };
 
-pub(crate) use crate::requests::WaiterKey;
 pub(crate) use crate::requests::quota::max_holder_puts;
+pub(crate) use crate::requests::{ListedLeadership, WaiterKey};
 pub(crate) use crate::state_machine::reserved::{
     ReservedKey, ReservedKind, escape_name, unescape_name,
 };

@@ -1,5 +1,6 @@
 //! Creates an entry in a wait queue, and asks the member for its turn (`requests/turns.rs`).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,11 +9,11 @@ use super::call::{CallContext, FromResponse, unexpected_response};
 use super::cleanup::{KeyDeletion, TrackedTxn};
 use super::kv::encode_command;
 use super::retry::pause;
-use super::{SessionRef, Store};
+use super::{Fence, SessionRef, Store};
 use crate::base::ids::Revision;
 use crate::error::{Error, ErrorKind, Result, WriteOutcome};
 use crate::mvcc::{KeyRange, Query};
-use crate::requests::{Lookup, Request, WaiterKey};
+use crate::requests::{ListedLeadership, Lookup, Request, WaiterKey};
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
     PutCommand, TxnCommand,
@@ -133,6 +134,20 @@ pub(crate) fn check_not_own_lock(store: &Store, key: impl FnOnce() -> Bytes) -> 
 /// Waits until the entries that this process is giving up have left the queue of `query`.
 pub(crate) async fn wait_for_own_releases(store: &Store, query: &TurnQuery) {
     store.backend().lease_releases().leaving.wait_for(&queue_directory(&query.key)).await;
+}
+
+/// Makes [`is_leader`] true for the election in `directory`, until `fence` is lost.
+pub(crate) fn list_leadership(directory: Bytes, fence: Arc<Fence>) -> ListedLeadership {
+    let directory = fence.store.scope().add_prefix(directory);
+    let releases = Arc::clone(fence.store.backend().lease_releases());
+    ListedLeadership::new(&releases, directory, Arc::new(move || !fence.is_lost()))
+}
+
+/// Returns whether the backend of `store` leads the election in `directory`.
+pub(crate) fn is_leader(store: &Store, directory: Bytes) -> bool {
+    let directory = store.scope().add_prefix(directory);
+    store.scope().check_read(&KeyRange::prefix(directory.clone())).is_ok()
+        && store.backend().lease_releases().leaderships.is_held(directory)
 }
 
 /// Returns the query for an entry of `store`. Fails unless the handle may read the entry's queue.

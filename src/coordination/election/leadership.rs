@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::api::call::{Call, Notice};
 use crate::api::response::PutResponse;
 use crate::api::retry::LoopMonitor;
-use crate::api::{EntryRole, IntoBytes, Session};
+use crate::api::{EntryRole, IntoBytes, ListedLeadership, Session, list_leadership};
 use crate::coordination::guard::LockGuard;
 use crate::coordination::role::{StopCause, run_unless};
 use crate::coordination::wait_queue::WaitQueue;
@@ -37,12 +37,14 @@ pub struct Leadership {
     pub(super) session: Session,
     pub(super) queue: WaitQueue,
     pub(super) priority: u32,
+    _listed: ListedLeadership,
 }
 
 impl Leadership {
     pub(super) fn new(guard: LockGuard, queue: WaitQueue, priority: u32) -> Self {
         let session = Session::of_fence(guard.entry());
-        Self { guard, session, queue, priority }
+        let listed = list_leadership(queue.directory.clone(), Arc::clone(&**guard.entry()));
+        Self { guard, session, queue, priority, _listed: listed }
     }
 
     /// Returns the session of this candidate.

@@ -48,7 +48,7 @@ use crate::api::retry::{LoopMonitor, pause};
 use crate::api::watch::Reflector;
 use crate::api::{
     EntryRole, IntoBytes, KeyValue, PRIORITY_MARKER, ReservedKind, Session, SessionHold,
-    SessionRef, Store, Turn, decode_text,
+    SessionRef, Store, Turn, decode_text, is_leader,
 };
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;
@@ -216,10 +216,33 @@ impl Election {
             .waits_until("this caller was elected")
     }
 
+    /// Returns whether this node or client leads the election, without I/O.
+    ///
+    /// That is the case while it has a [`Leadership`] that is not [lost](LockGuard::is_lost), from
+    /// [`lead`](Self::lead) or another call on any of its handles. A leader that is stopping still
+    /// leads, and one that is cut off does until its session's deadline. The result is false if the
+    /// name is empty, or if the handle may not read the election.
+    ///
+    /// Use it to route requests. It does not make a write safe, because the leadership can end just
+    /// after the call: write through [`store`](LockGuard::store) instead.
+    ///
+    /// ```no_run
+    /// # fn example(store: quorate::Store) {
+    /// let status = if store.election("scheduler").is_leader() { 200 } else { 503 };
+    /// # }
+    /// ```
+    #[doc(alias("IsLeader", "hasLeadership", "is_leading"))]
+    pub fn is_leader(&self) -> bool {
+        self.name.directory().is_ok_and(|directory| is_leader(&self.store, directory))
+    }
+
     /// Reads the current leader, or returns `None` if there is none.
     ///
     /// The read is linearizable, like [`Get`](crate::kv::Get). However, another candidate may lead
     /// by the time the caller uses the result.
+    ///
+    /// To find out whether this process leads, call [`is_leader`](Self::is_leader). Do not compare
+    /// the value with your own: after a crash, it stays until the old process's session expires.
     ///
     /// # Errors
     ///

@@ -23,6 +23,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use super::holds::{LeaseHolds, LiveGuards};
+use super::leaderships::Leaderships;
 use super::leaving::LeavingKeys;
 use super::shared::SharedSessions;
 use crate::base::codec::impl_encode;
@@ -152,6 +153,7 @@ pub struct LeaseReleases {
     pub sessions: SharedSessions,
     pub guards: LiveGuards,
     pub leaving: LeavingKeys,
+    pub leaderships: Leaderships,
     /// Whether the backend is closing, and has ended all managed leases.
     is_closed: AtomicBool,
     /// Whether `releases` has entries. Can be read without locking `releases`.

@@ -15,6 +15,7 @@
 //! ```
 
 pub mod holds;
+pub mod leaderships;
 pub mod leaving;
 pub mod managed;
 pub mod pending_deletions;

@@ -507,3 +507,59 @@ fn a_rolling_restart_does_not_wait_for_other_members() {
         cluster.store(&name).unwrap().put("k", "").wait().unwrap();
     }
 }
+
+/// REC-89
+#[test]
+fn a_process_is_the_leader_only_while_its_own_leadership_lasts() {
+    for host in HOSTS {
+        let scenario = Scenario::of(builder(7));
+        let store = host.store(&scenario);
+        let election = store.scoped("s/").election("e");
+        let campaign = || {
+            let session = scenario.wait(store.session(TTL)).unwrap();
+            scenario.wait(election.campaign(&session, "")).unwrap()
+        };
+        assert!(!election.is_leader());
+        let deposed = campaign();
+        assert!(election.is_leader() && deposed.store().election("e").is_leader());
+        let other = scenario.store(&scenario.others[1]).scoped("s/");
+        let restricted = store.scoped("s/").restricted(Access::none());
+        assert!([&store, &other, &restricted].iter().all(|store| !store.election("e").is_leader()));
+
+        scenario.wait(other.delete(deposed.key().clone())).unwrap();
+        scenario.wait(deposed.lost());
+        assert!(!election.is_leader(), "{host:?}");
+        let leadership = campaign();
+        drop(deposed);
+        assert!(election.is_leader());
+        drop(leadership);
+        assert!(!election.is_leader());
+
+        scenario.start(election.lead("", async |_| pending::<Result<()>>().await));
+        assert!(election.is_leader(), "{host:?}");
+        host.cut_off(&scenario);
+        scenario.run(TTL);
+        assert!(!election.is_leader(), "{host:?}");
+    }
+}
+
+/// REC-89
+#[test]
+fn a_restarted_process_does_not_take_its_predecessor_for_itself() {
+    let scenario = Scenario::of(builder(7));
+    let name = &scenario.others[0];
+    let lead = || {
+        let election = scenario.store(name).election("e");
+        scenario.start(election.lead("same", async |_| pending::<Result<()>>().await));
+        election
+    };
+    assert!(lead().is_leader());
+    scenario.cluster.crash(name).unwrap();
+    scenario.cluster.start(name).unwrap();
+    scenario.run(SECOND);
+    let election = lead();
+    assert_eq!(scenario.wait(election.leader()).unwrap().unwrap().value, "same");
+    assert!(!election.is_leader());
+    scenario.run(TTL + SECOND * 3);
+    assert!(election.is_leader());
+}

@@ -134,6 +134,21 @@ id! {
     Incarnation
 }
 
+/// Converts a revision, such as a fencing token, for a `bigint` of SQL.
+///
+/// The result is exact for every revision of a store, because those stay below 2<sup>62</sup>. Only
+/// [`Revision::new`] can create a number above `i64::MAX`, which becomes `i64::MAX`.
+///
+/// ```
+/// assert_eq!(i64::from(quorate::Revision::new(7)), 7);
+/// assert_eq!(i64::from(quorate::Revision::new(u64::MAX)), i64::MAX);
+/// ```
+impl From<Revision> for i64 {
+    fn from(revision: Revision) -> Self {
+        Self::try_from(revision.0).unwrap_or(Self::MAX)
+    }
+}
+
 /// Identifies one opening of a data directory.
 ///
 /// If the directory is reset to an older copy, for example from a machine image, `count` repeats an

@@ -177,7 +177,7 @@ impl LockGuard {
     ///
     /// Later holders have greater tokens. Send the token with each request to an external system.
     /// That system stores the greatest token that it has received, and rejects requests with a
-    /// smaller one.
+    /// smaller one. `i64::from(token)` converts it for a parameter of SQL.
     #[doc(alias = "fencing token")]
     pub fn token(&self) -> Revision {
         self.entry.token()

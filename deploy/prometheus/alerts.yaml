@@ -6,6 +6,12 @@
 groups:
   - name: quorate
     rules:
+      # Such a node publishes no alarms yet.
+      - alert: QuorateNoCluster
+        expr: quorate_has_cluster == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: The node has not found its cluster}
       - alert: QuorateHalted
         expr: quorate_alarm{kind="halted"} == 1
         labels: {severity: critical}

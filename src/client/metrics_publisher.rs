@@ -70,6 +70,9 @@ impl ClientMetrics {
         roles: &RoleRecords,
     ) -> GaugeValues {
         let mut gauges = GaugeValues::new();
+        if cluster == ClusterId::default() {
+            return gauges;
+        }
         let labels = [Label::new("cluster", cluster.to_string()), Label::new("member", "")];
         self.roles.publish(roles, &labels, &mut gauges);
         if gauges.is_empty() {

@@ -144,6 +144,8 @@ const COUNTERS: &[CounterDefinition] = &[
 const METADATA: Metadata<'static> =
     Metadata::new(module_path!(), metrics::Level::INFO, Some(module_path!()));
 
+const HAS_CLUSTER: &str = "quorate_has_cluster";
+const HAS_CLUSTER_DESCRIPTION: &str = "0 until the node has bootstrapped or found its cluster";
 const UP: &str = "quorate_up";
 const IS_LEADER: &str = "quorate_raft_is_leader";
 const HAS_LEADER: &str = "quorate_raft_has_leader";
@@ -160,6 +162,7 @@ const HISTOGRAMS: [(&str, &str); 2] = [
 /// Publishes the metrics of a node. Dropping the publisher publishes them for the last time.
 pub(super) struct MetricsPublisher<'a> {
     shared: &'a NodeShared,
+    /// The labels of the last publication. Empty before the first one.
     labels: Vec<Label>,
     next_at: Instant,
     /// The value of each counter in [`COUNTERS`] at the last publication. The recorder is sent only
@@ -174,11 +177,10 @@ pub(super) struct MetricsPublisher<'a> {
 
 impl<'a> MetricsPublisher<'a> {
     pub(super) fn new(shared: &'a NodeShared) -> Self {
-        let labels = labels(shared.ids.cluster(), &shared.name);
         let published = vec![0; COUNTERS.len()];
         Self {
             shared,
-            labels,
+            labels: Vec::new(),
             next_at: Instant::default(),
             published,
             roles: RoleMetrics::default(),
@@ -211,6 +213,14 @@ impl<'a> MetricsPublisher<'a> {
         };
 
         let publish = || {
+            // A recorder never forgets a series, so none may have the label of an unknown cluster.
+            let has_cluster = input.status.cluster != ClusterId::default();
+            metrics::describe_gauge!(HAS_CLUSTER, HAS_CLUSTER_DESCRIPTION);
+            let gauge = metrics::gauge!(HAS_CLUSTER, "member" => input.status.name.clone());
+            gauge.set(f64::from(has_cluster));
+            if !has_cluster {
+                return;
+            }
             metrics::with_recorder(|recorder| {
                 self.follow_cluster(recorder, &input.status);
                 self.publish_to(recorder, &input, &histograms);
@@ -229,14 +239,14 @@ impl<'a> MetricsPublisher<'a> {
         }
     }
 
-    /// Switches the labels to the current cluster, if the node has bootstrapped or joined one.
+    /// Switches the labels to the current cluster.
     ///
     /// This also resets the liveness, leader and alarm gauges that carry the old labels to 0.
     /// Otherwise those gauges would show a running node forever.
     fn follow_cluster(&mut self, recorder: &dyn Recorder, status: &Status) {
         let current = labels(status.cluster, &status.name);
-        if self.labels != current {
-            let former = std::mem::replace(&mut self.labels, current);
+        let former = std::mem::replace(&mut self.labels, current);
+        if !former.is_empty() && former != self.labels {
             for name in [UP, IS_LEADER, HAS_LEADER] {
                 recorder.register_gauge(&Key::from_parts(name, former.clone()), &METADATA).set(0.0);
             }

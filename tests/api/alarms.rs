@@ -40,7 +40,7 @@ pub(crate) fn wait_for_no_alarm(cluster: &LocalCluster, member: usize, kind: Ala
 fn each_kind_has_a_rule_a_row_in_the_guide_and_one_name() {
     let rules = include_str!("../../deploy/prometheus/alerts.yaml");
     let guide = include_str!("../../docs/reference/alarms.md");
-    assert_eq!(rules.matches("- alert:").count(), AlarmKind::ALL.len());
+    assert_eq!(rules.matches("quorate_alarm{").count(), AlarmKind::ALL.len());
     for kind in AlarmKind::ALL {
         assert!(rules.contains(&format!("quorate_alarm{{kind=\"{kind}\"}}")), "{kind}");
         assert!(guide.contains(&format!("| `{kind}` |")), "{kind}");

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use metrics::{Key, Label, Level, Metadata, Recorder};
+use metrics::{Key, Label, Level, Metadata, NoopRecorder, Recorder};
 use quorate::{ClusterId, Lane};
 
 use crate::clients::ClientPort;
@@ -87,6 +87,10 @@ pub(crate) fn publish_expiry(file: &Path, not_after: u64, now: u64) {
     let _ = catch_unwind(AssertUnwindSafe(publish));
 }
 
+fn is_known(cluster: ClusterId) -> bool {
+    cluster != ClusterId::default()
+}
+
 /// Publishes the metrics of a transport. Dropping the publisher publishes them for the last time.
 pub(crate) struct MetricsPublisher {
     endpoint: Arc<Endpoint>,
@@ -112,7 +116,8 @@ impl MetricsPublisher {
         let publish = || {
             metrics::with_recorder(|recorder| {
                 self.follow_cluster(recorder);
-                self.publish_to(recorder);
+                // A recorder never forgets a series, so none may name an unknown cluster.
+                self.publish_to(if is_known(self.cluster) { recorder } else { &NoopRecorder });
             });
         };
         catch_unwind(AssertUnwindSafe(publish)).is_ok()
@@ -122,12 +127,15 @@ impl MetricsPublisher {
     /// with the old label to 0.
     fn follow_cluster(&mut self, recorder: &dyn Recorder) {
         let current = self.endpoint.inbox.cluster();
-        if current == self.cluster {
+        if current == self.cluster || !is_known(current) {
             return;
         }
-        for (_, lane_name) in LANES {
-            let labels = [self.labels(), vec![Label::new("lane", lane_name)]].concat();
-            recorder.register_gauge(&Key::from_parts(CONNECTIONS.name, labels), &METADATA).set(0);
+        if is_known(self.cluster) {
+            for (_, lane_name) in LANES {
+                let labels = [self.labels(), vec![Label::new("lane", lane_name)]].concat();
+                let key = Key::from_parts(CONNECTIONS.name, labels);
+                recorder.register_gauge(&key, &METADATA).set(0);
+            }
         }
         self.cluster = current;
     }
@@ -216,9 +224,14 @@ impl ClientMetricsPublisher {
             metrics::describe_gauge!(CLIENTS.name, CLIENTS.description);
             metrics::describe_counter!(REJECTED_CLIENTS.name, REJECTED_CLIENTS.description);
             let current = self.port.cluster();
-            if current != self.cluster && current.get() != 0 {
-                metrics::gauge!(CLIENTS.name, self.labels()).set(0);
+            if current != self.cluster && is_known(current) {
+                if is_known(self.cluster) {
+                    metrics::gauge!(CLIENTS.name, self.labels()).set(0);
+                }
                 self.cluster = current;
+            }
+            if !is_known(self.cluster) {
+                return;
             }
             let connections = u32::try_from(self.port.connections()).unwrap_or(u32::MAX);
             metrics::gauge!(CLIENTS.name, self.labels()).set(connections);
@@ -295,12 +308,15 @@ mod tests {
         let endpoint = Arc::new(node.endpoint());
         let recorder = TextRecorder::default();
         let _installed = metrics::set_default_local_recorder(&recorder);
+        *node.cluster.lock() = ClusterId::default();
         let mut publisher = MetricsPublisher::new(Arc::clone(&endpoint));
         let _connection = endpoint.counters.lane("m2", Lane::Bulk).count_connection();
-        assert!(publisher.publish());
-        *node.cluster.lock() = ClusterId::new(8);
-        assert!(publisher.publish());
+        for cluster in [0, 7, 8, 0] {
+            *node.cluster.lock() = ClusterId::new(cluster);
+            assert!(publisher.publish());
+        }
         let text = recorder.render();
+        assert!(!text.contains(r#"cluster="0""#), "{text}");
         for (cluster, value) in [(7, 0), (8, 1)] {
             let labels = format!(r#"cluster="{cluster}",member="m1",lane="bulk""#);
             assert!(text.contains(&format!("_connections{{{labels}}} {value}\n")), "{text}");

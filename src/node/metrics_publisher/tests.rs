@@ -258,23 +258,37 @@ fn the_metrics_have_the_label_of_the_cluster_after_a_join() {
         recorder.render()
     };
     let series = |name, cluster| format!("{name}{{cluster=\"{cluster}\",member=\"b\"}}");
-    assert_eq!(value(&publish(), &series(UP, ClusterId::default())), "1");
-    let not_ready = alarm_series(ClusterId::default(), "b", AlarmKind::NotReady);
-    assert_eq!(value(&publish(), &not_ready), "1");
+    assert_eq!(value(&publish(), HAS_CLUSTER), "0");
 
     let bootstrap_node = Node::open(config("a").bootstrap_if_all_empty(true), network.endpoint());
     let nodes = [bootstrap_node.wait().unwrap(), Node::start(Arc::clone(&shared)).unwrap()];
     nodes[1].store().put("color", "green").timeout(Duration::from_secs(60)).wait().unwrap();
     let text = publish();
     let cluster = nodes[0].status().cluster;
-    assert_eq!(value(&text, &series(UP, ClusterId::default())), "0");
-    assert_eq!(value(&text, &not_ready), "0");
+    assert_eq!(value(&text, HAS_CLUSTER), "1");
+    assert!(!text.contains("cluster=\"0\""), "{text}");
     assert_eq!(value(&text, &series(UP, cluster)), "1");
     assert_eq!(value(&text, &series("quorate_keys", cluster)), "1");
     assert_eq!(value(&text, &series("quorate_healings_total", cluster)), "0");
     for node in nodes.into_iter().rev() {
         node.close(Duration::from_secs(60)).wait().unwrap();
     }
+}
+
+#[test]
+fn a_client_publishes_no_role_until_it_knows_its_cluster() {
+    let recorder = TextRecorder::default();
+    let roles = RoleRecords::default();
+    roles.get("lock", b"l", b"").on_gained();
+    let mut metrics = ClientMetrics::default();
+    let mut publish = |cluster| {
+        metrics::with_local_recorder(&recorder, || {
+            metrics.publish(Instant::default(), cluster, &ConnectionState::Connected, &roles);
+        });
+        recorder.render()
+    };
+    assert!(!publish(ClusterId::default()).contains("cluster="));
+    assert_eq!(value(&publish(ClusterId::new(1)), "quorate_role_gains_total"), "1");
 }
 
 #[test]
@@ -445,8 +459,9 @@ fn documented_rows() -> Vec<String> {
         role_metrics::LOCK_COUNTERS.map(|(name, text)| format!("| `{name}` | counter | {text} |"));
     let lock_histograms = role_metrics::LOCK_HISTOGRAMS
         .map(|(name, text)| format!("| `{name}` | histogram | {text} |"));
+    let has_cluster = format!("| `{HAS_CLUSTER}` | gauge | {HAS_CLUSTER_DESCRIPTION} |");
     gauges
-        .chain([alarms])
+        .chain([alarms, has_cluster])
         .chain(counters)
         .chain(histograms)
         .chain([clients, held])

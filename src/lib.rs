@@ -297,6 +297,9 @@ pub use base::status::{
 pub use base::vfs::{Disk, OpenMode, Vfs, VfsFile, VfsLock};
 pub use bytes::Bytes;
 pub use config::Config;
+#[cfg(feature = "serde")]
+#[doc(hidden)]
+pub use config::file::deserialize_duration;
 pub use error::{Error, ErrorKind, Result, WriteOutcome};
 pub use mvcc::{Event, EventKind, IntoBytes, KeyRange, KeyValue, Order, SortBy};
 pub use node::{

@@ -21,7 +21,7 @@ spec:
       labels:
         app: store
     spec:
-      # Longer than the stop of the roles and of the node.
+      # Longer than QUORATE_STOP_DELAY and the stop of the servers and of the node.
       terminationGracePeriodSeconds: 40
       affinity:
         podAntiAffinity:
@@ -63,6 +63,9 @@ spec:
               value: /var/lib/store/data
             - name: QUORATE_CREDENTIALS
               value: /etc/store/members.pem
+            # Your servers continue until the services and ingresses no longer send requests here.
+            - name: QUORATE_STOP_DELAY
+              value: 10s
           # The dashboard listens on port 7003 of the loopback address.
           ports:
             - name: members

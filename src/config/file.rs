@@ -44,6 +44,11 @@ impl<'de> Deserialize<'de> for FileValue<Duration, false> {
     }
 }
 
+/// Reads a duration in the form of the settings. This is for `quorate-tcp`, and can change.
+pub fn deserialize_duration<'de, D: Deserializer<'de>>(input: D) -> Result<Duration, D::Error> {
+    FileValue::<Duration, false>::deserialize(input).map(|FileValue(duration)| duration)
+}
+
 impl<'de, T: TryFrom<u64>> Deserialize<'de> for FileValue<T, true> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]

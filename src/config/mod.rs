@@ -4,7 +4,7 @@
 //! The error for an invalid setting contains its name, its value and the limit.
 
 #[cfg(feature = "serde")]
-mod file;
+pub(crate) mod file;
 mod memory;
 mod settings;
 #[cfg(test)]

@@ -23,6 +23,7 @@ mod tests;
 use std::panic::resume_unwind;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 use std::{fmt, io};
 
 use futures_util::FutureExt;
@@ -33,7 +34,7 @@ pub use self::roles::{Roles, Task};
 pub use self::settings::ReplicaSettings;
 use self::settings::{ReplicaPorts, name_directory};
 use self::signals::Signals;
-use self::supervisor::{Supervisor, close};
+use self::supervisor::{StopStage, Supervisor, close};
 use crate::clients::bind;
 use crate::dev_folder::DevFolder;
 use crate::http::HttpListener;
@@ -127,12 +128,12 @@ impl Replica {
         };
         let (node, clients_tls) = tokio::select! {
             opened = open_node(mode, config, &settings, &ports) => opened?,
-            () = supervisor.stopping() => {
+            () = supervisor.reached(StopStage::Requested) => {
                 let text = "a signal has stopped the replica while its node was opening";
                 return Err(Error::new(ErrorKind::Closed, text));
             }
         };
-        let ReplicaSettings { access, dev, .. } = settings;
+        let ReplicaSettings { access, dev, stop_delay, .. } = settings;
         let access = move |client: &str| access.get(client).cloned();
         let clients =
             ports.clients.bind(|addresses| serve_clients(&node, addresses, clients_tls, access))?;
@@ -150,7 +151,7 @@ impl Replica {
                 dashboard = %http.dashboard_url(), "the replica is listening"
             );
         });
-        let tasks = [signal_task, supervise(&runtime, &node, &supervisor)];
+        let tasks = [signal_task, supervise(&runtime, &node, &supervisor, stop_delay)];
         Ok(Self { name, clients, http, node, supervisor, _tasks: tasks, runtime })
     }
 
@@ -172,6 +173,7 @@ impl Replica {
     /// 1. `/ready` fails, and all roles are asked to stop. Each can finish its work and write
     ///    within its [grace period](quorate::role::RoleLoop::grace), and then releases what it
     ///    holds. Work that blocks its thread delays this step. Locks work as usual meanwhile.
+    ///    Each [`Task`] first continues for the [`stop_delay`](ReplicaSettings::stop_delay).
     /// 2. The guards that are left, for example in a spawned server, see
     ///    [`stopping`](quorate::lock::LockGuard::stopping), and have 5 seconds together. Other
     ///    callers get no lock any more. A lock that is still held after that expires with its TTL.
@@ -194,8 +196,6 @@ impl Replica {
         self.supervisor.begin_run();
         let worked = roles.run_in(self).await;
         self.stopping().await;
-        // The supervisor makes this call too, but perhaps not before the close.
-        self.node.begin_stop();
         let halt = self.node.halted().now_or_never();
         let closed = close(&self.node).await;
         if let Some(panic) = self.supervisor.take_panic() {
@@ -224,9 +224,13 @@ impl Replica {
         self.supervisor.stop();
     }
 
-    /// Returns a future that completes when the replica begins to stop, or is dropped.
+    /// Returns a future that completes when the servers of the application must stop.
+    ///
+    /// That is the [`stop_delay`](ReplicaSettings::stop_delay) after the stop has begun, or when
+    /// the replica is dropped. The work of a role has its own, earlier signal:
+    /// [`stopping`](quorate::lock::LockGuard::stopping).
     pub fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.supervisor.stopping()
+        self.supervisor.reached(StopStage::Draining)
     }
 
     /// Returns the name of the member.
@@ -299,11 +303,18 @@ fn stop_on_signal(
     Ok(ScopedTask::spawn(&runtime.handle, handle))
 }
 
-fn supervise(runtime: &ChosenRuntime, node: &Node, supervisor: &Arc<Supervisor>) -> ScopedTask {
+fn supervise(
+    runtime: &ChosenRuntime,
+    node: &Node,
+    supervisor: &Arc<Supervisor>,
+    stop_delay: Duration,
+) -> ScopedTask {
     let suspension = node.suspend_timeouts();
     let node = node.clone();
     let supervisor = Arc::clone(supervisor);
-    ScopedTask::spawn(&runtime.handle, async move { supervisor.run(&node, suspension).await })
+    ScopedTask::spawn(&runtime.handle, async move {
+        supervisor.run(&node, suspension, stop_delay).await;
+    })
 }
 
 fn failed(action: &str, error: &io::Error) -> Error {

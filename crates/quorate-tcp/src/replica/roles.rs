@@ -182,7 +182,7 @@ impl<F: Future> Task<F> {
         Self { future: future.into_future(), grace: DEFAULT_GRACE }
     }
 
-    /// Sets how long the future can continue after the stop has begun. The default is 5 s.
+    /// Sets how long the future can continue after [`Replica::stopping`]. The default is 5 s.
     ///
     /// Use zero for a future that never ends on its own, such as `Cache::run`. The replica
     /// then drops it without a warning.

@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use quorate::{Access, Config, Error, ErrorKind, Result};
 use serde::Deserialize;
@@ -61,6 +62,16 @@ pub struct ReplicaSettings {
     pub listen_probes: Option<SocketAddr>,
     /// The local address of the dashboard, which has no login.
     pub listen_page: Option<SocketAddr>,
+    /// How long the servers continue after `/ready` has begun to fail (`QUORATE_STOP_DELAY=5s`).
+    ///
+    /// A load balancer sends requests until its health check notices a stop. So make the delay
+    /// longer than that takes. The roles hand over meanwhile, and [`Replica::stopping`] completes
+    /// after it. The default is zero, and a halt ends the delay.
+    ///
+    /// [`Replica::stopping`]: crate::Replica::stopping
+    #[serde(default, deserialize_with = "quorate::deserialize_duration")]
+    #[doc(alias("shutdown_delay", "drain", "lame_duck", "preStop"))]
+    pub stop_delay: Duration,
     #[serde(skip, default = "only_operator")]
     pub(super) access: BTreeMap<String, Access>,
     /// Set in dev mode.
@@ -82,6 +93,7 @@ impl ReplicaSettings {
             listen_clients: None,
             listen_probes: None,
             listen_page: None,
+            stop_delay: Duration::ZERO,
             access: only_operator(),
             dev: None,
         }

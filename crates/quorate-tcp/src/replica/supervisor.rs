@@ -24,10 +24,21 @@ const _: () =
 /// The timeout of each attempt to wait for readiness, and the pause after any other error.
 const READY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How far the stop of a replica has come.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum StopStage {
+    #[default]
+    Running,
+    /// The replica is not ready, and its loops hand over. Its servers continue.
+    Requested,
+    /// The `stop_delay` has passed, so the servers must finish too.
+    Draining,
+}
+
 /// What the tasks of a replica share.
 #[derive(Default)]
 pub(super) struct Supervisor {
-    is_stopping: watch::Sender<bool>,
+    stage: watch::Sender<StopStage>,
     /// The loops that `Replica::run` has started. `None` before that call.
     loops: Mutex<Option<Vec<RoleHandle>>>,
     /// The first panic that has ended a role. It continues after the node has closed.
@@ -36,19 +47,23 @@ pub(super) struct Supervisor {
 
 impl Supervisor {
     pub(super) fn stop(&self) {
-        self.is_stopping.send_replace(true);
+        self.advance_to(StopStage::Requested);
+    }
+
+    fn advance_to(&self, stage: StopStage) {
+        self.stage.send_modify(|current| *current = stage.max(*current));
     }
 
     pub(super) fn is_stopping(&self) -> bool {
-        *self.is_stopping.borrow()
+        *self.stage.borrow() != StopStage::Running
     }
 
-    /// Returns a future that completes after [`stop`](Self::stop), or when this value is dropped.
-    pub(super) fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut is_stopping = self.is_stopping.subscribe();
+    /// Returns a future that completes when the stop reaches `stage`, or this value is dropped.
+    pub(super) fn reached(&self, stage: StopStage) -> impl Future<Output = ()> + Send + use<> {
+        let mut current = self.stage.subscribe();
         async move {
             // An error means that the replica is dropped, which is a stop too.
-            let _ = is_stopping.wait_for(|is_stopping| *is_stopping).await;
+            let _ = current.wait_for(|current| *current >= stage).await;
         }
     }
 
@@ -75,10 +90,10 @@ impl Supervisor {
     }
 
     /// Ends `suspension` when the node is first ready, and later passes the stop on to the roles.
-    pub(super) async fn run(&self, node: &Node, suspension: TimeoutSuspension) {
+    pub(super) async fn run(&self, node: &Node, suspension: TimeoutSuspension, delay: Duration) {
         let mut stopped = std::pin::pin!(async {
             tokio::select! {
-                () = self.stopping() => {}
+                () = self.reached(StopStage::Requested) => {}
                 _ = node.halted() => self.stop(),
             }
         });
@@ -97,9 +112,16 @@ impl Supervisor {
         for handle in loops.iter().flatten() {
             handle.stop();
         }
+        if !delay.is_zero() {
+            // A node that has halted can serve no request, so there is nothing to wait for.
+            let _ = tokio::time::timeout(delay, node.halted()).await;
+        }
+        self.advance_to(StopStage::Draining);
+
         // Closing ends the calls of an application that has not started its roles, and those that
         // wait for a cluster. `Replica::run` reports any error of the node with its own close.
-        if loops.is_none() || !(was_ready || holds_role) {
+        let has_run = self.loops.lock().is_some();
+        if !has_run || !(was_ready || holds_role) {
             let _ = close(node).await;
         }
     }

@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use quorate::admin::AlarmKind;
 use quorate::{Config, LocalNetwork, Node};
 
@@ -67,6 +68,7 @@ async fn a_missing_or_malformed_setting_is_named_with_its_remedy() {
         ("ADDRESS=", "is missing: set it to the HOST:PORT"),
         ("SEEDS=", "is missing: set it to the addresses"),
         ("CREDENTIALS=", "is missing: set it to the path of members.pem"),
+        ("STOP_DELAY=5", "invalid duration"),
         ("AUTOPILOTT=false", "correct its spelling"),
         ("PORT=7000", "is not a setting"),
         ("CLIENT_PORT=7001;SERVICE_HOST=10.0.0.1", "is not a setting"),
@@ -216,6 +218,52 @@ async fn a_stopping_replica_waits_for_the_guard_of_a_handler() {
     });
     replica.run::<quorate::Error>(task).await.unwrap();
     handler.await.unwrap().unwrap();
+}
+
+/// REC-90: The delay is so long that only the end of the node can end it.
+#[tokio::test]
+async fn during_the_stop_delay_roles_end_and_tasks_continue() {
+    let folder = tempfile::tempdir().unwrap();
+    let variables = format!("{};STOP_DELAY=1h", dev_variables(folder.path()));
+    let replica = Replica::open(read(&variables).unwrap()).await.unwrap();
+    let store = replica.store();
+    let lead = store.election("e").lead("", async |leader| {
+        replica.stop();
+        leader.stopping().await;
+        Ok(())
+    });
+    let handle = lead.handle();
+    let mut has_served = false;
+    let server = Task::new(async {
+        let mut status = handle.status();
+        while !status.has_ended {
+            handle.changed(status).await;
+            status = handle.status();
+        }
+        assert!(replica.node().wait_ready(TIMEOUT).await.is_err());
+        assert!(store.election("e").leader().await?.is_none());
+        store.lock("l").acquire().await?.release().await?;
+        assert!(replica.stopping().now_or_never().is_none());
+        has_served = true;
+        replica.node().close(TIMEOUT).await
+    });
+    replica.run::<quorate::Error>((lead, server.grace(Duration::ZERO))).await.unwrap();
+    assert!(has_served);
+}
+
+/// REC-90
+#[tokio::test]
+async fn a_replica_closes_after_its_stop_delay() {
+    let folder = tempfile::tempdir().unwrap();
+    let variables = format!("{};STOP_DELAY=20ms", dev_variables(folder.path()));
+    let replica = Replica::open(read(&variables).unwrap()).await.unwrap();
+    replica.node().wait_ready(TIMEOUT).await.unwrap();
+    let server = Task::new(async {
+        replica.stop();
+        replica.stopping().await;
+        replica.store().put("last-request", "").await
+    });
+    replica.run::<quorate::Error>(server).await.unwrap();
 }
 
 /// ALM-10

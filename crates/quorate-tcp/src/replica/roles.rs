@@ -4,7 +4,7 @@
 //! the stop while the node still accepts its last writes.
 
 use std::fmt;
-use std::panic::AssertUnwindSafe;
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -14,6 +14,7 @@ use quorate::queue::WorkerOptions;
 use quorate::role::{HolderOptions, RoleHandle, RoleLoop};
 use quorate::schedule::ScheduleRunner;
 use quorate::shards::ShardOptions;
+use tokio::task::JoinSet;
 
 use super::Replica;
 use crate::logging::log_event;
@@ -48,7 +49,7 @@ impl<R: RunInReplica<E>, E> Roles<E> for R {}
 /// The methods of [`Roles`]. The crate does not export this trait.
 #[diagnostic::on_unimplemented(
     message = "a replica cannot run `{Self}`",
-    note = "pass a role, a runner of schedules, `Task::new(future)`, or a tuple of these",
+    note = "pass a role, a runner of schedules, a `Task`, or a tuple of these",
     note = "all closures must return `Result<(), {E}>`, as `run` does"
 )]
 pub trait RunInReplica<E> {
@@ -166,18 +167,57 @@ impl_for_tuples! {
 /// ```no_run
 /// # async fn serve(_: impl Future<Output = ()>) -> std::io::Result<()> { Ok(()) }
 /// # async fn example(replica: quorate_tcp::Replica) -> anyhow::Result<()> {
-/// let server = quorate_tcp::Task::new(serve(replica.stopping()));
+/// let server = quorate_tcp::Task::spawn(serve(replica.stopping()));
 /// replica.run((server, replica.store().schedules().run([]))).await
 /// # }
 /// ```
-#[must_use = "a task does nothing unless a replica runs it"]
+#[must_use = "a task does nothing, or is aborted, unless a replica runs it"]
 pub struct Task<F> {
     future: F,
     grace: Duration,
 }
 
+impl Task<()> {
+    /// Starts a future as a task of the current tokio runtime, so that no role can delay it.
+    ///
+    /// Use this for a server. It needs a runtime with several threads, as `#[tokio::main]` has by
+    /// default. Dropping the result aborts the task.
+    ///
+    /// ```no_run
+    /// # async fn example(replica: quorate_tcp::Replica, app: axum::Router) -> anyhow::Result<()> {
+    /// let listener = tokio::net::TcpListener::bind("0.0.0.0:8080").await?;
+    /// let server = axum::serve(listener, app).with_graceful_shutdown(replica.stopping());
+    /// replica.run(quorate_tcp::Task::spawn(server)).await
+    /// # }
+    /// ```
+    ///
+    /// # Panics
+    ///
+    /// Outside of a tokio runtime, like `tokio::spawn`.
+    pub fn spawn<F>(future: F) -> Task<impl Future<Output = F::Output> + Send + use<F>>
+    where
+        F: IntoFuture<IntoFuture: Send + 'static, Output: Send + 'static>,
+    {
+        // A set aborts its tasks when it is dropped.
+        let mut tasks = JoinSet::new();
+        tasks.spawn(future.into_future());
+        Task::new(async move {
+            match tasks.join_next().await.expect("the set has a task") {
+                Ok(output) => output,
+                // Only the end of its runtime can cancel the task, which counts as a panic too.
+                Err(error) => {
+                    resume_unwind(error.try_into_panic().unwrap_or_else(|error| Box::new(error)))
+                }
+            }
+        })
+    }
+}
+
 impl<F: Future> Task<F> {
-    /// Wraps a future.
+    /// Wraps a future, which can borrow from its caller.
+    ///
+    /// It shares one task with all roles, so it waits while their work blocks the thread. For a
+    /// server, use [`spawn`](Task::spawn) instead.
     pub fn new(future: impl IntoFuture<IntoFuture = F>) -> Self {
         Self { future: future.into_future(), grace: DEFAULT_GRACE }
     }

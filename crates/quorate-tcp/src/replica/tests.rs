@@ -2,6 +2,7 @@
 
 use std::net::TcpListener;
 use std::path::Path;
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -264,6 +265,47 @@ async fn a_replica_closes_after_its_stop_delay() {
         replica.store().put("last-request", "").await
     });
     replica.run::<quorate::Error>(server).await.unwrap();
+}
+
+/// REC-76: The leader blocks the task of `run` until the spawned task has responded.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_spawned_task_runs_beside_blocking_work_and_its_end_stops_the_replica() {
+    let folder = tempfile::tempdir().unwrap();
+    let replica = Replica::open(read(&dev_variables(folder.path())).unwrap()).await.unwrap();
+    let store = replica.store();
+    let lock = store.lock("l");
+    let (requests, mut received) = tokio::sync::mpsc::unbounded_channel();
+    let server = Task::spawn(async move {
+        let response: std::sync::mpsc::Sender<()> = received.recv().await.unwrap();
+        response.send(()).unwrap();
+        lock.acquire().timeout(Duration::ZERO).await.map(drop)
+    });
+    let lead = store.election("e").lead("", async |_| {
+        let (sender, response) = std::sync::mpsc::channel();
+        requests.send(sender).unwrap();
+        response.recv_timeout(TIMEOUT).unwrap();
+        Ok(())
+    });
+    let error = replica.run::<quorate::Error>((lead.end_on_failure(), server)).await.unwrap_err();
+    assert_eq!(error.kind(), quorate::ErrorKind::Timeout);
+}
+
+/// REC-76
+#[tokio::test]
+async fn a_spawned_task_passes_its_panic_on_and_is_aborted_after_its_grace_period() {
+    let folder = tempfile::tempdir().unwrap();
+    let replica = Replica::open(read(&dev_variables(folder.path())).unwrap()).await.unwrap();
+    let (sender, dropped) = tokio::sync::oneshot::channel::<()>();
+    let hanging = Task::spawn(async move {
+        let _sender = sender;
+        std::future::pending::<quorate::Result<()>>().await
+    });
+    let failing =
+        Task::spawn(std::future::poll_fn(|_| -> Poll<quorate::Result<()>> { panic!("a bug") }));
+    let run = replica.run::<quorate::Error>((hanging.grace(Duration::ZERO), failing));
+    let panic = std::panic::AssertUnwindSafe(run).catch_unwind().await.unwrap_err();
+    assert_eq!(panic.downcast_ref::<&str>(), Some(&"a bug"));
+    assert!(dropped.await.is_err());
 }
 
 /// ALM-10

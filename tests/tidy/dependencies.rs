@@ -150,6 +150,8 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
             "src/base/park.rs",
             "src/base/sync/mod.rs",
             "src/coordination/queue/blocking.rs",
+            // A log that blocks must not delay a signal.
+            "crates/quorate-tcp/src/replica/signals.rs",
         ],
         "only nodes, clients and blocking workers start threads, and only blocking calls park them",
     ),

@@ -29,7 +29,7 @@ use super::{MINUTE, NAMES, ports};
 #[ignore = "the other tests start it"]
 async fn process() -> anyhow::Result<()> {
     let Ok(kind) = env::var("PROCESS") else { return Ok(()) };
-    tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
+    tracing_subscriber::fmt().with_writer(roles::log_writer).with_ansi(false).init();
     if kind == "client" {
         quorate_tcp::connect_from_env().await?.put("from", "worker").await?;
         return Ok(());
@@ -38,7 +38,11 @@ async fn process() -> anyhow::Result<()> {
         return dev::replica().await;
     }
     if kind == "scheduler" {
-        return roles::scheduler().await;
+        let result = roles::scheduler().await;
+        while roles::has_option("hangs-at-exit") {
+            std::thread::park();
+        }
+        return result;
     }
     // Spawning shows that the futures are `Send`.
     tokio::spawn(replica()).await?

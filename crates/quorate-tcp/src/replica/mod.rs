@@ -33,7 +33,7 @@ use self::memory::with_default_budget;
 pub use self::roles::{Roles, Task};
 pub use self::settings::ReplicaSettings;
 use self::settings::{ReplicaPorts, name_directory};
-use self::signals::Signals;
+use self::signals::SignalThread;
 use self::supervisor::{StopStage, Supervisor, close};
 use crate::clients::bind;
 use crate::dev_folder::DevFolder;
@@ -71,9 +71,9 @@ pub struct Replica {
     http: HttpListener,
     node: Node,
     supervisor: Arc<Supervisor>,
-    /// The handler of the signals, and the task of the supervisor.
-    _tasks: [ScopedTask; 2],
-    /// Runs the probes and waits for signals, so that both work while a role blocks its thread.
+    _signals: SignalThread,
+    _supervisor_task: ScopedTask,
+    /// Runs the probes and the supervisor, so that both work while a role blocks its thread.
     runtime: ChosenRuntime,
 }
 
@@ -96,7 +96,8 @@ impl Replica {
     /// From this call on, SIGTERM and Ctrl-C stop the replica instead of ending the process. Before
     /// `run`, and while the replica waits for its cluster, that closes the node, and its calls fail
     /// with [`ErrorKind::Closed`]. A second signal ends the process with the code 130 or 143,
-    /// unless it follows within a second. After the replica is dropped, the signals have no effect.
+    /// unless it follows within a second. This works even if the log blocks. If the replica is
+    /// dropped before the first signal, the signals have no effect.
     ///
     /// # Errors
     ///
@@ -112,7 +113,7 @@ impl Replica {
         // Linux discards the signals that the first process of a container does not handle, so
         // install the handlers before anything that can take long.
         let supervisor = Arc::<Supervisor>::default();
-        let signal_task = stop_on_signal(&runtime, &name, &supervisor)?;
+        let signals = stop_on_signal(&name, &supervisor)?;
         let mode = match &settings.dev {
             Some(folder) => ReplicaMode::Dev(folder),
             None => settings
@@ -151,8 +152,17 @@ impl Replica {
                 dashboard = %http.dashboard_url(), "the replica is listening"
             );
         });
-        let tasks = [signal_task, supervise(&runtime, &node, &supervisor, stop_delay)];
-        Ok(Self { name, clients, http, node, supervisor, _tasks: tasks, runtime })
+        let task = supervise(&runtime, &node, &supervisor, stop_delay);
+        Ok(Self {
+            name,
+            clients,
+            http,
+            node,
+            supervisor,
+            _signals: signals,
+            _supervisor_task: task,
+            runtime,
+        })
     }
 
     /// Runs `roles` until the replica stops, and then closes the node.
@@ -291,16 +301,15 @@ async fn open_node(
     }
 }
 
-fn stop_on_signal(
-    runtime: &ChosenRuntime,
-    member: &str,
-    supervisor: &Arc<Supervisor>,
-) -> Result<ScopedTask> {
-    let _context = runtime.handle.enter();
-    let signals = Signals::install().map_err(|error| failed("receive signals", &error))?;
-    let supervisor = Arc::clone(supervisor);
-    let handle = signals.handle(member.to_owned(), move || supervisor.stop());
-    Ok(ScopedTask::spawn(&runtime.handle, handle))
+fn stop_on_signal(member: &str, supervisor: &Arc<Supervisor>) -> Result<SignalThread> {
+    // The thread can outlive the replica, whose drop must still complete `Replica::stopping`.
+    let supervisor = Arc::downgrade(supervisor);
+    let stop = move || {
+        if let Some(supervisor) = supervisor.upgrade() {
+            supervisor.stop();
+        }
+    };
+    SignalThread::start(member.to_owned(), stop).map_err(|error| failed("receive signals", &error))
 }
 
 fn supervise(

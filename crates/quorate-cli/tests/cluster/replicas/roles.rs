@@ -42,7 +42,15 @@ pub(super) async fn scheduler() -> anyhow::Result<()> {
     replica.run((lead, hold, task)).await
 }
 
-fn has_option(name: &str) -> bool {
+/// Returns the writer of the log. A file in the directory makes it block, like a full pipe.
+pub(super) fn log_writer() -> std::io::Stderr {
+    while Path::new("log-blocks").exists() {
+        thread::park();
+    }
+    std::io::stderr()
+}
+
+pub(super) fn has_option(name: &str) -> bool {
     env::var("OPTIONS").is_ok_and(|options| options.split(' ').any(|option| option == name))
 }
 
@@ -344,6 +352,22 @@ fn timed_a_second_signal_ends_a_blocked_process_unless_it_follows_at_once() {
     assert!(!service.is_ready("a"));
     service.processes.process("a").signal(ProcessSignal::Interrupt);
     assert_eq!(service.processes.take("a").wait().0, Some(130));
+}
+
+/// REC-77
+#[test]
+#[ignore = "measures real time"]
+fn timed_a_second_signal_ends_a_process_whose_log_blocks_or_that_hangs_after_its_stop() {
+    for blocks_log in [true, false] {
+        let (mut service, _) = Service::of_schedulers(1, "hangs-at-exit");
+        if blocks_log {
+            service.set_file("log-blocks", true);
+        }
+        service.terminate("a");
+        thread::sleep(SECOND * 2);
+        service.terminate("a");
+        assert_eq!(service.processes.take("a").wait().0, Some(143));
+    }
 }
 
 /// REC-17

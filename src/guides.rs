@@ -68,7 +68,7 @@ guides! {
     limits "reference/" "limits" "administration" "clients" "sizing";
     locks_and_elections "guides/" "locks-and-elections" "guarantees-and-their-limits"
         "keeping-a-role" "sessions" "takeover-after-a-crash" "write-through-the-guard";
-    metrics "reference/" "metrics" "log-events";
+    metrics "reference/" "metrics" "log-events" "serving-the-metrics";
     operations "guides/" "operations" "deleted-directory" "diverged-members" "full-disk"
         "lost-values" "two-histories" "grow" "roll-out-a-new-version";
     cli "reference/" "cli" "commands-for-a-cluster";

@@ -20,6 +20,10 @@ spec:
     metadata:
       labels:
         app: store
+      # For a Prometheus that discovers pods by these annotations.
+      annotations:
+        prometheus.io/scrape: "true"
+        prometheus.io/port: "7002"
     spec:
       # Longer than QUORATE_STOP_DELAY and the stop of the servers and of the node.
       terminationGracePeriodSeconds: 40
@@ -63,6 +67,9 @@ spec:
               value: /var/lib/store/data
             - name: QUORATE_CREDENTIALS
               value: /etc/store/members.pem
+            # Serves /metrics beside the probes. This needs the feature `prometheus` of quorate-tcp.
+            - name: QUORATE_METRICS
+              value: "true"
             # Your servers continue until the services and ingresses no longer send requests here.
             - name: QUORATE_STOP_DELAY
               value: 10s

@@ -187,6 +187,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
             "src/node/metrics_publisher/queues.rs",
             "src/client/metrics_publisher.rs",
             "crates/quorate-tcp/src/metrics_publisher.rs",
+            "crates/quorate-tcp/src/replica/prometheus.rs",
         ],
         "each component has one file with the names of its metrics",
     ),

@@ -293,6 +293,17 @@ fn the_readme_is_short_and_shows_the_commands_that_ci_runs() {
 }
 
 #[test]
+fn the_page_of_the_metrics_names_the_versions_that_the_crates_use() {
+    let page = include_str!("../../docs/reference/metrics.md");
+    for name in ["metrics", "metrics-exporter-prometheus"] {
+        let (_, after) = page.split_once(&format!("\n{name} = \"")).unwrap();
+        let (version, _) = after.split_once('"').unwrap();
+        let locked = format!("name = \"{name}\"\nversion = \"{version}.");
+        assert!(include_str!("../../Cargo.lock").contains(&locked), "{name} is not {version}");
+    }
+}
+
+#[test]
 fn files_contain_no_machine_paths() {
     assert_no_errors(&check_machine_paths(SourceTree::load()));
 }

@@ -58,6 +58,7 @@
 //! | `replica` (default) | `Replica`, and the feature `http` |
 //! | `http` | the probes and the dashboard |
 //! | `metrics` | metrics, through the recorder of the application |
+//! | `prometheus` | the setting `metrics`, with which a `Replica` serves all metrics itself |
 //! | `aws-lc-rs` (default), `ring` | that provider of cryptography for rustls |
 //!
 //! A [`Tls`] uses the default provider of rustls, if the process has one at that time. Otherwise
@@ -184,6 +185,8 @@ mod pages {
     struct Schedules;
     #[doc = include_str!("../../../docs/guides/testing-your-service.md")]
     struct TestingYourService;
+    #[doc = include_str!("../../../docs/reference/metrics.md")]
+    struct Metrics;
     #[doc = include_str!("../../../docs/guides/watch.md")]
     struct Watch;
 }

@@ -66,7 +66,7 @@ pub fn serve(
     };
     let public = bind(probes_address).map_err(|error| explain("probes", error))?;
     let private = bind(page_address).map_err(|error| explain("dashboard", error))?;
-    HttpListener::new(node, &runtime, public, private, None)
+    HttpListener::new(node, &runtime, public, private, None, None)
 }
 
 /// The ports of [`serve`]. Dropping this closes them.
@@ -82,13 +82,14 @@ pub struct HttpListener {
 impl HttpListener {
     /// Serves the probes on `public`, and the page on `private`. Both belong to `runtime`.
     ///
-    /// With a `secret`, all paths of the dashboard begin with it.
+    /// With a `secret`, all paths of the dashboard begin with it. `metrics` joins the probes.
     pub(crate) fn new(
         node: &Node,
         runtime: &ChosenRuntime,
         public: TcpListener,
         private: TcpListener,
         secret: Option<&str>,
+        metrics: Option<Router>,
     ) -> io::Result<Self> {
         let probes_address = public.local_addr()?;
         let page_address = private.local_addr()?;
@@ -105,7 +106,8 @@ impl HttpListener {
         if page_address.ip().is_loopback() {
             page = page.layer(from_fn(check_host));
         }
-        let tasks = [(public, probes(node)), (private, page)]
+        let probes = probes(node).merge(metrics.unwrap_or_default());
+        let tasks = [(public, probes), (private, page)]
             .map(|(listener, routes)| ScopedTask::spawn(&runtime.handle, accept(listener, routes)));
         Ok(Self {
             probes_address,

@@ -6,6 +6,7 @@
 //! | `environment.rs` | reads the settings from variables |
 //! | `dev.rs` | the dev mode: one replica without set-up |
 //! | `memory.rs` | the default budget for the memory, in a container |
+//! | `prometheus.rs` | the route `/metrics` |
 //! | `roles.rs` | the work that a replica runs and stops |
 //! | `signals.rs` | SIGTERM and Ctrl-C |
 //! | `supervisor.rs` | the first readiness, and the beginning of the stop |
@@ -13,6 +14,8 @@
 mod dev;
 mod environment;
 mod memory;
+#[cfg(feature = "prometheus")]
+mod prometheus;
 mod roles;
 mod settings;
 mod signals;
@@ -26,6 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use axum::Router;
 use futures_util::FutureExt;
 use quorate::{Config, Error, ErrorKind, Node, Result, Store};
 
@@ -73,6 +77,7 @@ pub struct Replica {
     supervisor: Arc<Supervisor>,
     _signals: SignalThread,
     _supervisor_task: ScopedTask,
+    _metrics_task: Option<ScopedTask>,
     /// Runs the probes and the supervisor, so that both work while a role blocks its thread.
     runtime: ChosenRuntime,
 }
@@ -102,7 +107,8 @@ impl Replica {
     /// # Errors
     ///
     /// - [`ErrorKind::Closed`] if a signal arrives while the node opens.
-    /// - [`ErrorKind::Config`] if a setting is missing or invalid, or if its file is wrong.
+    /// - [`ErrorKind::Config`] if a setting is missing or invalid, or if its file is wrong. That
+    ///   includes [`metrics`](ReplicaSettings::metrics) beside another recorder.
     /// - [`ErrorKind::Io`] if a port cannot be bound, or if the threads or the handlers of the
     ///   signals cannot be started.
     /// - The errors of [`Node::open`].
@@ -114,6 +120,7 @@ impl Replica {
         // install the handlers before anything that can take long.
         let supervisor = Arc::<Supervisor>::default();
         let signals = stop_on_signal(&name, &supervisor)?;
+        let (metrics, metrics_task) = serve_metrics(&settings, &runtime)?.unzip();
         let mode = match &settings.dev {
             Some(folder) => ReplicaMode::Dev(folder),
             None => settings
@@ -140,7 +147,7 @@ impl Replica {
             ports.clients.bind(|addresses| serve_clients(&node, addresses, clients_tls, access))?;
         let secret = dev.is_some().then(dev::new_secret).transpose();
         let secret = secret.map_err(|error| failed("get random numbers", &error))?;
-        let http = HttpListener::new(&node, &runtime, probes, page, secret.as_deref())
+        let http = HttpListener::new(&node, &runtime, probes, page, secret.as_deref(), metrics)
             .map_err(|error| failed("serve the probes", &error))?;
         if let Some(folder) = &dev {
             let published = folder.publish(&clients.local_addr().to_string(), http.dashboard_url());
@@ -161,6 +168,7 @@ impl Replica {
             supervisor,
             _signals: signals,
             _supervisor_task: task,
+            _metrics_task: metrics_task,
             runtime,
         })
     }
@@ -299,6 +307,21 @@ async fn open_node(
             Ok((Node::open(config, transport).await.map_err(name_directory)?, clients_tls))
         }
     }
+}
+
+/// Returns the route `/metrics` and its task, if the settings ask for them.
+#[cfg_attr(not(feature = "prometheus"), expect(unused_variables, reason = "there is no task"))]
+fn serve_metrics(
+    settings: &ReplicaSettings,
+    runtime: &ChosenRuntime,
+) -> Result<Option<(Router, ScopedTask)>> {
+    if !settings.metrics {
+        return Ok(None);
+    }
+    #[cfg(feature = "prometheus")]
+    return prometheus::serve(&runtime.handle).map(Some);
+    #[cfg(not(feature = "prometheus"))]
+    Err(settings::invalid("metrics", "enable the feature `prometheus` of quorate-tcp"))
 }
 
 fn stop_on_signal(member: &str, supervisor: &Arc<Supervisor>) -> Result<SignalThread> {

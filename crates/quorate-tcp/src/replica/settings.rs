@@ -62,6 +62,13 @@ pub struct ReplicaSettings {
     pub listen_probes: Option<SocketAddr>,
     /// The local address of the dashboard, which has no login.
     pub listen_page: Option<SocketAddr>,
+    /// Whether to serve `/metrics` for Prometheus on the port of the probes, which has no login.
+    ///
+    /// This needs the feature `prometheus`. The replica installs the global recorder of the crate
+    /// `metrics`, so the application must not have one. The route also has the application's own
+    /// [metrics](quorate::guides::metrics#serving-the-metrics). The default is false.
+    #[serde(default)]
+    pub metrics: bool,
     /// How long the servers continue after `/ready` has begun to fail (`QUORATE_STOP_DELAY=5s`).
     ///
     /// A load balancer sends requests until its health check notices a stop. So make the delay
@@ -93,6 +100,7 @@ impl ReplicaSettings {
             listen_clients: None,
             listen_probes: None,
             listen_page: None,
+            metrics: false,
             stop_delay: Duration::ZERO,
             access: only_operator(),
             dev: None,

@@ -22,6 +22,9 @@ const STEP: Duration = Duration::from_millis(50);
 
 /// The program of the README, with a lock beside the election. `OPTIONS` varies it.
 pub(super) async fn scheduler() -> anyhow::Result<()> {
+    if has_option("recorder") {
+        metrics::set_global_recorder(metrics::NoopRecorder).unwrap();
+    }
     let replica = Replica::from_env().await?;
     let store = replica.store();
     if has_option("cache") {
@@ -124,13 +127,19 @@ impl Service {
         while self.processes.next_output(Duration::ZERO).is_some() {}
     }
 
-    fn is_ready(&mut self, name: &str) -> bool {
+    /// Returns the response of the port for the probes.
+    fn probe(&mut self, name: &str, path: &str) -> String {
         let line = self.processes.process(name).wait_for("the replica is listening");
         let address = line.split(' ').find_map(|field| field.strip_prefix("probes=")).unwrap();
         let mut socket = TcpStream::connect(address).unwrap();
-        socket.write_all(b"GET /ready HTTP/1.0\r\n\r\n").unwrap();
+        write!(socket, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
         let mut response = String::new();
         socket.read_to_string(&mut response).unwrap();
+        response
+    }
+
+    fn is_ready(&mut self, name: &str) -> bool {
+        let response = self.probe(name, "/ready");
         assert!(response.contains(" 200 ") || response.contains(" 503 "), "{response}");
         response.contains(" 200 ")
     }
@@ -268,6 +277,37 @@ fn a_signal_stops_a_replica_that_opens() {
     fs::rename(file, pipe).unwrap();
     drop(writer);
     assert_fails(service.processes.take("a"), &["while its node was opening"]);
+}
+
+/// CFG-50
+#[test]
+fn one_setting_serves_the_metrics_unless_the_application_has_a_recorder() {
+    let mut service = Service::new();
+    service.start_scheduler(1, 1, "recorder");
+    assert!(service.probe("b", "/metrics").contains(" 404 "));
+    service.processes.kill("b");
+    for (at, options) in ["", "recorder"].into_iter().enumerate() {
+        let mut command = service.scheduler(at, 1, options);
+        command.env("QUORATE_METRICS", "true");
+        service.processes.start(NAMES[at], command);
+    }
+    assert_fails(service.processes.take("b"), &["QUORATE_METRICS", "a recorder already"]);
+
+    let wait_for = |service: &mut Service, series: &str| {
+        let deadline = Instant::now() + MINUTE;
+        loop {
+            let page = service.probe("a", "/metrics");
+            assert!(Instant::now() < deadline && !page.contains(r#"cluster="0""#), "{page}");
+            if page.contains(series) {
+                return;
+            }
+        }
+    };
+    wait_for(&mut service, r#"quorate_has_cluster{member="a"} 0"#);
+    service.check("bootstrap --node a", 0, "has bootstrapped");
+    for name in ["write_duration_seconds_bucket", "roles_held", "tcp_client_connections"] {
+        wait_for(&mut service, &format!("quorate_{name}{{"));
+    }
 }
 
 /// MEM-50

@@ -1,0 +1,67 @@
+//! The route `/metrics`, and the recorder behind it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::http::{StatusCode, header};
+use axum::routing::get;
+use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use parking_lot::Mutex;
+use quorate::Result;
+use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
+
+use super::settings::invalid;
+use crate::scoped_task::ScopedTask;
+
+/// The upper bounds of the buckets in seconds: from a sync of a fast disk to a long job.
+const BUCKETS: [f64; 21] = [
+    0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
+    5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0,
+];
+
+/// How often new samples are sorted into their buckets. Each sample takes memory until then.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+const TEXT_FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// The recorder that a replica has installed. It cannot be removed, so later replicas share it.
+static INSTALLED: Mutex<Option<PrometheusHandle>> = Mutex::new(None);
+
+/// Installs the recorder of the process. Returns the route, and a task that must run beside it.
+pub(super) fn serve(runtime: &Handle) -> Result<(Router, ScopedTask)> {
+    let recorder = install()?;
+    // Anyone can reach the route, so its requests get one thread together.
+    let shared = Arc::new(tokio::sync::Mutex::new(recorder.clone()));
+    let render = async move || {
+        let recorder = shared.lock_owned().await;
+        let text = spawn_blocking(move || recorder.render()).await;
+        let text = text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR);
+        ([(header::CONTENT_TYPE, TEXT_FORMAT)], text)
+    };
+    let upkeep = async move {
+        loop {
+            tokio::time::sleep(UPKEEP_INTERVAL).await;
+            recorder.run_upkeep();
+        }
+    };
+    Ok((Router::new().route("/metrics", get(render)), ScopedTask::spawn(runtime, upkeep)))
+}
+
+fn install() -> Result<PrometheusHandle> {
+    let mut installed = INSTALLED.lock();
+    if let Some(handle) = &*installed {
+        return Ok(handle.clone());
+    }
+    let durations = Matcher::Suffix("_seconds".to_owned());
+    let builder = PrometheusBuilder::new().set_buckets_for_metric(durations, &BUCKETS);
+    let recorder = builder.expect("there are buckets").build_recorder();
+    let handle = recorder.handle();
+    metrics::set_global_recorder(recorder).map_err(|_| {
+        let problem = "the application has installed a recorder already: remove that recorder, or \
+                       remove this setting and serve the metrics through that recorder";
+        invalid("metrics", problem)
+    })?;
+    Ok(installed.insert(handle).clone())
+}

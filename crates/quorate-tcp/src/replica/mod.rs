@@ -37,7 +37,7 @@ use self::memory::with_default_budget;
 pub use self::roles::{Roles, Task};
 pub use self::settings::ReplicaSettings;
 use self::settings::{ReplicaPorts, name_directory};
-use self::signals::SignalThread;
+use self::signals::stop_on_signal;
 use self::supervisor::{StopStage, Supervisor, close};
 use crate::clients::bind;
 use crate::dev_folder::DevFolder;
@@ -75,7 +75,6 @@ pub struct Replica {
     http: HttpListener,
     node: Node,
     supervisor: Arc<Supervisor>,
-    _signals: SignalThread,
     _supervisor_task: ScopedTask,
     _metrics_task: Option<ScopedTask>,
     /// Runs the probes and the supervisor, so that both work while a role blocks its thread.
@@ -99,10 +98,10 @@ impl Replica {
     /// [`run`](Self::run), even if the other machines start minutes later.
     ///
     /// From this call on, SIGTERM and Ctrl-C stop the replica instead of ending the process. Before
-    /// `run`, and while the replica waits for its cluster, that closes the node, and its calls fail
-    /// with [`ErrorKind::Closed`]. A second signal ends the process with the code 130 or 143,
-    /// unless it follows within a second. This works even if the log blocks. If the replica is
-    /// dropped before the first signal, the signals have no effect.
+    /// `run`, and while the replica waits for its cluster, that closes the node after the
+    /// [`stop_delay`](ReplicaSettings::stop_delay), and its calls fail with [`ErrorKind::Closed`].
+    /// A second signal ends the process with the code 130 or 143, unless it follows within a
+    /// second. That also holds if the log blocks, and after the replica is dropped.
     ///
     /// # Errors
     ///
@@ -119,7 +118,7 @@ impl Replica {
         // Linux discards the signals that the first process of a container does not handle, so
         // install the handlers before anything that can take long.
         let supervisor = Arc::<Supervisor>::default();
-        let signals = stop_on_signal(&name, &supervisor)?;
+        stop_on_signal(&name, &supervisor).map_err(|error| failed("receive signals", &error))?;
         let (metrics, metrics_task) = serve_metrics(&settings, &runtime)?.unzip();
         let mode = match &settings.dev {
             Some(folder) => ReplicaMode::Dev(folder),
@@ -166,7 +165,6 @@ impl Replica {
             http,
             node,
             supervisor,
-            _signals: signals,
             _supervisor_task: task,
             _metrics_task: metrics_task,
             runtime,
@@ -322,17 +320,6 @@ fn serve_metrics(
     return prometheus::serve(&runtime.handle).map(Some);
     #[cfg(not(feature = "prometheus"))]
     Err(settings::invalid("metrics", "enable the feature `prometheus` of quorate-tcp"))
-}
-
-fn stop_on_signal(member: &str, supervisor: &Arc<Supervisor>) -> Result<SignalThread> {
-    // The thread can outlive the replica, whose drop must still complete `Replica::stopping`.
-    let supervisor = Arc::downgrade(supervisor);
-    let stop = move || {
-        if let Some(supervisor) = supervisor.upgrade() {
-            supervisor.stop();
-        }
-    };
-    SignalThread::start(member.to_owned(), stop).map_err(|error| failed("receive signals", &error))
 }
 
 fn supervise(

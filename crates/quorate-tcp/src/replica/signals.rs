@@ -3,14 +3,15 @@
 //! A log that is not read blocks every thread that writes an event. So the signals have a thread of
 //! their own, which runs no other task and never calls the subscriber.
 
-use std::sync::mpsc;
+use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 use std::{io, thread};
 
+use parking_lot::Mutex;
 use tokio::runtime::Builder;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::supervisor::Supervisor;
 use crate::logging::log_event;
 
 /// How long the thread of the signals waits for the subscriber to write an event.
@@ -24,35 +25,79 @@ const REPEAT_WINDOW: Duration = Duration::from_secs(1);
 const INTERRUPTED: i32 = 130;
 const TERMINATED: i32 = 143;
 
-/// The thread that waits for signals. Dropping this value ends it, unless a signal has arrived.
-///
-/// After a signal it stays, because the process can still hang after it has dropped its replica.
-pub(super) struct SignalThread {
-    _alive: oneshot::Sender<()>,
+/// What the thread of the signals shares with the replicas. `None` until that thread runs.
+static RECEIVERS: Mutex<Option<SignalReceivers>> = Mutex::new(None);
+
+#[derive(Default)]
+struct SignalReceivers {
+    /// The replicas of the process, each with the name of its member.
+    replicas: Vec<(String, Weak<Supervisor>)>,
+    /// When the first signal has arrived, since the last replica was opened.
+    first_at: Option<Instant>,
 }
 
-impl SignalThread {
-    /// Installs the handlers. The thread calls `stop`, which must not block, at the first signal.
-    pub(super) fn start(member: String, stop: impl FnOnce() + Send + 'static) -> io::Result<Self> {
-        let (alive, dropped) = oneshot::channel();
-        let (report, installed) = mpsc::channel();
-        // The runtime belongs to the thread, because dropping it in an async caller would panic.
-        spawn(move || {
-            let runtime = match Builder::new_current_thread().enable_all().build() {
-                Ok(runtime) => runtime,
-                Err(error) => return drop(report.send(Err(error))),
-            };
-            runtime.block_on(async {
-                let signals = match Signals::install() {
-                    Ok(signals) => signals,
-                    Err(error) => return drop(report.send(Err(error))),
-                };
-                drop(report.send(Ok(())));
-                signals.handle(dropped, member, stop).await;
-            });
-        })?;
-        installed.recv().map_err(io::Error::other)??;
-        Ok(Self { _alive: alive })
+/// Lets the next signal stop a replica. The first call installs the handlers.
+///
+/// The handlers cannot be removed, so the thread stays too. Otherwise a process that hangs after it
+/// has dropped its replica would ignore all signals.
+pub(super) fn stop_on_signal(member: &str, supervisor: &Arc<Supervisor>) -> io::Result<()> {
+    let mut receivers = RECEIVERS.lock();
+    if receivers.is_none() {
+        start_thread()?;
+    }
+    let receivers = receivers.get_or_insert_default();
+    receivers.first_at = None;
+    receivers.replicas.retain(|(_, supervisor)| supervisor.strong_count() > 0);
+    receivers.replicas.push((member.to_owned(), Arc::downgrade(supervisor)));
+    Ok(())
+}
+
+/// Starts the thread, and waits until it has installed the handlers.
+fn start_thread() -> io::Result<()> {
+    let (report, installed) = mpsc::channel();
+    // The thread creates the runtime, because dropping one in an async caller would panic.
+    spawn(move || {
+        let run = || {
+            let runtime = Builder::new_current_thread().enable_all().build()?;
+            let mut signals = runtime.block_on(async { Signals::install() })?;
+            let _ = report.send(Ok(()));
+            loop {
+                on_signal(runtime.block_on(signals.next()));
+            }
+        };
+        let _ = report.send(run());
+    })?;
+    installed.recv().map_err(io::Error::other)?
+}
+
+/// Stops the replicas at the first signal, and ends the process at a later one.
+fn on_signal(exit_code: i32) {
+    let mut locked = RECEIVERS.lock();
+    let receivers = locked.get_or_insert_default();
+    let earlier = receivers.first_at;
+    receivers.first_at.get_or_insert_with(Instant::now);
+    let replicas = receivers.replicas.clone();
+    drop(locked);
+
+    let members = Vec::from_iter(replicas.iter().map(|(member, _)| &**member));
+    let member = members.join(",");
+    match earlier {
+        None => {
+            for supervisor in replicas.iter().filter_map(|(_, supervisor)| supervisor.upgrade()) {
+                supervisor.stop();
+            }
+            log_with_timeout(move || tracing::info!(member, "stopping after a signal"));
+        }
+        Some(first_at) if first_at.elapsed() < REPEAT_WINDOW => {}
+        Some(_) => {
+            log_with_timeout(move || tracing::warn!(member, "exiting after a second signal"));
+            #[expect(
+                clippy::disallowed_methods,
+                clippy::exit,
+                reason = "the operator has asked twice, and work may block"
+            )]
+            std::process::exit(exit_code);
+        }
     }
 }
 
@@ -97,32 +142,6 @@ impl Signals {
         #[cfg(windows)]
         let terminate = tokio::signal::windows::ctrl_shutdown();
         Ok(Self { interrupt: interrupt?, terminate: terminate? })
-    }
-
-    /// Calls `stop` after the first signal, and ends the process after a later one.
-    async fn handle(mut self, dropped: oneshot::Receiver<()>, member: String, stop: impl FnOnce()) {
-        tokio::select! {
-            biased;
-            _ = self.next() => {}
-            _ = dropped => return,
-        }
-        let first_at = Instant::now();
-        stop();
-        log_with_timeout({
-            let member = member.clone();
-            move || tracing::info!(member, "stopping after a signal")
-        });
-        loop {
-            let exit_code = self.next().await;
-            if first_at.elapsed() >= REPEAT_WINDOW {
-                log_with_timeout(move || tracing::warn!(member, "exiting after a second signal"));
-                #[expect(
-                    clippy::disallowed_methods,
-                    reason = "the operator has asked twice, and work may block"
-                )]
-                std::process::exit(exit_code);
-            }
-        }
     }
 
     /// Waits for a signal, and returns its exit code.

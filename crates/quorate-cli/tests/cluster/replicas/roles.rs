@@ -399,9 +399,13 @@ fn timed_a_second_signal_ends_a_blocked_process_unless_it_follows_at_once() {
 #[ignore = "measures real time"]
 fn timed_a_second_signal_ends_a_process_whose_log_blocks_or_that_hangs_after_its_stop() {
     for blocks_log in [true, false] {
-        let (mut service, _) = Service::of_schedulers(1, "hangs-at-exit");
+        let (mut service, _) = Service::of_schedulers(1, "ends hangs-at-exit");
         if blocks_log {
             service.set_file("log-blocks", true);
+        } else {
+            service.set_file("fails", true);
+            service.processes.process("a").wait_for("closed the member");
+            thread::sleep(SECOND);
         }
         service.terminate("a");
         thread::sleep(SECOND * 2);

@@ -15,7 +15,8 @@ use tokio_postgres::{Client, NoTls};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let (log, _flush_at_exit) = tracing_appender::non_blocking(std::io::stderr());
+    tracing_subscriber::fmt().with_writer(log).init();
     let url = std::env::var("DATABASE_URL")?;
     let replica = quorate_tcp::Replica::from_env().await?;
     let lead = replica.store().election("scheduler").lead(replica.name(), async |leader| {

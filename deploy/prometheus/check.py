@@ -36,6 +36,13 @@ def main():
     # A test of the API checks that the file names every kind.
     kinds = re.findall(r'kind="(\w+)"', RULES.read_text())
     tests = [test_of(kind, kinds) for kind in kinds]
+    tests.append({
+        "interval": "1m",
+        "input_series": [{"series": 'quorate_has_cluster{member="a"}', "values": "0+0x9 1+0x9"}],
+        "promql_expr_test": [
+            {"expr": 'count(ALERTS{alertstate="firing"})', "eval_time": time, "exp_samples": samples}
+            for time, samples in [("4m", []), ("8m", [{"labels": "{}", "value": 1}]), ("12m", [])]],
+    })
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "tests.json"
         path.write_text(json.dumps({"rule_files": [str(RULES)], "tests": tests}))

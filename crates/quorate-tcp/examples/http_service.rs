@@ -92,7 +92,8 @@ impl From<quorate::Error> for HttpError {
             _ if error.is_contended() => StatusCode::CONFLICT,
             _ if error.is_invalid() => StatusCode::BAD_REQUEST,
             _ if error.outcome() == WriteOutcome::Unknown => StatusCode::INTERNAL_SERVER_ERROR,
-            _ => StatusCode::SERVICE_UNAVAILABLE,
+            _ if error.is_transient() => StatusCode::SERVICE_UNAVAILABLE,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
         })
     }
 }
@@ -114,7 +115,7 @@ async fn scheduler_status(State(service): State<Service>, uri: Uri) -> Result<Re
             let url = format!("http://{}{path}", leader.value_str()?);
             Ok(Redirect::temporary(&url).into_response())
         }
-        // There is no leader, or the key is still that of this replica's previous process.
+        // There is no leader, or this replica's own leadership has ended or not begun yet.
         _ => Err(HttpError(StatusCode::SERVICE_UNAVAILABLE)),
     }
 }

@@ -82,7 +82,8 @@ pub struct HttpListener {
 impl HttpListener {
     /// Serves the probes on `public`, and the page on `private`. Both belong to `runtime`.
     ///
-    /// With a `secret`, all paths of the dashboard begin with it. `metrics` joins the probes.
+    /// With a `secret`, all paths of the dashboard begin with it.
+    /// The port of the probes also serves `metrics`.
     pub(crate) fn new(
         node: &Node,
         runtime: &ChosenRuntime,

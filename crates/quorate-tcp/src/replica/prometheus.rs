@@ -32,7 +32,7 @@ static INSTALLED: Mutex<Option<PrometheusHandle>> = Mutex::new(None);
 /// Installs the recorder of the process. Returns the route, and a task that must run beside it.
 pub(super) fn serve(runtime: &Handle) -> Result<(Router, ScopedTask)> {
     let recorder = install()?;
-    // Anyone can reach the route, so its requests get one thread together.
+    // The route has no login, so only one request renders at a time.
     let shared = Arc::new(tokio::sync::Mutex::new(recorder.clone()));
     let render = async move || {
         let recorder = shared.lock_owned().await;

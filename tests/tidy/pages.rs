@@ -298,6 +298,8 @@ fn the_page_of_the_metrics_names_the_versions_that_the_crates_use() {
     for name in ["metrics", "metrics-exporter-prometheus"] {
         let (_, after) = page.split_once(&format!("\n{name} = \"")).unwrap();
         let (version, _) = after.split_once('"').unwrap();
+        let guide = include_str!("../../docs/guides/http-service.md");
+        assert!(name != "metrics" || guide.contains(&format!("`metrics = \"{version}\"`")));
         let locked = format!("name = \"{name}\"\nversion = \"{version}.");
         assert!(include_str!("../../Cargo.lock").contains(&locked), "{name} is not {version}");
     }

@@ -5,6 +5,7 @@
 //! ```
 #![allow(clippy::disallowed_methods, reason = "a program, which uses its environment")]
 
+use std::process::ExitCode;
 use std::time::Duration;
 
 use axum::Router;
@@ -21,10 +22,16 @@ const ELECTION: &str = "scheduler";
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tokio::main]
-async fn main() -> anyhow::Result<()> {
+async fn main() -> ExitCode {
     let (log, _flush_at_exit) = tracing_appender::non_blocking(std::io::stderr());
     tracing_subscriber::fmt().with_writer(log).init();
+    let Err(error) = serve().await else { return ExitCode::SUCCESS };
+    // Rust would print a returned error directly, which can block.
+    tracing::error!("the service has failed: {error:#}");
+    ExitCode::FAILURE
+}
 
+async fn serve() -> anyhow::Result<()> {
     let address = std::env::var("HTTP_ADDRESS").unwrap_or_else(|_| "127.0.0.1:8080".to_owned());
     let listener = tokio::net::TcpListener::bind(&address).await?;
     let replica = Replica::from_env().await?;

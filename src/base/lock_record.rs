@@ -9,7 +9,7 @@ use super::{duration_histogram::DurationHistogram, sync::Mutex};
 
 /// An event in the life of a lock, a read-write lock or a semaphore.
 #[derive(Clone, Copy, Debug)]
-#[cfg_attr(not(feature = "metrics"), expect(dead_code, reason = "only the metrics read it"))]
+#[cfg_attr(not(feature = "metrics"), allow(dead_code, reason = "only the metrics read it"))]
 pub enum LockEvent {
     Granted { waited: Duration },
     TimedOut,

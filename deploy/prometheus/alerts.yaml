@@ -6,7 +6,7 @@
 groups:
   - name: quorate
     rules:
-      # Such a node publishes no alarms yet.
+      # A node publishes no alarms until it knows its cluster, so this state needs its own rule.
       - alert: QuorateNoCluster
         expr: quorate_has_cluster == 0
         for: 5m

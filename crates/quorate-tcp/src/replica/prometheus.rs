@@ -1,4 +1,4 @@
-//! The route `/metrics`, and the recorder behind it.
+//! Installs the recorder for Prometheus, and serves its metrics at `/metrics`.
 
 use std::sync::Arc;
 use std::time::Duration;

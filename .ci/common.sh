@@ -11,21 +11,72 @@ export PROTOC=/bin/false
 features=quorate-examples/metrics,quorate-examples/serde,quorate-examples/tokio,quorate-load/tcp
 interop=crates/quorate-etcd/interop
 
-checks=0
+step_names=()
+declare -A step_commands
 
-# step NAME COMMAND...: runs a check and prints its duration. Exits if the check fails.
-step() {
-  local name=$1 from=$SECONDS
-  shift
-  echo "== $name: $*"
-  if ! "$@"; then
-    echo "== $name: FAILED after $((SECONDS - from)) s" >&2
-    exit 1
+# Runs Cargo. Unlike Cargo itself, fails if `cargo test` selects no test, as after a renaming.
+cargo() {
+  if [[ $1 != test || " $* " == *" --no-run "* ]]; then
+    command cargo "$@"
+    return
   fi
-  checks=$((checks + 1))
-  echo "== $name: passed in $((SECONDS - from)) s"
+  local output status=0
+  output=$(mktemp) || return 1
+  command cargo "$@" | tee "$output" || status=$?
+  if ((status == 0)) && ! grep -q '^running [1-9][0-9]* test' "$output"; then
+    echo "\`cargo $*\` selects no test: correct its filter" >&2
+    status=1
+  fi
+  rm "$output"
+  return $status
 }
 
-finish() {
-  echo "== all $checks checks passed in $SECONDS s"
+# step NAME COMMAND...: declares a check. It can run alone, so it must build what it needs.
+step() {
+  if [[ -n ${step_commands[$1]:-} ]]; then
+    echo "two steps have the name $1: rename one" >&2
+    exit 2
+  fi
+  step_names+=("$1")
+  step_commands[$1]=$(printf ' %q' "${@:2}")
+}
+
+# run_steps [--list | NAME...]: runs the named steps, or all, and prints a summary. A failed step
+# does not stop the others.
+run_steps() {
+  local name from result summary=() failed=()
+  if [[ $* == --list ]]; then
+    printf '%s\n' "${step_names[@]}"
+    return
+  fi
+  if (($# == 0)); then set -- "${step_names[@]}"; fi
+  for name in "$@"; do
+    if [[ -z $name || -z ${step_commands[$name]:-} ]]; then
+      echo "there is no step \"$name\": \`$0 --list\` prints the names" >&2
+      return 2
+    fi
+  done
+
+  # A program that handles Ctrl-C would otherwise count as a failure, and the next step would begin.
+  trap 'exit 130' INT
+  for name in "$@"; do
+    echo "== $name:${step_commands[$name]}"
+    from=$SECONDS
+    if (eval "${step_commands[$name]}"); then
+      result="passed in $((SECONDS - from)) s"
+    else
+      result="FAILED after $((SECONDS - from)) s"
+      failed+=("$name")
+    fi
+    echo "== $name: $result"
+    summary+=("$name" "$result")
+  done
+
+  echo "== summary"
+  printf '%-24s %s\n' "${summary[@]}"
+  if ((${#failed[@]} > 0)); then
+    echo "== ${#failed[@]} of $# checks FAILED in $SECONDS s: repeat them with \`$0 ${failed[*]}\`"
+    return 1
+  fi
+  echo "== all $# checks passed in $SECONDS s"
 }

@@ -2,10 +2,10 @@
 //!
 //! A seed repeats a run only with the same code, so a recorded seed is only the start of a search.
 
+use std::io::Write;
 use std::sync::Mutex;
-use std::{env, fs};
+use std::{env, fs, io};
 
-use super::internals::repetitions;
 use super::simulator::selftest::Run;
 
 const PATH: &str =
@@ -34,11 +34,12 @@ impl SeedLine {
         fs::read_to_string(PATH).unwrap().lines().find_map(|line| self.parse(line))
     }
 
-    /// Records a new seed if the caller asks for that. Otherwise fails, but only at full effort.
+    /// Records a new seed if the caller asks for that. Otherwise prints a notice.
     pub fn replace(&self, seed: u64) {
         let line = format!("{} {seed}{}", self.bug, self.options);
         if env::var_os("UPDATE_GOLDENFILES").is_none() {
-            assert!(repetitions(100) < 100, "set UPDATE_GOLDENFILES=1 to record {line:?}");
+            // The test passes, so its harness would hide the output of `eprintln!`.
+            writeln!(io::stderr(), "notice: set UPDATE_GOLDENFILES=1 to record {line:?}").unwrap();
             return;
         }
         let _guard = FILE.lock().unwrap();

@@ -32,8 +32,7 @@ enum BootstrapMethod {
 
 impl BootstrapPlan {
     pub(super) fn draw(seed: Seed, settings: &RunSettings, changes_members: bool) -> Self {
-        // The labels of the generators are hashed: another label would change each recorded seed.
-        let mut rng = SimRng::for_component(seed, "founding");
+        let mut rng = SimRng::for_component(seed, "bootstrap");
         // Limit the number of initial members, because two unopened clusters never merge once each
         // has a second member. The remaining replicas must be enough to open one of the clusters,
         // and must be able to give up an invitation.
@@ -74,7 +73,7 @@ impl BootstrapPlan {
             return Ok(());
         }
 
-        let mut rng = SimRng::for_component(cluster.seed(), "founders");
+        let mut rng = SimRng::for_component(cluster.seed(), "bootstrap nodes");
         let mut names = cluster.names();
         let mut world = cluster.shared.world.lock();
         world.faults.is_founding = true;

@@ -149,7 +149,7 @@ impl ValuesOnDisk {
 /// Adds history file corruption to `faults` for `Disk` and `BitRot`, and for half of the `Swarm`
 /// runs.
 pub(super) fn add_faults(faults: Faults, profile: Profile, seed: Seed) -> Faults {
-    let mut rng = SimRng::for_component(seed, "history damage");
+    let mut rng = SimRng::for_component(seed, "history corruption");
     let is_drawn = profile == Profile::Swarm && rng.chance(500_000);
     if !(is_drawn || matches!(profile, Profile::Disk | Profile::BitRot)) {
         return faults;

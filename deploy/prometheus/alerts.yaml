@@ -86,6 +86,11 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: Another member is unavailable}
+      - alert: QuorateVoterLagging
+        expr: max by (cluster, kind) (quorate_alarm{kind="voter_lagging"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: A voter does not keep up with the writes}
       - alert: QuorateLinkCut
         expr: max by (cluster, kind) (quorate_alarm{kind="link_cut"}) == 1
         for: 10m

@@ -108,6 +108,8 @@ alarm_kinds! {
     /// Another member is unreachable or stalled, has a full disk, or does not have its final role
     /// yet. After a stall, the alarm lasts for another minute.
     MemberUnavailable = "member_unavailable",
+    /// A voter responds, but lacks entries that were committed three election timeouts ago.
+    VoterLagging = "voter_lagging",
     /// Two voters cannot reach each other, although both reach the Raft leader.
     LinkCut = "link_cut",
     /// The cluster has fewer members than its intended number of [voters](crate::Config::voters).

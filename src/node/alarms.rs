@@ -12,9 +12,11 @@ use bytes::Bytes;
 use super::driver::{Driver, shown_name};
 use super::shared::NodeShared;
 use crate::base::alarm::{Alarm, AlarmKind};
+use crate::base::ids::NodeId;
 use crate::base::members::{MemberInfo, MemberList, MemberRole, PromotionDelay, STALL_REMEDY};
 use crate::base::status::Status;
 use crate::base::time::Instant;
+use crate::cluster::members::LAG_TIMEOUTS;
 use crate::mvcc::RangeSet;
 use crate::requests::{StageTimes, WaitStage};
 use crate::state_machine::queue::{JobState, QueueCounts};
@@ -35,6 +37,7 @@ const MIN_ZONES: usize = 3;
 /// What the alarms need from the driver, besides the status.
 pub(super) struct AlarmInput {
     members: MemberList,
+    lagging_voters: Vec<NodeId>,
     is_connected: bool,
     is_directory_lost: bool,
     disputed_by: Option<String>,
@@ -70,6 +73,7 @@ impl AlarmInput {
         let owners = core.machine().leases().large_owners().take_while(|_| readable.is_all());
         Self {
             members: core.member_list(),
+            lagging_voters: core.lagging_voters(),
             is_connected: core.is_connected(),
             is_directory_lost: core.is_directory_lost(),
             disputed_by: core.disputed_by().map(str::to_owned),
@@ -93,7 +97,12 @@ impl AlarmInput {
         // A slow call replaces the alarm about a missing confirmation, because it names a cause.
         let slow_call = slow_call_alarm(now, self.last_slow_call);
         alarms.extend(slow_call.or_else(|| self.unconfirmed_alarm(node, now, status)));
-        alarms.extend(member_alarms(&self.members, status, node.limits.election_timeout));
+        alarms.extend(member_alarms(
+            &self.members,
+            &self.lagging_voters,
+            status,
+            node.limits.election_timeout,
+        ));
         alarms.extend(self.memory_alarm(node.memory_budget));
         alarms.extend(self.past_stall_alarm(now));
         alarms.extend(self.voters_alarm());
@@ -196,7 +205,9 @@ impl AlarmInput {
     fn unconfirmed_alarm(&self, node: &NodeShared, now: Instant, status: &Status) -> Option<Alarm> {
         let failed_at = (*node.probe_failed_at.lock())?;
         let is_current = self.current_as_of < failed_at && now.since(failed_at) < EVENT_AGE;
-        (status.is_ready && is_current).then(|| {
+        // A lagging voter has its own alarm, and the quorum is not at fault.
+        let is_lagging = self.lagging_voters.contains(&status.id);
+        (status.is_ready && is_current && !is_lagging).then(|| {
             let remedy = "check the other members, the network and the disks";
             Alarm::new(AlarmKind::Unconfirmed, "no quorum has confirmed this node in time", remedy)
         })
@@ -317,6 +328,7 @@ fn slow_call_alarm(now: Instant, last: Option<(Instant, StageTimes)>) -> Option<
         }
         WaitStage::Disk => "check the disk of this member, and what else writes to it",
         WaitStage::Quorum => "check the network, and the disks and processes of the other members",
+        WaitStage::Lag => "check this member's disk and its link from the Raft leader",
         WaitStage::Apply => "look for large transactions and deletions, and for a lack of cores",
     };
     let age = now.since(ended_at).as_secs();
@@ -326,7 +338,12 @@ fn slow_call_alarm(now: Instant, last: Option<(Instant, StageTimes)>) -> Option<
 }
 
 /// Returns the alarms about the other members, their number and their zones.
-fn member_alarms(list: &MemberList, own: &Status, election_timeout: Duration) -> Vec<Alarm> {
+fn member_alarms(
+    list: &MemberList,
+    lagging: &[NodeId],
+    own: &Status,
+    election_timeout: Duration,
+) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     // Only a leader knows how the members are doing.
     if list.leader.is_none() {
@@ -335,6 +352,7 @@ fn member_alarms(list: &MemberList, own: &Status, election_timeout: Duration) ->
     let mut working = Vec::new();
     for member in &list.members {
         match obstacle_of(member, list, own, election_timeout) {
+            None if lagging.contains(&member.id) => alarms.push(lag_alarm(member)),
             None => working.push(member),
             Some(_) if member.id == own.id => {}
             Some(_) if member.promotion_delay == Some(PromotionDelay::Closed) => {}
@@ -362,6 +380,16 @@ fn member_alarms(list: &MemberList, own: &Status, election_timeout: Duration) ->
         alarms.extend(zone_alarms(&list.members, &working));
     }
     alarms
+}
+
+/// Returns the alarm about a lagging voter. The text has no measurement, so that `quorate status`
+/// can merge the alarms of all members.
+fn lag_alarm(member: &MemberInfo) -> Alarm {
+    let problem =
+        format!("the voter {:?} lags by more than {LAG_TIMEOUTS} election timeouts", member.name);
+    let remedy = "stop no other voter meanwhile, because writes may then wait until it has caught \
+                  up; check its disk, its cores and its link from the Raft leader, or write less";
+    Alarm::new(AlarmKind::VoterLagging, problem, remedy)
 }
 
 /// Returns an alarm for each voter that does not hear another one.

@@ -17,6 +17,9 @@ use crate::requests::ResponseSender;
 /// The shortest time between two warnings.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The number of stages that a [`StageClock`] measures. They precede the others in [`WaitStage`].
+const LOG_STAGES: usize = 4;
+
 /// What a call waits for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WaitStage {
@@ -24,6 +27,8 @@ pub enum WaitStage {
     #[default]
     Quorum,
     Apply,
+    /// A quorum has committed the next entry, but it has not reached this member.
+    Lag,
     Queue,
 }
 
@@ -33,6 +38,7 @@ impl fmt::Display for WaitStage {
             Self::Disk => "the disk",
             Self::Quorum => "a quorum",
             Self::Apply => "earlier entries to be applied",
+            Self::Lag => "this member to catch up with the others",
             Self::Queue => "its turn in the queue",
         })
     }
@@ -40,7 +46,7 @@ impl fmt::Display for WaitStage {
 
 /// The time that a call has spent in each [`WaitStage`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StageTimes([Duration; 4]);
+pub struct StageTimes([Duration; LOG_STAGES + 1]);
 
 impl StageTimes {
     /// Attributes to `stage` all the time after the call left the queue.
@@ -48,7 +54,7 @@ impl StageTimes {
     /// Use this for a call that does not wait for the log. The measured stages describe the log, so
     /// they say nothing about such a call.
     pub fn outside_the_log(mut self, stage: WaitStage) -> Self {
-        let admitted: Duration = self.0[..3].iter_mut().map(std::mem::take).sum();
+        let admitted: Duration = self.0[..LOG_STAGES].iter_mut().map(std::mem::take).sum();
         self.0[stage as usize] += admitted;
         self
     }
@@ -58,23 +64,29 @@ impl StageTimes {
     }
 
     pub fn longest(&self) -> WaitStage {
-        let stages = [WaitStage::Disk, WaitStage::Quorum, WaitStage::Apply, WaitStage::Queue];
+        let stages = [
+            WaitStage::Disk,
+            WaitStage::Quorum,
+            WaitStage::Apply,
+            WaitStage::Lag,
+            WaitStage::Queue,
+        ];
         stages.into_iter().zip(self.0).max_by_key(|(_, time)| *time).expect("there are stages").0
     }
 }
 
 /// A reading of a [`StageClock`]: its total for each stage in milliseconds, wrapping on overflow.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct StageMark([u32; 3]);
+pub struct StageMark([u32; LOG_STAGES]);
 
 /// Sums up the time that the next entry to apply spends in each stage: waiting for the disk,
-/// waiting for a quorum, and waiting to be applied.
+/// waiting for a quorum, waiting to reach this member, and waiting to be applied.
 #[derive(Debug, Default)]
 pub struct StageClock {
     /// The current stage, which has been in effect since `at`. It is never `WaitStage::Queue`.
     pub stage: WaitStage,
     at: Instant,
-    sums: [Duration; 3],
+    sums: [Duration; LOG_STAGES],
     mark: StageMark,
 }
 
@@ -93,11 +105,11 @@ impl StageClock {
     /// Returns the time per stage for a call that arrived at `received_at`. `start` is this clock's
     /// reading when the call left the queue.
     pub fn times(&self, received_at: Instant, start: StageMark) -> StageTimes {
-        let [disk, quorum, apply] = std::array::from_fn(|stage| {
+        let [disk, quorum, apply, lag] = std::array::from_fn(|stage| {
             Duration::from_millis(self.mark.0[stage].wrapping_sub(start.0[stage]).into())
         });
-        let queue = self.at.since(received_at).saturating_sub(disk + quorum + apply);
-        StageTimes([disk, quorum, apply, queue])
+        let queue = self.at.since(received_at).saturating_sub(disk + quorum + apply + lag);
+        StageTimes([disk, quorum, apply, lag, queue])
     }
 }
 
@@ -143,12 +155,12 @@ impl SlowCall {
         let Self { span, duration, suppressed } = self;
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let (member, stages) = details.unzip();
-        let [disk_ms, quorum_ms, apply_ms, queue_ms] =
+        let [disk_ms, quorum_ms, apply_ms, lag_ms, queue_ms] =
             std::array::from_fn(|stage| stages.map(|times| millis(times.0[stage])));
         let warn = |parent: Option<Id>| {
             tracing::warn!(
                 parent: parent, %cluster, member, total_ms = millis(duration), queue_ms, disk_ms,
-                quorum_ms, apply_ms, suppressed, "a call was slow"
+                quorum_ms, apply_ms, lag_ms, suppressed, "a call was slow"
             );
         };
         // Log through the span's own subscriber, because this thread may have a different
@@ -183,10 +195,10 @@ mod tests {
                 clock.advance(at(start + until));
             }
             let times = clock.times(at(start - 5), mark);
-            assert_eq!(times, StageTimes([800, 30, 0, 5].map(Duration::from_millis)));
+            assert_eq!(times, StageTimes([800, 30, 0, 0, 5].map(Duration::from_millis)));
             assert_eq!(times.longest(), WaitStage::Disk);
             let lookup = times.outside_the_log(WaitStage::Queue);
-            assert_eq!(lookup, StageTimes([0, 0, 0, 835].map(Duration::from_millis)));
+            assert_eq!(lookup, StageTimes([0, 0, 0, 0, 835].map(Duration::from_millis)));
         }
     }
 

@@ -1,13 +1,19 @@
 //! Raises and clears the alarms. The tests of corruption, slow calls and certificates raise the
 //! others.
 
+use std::collections::VecDeque;
 use std::fs;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use quorate::admin::{Admin, AlarmKind};
 use quorate::internals::corrupt_state;
 use quorate::schedule::Schedule;
-use quorate::{Access, KeyRange, LinkFaults, LocalCluster, Result};
+use quorate::{
+    Access, Bytes, Inbox, KeyRange, Lane, LinkFaults, LocalCluster, Node, NodeId, Peer, Result,
+    Transport,
+};
 
 use super::cluster::{
     ClusterChecks, ELECTION_TIMEOUT, TIMEOUT, open, open_restored, open_with, prepare, succeed,
@@ -133,6 +139,86 @@ fn a_cut_link_between_the_followers_is_an_alarm_that_names_both() {
     wait_for_no_alarm(&cluster, leader, AlarmKind::LinkCut);
 }
 
+/// A link on which the bulk envelopes for one member wait until the test passes them on.
+#[derive(Default)]
+struct Bottleneck {
+    receiver: Option<NodeId>,
+    waiting: VecDeque<Box<dyn FnOnce() + Send>>,
+}
+
+struct SlowTransport {
+    inner: Arc<dyn Transport>,
+    bottleneck: Arc<Mutex<Bottleneck>>,
+}
+
+impl Transport for SlowTransport {
+    fn start(&self, inbox: Inbox) {
+        self.inner.start(inbox);
+    }
+
+    fn members_changed(&self, peers: &[Peer]) {
+        self.inner.members_changed(peers);
+    }
+
+    fn send(&self, to: NodeId, lane: Lane, envelope: Bytes) {
+        let inner = Arc::clone(&self.inner);
+        let send = move || inner.send(to, lane, envelope);
+        let is_slow = lane == Lane::Bulk && self.bottleneck.lock().receiver == Some(to);
+        if is_slow {
+            self.bottleneck.lock().waiting.push_back(Box::new(send));
+        } else {
+            send();
+        }
+    }
+
+    fn send_to(&self, address: &str, message: Bytes) {
+        self.inner.send_to(address, message);
+    }
+}
+
+/// ALM-20, ALM-21
+#[test]
+fn a_lagging_voter_is_an_alarm_on_all_members_and_does_not_blame_the_quorum() -> Result<()> {
+    let cluster = prepare(3, |_, config| config.slow_call_threshold(ELECTION_TIMEOUT / 4));
+    let bottleneck = Arc::<Mutex<Bottleneck>>::default();
+    for member in 0..3 {
+        let inner = Arc::new(cluster.network().endpoint());
+        let transport = SlowTransport { inner, bottleneck: Arc::clone(&bottleneck) };
+        cluster.insert(member, Node::open(cluster.config(member), transport).wait()?)?;
+    }
+    cluster.wait_ready(TIMEOUT).wait()?;
+    let [leader, slow, _] = cluster.roles();
+    cluster.catch_up(slow);
+    bottleneck.lock().receiver = Some(cluster.id(slow));
+
+    let name = format!("{:?}", cluster.at(slow).status().name);
+    let names_it = |member| {
+        let problems = problems(&cluster, member, AlarmKind::VoterLagging);
+        problems.len() == 1 && problems[0].contains(&name)
+    };
+    let cause = "for this member to catch up";
+    cluster.wait_until("the alarms about the lag", || {
+        // The member keeps making progress, but entries are committed faster than they reach it.
+        for _ in 0..4 {
+            cluster.store_at(leader).put("k", "v").timeout(TIMEOUT).wait().unwrap();
+        }
+        let next = bottleneck.lock().waiting.pop_front();
+        if let Some(send) = next {
+            send();
+        }
+        let result = cluster.store_at(slow).put("k", "v").timeout(ELECTION_TIMEOUT / 2).wait();
+        result.is_err_and(|error| error.to_string().contains(cause))
+            && problems(&cluster, slow, AlarmKind::SlowCall).concat().contains(cause)
+            && (0..3).all(names_it)
+    });
+
+    bottleneck.lock().receiver = None;
+    for member in 0..3 {
+        wait_for_no_alarm(&cluster, member, AlarmKind::VoterLagging);
+    }
+    Ok(())
+}
+
 #[test]
 fn a_stalled_a_full_and_a_failed_disk_are_alarms() -> Result<()> {
     let (disk, faults) = FaultyDisk::new();
@@ -150,6 +236,7 @@ fn a_stalled_a_full_and_a_failed_disk_are_alarms() -> Result<()> {
     };
     faults.block_syncs();
     write_until(AlarmKind::DiskStalled);
+    write_until(AlarmKind::VoterLagging);
     faults.unblock_syncs();
     wait_for_no_alarm(&cluster, 2, AlarmKind::DiskStalled);
 

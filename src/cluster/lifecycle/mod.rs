@@ -332,6 +332,11 @@ impl Core {
         ReportedMembers::new(&self.serving, self.stage.replica()).list()
     }
 
+    /// See [`ReportedMembers::lagging_voters`].
+    pub fn lagging_voters(&self) -> Vec<NodeId> {
+        ReportedMembers::new(&self.serving, self.stage.replica()).lagging_voters()
+    }
+
     /// Returns whether this closing node must keep running until its vote has been handed over.
     ///
     /// A member whose disk is too full for new entries does not wait, because it would never learn
@@ -481,12 +486,16 @@ impl Core {
     pub fn wait_stage(&self) -> WaitStage {
         let machine = &self.serving.machine;
         let replica = self.stage.replica();
+        let next = machine.applied().0.next();
         if self.has_unapplied() || machine.unfinished_since().is_some() {
             WaitStage::Apply
-        } else if replica
-            .is_some_and(|replica| replica.consensus.is_syncing(machine.applied().0.next()))
-        {
+        } else if replica.is_some_and(|replica| replica.consensus.is_syncing(next)) {
             WaitStage::Disk
+        } else if self.has_leader()
+            && !self.serving.cx.is_leader()
+            && replica.is_some_and(|replica| replica.health.commits.is_committed(next))
+        {
+            WaitStage::Lag
         } else {
             WaitStage::Quorum
         }

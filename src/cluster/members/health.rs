@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::admission::{Admission, ReplicaEnd};
 use super::changes::ChangeCoordinator;
+use super::lag::CommitHistory;
 use super::links::Links;
 use super::report::{MemberProgress, ProgressReport};
 use super::upgrade::due_raise;
@@ -43,6 +44,7 @@ pub struct MemberHealth {
     /// When this member last made or received a report that a quorum has stalled.
     pub stalled_at: Option<Instant>,
     pub links: Links,
+    pub commits: CommitHistory,
     /// See [`Autopilot::awaits_other_cluster`].
     awaits_other_cluster: bool,
     next_report_at: Instant,
@@ -137,6 +139,7 @@ impl MemberHealth {
         if report.is_stalled {
             self.stalled_at = Some(cx.now);
         }
+        self.commits.record(cx.now, report.commit(), cx.settings.election);
         self.last_report = report;
     }
 

@@ -8,6 +8,7 @@
 //! | `strangers.rs` | what the hellos of a node that is not a member can achieve |
 //! | `admission.rs` | what this node concludes from the replies to its hellos |
 //! | `health.rs` | the leader observes all members |
+//! | `lag.rs` | for how long a voter has lacked committed entries |
 //! | `links.rs` | links that lose only large messages, and cut links between followers |
 //! | `autopilot/` | the policy that derives changes of the members from these observations |
 //! | `report.rs` | the leader reports its observations; whether a member is ready, or may close |
@@ -21,6 +22,7 @@ pub mod autopilot;
 mod changes;
 mod health;
 mod hello;
+mod lag;
 mod links;
 mod plan;
 mod probe;
@@ -34,6 +36,7 @@ pub use self::health::{HealthHandler, MemberHealth};
 pub use self::hello::{Hello, HelloHandler};
 #[cfg(any(test, feature = "internals"))]
 pub use self::hello::{HelloReply, Verdict};
+pub use self::lag::LAG_TIMEOUTS;
 pub use self::links::LinkReport;
 pub use self::plan::{BootstrapRequest, CreatedMember, MemberPlan, OldFiles, SecretSeed};
 pub use self::probe::{

@@ -56,6 +56,11 @@ impl ProgressReport {
     pub fn is_valid(&self) -> bool {
         self.members.len() <= MAX_LISTED_MEMBERS
     }
+
+    /// Returns the last committed entry that any member has acknowledged.
+    pub(super) fn commit(&self) -> Index {
+        self.members.values().map(|progress| progress.acknowledged.0).max().unwrap_or_default()
+    }
 }
 
 /// Why the member of a closing node keeps running.
@@ -107,6 +112,17 @@ impl<'a> ReportedMembers<'a> {
             is_stalled: self.report().is_stalled,
             members: members.iter().map(|member| self.info(member)).collect(),
         }
+    }
+
+    /// Returns the voters that have lacked a committed entry for too long, for whatever reason.
+    pub fn lagging_voters(&self) -> Vec<NodeId> {
+        let Some(replica) = self.replica else { return Vec::new() };
+        let is_lagging = |id: &NodeId| {
+            let progress = self.report().members.get(id);
+            progress.is_some_and(|known| replica.health.commits.is_lagging(known.acknowledged.0))
+        };
+        let voters = self.members.iter().filter(|member| !member.learner);
+        voters.map(|member| member.id).filter(is_lagging).collect()
     }
 
     fn info(&self, member: &Member) -> MemberInfo {

@@ -67,10 +67,10 @@ impl SlowRequests {
                     }
                     _ => times(),
                 };
-                // Do not log a request that waited for a quorum while the node was starting. That
-                // is normal, and the node's status already reports it as an obstacle.
+                // Do not log a request that waited for a quorum or for the catch-up while the node
+                // was starting. That is normal, and the node's status reports it as an obstacle.
                 let was_starting = self.served_since.is_none_or(|since| received_at < since);
-                if was_starting && times.longest() == WaitStage::Quorum {
+                if was_starting && matches!(times.longest(), WaitStage::Quorum | WaitStage::Lag) {
                     continue;
                 }
                 self.last = Some((now, times));

@@ -1,0 +1,58 @@
+//! Measures the lag of the members in time, from the progress reports of the leader.
+//!
+//! A number of entries does not tell whether a voter keeps up: a busy cluster commits thousands in
+//! one round trip. So each member remembers the commit index of the recent reports.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use crate::base::ids::Index;
+use crate::base::time::Instant;
+
+/// A voter lags if it lacks an entry that was committed this many election timeouts ago.
+pub const LAG_TIMEOUTS: u32 = 3;
+
+/// The maximum number of remembered reports. A leader usually sends 12 within `LAG_TIMEOUTS`.
+const MAX_SAMPLES: usize = 64;
+
+/// The commit index of the cluster, now and [`LAG_TIMEOUTS`] ago.
+#[derive(Debug, Default)]
+pub struct CommitHistory {
+    /// The commit index in the last report.
+    latest: Index,
+    /// The commit index in the last report that is at least `LAG_TIMEOUTS` old.
+    overdue: Index,
+    /// The newer reports, the oldest first.
+    samples: VecDeque<CommitSample>,
+}
+
+#[derive(Debug)]
+struct CommitSample {
+    commit: Index,
+    due_at: Instant,
+}
+
+impl CommitHistory {
+    /// Records the commit index of a report that this member has made or received.
+    pub(super) fn record(&mut self, now: Instant, commit: Index, election: Duration) {
+        while let Some(sample) = self.samples.front().filter(|sample| sample.due_at <= now) {
+            self.overdue = sample.commit;
+            self.samples.pop_front();
+        }
+        self.latest = commit;
+        if self.samples.len() < MAX_SAMPLES {
+            let due_at = now.after(election * LAG_TIMEOUTS);
+            self.samples.push_back(CommitSample { commit, due_at });
+        }
+    }
+
+    /// Returns whether the leader has reported that a quorum has the entry at `index`.
+    pub fn is_committed(&self, index: Index) -> bool {
+        index <= self.latest
+    }
+
+    /// Returns whether a member lags if its last acknowledged entry is at `acknowledged`.
+    pub(super) fn is_lagging(&self, acknowledged: Index) -> bool {
+        acknowledged < self.overdue
+    }
+}

@@ -1,12 +1,14 @@
 #!/usr/bin/env python3
 """Checks updates, rollbacks and the services with the real controllers of Kubernetes.
 
-No container runs: this script sets the status of the pods, as a kubelet does. It installs
-Kubernetes and etcd from conda-forge into `target/interop`. Needs openssl and micromamba.
+No container runs: this script sets the status of the pods, as a kubelet does, and serves their
+metrics. It installs Kubernetes and etcd from conda-forge into `target/interop`. Needs openssl and
+micromamba.
 """
 
 import argparse
 import contextlib
+import http.server
 import json
 import os
 import secrets
@@ -14,6 +16,7 @@ import ssl
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import urllib.error
 import urllib.request
@@ -42,6 +45,27 @@ def start(stack, log, *command):
     return process
 
 
+class PodMetrics(http.server.BaseHTTPRequestHandler):
+    """Answers for the pods, as the HTTP proxy of the API server."""
+
+    def do_GET(self):
+        path = self.headers["X-Forwarded-Uri"]
+        [name] = [name for name in PODS if path.endswith(f"/pods/{name}:7002/proxy/metrics")]
+        store = self.server.store
+        raised = store.alarms.get(name, [])
+        store.scrapes += 1
+        if raised is None:
+            return self.send_error(404)
+        self.send_response(200)
+        self.end_headers()
+        for kind in ["slow_call", "voter_lagging", "link_cut"]:
+            labels = f'cluster="1",member="{name}",kind="{kind}"'
+            self.wfile.write(f"quorate_alarm{{{labels}}} {int(kind in raised)}\n".encode())
+
+    def log_message(self, *_):
+        pass
+
+
 class ControlPlane:
     """Runs etcd, the API server and the controller manager, with the default feature gates."""
 
@@ -63,7 +87,11 @@ class ControlPlane:
         start(stack, folder / "etcd.log", "etcd", "--data-dir", folder / "etcd",
               "--listen-client-urls", store, "--advertise-client-urls", store,
               "--listen-peer-urls", peer)
-        start(stack, folder / "kube-apiserver.log", "kube-apiserver", "--etcd-servers", store,
+        self.metrics = http.server.ThreadingHTTPServer(("127.0.0.1", 0), PodMetrics)
+        threading.Thread(target=self.metrics.serve_forever, daemon=True).start()
+        start(stack, folder / "kube-apiserver.log", "env", "NO_PROXY=localhost",
+              f"HTTP_PROXY=http://127.0.0.1:{self.metrics.server_port}",
+              "kube-apiserver", "--etcd-servers", store,
               "--cert-dir", folder, "--secure-port", port, "--bind-address", "127.0.0.1",
               "--advertise-address", "192.0.2.1", "--service-cluster-ip-range", "10.96.0.0/16",
               "--token-auth-file", tokens, "--authorization-mode", "RBAC",
@@ -112,6 +140,10 @@ class Store:
         self.updater, self.pods, self.needed = None, {}, 0
         # A pod with one of these pairs of name and version does not become ready.
         self.broken = set()
+        # The kinds of the alarms of each pod, or `None` for a pod that serves no metrics.
+        self.alarms = {}
+        self.scrapes = 0
+        plane.metrics.store = self
         plane.call("POST", "/api/v1/namespaces", {"metadata": {"name": namespace}})
         self.kubectl("apply", "-f", manifests)
         self.wait_for_ready(dict.fromkeys(PODS, OLD))
@@ -182,11 +214,12 @@ class Store:
         self.kubectl("apply", "-f", "-", input=text.replace(f"service:{OLD}", f"service:{NEW}"))
         self.wait_for_controller()
 
-    def start_update(self):
+    def start_update(self, *flags):
         """Starts `update.sh`, after it has interrupted any earlier run."""
         if self.updater:
             self.updater.kill()
-        self.updater = start(self.stack, self.log, HERE / "update.sh", "-n", self.namespace)
+        self.updater = start(self.stack, self.log, HERE / "update.sh", "-n", self.namespace,
+                             *flags)
 
     def wait_for_output(self, text):
         self.wait(f"update.sh to print {text!r}", lambda: text in self.log.read_text())
@@ -206,6 +239,7 @@ class Store:
 
 
 def update_completes(store):
+    store.alarms = {"store-0": ["slow_call"]}
     store.apply_new_image()
     store.start_update()
     store.finish_update(NEW)
@@ -237,6 +271,40 @@ def rollback_replaces_the_unready_pod_first(store):
     store.finish_update(OLD)
 
 
+def update_waits_for_alarms(store):
+    store.needed = len(PODS)
+    store.alarms = {"store-0": ["link_cut"]}
+    store.apply_new_image()
+    store.start_update()
+    store.wait_for_output("store-0 has the alarm link_cut")
+    # These rounds take longer than the time for which the script watches a healthy cluster.
+    store.wait("eight rounds", lambda: store.scrapes >= 8 * len(PODS))
+    store.alarms = {"store-1": None}
+    store.wait_for_output("cannot read the alarms of store-1")
+    store.needed = QUORUM
+    store.alarms = {}
+
+    # After a restart, an alarm appears only when the pod has been ready for some seconds.
+    store.wait_for_ready({"store-0": OLD, "store-1": OLD, "store-2": NEW})
+    store.needed = len(PODS)
+    store.scrapes = 0
+    store.wait("a round without alarms", lambda: store.scrapes >= len(PODS))
+    store.alarms = {"store-1": ["voter_lagging"]}
+    store.wait_for_output("store-1 has the alarm voter_lagging")
+    store.needed = QUORUM
+    store.start_update("--ignore-alarms")
+    store.finish_update(NEW)
+
+
+def alarms_do_not_delay_an_unready_pod(store):
+    store.alarms = {"store-0": None, "store-1": ["link_cut"], "store-2": ["voter_lagging"]}
+    store.fail_pod("store-0")
+    store.apply_new_image()
+    store.start_update()
+    store.wait_for_output("evicted store-0")
+    assert store.scrapes == 0, "update.sh has asked for the alarms"
+
+
 def update_needs_the_budget(store):
     store.kubectl("delete", "poddisruptionbudget", "store")
     store.apply_new_image()
@@ -259,7 +327,8 @@ def clients_reach_only_ready_pods(store):
 
 
 SCENARIOS = [update_completes, update_waits_for_an_unready_pod,
-             rollback_replaces_the_unready_pod_first, update_needs_the_budget,
+             rollback_replaces_the_unready_pod_first, update_waits_for_alarms,
+             alarms_do_not_delay_an_unready_pod, update_needs_the_budget,
              clients_reach_only_ready_pods]
 
 

@@ -68,6 +68,7 @@ spec:
             - name: QUORATE_CREDENTIALS
               value: /etc/store/members.pem
             # Serves /metrics beside the probes. This needs the feature `prometheus` of quorate-tcp.
+            # `update.sh` reads the alarms there.
             - name: QUORATE_METRICS
               value: "true"
             # Your servers continue until the services and ingresses no longer send requests here.

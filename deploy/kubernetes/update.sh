@@ -3,10 +3,20 @@
 # pods are ready. Run it after an update or a rollback. It is safe to interrupt it and run it again.
 #
 # The script only requests evictions. The API server refuses an eviction while the disruption budget
-# needs the pod. All arguments go to kubectl, for example `--namespace staging`.
+# needs the pod. The budget knows only readiness, so the script also keeps a ready pod while an alarm
+# says that the others may not form a quorum. `--ignore-alarms` turns that off. All other arguments
+# go to kubectl, for example `--namespace staging`.
 set -euo pipefail
 name=store
-kubectl=(kubectl "$@")
+metrics_port=7002
+# After a restart, the members need several election timeouts to notice a cut link or a lag.
+watch_seconds=10
+
+kubectl=(kubectl)
+checks_alarms=true
+for argument in "$@"; do
+  if [[ $argument == --ignore-alarms ]]; then checks_alarms=false; else kubectl+=("$argument"); fi
+done
 
 # report TEXT: prints the text, unless it repeats the previous one.
 report() {
@@ -27,6 +37,26 @@ evict() {
   esac
 }
 
+# find_risks POD...: prints a line for each reason why the restart of a pod could stop the writes.
+find_risks() {
+  local pod output kind
+  for pod in "$@"; do
+    if ! output=$("${kubectl[@]}" get --request-timeout 5s \
+      --raw "/api/v1/namespaces/$namespace/pods/$pod:$metrics_port/proxy/metrics" 2>&1); then
+      echo "  cannot read the alarms of $pod (needs QUORATE_METRICS and pods/proxy): $output"
+    elif ! grep -q '^quorate_alarm{' <<<"$output"; then
+      echo "  cannot read the alarms of $pod: its metrics lack quorate_alarm"
+    fi
+    for kind in link_cut voter_lagging; do
+      if grep -q "^quorate_alarm{.*kind=\"$kind\".*} 1" <<<"$output"; then
+        echo "  $pod has the alarm $kind: see \`quorate status\`"
+      fi
+    done
+  done
+}
+
+# Since when all pods are ready and without these alarms. It is empty while they are not.
+healthy_since=
 while true; do
   fields='{.metadata.namespace},{.spec.replicas},{.metadata.generation},'
   fields+='{.status.observedGeneration},{.status.updateRevision}'
@@ -42,6 +72,18 @@ while true; do
     {{- end}}{{end}}' | { grep -E "^$name-[0-9]+ " || true; } | sort -r)
   outdated=$(awk -v revision="$revision" 'NF && $2 != revision { print $1 }' <<<"$pods")
   finished=$(grep -c " $revision True$" <<<"$pods" || true)
+  ready=$(grep -c " True$" <<<"$pods" || true)
+
+  risks=
+  checked_at=$SECONDS
+  if $checks_alarms && [[ -n $outdated ]] && ((ready >= replicas)) &&
+    ! grep -qv " True$" <<<"$pods"; then
+    # shellcheck disable=SC2046 # The names of pods have no spaces.
+    risks=$(find_risks $(cut -d ' ' -f 1 <<<"$pods"))
+    if [[ -n $risks ]]; then healthy_since=; else healthy_since=${healthy_since:-$checked_at}; fi
+  else
+    healthy_since=
+  fi
 
   if [[ $observed != "$generation" ]]; then
     report "waiting for the controller to read the StatefulSet"
@@ -50,11 +92,22 @@ while true; do
   elif [[ -z $outdated ]] && ((finished >= replicas)); then
     echo "all $replicas pods are up to date and ready"
     exit 0
+  elif [[ -n $risks ]]; then
+    report "waiting, because a restart could stop the writes (--ignore-alarms continues):
+$risks"
+  elif [[ -n $healthy_since ]] && ((checked_at - healthy_since < watch_seconds)); then
+    report "all pods are ready: watching their alarms for $watch_seconds s"
   else
     progress="waiting: $finished of $replicas pods are up to date and ready" refused=
     for pod in $outdated; do
+      # Another pod is unready, but it may have become ready just now. The budget would then allow
+      # the eviction of this pod before the alarms are checked.
+      if $checks_alarms && [[ -z $healthy_since ]] && grep -q "^$pod .* True$" <<<"$pods"; then
+        refused+=" $pod"
+        continue
+      fi
       if evict "$pod"; then
-        progress="evicted $pod" refused=
+        progress="evicted $pod" refused= healthy_since=
         break
       fi
       refused+=" $pod"

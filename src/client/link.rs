@@ -108,7 +108,7 @@ pub(crate) struct LinkFailure {
     pub(crate) reason: String,
     /// Whether the failure is a refusal: a new link to the same member would fail for the same
     /// reason.
-    pub(super) is_refusal: bool,
+    pub(crate) is_refusal: bool,
 }
 
 impl LinkFailure {

@@ -229,7 +229,7 @@ fn bad_connections_get_clear_errors(cluster: &Deployment) {
     cluster.check_as("stranger", "status", 3, "refuses the client");
     cluster.check_as("guest", "watch", 3, "may not read");
     let member_port = &cluster.member_ports[0];
-    cluster.check(&format!("status --timeout 2 --endpoints {member_port}"), 4, member_port);
+    cluster.check(&format!("status --timeout 2 --endpoints {member_port}"), 3, member_port);
     // A server of gRPC, such as etcd, begins with the settings of HTTP/2.
     let other = TcpListener::bind("127.0.0.1:0").unwrap();
     let line = format!("status --timeout 2 --no-tls --endpoints {}", other.local_addr().unwrap());

@@ -34,7 +34,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Errors
 ///
 /// - [`PermissionDenied`](ErrorKind::PermissionDenied) if the node refuses the client or the
-///   request. Nothing has changed.
+///   request, or if either side rejects the TLS handshake. Nothing has changed.
 /// - [`Unavailable`](ErrorKind::Unavailable) or [`Timeout`](ErrorKind::Timeout) if the link
 ///   fails. [`Unknown`](crate::WriteOutcome::Unknown) tells whether a change may still take effect.
 /// - [`Overloaded`](ErrorKind::Overloaded) if the node runs 4 such calls already, or 2 for this

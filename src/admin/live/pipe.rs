@@ -48,7 +48,7 @@ struct PipeState {
     /// Whether the thread has dropped its [`Pipe`].
     is_finished: bool,
     /// Why the link has ended.
-    failure: Option<String>,
+    failure: Option<Error>,
 }
 
 /// The blocking end of a pipe, which a thread uses. Dropping it ends the link once the queued
@@ -145,7 +145,7 @@ impl Pipe {
 
             match (result, failure) {
                 (Some(result), _) => return Ok(result),
-                (None, Some(reason)) => return Err(Error::new(ErrorKind::Unavailable, reason)),
+                (None, Some(error)) => return Err(error),
                 (None, None) if now.since(since) >= limit => {
                     let text = format!("the other side has not responded for {limit:?}");
                     return Err(Error::new(ErrorKind::Timeout, text));
@@ -194,7 +194,7 @@ impl LinkEnd for PipeLink {
         }
         if let Err(cause) = state.stream.check() {
             let reason = format!("the peer is not the port of a member for clients: {cause}");
-            state.failure.get_or_insert(reason);
+            state.failure.get_or_insert(Error::new(ErrorKind::Unavailable, reason));
         }
         drop(state);
         self.signal();
@@ -257,7 +257,13 @@ impl LinkEnd for PipeLink {
     }
 
     fn fail(&mut self, failure: LinkFailure) {
-        self.state.lock().failure.get_or_insert(failure.reason);
+        let mut state = self.state.lock();
+        // A denial promises that nothing has changed. Once the node has responded, it has accepted
+        // the certificate, and the request may be running.
+        let is_denied = failure.is_refusal && state.received_at.is_none();
+        let kind = if is_denied { ErrorKind::PermissionDenied } else { ErrorKind::Unavailable };
+        state.failure.get_or_insert(Error::new(kind, failure.reason));
+        drop(state);
         self.signal();
     }
 }

@@ -218,11 +218,11 @@ fn replicas_share_one_file_and_admit_only_allowed_clients() {
     service.check("get from --credentials credentials/guest.pem", 3, "guest");
     service.check("credentials --dir other", 0, "created");
     let line = "get from --timeout 2 --credentials other/operator.pem";
-    service.check(line, 4, "from the same directory");
+    service.check(line, 3, "from the same directory");
 
     // The port for members does not trust the second authority in their file.
     let line = format!("get from --timeout 2 --endpoints {}", service.addresses[0]);
-    service.check(&line, 4, "the port is wrong");
+    service.check(&line, 3, "the port is wrong");
     service.processes.process("a").wait_for(r#"operator" do not belong"#);
 
     service.start(1, "1");

@@ -49,6 +49,7 @@ fn a_rotation_keeps_the_cluster_running_and_locks_out_the_old_files() {
     });
     let session = worker.session(MINUTE).timeout(MINUTE).wait().unwrap();
     service.distribute("members.pem", "stolen");
+    service.distribute("worker.pem", "forgotten");
     fs::remove_file(service.processes.dir("credentials").join("authorities.key")).unwrap();
 
     for step in STEPS {
@@ -76,10 +77,42 @@ fn a_rotation_keeps_the_cluster_running_and_locks_out_the_old_files() {
     assert!(service.connect_as("thief", &service.endpoints, Duration::from_secs(2)).is_none());
     worker.keep_alive(session.lease()).timeout(MINUTE).wait().unwrap();
     service.check("get remove", 0, "c");
+    for (holder, reason) in [("thief", "is not trusted there"), ("forgotten", "do not belong")] {
+        for command in ["status", "put k v"] {
+            service.check(&format!("{command} --credentials credentials/{holder}.copy"), 3, reason);
+        }
+    }
 
     service.processes.kill("c");
     let command = service.replica(2, "stolen.copy");
     service.processes.start("c", command).wait_for("do not belong");
+}
+
+/// ALM-22. All connections are older than the rotation, so all have begun with an old certificate.
+#[test]
+fn a_member_logs_only_the_processes_that_have_missed_a_step_of_a_rotation() {
+    let mut service = Service::start_with_copies();
+    service.wait_for("members --json", |text| text.matches(r#""role":"voter""#).count() == 3);
+    let [worker, operator] = ["worker", "operator"].map(|holder| {
+        service.distribute(&format!("{holder}.pem"), holder);
+        service.connect_as(holder, &service.endpoints[..1], MINUTE).unwrap()
+    });
+    let session = worker.session(MINUTE).end_on_crash().timeout(MINUTE).wait().unwrap();
+
+    // The operator misses both steps, and the member "c" misses the second one.
+    for (step, members) in [("add", &NAMES[..]), ("switch", &NAMES[..2])] {
+        service.check(&format!("credentials --rotate {step} --yes"), 0, "distribute these files");
+        for holder in members {
+            service.distribute("members.pem", holder);
+        }
+        service.distribute("worker.pem", "worker");
+    }
+    let log = service.processes.process("a");
+    for expected in [r#"1 peers=client "operator" at "#, r#"2 peers=member "c" at "#] {
+        log.wait_for(&format!("still need the old authority connections={expected}"));
+    }
+    operator.put("k", "v").timeout(MINUTE).wait().unwrap();
+    worker.keep_alive(session.lease()).timeout(MINUTE).wait().unwrap();
 }
 
 #[test]

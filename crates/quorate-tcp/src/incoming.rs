@@ -23,7 +23,7 @@ use crate::frames::{Connection, FrameReader, PendingPings, Reader, Writer, write
 use crate::logging::{RecentReasons, log_event};
 use crate::scoped_task::ScopedTask;
 use crate::socket::Socket;
-use crate::tls::{PeerCertificate, Tls, wait_for_distrust};
+use crate::tls::{PeerCertificate, Tls, watch_accepted};
 use crate::transport::PeerListener;
 
 /// The time limit for a new connection to identify its node. A search connection then gets the same
@@ -380,7 +380,7 @@ impl Incoming {
         let ended: io::Result<()> = tokio::select! {
             ended = deliver => ended,
             error = pings.send(&mut writer) => Err(error),
-            error = wait_for_distrust(certificate) => {
+            error = watch_accepted(certificate, || format!("member {name:?} at {remote}")) => {
                 self.reject(remote, &error.to_string());
                 return;
             }

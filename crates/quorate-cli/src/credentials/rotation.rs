@@ -70,7 +70,10 @@ pub(super) fn run(
     }
     let next = match step {
         RotationStep::Add => "when all have them, run `--rotate switch`",
-        RotationStep::Switch => "when all have them, run `--rotate remove`",
+        RotationStep::Switch => {
+            "when no member logs \"connections still need the old authority\" any more, run \
+             `--rotate remove`"
+        }
         RotationStep::Remove => "each then refuses the old files, and ends their connections",
     };
     out.note(format_args!("distribute these files to all members and clients: {next}"));

@@ -19,7 +19,7 @@ use crate::incoming::{ACCEPT_PAUSE, HANDSHAKE_TIMEOUT, is_disconnect};
 use crate::logging::{RecentReasons, log_event};
 use crate::scoped_task::ScopedTask;
 use crate::socket::{Socket, SocketListener};
-use crate::tls::{PeerCertificate, TlsContext, wait_for_distrust};
+use crate::tls::{PeerCertificate, TlsContext, watch_accepted};
 
 /// The name of every client without TLS.
 const ANONYMOUS: &str = "anonymous";
@@ -167,10 +167,11 @@ impl ClientPort {
         // Dropping `replaced` removes this connection from the count of pending handshakes.
         drop(replaced);
         let link = self.server.accept_from(&name, &remote.to_string(), access);
+        let distrust = watch_accepted(certificate, || format!("client {name:?} at {remote}"));
         tokio::select! {
             biased;
             () = admitted.closed() => {}
-            error = wait_for_distrust(certificate) => self.reject(remote, &error.to_string()),
+            error = distrust => self.reject(remote, &error.to_string()),
             () = serve_link(link, connection) => {}
         }
     }

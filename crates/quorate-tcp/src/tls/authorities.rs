@@ -65,7 +65,7 @@ impl Authorities {
         if name == MEMBERS { &self.members } else { &self.clients }
     }
 
-    /// Returns the authorities that the file `name` must contain.
+    /// Returns the authorities that the file `name` must contain, the new ones first.
     pub fn trusted_by(&self, name: &str) -> Vec<Pem> {
         let all = [&self.members.certificate, &self.clients.certificate].into_iter();
         let is_needed = |section: &&Pem| name == MEMBERS || section.tag() == MEMBERS_AUTHORITY;

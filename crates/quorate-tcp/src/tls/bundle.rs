@@ -8,6 +8,8 @@
 //! | [`MEMBERS_AUTHORITY`], once or more | yes | yes |
 //! | [`CLIENTS_AUTHORITY`], once or more | yes | no |
 //!
+//! During a rotation, the first authority with each label is the new one.
+//!
 //! The authorities have labels of their own, which other programs skip. If they were ordinary
 //! certificates, a program that trusts the members' file would trust the clients as members.
 

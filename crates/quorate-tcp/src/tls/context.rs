@@ -186,7 +186,8 @@ impl TlsContext {
             stream.map_err(|error| self.explain_handshake(error, &verifier, KeyPurpose::Client))?;
         let peer =
             self.peer_certificate(stream.get_ref().1, &verifier, KeyPurpose::Server, settled);
-        Ok((stream, peer))
+        let dialed_with = credentials.own.filter(|_| self.0.options.bundle.is_some());
+        Ok((stream, peer.map(|peer| PeerCertificate { dialed_with, ..peer })))
     }
 
     /// Rewrites a rustls error on the client side to state its cause and remedy. Other errors are
@@ -254,8 +255,8 @@ impl TlsContext {
         let verified_at = *verifier.verified_at.get()?;
         let chain = state.peer_certificates().unwrap_or_default();
         let chain = chain.iter().map(|certificate| certificate.clone().into_owned()).collect();
-        let member_check = self.0.options.member_check;
-        Some(PeerCertificate { chain, purpose, verified_at, member_check, settled })
+        let context = self.clone();
+        Some(PeerCertificate { chain, purpose, verified_at, context, dialed_with: None, settled })
     }
 
     fn verifier(
@@ -333,7 +334,9 @@ pub struct PeerCertificate {
     chain: Vec<CertificateDer<'static>>,
     purpose: KeyPurpose,
     verified_at: UnixTime,
-    member_check: MemberNameCheck,
+    context: TlsContext,
+    /// The own certificate, if it is from a bundle and this side has opened the connection.
+    dialed_with: Option<Arc<OwnCertificate>>,
     /// Receives changes of the trusted certificates. It was subscribed before the handshake read
     /// the files, so it misses no change.
     settled: watch::Receiver<Option<Arc<TrustedCertificates>>>,
@@ -362,7 +365,7 @@ impl PeerCertificate {
     pub(crate) fn check_names(&self, peer: &Peer) -> io::Result<()> {
         let first = self.chain.first().expect("a verified chain has a certificate");
         let names = names_of(peer).filter_map(|name| ServerName::try_from(name).ok());
-        let is_for_all = match self.member_check {
+        let is_for_all = match self.context.options().member_check {
             MemberNameCheck::Always => false,
             MemberNameCheck::IfNamed => {
                 CertificateFields::parse(first).is_some_and(|fields| fields.names().is_empty())
@@ -374,22 +377,60 @@ impl PeerCertificate {
         }
         Err(io::Error::new(io::ErrorKind::PermissionDenied, explain_false_claim(first, peer)))
     }
+
+    /// Waits for the next change of the files, and fails if the change ends the connection.
+    async fn check_next_change(&mut self) -> io::Result<()> {
+        self.settled.changed().await.expect("the context keeps the sender");
+        let Some(trusted) = self.settled.borrow_and_update().clone() else { return Ok(()) };
+        trusted
+            .verify(&self.chain, self.purpose, self.verified_at)
+            .map_err(|rejection| io::Error::new(io::ErrorKind::PermissionDenied, rejection.text))?;
+        if let Some(presented) = &self.dialed_with
+            && self.context.0.current().own.is_some_and(|own| !own.has_same_issuer(presented))
+        {
+            let reason = "reconnecting with the certificate of the new authority";
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason));
+        }
+        Ok(())
+    }
+
+    fn needs_old_authority(&self) -> bool {
+        let first = self.chain.first().expect("a verified chain has a certificate");
+        self.context.0.current().trusted.is_some_and(|trusted| trusted.needs_old_authority(first))
+    }
 }
 
 /// Waits until a certificate is revoked or has lost its authority, and returns the reason.
 ///
 /// The certificate is verified as of the time of the handshake, so its expiry does not end a
 /// connection. If `certificate` is `None`, the call never returns.
+///
+/// On the side that has opened the connection, the call also returns when a rotation has replaced
+/// the own certificate. The next connection shows the new certificate to the other side.
 pub async fn wait_for_distrust(certificate: Option<PeerCertificate>) -> io::Error {
-    if let Some(PeerCertificate { chain, purpose, verified_at, mut settled, .. }) = certificate {
-        while settled.changed().await.is_ok() {
-            let trusted = settled.borrow_and_update().clone();
-            if let Some(Err(rejection)) =
-                trusted.map(|trusted| trusted.verify(&chain, purpose, verified_at))
-            {
-                return io::Error::new(io::ErrorKind::PermissionDenied, rejection.text);
-            }
+    let Some(mut certificate) = certificate else { return std::future::pending().await };
+    loop {
+        if let Err(error) = certificate.check_next_change().await {
+            return error;
         }
     }
-    std::future::pending().await
+}
+
+/// Works like [`wait_for_distrust`], and has the connection logged while it needs an old authority.
+pub(crate) async fn watch_accepted(
+    certificate: Option<PeerCertificate>,
+    describe_peer: impl Fn() -> String,
+) -> io::Error {
+    let Some(mut certificate) = certificate else { return std::future::pending().await };
+    let mut listed = None;
+    loop {
+        if !certificate.needs_old_authority() {
+            listed = None;
+        } else if listed.is_none() {
+            listed = Some(certificate.context.0.old_connections.add(describe_peer()));
+        }
+        if let Err(error) = certificate.check_next_change().await {
+            return error;
+        }
+    }
 }

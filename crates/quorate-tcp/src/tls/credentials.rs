@@ -67,6 +67,11 @@ impl OwnCertificate {
         let periods = periods_of(&chain);
         Ok(Self { path, key: Arc::new(CertifiedKey::new(chain, key)), periods })
     }
+
+    pub(super) fn has_same_issuer(&self, other: &Self) -> bool {
+        let fields = |own: &Self| CertificateFields::parse(own.key.cert.first()?);
+        fields(self).zip(fields(other)).is_none_or(|(own, other)| own.has_same_issuer(&other))
+    }
 }
 
 /// The certificates in the authorities file, together with the revocations that limit them.
@@ -237,6 +242,14 @@ impl TrustedCertificates {
         let needed = all.filter(|(listed, _)| covers_own(listed));
         let last = needed.map(|(_, period)| period).max_by_key(|period| period.not_after);
         last.or_else(|| self.periods.iter().max_by_key(|period| period.not_after)).copied()
+    }
+
+    /// Returns whether a rotation is replacing the authority of a trusted `certificate`.
+    ///
+    /// Only a bundle tells which authority is new. Other files can have several for good.
+    pub(super) fn needs_old_authority(&self, certificate: &CertificateDer<'_>) -> bool {
+        let [newest, _, ..] = &self.certificates[..] else { return false };
+        self.is_bundle && !is_signed_by(certificate, newest, self.algorithms)
     }
 
     fn contains_issuer(&self, certificate: &CertificateDer<'_>) -> bool {

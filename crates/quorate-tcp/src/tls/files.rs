@@ -26,6 +26,7 @@ use super::certificate::ValidityPeriod;
 use super::credentials::{OwnCertificate, TrustedCertificates, parse_certificates};
 use super::provider::choose_provider;
 use super::revocation::RevokedSerials;
+use super::rotation::{OldConnections, REPORT_INTERVAL};
 use crate::codec::invalid_data;
 use crate::logging::log_event;
 
@@ -109,6 +110,7 @@ pub(super) struct CertificateFiles {
     /// revocations appear here only after they have stayed the same for one `READ_INTERVAL`. A
     /// half-written file can be valid but incomplete, and must not end open connections.
     pub(super) settled: watch::Sender<Option<Arc<TrustedCertificates>>>,
+    pub(super) old_connections: OldConnections,
     current: Mutex<Credentials>,
     /// The file contents at the last read. The lock is held throughout a read, so that older
     /// content never replaces newer content.
@@ -180,6 +182,7 @@ impl CertificateFiles {
             options,
             provider: Arc::new(CryptoProvider { cipher_suites, ..choose_provider()? }),
             settled: watch::Sender::new(None),
+            old_connections: OldConnections::default(),
             current: Mutex::default(),
             last_read: Arc::default(),
             started_reads: AtomicU64::new(0),
@@ -361,15 +364,20 @@ impl CertificateFiles {
     }
 
     /// Rereads the files once a second, publishes new authorities in `settled`, and reports when
-    /// the certificates expire.
+    /// the certificates expire and which connections need an old authority.
     pub(super) async fn monitor(self: Arc<Self>) -> Infallible {
         let _monitoring = self.monitoring.lock().await;
         let mut interval = interval(READ_INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut previous = None;
         let mut warnings = BTreeMap::new();
+        let mut next_report_at = None;
         loop {
-            interval.tick().await;
+            let ticked_at = interval.tick().await;
+            if next_report_at.is_none_or(|due_at| due_at <= ticked_at) {
+                next_report_at = Some(ticked_at + REPORT_INTERVAL);
+                self.old_connections.report();
+            }
             let Credentials { trusted, own, own_as_client, .. } = self.reload().await;
             let is_same = |other: &Option<Arc<TrustedCertificates>>| {
                 other.as_ref().map(Arc::as_ptr) == trusted.as_ref().map(Arc::as_ptr)

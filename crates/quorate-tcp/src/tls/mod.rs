@@ -11,6 +11,7 @@
 //! | `files.rs` | reads the files again and again, and warns before a certificate expires |
 //! | `credentials.rs` | parses the files, and decides whether a certificate is trusted |
 //! | `revocation.rs` | parses revocation lists |
+//! | `rotation.rs` | logs the connections that still need an old authority |
 //! | `verifier.rs` | passes this decision to rustls |
 //! | `certificate.rs` | the fields of a certificate |
 //! | `advice.rs` | the causes of rejections, and their remedies |
@@ -40,6 +41,7 @@ mod files;
 mod options;
 mod provider;
 mod revocation;
+mod rotation;
 #[cfg(test)]
 mod tests;
 mod verifier;
@@ -53,6 +55,7 @@ pub use self::bundle::{
     ANY_MEMBER, CLIENTS_AUTHORITY, CertificateHolder, MEMBERS, MEMBERS_AUTHORITY, OPERATOR,
 };
 pub use self::client_port::ClientPortTls;
+pub(crate) use self::context::watch_accepted;
 pub use self::context::{PeerCertificate, TlsContext, wait_for_distrust};
 use self::files::read_file;
 use self::options::InMemoryFiles;

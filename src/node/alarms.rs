@@ -140,8 +140,8 @@ impl AlarmInput {
             raise(
                 AlarmKind::DirectoryLost,
                 "the data directory of this member was deleted or replaced",
-                "its memory may have the only copy: run `quorate backup FILE` before you stop it, \
-                 unless it heals",
+                "put the directory back if it still exists; its memory may have the only copy, so \
+                 run `quorate backup FILE` before you stop it, unless it heals",
             );
         }
         if let Some(address) = &self.disputed_by {

@@ -225,6 +225,96 @@ fn a_busy_member_notices_the_loss_of_its_directory_and_does_not_halt() {
     assert_eq!(cluster.at(0).status().halted, None);
 }
 
+/// `BST-30`: A deletion removes one file after the other. Here it has not reached the identity and
+/// the current segment, which the check of the directory reads.
+#[test]
+fn a_busy_member_does_not_halt_while_its_files_are_deleted() {
+    for extension in ["spare", "wal"] {
+        let cluster = bootstrap_with(1, |config| config.segment_bytes(64 << 10).snapshot_count(20));
+        let node = cluster.at(0);
+        let log = cluster.dir(0).join("wal");
+        let mut deleted = 0;
+        cluster.wait_until("the member has missed its files", || {
+            let mut paths: Vec<_> =
+                fs::read_dir(&log).unwrap().map(|entry| entry.unwrap().path()).collect();
+            paths.retain(|path| path.extension().is_some_and(|found| found == extension));
+            paths.sort();
+            if extension == "spare" || paths.len() > 2 {
+                deleted +=
+                    usize::from(paths.first().is_some_and(|old| fs::remove_file(old).is_ok()));
+            }
+            let is_refused = node.store().put("k", vec![0; 20 << 10]).wait().is_err();
+            is_refused || (extension == "spare" && deleted > 4)
+        });
+        assert_eq!(node.status().halted, None);
+        delete_directory(&cluster.dir(0));
+        wait_for_lost_directory(&cluster, 0);
+        assert_eq!(node.backup(cluster.path("backup")).wait().unwrap().keys, 1);
+    }
+}
+
+/// `BST-34`
+#[test]
+fn members_whose_directories_return_halt_and_a_restart_cures_them() {
+    for (members, missing) in [(1, 1), (3, 2), (3, 3)] {
+        let cluster = bootstrap(members);
+        let away = |member| cluster.dir(member).with_extension("away");
+        cluster.store_at(0).put("k", "v").wait().unwrap();
+        // Otherwise the first member that notices its loss could heal with the votes of the others.
+        for member in 0..missing {
+            cluster.network().set_outage(&address(member), Outage::Incoming);
+            fs::rename(cluster.dir(member), away(member)).unwrap();
+        }
+        for member in 0..missing {
+            wait_for_lost_directory(&cluster, member);
+        }
+        for member in 0..missing {
+            cluster.network().end_outage(&address(member));
+            fs::rename(away(member), cluster.dir(member)).unwrap();
+        }
+        for member in 0..missing {
+            let error = cluster.at(member).halted().wait_timeout(TIMEOUT).expect("it halts");
+            assert_says(&error, "has returned with all its data: start the node again");
+            assert!(!error.is_data_lost(), "{error}");
+        }
+        for member in 0..missing {
+            cluster.crash(member).wait().unwrap();
+            cluster.start(member).wait().unwrap();
+        }
+        cluster.settle(members);
+        assert_eq!(value(&cluster.store_at(0), "k").unwrap(), b"v");
+        assert!((0..members).all(|member| cluster.at(member).status().healings == 0));
+    }
+}
+
+/// `BST-34`: `close` runs the same check as the running node.
+#[test]
+fn a_directory_has_not_returned_while_a_file_is_incomplete() {
+    let extensions = ["wal", "snapshot", "history", "none"];
+    let clusters = extensions.map(|_| {
+        let cluster = bootstrap_with(1, |config| config.snapshot_count(20));
+        cluster.wait_until("a snapshot has the key", || {
+            cluster.store_at(0).put("k", "v").wait().unwrap();
+            cluster.at(0).status().disk.snapshot_index.get() > 1
+        });
+        fs::rename(cluster.dir(0), cluster.path("away")).unwrap();
+        cluster
+    });
+    for (cluster, extension) in clusters.iter().zip(extensions) {
+        wait_for_lost_directory(cluster, 0);
+        for (path, bytes) in contents(&cluster.path("away")) {
+            if path.extension().is_some_and(|found| found == extension) {
+                fs::remove_file(&path).unwrap();
+                fs::write(path, &bytes[..bytes.len() / 2]).unwrap();
+            }
+        }
+        fs::rename(cluster.path("away"), cluster.dir(0)).unwrap();
+        let closed = cluster.at(0).close(TIMEOUT).wait();
+        let is_lost = closed.is_err_and(|error| error.is_data_lost());
+        assert_eq!(is_lost, extension != "none", "{extension}");
+    }
+}
+
 /// `BST-30`
 #[test]
 fn close_fails_right_after_the_loss_of_the_directory() {

@@ -180,6 +180,9 @@ impl Core {
                 StageHandler::new(self).on_no_room(reason);
                 None
             }
+            MemberInput::DirectoryReturned => {
+                return StageHandler::new(self).on_directory_returned();
+            }
             MemberInput::Marked => {
                 self.healing.is_marking = false;
                 None

@@ -14,10 +14,10 @@ use crate::cluster::replication::RaftReplica;
 /// The number of election timeouts that an obstacle must last before it is logged.
 const LOG_TIMEOUTS: u32 = 3;
 
-const LOST_QUORUM_REMEDY: &str = "start the missing members with their data; if that is lost, back \
-                                  up the member that has applied the most before you stop it, \
-                                  empty all directories, and bootstrap a new cluster from the \
-                                  backup";
+const LOST_QUORUM_REMEDY: &str = "start the missing members with their data, or put their \
+                                  directories back; if the data is lost, back up the member that \
+                                  has applied the most before you stop it, move all directories \
+                                  away, and bootstrap a new cluster from the backup";
 
 /// The current reason why this node is not ready. It is logged once, if it persists.
 #[derive(Debug, Default)]

@@ -9,7 +9,7 @@ use crate::base::members::MemberState;
 use crate::cluster::members::{CreatedMember, OldFiles, ReplicaEnd};
 use crate::cluster::replication::RaftReplica;
 use crate::cluster::replication::ServingState;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::state_machine::Command;
 
 /// The stage of a node. A transition consumes everything that the previous stage owns.
@@ -83,14 +83,31 @@ impl<'a> StageHandler<'a> {
             Err(error) if error.is_removed() => {
                 self.enter(Stage::Halted(MemberState::Removed, error))
             }
-            Err(error) => {
-                let Self { serving, search, stage, .. } = self;
-                let members = serving.machine.members();
-                let state =
-                    LifecycleView { cx: &serving.cx, members, search, stage }.member_state();
-                self.enter(Stage::Halted(state, error))
-            }
+            Err(error) => self.halt(error),
         }
+    }
+
+    /// Halts the node, unless it has a new id already.
+    ///
+    /// Only a restart can continue the member: its replica may have ended, and its open files and
+    /// its locks may belong to another copy of the directory.
+    pub(super) fn on_directory_returned(&mut self) -> Result<()> {
+        let is_waiting = matches!(self.stage, Stage::Searching(_) | Stage::Member(_));
+        if !is_waiting || !self.serving.disk.is_directory_lost {
+            return Ok(());
+        }
+        self.serving.disk.is_directory_lost = false;
+        let text = "the data directory was missing, and has returned with all its data: start the \
+                    node again";
+        self.halt(Error::new(ErrorKind::Halted, text))
+    }
+
+    /// Halts the node, whose status keeps its current state.
+    fn halt(&mut self, error: Error) -> Result<()> {
+        let Self { serving, search, stage, .. } = self;
+        let members = serving.machine.members();
+        let state = LifecycleView { cx: &serving.cx, members, search, stage }.member_state();
+        self.enter(Stage::Halted(state, error))
     }
 
     /// Starts to search for a cluster to join as a new member, or halts if the node may not heal.

@@ -60,6 +60,8 @@ pub enum MemberInput {
     /// An `Output::MarkOutdated` or `Output::MarkDiverged` has finished: its marker is durable, or
     /// the disk could not store it.
     Marked,
+    /// The lost data directory is back, and has every log write that was reported as durable.
+    DirectoryReturned,
 }
 
 impl From<MemberInput> for Input {

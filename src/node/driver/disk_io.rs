@@ -12,6 +12,7 @@ use crate::base::entry::{Entry, HardState, Section};
 use crate::base::ids::Index;
 use crate::base::sync::Mutex;
 use crate::cluster::io::{DiskInput, Input, LogWrite, SnapshotFile};
+use crate::cluster::members::MemberInput;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::ValueFiles;
@@ -59,6 +60,8 @@ pub struct LogStorage {
     reported_bytes: u64,
     /// Whether the core still has to learn that the directory is lost.
     has_unreported_loss: bool,
+    /// Whether the core still has to learn that the lost directory has returned.
+    has_unreported_return: bool,
     dirs: Arc<LockedDirs>,
 }
 
@@ -79,6 +82,7 @@ pub(super) fn disk_io(
         free_bytes: u64::MAX,
         reported_bytes: u64::MAX,
         has_unreported_loss: false,
+        has_unreported_return: false,
         dirs: Arc::clone(&dirs),
     };
     let worker = SnapshotWorker::new(Arc::clone(&log.wal), Arc::clone(&log.staging), dirs, config);
@@ -143,7 +147,7 @@ impl LogStorage {
         if wal.is_rotation_due() {
             self.detach_if_lost(wal);
         }
-        let room = wal.prepare(bytes)?;
+        let room = self.watch_for_loss(wal, |wal| wal.prepare(bytes))?;
         self.unmeasured_bytes = self.unmeasured_bytes.saturating_add(bytes);
         if self.unmeasured_bytes >= self.margin_bytes / MEASUREMENTS_PER_MARGIN {
             self.measure_space(wal);
@@ -162,13 +166,25 @@ impl LogStorage {
         self.unmeasured_bytes = 0;
     }
 
-    /// Checks whether the data directory was deleted or replaced, and returns true if so.
+    /// Checks whether the data directory is lost or has returned. Returns true while it is lost.
     pub fn check_directory(&mut self) -> bool {
         let shared_wal = Arc::clone(&self.wal);
         let mut wal = shared_wal.lock();
         let Some(wal) = wal.as_mut() else { return false };
+        if wal.is_detached() {
+            self.has_unreported_return = self.dirs.reclaim(wal);
+            return !self.has_unreported_return;
+        }
         self.detach_if_lost(wal);
         wal.is_detached()
+    }
+
+    /// Calls `act`, and records the loss of the directory if that call detaches the log.
+    fn watch_for_loss<T>(&mut self, wal: &mut Wal, act: impl FnOnce(&mut Wal) -> T) -> T {
+        let was_detached = wal.is_detached();
+        let result = act(wal);
+        self.has_unreported_loss |= wal.is_detached() && !was_detached;
+        result
     }
 
     fn detach_if_lost(&mut self, wal: &mut Wal) {
@@ -178,10 +194,13 @@ impl LogStorage {
         }
     }
 
-    /// Returns the next input that tells the core about a lost directory or the free space.
+    /// Returns the next input that tells the core about the directory or the free space.
     pub fn take_report(&mut self) -> Option<Input> {
         if std::mem::take(&mut self.has_unreported_loss) {
             return Some(Input::Disk(DiskInput::DirectoryLost));
+        }
+        if std::mem::take(&mut self.has_unreported_return) {
+            return Some(MemberInput::DirectoryReturned.into());
         }
         let reported = std::mem::replace(&mut self.reported_bytes, self.free_bytes);
         (reported != self.free_bytes).then_some(Input::Disk(DiskInput::FreeBytes(self.free_bytes)))
@@ -199,7 +218,7 @@ impl LogStorage {
         // former member's log if the node has just healed (replaced its data with a new member's).
         if let Some(upto) = release.min(self.snapshots.oldest_index()) {
             self.detach_if_lost(wal);
-            wal.release(upto)?;
+            self.watch_for_loss(wal, |wal| wal.release(upto))?;
         }
         if release.is_some() {
             self.measure_space(wal);

@@ -45,7 +45,7 @@ pub use self::files::{HistoryFiles, encode_records};
 pub use self::list::{RecordList, skip_lists};
 pub use self::save::Pause;
 pub(super) use self::verify::ListedFiles;
-use super::{DirFormat, SnapshotHeader, SnapshotStore};
+use super::{DirFormat, SnapshotHeader, SnapshotStore, corrupt_error, io_context};
 use crate::base::entry::Section;
 use crate::base::ids::Revision;
 use crate::base::vec_map::VecMap;
@@ -198,6 +198,21 @@ impl SnapshotStore {
             }
         }
         Ok(listed)
+    }
+
+    /// Fails unless the newest snapshot is intact, and its history files have their full length.
+    pub(super) fn check_newest_files(&self) -> Result<()> {
+        let Some(key) = self.newest_key() else { return Ok(()) };
+        let (_, mut sections) = self.open_file(key)?;
+        for entry in list::read_entries(&mut sections)? {
+            let claim = self.history().dir.claim(entry.id);
+            let size = claim.open()?.size().map_err(io_context("measure", &claim.path))?;
+            if entry.spans().last().is_some_and(|last| size < last.stubs.end) {
+                return Err(corrupt_error(&claim.path, size, "truncated file"));
+            }
+        }
+        sections.verify()?;
+        Ok(())
     }
 
     /// Checks one group of blocks in the history files for corruption. At the start of each pass

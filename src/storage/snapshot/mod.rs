@@ -152,10 +152,13 @@ impl SnapshotStore {
         self.inner.path(key)
     }
 
+    pub(super) fn newest_key(&self) -> Option<LogPosition> {
+        self.inner.state.lock().infos.keys().next_back().copied()
+    }
+
     /// Checks the whole newest snapshot file, reading it from the device instead of the page cache.
     pub(super) fn verify_newest(&self) -> Result<()> {
-        let newest = self.inner.state.lock().infos.keys().next_back().copied();
-        let Some(key) = newest else { return Ok(()) };
+        let Some(key) = self.newest_key() else { return Ok(()) };
         let path = self.path(key);
         let file = self.inner.vfs.open_direct(&path).map_err(io_context("open", &path))?;
         let (header, sections) = file::open(file, &path)?;

@@ -79,13 +79,14 @@ mod verify;
 
 use std::collections::VecDeque;
 use std::fmt::Display;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::{Identity, io_context, unless_exhausted};
 use crate::base::entry::{Entry, HardState, LogPosition, SnapshotMetadata};
 use crate::base::ids::Index;
-use crate::base::vfs::{Vfs, free_bytes};
+use crate::base::vfs::{OpenMode, Vfs, free_bytes};
 use crate::error::{Error, ErrorKind, Result};
 pub(super) use record::LogStart;
 pub(super) use recover::{RecoveredLog, UnreadLog, list, recover, recover_prefix};
@@ -142,7 +143,7 @@ pub struct Wal {
     sealed: VecDeque<ClosedSegment>,
     current: Segment,
     /// The next segment, if a rotation has created it but not yet switched to it. While this is
-    /// `Some`, no records are written.
+    /// `Some`, only a detached log writes records.
     next: Option<ClosedSegment>,
     /// Whether a file was created, renamed or removed, and the directory is not synced yet.
     has_unsynced_names: bool,
@@ -298,7 +299,8 @@ impl Wal {
     /// If this returns [`LogRoom::None`], the caller must not write. It must call this again later.
     pub fn prepare(&mut self, bytes: u64) -> Result<LogRoom> {
         self.run_unless_failed(|wal| {
-            if !wal.rotate_if_full()? {
+            let is_ready = wal.use_directory(Self::rotate_if_full)?;
+            if is_ready == Some(false) {
                 return Ok(LogRoom::None);
             }
             let mut room = wal.current.allocate(bytes)?;
@@ -307,8 +309,10 @@ impl Wal {
             while (room != LogRoom::Enough || wal.is_low_on_space)
                 && let Some(spare) = wal.spares.pop()
             {
-                let removed = wal.config.vfs.remove(&spare.path);
-                removed.map_err(io_context("remove", &spare.path))?;
+                match wal.config.vfs.remove(&spare.path) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                    removed => removed.map_err(io_context("remove", &spare.path))?,
+                }
                 wal.has_unsynced_names = true;
                 room = wal.current.allocate(bytes)?;
             }
@@ -322,21 +326,39 @@ impl Wal {
     /// disk is full or no file descriptor is free, this call stops early, and the next call
     /// releases the rest.
     pub fn release(&mut self, upto: Index) -> Result<()> {
-        self.run_unless_failed(|wal| {
-            // `sync_names` makes each removal durable before the next one. Otherwise, a crash could
-            // leave a gap between the segments.
-            while wal.sync_names()? {
-                if wal.sealed.front().is_none_or(|oldest| oldest.highest > upto) {
-                    break;
-                }
-                let oldest = wal.sealed.pop_front().expect("the queue has a first segment");
-                if unless_exhausted(wal.recycle(&oldest))?.is_none() {
-                    wal.sealed.push_front(oldest);
-                    break;
-                }
+        self.run_unless_failed(|wal| wal.use_directory(|wal| wal.release_sealed(upto)))?;
+        Ok(())
+    }
+
+    fn release_sealed(&mut self, upto: Index) -> Result<()> {
+        // `sync_names` makes each removal durable before the next one. Otherwise, a crash could
+        // leave a gap between the segments.
+        while self.sync_names()? {
+            let oldest = self.sealed.front().filter(|oldest| oldest.highest <= upto);
+            let Some(oldest) = oldest.cloned() else { break };
+            if unless_exhausted(self.recycle(&oldest))?.is_none() {
+                break;
             }
-            Ok(())
-        })
+            self.sealed.pop_front();
+        }
+        Ok(())
+    }
+
+    /// Calls `act`, which uses paths in the directory. Returns `None` if the log is detached.
+    ///
+    /// A missing file detaches the log, because a deletion of the directory can begin with any
+    /// file, and at any time after a check.
+    fn use_directory<T>(&mut self, act: impl FnOnce(&mut Self) -> Result<T>) -> Result<Option<T>> {
+        if self.is_detached {
+            return Ok(None);
+        }
+        match act(self) {
+            Err(error) if is_missing(&error) => {
+                self.detach();
+                Ok(None)
+            }
+            other => other.map(Some),
+        }
     }
 
     /// Returns the disk's free space in bytes. If it is below `ample_bytes`, the log saves space:
@@ -355,7 +377,7 @@ impl Wal {
     /// the last synced records.
     pub(super) fn is_replaced(&self) -> bool {
         let result = self.current.differs_from_path(&*self.config.vfs);
-        result.unwrap_or_else(|error| error.kind() == std::io::ErrorKind::NotFound)
+        result.unwrap_or_else(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
     /// Stops using the directory, whose path may now lead to the files of another node.
@@ -364,10 +386,27 @@ impl Wal {
     /// end, and the node need not halt.
     pub(super) fn detach(&mut self) {
         self.is_detached = true;
-        self.sealed.clear();
         self.spares.clear();
+    }
+
+    /// Returns whether the paths lead to all segments, with all records that this log has synced.
+    pub(super) fn is_complete(&self) -> bool {
+        let vfs = &*self.config.vfs;
+        let is_whole = |segment: &ClosedSegment| {
+            let size = vfs.open(&segment.path, OpenMode::Read).and_then(|file| file.size());
+            size.is_ok_and(|size| size >= segment.end.max(segment.header.synced_length))
+        };
+        self.sealed.iter().all(is_whole) && self.current.is_whole_at_path(vfs).unwrap_or(false)
+    }
+
+    /// Removes the next segment if the log was detached during a rotation.
+    ///
+    /// The current segment has grown since then, so recovery would take the two for corrupt.
+    pub(super) fn cancel_rotation(&mut self) -> Result<()> {
+        let Some(next) = &self.next else { return Ok(()) };
+        self.config.vfs.remove(&next.path).map_err(io_context("remove", &next.path))?;
         self.next = None;
-        self.has_unsynced_names = false;
+        sync_dir(&self.config)
     }
 
     pub fn is_detached(&self) -> bool {
@@ -432,6 +471,11 @@ impl Wal {
             let spare = self.spares.last();
             let created =
                 ClosedSegment::create(&self.config, &self.synced, sequence, chain, spare, true);
+            // A spare file has no records that the log needs, so the next call does without it.
+            if spare.is_some() && created.as_ref().is_err_and(is_missing) {
+                self.spares.pop();
+                return Ok(true);
+            }
             let Some(created) = unless_exhausted(created)? else { return Ok(true) };
             let reused_spare = self.spares.pop();
             self.reused_files += u64::from(reused_spare.is_some());
@@ -460,7 +504,7 @@ impl Wal {
     /// Fails if a rotation is still incomplete, which means that the caller ignored a
     /// [`LogRoom::None`] from `prepare`.
     fn check_prepared(&self) -> Result<()> {
-        match &self.next {
+        match self.next.as_ref().filter(|_| !self.is_detached) {
             Some(next) => Err(misuse_error(format!("{} is not ready", next.path.display()))),
             None => Ok(()),
         }
@@ -494,6 +538,10 @@ impl Wal {
         }
         result
     }
+}
+
+fn is_missing(error: &Error) -> bool {
+    error.io_error().is_some_and(|cause| cause.kind() == io::ErrorKind::NotFound)
 }
 
 fn sync_dir(config: &WalConfig) -> Result<()> {

@@ -429,6 +429,12 @@ impl Segment {
         Ok(last_sector(&*vfs.open(&self.path, OpenMode::Read)?)? != last_sector(&*self.file)?)
     }
 
+    /// Returns whether the file at the path has the last synced records and its full length.
+    pub(super) fn is_whole_at_path(&self, vfs: &dyn Vfs) -> io::Result<bool> {
+        let size = vfs.open(&self.path, OpenMode::Read)?.size()?;
+        Ok(size >= self.header.synced_length && !self.differs_from_path(vfs)?)
+    }
+
     /// Adds an entry. Entries with lower indexes may follow it, and replace it.
     pub(super) fn put_entry(&mut self, entry: &Entry) {
         self.put(|out, chain| record::put_entry(out, chain, entry));

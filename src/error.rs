@@ -388,6 +388,9 @@ impl Error {
     /// A member cannot heal if its own data lists it as the only voter, or if it has already healed
     /// within the last hour. Find out why the directory went back in time. Then move the directory
     /// away, and open the node again.
+    ///
+    /// This is also true if the other members have continued from old copies, so that the logs have
+    /// diverged. Keep the directory: it may have the only copy of some writes.
     pub fn is_data_lost(&self) -> bool {
         self.root_kind() == ErrorKind::DataLost
     }

@@ -71,7 +71,7 @@ guides! {
         "keeping-a-role" "sessions" "takeover-after-a-crash" "write-through-the-guard";
     metrics "reference/" "metrics" "log-events" "serving-the-metrics";
     operations "guides/" "operations" "deleted-directory" "diverged-members" "full-disk"
-        "lost-values" "two-histories" "grow" "roll-out-a-new-version";
+        "lost-values" "two-histories" "unmerged-files" "grow" "roll-out-a-new-version";
     cli "reference/" "cli" "commands-for-a-cluster";
     running_a_cluster "guides/" "running-a-cluster" "building" "certificates" "credentials"
         "settings" "the-first-start" "one-replica";

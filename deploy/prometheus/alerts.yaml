@@ -39,6 +39,10 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: Another node has another history of this cluster}
+      - alert: QuorateUnmergedFiles
+        expr: quorate_alarm{kind="unmerged_files"} == 1
+        labels: {severity: critical}
+        annotations: {summary: Files that were set aside may have writes that the cluster lacks}
       - alert: QuorateCertificateExpired
         expr: quorate_alarm{kind="certificate_expired"} == 1
         labels: {severity: critical}

@@ -87,6 +87,10 @@ alarm_kinds! {
     ///
     /// That node has another history of the same cluster, usually because it runs from a copy.
     Disputed = "disputed",
+    /// The node has set files aside that may have writes that the cluster lacks.
+    ///
+    /// The alarm outlasts restarts, and ends when an operator removes the files.
+    UnmergedFiles = "unmerged_files",
     /// A certificate of the member, or an authority on which it depends, has expired.
     CertificateExpired = "certificate_expired",
     /// The disk of the member [has no room](crate::DiskStatus::is_full) for more data.

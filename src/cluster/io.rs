@@ -142,6 +142,8 @@ pub enum SnapshotInput {
     StageReady { hash: u64, file: Box<SnapshotFile>, machine: Box<StateMachine> },
     /// A staged snapshot is invalid.
     StageFailed { hash: u64, reason: String },
+    /// The records of this member contradict a staged snapshot, so it must not replace them.
+    Contradicted { reason: String },
     /// The records that a `ReadRecords` requested, or `None` if they currently cannot be read.
     RecordsRead { to: NodeId, request: u64, records: Option<FetchedRecords> },
 }
@@ -178,7 +180,8 @@ pub enum Output {
     StageChunk { hash: u64, offset: u64, bytes: Bytes },
     /// Verify the staging file, and find the snapshot's records that `base` lacks. `base` is this
     /// member's own history. Then pass [`SnapshotInput::RecordsWanted`],
-    /// [`SnapshotInput::StageReady`] or [`SnapshotInput::StageFailed`].
+    /// [`SnapshotInput::StageReady`], [`SnapshotInput::Contradicted`] or
+    /// [`SnapshotInput::StageFailed`].
     StageFinish { hash: u64, base: Option<Box<PinnedHistory>> },
     /// Store the next records of the staged snapshot. Then pass one of the inputs that are listed
     /// at `StageFinish`.
@@ -207,6 +210,8 @@ pub enum Output {
     MarkCopy,
     /// Record that the state of this member has diverged, then pass `MemberInput::Marked`.
     MarkDiverged(NodeId),
+    /// Record that the log of this member has diverged, then pass `MemberInput::Marked`.
+    MarkForked(NodeId),
     /// Remove the directory's "recently healed" marker, so that the node may heal again. To heal is
     /// to rejoin as a new member after a fault.
     ForgetHealing,

@@ -122,6 +122,7 @@
 
 mod changes;
 mod compact;
+mod contradiction;
 mod evict;
 mod hash;
 mod history;

@@ -40,6 +40,7 @@ pub(super) struct AlarmInput {
     lagging_voters: Vec<NodeId>,
     is_connected: bool,
     is_directory_lost: bool,
+    has_unmerged_files: bool,
     disputed_by: Option<String>,
     stalled_at: Option<Instant>,
     current_as_of: Instant,
@@ -76,6 +77,7 @@ impl AlarmInput {
             lagging_voters: core.lagging_voters(),
             is_connected: core.is_connected(),
             is_directory_lost: core.is_directory_lost(),
+            has_unmerged_files: node.unmerged.is_set(),
             disputed_by: core.disputed_by().map(str::to_owned),
             stalled_at: core.stalled_at(),
             current_as_of: core.current_as_of(),
@@ -149,6 +151,13 @@ impl AlarmInput {
                 AlarmKind::Disputed,
                 &format!("the node at {address:?} rejects this member, but a quorum confirms it"),
                 "one of them runs from a copy: follow \"Two histories\" in the guide to operations",
+            );
+        }
+        if self.has_unmerged_files {
+            raise(
+                AlarmKind::UnmergedFiles,
+                "the files `*.aside-*` of this node may have writes that the cluster lacks",
+                "keep them, and follow \"Unmerged files\" in the guide to operations",
             );
         }
         if checks.divergence_alarm {

@@ -43,7 +43,7 @@ use crate::mvcc::watch::{NotifyBudget, WatchHub};
 use crate::node::driver::{self, Driver, MAX_SNAPSHOT_JOBS, Mailbox, stuck_worker_error};
 use crate::requests::{LeaseReleases, Limits};
 use crate::state_machine::{AttributesVersion, MachineLimits};
-use crate::storage::SnapshotStore;
+use crate::storage::{SnapshotStore, UnmergedFlag};
 use crate::transport::{EnvelopeReceiver, Inbox, Lane, Peer, SharedIds, Transport};
 
 use super::log_queue::LogQueue;
@@ -103,6 +103,7 @@ pub(super) struct NodeShared {
     pub(super) snapshot_jobs: Sender<Option<Output>>,
     pub(super) value_reads: ValueReadQueue,
     pub(super) snapshots: SnapshotStore,
+    pub(super) unmerged: UnmergedFlag,
     /// Held while a backup is written or uploaded, because all backups use the same temporary file
     /// name.
     pub(super) backup_lock: Mutex<()>,
@@ -254,6 +255,7 @@ impl NodeShared {
             snapshot_jobs,
             value_reads: ValueReadQueue::default(),
             snapshots: opened.snapshots,
+            unmerged: opened.unmerged,
             backup_lock: Mutex::new(()),
             halted: OnceLock::new(),
             is_stopping: AtomicBool::new(false),

@@ -4,16 +4,22 @@
 //! |---|---|
 //! | `data/outdated-<id>` | the data of this member is an old copy |
 //! | `data/diverged-<id>` | the state of this member differs from the state of a majority |
+//! | `data/forked-<id>` | the committed entries of this member differ from those of its cluster |
 //! | `data/copy` | the data is a copy of a member that has run elsewhere |
 //! | `data/healed` | the member has replaced corrupt or old data recently |
 //! | `<file>.aside-<cluster>` | a file of the log, the state or the identity that was set aside |
+//! | `data/unmerged.aside-<cluster>` | those files may have writes that the cluster lacks |
 //! | `data/setting-aside-<cluster>` | the renaming is incomplete, and the next open finishes it |
 //!
 //! Each file is renamed within its own directory, because the log may be on another disk. Only one
 //! set of set-aside files is kept for each cluster. A newer set may replace an older set, because a
-//! quorum of that cluster has all committed entries of both sets.
+//! quorum of that cluster has all committed entries of both sets. An *unmerged* set is the
+//! exception: it is from a member with another history, so only an operator removes it.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::identity::{self, IDENTITY_FILE};
 use super::{LockedDirs, io_context, is_data_file, list};
@@ -23,7 +29,9 @@ use crate::error::Result;
 
 const OUTDATED_PREFIX: &str = "outdated-";
 const DIVERGED_PREFIX: &str = "diverged-";
+const FORKED_PREFIX: &str = "forked-";
 const SETTING_ASIDE_PREFIX: &str = "setting-aside-";
+const UNMERGED_PREFIX: &str = "unmerged.aside-";
 const COPY_FILE: &str = "copy";
 const HEALED_FILE: &str = "healed";
 
@@ -44,6 +52,35 @@ impl LockedDirs {
 
     pub fn is_diverged(&self, id: NodeId) -> Result<bool> {
         self.has_mark(&format!("{DIVERGED_PREFIX}{id}"))
+    }
+
+    /// Records durably that the committed entries of the member `id` differ from its cluster's.
+    pub fn mark_forked(&self, id: NodeId) -> Result<()> {
+        self.create_mark(&format!("{FORKED_PREFIX}{id}"))
+    }
+
+    /// Returns the path of the mark that [`mark_forked`](Self::mark_forked) has created, if any.
+    pub fn forked_mark(&self, id: NodeId) -> Result<Option<PathBuf>> {
+        let name = format!("{FORKED_PREFIX}{id}");
+        Ok(self.has_mark(&name)?.then(|| self.options.data_dir.join(name)))
+    }
+
+    /// Clears [`unmerged`](Self::unmerged) if an operator has removed the files.
+    pub fn check_unmerged(&self) {
+        if self.unmerged.is_set()
+            && let Ok(names) = self.vfs.list(&self.options.data_dir)
+        {
+            self.unmerged.update(&names);
+        }
+    }
+
+    /// Returns whether [`set_aside`](Self::set_aside) would replace unmerged files.
+    pub fn would_replace_unmerged(&self, cluster: ClusterId) -> Result<bool> {
+        let names = list(&*self.vfs, &self.options.data_dir)?;
+        // An attempt that was interrupted, or that has left no data, has created the mark itself.
+        Ok(names.contains(&format!("{UNMERGED_PREFIX}{cluster}"))
+            && HealingMarks::among(&names).setting_aside.is_none()
+            && !matches!(self.identity(), Ok(None)))
     }
 
     /// Records durably that the data is a copy of a member that has run elsewhere.
@@ -120,10 +157,17 @@ impl LockedDirs {
         let data_dir = &self.options.data_dir;
         let names = list(vfs, data_dir)?;
         let cluster = names.iter().find_map(|name| name.strip_prefix(SETTING_ASIDE_PREFIX));
-        let Some(suffix) = cluster.map(aside_suffix) else { return Ok(()) };
+        self.unmerged.update(&names);
+        let Some(cluster) = cluster else { return Ok(()) };
+        let suffix = aside_suffix(cluster);
         // Make the `setting-aside` marker durable before renaming anything. It may be only in the
         // page cache if the process was killed right after creating it.
         vfs.sync_dir(data_dir).map_err(io_context("sync", data_dir))?;
+        if names.iter().any(|name| marks_other_history(name)) {
+            let mark = format!("{UNMERGED_PREFIX}{cluster}");
+            self.create_mark(&mark)?;
+            self.unmerged.update(&[mark]);
+        }
         for dir in self.directories() {
             for name in list(vfs, dir)? {
                 if name == IDENTITY_FILE || is_data_file(&name) {
@@ -171,6 +215,20 @@ impl LockedDirs {
     }
 }
 
+/// Whether the data directory has unmerged files. Clones share the flag, which needs no disk.
+#[derive(Clone, Debug, Default)]
+pub struct UnmergedFlag(Arc<Mutex<bool>>);
+
+impl UnmergedFlag {
+    pub fn is_set(&self) -> bool {
+        *self.0.lock()
+    }
+
+    fn update(&self, names: &[String]) {
+        *self.0.lock() = names.iter().any(|name| name.starts_with(UNMERGED_PREFIX));
+    }
+}
+
 /// The marker files that a data directory contains.
 #[derive(Debug)]
 pub struct HealingMarks {
@@ -186,7 +244,7 @@ impl HealingMarks {
         let find = |prefix| names.iter().find_map(|name| name.strip_prefix(prefix));
         Self {
             is_outdated: find(OUTDATED_PREFIX).is_some(),
-            is_diverged: find(DIVERGED_PREFIX).is_some(),
+            is_diverged: names.iter().any(|name| marks_other_history(name)),
             has_healed: names.iter().any(|name| name == HEALED_FILE),
             setting_aside: find(SETTING_ASIDE_PREFIX).and_then(|cluster| cluster.parse().ok()),
         }
@@ -203,7 +261,11 @@ pub(super) fn aside_suffix(cluster: &str) -> String {
 }
 
 fn is_member_mark(name: &str) -> bool {
-    name.starts_with(OUTDATED_PREFIX) || name.starts_with(DIVERGED_PREFIX) || name == COPY_FILE
+    name.starts_with(OUTDATED_PREFIX) || marks_other_history(name) || name == COPY_FILE
+}
+
+fn marks_other_history(name: &str) -> bool {
+    name.starts_with(DIVERGED_PREFIX) || name.starts_with(FORKED_PREFIX)
 }
 
 pub(super) fn is_spare(name: &str) -> bool {

@@ -75,7 +75,8 @@ use crate::base::ids::{ClusterId, Incarnation, Index, NodeId};
 use crate::base::vfs::Vfs;
 use crate::error::{Error, ErrorKind, Result};
 pub use file_header::DirFormat;
-pub use history::{CatchUp, HistoryStore, RecordList, encode_records, skip_lists};
+pub use healing::UnmergedFlag;
+pub use history::{CatchUp, HistoryStore, LoadError, RecordList, encode_records, skip_lists};
 pub use identity::{Identity, IdentityFile};
 pub use lock::DirLock;
 #[cfg(any(test, feature = "internals"))]
@@ -272,6 +273,7 @@ pub struct LockedDirs {
     options: StorageOptions,
     snapshot_dir: PathBuf,
     pub snapshots: SnapshotStore,
+    pub unmerged: UnmergedFlag,
     pub lock: Arc<DirLock>,
 }
 
@@ -288,7 +290,8 @@ impl LockedDirs {
         let snapshots =
             SnapshotStore::new(Arc::clone(&vfs), snapshot_dir.clone(), options.max_snapshots);
 
-        let dirs = Self { vfs, options, snapshot_dir, snapshots, lock: Arc::default() };
+        let unmerged = UnmergedFlag::default();
+        let dirs = Self { vfs, options, snapshot_dir, snapshots, unmerged, lock: Arc::default() };
         dirs.create_and_lock()?;
         dirs.finish_setting_aside()?;
         let upload = dirs.options.data_dir.join(UPLOAD_FILE);

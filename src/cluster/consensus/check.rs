@@ -7,6 +7,8 @@
 //! can also be valid in itself but contradict the log of this member. That is *fatal*: this member
 //! has lost acknowledged entries or has diverged from the cluster, and it must stop.
 
+use std::cmp::Ordering;
+
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{CAMPAIGN_TRANSFER, ProgressState, Raft, StateRole};
 
@@ -14,8 +16,8 @@ use super::conf;
 use super::log::{self, LogView};
 use super::read_rounds::ReadRounds;
 use super::wire::{CONTEXT_BYTES, is_sent_between_members};
-use crate::base::entry::SnapshotMetadata;
-use crate::base::ids::{COUNTER_LIMIT, NodeId, Term};
+use crate::base::entry::{LogPosition, SnapshotMetadata};
+use crate::base::ids::{COUNTER_LIMIT, Index, NodeId, Term};
 
 /// The maximum amount by which a message's term may exceed the current term. Real elections never
 /// advance the term that far.
@@ -30,7 +32,10 @@ pub enum StepError {
     /// This member has lost entries that it has acknowledged, up to this index.
     #[error("acknowledged entries are lost: the Raft leader expects entries up to {0} here")]
     EntriesLost(u64),
-    /// This member must stop: its log differs from the cluster's.
+    /// The Raft leader has an entry that contradicts the committed entries of this member.
+    #[error("the logs have diverged: the Raft leader has entry {} with term {}", .0.index, .0.term)]
+    Forked(LogPosition),
+    /// Consensus has failed, so this member must stop.
     #[error("{0}")]
     Fatal(String),
 }
@@ -160,31 +165,47 @@ impl MessageChecker<'_> {
 
         // Every later leader must have the entries that this member knows to be committed. Check
         // that, because the `raft` crate panics if an append conflicts with a committed entry.
-        self.check_committed_term(message, message.index, message.log_term)?;
+        self.check_committed_term(message.index, message.log_term)?;
         for entry in
             message.entries.iter().take_while(|entry| entry.index <= self.raft.raft_log.committed)
         {
-            self.check_committed_term(message, entry.index, entry.term)?;
+            self.check_committed_term(entry.index, entry.term)?;
         }
         Ok(())
     }
 
-    /// Checks that a committed entry of this log has the same term on the leader.
-    fn check_committed_term(&self, message: &Message, index: u64, term: u64) -> CheckResult {
-        let log = &self.raft.raft_log;
-        let committed_range = log.first_index() - 1..=log.committed;
-        if committed_range.contains(&index) && !log.match_term(index, term) {
-            return Err(StepError::Fatal(format!(
-                "entry {index} is committed here with term {}, but member {}, the Raft leader of \
-                 term {}, has it with term {term}: the logs have diverged, because a copy of the \
-                 cluster runs or directories were restored from old copies; keep this \
-                 directory, and follow \"Two histories\" in the guide to operations",
-                log.term(index).expect("the index is in the log"),
-                message.from,
-                message.term
-            )));
+    /// Checks that an entry of the leader fits the committed entries of this log.
+    fn check_committed_term(&self, index: u64, term: u64) -> CheckResult {
+        if self.contradicts_committed(index, term) {
+            let entry = LogPosition { index: Index::new(index), term: Term::new(term) };
+            return Err(StepError::Forked(entry));
         }
         Ok(())
+    }
+
+    /// Returns whether no log can have both this entry and the committed entries of this member.
+    ///
+    /// The terms in a log never decrease, so an entry before or after them can show that too.
+    fn contradicts_committed(&self, index: u64, term: u64) -> bool {
+        let log = &self.raft.raft_log;
+        let nearest = index.clamp(log.first_index() - 1, log.committed);
+        let own = log.term(nearest).expect("the index is in the log");
+        match index.cmp(&nearest) {
+            Ordering::Less => term > own,
+            Ordering::Equal => term != own,
+            Ordering::Greater => term < own,
+        }
+    }
+
+    /// Returns whether the message asks for a vote that the `raft` crate would grant, although the
+    /// candidate lacks a committed entry.
+    ///
+    /// A member with another history can have the highest term. As the leader, it would halt the
+    /// quorum that has continued without it.
+    pub(super) fn is_forked_candidate(&self, message: &Message) -> bool {
+        matches!(message.msg_type, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote)
+            && self.raft.raft_log.is_up_to_date(message.index, message.log_term)
+            && self.contradicts_committed(message.index, message.log_term)
     }
 
     fn check_snapshot(&self, message: &Message) -> CheckResult {
@@ -205,7 +226,7 @@ impl MessageChecker<'_> {
         // would resend that snapshot forever.
         let is_member = metadata.conf.contains(NodeId::new(self.raft.id));
         require(is_member, "a snapshot whose configuration does not include this member")?;
-        self.check_committed_term(message, index, term)
+        self.check_committed_term(index, term)
     }
 
     /// Returns whether this member is the leader in the term of the message.

@@ -330,7 +330,7 @@ impl Consensus {
             may_campaign: self.may_campaign(),
         };
         checks.check(&message)?;
-        if !checks.is_outdated(&message) {
+        if !checks.is_outdated(&message) && !checks.is_forked_candidate(&message) {
             // The `raft` crate rejects local message kinds and responses from unknown members.
             self.raw_node
                 .step(message)

@@ -7,6 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::Stage;
+use crate::base::entry::LogPosition;
 use crate::base::ids::ClusterId;
 use crate::base::members::MemberState;
 use crate::base::time::Instant;
@@ -112,7 +113,7 @@ impl Healing {
     /// Converts the reason why the replica ended into a `SearchCause`, or an error that halts the
     /// node.
     ///
-    /// If the directory is an old copy or its state has diverged, this also marks the directory on
+    /// If the directory is an old copy, or its log or its state has diverged, this also marks it on
     /// disk, so that a restart does not hide the problem.
     pub(super) fn on_replica_ended(
         &mut self,
@@ -124,6 +125,13 @@ impl Healing {
             ReplicaEnd::Unsupported(error) => return Err(error),
             ReplicaEnd::Corrupt(reason) => return Ok(SearchCause::Corrupt(reason)),
             ReplicaEnd::DirectoryLost => return Ok(SearchCause::DirectoryLost),
+            ReplicaEnd::Forked(LogPosition { index, term }) => {
+                self.is_marking = true;
+                serving.cx.push(Output::MarkForked(id));
+                return Err(forked_error(format_args!(
+                    "entry {index} of term {term} contradicts the committed entries of this member"
+                )));
+            }
             ReplicaEnd::Diverged => (SearchCause::Diverged, Output::MarkDiverged(id)),
             ReplicaEnd::Outdated if serving.cx.is_announced => {
                 (SearchCause::Superseded, Output::MarkOutdated(id))
@@ -191,4 +199,14 @@ impl Healing {
             cx.push(Output::ForgetHealing);
         }
     }
+}
+
+/// Returns the error of a member whose committed entries differ from those of its cluster.
+pub fn forked_error(evidence: impl fmt::Display) -> Error {
+    let text = format!(
+        "the logs have diverged ({evidence}), because a copy of the cluster runs or directories \
+         were restored from old copies: keep this directory, and follow \"Two histories\" in the \
+         guide to operations"
+    );
+    Error::new(ErrorKind::DataLost, text)
 }

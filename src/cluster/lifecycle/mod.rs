@@ -36,7 +36,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::healing::Healing;
-pub use self::healing::{DirectoryState, SearchCause};
+pub use self::healing::{DirectoryState, SearchCause, forked_error};
 use self::obstacle::{ObstacleLog, obstacle};
 use self::search::{Search, SearchHandler};
 use self::stage::{Stage, StageHandler};

@@ -445,8 +445,8 @@ impl<'a> SearchHandler<'a> {
         let view = view.filter(|_| has_own_token && !is_from_copy);
         let rejected = |reason| SearchOutcome::Rejected { address: from.address.clone(), reason };
         let is_genuine = view.as_ref().is_some_and(|view| self.cx.peers.is_genuine_offer(view));
-        if is_genuine && acknowledged.is_some_and(|entry| self.lacks(entry)) {
-            return Some(rejected(ReplicaEnd::Outdated));
+        if is_genuine && let Some(end) = acknowledged.and_then(|entry| self.end_if_lacking(entry)) {
+            return Some(rejected(end));
         }
         let cluster = sender.cluster;
         let source = ReportSource { contact: from.clone(), target: Some(target.clone()) };
@@ -492,10 +492,12 @@ impl<'a> SearchHandler<'a> {
         }
     }
 
-    /// Returns whether this member lacks an entry that it has acknowledged.
-    fn lacks(&self, AcknowledgedEntry { member, index, term }: AcknowledgedEntry) -> bool {
-        member == self.cx.identity.node
-            && self.stage.replica().is_some_and(|replica| !replica.consensus.reaches(index, term))
+    /// Returns the reason to end if this member lacks an entry that it has acknowledged.
+    fn end_if_lacking(&self, entry: AcknowledgedEntry) -> Option<ReplicaEnd> {
+        let AcknowledgedEntry { member, index, term } = entry;
+        let consensus = &self.stage.replica()?.consensus;
+        (member == self.cx.identity.node && !consensus.reaches(index, term))
+            .then(|| ReplicaEnd::for_missing_entry(consensus, index, term))
     }
 
     /// Returns whether this node has no state and no view. It then has no cluster secret with which

@@ -83,6 +83,9 @@ impl<'a> StageHandler<'a> {
             Err(error) if error.is_removed() => {
                 self.enter(Stage::Halted(MemberState::Removed, error))
             }
+            Err(error) if error.is_data_lost() => {
+                self.enter(Stage::Halted(MemberState::DataLost, error))
+            }
             Err(error) => self.halt(error),
         }
     }

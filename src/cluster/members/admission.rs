@@ -21,8 +21,8 @@
 use std::time::Duration;
 
 use super::hello::Verdict;
-use crate::base::entry::ConfState;
-use crate::base::ids::NodeId;
+use crate::base::entry::{ConfState, LogPosition};
+use crate::base::ids::{Index, NodeId, Term};
 use crate::base::time::Instant;
 use crate::base::vec_map::VecSet;
 use crate::cluster::consensus::Consensus;
@@ -44,7 +44,9 @@ const DISPUTE_MEMORY: Duration = Duration::from_secs(300);
 pub enum ReplicaEnd {
     /// The data directory is an old copy.
     Outdated,
-    /// The state differs from the state of a majority.
+    /// The cluster has this entry, which contradicts the committed entries of this member.
+    Forked(LogPosition),
+    /// The state differs from the state of a majority, or contradicts a snapshot of the leader.
     Diverged,
     /// The member needs a corrupt value that no other member has.
     Corrupt(String),
@@ -56,6 +58,21 @@ pub enum ReplicaEnd {
     },
     /// The program does not support the format of the cluster.
     Unsupported(Error),
+}
+
+impl ReplicaEnd {
+    /// Returns the reason to end for a member whose log does not [reach](Consensus::reaches) an
+    /// entry that it has acknowledged.
+    ///
+    /// An old copy only lacks entries. A member that has committed another entry in that place has
+    /// writes that the cluster lacks.
+    pub fn for_missing_entry(consensus: &Consensus, index: Index, term: Term) -> Self {
+        if index <= consensus.status().commit {
+            Self::Forked(LogPosition { index, term })
+        } else {
+            Self::Outdated
+        }
+    }
 }
 
 /// The progress of this node's admission. See the module documentation.
@@ -199,7 +216,8 @@ impl Admission {
             Verdict::Welcome { acknowledged: (index, term), .. }
                 if !consensus.reaches(index, term) =>
             {
-                self.on_rejection(cx, address, ReplicaEnd::Outdated);
+                let reason = ReplicaEnd::for_missing_entry(consensus, index, term);
+                self.on_rejection(cx, address, reason);
             }
             Verdict::Welcome { is_from_leader: true, .. } => self.admit(cx, consensus),
             Verdict::Welcome { .. } => {

@@ -405,7 +405,7 @@ impl<'a> HealthHandler<'a> {
     /// Adopts the leader's progress report.
     ///
     /// Ends the replica if the local log lacks an entry that this member acknowledged earlier. A
-    /// missing entry means that the data directory is an old copy.
+    /// missing entry means that the data directory is an old copy, or has another history.
     pub fn on_progress(&mut self, from: NodeId, report: ProgressReport) {
         if self.cx.role.leader != Some(from) {
             return;
@@ -417,8 +417,10 @@ impl<'a> HealthHandler<'a> {
             }
         }
         let own = report.members.get(&self.cx.identity.node).map(|own| own.acknowledged);
-        if own.is_some_and(|(index, term)| !self.consensus.reaches(index, term)) {
-            self.admission.end(ReplicaEnd::Outdated);
+        if let Some((index, term)) = own
+            && !self.consensus.reaches(index, term)
+        {
+            self.admission.end(ReplicaEnd::for_missing_entry(self.consensus, index, term));
         }
         self.health.set_report(self.cx, report);
         self.cx.leader_heard_at = Some(self.cx.now);

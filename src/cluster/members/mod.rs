@@ -55,10 +55,11 @@ pub enum MemberInput {
     Bootstrap(BootstrapRequest),
     /// The result of a `CreateMember`. After an error, no file has changed.
     Created(Result<Box<CreatedMember>>),
-    /// The disk had no room for the files of a joining member. The `CreateMember` can be repeated.
+    /// The disk had no room for the files of a joining member, or unmerged files are in the way.
+    /// The `CreateMember` can be repeated.
     NoRoom(String),
-    /// An `Output::MarkOutdated` or `Output::MarkDiverged` has finished: its marker is durable, or
-    /// the disk could not store it.
+    /// An `Output::MarkOutdated`, `MarkDiverged` or `MarkForked` has finished: its marker is
+    /// durable, or the disk could not store it.
     Marked,
     /// The lost data directory is back, and has every log write that was reported as durable.
     DirectoryReturned,

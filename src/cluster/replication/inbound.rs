@@ -176,7 +176,7 @@ impl<'a> EnvelopeHandler<'a> {
         Ok(None)
     }
 
-    /// Passes a Raft message to consensus. Fails if the logs of the members have diverged.
+    /// Passes a Raft message to consensus. Ends the replica if the message contradicts its log.
     pub fn step(&mut self, from: NodeId, message: Message) -> Result<()> {
         match self.consensus.step(from, message) {
             Ok(()) => {}
@@ -187,6 +187,7 @@ impl<'a> EnvelopeHandler<'a> {
                 self.cx.counters.dropped.invalid += 1;
             }
             Err(StepError::EntriesLost(_)) => self.admission.end(ReplicaEnd::Outdated),
+            Err(StepError::Forked(entry)) => self.admission.end(ReplicaEnd::Forked(entry)),
             Err(StepError::Fatal(reason)) => return Err(Error::new(ErrorKind::Halted, reason)),
         }
         Ok(())

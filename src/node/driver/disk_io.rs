@@ -170,6 +170,7 @@ impl LogStorage {
     pub fn check_directory(&mut self) -> bool {
         let shared_wal = Arc::clone(&self.wal);
         let mut wal = shared_wal.lock();
+        self.dirs.check_unmerged();
         let Some(wal) = wal.as_mut() else { return false };
         if wal.is_detached() {
             self.has_unreported_return = self.dirs.reclaim(wal);

@@ -8,7 +8,7 @@ use crate::base::ids::ClusterId;
 use crate::base::time::Instant;
 use crate::base::vfs::Disk;
 use crate::cluster::envelope::EnvelopeAddress;
-use crate::cluster::lifecycle::{Core, DirectoryState, RecoveredMember, SearchCause};
+use crate::cluster::lifecycle::{Core, DirectoryState, RecoveredMember, SearchCause, forked_error};
 use crate::cluster::members::{MemberPlan, SecretSeed};
 use crate::cluster::replication::{
     MemberIdentity, ReplicationSettings, RetentionPolicy, StoredLog,
@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 use crate::requests::Limits;
 use crate::state_machine::{Genesis, MachineLimits, StateMachine};
 use crate::storage::{
-    DirLock, LockedDirs, OpenedStorage, ReadAhead, SnapshotStore, StorageOptions,
+    DirLock, LockedDirs, OpenedStorage, ReadAhead, SnapshotStore, StorageOptions, UnmergedFlag,
 };
 
 use super::SnapshotWorker;
@@ -41,6 +41,7 @@ pub struct OpenedMember {
     pub log: LogStorage,
     pub worker: SnapshotWorker,
     pub snapshots: SnapshotStore,
+    pub unmerged: UnmergedFlag,
     /// The duration after which an unfinished log sync counts as a slow disk.
     pub slow_disk_timeout: Duration,
     /// Whether recovery truncated a batch that a crash had interrupted.
@@ -116,6 +117,7 @@ pub fn open(
     #[cfg(any(test, feature = "internals"))]
     let was_truncated = storage.as_ref().is_some_and(|storage| storage.truncated.is_some());
     let snapshots = dirs.snapshots.clone();
+    let unmerged = dirs.unmerged.clone();
     let lock = Arc::clone(&dirs.lock);
     let (log, worker) = disk_io(storage.map(|storage| storage.wal), dirs, config);
     Ok(OpenedMember {
@@ -130,6 +132,7 @@ pub fn open(
         log,
         worker,
         snapshots,
+        unmerged,
         slow_disk_timeout: config.election_timeout / 2,
         #[cfg(any(test, feature = "internals"))]
         was_truncated,
@@ -139,7 +142,8 @@ pub fn open(
 
 /// Returns the id of the cluster that the directory belongs to, or 0 if it is unknown.
 ///
-/// Fails if the directory was last opened in a format that is too new for this node.
+/// Fails if the directory was last opened in a format that is too new for this node, or if its log
+/// has diverged.
 fn check_identity(config: &Config, dirs: &LockedDirs) -> Result<ClusterId> {
     // If the identity file cannot be read, `LockedDirs::open` reports why.
     let Ok(Some(found)) = dirs.identity() else { return Ok(ClusterId::default()) };
@@ -147,6 +151,9 @@ fn check_identity(config: &Config, dirs: &LockedDirs) -> Result<ClusterId> {
     // cluster may have raised its format since the identity file was written.
     let format = found.format.max(config.formats.oldest());
     config.formats.check(format, config.data_dir.display())?;
+    if let Some(mark) = dirs.forked_mark(found.owner.node)? {
+        return Err(forked_error(format_args!("an earlier run has created {}", mark.display())));
+    }
     Ok(found.owner.cluster)
 }
 

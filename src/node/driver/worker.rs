@@ -6,16 +6,17 @@ use super::directory::{create_member, first_state};
 use super::disk_io::{
     AMPLE_MARGINS, SharedWal, Staging, snapshot_file, snapshot_head, snapshot_sections,
 };
+use crate::base::ids::NodeId;
 use crate::cluster::envelope::FetchedRecords;
 use crate::cluster::envelope::MAX_FETCHED_RECORDS;
 use crate::cluster::io::{Input, Output, RecordsRead, ReplicaInput, SnapshotFile, SnapshotInput};
-use crate::cluster::members::{MemberInput, MemberPlan};
+use crate::cluster::members::{MemberInput, MemberPlan, OldFiles};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::PinnedHistory;
 use crate::state_machine::{StateMachine, StateSnapshot};
 use crate::storage::{
-    CatchUp, IncomingSnapshot, LockedDirs, RecordList, SnapshotFileId, SnapshotStore,
+    CatchUp, IncomingSnapshot, LoadError, LockedDirs, RecordList, SnapshotFileId, SnapshotStore,
     encode_records, skip_lists,
 };
 
@@ -38,11 +39,15 @@ pub struct SnapshotWorker {
     /// The records collected so far for the snapshot that is being received. After an interrupted
     /// transfer they are kept, so that the next transfer can reuse them.
     catch_up: Option<CatchUp>,
+    /// The history of this member, which the snapshot that is being received must continue.
+    replaced: Option<Box<PinnedHistory>>,
+    /// The member whose divergence the disk has failed to record.
+    unmarked: Option<NodeId>,
     /// The size of the snapshot that is being received, as far as it is known.
     received_bytes: u64,
     /// Whether the restore of the last received snapshot failed. This member's own records may then
-    /// be unreadable or may not match the snapshot, so the next transfer does not reuse them. A
-    /// failure for lack of resources (`is_exhausted`) does not count.
+    /// be unreadable, so the next transfer does not reuse them. A failure for lack of resources
+    /// (`is_exhausted`) does not count.
     distrusts_own_records: bool,
 }
 
@@ -67,6 +72,8 @@ impl SnapshotWorker {
             max_old_bytes: max_old_bytes.max(MIN_OLD_BYTES),
             margin_bytes: config.disk_margin_bytes(),
             catch_up: None,
+            replaced: None,
+            unmarked: None,
             received_bytes: 0,
             distrusts_own_records: false,
         };
@@ -105,7 +112,7 @@ impl SnapshotWorker {
             Output::StageChunk { hash, offset, bytes } => {
                 Ok(self.stage_chunk(hash, offset, &bytes))
             }
-            Output::StageFinish { hash, base } => Ok(Some(self.stage_list(hash, base.as_deref()))),
+            Output::StageFinish { hash, base } => Ok(Some(self.stage_list(hash, base))),
             Output::StageRecords { hash, records } => Ok(Some(self.stage_records(hash, &records))),
             Output::ReadRecords(read) => Ok(Some(read_records(*read))),
             Output::ReadValues(read) => Ok(Some(read.run())),
@@ -147,6 +154,15 @@ impl SnapshotWorker {
                 // divergence again.
                 if let Err(error) = self.dirs.mark_diverged(id) {
                     tracing::debug!(%error, "cannot mark the data directory as diverged");
+                    self.unmarked = Some(id);
+                }
+                Ok(Some(MemberInput::Marked.into()))
+            }
+            Output::MarkForked(id) => {
+                // A failure is tolerable: after a restart, the log or the snapshot of the leader
+                // shows the difference again.
+                if let Err(error) = self.dirs.mark_forked(id) {
+                    tracing::debug!(%error, "cannot mark the data directory as forked");
                 }
                 Ok(Some(MemberInput::Marked.into()))
             }
@@ -188,6 +204,21 @@ impl SnapshotWorker {
         }
         *self.staging.lock() = None;
         self.catch_up = None;
+        self.replaced = None;
+
+        if let OldFiles::SetAside { cluster, .. } = plan.old_files
+            && self.dirs.would_replace_unmerged(cluster)?
+        {
+            let reason = format!("only one set of old files is kept{}", self.set_aside_advice());
+            return Ok(MemberInput::NoRoom(reason).into());
+        }
+        // Without the mark, the old files would not count as unmerged.
+        if let Some(id) = self.unmarked
+            && let Err(error) = self.dirs.mark_diverged(id)
+        {
+            return Ok(MemberInput::NoRoom(format!("{error}{}", self.set_aside_advice())).into());
+        }
+        self.unmarked = None;
 
         // A failed creation may be retried only while the new member's files are incomplete. Once
         // they are complete, a retry would set them aside as old files. That would overwrite the
@@ -218,6 +249,7 @@ impl SnapshotWorker {
         // Discard the records of any interrupted snapshot transfer. The member is taking its own
         // snapshot, so it has caught up without them.
         self.catch_up = None;
+        self.replaced = None;
         self.dirs.format().raise(snapshot.format());
         let pause = || if should_stop() { Err(Error::closed()) } else { Ok(()) };
         let header = snapshot_head(&snapshot);
@@ -291,11 +323,12 @@ impl SnapshotWorker {
     }
 
     /// Verifies the received file, and starts to collect the records that it lists.
-    fn stage_list(&mut self, hash: u64, base: Option<&PinnedHistory>) -> Input {
-        let base = base.filter(|_| !self.distrusts_own_records);
+    fn stage_list(&mut self, hash: u64, base: Option<Box<PinnedHistory>>) -> Input {
+        self.replaced = base;
         self.continue_stage(hash, |worker, stage| {
             let (header, mut sections) = stage.finish()?;
             let earlier = worker.catch_up.take();
+            let base = worker.replaced.as_deref().filter(|_| !worker.distrusts_own_records);
             worker.snapshots.history().catch_up(header, &mut sections, earlier, base)
         })
     }
@@ -348,6 +381,7 @@ impl SnapshotWorker {
             if let Some(stage) = slot.take() {
                 stage.discard();
             }
+            self.replaced = None;
             self.snapshots.remove_unused(u64::MAX);
             if error.kind() == ErrorKind::Io || error.is_disk_full() {
                 return self.receive_failed(&error, hash);
@@ -378,6 +412,13 @@ impl SnapshotWorker {
         if files.is_empty() {
             return String::new();
         }
+        if self.dirs.unmerged.is_set() {
+            return format!(
+                "; the files of a former member take {bytes} bytes, and may have writes that the \
+                 cluster lacks: move {} to another disk",
+                files.join(" and ")
+            );
+        }
         format!(
             "; the files of a former member take {bytes} bytes: if the cluster has all its data, \
              delete {}",
@@ -390,7 +431,14 @@ impl SnapshotWorker {
     /// The received file lists the sender's history files. This function therefore replaces the
     /// file with a snapshot that lists this member's own history files.
     fn decode(&mut self, stage: &mut IncomingSnapshot, catch_up: CatchUp) -> Result<Input> {
-        let restored = catch_up.finish(self.value_budget).and_then(|mvcc| {
+        let replaced = self.replaced.take();
+        let loaded = match catch_up.finish(replaced.as_deref(), self.value_budget) {
+            Err(LoadError::Mismatch(error)) => {
+                return Ok(SnapshotInput::Contradicted { reason: error.to_string() }.into());
+            }
+            loaded => loaded.map_err(Error::from),
+        };
+        let restored = loaded.and_then(|mvcc| {
             let (header, sections) = stage.open_sections()?;
             StateMachine::restore_with(mvcc, skip_lists(sections)?, &header.metadata)
         });

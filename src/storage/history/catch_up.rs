@@ -13,7 +13,7 @@ use super::directory::HistoryDir;
 use super::file::HistoryFile;
 use super::list::RecordList;
 use super::writer::HistoryWriter;
-use super::{HistoryFiles, SnapshotHeader, load, save};
+use super::{HistoryFiles, LoadError, SnapshotHeader, load, save};
 use crate::base::codec::byte_strings;
 use crate::error::{Error, Result};
 use crate::mvcc::{
@@ -44,6 +44,9 @@ pub struct CatchUp {
     own_positions: PositionList,
     /// The position after the last record that this member had when the catch-up began.
     own_end: Position,
+    /// Whether some records were fetched for another snapshot. Its sender may have freed garbage
+    /// that this snapshot lists, so the versions of a key can have a gap.
+    is_continued: bool,
     /// The records whose values the sender has lost.
     lost: Vec<Position>,
     files: Vec<Arc<HistoryFile>>,
@@ -71,7 +74,7 @@ impl CatchUp {
         let mut wanted = list.positions.iter();
         if let Some(earlier) = earlier {
             wanted.seek(earlier.next);
-            return Ok(Self { header, list, wanted, ..earlier });
+            return Ok(Self { header, list, wanted, is_continued: true, ..earlier });
         }
         wanted.seek(base_end);
         let saved =
@@ -90,6 +93,7 @@ impl CatchUp {
             next: base_end,
             own_positions: base.map(PinnedHistory::positions).unwrap_or_default(),
             own_end: base_end,
+            is_continued: false,
             lost: Vec::new(),
             files: saved.into_iter().chain(&appended).flatten().cloned().collect(),
             writer: HistoryWriter::new(dir),
@@ -136,14 +140,25 @@ impl CatchUp {
     /// Restores the store from the complete snapshot.
     ///
     /// Loads up to `budget` bytes of values into memory.
-    pub fn finish(self, budget: u64) -> Result<Mvcc> {
-        let files = [self.files, self.writer.finish()?].concat();
-        self.dir.sync()?;
+    ///
+    /// `replaced` is this member's history, even if the catch-up does not reuse its records. The
+    /// result is [`LoadError::Mismatch`] only if that history contradicts the snapshot.
+    pub fn finish(self, replaced: Option<&PinnedHistory>, budget: u64) -> Result<Mvcc, LoadError> {
+        let files = [self.files, self.writer.finish().map_err(LoadError::Failed)?].concat();
+        self.dir.sync().map_err(LoadError::Failed)?;
         let entries = files.iter().map(|file| file.entry.clone()).collect();
         let mut own = self.own_positions.iter();
         let own_end = self.own_end;
         let is_kept = &mut |position| position >= own_end || own.seek(position);
-        let mvcc = load::load(&self.dir, &self.header, entries, &self.list, is_kept, budget)?;
+        let mvcc = match load::load(&self.dir, &self.header, entries, &self.list, is_kept, budget) {
+            Err(error) if self.is_continued || self.own_positions.is_empty() => {
+                return Err(LoadError::Failed(error.into()));
+            }
+            loaded => loaded?,
+        };
+        if let Some(reason) = replaced.and_then(|own| mvcc.find_contradiction(own, own_end)) {
+            return Err(LoadError::Mismatch(Error::corrupt(reason)));
+        }
 
         // Try to read the values that the sender had lost. The read fails on purpose: it records
         // those values as corrupt, so that this member asks the other members for them.

@@ -17,6 +17,21 @@ use crate::base::vfs::VfsFile;
 use crate::error::{Error, Result};
 use crate::mvcc::{Mvcc, Position, PositionCursor, Record, RecordPages};
 
+/// The reason why a store was not restored.
+#[derive(Debug)]
+pub enum LoadError {
+    /// The records are readable, but do not result in the state of the snapshot.
+    Mismatch(Error),
+    /// Any other cause, such as a corrupt file.
+    Failed(Error),
+}
+
+impl From<LoadError> for Error {
+    fn from((LoadError::Mismatch(error) | LoadError::Failed(error)): LoadError) -> Self {
+        error
+    }
+}
+
 /// Restores the store of a snapshot, with at most `budget` bytes of values in memory.
 ///
 /// Some records in `list` may be garbage, and the files may lack those. `is_kept` is called with
@@ -29,7 +44,7 @@ pub(super) fn load(
     list: &RecordList,
     is_kept: &mut dyn FnMut(Position) -> bool,
     budget: u64,
-) -> Result<Mvcc> {
+) -> Result<Mvcc, LoadError> {
     let mut loader = HistoryLoader {
         dir,
         entries: entries.into_iter(),
@@ -44,7 +59,9 @@ pub(super) fn load(
         },
     };
     let groups = std::iter::from_fn(|| loader.next_group().transpose());
+    let mut is_readable = true;
     let records = groups.flat_map(|group| {
+        is_readable &= group.is_ok();
         let (records, error) = match group {
             Ok(records) => (records, None),
             Err(error) => (Vec::new(), Some(error)),
@@ -53,12 +70,13 @@ pub(super) fn load(
     });
 
     let SnapshotHeader { revision, compacted, .. } = *header;
-    let mut mvcc = Mvcc::restore_with_garbage(list.collected, compacted, revision, records)?;
+    let restored = Mvcc::restore_with_garbage(list.collected, compacted, revision, records);
+    let mut mvcc =
+        restored.map_err(if is_readable { LoadError::Mismatch } else { LoadError::Failed })?;
     if mvcc.live_hash() != list.live_hash {
         let dir = dir.dir.display();
-        return Err(Error::corrupt(format!(
-            "the history files in {dir} do not match the snapshot"
-        )));
+        let text = format!("the history files in {dir} do not match the snapshot");
+        return Err(LoadError::Mismatch(Error::corrupt(text)));
     }
     mvcc.set_files(Arc::new(HistoryFiles::new(dir, loader.complete, revision)));
     mvcc.load_schedule_cursors();

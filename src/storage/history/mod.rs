@@ -43,6 +43,7 @@ use self::directory::HistoryDir;
 pub(super) use self::directory::parse_name;
 pub use self::files::{HistoryFiles, encode_records};
 pub use self::list::{RecordList, skip_lists};
+pub use self::load::LoadError;
 pub use self::save::Pause;
 pub(super) use self::verify::ListedFiles;
 use super::{DirFormat, SnapshotHeader, SnapshotStore, corrupt_error, io_context};

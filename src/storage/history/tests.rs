@@ -222,7 +222,8 @@ proptest! {
             oldest_watched: None,
             defragments: true,
         };
-        for mut mvcc in [restore(&leader.disk, budget).unwrap(), catch_up.finish(budget).unwrap()] {
+        let received = catch_up.finish(Some(&follower.mvcc.pin_history()), budget).unwrap();
+        for mut mvcc in [restore(&leader.disk, budget).unwrap(), received] {
             prop_assert_eq!(contents(&mvcc).unwrap(), contents(&model.mvcc).unwrap());
             prop_assert_eq!(mvcc.live_hash(), model.mvcc.live_hash());
             prop_assert!(budget == 0 || !mvcc.may_have_stubs());
@@ -246,7 +247,10 @@ fn a_follower_fetches_only_what_it_has_missed() {
     leader.snapshot().unwrap();
     let mut catch_up = follower.start_catch_up(&leader, None);
     assert_eq!(leader.serve(&mut catch_up, usize::MAX), 10);
-    assert_eq!(contents(&catch_up.finish(0).unwrap()).unwrap(), contents(&leader.mvcc).unwrap());
+    assert_eq!(
+        contents(&catch_up.finish(None, 0).unwrap()).unwrap(),
+        contents(&leader.mvcc).unwrap()
+    );
 }
 
 #[test]
@@ -261,7 +265,7 @@ fn a_key_whose_tombstone_only_the_follower_has_freed_stays_deleted() {
     }
     let [mut leader, follower] = stores;
     leader.snapshot().unwrap();
-    let restored = follower.start_catch_up(&leader, None).finish(0).unwrap();
+    let restored = follower.start_catch_up(&leader, None).finish(None, 0).unwrap();
     assert_eq!(contents(&restored).unwrap(), contents(&leader.mvcc).unwrap());
 }
 
@@ -274,7 +278,10 @@ fn a_value_that_the_sender_has_lost_is_corruption_on_the_receiver() {
     leader.disk.edit(&history_paths(&leader.disk)[0], |bytes| bytes[200] ^= 1).unwrap();
     let mut catch_up = follower.start_catch_up(&leader, None);
     leader.serve(&mut catch_up, usize::MAX);
-    assert_eq!(catch_up.finish(0).unwrap().files().unwrap().take_corruption().ranges.len(), 1);
+    assert_eq!(
+        catch_up.finish(None, 0).unwrap().files().unwrap().take_corruption().ranges.len(),
+        1
+    );
 }
 
 #[test]
@@ -286,7 +293,7 @@ fn a_follower_with_other_records_is_noticed() {
     leader.snapshot().unwrap();
     let mut catch_up = follower.start_catch_up(&leader, None);
     leader.serve(&mut catch_up, usize::MAX);
-    assert!(catch_up.finish(0).err().unwrap().is_corrupt());
+    assert!(matches!(catch_up.finish(None, 0), Err(super::LoadError::Mismatch(_))));
 }
 
 /// Returns a store whose next snapshot appends a file, rewrites one, and drops one.

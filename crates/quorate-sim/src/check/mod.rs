@@ -4,13 +4,14 @@
 //! members, with its own earlier states and with its disk:
 //!
 //! ```text
-//!   log.rs        the guarantees of Raft: logs, terms and votes, in memory and on the disks
-//!   members.rs    the rules for changing the members of a cluster
-//!   lifecycle.rs  when a node may bootstrap a cluster, search, heal, and replace its files
-//!   state.rs      members that have applied the same entries have the same state (INV-11)
-//!   formats.rs    when the format rises, and that nothing uses a format before that
-//!   bounds.rs     nothing grows without limit
-//!   clusters.rs   gives each cluster its own checkers, because a run can have several
+//!   log.rs          the guarantees of Raft: logs, terms and votes, in memory and on the disks
+//!   members.rs      the rules for changing the members of a cluster
+//!   lifecycle.rs    when a node may bootstrap a cluster, search, heal, and replace its files
+//!   state.rs        members that have applied the same entries have the same state (INV-11)
+//!   only_copies.rs  no member overwrites a write that its cluster has lost
+//!   formats.rs      when the format rises, and that nothing uses a format before that
+//!   bounds.rs       nothing grows without limit
+//!   clusters.rs     gives each cluster its own checkers, because a run can have several
 //! ```
 //!
 //! The others check what clients observe. All members apply the same log entries in the same order,
@@ -70,6 +71,7 @@ mod log;
 mod members;
 #[cfg(feature = "selftest")]
 pub mod model;
+mod only_copies;
 #[cfg(feature = "selftest")]
 pub mod replay;
 #[cfg(feature = "selftest")]
@@ -89,6 +91,7 @@ use self::formats::FormatChecker;
 use self::lifecycle::LifecycleChecker;
 use self::log::LogChecker;
 use self::members::MembersChecker;
+use self::only_copies::OnlyCopyChecker;
 use self::state::StateChecker;
 use crate::checker::Checker;
 
@@ -99,6 +102,7 @@ pub(super) fn protocol_checkers() -> Vec<Box<dyn Checker>> {
         Box::new(PerCluster::<LogChecker>::default()),
         Box::new(PerCluster::<MembersChecker>::default()),
         Box::new(PerCluster::<StateChecker>::default()),
+        Box::new(PerCluster::<OnlyCopyChecker>::default()),
         Box::new(BoundsChecker::default()),
         Box::new(FormatChecker::default()),
     ]

@@ -9,6 +9,7 @@ mod divergence;
 mod healing;
 mod history;
 mod known_bugs;
+mod only_copies;
 mod snapshots;
 mod standbys;
 mod strangers;

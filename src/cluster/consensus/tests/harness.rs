@@ -290,7 +290,7 @@ impl ConsensusCluster {
         match self.consensus(packet.to).step(NodeId::new(packet.from), message) {
             Ok(()) => {}
             Err(StepError::Invalid(why)) => *self.invalid_messages.entry(why).or_default() += 1,
-            Err(why @ (StepError::Fatal(_) | StepError::EntriesLost(_))) => {
+            Err(why @ (StepError::Fatal(_) | StepError::Forked(_) | StepError::EntriesLost(_))) => {
                 panic!("{} stops: {why}", packet.to)
             }
         }

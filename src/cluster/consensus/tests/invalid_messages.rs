@@ -70,7 +70,7 @@ fn assert_invalid(at: u64, from: u64, received: eraftpb::Message, why: &str) {
 #[track_caller]
 fn assert_fatal(at: u64, from: u64, received: eraftpb::Message, why: &str) {
     match step(&mut cluster(), at, from, received) {
-        Err(StepError::Fatal(reason)) => assert!(reason.contains(why), "{reason}"),
+        Err(error @ StepError::Forked(_)) => assert!(error.to_string().contains(why), "{error}"),
         other => panic!("{other:?}"),
     }
 }

@@ -4,6 +4,7 @@ use super::Snapshots;
 use crate::base::ids::NodeId;
 use crate::cluster::consensus::{Consensus, Message};
 use crate::cluster::io::{Output, SnapshotInput};
+use crate::cluster::members::{Admission, ReplicaEnd};
 use crate::cluster::replication::RaftReplica;
 use crate::cluster::replication::apply::ApplyQueue;
 use crate::cluster::replication::disk::DiskState;
@@ -25,13 +26,14 @@ pub struct SnapshotHandler<'a> {
     consensus: &'a mut Consensus,
     snapshots: &'a mut Snapshots,
     apply_queue: &'a ApplyQueue,
+    admission: &'a mut Admission,
 }
 
 impl<'a> SnapshotHandler<'a> {
     pub fn new(serving: &'a mut ServingState, replica: &'a mut RaftReplica) -> Self {
         let ServingState { cx, machine, disk, values, .. } = serving;
-        let RaftReplica { consensus, snapshots, apply_queue, .. } = replica;
-        Self { cx, machine, disk, values, consensus, snapshots, apply_queue }
+        let RaftReplica { consensus, snapshots, apply_queue, admission, .. } = replica;
+        Self { cx, machine, disk, values, consensus, snapshots, apply_queue, admission }
     }
 
     /// Handles the result of a snapshot job.
@@ -70,6 +72,15 @@ impl<'a> SnapshotHandler<'a> {
             }
             SnapshotInput::StageReady { hash, file, machine } => {
                 return snapshots.on_stage_ready(hash, *file, *machine);
+            }
+            SnapshotInput::Contradicted { reason } => {
+                cx.report(move |cluster, member| {
+                    tracing::error!(
+                        %cluster, member, reason,
+                        "the records of this member contradict a snapshot: it stops serving"
+                    );
+                });
+                self.admission.end(ReplicaEnd::Diverged);
             }
             SnapshotInput::StageFailed { hash, reason } => {
                 snapshots.on_stage_failed(cx, hash, reason);

@@ -3,10 +3,11 @@
 use std::fs;
 use std::process::Command;
 
+use quorate_tcp::Tls;
 use quorate_tcp::internals::{ProcessCluster, ProcessSignal, TestProcess};
 
 use super::{Service, assert_fails};
-use crate::{NAMES, ports};
+use crate::{MINUTE, NAMES, ports};
 
 impl Service {
     fn start_three() -> Self {
@@ -23,6 +24,17 @@ impl Service {
             text.matches(r#""role":"voter""#).count() == 3
                 && self.addresses.iter().all(|address| text.contains(address))
         });
+    }
+
+    /// Writes `count` keys with `prefix` through a client.
+    fn write_keys(&self, prefix: &str, count: usize, value_bytes: usize) {
+        let tls =
+            Tls::from_credentials(self.processes.root().join("credentials/worker.pem")).unwrap();
+        let store = quorate_tcp::connect(&self.endpoints, tls).timeout(MINUTE).wait().unwrap();
+        for number in 0..count {
+            let put = store.put(format!("{prefix}{number}"), vec![b'v'; value_bytes]);
+            put.timeout(MINUTE).wait().unwrap();
+        }
     }
 
     /// Returns a service with other ports, and with copies of the directories and the credentials.
@@ -93,6 +105,54 @@ fn slow_copies_with_their_own_history_end_no_member() {
         service.check("put more 1 --timeout 60", 0, "revision");
         service.check("get history --timeout 60", 0, history);
     }
+}
+
+/// BST-32, BST-33: Two volumes are restored from snapshots of their last run.
+#[test]
+#[ignore = "it is slow"]
+fn slow_the_only_copy_of_acknowledged_writes_is_set_aside() {
+    const ALARM: &str = "may have writes that the cluster lacks";
+    let mut service = Service::start_three();
+    let volumes = service.copy();
+    service.write_keys("only/", 200, 10);
+    // The log of `c` records a commit only together with a later entry.
+    service.check(&format!("put last 1 --endpoints {}", service.endpoints[2]), 0, "revision");
+    for name in NAMES {
+        service.processes.kill(name);
+    }
+    for (at, name) in NAMES.into_iter().enumerate().take(2) {
+        fs::remove_dir_all(service.processes.dir(name)).unwrap();
+        fs::rename(volumes.processes.dir(name), service.processes.dir(name)).unwrap();
+        service.start(at, "3");
+    }
+    service.write_keys("other/", 450, 100_000);
+    for name in ["a", "b"] {
+        service.processes.process(name).wait_for("saved a snapshot");
+    }
+    // After a restart, the Raft leader has no entries from before its snapshot.
+    for (at, name) in NAMES.into_iter().enumerate().take(2) {
+        service.processes.kill(name);
+        service.start(at, "3");
+    }
+
+    service.start(2, "3");
+    service.processes.process("c").wait_for("installed a snapshot");
+    service.wait_for("status", |text| text.contains(ALARM));
+    service.processes.kill("c");
+    let files = fs::read_dir(service.processes.dir("c")).unwrap();
+    let mut names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
+    let mark = names.find(|name| name.starts_with("unmerged.aside-")).unwrap();
+    let (_, cluster) = mark.split_once('-').unwrap();
+    service.check(&format!("backup c saved --aside {cluster}"), 0, "revision");
+    for number in 0..200 {
+        service.check(&format!("get saved only/{number}"), 0, "vvvvvvvvvv");
+    }
+
+    service.start(2, "3");
+    service.wait_for_voters();
+    service.wait_for("status --node c", |text| text.contains(ALARM));
+    fs::remove_file(service.processes.dir("c").join(&mark)).unwrap();
+    service.wait_for("status --node c", |text| text.contains("voter") && !text.contains(ALARM));
 }
 
 /// BST-30, CFG-13

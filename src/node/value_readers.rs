@@ -2,16 +2,21 @@
 //!
 //! The node thread owns these threads, and ends after them. The data directory therefore stays
 //! locked while they run.
+//!
+//! If the process is at its limit of threads, the snapshot thread reads the values between its
+//! other jobs. Each read then causes another attempt to start the readers.
 
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 
 use super::shared::{NodeShared, panic_error};
+use crate::base::application_code::log_event;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::base::sync::channel::{self, Receiver, Sender};
 use crate::base::sync::{Unparker, spawn_scoped, thread};
-use crate::cluster::io::ValueRead;
+use crate::cluster::io::{Output, ValueRead};
 use crate::cluster::replication::MAX_VALUE_READS;
-use crate::error::Error;
 
 const THREAD_NAME: &str = "quorate-values";
 
@@ -19,8 +24,8 @@ const THREAD_NAME: &str = "quorate-values";
 pub(super) struct ValueReadQueue {
     sender: Sender<Option<Box<ValueRead>>>,
     receiver: Receiver<Option<Box<ValueRead>>>,
-    /// Whether a read was ever queued. Once this is true, the node thread starts the reader
-    /// threads.
+    /// Whether a read was queued. Once this is true, the node thread starts the reader threads. It
+    /// resets the flag if that fails.
     is_used: AtomicBool,
 }
 
@@ -48,6 +53,7 @@ pub(super) struct ValueReaders<'scope, 'env> {
     scope: &'scope thread::Scope<'scope, 'env>,
     shared: &'env NodeShared,
     started: usize,
+    has_warned: bool,
 }
 
 impl ValueReaders<'_, '_> {
@@ -55,17 +61,41 @@ impl ValueReaders<'_, '_> {
     /// started.
     #[expect(clippy::disallowed_methods, reason = "the threads end before the node thread")]
     pub(super) fn beside(shared: &NodeShared, run: impl FnOnce(&mut ValueReaders<'_, '_>)) {
-        thread::scope(|scope| run(&mut ValueReaders { scope, shared, started: 0 }));
+        thread::scope(|scope| {
+            run(&mut ValueReaders { scope, shared, started: 0, has_warned: false })
+        });
     }
 
     pub(super) fn start_if_needed(&mut self) {
         let shared = self.shared;
         while self.started < MAX_VALUE_READS && shared.value_reads.is_used.load(Ordering::SeqCst) {
             if let Err(error) = spawn_scoped(self.scope, THREAD_NAME, move || read_values(shared)) {
-                shared.halt(Error::io("cannot start a thread", error));
+                self.on_refusal(error);
                 return;
             }
             self.started += 1;
+        }
+    }
+
+    /// Continues with the threads that exist, after the operating system has refused another one.
+    fn on_refusal(&mut self, error: io::Error) {
+        let shared = self.shared;
+        // Reset the flag before emptying the queue, so that a later read wakes this thread again.
+        shared.value_reads.is_used.store(false, Ordering::SeqCst);
+        while self.started == 0
+            && let Ok(Some(read)) = shared.value_reads.receiver.recv_timeout(Duration::ZERO)
+        {
+            if let Err(error) = shared.queue_snapshot_job(Output::ReadValues(read)) {
+                shared.halt(error);
+            }
+        }
+        if !self.has_warned {
+            self.has_warned = true;
+            let cluster = shared.ids.cluster();
+            let member = String::from(&*shared.name);
+            log_event(move || {
+                tracing::warn!(%cluster, member, %error, "cannot start a thread that reads values");
+            });
         }
     }
 }

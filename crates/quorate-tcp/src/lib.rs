@@ -144,6 +144,7 @@ pub mod internals {
     pub use crate::dev_folder::DevFolder;
     pub use crate::logging::LogRateLimit;
     pub use crate::resolver::HostResolver;
+    pub use crate::runtime::{close_node, run_blocking};
     pub use crate::socket::{Socket, SocketListener};
     #[cfg(any(test, feature = "test-util"))]
     pub use crate::test_kit::{

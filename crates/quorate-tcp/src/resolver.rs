@@ -10,14 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::dial::connect_socket;
 use crate::logging::{LoggedReasons, log_event};
+use crate::runtime::run_blocking;
 
 /// How long a caller waits for a lookup.
 const LOOKUP_WAIT: Duration = Duration::from_millis(500);
@@ -168,7 +169,7 @@ impl HostResolver {
         let host = self.host.clone();
         let lookup = Arc::clone(&self.lookup);
         let state = self.state.clone();
-        spawn_blocking(move || {
+        let task = run_blocking(move || {
             let result = lookup(&host);
             state.send_modify(|state| {
                 state.is_running = false;
@@ -183,6 +184,12 @@ impl HostResolver {
                 }
             });
         });
+        if let Some(Err(error)) = task.now_or_never() {
+            self.state.send_modify(|state| {
+                state.is_running = false;
+                state.failure = Some(error.to_string());
+            });
+        }
     }
 
     /// Waits for the end of the current lookup. Another caller may start the next one at once.

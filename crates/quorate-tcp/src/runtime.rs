@@ -2,11 +2,14 @@
 
 use std::cell::Cell;
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate::{ErrorKind, Node};
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::task::spawn_blocking;
 
 /// The number of threads in a dedicated runtime. With two, one lane can deliver envelopes while the
 /// other lane is busy.
@@ -58,6 +61,49 @@ pub fn with_runtime<T>(runtime: &Handle, create: impl FnOnce() -> T) -> T {
 
     let _restore = Restore(HOST_RUNTIME.replace(Some(runtime.clone())));
     create()
+}
+
+/// Starts `work` immediately, on a thread of the current runtime that may block.
+///
+/// # Errors
+///
+/// If the runtime has no such thread and cannot start one, or if `work` panics.
+pub fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = io::Result<T>> {
+    let slot = Arc::new(Mutex::new(Some(work)));
+    let queued = Arc::clone(&slot);
+    let run = move || {
+        let work = queued.lock().take();
+        work.map(|work| work())
+    };
+    let task = catch_refusal(|| spawn_blocking(run));
+    if task.is_err() {
+        // The task stays in tokio's queue, where it must not keep the locks that `work` holds.
+        drop(slot.lock().take());
+    }
+    async move { Ok(task?.await?.expect("only a refused task loses its work")) }
+}
+
+/// Closes a node, on the calling thread if no other one can be started.
+///
+/// # Errors
+///
+/// The errors of [`Node::close`].
+pub async fn close_node(node: &Node, timeout: Duration) -> quorate::Result<()> {
+    match node.close(timeout).await {
+        // Blocking the runtime does less harm than an exit that hands nothing over.
+        Err(error) if error.kind() == ErrorKind::Io => node.close(timeout).wait(),
+        closed => closed,
+    }
+}
+
+/// Calls a function of tokio that panics if the operating system refuses a thread.
+fn catch_refusal<T>(start: impl FnOnce() -> T) -> io::Result<T> {
+    catch_unwind(AssertUnwindSafe(start)).map_err(|_| {
+        let text = "cannot start a thread: raise the limit of threads of this process";
+        io::Error::new(io::ErrorKind::WouldBlock, text)
+    })
 }
 
 /// A handle to the application's runtime, or to a dedicated runtime that shuts down when the last
@@ -126,7 +172,8 @@ impl DedicatedRuntime {
     fn start() -> io::Result<Arc<Self>> {
         let mut builder = Builder::new_multi_thread();
         builder.worker_threads(WORKER_THREADS).thread_name("quorate-tcp").enable_all();
-        Ok(Arc::new(Self(Some(builder.build()?))))
+        let built = catch_refusal(|| builder.build())?;
+        Ok(Arc::new(Self(Some(built?))))
     }
 }
 

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use quorate::backup::{BackupHead, BackupReader, BackupVersion};
 use quorate::{Node, NodeId, Revision, Store};
+use quorate_tcp::internals::run_blocking;
 use tokio::sync::oneshot;
 use tonic::Code;
 
@@ -68,15 +69,14 @@ impl KeyHasher {
         let stored = reader.head().attributes.get(HASH_ATTRIBUTE.as_bytes());
         let stored = stored.and_then(|bytes| KeyHash::decode(&bytes[..]).ok());
 
-        let (sender, receiver) = oneshot::channel();
-        tokio::task::spawn_blocking(move || {
+        let (sender, _receiver) = oneshot::channel::<()>();
+        let task = run_blocking(move || {
             let _running = running;
             // Stop if the call is cancelled, so that its retry does not wait for this hash.
-            let result = hash_history(&reader, revision, || sender.is_closed());
-            let _ = sender.send(result);
+            hash_history(&reader, revision, || sender.is_closed())
         });
-        let lost = |_| EtcdError::Other(Code::Internal, "the hashing thread has panicked".into());
-        let hash = receiver.await.map_err(lost)??;
+        let hash =
+            task.await.map_err(|error| EtcdError::Other(Code::Internal, error.to_string()))??;
 
         let reported = if requested.get() == 0 {
             hash

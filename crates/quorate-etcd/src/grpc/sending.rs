@@ -19,6 +19,7 @@ use http_body::Frame;
 use parking_lot::Mutex;
 use prost::Message;
 use quorate::KeyValue;
+use quorate_tcp::internals::run_blocking;
 use tonic::{Response, Status};
 
 use super::budget::{
@@ -130,7 +131,7 @@ pub(super) async fn convert_and_send<T: Message + Default + 'static>(
 pub(crate) async fn on_other_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?
+    run_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?
 }
 
 fn send_reserved<T: Message + Default + 'static>(

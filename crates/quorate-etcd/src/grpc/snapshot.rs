@@ -10,6 +10,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use quorate::backup::BackupReader;
+use quorate_tcp::internals::run_blocking;
 use serde_json::json;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -65,19 +66,20 @@ pub(super) fn download(
 ) -> BoxStream<'static, Result<SnapshotResponse, Status>> {
     let (sender, responses) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let chunks = ChunkWriter { sender, runtime: Handle::current(), header, remaining_bytes: 0 };
-    let task = tokio::task::spawn_blocking(move || {
+    let task = run_blocking(move || {
         let _permit = permit;
         write_snapshot(&reader, &members, chunks)
     });
-    let responses = stream::try_unfold((responses, task), async |(mut responses, task)| {
-        if let Some(response) = responses.recv().await {
-            return Ok(Some((response, (responses, task))));
-        }
-        match task.await.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
-            Ok(()) => Ok(None),
-            Err(error) => Err(Status::internal(format!("cannot send the snapshot: {error}"))),
-        }
-    });
+    let responses =
+        stream::try_unfold((responses, Box::pin(task)), async |(mut responses, task)| {
+            if let Some(response) = responses.recv().await {
+                return Ok(Some((response, (responses, task))));
+            }
+            match task.await.unwrap_or_else(Err) {
+                Ok(()) => Ok(None),
+                Err(error) => Err(Status::internal(format!("cannot send the snapshot: {error}"))),
+            }
+        });
     responses.boxed()
 }
 

@@ -121,7 +121,7 @@ pub(crate) async fn run(settings: ServerSettings) -> Result<()> {
     let _ = timeout(DRAIN_TIMEOUT, availability.drain()).await;
     // Closing hands over the leadership and ends all streams. If the node has halted, `close`
     // returns the cause as an error, unless the cause is the member's removal.
-    let closed = node.close(CLOSE_TIMEOUT).await;
+    let closed = quorate_tcp::internals::close_node(&node, CLOSE_TIMEOUT).await;
     let _ = timeout(CLIENT_TIMEOUT, stop.closed()).await;
     closed?;
     result

@@ -10,9 +10,9 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use parking_lot::Mutex;
 use quorate::Result;
 use tokio::runtime::Handle;
-use tokio::task::spawn_blocking;
 
 use super::settings::invalid;
+use crate::runtime::run_blocking;
 use crate::scoped_task::ScopedTask;
 
 /// The upper bounds of the buckets in seconds: from a sync of a fast disk to a long job.
@@ -36,7 +36,7 @@ pub(super) fn serve(runtime: &Handle) -> Result<(Router, ScopedTask)> {
     let shared = Arc::new(tokio::sync::Mutex::new(recorder.clone()));
     let render = async move || {
         let recorder = shared.lock_owned().await;
-        let text = spawn_blocking(move || recorder.render()).await;
+        let text = run_blocking(move || recorder.render()).await;
         let text = text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR);
         ([(header::CONTENT_TYPE, TEXT_FORMAT)], text)
     };

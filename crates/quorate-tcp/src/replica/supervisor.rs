@@ -10,6 +10,8 @@ use tokio::sync::watch;
 
 use super::roles::DEFAULT_GRACE;
 
+use crate::runtime::close_node;
+
 /// How long the guards that are left after the roles can continue, all together.
 const GUARD_GRACE: Duration = Duration::from_secs(5);
 
@@ -130,7 +132,7 @@ impl Supervisor {
 /// Lets the remaining guards finish, and closes the node.
 pub(super) async fn close(node: &Node) -> Result<()> {
     node.stop_guards(GUARD_GRACE).await?;
-    node.close(CLOSE_TIMEOUT).await
+    close_node(node, CLOSE_TIMEOUT).await
 }
 
 async fn wait_ready(node: &Node) {

@@ -14,7 +14,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate::admin::{Alarm, AlarmKind, AlarmSource};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::UnixTime;
@@ -29,6 +28,7 @@ use super::revocation::RevokedSerials;
 use super::rotation::{OldConnections, REPORT_INTERVAL};
 use crate::codec::invalid_data;
 use crate::logging::log_event;
+use crate::runtime::run_blocking;
 
 /// How often the files are reread when no new connection triggers a read. The interval is short in
 /// unit tests, which wait for these reads.
@@ -244,7 +244,7 @@ impl CertificateFiles {
             // If another read has started since this call began, its result is fresh enough.
             // Connections that arrive together thus share one read and one thread.
             if self.started_reads.load(Ordering::SeqCst) != reads_before {
-                return;
+                return Ok(());
             }
             let files = Arc::clone(self);
             let read = move || {
@@ -256,10 +256,14 @@ impl CertificateFiles {
                     });
                 }
             };
-            // This fails only while the runtime shuts down.
-            let _ = spawn_blocking(read).await;
+            run_blocking(read).await
         };
-        let is_slow = timeout(READ_TIMEOUT, read).await.is_err();
+        let is_slow = match timeout(READ_TIMEOUT, read).await {
+            // Without a thread, the read is delayed until a later call. Other errors occur only
+            // while the runtime shuts down.
+            Ok(read) => read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock),
+            Err(_) => true,
+        };
         let was_slow = self.is_slow.swap(is_slow, Ordering::Relaxed);
         if is_slow && !was_slow {
             log_event(|| {

@@ -22,9 +22,14 @@ int fdatasync(int file) { return sync_slowly(SYS_fdatasync, file); }
 
 /// Compiles the library in `dir`, and returns its path for `LD_PRELOAD`. Needs Linux.
 pub(crate) fn build_library(dir: &Path) -> PathBuf {
-    fs::write(dir.join("slow.c"), SOURCE).expect("cannot write the source");
-    let arguments = ["-shared", "-fPIC", "-o", "slow.so", "slow.c"];
+    compile_library(dir, SOURCE)
+}
+
+/// Like [`build_library`], for any source in C.
+pub(crate) fn compile_library(dir: &Path, source: &str) -> PathBuf {
+    fs::write(dir.join("preload.c"), source).expect("cannot write the source");
+    let arguments = ["-shared", "-fPIC", "-o", "preload.so", "preload.c"];
     let status = Command::new("cc").args(arguments).current_dir(dir).status();
     assert!(status.expect("cannot run cc").success());
-    dir.join("slow.so")
+    dir.join("preload.so")
 }

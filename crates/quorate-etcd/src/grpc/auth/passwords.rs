@@ -7,6 +7,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bcrypt::{HashParts, Version};
 use bytes::Bytes;
+use quorate_tcp::internals::run_blocking;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Code;
 
@@ -137,7 +138,7 @@ async fn run_on<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, EtcdError> {
     let thread = Arc::clone(threads).acquire_owned().await.expect("the semaphore is never closed");
-    let task = tokio::task::spawn_blocking(move || {
+    let task = run_blocking(move || {
         let _thread = thread;
         work()
     });

@@ -73,6 +73,7 @@ use std::sync::Arc;
 use crate::base::entry::{Entry, HardState, LogPosition, Section, SnapshotMetadata};
 use crate::base::ids::{ClusterId, Incarnation, Index, NodeId};
 use crate::base::vfs::Vfs;
+use crate::base::vfs::disk::UnsyncedDir;
 use crate::error::{Error, ErrorKind, Result};
 pub use file_header::DirFormat;
 pub use healing::UnmergedFlag;
@@ -631,7 +632,10 @@ fn clamp_commit(state: HardState, log_start: Index, last: Index) -> HardState {
 
 /// Returns an I/O error that names the failed action and the file.
 pub(crate) fn io_error(action: &str, path: &Path, error: io::Error) -> Error {
-    Error::io(format!("cannot {action} {}", path.display()), error)
+    match error.downcast() {
+        Ok(UnsyncedDir { dir, cause }) => io_error("sync the parent of", &dir, cause),
+        Err(error) => Error::io(format!("cannot {action} {}", path.display()), error),
+    }
 }
 
 /// Returns a closure for `map_err` that calls [`io_error`].

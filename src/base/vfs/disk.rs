@@ -7,7 +7,7 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::base::vfs::mapped::MappedFile;
 use crate::base::vfs::{OpenMode, Vfs, VfsFile, VfsLock, parent_dir};
@@ -64,11 +64,18 @@ impl Vfs for Disk {
         }
         let parent = parent_dir(dir);
         self.create_dir(parent)?;
-        match private_dir_builder().create(dir) {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists && dir.is_dir() => {}
-            other => other?,
+        let is_new = match private_dir_builder().create(dir) {
+            Ok(()) => true,
+            Err(error) if error.kind() == ErrorKind::AlreadyExists && dir.is_dir() => false,
+            Err(error) => return Err(error),
+        };
+        let Err(cause) = self.sync_dir(parent) else { return Ok(()) };
+        if is_new {
+            // The next call would take the directory for durable. If the removal fails too, the
+            // error of the sync is the one to report.
+            let _ = fs::remove_dir(dir);
         }
-        self.sync_dir(parent)
+        Err(io::Error::new(cause.kind(), UnsyncedDir { dir: dir.to_owned(), cause }))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -188,6 +195,14 @@ impl Drop for LockedFile {
         // If this fails, the lock ends when the last copy of the descriptor is closed.
         let _ = self.0.unlock();
     }
+}
+
+/// The error of [`Disk::create_dir`] if the name of a new directory cannot be made durable.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot sync the parent of {}: {cause}", dir.display())]
+pub(crate) struct UnsyncedDir {
+    pub(crate) dir: PathBuf,
+    pub(crate) cause: io::Error,
 }
 
 /// Returns whether a call failed only because the disk is full or no file descriptor is free.

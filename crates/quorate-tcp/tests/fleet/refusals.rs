@@ -93,3 +93,16 @@ fn a_lookup_fails_without_a_thread_and_the_next_one_succeeds() {
     assert!(error.to_string().contains("cannot start a thread"), "{error}");
     connect(1 << 20).unwrap();
 }
+
+#[test]
+fn a_failed_sync_of_a_new_directory_is_reported_as_a_sync() {
+    let authority = TestAuthority::new();
+    let mut cluster = ProcessCluster::new();
+    let dir = cluster.dir(NAME);
+    fs::create_dir(&dir).unwrap();
+    fs::write(dir.join("no-syncs"), "").unwrap();
+    start(&mut cluster, &authority);
+    let (_, log) = cluster.take(NAME).wait();
+    assert!(log.contains("cannot sync the parent of") && !log.contains("cannot create"), "{log}");
+    assert!(!dir.join("data").exists(), "the next start would not repeat the sync");
+}

@@ -513,10 +513,9 @@ impl StateMachine {
     /// Returns the state from which the leader decides when to propose the next tick.
     pub fn tick_demand(&self) -> TickDemand {
         let leases = &self.state.leases;
-        let deadline = self.jobs.first_deadline();
+        let deadline = self.jobs.next_due(leases.clock().now);
         // Ignore job deadlines while a command is unfinished, because a tick changes no job then.
-        let job_due =
-            deadline.filter(|_| self.unfinished.is_none()).map(|(at, _)| at.saturating_add(1));
+        let job_due = deadline.filter(|_| self.unfinished.is_none());
         TickDemand {
             clock: leases.clock(),
             is_running: !leases.is_empty() || deadline.is_some() || self.jobs.has_jobs(),

@@ -17,11 +17,17 @@ use super::shares::WorkerShares;
 use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{KeyValue, Position};
 
+/// How long an expired record may stay, so that one tick deletes many of them.
+const EXPIRY_DELAY_MS: u64 = 1_000;
+
 /// The id of a job. A generated id needs no allocation.
 type JobId = SmallVec<[u8; 24]>;
 
 /// A time of the lease clock, and the position that orders the records with the same time.
 type Deadline = (u64, Position);
+
+/// The keys of records, by their deadlines. Jobs with equal deadlines keep their order.
+type Deadlines = BTreeSet<(Deadline, Box<[u8]>)>;
 
 type ReadyJobs = BTreeSet<(JobOrder, JobId)>;
 
@@ -33,8 +39,10 @@ pub struct JobIndex {
     queues: BTreeMap<Bytes, QueueIndex>,
     /// The directories of the queues that have dead letters.
     with_dead_letters: BTreeSet<Bytes>,
-    /// The keys of the records that have a deadline. Jobs with equal deadlines keep their order.
-    deadlines: BTreeSet<(Deadline, Box<[u8]>)>,
+    /// The ends of delays and time limits, which let a job run.
+    deadlines: Deadlines,
+    /// The ends of id windows, outcomes and dead letters, which only delete keys.
+    expiries: Deadlines,
     /// The keys of the claim records. A short key needs no allocation.
     claims: BTreeMap<ClaimOrder, SmallVec<[u8; 64]>>,
     allowance: ErrorAllowance,
@@ -107,7 +115,7 @@ impl JobIndex {
             }
             JobPart::Outcome => {
                 if let Some(deadline) = outcome_deadline(kv) {
-                    self.deadlines.insert((deadline, kv.key().into()));
+                    self.expiries.insert((deadline, kv.key().into()));
                 }
             }
             JobPart::Pause => {
@@ -136,7 +144,7 @@ impl JobIndex {
         stored: &StoredRecord<'_>,
     ) {
         if let Some(deadline) = stored.deadline(state) {
-            self.deadlines.insert((deadline, stored.key.into()));
+            self.deadlines_of(state).insert((deadline, stored.key.into()));
         }
         if let Some(claim) = stored.claim(state) {
             self.claims.insert(claim, SmallVec::from_slice(stored.key));
@@ -169,7 +177,7 @@ impl JobIndex {
             }
             JobPart::Outcome => {
                 if let Some(deadline) = outcome_deadline(kv) {
-                    self.deadlines.remove(&(deadline, kv.key().into()));
+                    self.expiries.remove(&(deadline, kv.key().into()));
                 }
             }
             JobPart::Pause => self.remove_pause(job.queue),
@@ -187,7 +195,7 @@ impl JobIndex {
         stored: &StoredRecord<'_>,
     ) {
         if let Some(deadline) = stored.deadline(state) {
-            self.deadlines.remove(&(deadline, stored.key.into()));
+            self.deadlines_of(state).remove(&(deadline, stored.key.into()));
         }
         if let Some(claim) = stored.claim(state) {
             self.claims.remove(&claim);
@@ -212,6 +220,10 @@ impl JobIndex {
         if queue.is_unused() {
             self.queues.remove(job.queue);
         }
+    }
+
+    fn deadlines_of(&mut self, state: JobState) -> &mut Deadlines {
+        if state.is_unfinished() { &mut self.deadlines } else { &mut self.expiries }
     }
 
     fn remove_worker(&mut self, directory: &[u8], lease: LeaseId) {
@@ -295,7 +307,19 @@ impl JobIndex {
 
     /// Returns the earliest deadline, and the key of its record.
     pub(in crate::state_machine) fn first_deadline(&self) -> Option<(u64, &[u8])> {
-        self.deadlines.first().map(|((deadline, _), key)| (*deadline, &**key))
+        let first = self.deadlines.first().into_iter().chain(self.expiries.first()).min();
+        first.map(|((deadline, _), key)| (*deadline, &**key))
+    }
+
+    /// Returns when the deadlines need a tick, if the last tick was at `now`.
+    ///
+    /// An id is free at the end of its window even so, because a tick precedes each enqueue.
+    pub(in crate::state_machine) fn next_due(&self, now: u64) -> Option<u64> {
+        let first_of = |deadlines: &Deadlines| deadlines.first().map(|((at, _), _)| *at);
+        // Records that have not fitted into the last tick do not wait again.
+        let delay = |at: u64| if at < now { at } else { at.saturating_add(EXPIRY_DELAY_MS) };
+        let expiry = first_of(&self.expiries).map(delay);
+        first_of(&self.deadlines).into_iter().chain(expiry).min().map(|at| at.saturating_add(1))
     }
 
     /// Returns each lease that holds a claim, without visiting all claims.
@@ -321,6 +345,7 @@ impl PartialEq for JobIndex {
             queues,
             with_dead_letters,
             deadlines,
+            expiries,
             claims,
             allowance,
             totals,
@@ -332,6 +357,7 @@ impl PartialEq for JobIndex {
         } = self;
         (queues, deadlines, claims) == (&other.queues, &other.deadlines, &other.claims)
             && *with_dead_letters == other.with_dead_letters
+            && *expiries == other.expiries
             && *allowance == other.allowance
             && *totals == other.totals
     }

@@ -93,3 +93,42 @@ fn an_outage_counts_up_to_twenty_election_timeouts() {
     let job = read_job(&cluster);
     assert!(job.state == JobState::Delayed && job.age.abs_diff(SECOND * 20) < SECOND, "{job:?}");
 }
+
+/// JOB-28
+#[test]
+fn id_windows_and_outcomes_that_end_in_turn_share_entries() {
+    let Scenario { cluster, leader, .. } = Scenario::new();
+    let store = cluster.store(&leader).unwrap();
+    let queue = store.queue("q");
+    let session = store.session(HOUR).wait().unwrap();
+    let run = |id: String, window| {
+        let enqueue = queue.enqueue("").id(id).id_window(window).keep_outcome(window + SECOND);
+        assert!(!enqueue.wait().unwrap().is_duplicate());
+        queue.claim(&session).wait().unwrap().ack().wait().unwrap();
+    };
+    let applied =
+        || cluster.with_machine(&leader, |node| node.core().unwrap().machine().applied().0.get());
+    let started = cluster.clock().now();
+    for id in 0..300 {
+        run(id.to_string(), SECOND * 30);
+    }
+    let span = cluster.clock().now() - started;
+    let before = applied().unwrap();
+    cluster.run_for(SECOND * 33).unwrap();
+    let entries = applied().unwrap() - before;
+    assert!(entries <= span.as_secs() + 7, "{entries} entries for the jobs of {span:?}");
+    assert!(queue.info("299").wait().unwrap().is_none());
+
+    // A delay ends on time although an id window has ended just before it.
+    run("again".to_owned(), SECOND);
+    store.queue("other").enqueue("").id("delayed").delay(SECOND * 11 / 10).wait().unwrap();
+    cluster.run_for(SECOND * 12 / 10).unwrap();
+    let delayed = store.queue("other").info("delayed").wait().unwrap().unwrap();
+    assert_eq!(delayed.state, JobState::Ready);
+
+    // An enqueue does not have to wait for the shared entry.
+    for _ in 0..2 {
+        run("again".to_owned(), SECOND / 10);
+        cluster.run_for(SECOND / 5).unwrap();
+    }
+}

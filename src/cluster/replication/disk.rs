@@ -25,6 +25,7 @@ use crate::base::time::Instant;
 use crate::cluster::consensus::Message;
 use crate::cluster::envelope::EnvelopeBody;
 use crate::cluster::io::Output;
+use crate::mvcc::Mvcc;
 use crate::requests::quota::is_cleanup;
 use crate::state_machine::{Command, StateMachine};
 
@@ -65,7 +66,7 @@ pub struct DiskReport {
 pub enum DiskSpace {
     #[default]
     Ample,
-    /// The member takes its snapshots early.
+    /// The member takes its snapshots early, and limits the history to what fits.
     Tight,
     /// The next snapshot fits, but less than `disk_margin_bytes` would remain. The member refuses
     /// writes from its callers if they add data.
@@ -84,6 +85,8 @@ pub struct DiskState {
     pub space: DiskSpace,
     /// The part of the free space that further entries may take.
     spare_bytes: Option<u64>,
+    /// The free space below which this member accepts no data.
+    needed_bytes: u64,
     /// When an append last needed more than `spare_bytes`. Reset after an election timeout.
     exceeded_at: Option<Instant>,
     /// When this member last asked for a measurement of the free space.
@@ -206,6 +209,7 @@ impl DiskState {
         // Require more free space to leave `Low` than to enter it, so that the state does not
         // alternate.
         let needed_bytes = snapshot_bytes + margin + if was_low { margin / 8 } else { 0 };
+        self.needed_bytes = needed_bytes;
         self.spare_bytes = Some(free_bytes.saturating_sub(snapshot_bytes + margin / 8));
         self.space = match free_bytes {
             free if free < snapshot_bytes + margin / 4 => DiskSpace::Exhausted,
@@ -277,6 +281,32 @@ impl DiskState {
         self.space >= DiskSpace::Low
             && self.own_room() == DiskRoom::Cleanup
             && !self.rejects_entries(cx)
+    }
+
+    /// Returns how much history fits on a disk whose space is tight, or `None` for any other disk.
+    ///
+    /// A compaction frees space only with a later snapshot, so the limit leaves a second margin for
+    /// the writes until then. The compacted records in the files count as free space, or each call
+    /// before that snapshot would ask for another compaction.
+    pub fn fitting_history_bytes(&self, cx: &Context, mvcc: &Mvcc) -> Option<u64> {
+        let free_bytes = self.tight_free_bytes()?;
+        let saved_bytes = mvcc.files().map_or(0, |files| files.record_bytes());
+        // With half a margin more, callers wait less for the snapshots.
+        let slack_bytes = cx.settings.disk_margin_bytes / 2 * 3;
+        let taken_bytes = mvcc.live_bytes() + self.needed_bytes + slack_bytes;
+        Some((free_bytes + saved_bytes).saturating_sub(taken_bytes))
+    }
+
+    /// Returns how many more margins fit on a disk whose space is tight. `None` for any other disk.
+    pub fn spare_margins(&self, cx: &Context) -> Option<u64> {
+        let spare_bytes = self.tight_free_bytes()?.saturating_sub(self.needed_bytes);
+        spare_bytes.checked_div(cx.settings.disk_margin_bytes)
+    }
+
+    /// Returns the free space if it is tight, but this member still accepts data.
+    fn tight_free_bytes(&self) -> Option<u64> {
+        let is_tight = self.space == DiskSpace::Tight && !self.is_full() && !self.is_directory_lost;
+        self.free_bytes.filter(|_| is_tight)
     }
 
     /// Returns which writes this member's callers may still make, and why other writes are refused.

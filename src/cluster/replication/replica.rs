@@ -215,7 +215,14 @@ impl RaftReplica {
             DiskInput::Persisted(ticket) => self.consensus.persisted(ticket),
             DiskInput::Overdue(_) => self.consensus.set_disk_overdue(serving.disk.is_overdue()),
             DiskInput::Full(_) => SnapshotHandler::new(serving, self).report_disk(),
-            DiskInput::FreeBytes(_) => SnapshotHandler::new(serving, self).check_space(),
+            DiskInput::FreeBytes(_) => {
+                SnapshotHandler::new(serving, self).check_space();
+                // Fast writes can fill a small disk within a few ticks.
+                let ServingState { cx, machine, retention, writes, disk, .. } = serving;
+                if disk.spare_margins(cx).is_some() && self.snapshots.has_own_files(cx, machine) {
+                    retention.compact_if_due(cx, machine.mvcc(), disk, writes);
+                }
+            }
             DiskInput::DirectoryLost => self.check_directory(serving),
         }
     }
@@ -366,8 +373,7 @@ impl RaftReplica {
 
         let ServingState { cx, machine, retention, writes, disk, .. } = serving;
         cx.peers.expire_pieces(cx.now, cx.settings.stall_timeout());
-        let needs_room = disk.needs_compaction(cx);
-        retention.compact_if_due(cx, machine.mvcc(), needs_room, writes);
+        retention.compact_if_due(cx, machine.mvcc(), disk, writes);
         retention.report_quota(cx, machine.mvcc());
     }
 
@@ -392,7 +398,8 @@ impl RaftReplica {
             for (owner, response) in WriteHandler::new(serving, self).take_refused() {
                 self.complete_write(serving, owner, response, serving.cx.now);
             }
-            let is_throttled = self.snapshots.lags(&serving.cx, serving.machine.mvcc());
+            let is_throttled = self.snapshots.lags(&serving.cx, serving.machine.mvcc())
+                || self.snapshots.lags_for_disk(&serving.cx, &serving.disk);
             WriteHandler::new(serving, self).throttle(is_throttled);
             WriteHandler::new(serving, self).send();
             serving.reads.start_round(&mut serving.cx, &mut self.consensus);

@@ -36,6 +36,7 @@ use std::time::Duration;
 
 use super::ServingState;
 use super::context::Context;
+use super::disk::DiskState;
 use crate::base::application_code::log_event;
 use crate::base::ids::Revision;
 use crate::base::time::{Instant, nanos};
@@ -215,29 +216,30 @@ impl Retention {
         by_count.into_iter().chain(by_time).min().filter(|upto| *upto > 0).map(Revision::new)
     }
 
-    /// Proposes a compaction if the history exceeds the configured limits. Runs once per tick.
+    /// Proposes a compaction if the history exceeds its limits. Runs at least once per tick.
     ///
-    /// Normally only the leader proposes. If `needs_room` is true, the local disk is short of
-    /// space, and even a follower proposes to halve the history, at most once per election timeout.
+    /// Normally only the leader proposes. A follower does so too if the history does not fit on its
+    /// disk. A member without room halves the history, at most once per election timeout.
     pub fn compact_if_due(
         &mut self,
         cx: &mut Context,
         mvcc: &Mvcc,
-        needs_room: bool,
+        disk: &DiskState,
         writes: &mut PendingWrites,
     ) {
         if self.policy.retains_all() {
             return;
         }
-        let mut max_bytes = self.max_history_bytes(cx, mvcc);
-        let halves = needs_room && cx.now.since(self.halved_at) >= cx.settings.election;
-        if halves {
+        let mut fitting = disk.fitting_history_bytes(cx, mvcc);
+        if disk.needs_compaction(cx) && cx.now.since(self.halved_at) >= cx.settings.election {
             // Lower the limit to 2/3 of the current size. A compaction keeps 3/4 of the limit, so
             // this halves the history.
-            let less = mvcc.history_bytes() / 3 * 2;
-            max_bytes = max_bytes.min(less.max(cx.settings.disk_margin_bytes / 16));
+            fitting = Some(mvcc.history_bytes() / 3 * 2);
             self.halved_at = cx.now;
         }
+        let fitting = fitting.unwrap_or(u64::MAX).max(cx.settings.disk_margin_bytes / 16);
+        let max_bytes = self.max_history_bytes(cx, mvcc).min(fitting);
+        let may_propose = cx.is_leader() || mvcc.history_bytes() > fitting;
 
         let stats = HistoryStats {
             now: cx.now,
@@ -247,7 +249,7 @@ impl Retention {
             oversized: (mvcc.history_bytes() > max_bytes)
                 .then(|| mvcc.oldest_within(max_bytes / 4 * 3)),
         };
-        let Some(revision) = self.next_compaction(stats, cx.is_leader() || halves) else { return };
+        let Some(revision) = self.next_compaction(stats, may_propose) else { return };
         // If there are too many pending writes, the next check tries again.
         let is_queued =
             writes.push_internal(cx, WriteOwner::Internal, Command::Compact { revision }.encode());

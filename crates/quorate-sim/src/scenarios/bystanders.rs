@@ -303,6 +303,25 @@ fn nearly_full_disks_recover_after_a_deletion() {
     }
 }
 
+/// DUR-33. The disks hold about six margins, of which the reserves of these short segments take
+/// more than one.
+#[test]
+fn small_disks_refuse_no_write_to_one_key() {
+    for seed in 0..repetitions(60) {
+        let small = |config: Config| config.segment_bytes(64 << 10).max_request_bytes(16 << 10);
+        let count = if seed % 3 == 0 { 1 } else { 3 };
+        let neighborhood = Neighborhood::new(seed, |builder| builder.members(count).config(small));
+        for position in 0..count {
+            neighborhood.cluster.shared.world.lock().machines[position]
+                .disk
+                .set_capacity(Some(1_500 << 10));
+        }
+        let store = neighborhood.members().remove(0);
+        let puts = (0..2_000).map(|_| store.put("same", vec![7; 2_000]).wait());
+        assert_eq!(puts.filter(Result::is_err).count(), 0, "seed {seed}");
+    }
+}
+
 /// DUR-23. With odd seeds, a second disk fills up while the first member lags.
 #[test]
 fn a_member_with_a_smaller_disk_returns_after_a_deletion() {

@@ -124,7 +124,7 @@ impl<'a> SnapshotHandler<'a> {
             snapshots.retry_if_room(cx, free_bytes);
         }
         if has_own_files {
-            snapshots.check_space(cx, mvcc, disk.space);
+            snapshots.check_space(cx, mvcc, disk);
         }
         if disk.is_full() != was_full {
             self.report_disk();

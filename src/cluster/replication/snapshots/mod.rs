@@ -44,7 +44,7 @@ pub use self::outgoing::MAX_PENDING_READS;
 pub use self::outgoing::OutgoingTransfer;
 #[cfg(any(test, feature = "internals"))]
 pub use self::records::MAX_READS_PER_MEMBER;
-use super::disk::DiskSpace;
+use super::disk::{DiskSpace, DiskState};
 use crate::base::ids::{BootId, Index, NodeId, Revision};
 use crate::base::time::Instant;
 use crate::base::vec_map::{VecMap, VecSet};
@@ -245,7 +245,8 @@ impl Snapshots {
     }
 
     /// Sets `is_cleanup_due` if the disk is short of space and a snapshot would free some.
-    pub fn check_space(&mut self, cx: &Context, mvcc: &Mvcc, space: DiskSpace) {
+    pub fn check_space(&mut self, cx: &Context, mvcc: &Mvcc, disk: &DiskState) {
+        let space = disk.space;
         if space == DiskSpace::Ample || self.is_busy(cx) {
             return;
         }
@@ -264,9 +265,27 @@ impl Snapshots {
             0 if !has_freed => cx.settings.stall_timeout() * 6,
             _ => cx.settings.stall_timeout(),
         };
-        self.is_cleanup_due |= self.log_bytes.max(self.unsaved_value_bytes(mvcc)) >= margin / 4
+        // New data takes its space twice until its snapshot has ended.
+        let max_unsaved = if disk.spare_margins(cx) == Some(0) { margin / 8 } else { margin / 4 };
+        self.is_cleanup_due |= self.log_bytes.max(self.unsaved_value_bytes(mvcc)) >= max_unsaved
             || (has_freed && mvcc.collected() != self.collected && age >= cx.settings.election)
             || (space >= DiskSpace::Low && age >= pause);
+    }
+
+    /// Returns whether callers would fill a small disk before a snapshot frees space.
+    ///
+    /// The limits exceed those of [`check_space`](Self::check_space), so a snapshot is running, or
+    /// starts with the next tick.
+    pub fn lags_for_disk(&self, cx: &Context, disk: &DiskState) -> bool {
+        let max_unsaved = match disk.spare_margins(cx) {
+            Some(0) => cx.settings.disk_margin_bytes / 7,
+            Some(1) => cx.settings.disk_margin_bytes / 3,
+            _ => return false,
+        };
+        match self.writing {
+            Some(writing) => writing.log_bytes + self.log_bytes > max_unsaved,
+            None => self.saved.is_some() && !self.is_busy(cx) && self.log_bytes > max_unsaved,
+        }
     }
 
     /// Returns whether a snapshot has yet to replace the files that were repaired.

@@ -128,8 +128,8 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Sends a message of at most 64 KiB to every node at `address`, without blocking.
     ///
-    /// A node without a Raft leader sends such messages to its [seeds](crate::Config::seeds) a few
-    /// times in each election timeout. Members also send them to unreachable members, and every
+    /// A node without a Raft leader sends such messages to its [seeds](crate::Config::seeds), a few
+    /// in each election timeout. Members also send them to unreachable members, and every
     /// node answers. They can be lost like envelopes, and the rules of [`send`](Self::send) for
     /// threads and panics apply.
     ///

@@ -79,6 +79,19 @@ fn existing_data(view: &LifecycleView<'_>) -> Option<Error> {
 /// A seed records each probe that it answers. So if one node is a seed of another node, the two
 /// know each other, and at most one of them concludes that it has the lowest name.
 fn is_first_of_empty_nodes(view: &LifecycleView<'_>) -> bool {
+    is_first_of_known_nodes(view)
+        && view.silent_seeds().is_empty()
+        && view.known_replicas().len() >= view.cx.settings.voters
+}
+
+/// Returns whether this node bootstraps a cluster unless further answers prevent that.
+pub(super) fn is_candidate(view: &LifecycleView<'_>) -> bool {
+    view.search.bootstrap.is_some()
+        || (view.cx.settings.bootstrap_if_all_empty && is_first_of_known_nodes(view))
+}
+
+/// Returns whether all nodes that this one has heard of are empty, and have later names.
+fn is_first_of_known_nodes(view: &LifecycleView<'_>) -> bool {
     let own = (view.cx.settings.name.as_str(), view.cx.own_address());
     let is_empty_and_later = |(contact, report): (&Contact, &NodeReport)| {
         let is_later = (contact.name.as_str(), contact.address.as_str()) >= own;
@@ -93,6 +106,4 @@ fn is_first_of_empty_nodes(view: &LifecycleView<'_>) -> bool {
         && view.cx.settings.may_vote
         && (can_ask || !view.stage.is_member())
         && view.search.all_reports().all(is_empty_and_later)
-        && view.silent_seeds().is_empty()
-        && view.known_replicas().len() >= view.cx.settings.voters
 }

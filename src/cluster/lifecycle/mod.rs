@@ -11,6 +11,7 @@
 //! | file | content |
 //! |---|---|
 //! | `search.rs` | this node asks its seeds and silent members |
+//! | `pace.rs` | the targets of the search take turns |
 //! | `view.rs` | this node chooses a cluster from their answers |
 //! | `joining.rs` | a member answers, and the leader gives a searching node an id |
 //! | `bootstrap.rs` | this node begins a new cluster |
@@ -26,6 +27,7 @@ mod creation;
 mod healing;
 mod joining;
 mod obstacle;
+mod pace;
 mod search;
 mod stage;
 mod status;

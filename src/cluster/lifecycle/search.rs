@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use super::bootstrap::{self, BootstrapDecision, PendingBootstrap};
 use super::creation::NewMember;
+use super::pace::{JoinPace, ProbePace, ProbeSchedule};
 use super::view::{LifecycleView, ProbeTargets};
 use super::{Core, Stage, joining};
 use crate::base::ids::ClusterId;
@@ -39,6 +40,9 @@ pub const MAX_REPORTS: usize = 4 * MAX_LISTED_MEMBERS;
 
 /// After how many election timeouts a stored report or refusal expires.
 const REPORT_TIMEOUTS: u32 = 3;
+
+/// After how many election timeouts a node that has found its Raft leader asks all targets again.
+const RECHECK_TIMEOUTS: u32 = 10;
 
 /// What this node has learned from probes and answers.
 #[derive(Debug)]
@@ -63,11 +67,12 @@ pub struct Search {
     pub(super) rival_seen_at: Option<Instant>,
     /// Since when `refusal` or `rejection` has been set without interruption.
     refused_since: Option<Instant>,
-    last_round_at: Instant,
-    next_round_at: Instant,
-    /// When to repeat the request to join. The pause is short only after the leader has answered,
-    /// so that requests do not pile up at a slow leader.
-    next_request_at: Instant,
+    pub(super) schedule: ProbeSchedule,
+    /// See [`ProbePace::offset`].
+    offset: u64,
+    join_pace: JoinPace,
+    /// Whether this node has bootstrapped a cluster, and has yet to tell its seeds that it leads.
+    pub(super) must_announce: bool,
     pub(super) bootstrap: Option<PendingBootstrap>,
     /// Whether the directory is a copy of a member that has run elsewhere at the same time. A mark
     /// in the directory keeps this across restarts.
@@ -121,9 +126,10 @@ impl Search {
             prober: None,
             rival_seen_at: None,
             refused_since: None,
-            last_round_at: now,
-            next_round_at: now,
-            next_request_at: now,
+            schedule: ProbeSchedule::with_full_round(),
+            offset: seed.nonce(u64::MAX, ""),
+            join_pace: JoinPace::default(),
+            must_announce: false,
             bootstrap: None,
             is_copy,
             silent_since: now,
@@ -140,7 +146,8 @@ impl Search {
         self.round += 1;
         self.reports.retain(|source, _| source.target.is_none());
         self.refusal = None;
-        self.next_round_at = Instant::default();
+        self.schedule = ProbeSchedule::with_full_round();
+        self.join_pace = JoinPace::default();
     }
 
     /// Returns the nonce of the probes to `target`.
@@ -172,8 +179,7 @@ impl Search {
     /// Returns true if it has recorded a new or changed report.
     fn record(&mut self, source: ReportSource, report: NodeReport, now: Instant) -> bool {
         // Drop `member` before comparing. Without the autopilot, probes contain this field but
-        // answers do not. If that counted as a change, each probe would start another round of
-        // probes.
+        // answers do not, which is no change.
         let report = NodeReport { member: None, ..report };
         let is_answer = source.target.is_some();
         // Probes may fill only half of the table, so that they cannot displace the answers.
@@ -195,6 +201,25 @@ impl Search {
         self.reports.insert(source, ReceivedReport { received_at: now, report });
         is_changed
     }
+
+    /// Keeps the answers from expiring that agree with the new answer of their Raft leader.
+    ///
+    /// A seed then vouches for that leader's cluster without being probed.
+    fn confirm_answers(&mut self, of_leader: &NodeReport, now: Instant) {
+        for (source, known) in self.reports.iter_mut() {
+            if source.target.is_some() && agrees(&known.report, of_leader) {
+                known.received_at = now;
+            }
+        }
+    }
+}
+
+/// Returns whether two reports say the same about a cluster.
+fn agrees(one: &NodeReport, other: &NodeReport) -> bool {
+    one.is_empty == other.is_empty
+        && one.cluster == other.cluster
+        && one.is_open == other.is_open
+        && one.leader == other.leader
 }
 
 /// An action that the node must take as a result of the search.
@@ -255,6 +280,7 @@ impl<'a> SearchHandler<'a> {
             BootstrapDecision::Wait => None,
             BootstrapDecision::Bootstrap => {
                 let request = self.search.bootstrap.take().map(|pending| pending.request);
+                self.search.must_announce = true;
                 Some(NewMember::bootstrap_node(self.cx, self.search, request))
             }
             BootstrapDecision::Refuse(error) => {
@@ -293,29 +319,18 @@ impl<'a> SearchHandler<'a> {
     fn send_due_probes(&mut self) {
         let now = self.cx.now;
         let chosen = self.view().cluster_to_join();
-        // Avoid needless probes, because many replicas can start at once. If the leader of the
-        // chosen open cluster has already answered, this node has little left to learn, so it waits
-        // `max_pause` between rounds.
-        let has_found = self.search.answers().any(|(contact, report)| {
-            report.is_open && chosen.as_ref().is_some_and(|(_, leader)| *leader == contact.address)
-        });
-        let is_early = has_found && now.since(self.search.last_round_at) < self.max_pause();
-        let mut targets = ProbeTargets::new();
-        if now >= self.search.next_round_at && !is_early {
-            targets = self.view().search_targets();
-        }
-        // Schedule the next round only if there is something to probe. A node that had no targets
-        // can then probe at once when it loses its leader.
-        if !targets.is_empty() {
-            self.search.last_round_at = now;
-            self.search.next_round_at = self.retry_at(self.cx.settings.election / 2);
-        }
-
-        if let Some((_, leader)) = &chosen
-            && now >= self.search.next_request_at
-        {
-            self.search.next_request_at = self.retry_at(self.cx.settings.election / 2);
-            targets.insert(leader.clone(), None);
+        let leader = chosen.as_ref().map(|(_, leader)| leader);
+        let mut targets = self.take_due_targets(leader);
+        if let Some(leader) = leader {
+            if self.search.join_pace.leader != *leader {
+                self.search.join_pace = JoinPace::new(leader.clone());
+            }
+            if now >= self.search.join_pace.due_at {
+                let pause = self.search.join_pace.on_request(now);
+                self.search.join_pace.due_at =
+                    self.retry_at(pause.max(self.cx.settings.election / 2));
+                targets.insert(leader.clone(), None);
+            }
         }
         let join = chosen.map(|(cluster, _)| {
             let MemberIdentity { node: id, incarnation, .. } = self.search.next_identity();
@@ -333,12 +348,44 @@ impl<'a> SearchHandler<'a> {
         }
     }
 
+    /// Returns the targets to probe now. `leader` is the Raft leader that this node asks to join.
+    fn take_due_targets(&mut self, leader: Option<&String>) -> ProbeTargets {
+        let now = self.cx.now;
+        let election = self.cx.settings.election;
+        let mut targets = self.view().search_targets();
+        if self.search.must_announce && self.view().own_report().leader.is_some() {
+            // The other replicas would otherwise wait until it is this node's turn to be probed.
+            self.search.must_announce = false;
+            self.search.schedule = ProbeSchedule::with_full_round();
+            targets.extend(self.cx.settings.seeds.iter().map(|seed| (seed.clone(), None)));
+            targets.remove(self.cx.own_address());
+        }
+
+        let view = self.view();
+        if leader.is_some_and(|leader| view.has_found(leader)) || view.awaits_first_snapshot() {
+            let pause = election * RECHECK_TIMEOUTS;
+            return self.search.schedule.take_after_pause(now, targets, pause);
+        }
+        let size_of = |target| self.search.seed_sizes.get(target).copied().unwrap_or(1);
+        let is_urgent =
+            |target: &&String| bootstrap::is_candidate(&view) || view.restrains_bootstrap(target);
+        let pace = ProbePace {
+            round: election / 2,
+            nodes: targets.keys().map(size_of).fold(0, usize::saturating_add),
+            urgent: targets.keys().filter(is_urgent).cloned().collect(),
+            retry_at: self.retry_at(Duration::ZERO),
+            offset: self.search.offset,
+        };
+        self.search.schedule.take_due(now, targets, &pace)
+    }
+
     /// Returns when the pause before the next probe ends.
     ///
-    /// The pause is an eighth of the time since the first refusal, but at least `min`.
+    /// The pause is an eighth of the time since the first refusal, or `min` if that is longer.
+    /// It never exceeds `max_pause`.
     fn retry_at(&self, min: Duration) -> Instant {
         let refused_for = self.search.refused_since.map(|at| self.cx.now.since(at));
-        self.cx.now.after((refused_for.unwrap_or_default() / 8).clamp(min, self.max_pause()))
+        self.cx.now.after((refused_for.unwrap_or_default() / 8).max(min).min(self.max_pause()))
     }
 
     /// Returns the longest pause between two probes. It ends before a report expires.
@@ -422,12 +469,27 @@ impl<'a> SearchHandler<'a> {
             }
         }
 
-        let source = ReportSource { contact: from, target: None };
-        let is_changed = self.search.record(source, probe.sender, self.cx.now);
-        // A new or changed report can mean that the sender has just started and can answer now. So
-        // send the next round of probes at once.
+        let source = ReportSource { contact: from.clone(), target: None };
+        let is_changed = self.search.record(source, probe.sender.clone(), self.cx.now);
         if is_changed {
-            self.search.next_round_at = self.cx.now;
+            self.probe_back(&from, &probe.sender);
+        }
+    }
+
+    /// Probes a node out of turn if its new or changed `report` suggests that its answer helps.
+    fn probe_back(&mut self, from: &Contact, report: &NodeReport) {
+        let view = self.view();
+        let is_known = self.search.answers().any(|(_, answer)| agrees(answer, report));
+        let is_news = bootstrap::is_candidate(&view) || !(report.is_empty || is_known);
+        let is_missed =
+            self.stage.has_state() && !self.cx.has_contact() && !self.search.has_answered(from);
+        let seeds = &self.cx.settings.seeds;
+        for (target, _) in view.search_targets() {
+            // Unless the sender's address is a seed, any seed can be another name for it.
+            let may_be_sender = seeds.contains(&target) && !seeds.contains(&from.address);
+            if (target == from.address && (is_news || is_missed)) || (may_be_sender && is_news) {
+                self.search.schedule.hasten(target);
+            }
         }
     }
 
@@ -455,8 +517,7 @@ impl<'a> SearchHandler<'a> {
         let chosen = self.view().cluster_to_join();
         if let Some((_, leader)) = chosen.filter(|(chosen, _)| *chosen == cluster) {
             if target == leader {
-                let soon = self.retry_at(self.cx.settings.heartbeat);
-                self.search.next_request_at = self.search.next_request_at.min(soon);
+                self.on_leader_answer(&leader, &sender);
             }
             if is_copy && matches!(self.view().old_data(), OldData::Unusable { .. }) {
                 self.search.is_copy = true;
@@ -470,6 +531,7 @@ impl<'a> SearchHandler<'a> {
             let joiner =
                 view.and_then(|view| NewMember::joiner(self.cx, self.search, cluster, view));
             if let Some(joiner) = joiner {
+                self.search.must_announce = false;
                 return Some(SearchOutcome::Create(Box::new(joiner)));
             }
         } else if let Some(view) = view.filter(|_| cluster == self.cx.peers.address.cluster) {
@@ -477,6 +539,16 @@ impl<'a> SearchHandler<'a> {
         }
         self.learn_route(from, &sender);
         self.proved_end(&proofs).filter(|_| has_own_token).map(rejected).or_else(|| self.advance())
+    }
+
+    fn on_leader_answer(&mut self, leader: &str, report: &NodeReport) {
+        if report.is_open && report.leader.as_deref() == Some(leader) {
+            self.search.confirm_answers(report, self.cx.now);
+        }
+        if let Some(pause) = self.search.join_pace.on_answer(self.cx.now) {
+            let pause = pause.clamp(self.cx.settings.heartbeat, self.cx.settings.election);
+            self.search.join_pace.due_at = self.retry_at(pause);
+        }
     }
 
     /// Adopts a newer view of this cluster, so that this node's hellos reach the current members.

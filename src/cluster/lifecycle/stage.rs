@@ -163,6 +163,10 @@ impl<'a> StageHandler<'a> {
                 self.search.generation += 1;
                 self.search.is_copy = false;
                 self.search.restart();
+                // A node that has joined knows its cluster, but a bootstrap node looks for a rival.
+                if !self.search.must_announce {
+                    self.search.schedule.skip_full_round(self.serving.cx.now);
+                }
                 creation.finish(self.serving, self.healing, self.search.seed, *created)?
             }
             Err(error) => creation.fail(&mut self.serving.cx, error)?,

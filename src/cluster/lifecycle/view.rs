@@ -126,6 +126,31 @@ impl LifecycleView<'_> {
         targets
     }
 
+    /// Returns whether `leader` has answered that it leads an open cluster, and a seed agrees.
+    pub(super) fn has_found(&self, leader: &str) -> bool {
+        let names_leader =
+            |report: &NodeReport| report.is_open && report.leader.as_deref() == Some(leader);
+        let mut answers = self.search.answers();
+        answers.any(|(contact, report)| contact.address == leader && names_leader(report))
+            && self.seed_answers().any(|(_, report)| names_leader(report))
+    }
+
+    /// Returns whether this node has joined and hears from its leader, but has no state yet.
+    pub(super) fn awaits_first_snapshot(&self) -> bool {
+        self.stage.is_member() && !self.stage.has_state() && self.cx.has_contact()
+    }
+
+    /// Returns whether `target` has an empty node, which may know of this node's data only from
+    /// this node's probes.
+    pub(super) fn restrains_bootstrap(&self, target: &String) -> bool {
+        let mut reports = self.search.reports.iter();
+        !self.is_empty()
+            && !self.cx.has_contact()
+            && reports.any(|(source, received)| {
+                source.target.as_ref() == Some(target) && received.report.is_empty
+            })
+    }
+
     /// Returns the answers to the probes that went to a seed.
     pub(super) fn seed_answers(&self) -> impl Iterator<Item = (&Contact, &NodeReport)> {
         let is_seed = |target: &String| self.cx.settings.seeds.contains(target);

@@ -10,6 +10,7 @@ mod healing;
 mod history;
 mod known_bugs;
 mod only_copies;
+mod search;
 mod snapshots;
 mod standbys;
 mod strangers;

@@ -15,12 +15,21 @@
 //!        term 4     [ 7: waiting ] ── send ──► leader B ──► log ──► applied here ──► response
 //! ```
 //!
-//! Invariants:
+//! # Lost writes
+//!
+//! A follower cannot tell a lost write from one that waits on a slow link. If it repeated each late
+//! write, the copies would keep the link full after the overload has ended. So it detects a loss
+//! as TCP does (RFC 8985). A late write is lost if a write that was sent after it has reached the
+//! log. While no write reaches the log, the follower repeats only one at a time, as a *loss probe*.
+//!
+//! # Invariants
+//!
 //! - The window contains one slot for each sequence number from `base` on. Each new stamp contains
 //!   `base` as its watermark: the state machine can forget all writes below it.
 //! - Every write ends at its deadline, at most [`MAX_WAIT`] after it arrived. Therefore `base`
 //!   advances even if the network or the leader fails.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -32,7 +41,10 @@ use crate::base::duration_histogram::DurationHistogram;
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind};
 use crate::requests::Response;
-use crate::state_machine::{Command, CommandResponse, MAX_WINDOW, decode_command, set_header};
+use crate::state_machine::{
+    COMMAND_HEADER_BYTES, Command, CommandResponse, MAX_WINDOW, decode_command, encoded_sequence,
+    set_header,
+};
 
 /// A large write waits longer before it is resent: one retry interval per 4 KiB, up to 15
 /// intervals.
@@ -79,6 +91,8 @@ pub struct PendingWrite {
     /// The state machine has postponed the write until a large command or a change of the
     /// members is complete. The write must then be sent again.
     is_postponed: bool,
+    /// If the next attempt is a loss probe, the [number](Attempt::number) of the last attempt.
+    probed: Option<u64>,
     #[cfg(feature = "metrics")]
     received_at: Instant,
 }
@@ -89,11 +103,32 @@ struct Attempt {
     /// See [`AgentContext::route`].
     route: u64,
     sent_at: Instant,
+    /// The position in the order of sending. A loss probe keeps the number of the attempt before
+    /// it, because the log does not show which of the two has arrived.
+    number: u64,
+    /// Whether the write has reached this member's log. Only a new leader can lose it then.
+    is_logged: bool,
 }
 
 impl PendingWrite {
     pub fn is_sent_on(&self, route: u64) -> bool {
         self.sent.is_some_and(|attempt| attempt.route == route)
+    }
+
+    /// Returns the last attempt, if the network can have lost it.
+    fn unlogged_attempt(&self) -> Option<Attempt> {
+        self.sent.filter(|attempt| !attempt.is_logged && !self.is_postponed)
+    }
+
+    /// Returns whether the write has waited long enough after `since` to be sent again.
+    fn is_late(&self, cx: &impl AgentContext, since: Instant) -> bool {
+        // Exponential backoff: more copies do not make a slow leader faster.
+        let factor = 1 << self.attempts.saturating_sub(1).min(5);
+        // Wait longer before resending a large write: it takes long to cross a slow link, and
+        // every copy would enter the log.
+        let size_factor = u32::try_from(self.payload.len() / BYTES_PER_RETRY_INTERVAL);
+        let size_factor = size_factor.unwrap_or(u32::MAX).clamp(1, MAX_SIZE_FACTOR);
+        cx.now().since(since) >= cx.agent_settings().retry_interval * factor * size_factor
     }
 }
 
@@ -111,6 +146,12 @@ pub struct PendingWrites {
     last_batch: Vec<usize>,
     /// Whether `window` may contain postponed writes.
     has_postponed: bool,
+    /// The highest [number](Attempt::number) of any attempt.
+    last_attempt: u64,
+    /// The highest number of an attempt that has reached this member's log.
+    last_logged: u64,
+    /// When a write last reached this member's log, or the last loss probe was chosen.
+    quiet_since: Instant,
     /// The number of callers' writes that failed before this member applied them.
     pub failed: u64,
     /// How long callers waited for their writes. This covers the writes that were applied since the
@@ -127,6 +168,9 @@ impl PendingWrites {
             next_unsent: 0,
             last_batch: Vec::new(),
             has_postponed: false,
+            last_attempt: 0,
+            last_logged: 0,
+            quiet_since: Instant::default(),
             failed: 0,
             #[cfg(feature = "metrics")]
             durations: DurationHistogram::default(),
@@ -180,6 +224,7 @@ impl PendingWrites {
             sent: None,
             attempts: 0,
             is_postponed: false,
+            probed: None,
             #[cfg(feature = "metrics")]
             received_at: cx.now(),
         }));
@@ -234,7 +279,9 @@ impl PendingWrites {
                         Some(_) => AgentEvent::RetryOnNewRoute,
                     });
                 }
-                pending.sent = Some(Attempt { route, sent_at: cx.now() });
+                self.last_attempt += 1;
+                let number = pending.probed.take().unwrap_or(self.last_attempt);
+                pending.sent = Some(Attempt { route, sent_at: cx.now(), number, is_logged: false });
                 pending.attempts += 1;
                 batch.push(pending.payload.clone());
                 self.last_batch.push(self.next_unsent);
@@ -276,29 +323,49 @@ impl PendingWrites {
         }
     }
 
-    /// Marks a write as unsent if it has had no response for so long that it may have been lost.
+    /// Marks the lost writes as unsent, and a loss probe if one is due.
     ///
     /// Only followers need this: a write in the leader's own log cannot be lost on the way.
     pub fn expire_attempts(&mut self, cx: &impl AgentContext) {
+        let last_logged = self.last_logged;
         self.resend(|pending| {
-            // Exponential backoff: more copies do not make a slow leader faster.
-            let factor = 1 << pending.attempts.saturating_sub(1).min(5);
-            // Wait longer before resending a large write: it takes long to cross a slow link, and
-            // every copy would enter the log.
-            let size_factor = u32::try_from(pending.payload.len() / BYTES_PER_RETRY_INTERVAL);
-            let size_factor = size_factor.unwrap_or(u32::MAX).clamp(1, MAX_SIZE_FACTOR);
-            let timeout = cx.agent_settings().retry_interval * factor * size_factor;
-            !pending.is_postponed
-                && pending.sent.is_some_and(|attempt| cx.now().since(attempt.sent_at) >= timeout)
+            let Some(attempt) = pending.unlogged_attempt() else { return false };
+            attempt.number < last_logged && pending.is_late(cx, attempt.sent_at)
         });
+
+        if let Some(position) = self.next_loss_probe(cx) {
+            let pending = self.window[position].as_mut().expect("the write is pending");
+            pending.probed = pending.sent.take().map(|attempt| attempt.number);
+            self.next_unsent = self.next_unsent.min(position);
+            self.quiet_since = cx.now();
+        }
     }
 
-    /// Restarts the wait for the response to a write that has reached this member's log.
+    /// Returns the position in `window` of the write that is due as a loss probe.
     ///
-    /// On a slow link, the commit takes a second round trip. A copy would only enter the log too.
-    pub fn on_logged(&mut self, now: Instant, sequence: u64) {
-        if let Some(Some(PendingWrite { sent: Some(attempt), .. })) = self.slot(sequence) {
-            attempt.sent_at = now;
+    /// The newest write is best, because its arrival reveals the loss of all others. But the writes
+    /// take turns, because a link or the leader may drop one of them every time.
+    fn next_loss_probe(&self, cx: &impl AgentContext) -> Option<usize> {
+        let rank = |position: usize| {
+            let pending = self.window[position].as_ref()?;
+            let attempt = pending.unlogged_attempt()?;
+            let is_due = pending.is_late(cx, attempt.sent_at.max(self.quiet_since));
+            is_due.then_some((Reverse(pending.attempts), attempt.number, position))
+        };
+        (0..self.window.len()).filter_map(rank).max().map(|(_, _, position)| position)
+    }
+
+    /// Records that an entry with a write of this member has reached its log.
+    pub fn on_logged(&mut self, now: Instant, entry: &Bytes) {
+        // An entry of an earlier boot can have the same sequence, so compare the whole header.
+        if let Some(Some(pending)) = self.slot(encoded_sequence(entry))
+            && entry.starts_with(&pending.payload[..COMMAND_HEADER_BYTES])
+            && let Some(attempt) = &mut pending.sent
+        {
+            attempt.is_logged = true;
+            let number = attempt.number;
+            self.last_logged = self.last_logged.max(number);
+            self.quiet_since = now;
         }
     }
 
@@ -403,6 +470,10 @@ impl PendingWrites {
         &mut self,
         recorded_response: impl Fn(u64) -> Option<CommandResponse>,
     ) -> Vec<(WriteOwner, Response)> {
+        // The snapshot has replaced the log, and does not record the writes that were postponed.
+        for attempt in self.window.iter_mut().flatten().filter_map(|write| write.sent.as_mut()) {
+            attempt.is_logged = false;
+        }
         let mut completed = Vec::new();
         for (sequence, slot) in (self.base..).zip(&mut self.window) {
             let Some(recorded) = recorded_response(sequence) else { continue };

@@ -30,7 +30,6 @@ use crate::requests::{AgentContext, PendingWrite, PendingWrites, WriteOwner};
 use crate::state_machine::queue::{VALUE_LOST, VALUE_TOO_LARGE};
 use crate::state_machine::{
     Command, CommandResponse, StateMachine, decode_command, encoded_format, encoded_is_from,
-    encoded_sequence,
 };
 
 /// The size of the largest entry that any member may propose, in bytes.
@@ -77,9 +76,8 @@ pub fn note_logged_writes(cx: &Context, writes: &mut PendingWrites, entries: &[E
     if cx.is_leader() || writes.len() == 0 {
         return;
     }
-    // An entry of an earlier boot can have the same sequence, which only delays a retry.
     for entry in entries.iter().filter(|entry| encoded_is_from(&entry.data, cx.identity.node)) {
-        writes.on_logged(cx.now, encoded_sequence(&entry.data));
+        writes.on_logged(cx.now, &entry.data);
     }
 }
 

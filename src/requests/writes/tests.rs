@@ -75,16 +75,48 @@ fn a_rejected_batch_does_not_affect_the_sent_writes_between_its_own() {
     }
 }
 
+/// Lets time pass, and returns the writes that are sent again.
+fn repeated_after(
+    writes: &mut PendingWrites,
+    cx: &mut AgentTestContext,
+    elapsed: Duration,
+) -> Vec<u64> {
+    cx.now = cx.now.after(elapsed);
+    writes.expire_attempts(cx);
+    next_sequences(writes, cx)
+}
+
+fn log(writes: &mut PendingWrites, cx: &AgentTestContext, sequence: u64) {
+    let entry = writes.get(sequence).unwrap().payload.clone();
+    writes.on_logged(cx.now, &entry);
+}
+
+/// LIN-40
 #[test]
-fn a_lost_forward_is_sent_again_after_a_while() {
-    let (mut writes, mut cx) = pending_writes(2);
-    writes.next_batch(&mut cx, usize::MAX, |_, _| true);
-    let timeout = cx.agent_settings().retry_interval;
-    for (elapsed, expected) in [(timeout / 2, &[][..]), (timeout, &[1, 2])] {
-        cx.now = at(0).after(elapsed);
-        writes.expire_attempts(&cx);
-        assert_eq!(next_sequences(&mut writes, &mut cx), expected);
+fn lost_forwards_are_sent_again_once_a_loss_probe_has_arrived() {
+    let (mut writes, mut cx) = pending_writes(4);
+    next_sequences(&mut writes, &mut cx);
+    let half = cx.agent_settings().retry_interval / 2;
+    for expected in [&[][..], &[4], &[], &[3]] {
+        assert_eq!(repeated_after(&mut writes, &mut cx, half), expected);
     }
+    log(&mut writes, &cx, 3);
+    assert_eq!(repeated_after(&mut writes, &mut cx, half), [1, 2]);
+}
+
+/// LIN-40
+#[test]
+fn forwards_that_arrive_slowly_are_not_sent_again() {
+    let (mut writes, mut cx) = pending_writes(9);
+    next_sequences(&mut writes, &mut cx);
+    let half = cx.agent_settings().retry_interval / 2;
+    for sequence in 1..=9 {
+        assert_eq!(repeated_after(&mut writes, &mut cx, half), [0; 0]);
+        log(&mut writes, &cx, sequence);
+    }
+    assert_eq!(repeated_after(&mut writes, &mut cx, half * 100), [0; 0]);
+    writes.on_snapshot_installed(|_| None);
+    assert_eq!(repeated_after(&mut writes, &mut cx, half).len(), 9, "the log is gone");
 }
 
 #[test]

@@ -221,6 +221,7 @@ pub struct Inbox {
     pub(crate) ids: Arc<SharedIds>,
     pub(crate) name: Arc<str>,
     pub(crate) max_message_bytes: usize,
+    pub(crate) max_queue_bytes: usize,
     pub(crate) alarm_sources: Arc<AlarmSources>,
     pub(crate) receiver: Weak<dyn EnvelopeReceiver>,
 }
@@ -280,6 +281,21 @@ impl Inbox {
     /// reject larger ones.
     pub fn max_message_bytes(&self) -> usize {
         self.max_message_bytes
+    }
+
+    /// Returns how many bytes of bulk envelopes the transport should queue for one member at most.
+    ///
+    /// The limit follows [`Config::memory_bytes`](crate::Config::memory_bytes), and holds the
+    /// largest write. Without that budget it is `usize::MAX`, so a transport needs its own limit
+    /// too.
+    ///
+    /// ```no_run
+    /// # fn example(inbox: quorate::Inbox) {
+    /// let capacity = inbox.max_queue_bytes().min(72 << 20);
+    /// # }
+    /// ```
+    pub fn max_queue_bytes(&self) -> usize {
+        self.max_queue_bytes
     }
 
     /// Returns a new source of alarms, for example about the certificates of the transport.

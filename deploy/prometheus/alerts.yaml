@@ -66,7 +66,7 @@ groups:
         expr: max by (cluster, kind) (quorate_alarm{kind="memory"}) == 1
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: The keys exceed the budget for the memory}
+        annotations: {summary: The keys or a catch-up exceed the budget for the memory}
       - alert: QuorateClientLeases
         expr: max by (cluster, kind) (quorate_alarm{kind="client_leases"}) == 1
         for: 10m

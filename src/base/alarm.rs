@@ -99,7 +99,7 @@ alarm_kinds! {
     DiskStalled = "disk_stalled",
     /// The live keys take at least three quarters of the [quota](crate::Config::quota_bytes).
     Quota = "quota",
-    /// The keys of the store exceed the [budget](crate::Config::memory_bytes) for the memory.
+    /// The [budget](crate::Config::memory_bytes) is too small for the keys, or for a catch-up.
     Memory = "memory",
     /// The leases of one client name have reached three quarters of their limit.
     ClientLeases = "client_leases",

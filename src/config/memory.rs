@@ -5,6 +5,41 @@ use super::Config;
 /// The least [`Config::memory_bytes`].
 pub(super) const MIN_MEMORY_BYTES: u64 = 8 << 20;
 
+/// The part of [`Config::memory_bytes`] that each buffer for other members and clients may take.
+///
+/// The parts add up to more than the budget, because different events fill them. Without a budget,
+/// only the fixed limits of the buffers apply.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BufferBudget(pub Option<u64>);
+
+impl BufferBudget {
+    /// Returns the size of the log that a leader keeps for a member that catches up.
+    ///
+    /// `is_stuck` means that further snapshots bring the member no closer to the leader.
+    pub fn catch_up_bytes(self, is_stuck: bool) -> Option<u64> {
+        self.0.map(|budget| if is_stuck { budget } else { budget / 2 })
+    }
+
+    /// Returns the size of the unacknowledged appends to all followers together.
+    pub fn append_bytes(self) -> Option<u64> {
+        self.0.map(|budget| budget / 8)
+    }
+
+    /// Returns the size of the frames that the links of all clients hold without waiting.
+    pub fn link_bytes(self) -> usize {
+        self.part(8)
+    }
+
+    /// Returns the limit of any other buffer.
+    pub fn buffer_bytes(self) -> usize {
+        self.part(4)
+    }
+
+    fn part(self, divisor: u64) -> usize {
+        self.0.and_then(|budget| usize::try_from(budget / divisor).ok()).unwrap_or(usize::MAX)
+    }
+}
+
 impl Config {
     /// Returns the [`memory_bytes`](Self::memory_bytes), if they are set.
     ///
@@ -21,6 +56,18 @@ impl Config {
     fn within_budget(&self, setting: Option<u64>, default: u64, divisor: u64) -> u64 {
         let share = self.memory_bytes.map_or(default, |budget| budget / divisor);
         setting.unwrap_or(default.min(share))
+    }
+
+    pub(crate) fn buffer_budget(&self) -> BufferBudget {
+        BufferBudget(self.test_buffer_bytes.or(self.memory_bytes))
+    }
+
+    /// Returns the limit of a queue of envelopes, or `usize::MAX` without a budget.
+    ///
+    /// It holds all pending writes of a member, and some further envelopes.
+    pub(crate) fn envelope_queue_bytes(&self) -> usize {
+        let least = self.effective_max_pending_bytes().saturating_add(4 * self.max_message_bytes);
+        self.buffer_budget().buffer_bytes().max(least)
     }
 
     pub(crate) fn effective_value_memory_bytes(&self) -> u64 {

@@ -19,6 +19,7 @@ use std::time::Duration;
 use crate::base::vfs::{ContainedVfs, Vfs};
 use crate::error::Result;
 
+pub use self::memory::BufferBudget;
 pub use self::settings::Config;
 pub use self::validation::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, check_text};
 
@@ -237,8 +238,9 @@ impl Config {
     /// Returns the size limit for unprocessed envelopes, and for uncommitted entries.
     ///
     /// Envelopes and entries can contain writes of other members, which may have a larger
-    /// `max_request_bytes`. The limit is therefore at least the size of the largest write.
+    /// `max_request_bytes`. Without a budget, the limit is therefore at least the size of the
+    /// largest write. A single envelope or batch always passes.
     pub(crate) fn max_received_bytes(&self) -> usize {
-        self.effective_max_pending_bytes().max(MAX_REQUEST_BYTES)
+        self.effective_max_pending_bytes().max(MAX_REQUEST_BYTES).min(self.envelope_queue_bytes())
     }
 }

@@ -71,6 +71,8 @@ macro_rules! define_config {
             /// The versions of the storage and wire format that the node supports. Only tests
             /// change this.
             pub(crate) formats: FormatRange,
+            /// Replaces `memory_bytes` for the buffers, so that a test can fill them quickly.
+            pub(crate) test_buffer_bytes: Option<u64>,
             $(pub(crate) $name: $field,)*
         }
 
@@ -95,6 +97,7 @@ macro_rules! define_config {
                     vfs: VfsSetting::default(),
                     ends_sessions_with_boot: false,
                     formats: FormatRange::SUPPORTED,
+                    test_buffer_bytes: None,
                     $($name: $default,)*
                 }
             }
@@ -296,7 +299,10 @@ define_config! {
     /// A budget never changes a setting that you have set. With a small one, the history is
     /// compacted sooner, more values are read from the disk, and a burst of writes can fail with
     /// [`Overloaded`](crate::ErrorKind::Overloaded). A value can leave the memory only after a
-    /// snapshot has saved it, so the writes through this node wait while its snapshots lag.
+    /// snapshot has saved it, so large writes through this node wait while its snapshots lag.
+    ///
+    /// The budget also limits what the node holds for other members and for clients. A catch-up
+    /// can then take several snapshots, and clients take turns with large responses.
     ///
     /// The budget never limits the data. All keys stay in memory, and the node raises an
     /// [alarm](crate::admin::AlarmKind::Memory) if they alone exceed the budget.
@@ -418,7 +424,7 @@ define_config! {
     ///
     /// Further requests fail with [`Overloaded`](crate::ErrorKind::Overloaded), as backpressure.
     /// Received envelopes that are not processed yet have a separate limit of the same size, but at
-    /// least 64 MiB. Further envelopes are dropped.
+    /// least 64 MiB unless a [budget](Self::memory_bytes) is set. Further envelopes are dropped.
     /// Default: 64 MiB. Minimum: [`max_request_bytes`](Self::max_request_bytes). Maximum: 2 GiB.
     max_pending_bytes(usize): Option<usize> = None, range (0, 1 << 31);
 

@@ -45,6 +45,7 @@ pub(super) struct AlarmInput {
     stalled_at: Option<Instant>,
     current_as_of: Instant,
     key_memory_bytes: u64,
+    stuck_members: Vec<String>,
     last_slow_call: Option<(Instant, StageTimes)>,
     /// The keys of schedules whose cursors are in the future.
     schedules_ahead: Vec<Bytes>,
@@ -82,6 +83,7 @@ impl AlarmInput {
             stalled_at: core.stalled_at(),
             current_as_of: core.current_as_of(),
             key_memory_bytes: core.machine().mvcc().key_memory_bytes(),
+            stuck_members: core.stuck_members(),
             last_slow_call: driver.last_slow_call(),
             schedules_ahead: ahead.take(MAX_OBJECTS).cloned().collect(),
             dead_jobs: dead.take(MAX_OBJECTS).collect(),
@@ -106,6 +108,7 @@ impl AlarmInput {
             node.limits.election_timeout,
         ));
         alarms.extend(self.memory_alarm(node.memory_budget));
+        alarms.extend(catch_up_alarm(&self.stuck_members, node.memory_budget));
         alarms.extend(self.past_stall_alarm(now));
         alarms.extend(self.voters_alarm());
         alarms.extend(self.object_alarms());
@@ -284,6 +287,19 @@ impl AlarmInput {
         }
         alarms
     }
+}
+
+/// Returns an alarm if members do not catch up with the entries that fit into the `budget`.
+fn catch_up_alarm(stuck: &[String], budget: Option<u64>) -> Option<Alarm> {
+    let problem = format!(
+        "the member {:?} does not catch up: the writes during each of its snapshots exceed what \
+         the Raft leader can keep (memory_bytes is {} MiB)",
+        stuck.first()?,
+        budget? >> 20
+    );
+    let remedy = "write less for a while, make the link and the disk of that member twice as fast \
+                  as the writes, or raise memory_bytes on all members";
+    Some(Alarm::new(AlarmKind::Memory, problem, remedy))
 }
 
 /// Returns the alarm for a queue whose ready jobs no worker takes.
@@ -472,6 +488,14 @@ mod tests {
         assert_eq!(arguments_for(b"\xffquorate/queue/a%2Fb/"), "a/b");
         assert_eq!(arguments_for(b"eu/\xffquorate/schedule/daily/"), "daily --scope eu/");
         assert_eq!(arguments_for(b"-x\xffquorate/queue/two words/"), "NAME --scope PREFIX");
+    }
+
+    /// CFG-61
+    #[test]
+    fn a_member_that_does_not_catch_up_within_the_budget_is_named() {
+        let alarm = catch_up_alarm(&["c".to_owned()], Some(40 << 20)).unwrap();
+        assert!(alarm.problem.contains("\"c\"") && alarm.problem.contains("40 MiB"), "{alarm:?}");
+        assert_eq!(catch_up_alarm(&[], Some(40 << 20)), None);
     }
 
     #[test]

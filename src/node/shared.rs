@@ -82,6 +82,7 @@ pub(super) struct NodeShared {
     pub(super) max_message_bytes: usize,
     pub(super) cluster_token: String,
     pub(super) memory_budget: Option<u64>,
+    pub(super) max_queue_bytes: usize,
     /// The name from the configuration.
     pub(super) name: String,
     pub(super) data_dir: PathBuf,
@@ -229,6 +230,7 @@ impl NodeShared {
             max_message_bytes: config.max_message_bytes,
             cluster_token: config.cluster_token.clone(),
             memory_budget: config.memory_bytes,
+            max_queue_bytes: config.envelope_queue_bytes(),
             name: config.name,
             data_dir: config.data_dir,
             clock,
@@ -302,6 +304,7 @@ impl NodeShared {
             ids: Arc::clone(&self.ids),
             name: self.name.as_str().into(),
             max_message_bytes: self.max_message_bytes,
+            max_queue_bytes: self.max_queue_bytes,
             alarm_sources: Arc::clone(&self.alarm_sources),
             receiver: Arc::downgrade(self) as Weak<dyn EnvelopeReceiver>,
         }

@@ -355,3 +355,8 @@ pub fn with_data_dir(config: Config, data_dir: PathBuf) -> Config {
 pub fn with_formats(config: crate::Config, formats: crate::FormatRange) -> crate::Config {
     crate::Config { formats, ..config }
 }
+
+/// Returns a configuration whose buffers follow a budget below the least `memory_bytes`.
+pub fn with_buffer_budget(config: crate::Config, bytes: u64) -> crate::Config {
+    crate::Config { test_buffer_bytes: Some(bytes), ..config }
+}

@@ -231,6 +231,7 @@ impl CheckSteps {
             ids: Arc::clone(&ids),
             name: peer.name.as_str().into(),
             max_message_bytes: self.max_message_bytes,
+            max_queue_bytes: usize::MAX,
             alarm_sources: Arc::default(),
             receiver: Arc::downgrade(&(Arc::clone(&receiver) as Arc<dyn EnvelopeReceiver>)),
         };

@@ -193,6 +193,7 @@ impl CheckedSender {
 pub(crate) struct Endpoint {
     pub(crate) name: String,
     pub(crate) max_message_bytes: usize,
+    pub(crate) max_queue_bytes: usize,
     pub(crate) inbox: Box<dyn NodeInbox>,
     pub(crate) lookup: NameLookup,
     pub(crate) tls: Option<Tls>,
@@ -208,6 +209,7 @@ impl Endpoint {
         Self {
             name: inbox.name().to_owned(),
             max_message_bytes: inbox.max_message_bytes(),
+            max_queue_bytes: inbox.max_queue_bytes(),
             inbox: Box::new(inbox),
             lookup: system_lookup(),
             tls,

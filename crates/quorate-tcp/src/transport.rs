@@ -33,7 +33,7 @@ use crate::tls::{CertificateHolder, Tls};
 
 /// The capacities of the two send queues for each member. The urgent lane carries only small
 /// envelopes. The bulk lane holds all that a node may send before it waits for replies, which is 64
-/// MiB by default.
+/// MiB by default. A budget for the memory lowers both.
 const URGENT_QUEUE_BYTES: usize = 1 << 20;
 const BULK_QUEUE_BYTES: usize = 72 << 20;
 
@@ -209,7 +209,8 @@ impl TcpTransport {
 
     fn connect_to(&self, endpoint: &Arc<Endpoint>, own: OwnIds, peer: &Peer) -> PeerLink {
         let known = Arc::new(KnownPeer::new(peer.clone(), &endpoint.lookup));
-        let bulk_bytes = BULK_QUEUE_BYTES.max(endpoint.max_message_bytes * 4);
+        let bulk_bytes =
+            BULK_QUEUE_BYTES.max(endpoint.max_message_bytes * 4).min(endpoint.max_queue_bytes);
         let counters = |lane| endpoint.counters.lane(&peer.name, lane);
         let (urgent, urgent_receiver) = queue(URGENT_QUEUE_BYTES, &counters(Lane::Urgent));
         let (bulk, bulk_receiver) = queue(bulk_bytes, &counters(Lane::Bulk));

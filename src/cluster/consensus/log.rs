@@ -34,6 +34,7 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use raft::eraftpb;
@@ -190,6 +191,12 @@ impl LogView {
             }
         }
         self.base_index
+    }
+
+    /// Returns the size of the entries in a range, as far as they are in memory.
+    pub(super) fn bytes_in(&self, indexes: Range<u64>) -> u64 {
+        let entries = self.entries.iter_from(indexes.start);
+        entries.take_while(|entry| entry.index.get() < indexes.end).map(Entry::log_bytes).sum()
     }
 
     /// Returns the position before the first entry, and the entries.

@@ -59,6 +59,7 @@
 //! snapshot requests and asynchronous fetches are also unused: all entries that the crate can
 //! request are in memory.
 
+mod append_windows;
 mod check;
 mod conf;
 mod election_timeout;
@@ -81,6 +82,7 @@ use bytes::Bytes;
 use raft::eraftpb::{self, MessageType};
 use raft::{ProgressState, RawNode, SnapshotStatus, StateRole};
 
+use self::append_windows::AppendWindows;
 use self::check::MessageChecker;
 pub use self::check::{StepError, is_valid_offer};
 use self::election_timeout::{CampaignCounter, election_timeout};
@@ -121,6 +123,9 @@ pub struct ConsensusInit {
     pub max_append_bytes: u64,
     /// The maximum number of unacknowledged appends to one follower.
     pub max_inflight: usize,
+    /// The size of the unacknowledged appends to all followers together, if it is limited. Each
+    /// follower can exceed its equal part by one append.
+    pub max_inflight_bytes: Option<u64>,
     /// The maximum number of uncommitted bytes. A batch that would exceed it is rejected, unless
     /// nothing is uncommitted. The value must be at least `max_append_bytes`.
     pub max_uncommitted_bytes: u64,
@@ -207,6 +212,7 @@ pub struct Consensus {
     election_ticks: usize,
     #[cfg(any(test, feature = "internals"))]
     max_uncommitted_bytes: u64,
+    append_windows: Option<AppendWindows>,
     campaigns: CampaignCounter,
     read_rounds: ReadRounds,
     durability: DurabilityTracker,
@@ -244,6 +250,9 @@ impl Consensus {
             election_ticks: start.election_ticks,
             #[cfg(any(test, feature = "internals"))]
             max_uncommitted_bytes: start.max_uncommitted_bytes,
+            append_windows: start
+                .max_inflight_bytes
+                .map(|max_bytes| AppendWindows::new(start.max_inflight, max_bytes)),
             campaigns: CampaignCounter::default(),
             read_rounds: ReadRounds::new(start.id.get(), start.seed),
             durability: DurabilityTracker::default(),
@@ -331,10 +340,12 @@ impl Consensus {
         };
         checks.check(&message)?;
         if !checks.is_outdated(&message) && !checks.is_forked_candidate(&message) {
+            let stepped = match self.append_windows {
+                Some(_) => append_windows::step(&mut self.raw_node, message),
+                None => self.raw_node.step(message),
+            };
             // The `raft` crate rejects local message kinds and responses from unknown members.
-            self.raw_node
-                .step(message)
-                .map_err(|_| StepError::Invalid("rejected by the raft crate"))?;
+            stepped.map_err(|_| StepError::Invalid("rejected by the raft crate"))?;
         }
         Ok(())
     }
@@ -474,16 +485,12 @@ impl Consensus {
     /// A follower that needs a removed entry must receive a snapshot that covers all removed
     /// entries. The caller should therefore keep some entries before the newest saved snapshot.
     pub fn compact(&mut self, upto: Index) {
-        let raft = &self.raw_node.raft;
-        let mut upto = self.removable(upto.get());
-        // A follower that is receiving a snapshot needs the entries after that snapshot.
-        if raft.state == StateRole::Leader {
-            for (_, peer) in raft.prs().iter() {
-                if peer.state == ProgressState::Snapshot {
-                    upto = upto.min(peer.pending_snapshot);
-                }
-            }
-        }
+        self.discard(self.oldest_pending_snapshot().map_or(upto, |pending| upto.min(pending)));
+    }
+
+    /// Like [`compact`](Self::compact), but keeps nothing for a follower that receives a snapshot.
+    pub fn discard(&mut self, upto: Index) {
+        let upto = self.removable(upto.get());
         let entries = self.raw_node.mut_store().compact(upto);
         self.discard_entries(entries);
 

@@ -35,6 +35,10 @@ impl Consensus {
     /// After an error this member must stop: its state is inconsistent.
     pub fn drain(&mut self, out: &mut VecDeque<ConsensusEffect>) -> Result<(), Error> {
         self.process_readies()?;
+        if let Some(windows) = &mut self.append_windows {
+            windows.fill(&mut self.raw_node.raft);
+            self.process_readies()?;
+        }
 
         let log = &self.raw_node.raft.raft_log;
         let first = log.store.first();

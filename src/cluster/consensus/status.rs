@@ -127,6 +127,25 @@ impl Consensus {
         RoleInfo { role, term: Term::new(raft.term), leader }
     }
 
+    /// Returns the index of the oldest snapshot that a follower of this leader is receiving.
+    pub fn oldest_pending_snapshot(&self) -> Option<Index> {
+        let raft = &self.raw_node.raft;
+        let receivers = raft.prs().iter().filter(|(_, peer)| peer.state == ProgressState::Snapshot);
+        let oldest = receivers.map(|(_, peer)| Index::new(peer.pending_snapshot)).min();
+        oldest.filter(|_| raft.state == StateRole::Leader)
+    }
+
+    /// Returns the index after which a follower of this leader may still need the entries.
+    pub fn needs_entries_after(&self, id: NodeId) -> Option<Index> {
+        let raft = &self.raw_node.raft;
+        let peer = raft.prs().get(id.get()).filter(|_| raft.state == StateRole::Leader)?;
+        Some(Index::new(match peer.state {
+            ProgressState::Snapshot => peer.pending_snapshot,
+            ProgressState::Probe => peer.next_idx.saturating_sub(1),
+            ProgressState::Replicate => peer.matched,
+        }))
+    }
+
     fn peers(&self) -> Vec<PeerProgress> {
         let raft = &self.raw_node.raft;
         if raft.state != StateRole::Leader {
@@ -206,6 +225,9 @@ impl Consensus {
                 in_flight,
                 raft.max_inflight,
             ));
+            if let Some(windows) = &self.append_windows {
+                windows.sizes(raft, out);
+            }
             // If nothing is uncommitted, the `raft` crate accepts a batch of any size. The largest
             // batch contains all pending writes of local callers, and all received writes of other
             // members. Each of these two groups has at most `max_uncommitted_bytes`.

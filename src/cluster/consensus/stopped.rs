@@ -49,6 +49,7 @@ fn init(id: NodeId, metadata: SnapshotMetadata, entries: Vec<Entry>) -> Consensu
         heartbeat_ticks: 1,
         max_append_bytes: 1,
         max_inflight: 1,
+        max_inflight_bytes: None,
         max_uncommitted_bytes: 1,
         max_apply_bytes: 1,
         hard_state: HardState::after(&metadata),

@@ -506,6 +506,13 @@ impl Core {
         }
     }
 
+    /// Returns the names of the members that this leader's snapshots bring no closer.
+    pub fn stuck_members(&self) -> Vec<String> {
+        let Some(replica) = self.stage.replica() else { return Vec::new() };
+        let stuck = replica.snapshots.catch_ups.stuck_members();
+        stuck.map(|id| self.serving.cx.peers.name(id)).collect()
+    }
+
     pub fn name(&self) -> &str {
         &self.serving.cx.settings.name
     }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use crate::base::ids::Index;
 use crate::base::time::Instant;
+use crate::config::BufferBudget;
 use crate::mvcc::KeyValues;
 use crate::state_machine::{ClientWrite, CommandResponse};
 
@@ -31,8 +32,10 @@ const OVERHEAD_BYTES: usize = 256;
 const KEY_OVERHEAD_BYTES: usize = 96;
 
 /// The responses that clients may still ask for. See the module documentation.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct ClientResponses {
+    /// The limit of `bytes`. A single response may exceed it.
+    max_bytes: usize,
     /// The responses, keyed by the write's origin and sequence number.
     by_write: BTreeMap<(Index, u64), KeptResponse>,
     /// The keys of `by_write`, oldest first. Each is stored under the index of the log entry that
@@ -57,6 +60,11 @@ struct KeptResponse {
 }
 
 impl ClientResponses {
+    pub fn new(budget: BufferBudget) -> Self {
+        let max_bytes = budget.buffer_bytes().clamp(MAX_RESPONSE_BYTES, MAX_CLIENT_RESPONSES_BYTES);
+        Self { max_bytes, by_write: BTreeMap::new(), by_age: BTreeMap::new(), bytes: 0 }
+    }
+
     /// Keeps the response to a write if it has data, and discards the acknowledged responses.
     ///
     /// The client has acknowledged all responses with a sequence number below `write.watermark`.
@@ -96,7 +104,8 @@ impl ClientResponses {
             *kv = kv.detached();
             bytes += KEY_OVERHEAD_BYTES;
         });
-        self.remove_oldest_while(|all_bytes, _| all_bytes + bytes > MAX_CLIENT_RESPONSES_BYTES);
+        let max_bytes = self.max_bytes;
+        self.remove_oldest_while(|all_bytes, _| all_bytes + bytes > max_bytes);
         let kept = KeptResponse { response, bytes, completed_by: index, kept_at: now };
         let key = (write.origin, write.sequence);
         let replaced = self.by_write.insert(key, kept);

@@ -163,10 +163,14 @@ impl<'a> EnvelopeHandler<'a> {
             }
             EnvelopeBody::ChunkAck { transfer, stored_bytes, stage } => {
                 snapshots.on_ack(cx, from, transfer, stored_bytes, stage);
+                // The member's next message can start another transfer, for which consensus would
+                // mistake this result.
+                snapshots.report_results(self.consensus);
             }
             EnvelopeBody::Piece(piece) => {
                 let has_records = piece.has_records();
-                if let Some((kind, body)) = cx.peers.add_piece(from, piece, cx.now) {
+                let max_bytes = cx.settings.buffers.buffer_bytes();
+                if let Some((kind, body)) = cx.peers.add_piece(from, piece, cx.now, max_bytes) {
                     *envelope = envelope.clone().with_body(kind, body);
                     return self.handle(envelope);
                 }

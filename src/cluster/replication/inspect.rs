@@ -89,6 +89,8 @@ pub struct RetainedLog {
     pub is_snapshot_in_progress: bool,
     /// The maximum number of log entries that precede a snapshot and are still retained.
     pub max_catchup_entries: u64,
+    /// With a budget, a leader may instead keep this many bytes of such entries for other members.
+    pub max_catchup_bytes: Option<u64>,
     /// Bytes of log entries since the last snapshot was started.
     pub log_bytes: u64,
     /// The value of `log_bytes` at which the next snapshot is due.
@@ -135,6 +137,13 @@ impl<'a> CoreInspector<'a> {
         self.serving.values.entry.is_some()
     }
 
+    /// Returns the size of the entries in memory that the newest snapshot covers.
+    pub fn catch_up_bytes(&self) -> u64 {
+        let Some(RaftReplica { consensus, snapshots, .. }) = self.replica else { return 0 };
+        let entries = consensus.inspect_log().entries.iter();
+        entries.take_while(|entry| entry.index <= snapshots.index()).map(Entry::log_bytes).sum()
+    }
+
     /// Returns the number of writes whose outcome is not known yet.
     pub fn pending_writes(&self) -> usize {
         self.serving.writes.len()
@@ -167,6 +176,7 @@ impl<'a> CoreInspector<'a> {
             is_snapshot_in_progress: snapshots.is_busy(cx)
                 || cx.now < snapshots.retry_at.after(cx.settings.tick),
             max_catchup_entries: cx.settings.snapshot_catchup_entries,
+            max_catchup_bytes: cx.settings.buffers.catch_up_bytes(true),
             log_bytes: snapshots.log_bytes,
             snapshot_log_bytes: cx.settings.snapshot_log_bytes,
         })
@@ -206,7 +216,8 @@ impl<'a> CoreInspector<'a> {
             let count = peer.incoming.0.len();
             let bytes = peer.incoming.bytes();
             out.push(BoundedSize::new("incomplete messages", count, MAX_INCOMPLETE_MESSAGES));
-            let limit = MAX_LARGE_MESSAGE_BYTES;
+            let budget = if count > 1 { cx.settings.buffers.buffer_bytes() } else { usize::MAX };
+            let limit = MAX_LARGE_MESSAGE_BYTES.min(budget);
             out.push(BoundedSize::new("bytes of incomplete messages", bytes, limit));
         }
         self.serving.values.sizes(out);

@@ -8,7 +8,7 @@
 //! - **Old.** The entry was applied more than a period ago, and no member that lacks it is catching
 //!   up. The newest entries stay, up to [`LogCache::kept_bytes`], unless a member's disk is full.
 //! - **In a snapshot** (`snapshots/mod.rs`). This limits the size while a member is down and writes
-//!   continue.
+//!   continue. `snapshots/catch_ups.rs` has the exceptions.
 //!
 //! The alternatives have drawbacks. Snapshots alone are not enough, because a quiet member takes
 //! none, and would keep its entries forever. Waiting for a pause in the writes does not work,

@@ -415,17 +415,19 @@ impl Peers {
     }
 
     /// Adds a piece from a member. Returns the kind and the body of the message once it is
-    /// complete.
+    /// complete. The member's other incomplete messages stay only within `max_bytes`.
     pub fn add_piece(
         &mut self,
         from: NodeId,
         piece: MessagePiece,
         now: Instant,
+        max_bytes: usize,
     ) -> Option<(u8, Bytes)> {
         let peer = self.by_id.get_mut(&from)?;
         let is_full_size = piece.bytes.len() == piece.piece_bytes as usize;
         let bytes_before = peer.incoming.bytes();
         let message = peer.incoming.add(piece, now);
+        peer.incoming.discard_oldest(max_bytes);
         // A link that loses all other pieces can still pass the short last one, again and again.
         peer.has_bulk_arrival |= is_full_size || peer.incoming.bytes() != bytes_before;
         message
@@ -589,10 +591,17 @@ impl IncomingMessages {
             return Some((kind, body.freeze()));
         }
         self.0.push_back(message);
-        while self.0.len() > MAX_INCOMPLETE_MESSAGES || self.bytes() > MAX_LARGE_MESSAGE_BYTES {
+        self.discard_oldest(MAX_LARGE_MESSAGE_BYTES);
+        None
+    }
+
+    /// Enforces the limits. The newest message stays, so that one of any size can arrive.
+    fn discard_oldest(&mut self, max_bytes: usize) {
+        while self.0.len() > MAX_INCOMPLETE_MESSAGES
+            || (self.0.len() > 1 && self.bytes() > max_bytes)
+        {
             self.0.pop_front();
         }
-        None
     }
 
     fn expire(&mut self, now: Instant, timeout: Duration) {

@@ -81,6 +81,7 @@ impl RaftReplica {
             heartbeat_ticks: TICKS_PER_HEARTBEAT as usize,
             max_append_bytes: settings.max_append_bytes,
             max_inflight: settings.max_inflight,
+            max_inflight_bytes: settings.buffers.append_bytes(),
             max_uncommitted_bytes: settings.max_uncommitted_bytes,
             max_apply_bytes: MAX_APPLY_BYTES,
             hard_state: log.hard_state,
@@ -98,7 +99,7 @@ impl RaftReplica {
             consensus,
             effects: VecDeque::new(),
             apply_queue: ApplyQueue::default(),
-            client_responses: ClientResponses::default(),
+            client_responses: ClientResponses::new(settings.buffers),
             admission: Admission::new(now),
             health: MemberHealth::default(),
             crashes: Crashes::default(),
@@ -417,9 +418,7 @@ impl RaftReplica {
 
     /// Advances snapshot transfers, admission, membership changes and the lease clock.
     fn advance_cluster(&mut self, serving: &mut ServingState) {
-        for result in self.snapshots.results.drain(..) {
-            self.consensus.report_snapshot(result.to, result.is_sent);
-        }
+        self.snapshots.report_results(&mut self.consensus);
         let own = serving.machine.members().get(serving.cx.identity.node);
         let has_advanced =
             own.is_some_and(|own| own.candidacy.stop_stage < serving.cx.stop_stage());

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::retention::RetentionPolicy;
 use crate::base::format::FormatRange;
+use crate::config::BufferBudget;
 
 /// The part of the configuration that the replica uses.
 #[derive(Clone, Debug)]
@@ -26,6 +27,7 @@ pub struct ReplicationSettings {
     pub value_memory_bytes: u64,
     /// The size of the unsaved values from which callers wait for the running snapshot.
     pub throttle_bytes: u64,
+    pub buffers: BufferBudget,
     pub scrub_interval: Duration,
     pub max_message_bytes: usize,
     pub max_request_bytes: usize,
@@ -99,6 +101,7 @@ pub fn test_settings() -> ReplicationSettings {
         snapshot_catchup_entries: 0,
         value_memory_bytes: 0,
         throttle_bytes: u64::MAX,
+        buffers: BufferBudget::default(),
         scrub_interval: second,
         max_message_bytes: MIN_MESSAGE_BYTES,
         max_request_bytes: MIN_MESSAGE_BYTES,

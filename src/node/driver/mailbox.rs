@@ -310,13 +310,20 @@ impl Mailbox {
             return;
         }
         let total = queues.envelope_bytes + bytes;
-        if total > self.limits.max_envelope_bytes && !queues.envelopes.is_empty() {
+        if total > self.max_envelope_bytes(bytes) && !queues.envelopes.is_empty() {
             self.dropped_envelopes.fetch_add(1, Ordering::Relaxed);
             return;
         }
         queues.envelope_bytes = total;
         queues.envelopes.push_back(envelope);
         self.has_input.store(true, Ordering::Release);
+    }
+
+    /// Returns the limit that applies to an envelope of `bytes`. Small envelopes, such as
+    /// heartbeats, have a reserve.
+    fn max_envelope_bytes(&self, bytes: usize) -> usize {
+        let limit = self.limits.max_envelope_bytes;
+        if bytes <= SMALL_WRITE_BYTES { limit + limit / RESERVE_DIVISOR } else { limit }
     }
 
     /// Queues a report from one of the node's own threads.
@@ -392,7 +399,7 @@ impl Mailbox {
     pub fn sizes(&self, out: &mut Vec<BoundedSize>) {
         let max_requests = self.request_bound();
         let max_request_bytes = self.max_bytes();
-        let max_envelope_bytes = self.limits.max_envelope_bytes;
+        let max_envelope_bytes = self.max_envelope_bytes(0);
         let pending = self.pending.load(Ordering::Relaxed);
         out.push(BoundedSize {
             name: "pending requests",

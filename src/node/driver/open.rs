@@ -269,6 +269,7 @@ fn replica_settings(config: &Config, machine_limits: MachineLimits) -> Replicati
         snapshot_catchup_entries: config.snapshot_catchup_entries,
         value_memory_bytes: config.effective_value_memory_bytes(),
         throttle_bytes: config.throttle_bytes(),
+        buffers: config.buffer_budget(),
         scrub_interval: config.scrub_interval,
         max_message_bytes: config.max_message_bytes,
         max_request_bytes: config.max_request_bytes,

@@ -57,6 +57,7 @@ fn start(
         ids,
         name: "test".into(),
         max_message_bytes: MAX_BYTES,
+        max_queue_bytes: usize::MAX,
         alarm_sources: Arc::default(),
         receiver: Arc::downgrade(&node),
     });

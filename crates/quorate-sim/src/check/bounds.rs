@@ -14,7 +14,8 @@
 //! ```
 //!
 //! - The log keeps at most `max_catchup_entries` entries before a new snapshot. It may keep more if
-//!   another member was receiving an older snapshot and needs the entries that follow.
+//!   another member was receiving an older snapshot and needs the entries that follow. With a
+//!   budget, it may keep more for any member, but only up to `max_catchup_bytes`.
 //! - The next snapshot must start when the entries after the last snapshot reach
 //!   `snapshot_log_bytes`. While a snapshot is being written or received, the log grows further,
 //!   because writes are not delayed.
@@ -61,7 +62,7 @@ impl BoundsChecker {
 
         member.countdown = CHECK_INTERVAL - 1;
         if let Some(retained) = retained {
-            member.check_retained_log(node, &retained)?;
+            member.check_retained_log(node, core, &retained)?;
         }
         self.sizes.clear();
         core.sizes(&mut self.sizes);
@@ -70,13 +71,19 @@ impl BoundsChecker {
 }
 
 impl BoundsState {
-    fn check_retained_log(&mut self, node: NodeId, retained: &RetainedLog) -> CheckOutcome {
+    fn check_retained_log(
+        &mut self,
+        node: NodeId,
+        core: &Core,
+        retained: &RetainedLog,
+    ) -> CheckOutcome {
         let RetainedLog {
             base,
             snapshot_index,
             outgoing_transfers,
             is_snapshot_in_progress,
             max_catchup_entries,
+            max_catchup_bytes,
             log_bytes,
             snapshot_log_bytes,
         } = *retained;
@@ -88,7 +95,13 @@ impl BoundsState {
         // A joining member has no entries to count: its log is empty until it receives a snapshot.
         let kept =
             if base.get() == 0 { 0 } else { snapshot_index.get().saturating_sub(base.get()) };
-        if kept > max_catchup_entries && !self.may_keep_more {
+        if kept > max_catchup_entries
+            && let Some(limit) = max_catchup_bytes
+        {
+            let name = "bytes of entries for members that catch up";
+            let value = core.inspector().catch_up_bytes();
+            check_limits(node, &[BoundedSize { name, value, limit }])?;
+        } else if kept > max_catchup_entries && !self.may_keep_more {
             return Err(format!(
                 "member {node} keeps too many entries before its snapshot at {snapshot_index} in \
                  memory: {kept} (limit {max_catchup_entries})"

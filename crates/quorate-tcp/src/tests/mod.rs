@@ -98,6 +98,7 @@ impl TestNode {
         Endpoint {
             name: format!("m{}", inbox.id()),
             max_message_bytes: MAX_MESSAGE_BYTES,
+            max_queue_bytes: usize::MAX,
             inbox: Box::new(inbox),
             lookup: crate::resolver::system_lookup(),
             tls: None,

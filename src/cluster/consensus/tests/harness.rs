@@ -103,6 +103,7 @@ pub(super) fn init_from_disk(id: u64, seed: u64, disk: &ConsensusDisk) -> Consen
         heartbeat_ticks: 2,
         max_append_bytes: 512,
         max_inflight: 8,
+        max_inflight_bytes: None,
         max_uncommitted_bytes: 1 << 16,
         max_apply_bytes: 2_048,
         hard_state: disk.hard_state,

@@ -51,7 +51,7 @@ fn writes(kept: &ClientResponses) -> Vec<(u64, u64)> {
 
 #[test]
 fn a_response_is_kept_until_the_watermark_of_its_client_passes() {
-    let mut kept = ClientResponses::default();
+    let mut kept = ClientResponses::new(BufferBudget::default());
     apply(&mut kept, 10, write(1, 1, 1), &claimed(1));
     apply(&mut kept, 11, write(2, 1, 1), &claimed(2));
     apply(&mut kept, 12, write(2, 2, 1), &claimed(3));
@@ -69,7 +69,7 @@ fn a_response_is_kept_until_the_watermark_of_its_client_passes() {
 
 #[test]
 fn old_responses_expire() {
-    let mut kept = ClientResponses::default();
+    let mut kept = ClientResponses::new(BufferBudget::default());
     apply(&mut kept, 10, write(2, 1, 1), &claimed(1));
     apply(&mut kept, 11, write(1, 1, 1), &claimed(1));
     kept.expire(at(609));
@@ -80,7 +80,7 @@ fn old_responses_expire() {
 
 #[test]
 fn the_oldest_responses_make_room() {
-    let mut kept = ClientResponses::default();
+    let mut kept = ClientResponses::new(BufferBudget::default());
     let large = claimed(MAX_RESPONSE_BYTES - claimed(0).data_bytes() - 8);
     for index in 1..=9 {
         apply(&mut kept, index, write(10 - index, 1, 1), &large);

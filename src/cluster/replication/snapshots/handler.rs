@@ -97,11 +97,13 @@ impl<'a> SnapshotHandler<'a> {
         if has_own_files {
             snapshots.check_freed(cx, mvcc);
         }
+        let max_waiting = MAX_WAITING_BYTES.min(cx.settings.buffers.buffer_bytes() as u64);
         let is_apply_overdue = values.entry.is_some_and(|entry| {
             cx.now.since(entry.since) >= cx.settings.election
-                || self.apply_queue.exceeds(MAX_WAITING_BYTES)
+                || self.apply_queue.exceeds(max_waiting)
         });
         disk.set_backlog(cx, has_own_files && snapshots.is_overdue(cx, mvcc), is_apply_overdue);
+        snapshots.catch_ups.forget_finished(cx, self.consensus, snapshots.index());
         self.consensus.set_disk_overdue(disk.is_overdue());
         self.check_space();
     }

@@ -27,6 +27,7 @@
 //! but a restart would need a whole chain of them, and corruption of one file would break all later
 //! files.
 
+mod catch_ups;
 mod handler;
 mod incoming;
 mod outgoing;
@@ -35,6 +36,7 @@ mod records;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::catch_ups::CatchUps;
 pub use self::handler::SnapshotHandler;
 use self::incoming::IncomingTransfer;
 #[cfg(any(test, feature = "internals"))]
@@ -110,6 +112,7 @@ pub struct Snapshots {
     /// and request id.
     pub reading: VecSet<(NodeId, u64)>,
     pub outgoing: VecMap<NodeId, OutgoingTransfer>,
+    pub catch_ups: CatchUps,
     pub incoming: Option<IncomingTransfer>,
     /// The results of outgoing transfers that have not been reported to consensus yet.
     pub results: Vec<TransferResult>,
@@ -154,6 +157,7 @@ impl Snapshots {
             last_request: u64::from(boot.count) << 31,
             reading: VecSet::new(),
             outgoing: VecMap::new(),
+            catch_ups: CatchUps::default(),
             incoming: None,
             results: Vec::new(),
         }
@@ -335,10 +339,8 @@ impl Snapshots {
         let max_entries = cx.settings.snapshot_log_bytes / 4 / bytes_per_entry;
         let kept = cx.settings.snapshot_catchup_entries.min(max_entries);
         let upto = Index::new(index.get().saturating_sub(kept));
-        // Also keep all entries after any snapshot that is being sent. Its receiver needs them
-        // next.
-        let sent = self.outgoing.values().map(|outgoing| outgoing.file.metadata.index).min();
-        consensus.compact(sent.map_or(upto, |lowest| upto.min(lowest)));
+        let needed = self.catch_ups.entries_needed_after(cx, consensus, &self.outgoing);
+        consensus.discard(needed.map_or(upto, |needed| upto.min(needed)));
     }
 
     pub fn set_saved(&mut self, consensus: &mut Consensus, file: SnapshotFile) {

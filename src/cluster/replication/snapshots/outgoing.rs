@@ -6,6 +6,7 @@ use super::{Snapshots, TransferResult, WINDOW_CHUNKS, chunk_bytes};
 use crate::base::entry::SnapshotMetadata;
 use crate::base::ids::{NodeId, Term};
 use crate::base::time::Instant;
+use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::{EnvelopeBody, TransferStage};
 use crate::cluster::io::{Output, SnapshotFile};
 use crate::cluster::replication::context::Context;
@@ -106,6 +107,7 @@ impl Snapshots {
         };
         cx.send(to, &outgoing.offer());
         self.outgoing.insert(to, outgoing);
+        self.catch_ups.on_offered(to, metadata.index);
     }
 
     /// Returns whether a snapshot is being sent to a member, and does not wait for the local disk.
@@ -118,6 +120,13 @@ impl Snapshots {
     /// Records a failed result for a transfer that consensus requested, but that will not start.
     pub fn refuse_transfer(&mut self, to: NodeId) {
         self.results.push(TransferResult { to, is_sent: false });
+    }
+
+    /// Tells consensus which transfers have ended (R14).
+    pub fn report_results(&mut self, consensus: &mut Consensus) {
+        for result in self.results.drain(..) {
+            consensus.report_snapshot(result.to, result.is_sent);
+        }
     }
 
     /// Handles an acknowledgement from a receiver.
@@ -188,6 +197,7 @@ impl Snapshots {
         let file = self.outgoing.remove(&to).expect("the transfer is running").file;
         self.results.push(TransferResult { to, is_sent });
         if is_sent {
+            self.catch_ups.on_sent(to, file.metadata.index);
             let peer = cx.peers.name(to);
             let index = file.metadata.index;
             let bytes = file.file_bytes;

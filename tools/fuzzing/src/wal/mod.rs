@@ -108,6 +108,7 @@ fn check_log_invariants(node: &OpenedStorage) {
         heartbeat_ticks: 2,
         max_append_bytes: 1 << 20,
         max_inflight: 8,
+        max_inflight_bytes: None,
         max_uncommitted_bytes: 1 << 20,
         max_apply_bytes: 1 << 20,
         hard_state: node.hard_state,

@@ -354,6 +354,7 @@ fn slow_call_alarm(now: Instant, last: Option<(Instant, StageTimes)>) -> Option<
         WaitStage::Disk => "check the disk of this member, and what else writes to it",
         WaitStage::Quorum => "check the network, and the disks and processes of the other members",
         WaitStage::Lag => "check this member's disk and its link from the Raft leader",
+        WaitStage::Snapshot => "write more slowly, raise memory_bytes, or use a better disk",
         WaitStage::Apply => "look for large transactions and deletions, and for a lack of cores",
     };
     let age = now.since(ended_at).as_secs();

@@ -30,6 +30,7 @@ pub enum WaitStage {
     /// A quorum has committed the next entry, but it has not reached this member.
     Lag,
     Queue,
+    Snapshot,
 }
 
 impl fmt::Display for WaitStage {
@@ -40,13 +41,14 @@ impl fmt::Display for WaitStage {
             Self::Apply => "earlier entries to be applied",
             Self::Lag => "this member to catch up with the others",
             Self::Queue => "its turn in the queue",
+            Self::Snapshot => "a snapshot of this member",
         })
     }
 }
 
 /// The time that a call has spent in each [`WaitStage`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StageTimes([Duration; LOG_STAGES + 1]);
+pub struct StageTimes([Duration; LOG_STAGES + 2]);
 
 impl StageTimes {
     /// Attributes to `stage` all the time after the call left the queue.
@@ -56,6 +58,12 @@ impl StageTimes {
     pub fn outside_the_log(mut self, stage: WaitStage) -> Self {
         let admitted: Duration = self.0[..LOG_STAGES].iter_mut().map(std::mem::take).sum();
         self.0[stage as usize] += admitted;
+        self
+    }
+
+    /// Attributes the time in the queue to a snapshot, for which the write has waited there.
+    pub fn queued_for_snapshot(mut self) -> Self {
+        self.0.swap(WaitStage::Queue as usize, WaitStage::Snapshot as usize);
         self
     }
 
@@ -70,6 +78,7 @@ impl StageTimes {
             WaitStage::Apply,
             WaitStage::Lag,
             WaitStage::Queue,
+            WaitStage::Snapshot,
         ];
         stages.into_iter().zip(self.0).max_by_key(|(_, time)| *time).expect("there are stages").0
     }
@@ -109,7 +118,7 @@ impl StageClock {
             Duration::from_millis(self.mark.0[stage].wrapping_sub(start.0[stage]).into())
         });
         let queue = self.at.since(received_at).saturating_sub(disk + quorum + apply + lag);
-        StageTimes([disk, quorum, apply, lag, queue])
+        StageTimes([disk, quorum, apply, lag, queue, Duration::ZERO])
     }
 }
 
@@ -155,12 +164,12 @@ impl SlowCall {
         let Self { span, duration, suppressed } = self;
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let (member, stages) = details.unzip();
-        let [disk_ms, quorum_ms, apply_ms, lag_ms, queue_ms] =
+        let [disk_ms, quorum_ms, apply_ms, lag_ms, queue_ms, snapshot_ms] =
             std::array::from_fn(|stage| stages.map(|times| millis(times.0[stage])));
         let warn = |parent: Option<Id>| {
             tracing::warn!(
                 parent: parent, %cluster, member, total_ms = millis(duration), queue_ms, disk_ms,
-                quorum_ms, apply_ms, lag_ms, suppressed, "a call was slow"
+                quorum_ms, apply_ms, lag_ms, snapshot_ms, suppressed, "a call was slow"
             );
         };
         // Log through the span's own subscriber, because this thread may have a different
@@ -195,10 +204,10 @@ mod tests {
                 clock.advance(at(start + until));
             }
             let times = clock.times(at(start - 5), mark);
-            assert_eq!(times, StageTimes([800, 30, 0, 0, 5].map(Duration::from_millis)));
+            assert_eq!(times, StageTimes([800, 30, 0, 0, 5, 0].map(Duration::from_millis)));
             assert_eq!(times.longest(), WaitStage::Disk);
             let lookup = times.outside_the_log(WaitStage::Queue);
-            assert_eq!(lookup, StageTimes([0, 0, 0, 0, 835].map(Duration::from_millis)));
+            assert_eq!(lookup, StageTimes([0, 0, 0, 0, 835, 0].map(Duration::from_millis)));
         }
     }
 

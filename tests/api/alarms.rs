@@ -12,9 +12,10 @@ use quorate::internals::corrupt_state;
 use quorate::schedule::Schedule;
 use quorate::{
     Access, Bytes, Inbox, KeyRange, Lane, LinkFaults, LocalCluster, Node, NodeId, Peer, Result,
-    Transport,
+    Store, Transport,
 };
 
+use super::clients::Started;
 use super::cluster::{
     ClusterChecks, ELECTION_TIMEOUT, TIMEOUT, open, open_restored, open_with, prepare, succeed,
 };
@@ -419,4 +420,40 @@ fn keys_that_outgrow_the_budget_are_an_alarm_and_values_are_not() -> Result<()> 
     store.compact(store.put("later", "").wait()?.header.revision).wait()?;
     wait_for_no_alarm(&cluster, 0, AlarmKind::Memory);
     Ok(())
+}
+
+/// CFG-49
+#[test]
+fn an_import_waits_for_a_slow_snapshot_and_says_so_while_locks_pass() -> Result<()> {
+    let patience = Duration::from_millis(500);
+    let (disk, faults) = FaultyDisk::new();
+    let cluster = open_with(1, move |_, config| {
+        config.memory_bytes(8 << 20).slow_call_threshold(patience).vfs(disk.clone())
+    });
+    let store = cluster.store_at(0);
+    let import = |number| store.put(format!("import/{number}"), vec![0; 900_000]);
+    import(0).wait()?;
+    faults.block_snapshots();
+    import(1).wait()?;
+    faults.wait_for_a_sync();
+    import(2).wait()?;
+
+    let late = import(3).timeout(patience).wait();
+    let alarms = problems(&cluster, 0, AlarmKind::SlowCall);
+    let waiting = Started::new(import(4).timeout(TIMEOUT));
+    let handle_request = |store: Store| {
+        let guard = store.lock("customer").acquire().timeout(TIMEOUT).wait()?;
+        guard.store().put("balance", vec![0; 4 << 10]).wait()?;
+        guard.release().wait()
+    };
+    let client = cluster.connect(&[0], "client", Access::all());
+    let handled = [store.clone(), client].map(handle_request);
+    // A node cannot close while its snapshot is blocked, so the assertions follow.
+    faults.unblock_syncs();
+
+    assert!(matches!(handled, [Ok(true), Ok(true)]), "{handled:?}");
+    let error = late.unwrap_err();
+    assert!(error.to_string().contains("waited for a snapshot"), "{error}");
+    assert!(alarms.concat().contains("mostly for a snapshot"), "{alarms:?}");
+    waiting.finish().map(drop)
 }

@@ -30,6 +30,8 @@ pub(crate) struct DiskFaults {
 #[derive(Default)]
 struct DiskFaultsState {
     is_blocking: bool,
+    /// Whether the syncs of the log pass nevertheless.
+    spares_log: bool,
     /// The number of blocked syncs.
     blocked_syncs: usize,
     /// The text of the error with which every sync fails.
@@ -55,6 +57,12 @@ impl DiskFaults {
     /// Blocks all syncs until [`unblock_syncs`](Self::unblock_syncs).
     pub(crate) fn block_syncs(&self) {
         self.state.lock().is_blocking = true;
+    }
+
+    /// Like [`block_syncs`](Self::block_syncs), but only for snapshots and history files.
+    pub(crate) fn block_snapshots(&self) {
+        self.state.lock().spares_log = true;
+        self.block_syncs();
     }
 
     /// Unblocks all syncs.
@@ -111,9 +119,9 @@ impl DiskFaults {
         if state.has_no_files { Err(io::Error::from_raw_os_error(EMFILE)) } else { Ok(()) }
     }
 
-    fn before_sync(&self) -> io::Result<()> {
+    fn before_sync(&self, is_log: bool) -> io::Result<()> {
         let mut state = self.state.lock();
-        while state.is_blocking {
+        while state.is_blocking && !(is_log && state.spares_log) {
             state.blocked_syncs += 1;
             self.changed.notify_all();
             self.changed.wait(&mut state);
@@ -136,7 +144,8 @@ impl Vfs for FaultyDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn VfsFile>> {
         self.faults.check_open()?;
         let file = self.disk.open(path, mode)?;
-        Ok(Box::new(FaultyFile { file, faults: Arc::clone(&self.faults) }))
+        let is_log = path.parent().is_some_and(|dir| dir.ends_with("wal"));
+        Ok(Box::new(FaultyFile { file, is_log, faults: Arc::clone(&self.faults) }))
     }
 
     fn open_sealed(&self, path: &Path) -> io::Result<Box<dyn VfsFile>> {
@@ -176,6 +185,7 @@ impl Vfs for FaultyDisk {
 
 struct FaultyFile {
     file: Box<dyn VfsFile>,
+    is_log: bool,
     faults: Arc<DiskFaults>,
 }
 
@@ -197,7 +207,7 @@ impl VfsFile for FaultyFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.faults.before_sync()
+        self.faults.before_sync(self.is_log)
     }
 
     fn size(&self) -> io::Result<u64> {

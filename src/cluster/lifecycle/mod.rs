@@ -52,6 +52,7 @@ use crate::base::time::Instant;
 use crate::cluster::envelope::EnvelopeAddress;
 use crate::cluster::io::{Input, Output};
 use crate::cluster::members::{CloseDelay, HelloHandler, MemberInput, ReportedMembers, SecretSeed};
+use crate::cluster::replication::LaggingSnapshot;
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::{BoundedSize, CoreInspector, ReplicaView};
 use crate::cluster::replication::{
@@ -504,6 +505,11 @@ impl Core {
         } else {
             WaitStage::Quorum
         }
+    }
+
+    pub fn lagging_snapshot(&self) -> Option<LaggingSnapshot> {
+        let ServingState { cx, machine, disk, .. } = &self.serving;
+        self.stage.replica()?.snapshots.lagging(cx, machine.mvcc(), disk)
     }
 
     /// Returns the names of the members that this leader's snapshots bring no closer.

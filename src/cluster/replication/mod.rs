@@ -76,4 +76,5 @@ pub use self::serving_state::ServingState;
 pub use self::settings::ReplicationSettings;
 #[cfg(test)]
 pub use self::settings::test_settings;
+pub use self::snapshots::LaggingSnapshot;
 pub use self::value_reads::MAX_VALUE_READS;

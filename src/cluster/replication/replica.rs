@@ -399,9 +399,6 @@ impl RaftReplica {
             for (owner, response) in WriteHandler::new(serving, self).take_refused() {
                 self.complete_write(serving, owner, response, serving.cx.now);
             }
-            let is_throttled = self.snapshots.lags(&serving.cx, serving.machine.mvcc())
-                || self.snapshots.lags_for_disk(&serving.cx, &serving.disk);
-            WriteHandler::new(serving, self).throttle(is_throttled);
             WriteHandler::new(serving, self).send();
             serving.reads.start_round(&mut serving.cx, &mut self.consensus);
 

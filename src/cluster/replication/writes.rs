@@ -127,8 +127,6 @@ pub struct Proposals {
     /// The last step that this leader has proposed for a command that takes several log entries. It
     /// prevents proposing the same step twice.
     continued: Option<CommandStep>,
-    /// Whether the writes of callers wait for a snapshot.
-    is_throttled: bool,
 }
 
 /// Identifies one step of a command that takes several log entries.
@@ -248,14 +246,6 @@ impl<'a> WriteHandler<'a> {
         self.writes.refuse_unsent(route, &Error::full_disk(reason), fits)
     }
 
-    /// Holds back the writes of callers, or lets them continue. Renewals never wait.
-    pub fn throttle(&mut self, is_throttled: bool) {
-        if self.proposals.is_throttled && !is_throttled {
-            self.writes.rewind();
-        }
-        self.proposals.is_throttled = is_throttled;
-    }
-
     /// Sends the unsent writes to the leader, or proposes them if this member leads.
     pub fn send(&mut self) {
         let Some(leader) = self.cx.role.leader else { return };
@@ -283,14 +273,7 @@ impl<'a> WriteHandler<'a> {
     /// cluster is open.
     fn next_batch(&mut self, max_bytes: usize) -> Vec<Bytes> {
         let is_open = self.cx.is_open;
-        let is_throttled = self.proposals.is_throttled;
-        let may_send = |_, write: &PendingWrite| {
-            // The renewals of clients arrive as writes of callers.
-            let must_wait = is_throttled
-                && matches!(write.owner, WriteOwner::Caller(_))
-                && !Command::encoded_keeps_leases(&write.payload);
-            !must_wait && (is_open || !waits_until_open(write))
-        };
+        let may_send = |_, write: &PendingWrite| is_open || !waits_until_open(write);
         self.writes.next_batch(self.cx, max_bytes, may_send)
     }
 

@@ -43,6 +43,8 @@ pub struct PendingRequest {
     pub share: Option<Bytes>,
     /// The cost of a write in the write queue (`write_queue.rs`), or 0 for other requests.
     pub(super) cost: WriteCost,
+    /// Whether the write queue has made the write wait for a snapshot.
+    pub(super) was_held: bool,
     /// When the request was passed to the core. `None` while it is still queued.
     pub admitted: Option<StageMark>,
 }
@@ -90,6 +92,7 @@ impl PendingRequest {
             bytes: 0,
             share: None,
             cost: WriteCost::default(),
+            was_held: false,
             admitted: None,
         }
     }
@@ -242,6 +245,7 @@ impl Mailbox {
             bytes,
             share,
             cost: WriteCost::default(),
+            was_held: false,
             admitted: None,
         });
         self.has_input.store(true, Ordering::Release);

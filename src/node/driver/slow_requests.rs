@@ -40,7 +40,11 @@ impl SlowRequests {
         for (pending, response) in responses {
             let admitted = pending.admitted;
             let received_at = pending.received_at;
-            let times = || self.clock.times(received_at, admitted.unwrap_or(self.clock.mark()));
+            let was_held = pending.was_held;
+            let times = || {
+                let times = self.clock.times(received_at, admitted.unwrap_or(self.clock.mark()));
+                if was_held { times.queued_for_snapshot() } else { times }
+            };
             if let Response::Failed(error) = response
                 && error.kind() == ErrorKind::Timeout
                 && admitted.is_some()

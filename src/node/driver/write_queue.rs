@@ -13,6 +13,10 @@
 //! one waits for as long as the previous one took. The same pause follows any command that was
 //! applied in several steps, whichever member proposed it.
 //!
+//! With little memory or disk, writes are *held* while a snapshot lags. They take no room in a
+//! window, so locks and other [cleanup](quota::is_cleanup) pass them. So do other small writes,
+//! until they have used up a reserve that each snapshot renews.
+//!
 //! The alternatives are worse. A limit on the request size is not enough, because a transaction of
 //! 300 bytes can copy 14 MB. The queue is at the member that received the call, because only that
 //! member can still reorder a write. A queue at the leader would see all callers, but followers
@@ -29,8 +33,9 @@ use crate::base::entry::EntryPages;
 use crate::base::send_window::SendWindow;
 use crate::base::time::Instant;
 use crate::cluster::lifecycle::Core;
+use crate::cluster::replication::LaggingSnapshot;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Deadlines, Limits, Request, Response, quota};
+use crate::requests::{Deadlines, Limits, Request, Response, WaitStage, quota};
 use crate::state_machine::queue::SMALL_CLAIM_BYTES;
 use crate::state_machine::{
     Command, SMALL_WRITE_BYTES, STEP_COST, StateMachine, decode_unstamped, estimate_write,
@@ -59,6 +64,11 @@ pub(super) struct WriteQueue {
     small: WindowedQueue,
     medium: WindowedQueue,
     large: FairQueue,
+    /// The writes that wait for `lagging`.
+    held: FairQueue,
+    lagging: Option<LaggingSnapshot>,
+    /// How much of the reserve of `lagging` the small writes have used.
+    used_reserve_bytes: u64,
     /// Holds back the writes of `medium`.
     flood_pause: FloodPause,
     /// Whether a large write is in flight: the core has received it, and has not responded yet.
@@ -94,6 +104,13 @@ enum WriteClass {
     Large,
 }
 
+/// What a lagging snapshot means for a write.
+enum SnapshotWait {
+    Exempt,
+    UsesReserve,
+    Held,
+}
+
 /// Writes that wait for room in a window.
 struct WindowedQueue {
     waiting: FairQueue,
@@ -125,6 +142,9 @@ impl WriteQueue {
             small: WindowedQueue::new(limits.quota_bytes),
             medium: WindowedQueue::new(limits.quota_bytes),
             large: FairQueue::default(),
+            held: FairQueue::default(),
+            lagging: None,
+            used_reserve_bytes: 0,
             flood_pause: FloodPause::default(),
             has_sent_large: false,
             failed: Vec::new(),
@@ -143,7 +163,8 @@ impl WriteQueue {
     ) -> Option<PendingRequest> {
         let Some(cost) = estimate_cost(&request.request, machine) else { return Some(request) };
         request.cost = cost;
-        if let Some(queue) = self.windowed(request.cost)
+        if self.lagging.is_none()
+            && let Some(queue) = self.windowed(request.cost)
             && queue.has_room()
             && queue.waiting.len() == 0
         {
@@ -153,7 +174,11 @@ impl WriteQueue {
 
         let is_release = cost.is_release.unwrap_or_else(|| is_release(&request.request));
         let flow = FlowId { share: request.share.clone(), is_release };
-        let own = self.waiting(request.cost).backlog_of(&flow);
+        let mut own = self.waiting(request.cost).backlog_of(&flow);
+        if matches!(self.snapshot_wait(&request, machine), SnapshotWait::Held) {
+            let held = self.held.backlog_of(&flow);
+            own = WriteBacklog { count: own.count + held.count, bytes: own.bytes + held.bytes };
+        }
         if let Err(error) = self.check_share(own) {
             self.failed.push((request, error));
         } else {
@@ -183,8 +208,44 @@ impl WriteQueue {
         }
     }
 
-    fn all(&self) -> [&FairQueue; 3] {
-        [&self.small.waiting, &self.medium.waiting, &self.large]
+    fn all(&self) -> [&FairQueue; 4] {
+        [&self.small.waiting, &self.medium.waiting, &self.large, &self.held]
+    }
+
+    fn remove_where(
+        &mut self,
+        is_selected: impl Fn(&PendingRequest) -> bool,
+    ) -> Vec<PendingRequest> {
+        let queues =
+            [&mut self.small.waiting, &mut self.medium.waiting, &mut self.large, &mut self.held];
+        queues.into_iter().flat_map(|queue| queue.remove_where(&is_selected)).collect()
+    }
+
+    fn snapshot_wait(&self, request: &PendingRequest, machine: &StateMachine) -> SnapshotWait {
+        let Some(lagging) = self.lagging else { return SnapshotWait::Exempt };
+        let Request::Write(payload) = &request.request else { return SnapshotWait::Exempt };
+        let is_cleanup = |command| quota::is_cleanup(&machine.reader(), &command);
+        // The margin is for the key and the fence of a small value.
+        let is_small = request.cost.bytes <= SMALL_WRITE_BYTES + SMALL_WRITE_BYTES / 2;
+        if decode_unstamped(payload).is_none_or(is_cleanup) {
+            SnapshotWait::Exempt
+        } else if is_small && self.used_reserve_bytes < lagging.reserve_bytes {
+            SnapshotWait::UsesReserve
+        } else {
+            SnapshotWait::Held
+        }
+    }
+
+    /// Returns the held writes to their queues if their snapshot has ended.
+    fn follow_snapshots(&mut self, lagging: Option<LaggingSnapshot>) {
+        if self.lagging == lagging {
+            return;
+        }
+        self.lagging = lagging;
+        self.used_reserve_bytes = 0;
+        while let Some((request, flow)) = self.held.pop() {
+            self.waiting(request.cost).push(request, flow);
+        }
     }
 
     /// Fails if one flow takes too much of the queue. The argument describes the flow's waiting
@@ -207,7 +268,11 @@ impl WriteQueue {
              with {max_bytes} bytes): send fewer concurrently, or raise max_pending_requests and \
              max_pending_bytes"
         );
-        Err(Error::new(ErrorKind::Overloaded, text))
+        let mut error = Error::new(ErrorKind::Overloaded, text);
+        if self.lagging.is_some() {
+            error.add_note(format_args!("they wait for {}", WaitStage::Snapshot));
+        }
+        Err(error)
     }
 
     /// Returns the next write for the core, if there is room for one.
@@ -233,6 +298,15 @@ impl WriteQueue {
             if let Err(error) = self.check_quota(&request, machine) {
                 self.failed.push((request, error));
                 continue;
+            }
+            match self.snapshot_wait(&request, machine) {
+                SnapshotWait::Exempt => {}
+                SnapshotWait::UsesReserve => self.used_reserve_bytes += request.cost.bytes as u64,
+                SnapshotWait::Held => {
+                    request.was_held = true;
+                    self.held.push(request, flow);
+                    continue;
+                }
             }
             match self.windowed(request.cost) {
                 Some(queue) if queue.has_room() => queue.window.on_sent(request.cost.bytes),
@@ -298,32 +372,35 @@ impl WriteQueue {
         for queue in [&mut self.small, &mut self.medium] {
             queue.window.advance(now, self.limits.election_timeout);
         }
+        self.follow_snapshots(core.lagging_snapshot());
         if !self.deadlines.start_expiry(now) || self.len() == 0 {
             return;
         }
 
-        let reason = match core.outage() {
-            Some((_, reason)) => format!("in an outage: {reason}"),
-            None => "while it waited for other writes".to_owned(),
-        };
-        let text = format!("the write was not applied: its deadline passed {reason}");
-        for queue in [&mut self.small.waiting, &mut self.medium.waiting, &mut self.large] {
-            for request in queue.remove_where(|request| request.deadline() <= now) {
-                self.expired += 1;
-                self.failed.push((request, Error::new(ErrorKind::Timeout, &*text)));
-            }
-            for request in queue.iter() {
-                self.deadlines.add(request.deadline());
-            }
+        let outage = core.outage();
+        for request in self.remove_where(|request| request.deadline() <= now) {
+            let reason = match &outage {
+                Some((_, reason)) => format!("in an outage: {reason}"),
+                None if request.was_held => format!(
+                    "while it waited for {}: write more slowly, or give it more memory or disk",
+                    WaitStage::Snapshot
+                ),
+                None => "while it waited for other writes".to_owned(),
+            };
+            let text = format!("the write was not applied: its deadline passed {reason}");
+            self.expired += 1;
+            self.failed.push((request, Error::new(ErrorKind::Timeout, text)));
+        }
+        let requests = self.all().into_iter().flat_map(FairQueue::iter);
+        if let Some(deadline) = requests.map(PendingRequest::deadline).min() {
+            self.deadlines.add(deadline);
         }
     }
 
     /// Removes and returns all writes.
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = PendingRequest> {
-        let queues =
-            [&mut self.small.waiting, &mut self.medium.waiting, &mut self.large].into_iter();
-        let failed = self.failed.drain(..).map(|(request, _)| request);
-        queues.flat_map(|queue| queue.remove_where(|_| true)).chain(failed)
+        let waiting = self.remove_where(|_| true);
+        waiting.into_iter().chain(self.failed.drain(..).map(|(request, _)| request))
     }
 
     /// Returns the next time at which a write can be passed to the core or expires.

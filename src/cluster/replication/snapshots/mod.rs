@@ -125,6 +125,15 @@ pub struct TransferResult {
     pub is_sent: bool,
 }
 
+/// A snapshot for which the writes of callers wait (`node/driver/write_queue.rs`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LaggingSnapshot {
+    /// Tells this snapshot from the next one.
+    started_at: Instant,
+    /// The size of the small writes that need not wait for it.
+    pub reserve_bytes: u64,
+}
+
 /// Facts about the snapshot that is being written, recorded when it started.
 #[derive(Clone, Copy, Debug)]
 struct SnapshotInProgress {
@@ -280,7 +289,7 @@ impl Snapshots {
     ///
     /// The limits exceed those of [`check_space`](Self::check_space), so a snapshot is running, or
     /// starts with the next tick.
-    pub fn lags_for_disk(&self, cx: &Context, disk: &DiskState) -> bool {
+    fn lags_for_disk(&self, cx: &Context, disk: &DiskState) -> bool {
         let max_unsaved = match disk.spare_margins(cx) {
             Some(0) => cx.settings.disk_margin_bytes / 7,
             Some(1) => cx.settings.disk_margin_bytes / 3,
@@ -304,10 +313,18 @@ impl Snapshots {
             && mvcc.value_bytes() > cx.settings.value_memory_bytes
     }
 
-    /// Returns whether callers write faster than the snapshots save their values, which cannot
-    /// leave the memory before that.
-    pub fn lags(&self, cx: &Context, mvcc: &Mvcc) -> bool {
-        self.writing.is_some() && self.unsaved_value_bytes(mvcc) > cx.settings.throttle_bytes
+    /// Returns the snapshot for which writes wait, if callers write faster than the snapshots free
+    /// a small disk or the memory. A value can leave the memory only after a snapshot has saved it.
+    pub fn lagging(&self, cx: &Context, mvcc: &Mvcc, disk: &DiskState) -> Option<LaggingSnapshot> {
+        let throttle_bytes = cx.settings.throttle_bytes;
+        let reserve_bytes = if self.lags_for_disk(cx, disk) {
+            (cx.settings.disk_margin_bytes / 32).min(throttle_bytes / 4)
+        } else if self.writing.is_some() && self.unsaved_value_bytes(mvcc) > throttle_bytes {
+            throttle_bytes / 4
+        } else {
+            return None;
+        };
+        Some(LaggingSnapshot { started_at: self.started_at, reserve_bytes })
     }
 
     fn unsaved_value_bytes(&self, mvcc: &Mvcc) -> u64 {

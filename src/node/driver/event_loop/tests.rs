@@ -210,7 +210,7 @@ fn an_iteration_is_not_earlier_than_its_input() {
 
 /// CFG-49: The harness never completes a snapshot.
 #[test]
-fn with_a_budget_writes_wait_for_a_snapshot_that_lags_but_renewals_do_not() {
+fn with_a_budget_writes_wait_for_a_snapshot_that_lags_but_cleanup_and_a_reserve_do_not() {
     let mut member = SingleMember::with_settings(|settings| {
         settings.snapshot_log_bytes = 1_000;
         settings.throttle_bytes = 2_000;
@@ -223,15 +223,22 @@ fn with_a_budget_writes_wait_for_a_snapshot_that_lags_but_renewals_do_not() {
     member.run_until_idle();
     member.write(&put);
 
+    let large = member.start(&Command::Put(PutCommand::new("l".into(), vec![0; 9_000].into())));
+    let reserved = member.start(&put);
     let waiting = member.start(&put);
     let renewed = member.submit(Request::KeepAlive(LEASE));
+    let compacted = member.start(&Command::Compact { revision: Revision::new(1) });
     member.run_until_idle();
-    assert!(renewed.has_message() && !waiting.has_message());
+    assert!(renewed.has_message() && compacted.has_message() && reserved.has_message());
+    assert!(!waiting.has_message() && !large.has_message());
 
     let failed = SnapshotInput::Failed { received: None, reason: "a test".to_owned() };
     member.mailbox.push_report(failed.into());
     member.run_until_idle();
-    assert!(waiting.has_message(), "no snapshot runs for which it could wait");
+    assert!(
+        waiting.has_message() && large.has_message(),
+        "no snapshot runs for which they could wait"
+    );
 }
 
 /// `WAT-33`: a watcher that requires a leader ends after three election timeouts without one. The

@@ -36,6 +36,9 @@ const DEFAULT_CHUNK_KEYS: usize = 1_000;
 /// The default of [`ChunkedRead::chunk_bytes`].
 const DEFAULT_CHUNK_BYTES: usize = 1 << 20;
 
+/// How many keys of a chunk are read before its size is first checked.
+const FIRST_PART_KEYS: usize = 64;
+
 /// A request that reads a range in chunks, created by [`Store::chunks`].
 ///
 /// The response is a stream of the chunks. The request determines the revision of all chunks.
@@ -314,9 +317,19 @@ pub(crate) fn read_chunk(
     query: &ChunkQuery,
 ) -> Result<(ChunkPage, Option<MissingValues>)> {
     let max_keys = query.max_keys.max(1);
-    let mut kvs = pin.chunk(&query.range, query.after.as_deref(), max_keys)?;
-    if query.keys_only {
-        kvs = kvs.into_iter().map(KeyValue::without_value).collect();
+    let mut kvs = Vec::<KeyValue>::new();
+    // Read growing parts, because `max_bytes` may hold only a few of the keys.
+    while kvs.len() < max_keys && count_fitting(&kvs, query.max_bytes) == kvs.len() {
+        let wanted = (3 * kvs.len()).max(FIRST_PART_KEYS).min(max_keys - kvs.len());
+        let after = kvs.last().map(KeyValue::key).or(query.after.as_deref());
+        let part = pin.chunk(&query.range, after, wanted)?;
+        let is_last = part.len() < wanted;
+        kvs.extend(
+            part.into_iter().map(|kv| if query.keys_only { kv.without_value() } else { kv }),
+        );
+        if is_last {
+            break;
+        }
     }
     let fitting_keys = count_fitting(&kvs, query.max_bytes);
     let more = fitting_keys < kvs.len() || kvs.len() == max_keys;

@@ -6,7 +6,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::call::{FromResponse, PendingResponse, Steps};
+use super::call::{FromResponse, PendingResponse, Steps, StepsLeft};
 use crate::api::Store;
 use crate::base::ids::Revision;
 use crate::base::time::Instant;
@@ -67,7 +67,7 @@ impl Store {
     /// Returns the steps that load the `missing` values into `result` and then convert `result`.
     pub(crate) fn finish_read<T: KeyValues + Send + 'static, R>(
         &self,
-        result: T,
+        mut result: T,
         missing: Option<MissingValues>,
         deadline: Option<Instant>,
         convert: impl FnOnce(&Self, T) -> R + Send + 'static,
@@ -76,9 +76,12 @@ impl Store {
             return Steps::Done(convert(self, result));
         }
         let store = self.clone();
-        Steps::of(async move {
+        let bytes = result.whole_bytes();
+        let mut steps = StepsLeft::new(async move {
             Ok(convert(&store, store.load_values(result, missing, deadline).await?))
-        })
+        });
+        steps.response_bytes = Some(bytes);
+        Steps::Left(steps)
     }
 
     /// Loads the values that the next step of `read` needs, and passes them to `read`.

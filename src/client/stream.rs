@@ -56,6 +56,8 @@ pub struct LinkStream {
     window: SendWindow,
     /// The bytes that were received and are not acknowledged.
     unacknowledged: usize,
+    /// Whether this end sends no acknowledgements for now, which stops the other end's bulk frames.
+    pub is_input_paused: bool,
     /// The frames that have arrived, by lane.
     input: [FrameQueue; 2],
     piece: IncomingPiece,
@@ -95,6 +97,7 @@ impl Default for LinkStream {
             output: Default::default(),
             window: SendWindow::new(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES),
             unacknowledged: 0,
+            is_input_paused: false,
             input: Default::default(),
             piece: IncomingPiece::START,
         }
@@ -144,7 +147,8 @@ impl LinkStream {
             bulk.pop(part, |frame| out.put_slice(frame));
         }
 
-        if self.unacknowledged >= ACKNOWLEDGED_BYTES && !self.has_frame(Lane::Bulk) {
+        let wants_more = !self.has_frame(Lane::Bulk) && !self.is_input_paused;
+        if self.unacknowledged >= ACKNOWLEDGED_BYTES && wants_more {
             let count = self.unacknowledged.min(MAX_NUMBER);
             self.unacknowledged -= count;
             out.put_slice(&header(ACKNOWLEDGEMENT, count));
@@ -201,6 +205,12 @@ impl LinkStream {
     /// Returns the size of the received frames that are not taken yet, complete or not.
     pub fn unread_bytes(&self) -> usize {
         self.input.iter().map(|queue| queue.bytes.len()).sum()
+    }
+
+    /// Returns how much of an incomplete bulk frame has arrived.
+    pub fn arriving_bytes(&self) -> usize {
+        let queue = &self.input[Lane::Bulk as usize];
+        queue.bytes.len() - queue.complete
     }
 
     pub fn has_frame(&self, lane: Lane) -> bool {

@@ -13,6 +13,10 @@ pub(super) const MIN_MEMORY_BYTES: u64 = 8 << 20;
 pub struct BufferBudget(pub Option<u64>);
 
 impl BufferBudget {
+    pub fn is_set(self) -> bool {
+        self.0.is_some()
+    }
+
     /// Returns the size of the log that a leader keeps for a member that catches up.
     ///
     /// `is_stuck` means that further snapshots bring the member no closer to the leader.

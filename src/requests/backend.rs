@@ -17,6 +17,7 @@ use crate::base::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
 use crate::base::role_records::RoleRecords;
 use crate::base::sync::oneshot;
 use crate::base::time::Instant;
+use crate::config::BufferBudget;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::MvccReader;
 use crate::mvcc::watch::WatchSource;
@@ -277,6 +278,7 @@ pub struct Limits {
     pub quota_includes_history: bool,
     pub max_pending_requests: usize,
     pub max_pending_bytes: usize,
+    pub buffers: BufferBudget,
     pub request_timeout: Duration,
     pub election_timeout: Duration,
     /// The shortest TTL of a lease.
@@ -294,7 +296,7 @@ impl_encode!(struct Limits {
     max_request_bytes, max_txn_ops, request_timeout, election_timeout, min_ttl, min_session_ttl,
     slow_call_threshold;
     skip quota_bytes, quota_includes_history, max_pending_requests, max_pending_bytes, formats,
-    ends_sessions_with_boot
+    ends_sessions_with_boot, buffers
 });
 
 /// Returns why a backend has shut down, for a call that has ended without a response.
@@ -311,11 +313,16 @@ pub fn stopping_error() -> Error {
 /// accepts very large values.
 pub const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
-/// Fails if a response of `bytes` is too large to send to a client.
+/// Returns the size of the largest response to a client.
 ///
 /// The limit grows with the member's `max_request_bytes`, so that every stored value fits.
+pub fn max_response_bytes(max_request_bytes: usize) -> usize {
+    MAX_RESPONSE_BYTES.max(2 * max_request_bytes)
+}
+
+/// Fails if a response of `bytes` is too large to send to a client.
 pub fn check_response_size(bytes: usize, max_request_bytes: usize) -> Result<()> {
-    let limit = MAX_RESPONSE_BYTES.max(2 * max_request_bytes);
+    let limit = max_response_bytes(max_request_bytes);
     if bytes <= limit {
         return Ok(());
     }

@@ -43,8 +43,8 @@ use std::time::Duration;
 
 pub use self::backend::{
     Backend, BackendInfo, ConnectionState, Limits, LocalData, MAX_RESPONSE_BYTES, ResponseSender,
-    Scheduler, Submission, SubmitMode, check_response_size, response_lost, shutdown_error,
-    stopping_error,
+    Scheduler, Submission, SubmitMode, check_response_size, max_response_bytes, response_lost,
+    shutdown_error, stopping_error,
 };
 pub use self::leases::holds::{HoldKind, WaiterKey};
 pub use self::leases::leaderships::ListedLeadership;

@@ -17,9 +17,12 @@ pub(crate) enum Steps<R> {
 }
 
 /// A future that runs the remaining steps.
-///
-/// The mutex exists only to make calls `Sync`. It is never contended.
-pub(crate) struct StepsLeft<R>(Mutex<BoxedSteps<R>>);
+pub(crate) struct StepsLeft<R> {
+    /// The mutex exists only to make calls `Sync`. It is never contended.
+    steps: Mutex<BoxedSteps<R>>,
+    /// The size of the keys and values in the response, if it is known already.
+    pub(crate) response_bytes: Option<usize>,
+}
 
 impl<R> Steps<R> {
     /// Wraps a future that calls [`yield_now`] between its steps.
@@ -48,11 +51,11 @@ impl<R> Steps<R> {
 
 impl<R> StepsLeft<R> {
     pub(crate) fn new(steps: impl Future<Output = Result<R>> + Send + 'static) -> Self {
-        Self(Mutex::new(Box::pin(steps)))
+        Self { steps: Mutex::new(Box::pin(steps)), response_bytes: None }
     }
 
     pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<R>> {
-        self.0.lock().as_mut().poll(context)
+        self.steps.lock().as_mut().poll(context)
     }
 }
 

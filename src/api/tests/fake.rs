@@ -15,6 +15,7 @@ use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{BootId, ClusterId, Incarnation, Index, LeaseId, NodeId, Revision, Term};
 use crate::base::role_records::RoleRecords;
 use crate::base::time::Instant;
+use crate::config::BufferBudget;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::{NotifyBudget, WatchHub, WatchSource};
 use crate::mvcc::{GcLimits, MvccReader};
@@ -165,6 +166,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
             quota_includes_history: false,
             max_pending_requests: usize::MAX,
             max_pending_bytes: usize::MAX,
+            buffers: BufferBudget::default(),
             request_timeout: DEFAULT_TIMEOUT,
             election_timeout: Duration::from_secs(1),
             min_ttl: MIN_TTL,

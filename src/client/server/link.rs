@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::ServedClient;
+use super::frame_pool::ReservationStage;
 use super::presence::LinkStalls;
 use super::tasks::LinkTasks;
 use super::watchers::LinkWatchers;
@@ -17,6 +18,7 @@ use crate::base::format::FormatRange;
 use crate::base::ids::{ClusterId, Revision};
 use crate::base::sync::atomic::{AtomicUsize, Ordering};
 use crate::base::time::Instant;
+use crate::base::waker_set::WakerSlot;
 use crate::client::frame::{
     ClientFrame, FRAME_OVERHEAD_BYTES, MAX_FLIGHT_BYTES, MAX_READS, MAX_WAIT_BYTES, MemberFrame,
     MemberMessage, RelayedWrite, WAIT_OVERHEAD_BYTES,
@@ -24,6 +26,7 @@ use crate::client::frame::{
 use crate::client::link::{IDLE_TIMEOUTS, LinkEnd, LinkFailure};
 use crate::client::stream::{LinkStream, MAX_WINDOW_BYTES};
 use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::KeyValues;
 use crate::mvcc::watch::WatchSpec;
 use crate::requests::{BackendInfo, Limits, Lookup, Request, Response};
 use crate::state_machine::txn::{MAX_DEPTH, MAX_ITEMS};
@@ -47,6 +50,9 @@ const INPUT_BYTES: usize = MAX_WINDOW_BYTES + (64 << 10);
 /// One poll of the link processes at most this many frames, and this many tasks of each kind. Then
 /// it yields to the thread's other tasks.
 const MAX_STEPS: usize = 128;
+
+/// For how many election timeouts a client may hold up a large frame while other links wait.
+const HOLD_UP_TIMEOUTS: u32 = 2;
 
 pub(super) struct MemberLink {
     client: Arc<ServedClient>,
@@ -76,6 +82,12 @@ pub(super) struct MemberLink {
     /// closes the link, the cause may be this member's silence rather than a crash.
     was_silent: bool,
     stalls: LinkStalls,
+    /// Wakes the link when one of its reservations changes.
+    reservation_waker: WakerSlot,
+    /// Whether bytes have arrived since the last output.
+    has_received: bool,
+    /// Whether a large page of events is among the `requests`, where it waits for room.
+    is_page_waiting: bool,
     /// If the client is an administrator, the `LinkEnd` that takes over this link.
     successor: Option<Box<dyn LinkEnd>>,
 }
@@ -104,6 +116,9 @@ impl MemberLink {
         client.server.links.fetch_add(1, Ordering::Relaxed);
         Self {
             limits: client.store.limits(),
+            reservation_waker: WakerSlot::new(&client.large_response.changed),
+            has_received: false,
+            is_page_waiting: false,
             client: Arc::new(client),
             stage: LinkStage::New,
             stream: LinkStream::default(),
@@ -186,6 +201,9 @@ impl MemberLink {
             }
             let frame = self.stream.next_frame(lane).expect("the frame is complete");
             let bytes = frame.len();
+            if lane == Lane::Bulk && self.limits.buffers.is_set() {
+                self.client.large_request.release();
+            }
             match (self.stage, ClientFrame::decode(frame)?) {
                 (LinkStage::Welcomed(_), ClientFrame::Write(write)) if lane == Lane::Urgent => {
                     self.relay(lane, write, bytes)?;
@@ -399,13 +417,91 @@ impl MemberLink {
 
     fn poll_watchers(&mut self) {
         for _ in 0..self.watchers.ready().queued().min(MAX_STEPS) {
-            if !self.stream.has_room() {
+            if !self.stream.has_room() || self.is_page_waiting {
                 break;
             }
-            if let Some(message) = self.watchers.poll_next() {
+            let server = &self.client.server;
+            let Some(mut message) = self.watchers.poll_next(server.part_bytes()) else { continue };
+            let bytes = match &mut message {
+                MemberMessage::Page { events, .. } if server.buffers.is_set() => {
+                    events.whole_bytes()
+                }
+                _ => 0,
+            };
+            if bytes <= server.share_bytes() {
                 self.send(message);
+                continue;
+            }
+            self.is_page_waiting = true;
+            let client = Arc::clone(&self.client);
+            self.spawn(Lane::Bulk, 0, async move {
+                client.respond_in_turn(bytes, std::future::ready(message)).await
+            });
+        }
+    }
+
+    /// Releases the room of a large response that the transport has written.
+    fn release_sent_response(&self) {
+        let response = &self.client.large_response;
+        let is_sent = self.completed.is_empty() && self.stream.has_room();
+        if self.limits.buffers.is_set() && is_sent && response.stage() == ReservationStage::Sending
+        {
+            response.release();
+        }
+    }
+
+    /// Returns the next bytes for the transport, and keeps the reservations up to date.
+    fn take_output(&mut self, context: &Context<'_>) -> Option<Bytes> {
+        let now = self.client.store.now();
+        let timeout = self.limits.election_timeout;
+        if !self.limits.buffers.is_set() {
+            return self.stream.take_output(now, timeout);
+        }
+
+        // Set the waker first, so that no grant passes unnoticed.
+        self.reservation_waker.set(context.waker());
+        let ServedClient { large_request, large_response, server, .. } = &*self.client;
+        // The client sends nothing while this link withholds its acknowledgements.
+        let is_held_back = self.stream.is_input_paused || self.stream.has_frame(Lane::Bulk);
+        let is_running = std::mem::take(&mut self.has_received) || is_held_back;
+        if is_running {
+            large_request.note_progress(now);
+        }
+        if self.stream.arriving_bytes() > server.share_bytes() {
+            large_request.request(self.max_frame_bytes());
+        }
+        self.stream.is_input_paused = large_request.stage() == ReservationStage::Waiting;
+
+        let unsent_bytes = self.stream.unsent_bytes();
+        let output = self.stream.take_output(now, timeout);
+        if is_running && (self.stream.has_room() || self.stream.unsent_bytes() < unsent_bytes) {
+            large_response.note_progress(now);
+        }
+        output
+    }
+
+    /// Completes when the link must end, because its client holds up other clients.
+    fn poll_revoked(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if !self.limits.buffers.is_set() {
+            return Poll::Pending;
+        }
+        self.reservation_waker.set(context.waker());
+        let ServedClient { large_request, large_response, server, .. } = &*self.client;
+        let timeout = self.limits.election_timeout;
+        for reservation in [large_request, large_response] {
+            match reservation.stage() {
+                ReservationStage::Revoked => return Poll::Ready(()),
+                ReservationStage::Waiting => {
+                    // The timer repeats this check, and lets the link send its pongs.
+                    self.stalls.poll(&server.store, context, timeout);
+                    reservation.pool().revoke_idle(server.store.now(), timeout * HOLD_UP_TIMEOUTS);
+                }
+                ReservationStage::Unused
+                | ReservationStage::Granted
+                | ReservationStage::Sending => {}
             }
         }
+        Poll::Pending
     }
 
     /// Sends a pong if a ping is waiting.
@@ -431,7 +527,8 @@ impl MemberLink {
 
         let watches = server.backend.watches();
         let matched = if self.watchers.bytes() > 0 { watches.catch_up() } else { Revision::new(0) };
-        let watched = if self.watchers.are_idle(matched) { matched } else { Revision::new(0) };
+        let are_idle = !self.is_page_waiting && self.watchers.are_idle(matched);
+        let watched = if are_idle { matched } else { Revision::new(0) };
         let is_current = self.is_current_within(timeout);
         let has_leader = watches.has_leader();
         let clients = server.links.load(Ordering::Relaxed);
@@ -479,6 +576,8 @@ impl MemberLink {
     fn send_in(&mut self, lane: Lane, message: MemberMessage) {
         if let MemberMessage::Written { sequence, .. } = &message {
             self.writes.remove(sequence);
+        } else if let MemberMessage::Page { .. } = &message {
+            self.is_page_waiting = false;
         }
         let info = self.client.store.info();
         self.stage = match (self.stage, &message) {
@@ -525,6 +624,7 @@ fn reports_shutdown(message: &MemberMessage) -> bool {
 
 impl LinkEnd for MemberLink {
     fn receive(&mut self, bytes: &[u8]) {
+        self.has_received = true;
         self.stream.receive(bytes, self.max_frame_bytes());
     }
 
@@ -534,6 +634,7 @@ impl LinkEnd for MemberLink {
 
     fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
         self.poll_stalls(context);
+        self.release_sent_response();
         let has_room = self.stream.has_room();
         let lanes = [Lane::Urgent, Lane::Bulk];
         if let Err(cause) = lanes.into_iter().try_for_each(|lane| self.process_frames(lane)) {
@@ -551,7 +652,10 @@ impl LinkEnd for MemberLink {
             self.confirm_state();
         }
 
-        let output = self.stream.take_output(self.client.store.now(), self.election_timeout());
+        let output = self.take_output(context);
+        if self.poll_revoked(context).is_ready() {
+            return Poll::Ready(None);
+        }
         let has_ended = matches!(self.stage, LinkStage::Ended) && self.stream.unsent_bytes() == 0;
         if output.is_some() || has_ended {
             return Poll::Ready(output);
@@ -567,8 +671,9 @@ impl LinkEnd for MemberLink {
             // transport were blocked in a write.
             return self.poll_closed(context).map(|()| None);
         }
-        let queues = [self.requests.ready(), self.waits.ready(), self.watchers.ready()];
-        if !is_idle || !queues.into_iter().all(|queue| queue.wait(waker)) {
+        let watchers = (!self.is_page_waiting).then(|| self.watchers.ready());
+        let mut queues = [self.requests.ready(), self.waits.ready()].into_iter().chain(watchers);
+        if !is_idle || !queues.all(|queue| queue.wait(waker)) {
             waker.wake_by_ref();
         }
         Poll::Pending
@@ -587,9 +692,9 @@ impl LinkEnd for MemberLink {
         if !self.waits.ready().wait(context.waker()) {
             context.waker().wake_by_ref();
         }
-        // Never report the link as closed here. Its remaining output may be a refusal, which the
-        // transport should still write.
-        Poll::Pending
+        // Do not report a link as closed only because it has ended. Its remaining output may be a
+        // refusal, which the transport should still write.
+        self.poll_revoked(context)
     }
 
     fn election_timeout(&self) -> Duration {
@@ -632,6 +737,8 @@ impl LinkEnd for MemberLink {
 impl Drop for MemberLink {
     fn drop(&mut self) {
         self.count_pending(PendingLoad::default());
+        self.client.large_request.release();
+        self.client.large_response.release();
         self.client.server.links.fetch_sub(1, Ordering::Relaxed);
     }
 }

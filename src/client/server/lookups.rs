@@ -22,6 +22,9 @@ use crate::state_machine::{LeaseKeys, queue_directory};
 /// The maximum size of the keys and values in a chunk.
 const MAX_CHUNK_BYTES: usize = 1 << 20;
 
+/// What a key takes in a frame at most, besides its name and its value.
+const KEY_OVERHEAD_BYTES: usize = 64;
+
 /// The most keys that all reads of one request may return together. This bounds the memory of a
 /// response before its size is known.
 const MAX_RESPONSE_KEYS: usize = MAX_RESPONSE_BYTES / 32;
@@ -101,7 +104,8 @@ impl ServedClient {
     }
 
     async fn read(&self, lookup: Lookup, timeout: Duration) -> Result<Response> {
-        self.scan_turn.complete(self.store.look_up(lookup, timeout).await?).await
+        let deadline = self.server.buffers.is_set().then(|| self.store.now().after(timeout));
+        self.finish(self.store.look_up(lookup, timeout).await?, deadline).await
     }
 
     async fn read_keys(
@@ -132,8 +136,9 @@ impl ServedClient {
         if query.after.as_ref().is_some_and(|after| !query.range.contains(after)) {
             return Err(Error::invalid("a chunk begins outside of its range"));
         }
-        query.max_keys = query.max_keys.clamp(1, STEP_KEYS);
-        query.max_bytes = query.max_bytes.min(MAX_CHUNK_BYTES);
+        let max_keys = STEP_KEYS.min(self.server.part_bytes() / KEY_OVERHEAD_BYTES);
+        query.max_keys = query.max_keys.clamp(1, max_keys);
+        query.max_bytes = query.max_bytes.min(MAX_CHUNK_BYTES).min(self.server.part_bytes());
         Ok(query)
     }
 

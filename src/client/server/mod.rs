@@ -1,5 +1,6 @@
 //! The server for clients on a member. It runs each client's requests on a restricted `Store`.
 
+mod frame_pool;
 mod greeting;
 mod link;
 mod lookups;
@@ -13,21 +14,28 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use self::frame_pool::{FramePool, Reservation};
 use self::greeting::RefusedLink;
 use self::link::MemberLink;
 use self::presence::LinkPresence;
 use super::{Link, LinkEnd, LinkStream};
+use crate::api::call::Steps;
 use crate::api::{Access, Store};
 use crate::base::application_code::log_event;
 use crate::base::members::MAX_NAME_BYTES;
 use crate::base::sync::Mutex;
-use crate::base::sync::atomic::{AtomicU64, AtomicUsize};
+use crate::base::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use crate::base::time::Instant;
-use crate::error::Error;
-use crate::requests::Backend;
+use crate::config::BufferBudget;
+use crate::error::{Error, ErrorKind, Result};
+use crate::mvcc::KeyValues;
+use crate::requests::{Backend, MAX_RESPONSE_BYTES, max_response_bytes};
 
 /// The maximum length of the address that a lease keeps. Each IP address with a port fits.
 const MAX_CLIENT_ADDRESS_BYTES: usize = 64;
+
+/// The least share of a link, however many links there are.
+const MIN_SHARE_BYTES: usize = 32 << 10;
 
 /// Serves the [clients](crate::client) of a node. Created by
 /// [`Node::client_server`](crate::Node::client_server).
@@ -35,7 +43,8 @@ const MAX_CLIENT_ADDRESS_BYTES: usize = 64;
 /// A transport authenticates each client, and then carries the [`Link`] that the server returns.
 /// The transport also limits their number. An idle link takes a few KiB. A link whose client stalls
 /// or never reads takes up to about 16 MiB for its watchers and waiting calls, 16 MiB for its
-/// requests, and the results of these requests. All links end when the node ends.
+/// requests, and the results of these requests. With a [budget](crate::Config::memory_bytes), the
+/// links of one server take turns with large frames. All links end when the node ends.
 ///
 /// ```no_run
 /// # fn example(node: quorate::Node) {
@@ -86,6 +95,25 @@ struct ClientServerShared {
     /// The last time, in nanoseconds, at which any link asked a quorum to confirm this member's
     /// state. The links check this time so that they do not all ask at once.
     confirming_since: AtomicU64,
+    buffers: BufferBudget,
+    request_pool: Arc<FramePool>,
+    response_pool: Arc<FramePool>,
+}
+
+impl ClientServerShared {
+    /// Returns the size up to which a frame needs no reservation (`frame_pool.rs`).
+    fn share_bytes(&self) -> usize {
+        if !self.buffers.is_set() {
+            return usize::MAX;
+        }
+        let links = usize::try_from(self.links.load(Ordering::Relaxed)).unwrap_or(usize::MAX);
+        (self.buffers.link_bytes() / links.max(1)).max(MIN_SHARE_BYTES)
+    }
+
+    /// Returns the size of a chunk or a page. The rest of the share is for its last key.
+    fn part_bytes(&self) -> usize {
+        self.share_bytes() / 2
+    }
 }
 
 impl ClientServer {
@@ -95,6 +123,7 @@ impl ClientServer {
         admin: Option<Box<dyn AdminAcceptor>>,
     ) -> Self {
         let store = Store::new(Arc::clone(&backend));
+        let buffers = store.limits().buffers;
         let shared = ClientServerShared {
             admin,
             backend,
@@ -104,6 +133,9 @@ impl ClientServer {
             pending_requests: AtomicUsize::new(0),
             pending_bytes: AtomicUsize::new(0),
             confirming_since: AtomicU64::new(0),
+            buffers,
+            request_pool: FramePool::new(buffers.buffer_bytes()),
+            response_pool: FramePool::new(buffers.buffer_bytes()),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -133,6 +165,8 @@ impl ClientServer {
         let name = Bytes::copy_from_slice(name.as_bytes());
         let owns_all_leases = access.owns_all_leases();
         let restricted = self.shared.store.restricted(access.of_client(name.clone()));
+        let now = self.shared.store.now();
+        let changed = Arc::default();
         Link::new(MemberLink::new(ServedClient {
             address: address.bytes().take(MAX_CLIENT_ADDRESS_BYTES).collect(),
             owns_all_leases,
@@ -142,7 +176,9 @@ impl ClientServer {
             server: Arc::clone(&self.shared),
             scan_turn: tasks::ScanTurn::default(),
             standing_claims: Arc::default(),
-            ponged_at: Mutex::new(self.shared.store.now()),
+            ponged_at: Mutex::new(now),
+            large_request: Reservation::new(&self.shared.request_pool, &changed, now),
+            large_response: Reservation::new(&self.shared.response_pool, &changed, now),
         }))
     }
 
@@ -179,9 +215,47 @@ struct ServedClient {
     /// When the last pong was sent, which shows that the client was running.
     ponged_at: Mutex<Instant>,
     presence: Mutex<LinkPresence>,
+    large_request: Arc<Reservation>,
+    large_response: Arc<Reservation>,
 }
 
 impl ServedClient {
+    /// Finishes a response. A large one first waits for room, and fails if that takes until
+    /// `deadline`. Its client has given up by then, so sending it would only delay other clients.
+    async fn finish<R: KeyValues>(
+        &self,
+        mut steps: Steps<R>,
+        deadline: Option<Instant>,
+    ) -> Result<R> {
+        let bytes = match &mut steps {
+            _ if !self.server.buffers.is_set() => 0,
+            Steps::Done(response) => response.whole_bytes(),
+            Steps::Left(left) => left.response_bytes.unwrap_or(MAX_RESPONSE_BYTES),
+        };
+        // Box the rare futures, which would otherwise enlarge the future of every request.
+        match steps {
+            steps if bytes > self.server.share_bytes() => {
+                let produce = async move {
+                    if deadline.is_some_and(|deadline| self.store.now() >= deadline) {
+                        let text = "the deadline passed while the responses to other clients \
+                                    filled the member's memory_bytes";
+                        return Err(Error::new(ErrorKind::Timeout, text));
+                    }
+                    steps.complete().await
+                };
+                Box::pin(self.respond_in_turn(bytes, produce)).await
+            }
+            Steps::Done(response) => Ok(response),
+            steps @ Steps::Left(_) => Box::pin(self.scan_turn.run(steps.complete())).await,
+        }
+    }
+
+    async fn respond_in_turn<R>(&self, bytes: usize, produce: impl Future<Output = R>) -> R {
+        // A larger response becomes an error before its values are read.
+        let bytes = bytes.min(max_response_bytes(self.store.limits().max_request_bytes));
+        self.scan_turn.run(self.large_response.respond(bytes, produce)).await
+    }
+
     fn ponged_at(&self) -> Instant {
         *self.ponged_at.lock()
     }

@@ -15,7 +15,7 @@ use futures_util::future::select;
 use super::lookups::{check_pages, limit_pages};
 use super::{ServedClient, log_administration};
 use crate::api::Store;
-use crate::api::call::{MethodCall, PlainMethod};
+use crate::api::call::{MethodCall, PlainMethod, Steps};
 use crate::api::kv::encode_relayed;
 use crate::api::retry::pause;
 use crate::api::txn::complete_reads;
@@ -118,9 +118,12 @@ impl ServedClient {
             }
             CommandResponse::Txn(response) => {
                 let reads = complete_reads(&self.store, response, None)?;
-                let response = Box::pin(self.scan_turn.complete(reads)).await?;
+                let response = Box::pin(self.finish(reads, None)).await?;
                 check_pages(&response, relay.max_keys).map_err(response_lost)?;
                 CommandResponse::Txn(response)
+            }
+            response if response.data_bytes() > self.server.share_bytes() => {
+                Box::pin(self.finish(Steps::Done(response), None)).await?
             }
             response => response,
         };

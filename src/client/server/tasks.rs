@@ -6,11 +6,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
-use crate::api::call::Steps;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::base::waker_set::{WakerSet, WakerSlot};
 use crate::client::frame::MemberMessage;
-use crate::error::Result;
 use crate::mvcc::watch::NotifierQueue;
 
 /// A set of futures. Each produces one message for the client.
@@ -111,14 +109,6 @@ pub(super) struct ScanTurn {
 struct ScanGuard<'a>(&'a ScanTurn);
 
 impl ScanTurn {
-    /// Finishes a read and returns its result. Holds this lock while it runs any remaining steps.
-    pub(super) async fn complete<R>(&self, steps: Steps<R>) -> Result<R> {
-        match steps {
-            Steps::Done(response) => Ok(response),
-            steps @ Steps::Left(_) => self.run(steps.complete()).await,
-        }
-    }
-
     /// Waits until no other scan of the link runs, and then runs `scan`.
     pub(super) async fn run<R>(&self, scan: impl Future<Output = R>) -> R {
         let mut waker = WakerSlot::new(&self.waiting);

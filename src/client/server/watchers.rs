@@ -68,10 +68,10 @@ impl LinkWatchers {
     }
 
     /// Polls the next watcher that was notified, and returns its message if it has one.
-    pub(super) fn poll_next(&mut self) -> Option<MemberMessage> {
+    pub(super) fn poll_next(&mut self, page_bytes: usize) -> Option<MemberMessage> {
         let id = self.ready.next(None)?;
         let watcher = self.watchers.get_mut(&id).filter(|watcher| watcher.is_pulled)?;
-        let error = match watcher.cursor.poll(None) {
+        let error = match watcher.cursor.poll_page(page_bytes) {
             CursorOutput::Events { events, upto, .. } => {
                 watcher.is_pulled = false;
                 return Some(MemberMessage::Page {

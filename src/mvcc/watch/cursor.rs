@@ -257,7 +257,21 @@ impl EventCursor for WatchCursor {
     }
 
     fn poll(&mut self, waker: Option<&Waker>) -> CursorOutput {
-        let output = self.next_output(waker);
+        self.poll_within(waker, usize::MAX)
+    }
+
+    fn poll_page(&mut self, max_bytes: usize) -> CursorOutput {
+        self.poll_within(None, max_bytes)
+    }
+
+    fn next_index(&self) -> u32 {
+        self.position.1
+    }
+}
+
+impl WatchCursor {
+    fn poll_within(&mut self, waker: Option<&Waker>, page_bytes: usize) -> CursorOutput {
+        let output = self.next_output(waker, page_bytes);
         // Remove an ended watcher from its group, and mark a watcher idle if it has nothing to
         // read. Otherwise it would hold back GC until its owner polls or drops it.
         match output {
@@ -272,13 +286,7 @@ impl EventCursor for WatchCursor {
         output
     }
 
-    fn next_index(&self) -> u32 {
-        self.position.1
-    }
-}
-
-impl WatchCursor {
-    fn next_output(&mut self, waker: Option<&Waker>) -> CursorOutput {
+    fn next_output(&mut self, waker: Option<&Waker>, page_bytes: usize) -> CursorOutput {
         self.slot.clear_queued();
         let mut has_read = false;
         loop {
@@ -299,7 +307,7 @@ impl WatchCursor {
                 return CursorOutput::Yield;
             }
             has_read = true;
-            let result = self.read_changes(waker);
+            let result = self.read_changes(waker, page_bytes);
             self.is_loading = matches!(result, Err(NoPage::Loading));
             match result {
                 Ok(()) | Err(NoPage::Again) => {}
@@ -416,7 +424,7 @@ impl WatchCursor {
     }
 
     /// Reads the next events, or reuses the events that another watcher of the range has cached.
-    fn read_changes(&mut self, waker: Option<&Waker>) -> Result<(), NoPage> {
+    fn read_changes(&mut self, waker: Option<&Waker>, page_bytes: usize) -> Result<(), NoPage> {
         let from = self.position;
         let filter = self.filter;
         let include_prev = self.include_prev;
@@ -431,6 +439,7 @@ impl WatchCursor {
         } else {
             let ReadStep { max_records, max_bytes } =
                 self.watch_hub.read_step.get().copied().unwrap_or_default();
+            let max_bytes = max_bytes.min(page_bytes);
             let range = self.group.range();
             let changes =
                 ChangesQuery { range: &range, from, filter, include_prev, max_records, max_bytes };

@@ -85,6 +85,11 @@ pub trait EventCursor: Send + Sync {
     /// A call without a waker does not replace the waker of a waiting task.
     fn poll(&mut self, waker: Option<&Waker>) -> CursorOutput;
 
+    /// Like [`poll`](Self::poll) without a waker. On a node, a page ends once it has `max_bytes`.
+    fn poll_page(&mut self, _max_bytes: usize) -> CursorOutput {
+        self.poll(None)
+    }
+
     /// Returns the sub-revision at which the watcher continues reading.
     ///
     /// The main revision is the last batch's `upto` plus one. Call this only for a watcher that

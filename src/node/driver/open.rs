@@ -244,6 +244,7 @@ fn limits(config: &Config) -> Limits {
         quota_includes_history: config.retain_all,
         max_pending_requests: config.max_pending_requests,
         max_pending_bytes: config.effective_max_pending_bytes(),
+        buffers: config.buffer_budget(),
         request_timeout: config.effective_request_timeout(),
         election_timeout: config.election_timeout,
         min_ttl: config.min_ttl(),

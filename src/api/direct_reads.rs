@@ -18,8 +18,10 @@ use super::{Scope, Store, Watch, Watcher};
 use crate::base::ids::{LeaseId, NodeId, Revision};
 use crate::base::vec_map::{VecMap, VecSet};
 use crate::error::{Error, Result};
-use crate::mvcc::{KeyRange, KeyValue, MvccReader, RangePage};
-use crate::requests::{Freshness, LocalData, Lookup, MAX_NAMED_LEASES, Request, Response};
+use crate::mvcc::{KeyRange, KeyValue, MvccReader, RangePage, RevisionPin};
+use crate::requests::{
+    ChunkQuery, Freshness, LocalData, Lookup, MAX_NAMED_LEASES, Request, Response,
+};
 use crate::state_machine::{KeyIdentity, QueueSummary};
 
 impl<Q: ReadQuery> Method for Read<Q> {
@@ -66,9 +68,7 @@ impl Store {
                 read_in_steps(self, reader, &txn, None, |_, response| Response::Keys(response))
             }
             Lookup::Chunk { query, freshness } if is_node => {
-                let reader = self.fresh_reader(freshness, timeout).await?;
-                let (page, missing) = read_chunk(reader, &reader.pin(query.at)?, &query)?;
-                Ok(self.finish_read(page, missing, None, |_, page| Response::Chunk(page)))
+                self.look_up_chunk(&query, freshness, timeout, &mut None).await
             }
             Lookup::AwaitRevision(revision) if is_node => {
                 Ok(Steps::of(self.with_scope(Scope::default()).await_revision(revision)))
@@ -76,6 +76,22 @@ impl Store {
             Lookup::AwaitKeyGone(key) if is_node => Ok(Steps::of(self.clone().await_key_gone(key))),
             other => self.start(Request::lookup(other), timeout)?.await.map(Steps::Done),
         }
+    }
+
+    /// Starts to read a chunk on a node. `pin` is the pin of the previous chunk, if there is one.
+    /// Afterwards it is the pin for the next chunk, or `None` after the last one.
+    pub(crate) async fn look_up_chunk(
+        &self,
+        query: &ChunkQuery,
+        freshness: Freshness,
+        timeout: Duration,
+        pin: &mut Option<RevisionPin>,
+    ) -> Result<Steps<Response>> {
+        let reader = self.fresh_reader(freshness, timeout).await?;
+        let pinned = pin.take().map_or_else(|| reader.pin(query.at), Ok)?;
+        let (page, missing) = read_chunk(reader, &pinned, query)?;
+        *pin = page.more.then_some(pinned);
+        Ok(self.finish_read(page, missing, None, |_, page| Response::Chunk(page)))
     }
 
     /// Waits until the node's state satisfies `freshness`, and returns the node's reader.

@@ -458,6 +458,7 @@ impl MemberLink {
             return self.stream.take_output(now, timeout);
         }
 
+        self.client.expire_pins(now, timeout);
         // Set the waker first, so that no grant passes unnoticed.
         self.reservation_waker.set(context.waker());
         let ServedClient { large_request, large_response, server, .. } = &*self.client;
@@ -685,6 +686,7 @@ impl LinkEnd for MemberLink {
     /// the client would keep its turn and block the other consumers.
     fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()> {
         self.poll_stalls(context);
+        self.client.expire_pins(self.client.store.now(), self.limits.election_timeout);
         // Remove this link's requests from the server-wide totals. The node completes them even
         // though the link no longer polls them.
         self.count_pending(PendingLoad::default());

@@ -8,8 +8,9 @@ use super::ServedClient;
 use crate::api::call::FromResponse;
 use crate::api::kv::MIN_RELAYED_TXN_OPS;
 use crate::base::ids::LeaseId;
+use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
-use crate::mvcc::{KeyRange, STEP_KEYS};
+use crate::mvcc::{KeyRange, RevisionPin, STEP_KEYS};
 use crate::requests::{
     ChunkQuery, Freshness, KeyHash, Lookup, MAX_NAMED_LEASES, MAX_RESPONSE_BYTES, Request, Response,
 };
@@ -29,6 +30,22 @@ const KEY_OVERHEAD_BYTES: usize = 64;
 /// response before its size is known.
 const MAX_RESPONSE_KEYS: usize = MAX_RESPONSE_BYTES / 32;
 
+/// The maximum number of [`KeptPin`]s of a link.
+const MAX_KEPT_PINS: usize = 16;
+
+/// For how many election timeouts after the first chunk a link keeps a pin.
+const PIN_TIMEOUTS: u32 = 20;
+
+/// Keeps the revision of a range readable until the client requests its next chunk.
+///
+/// A budget makes the chunks smaller and the history shorter, so a compaction would otherwise end
+/// the listings of many clients that start together.
+pub(super) struct KeptPin {
+    pin: RevisionPin,
+    /// When the client requested the first chunk.
+    since: Instant,
+}
+
 impl ServedClient {
     pub(super) async fn look_up(&self, lookup: Lookup, timeout: Duration) -> Result<Response> {
         match lookup {
@@ -36,8 +53,7 @@ impl ServedClient {
                 self.read_keys(txn, freshness, timeout).await.map(Response::Keys)
             }
             Lookup::Chunk { query, freshness } => {
-                self.read(Lookup::Chunk { query: self.limit_chunk(query)?, freshness }, timeout)
-                    .await
+                self.read_chunk(self.limit_chunk(query)?, freshness, timeout).await
             }
             // `self.store` is restricted, so it checks the access to the key. These lookups only
             // wait, so they do not take `scan_turn`: holding it would block the link's long reads.
@@ -103,9 +119,35 @@ impl ServedClient {
         })
     }
 
-    async fn read(&self, lookup: Lookup, timeout: Duration) -> Result<Response> {
-        let deadline = self.server.buffers.is_set().then(|| self.store.now().after(timeout));
-        self.finish(self.store.look_up(lookup, timeout).await?, deadline).await
+    /// Returns until when a response may wait for room. Without a budget, it never waits.
+    fn deadline(&self, timeout: Duration) -> Option<Instant> {
+        self.server.buffers.is_set().then(|| self.store.now().after(timeout))
+    }
+
+    async fn read_chunk(
+        &self,
+        query: ChunkQuery,
+        freshness: Freshness,
+        timeout: Duration,
+    ) -> Result<Response> {
+        let deadline = self.deadline(timeout);
+        let is_continued =
+            |kept: &mut KeptPin| query.after.is_some() && query.at == Some(kept.pin.revision());
+        let kept = self.pins.lock().extract_if(.., is_continued).next();
+        let since = kept.as_ref().map_or_else(|| self.store.now(), |kept| kept.since);
+        let mut pin = kept.map(|kept| kept.pin);
+        let steps = self.store.look_up_chunk(&query, freshness, timeout, &mut pin).await?;
+        if let Some(pin) = pin.filter(|_| self.server.buffers.is_set()) {
+            let mut pins = self.pins.lock();
+            pins.insert(0, KeptPin { pin, since });
+            pins.truncate(MAX_KEPT_PINS);
+        }
+        self.finish(steps, deadline).await
+    }
+
+    /// Releases the pins of the ranges that the client has abandoned, or reads too slowly.
+    pub(super) fn expire_pins(&self, now: Instant, election_timeout: Duration) {
+        self.pins.lock().retain(|kept| now.since(kept.since) < election_timeout * PIN_TIMEOUTS);
     }
 
     async fn read_keys(
@@ -123,7 +165,9 @@ impl ServedClient {
         store.scope().check_txn(&txn)?;
 
         let max_keys = limit_pages(&mut txn);
-        let response = self.read(Lookup::Keys { txn, freshness }, timeout).await?;
+        let deadline = self.deadline(timeout);
+        let steps = store.look_up(Lookup::Keys { txn, freshness }, timeout).await?;
+        let response = self.finish(steps, deadline).await?;
         let response = TxnCommandResponse::from_response(response)?;
         check_pages(&response, max_keys)?;
         store.check_response_size(|| response.data_bytes())?;

@@ -177,6 +177,7 @@ impl ClientServer {
             scan_turn: tasks::ScanTurn::default(),
             standing_claims: Arc::default(),
             ponged_at: Mutex::new(now),
+            pins: Mutex::default(),
             large_request: Reservation::new(&self.shared.request_pool, &changed, now),
             large_response: Reservation::new(&self.shared.response_pool, &changed, now),
         }))
@@ -215,6 +216,7 @@ struct ServedClient {
     /// When the last pong was sent, which shows that the client was running.
     ponged_at: Mutex<Instant>,
     presence: Mutex<LinkPresence>,
+    pins: Mutex<Vec<lookups::KeptPin>>,
     large_request: Arc<Reservation>,
     large_response: Arc<Reservation>,
 }

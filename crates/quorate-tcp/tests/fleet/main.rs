@@ -77,6 +77,8 @@ mod lost_quorum;
 mod members;
 mod operator;
 mod prompt;
+#[cfg(target_os = "linux")]
+mod recovery;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod refusals;
 #[path = "../../examples/replica.rs"]

@@ -31,6 +31,8 @@ pub enum Fault {
     SizeLimit,
     /// Envelopes from one member to another take longer.
     SlowLink,
+    /// The links of a member have little bandwidth, so its bulk envelopes wait for each other.
+    Congestion,
     /// A firewall rejects connections to a running member, so some members report it as gone.
     FalseCrash,
     /// A process is killed. It is restarted at the end of the fault.
@@ -83,12 +85,13 @@ pub enum Fault {
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 24] = [
         Self::Partition,
         Self::OneWay,
         Self::CutLink,
         Self::SizeLimit,
         Self::SlowLink,
+        Self::Congestion,
         Self::FalseCrash,
         Self::Crash,
         Self::PowerLoss,
@@ -141,6 +144,7 @@ impl Fault {
             Self::CutLink => "cut link",
             Self::SizeLimit => "size limit",
             Self::SlowLink => "slow link",
+            Self::Congestion => "congestion",
             Self::FalseCrash => "false crash",
             Self::Crash => "crash",
             Self::PowerLoss => "power loss",
@@ -400,6 +404,7 @@ impl Profile {
                     Fault::CutLink,
                     Fault::SizeLimit,
                     Fault::SlowLink,
+                    Fault::Congestion,
                     Fault::FalseCrash,
                 ],
             ),

@@ -1,6 +1,6 @@
 //! The network between the members, which delays, duplicates and loses envelopes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU32;
 use std::ops::Range;
 use std::time::Duration;
@@ -17,6 +17,8 @@ const CLUSTER_OFFSET: usize = 8;
 /// The byte offsets of the sender's id and the receiver's id in an envelope.
 const ID_OFFSETS: [usize; 2] = [16, 24];
 
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
+
 /// The link from one member to another.
 #[derive(Clone, Copy, Debug, Default)]
 struct Link {
@@ -27,6 +29,27 @@ struct Link {
     slow: Duration,
     /// Whether envelopes wait until a test delivers them.
     held: bool,
+}
+
+/// A low bandwidth for a while.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Congestion {
+    pub(super) bytes_per_second: u64,
+    /// The end is known in advance, so that the bytes that still wait then leave at the usual rate.
+    pub(super) until: u64,
+}
+
+/// The bytes that a sender's transport holds, because the link to one receiver is busy.
+#[derive(Debug, Default)]
+struct SendQueue {
+    messages: VecDeque<QueuedMessage>,
+    bytes: u64,
+}
+
+#[derive(Debug)]
+struct QueuedMessage {
+    leaves_at: u64,
+    bytes: u64,
 }
 
 /// What happens to an envelope. The durations are the delays until its copies arrive.
@@ -57,9 +80,11 @@ pub(super) struct Network {
     links: Vec<Link>,
     /// The bandwidth limits in bytes per second, indexed by the position of the member or client.
     bandwidths: BTreeMap<usize, NonZeroU32>,
-    /// For each (sender, receiver) pair with limited bandwidth, the time at which all bytes queued
-    /// so far will have been sent.
-    busy_until: BTreeMap<(usize, usize), u64>,
+    congestions: BTreeMap<usize, Congestion>,
+    /// The queue of each (sender, receiver) pair with limited bandwidth.
+    queues: BTreeMap<(usize, usize), SendQueue>,
+    /// The largest size that any of the `queues` has had.
+    pub(super) peak_queue_bytes: u64,
     /// The size of the largest envelope that a member's links pass, by the position of the member.
     size_limits: BTreeMap<usize, usize>,
     delay: Range<Duration>,
@@ -88,7 +113,9 @@ impl Network {
             members,
             links: vec![Link::default(); members * members],
             bandwidths: BTreeMap::new(),
-            busy_until: BTreeMap::new(),
+            congestions: BTreeMap::new(),
+            queues: BTreeMap::new(),
+            peak_queue_bytes: 0,
             size_limits: BTreeMap::new(),
             delay: Duration::ZERO..Duration::ZERO,
             loss: 0,
@@ -133,6 +160,10 @@ impl Network {
         self.bandwidths.insert(position, bytes_per_second);
     }
 
+    pub(super) fn congest(&mut self, position: usize, congestion: Congestion) {
+        self.congestions.insert(position, congestion);
+    }
+
     pub(super) fn limit_size(&mut self, position: usize, max_bytes: usize) {
         self.size_limits.insert(position, max_bytes);
     }
@@ -145,12 +176,31 @@ impl Network {
     /// Queues `bytes` bytes for sending at `now`, and returns the time at which the last byte
     /// leaves the sender.
     pub(super) fn departure(&mut self, from: usize, to: usize, bytes: usize, now: u64) -> u64 {
-        let Some(rate) = [from, to].iter().filter_map(|end| self.bandwidths.get(end)).min() else {
+        let ends = [from, to];
+        let rate = ends.iter().filter_map(|end| self.bandwidths.get(end)).min();
+        let congestions = ends.iter().filter_map(|end| self.congestions.get(end));
+        let congestion = congestions
+            .filter(|congestion| congestion.until > now)
+            .min_by_key(|congestion| congestion.bytes_per_second);
+        if rate.is_none() && congestion.is_none() {
             return now;
-        };
-        let until = self.busy_until.entry((from, to)).or_default();
-        *until = now.max(*until) + bytes as u64 * 1_000_000_000 / u64::from(rate.get());
-        *until
+        }
+
+        let queue = self.queues.entry((from, to)).or_default();
+        let sent = queue.messages.partition_point(|message| message.leaves_at <= now);
+        queue.bytes -= queue.messages.drain(..sent).map(|message| message.bytes).sum::<u64>();
+        let bytes = bytes as u64;
+        let start = queue.messages.back().map_or(now, |last| last.leaves_at);
+        let usual = rate.map_or(0, |rate| bytes * NANOS_PER_SECOND / u64::from(rate.get()));
+        let mut leaves_at = start + usual;
+        if let Some(Congestion { bytes_per_second, until }) = congestion {
+            let congested = start + bytes * NANOS_PER_SECOND / bytes_per_second;
+            leaves_at = leaves_at.max(congested.min(until.saturating_add(usual)));
+        }
+        queue.messages.push_back(QueuedMessage { leaves_at, bytes });
+        queue.bytes += bytes;
+        self.peak_queue_bytes = self.peak_queue_bytes.max(queue.bytes);
+        leaves_at
     }
 
     /// Draws the delay for bytes on a client's connection. A simulated loss only adds to the delay,
@@ -208,6 +258,7 @@ impl Network {
     pub(super) fn heal(&mut self) {
         self.heal_count += 1;
         self.bandwidths.clear();
+        self.congestions.clear();
         self.size_limits.clear();
         for link in &mut self.links {
             *link = Link { held: link.held, ..Link::default() };

@@ -16,6 +16,7 @@ mod locks;
 mod loops;
 mod members;
 mod message_sizes;
+mod recovery;
 mod roles;
 mod schedules;
 mod shards;

@@ -139,6 +139,7 @@ impl FaultHandler<'_> {
             Fault::OneWay => self.links().cut_one_way(position, duration),
             Fault::CutLink => self.links().cut_both_ways(position, duration),
             Fault::SizeLimit => Some(self.links().limit_size(position, duration)),
+            Fault::Congestion => Some(self.links().congest(position, duration)),
             Fault::SlowLink => self.links().slow_link(position, duration),
             Fault::FalseCrash => {
                 self.links().report_gone_at_random(position, 600_000);

@@ -6,7 +6,8 @@ use super::context::Context;
 use super::events::{ActiveFault, ProcessEvent, SimEvent};
 use super::machines::Machines;
 use crate::faults::Fault;
-use crate::network::Network;
+use crate::network::{Congestion, Network};
+use quorate::internals::nanos;
 
 /// The times at which a transport tries to reconnect, in milliseconds after its connection ended.
 const CONNECTION_ATTEMPTS_MS: [u64; 3] = [10, 30, 70];
@@ -70,6 +71,14 @@ impl LinkFaultHandler<'_> {
         self.network.limit_size(position, max_bytes);
         self.cx.schedule(duration, SimEvent::EndFault(ActiveFault::SizeLimit(position)));
         format!("{} passes {max_bytes} bytes", self.machines.name(position))
+    }
+
+    /// Lowers the bandwidth of a machine's links to between 1 KiB and 512 KiB a second.
+    pub(super) fn congest(&mut self, position: usize, duration: Duration) -> String {
+        let bytes_per_second = 1_024 << self.cx.rng.below(10);
+        let until = self.cx.now.saturating_add(nanos(duration));
+        self.network.congest(position, Congestion { bytes_per_second, until });
+        format!("{} passes {bytes_per_second} bytes a second", self.machines.name(position))
     }
 
     /// Adds a random delay to the link from a machine to a random other machine.

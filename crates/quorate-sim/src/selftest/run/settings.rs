@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::INVITATION_TTL;
 use crate::rng::SimRng;
 use quorate::Config;
-use quorate::internals::Settings;
+use quorate::internals::{Settings, with_buffer_budget};
 
 /// The number of election timeouts after which the autopilot removes a silent member.
 const REMOVAL_ELECTIONS: u32 = 5;
@@ -22,6 +22,8 @@ pub(super) struct RunSettings {
     /// Members whose names sort before this string get the smallest allowed envelope size.
     small_envelopes_before: &'static str,
     inflight: usize,
+    /// The budget of the buffers for other members and clients, if there is one.
+    buffer_bytes: Option<u64>,
     pub(super) autopilot: bool,
 }
 
@@ -42,6 +44,7 @@ impl RunSettings {
                 .unwrap_or_default(),
             inflight: 1 + rng.position(64),
             autopilot: rng.chance(500_000),
+            buffer_bytes: [None, None, Some(16 << 10), Some(256 << 10)][rng.position(4)],
         }
     }
 
@@ -59,6 +62,10 @@ impl RunSettings {
             .autopilot(self.autopilot)
             .remove_after(self.election * REMOVAL_ELECTIONS)
             .segment_bytes(64 << 10);
+        let config = match self.buffer_bytes {
+            Some(bytes) => with_buffer_budget(config, bytes),
+            None => config,
+        };
         if Settings::new(&config).name.as_str() >= self.small_envelopes_before {
             return config;
         }

@@ -1,0 +1,278 @@
+//! Checks that an overload ends with its cause, and that a recovery stays within the budget.
+
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::Scenario;
+use crate::network::Congestion;
+use crate::node::SimNode;
+use crate::rng::SimRng;
+use crate::{Builder, Faults, Seed};
+use quorate::internals::{Core, nanos, repetitions, with_buffer_budget};
+use quorate::{Access, Config, ErrorKind, KeyRange, Store};
+
+/// The election timeout.
+const SECOND: Duration = Duration::from_secs(1);
+
+const BUDGET: u64 = 256 << 10;
+
+fn default_timers(config: Config) -> Config {
+    config.heartbeat_interval(SECOND / 10).election_timeout(SECOND)
+}
+
+fn least_budget(config: Config) -> Config {
+    default_timers(config).memory_bytes(8 << 20)
+}
+
+/// Scales a budget and what follows from it down to [`BUDGET`].
+fn small_budget(config: Config) -> Config {
+    let config = default_timers(config).max_message_bytes(64 << 10).snapshot_log_bytes(64 << 10);
+    with_buffer_budget(config, BUDGET)
+}
+
+/// Returns a cluster whose links keep the order of the envelopes, as TCP does.
+fn ordered(seed: u64, config: fn(Config) -> Config) -> Scenario {
+    let faults = Faults::none().delay(SECOND / 1_000..SECOND / 1_000);
+    Scenario::of(Builder::new(Seed::new(seed)).faults(faults).config(config))
+}
+
+/// Returns a cluster in which all clients share one member.
+fn single_member() -> Scenario {
+    let cluster = Builder::new(Seed::new(7)).members(1).config(small_budget).build().unwrap();
+    let leader = cluster.wait_for_leader().unwrap();
+    Scenario { cluster, leader, others: <[String; 2]>::default() }
+}
+
+impl Scenario {
+    /// Starts writes at a fixed rate. Returns the longest latency, for which a failure is endless.
+    fn write_steadily(
+        &self,
+        store: Store,
+        value_bytes: u32,
+        bytes_per_second: u32,
+    ) -> Arc<Mutex<Option<Duration>>> {
+        let slowest = Arc::<Mutex<Option<Duration>>>::default();
+        let result = Arc::clone(&slowest);
+        let cluster = self.cluster.clone();
+        self.cluster.spawn(async move {
+            for number in 0_u64.. {
+                let clock = cluster.clock();
+                clock.sleep(SECOND * value_bytes / bytes_per_second).await;
+                let put = store.put(format!("key {number}"), vec![7; value_bytes as usize]);
+                let slowest = Arc::clone(&slowest);
+                cluster.spawn(async move {
+                    let start = clock.now();
+                    let latency = put.await.map_or(Duration::MAX, |_| clock.now() - start);
+                    let mut slowest = slowest.lock();
+                    *slowest = slowest.max(Some(latency));
+                });
+            }
+        });
+        result
+    }
+
+    fn with_core<T>(&self, name: &str, read: impl FnOnce(&Core) -> T) -> Option<T> {
+        self.cluster.with_machine(name, |node: &mut SimNode| node.core().map(read)).unwrap()
+    }
+
+    fn limit(&self, name: &str, bytes_per_second: u32) {
+        self.cluster.limit_bandwidth(name, NonZeroU32::new(bytes_per_second).unwrap()).unwrap();
+    }
+
+    fn connect_clients(&self, count: usize) -> Vec<Store> {
+        let connect = |number| self.cluster.connect(&format!("c{number}"), Access::all()).wait();
+        (0..count).map(|number| connect(number).unwrap()).collect()
+    }
+}
+
+/// LIN-40: Writes fill half of the links of the leader, which drop to a tenth for a while.
+#[test]
+fn the_latency_returns_to_normal_after_a_congestion() {
+    for seed in 0..repetitions(200).max(6) {
+        let mut rng = SimRng::for_component(Seed::new(seed), "congestion");
+        let scenario = ordered(seed, if seed % 2 == 0 { default_timers } else { least_budget });
+        let value_bytes = [2_000, 4_000, 20_000][rng.position(3)];
+        let rate = value_bytes * [40, 100][rng.position(2)];
+        scenario.limit(&scenario.leader, rate);
+        let store = match seed % 3 {
+            0 => scenario.store(&scenario.others[0]),
+            1 => scenario.store(&scenario.leader),
+            _ => scenario.connect_clients(1).remove(0),
+        };
+        let slowest = scenario.write_steadily(store, value_bytes, rate / 2);
+        let slowest_in = |duration| {
+            scenario.run(duration);
+            slowest.lock().take().unwrap_or(Duration::MAX)
+        };
+        let normal = slowest_in(SECOND);
+
+        let duration = rng.duration(SECOND, SECOND * 3);
+        let until = nanos(scenario.cluster.clock().now() + duration);
+        let congestion = Congestion { bytes_per_second: u64::from(rate / 10), until };
+        let leader = scenario.cluster.position(&scenario.leader).unwrap();
+        scenario.cluster.shared.world.lock().network.congest(leader, congestion);
+        assert!(slowest_in(duration + SECOND * 9) > normal * 2, "seed {seed}: no overload");
+        let latency = slowest_in(SECOND);
+        assert!(latency < normal * 2, "seed {seed}: a write takes {latency:?}, not {normal:?}");
+    }
+}
+
+/// Starts a follower that has missed four budgets of data, under writes of 40 KB a second.
+fn start_catch_up(seed: u64, bytes_per_second: u32) -> Scenario {
+    let scenario = ordered(seed, small_budget);
+    let follower = &scenario.others[0];
+    let store = scenario.store(&scenario.leader);
+    scenario.cluster.crash(follower).unwrap();
+    for number in 0..100 {
+        store.put(format!("old {number}"), vec![7; 10_000]).wait().unwrap();
+    }
+    if seed % 2 == 1 {
+        scenario.cluster.wipe(follower).unwrap();
+    }
+    scenario.limit(follower, bytes_per_second);
+    scenario.cluster.start(follower).unwrap();
+    scenario.write_steadily(store, 4_000, 40_000);
+    scenario
+}
+
+/// CFG-60, CFG-62: The checker of the bounds watches the log of the leader.
+#[test]
+fn a_member_with_twice_the_speed_of_the_writes_catches_up_within_the_budget() {
+    for seed in 0..repetitions(40).max(2) {
+        let scenario = start_catch_up(seed, 84_000);
+        scenario.run(SECOND * 45);
+        let follower = &scenario.others[0];
+        scenario.store(follower).get("any").timeout(SECOND / 4).wait().unwrap();
+        let counters = scenario.with_core(follower, |core| core.inspector().counters()).unwrap();
+        assert!(counters.installed_snapshots > 1, "seed {seed}");
+        assert_eq!(scenario.with_core(&scenario.leader, Core::stuck_members), Some(Vec::new()));
+        let queued = scenario.cluster.shared.world.lock().network.peak_queue_bytes;
+        assert!(queued < BUDGET, "seed {seed}: {queued} bytes wait for a link");
+    }
+}
+
+/// CFG-61
+#[test]
+fn the_leader_names_a_member_that_is_too_slow_to_catch_up() {
+    let scenario = start_catch_up(0, 44_000);
+    let stuck = || scenario.with_core(&scenario.leader, Core::stuck_members).unwrap();
+    scenario.run(SECOND * 70);
+    assert_eq!(stuck(), scenario.others[..1]);
+    scenario.cluster.heal();
+    scenario.run(SECOND * 10);
+    assert_eq!(stuck(), [""; 0]);
+}
+
+/// CFG-62: Each read sends a heartbeat, after which the `raft` crate would send a further append.
+#[test]
+fn a_backlog_is_not_copied_into_the_queue_of_a_slow_link() {
+    let scenario = ordered(7, |config| small_budget(config).snapshot_log_bytes(8 << 20));
+    let store = scenario.store(&scenario.leader);
+    scenario.limit(&scenario.others[0], 100_000);
+    for _ in 0..50 {
+        store.put("key", vec![7; 20_000]).wait().unwrap();
+        store.get("other").wait().unwrap();
+    }
+    let queued = scenario.cluster.shared.world.lock().network.peak_queue_bytes;
+    assert!(queued < BUDGET / 4, "{queued} bytes wait for a link");
+
+    store.put("largest", vec![7; 900_000]).wait().unwrap();
+    let read = scenario.store(&scenario.others[0]).get("largest").timeout(SECOND * 22);
+    assert!(read.wait().unwrap().kv.is_some());
+}
+
+/// CFG-63, CFG-64: The pool holds one frame, and each frame takes longer than a pong may.
+#[test]
+fn clients_take_turns_with_large_frames_and_keep_their_links() {
+    const VALUE_BYTES: usize = 400_000;
+    for kind in ["get", "previous value", "put", "watch"] {
+        let scenario = single_member();
+        let ends = Arc::<Mutex<Vec<Duration>>>::default();
+        let clients = scenario.connect_clients(4);
+        let sessions = clients.iter().map(|client| client.session(Duration::ZERO).wait().unwrap());
+        let sessions = Vec::from_iter(sessions);
+
+        for (number, client) in clients.into_iter().enumerate() {
+            let name = format!("c{number}");
+            let put = scenario.store(&scenario.leader).put(name.clone(), vec![7; VALUE_BYTES]);
+            let revision = put.wait().unwrap().header.revision;
+            let rate = NonZeroU32::new(200_000).unwrap();
+            scenario.cluster.limit_client_bandwidth(&name, rate).unwrap();
+            let clock = scenario.cluster.clock();
+            let ends = Arc::clone(&ends);
+            scenario.cluster.spawn(async move {
+                let timeout = SECOND * 20;
+                let put = |bytes| client.put(name.clone(), vec![7; bytes]).timeout(timeout);
+                let is_done = match kind {
+                    "get" => client.get(name.clone()).timeout(timeout).await.is_ok(),
+                    "previous value" => put(0).prev_value().await.is_ok(),
+                    "put" => put(VALUE_BYTES).await.is_ok(),
+                    _ => {
+                        let watch = client.watch(name.clone()).from_revision(revision);
+                        let batch = watch.start().unwrap().next().await.unwrap().unwrap();
+                        batch.events().len() == 1
+                    }
+                };
+                assert!(is_done, "{kind}");
+                ends.lock().push(clock.now());
+            });
+        }
+        for _ in 0..1_000 {
+            scenario.run(SECOND / 100);
+            let is_linked = |number| scenario.cluster.member_of(&format!("c{number}")).is_some();
+            assert!((0..4).all(is_linked), "{kind}");
+        }
+        let ends = ends.lock();
+        assert_eq!(ends.len(), 4, "{kind}");
+        assert!(ends.windows(2).all(|pair| pair[1] - pair[0] > SECOND / 2), "{kind}: {ends:?}");
+        assert!(sessions.iter().all(|session| !session.is_lost()), "{kind}");
+    }
+}
+
+/// CFG-63, CFG-64
+#[test]
+fn a_client_that_does_not_read_blocks_no_other() {
+    let scenario = single_member();
+    let [frozen, healthy] = scenario.connect_clients(2).try_into().unwrap();
+    healthy.put("large", vec![7; 900_000]).wait().unwrap();
+    let put = |number| healthy.put(format!("small/{number}"), vec![7; 4_000]).wait().unwrap();
+    let puts = Vec::from_iter((0..50).map(put));
+    scenario.cluster.limit_client_bandwidth("c0", NonZeroU32::new(500_000).unwrap()).unwrap();
+    let late = scenario.start(frozen.get("large").timeout(SECOND * 30));
+    scenario.cluster.pause_client("c0", SECOND * 8).unwrap();
+
+    let start = scenario.cluster.clock().now();
+    let small = healthy.watch(KeyRange::prefix("small/"));
+    assert_eq!(small.clone().list().wait().unwrap().kvs.len(), 50);
+    let mut watcher = small.from_revision(puts[0].header.revision).start().unwrap();
+    scenario.wait(async move { watcher.next().await }).unwrap().unwrap();
+    assert!(scenario.cluster.clock().now() - start < SECOND / 2, "parts wait for no other client");
+
+    healthy.get("large").timeout(SECOND * 3).wait().unwrap();
+    scenario.run(SECOND * 15);
+    late.lock().take().unwrap().unwrap();
+}
+
+/// CFG-63
+#[test]
+fn a_compaction_ends_the_chunks_of_a_client_only_after_a_while() {
+    let scenario = single_member();
+    let client = scenario.connect_clients(1).remove(0);
+    let put = |number| client.put(format!("{number}"), vec![7; 9_000]).wait().unwrap();
+    for number in 0..9 {
+        put(number);
+    }
+    let mut chunks = client.chunks(KeyRange::all()).wait().unwrap();
+    client.compact(put(1).header.revision).wait().unwrap();
+    for _ in 0..3 {
+        scenario.run(SECOND);
+        let [kv] = chunks.next().wait().unwrap().unwrap().try_into().unwrap();
+        assert_eq!(kv.version(), 1);
+    }
+    scenario.run(SECOND * 20);
+    let error = chunks.next().wait().unwrap().unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::Compacted(_)), "{error}");
+}

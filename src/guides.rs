@@ -66,7 +66,8 @@ guides! {
     jobs "guides/" "jobs" "order";
     kubernetes "guides/" "kubernetes" "roll-back";
     life_of_a_member "reference/" "life-of-a-member" "healing" "voters-and-standbys";
-    limits "reference/" "limits" "administration" "clients" "sizing";
+    limits "reference/" "limits" "administration" "clients" "sizing"
+        "memory-for-other-members-and-clients";
     locks_and_elections "guides/" "locks-and-elections" "guarantees-and-their-limits"
         "keeping-a-role" "sessions" "takeover-after-a-crash" "write-through-the-guard";
     metrics "reference/" "metrics" "log-events" "serving-the-metrics";

@@ -213,6 +213,11 @@ impl LinkStream {
         queue.bytes.len() - queue.complete
     }
 
+    /// Returns the size of the next frame that has arrived in a lane.
+    pub fn next_frame_bytes(&self, lane: Lane) -> Option<usize> {
+        self.input[lane as usize].first_len()
+    }
+
     pub fn has_frame(&self, lane: Lane) -> bool {
         self.input[lane as usize].complete > 0
     }

@@ -40,6 +40,10 @@ const MAX_REQUESTS: usize = 4 * MAX_READS;
 /// A link may always have this many pending requests, even if other links keep the node busy.
 const ASSURED_REQUESTS: usize = 2;
 
+/// While the requests of a link total at most this many bytes, the size of other links' requests
+/// does not stop it. So an import that waits for a snapshot delays no lock of another client.
+const ASSURED_BYTES: usize = 8 << 10;
+
 /// The link stops processing lease renewals while the pending ones total at least this many bytes.
 const MAX_URGENT_BYTES: usize = 256 << 10;
 
@@ -71,7 +75,7 @@ pub(super) struct MemberLink {
     /// The sequence numbers of the writes whose responses have not been sent yet.
     writes: BTreeSet<u64>,
     /// The responses that are ready to send. They wait here so that the watch events caused by a
-    /// write are sent before its response.
+    /// write are sent before its response, unless the events must wait for room.
     completed: VecDeque<MemberMessage>,
     /// The lookups that wait for a change, keyed by the ids that the client chose.
     waits: LinkTasks,
@@ -167,8 +171,10 @@ impl MemberLink {
     /// to local callers.
     fn is_node_busy(&self, lane: Lane) -> bool {
         let server = &self.client.server;
+        let own_bytes = self.requests.bytes() + self.stream.next_frame_bytes(lane).unwrap_or(0);
         server.pending_requests.load(Ordering::Relaxed) >= self.limits.max_pending_requests / 2
             || (lane == Lane::Bulk
+                && own_bytes > ASSURED_BYTES
                 && server.pending_bytes.load(Ordering::Relaxed)
                     >= self.limits.max_pending_bytes / 2)
     }
@@ -363,12 +369,20 @@ impl MemberLink {
     }
 
     fn poll_requests(&mut self) {
+        // Further responses would keep `completed` from emptying, which releases the reservation.
+        if self.is_sending_large_response() {
+            return;
+        }
         // Poll twice, because a new request yields at its first poll so that other requests can be
         // batched with it.
         for _ in 0..2 {
             for _ in 0..self.requests.ready().queued().min(MAX_STEPS) {
-                if self.completed.len() < MAX_STEPS {
-                    self.completed.extend(self.requests.poll_next());
+                if self.completed.len() >= MAX_STEPS {
+                    break;
+                }
+                match self.requests.poll_next() {
+                    Some(page @ MemberMessage::Page { .. }) => self.completed.push_front(page),
+                    response => self.completed.extend(response),
                 }
             }
         }
@@ -437,17 +451,13 @@ impl MemberLink {
             self.spawn(Lane::Bulk, 0, async move {
                 client.respond_in_turn(bytes, std::future::ready(message)).await
             });
+            self.poll_requests();
         }
     }
 
-    /// Releases the room of a large response that the transport has written.
-    fn release_sent_response(&self) {
-        let response = &self.client.large_response;
-        let is_sent = self.completed.is_empty() && self.stream.has_room();
-        if self.limits.buffers.is_set() && is_sent && response.stage() == ReservationStage::Sending
-        {
-            response.release();
-        }
+    fn is_sending_large_response(&self) -> bool {
+        self.limits.buffers.is_set()
+            && self.client.large_response.stage() == ReservationStage::Sending
     }
 
     /// Returns the next bytes for the transport, and keeps the reservations up to date.
@@ -465,9 +475,6 @@ impl MemberLink {
         // The client sends nothing while this link withholds its acknowledgements.
         let is_held_back = self.stream.is_input_paused || self.stream.has_frame(Lane::Bulk);
         let is_running = std::mem::take(&mut self.has_received) || is_held_back;
-        if is_running {
-            large_request.note_progress(now);
-        }
         if self.stream.arriving_bytes() > server.share_bytes() {
             large_request.request(self.max_frame_bytes());
         }
@@ -476,6 +483,7 @@ impl MemberLink {
         let unsent_bytes = self.stream.unsent_bytes();
         let output = self.stream.take_output(now, timeout);
         if is_running && (self.stream.has_room() || self.stream.unsent_bytes() < unsent_bytes) {
+            large_request.note_progress(now);
             large_response.note_progress(now);
         }
         output
@@ -635,7 +643,9 @@ impl LinkEnd for MemberLink {
 
     fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
         self.poll_stalls(context);
-        self.release_sent_response();
+        if self.completed.is_empty() && self.stream.has_room() && self.is_sending_large_response() {
+            self.client.large_response.release();
+        }
         let has_room = self.stream.has_room();
         let lanes = [Lane::Urgent, Lane::Bulk];
         if let Err(cause) = lanes.into_iter().try_for_each(|lane| self.process_frames(lane)) {

@@ -33,8 +33,8 @@ const MAX_RESPONSE_KEYS: usize = MAX_RESPONSE_BYTES / 32;
 /// The maximum number of [`KeptPin`]s of a link.
 const MAX_KEPT_PINS: usize = 16;
 
-/// For how many election timeouts after the first chunk a link keeps a pin.
-const PIN_TIMEOUTS: u32 = 20;
+/// For how many election timeouts after a chunk a link keeps a pin.
+const PIN_TIMEOUTS: u32 = 10;
 
 /// Keeps the revision of a range readable until the client requests its next chunk.
 ///
@@ -42,7 +42,7 @@ const PIN_TIMEOUTS: u32 = 20;
 /// the listings of many clients that start together.
 pub(super) struct KeptPin {
     pin: RevisionPin,
-    /// When the client requested the first chunk.
+    /// When the client requested the last chunk.
     since: Instant,
 }
 
@@ -134,10 +134,10 @@ impl ServedClient {
         let is_continued =
             |kept: &mut KeptPin| query.after.is_some() && query.at == Some(kept.pin.revision());
         let kept = self.pins.lock().extract_if(.., is_continued).next();
-        let since = kept.as_ref().map_or_else(|| self.store.now(), |kept| kept.since);
         let mut pin = kept.map(|kept| kept.pin);
         let steps = self.store.look_up_chunk(&query, freshness, timeout, &mut pin).await?;
         if let Some(pin) = pin.filter(|_| self.server.buffers.is_set()) {
+            let since = self.store.now();
             let mut pins = self.pins.lock();
             pins.insert(0, KeptPin { pin, since });
             pins.truncate(MAX_KEPT_PINS);
@@ -145,7 +145,7 @@ impl ServedClient {
         self.finish(steps, deadline).await
     }
 
-    /// Releases the pins of the ranges that the client has abandoned, or reads too slowly.
+    /// Releases the pins of the ranges that the client has abandoned.
     pub(super) fn expire_pins(&self, now: Instant, election_timeout: Duration) {
         self.pins.lock().retain(|kept| now.since(kept.since) < election_timeout * PIN_TIMEOUTS);
     }

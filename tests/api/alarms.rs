@@ -422,7 +422,7 @@ fn keys_that_outgrow_the_budget_are_an_alarm_and_values_are_not() -> Result<()> 
     Ok(())
 }
 
-/// CFG-49
+/// CFG-49, CFG-59
 #[test]
 fn an_import_waits_for_a_slow_snapshot_and_says_so_while_locks_pass() -> Result<()> {
     let patience = Duration::from_millis(500);
@@ -440,6 +440,9 @@ fn an_import_waits_for_a_slow_snapshot_and_says_so_while_locks_pass() -> Result<
 
     let late = import(3).timeout(patience).wait();
     let alarms = problems(&cluster, 0, AlarmKind::SlowCall);
+    let importer = cluster.connect(&[0], "importer", Access::all());
+    let small = |number| importer.put(format!("small/{number}"), vec![0; 3_000]).timeout(patience);
+    let passed = (0..400).take_while(|number| small(*number).wait().is_ok()).count();
     let waiting = Started::new(import(4).timeout(TIMEOUT));
     let handle_request = |store: Store| {
         let guard = store.lock("customer").acquire().timeout(TIMEOUT).wait()?;
@@ -452,6 +455,10 @@ fn an_import_waits_for_a_slow_snapshot_and_says_so_while_locks_pass() -> Result<
     faults.unblock_syncs();
 
     assert!(matches!(handled, [Ok(true), Ok(true)]), "{handled:?}");
+    assert!(
+        (50..100).contains(&passed),
+        "the reserve has taken {passed} small writes of one share"
+    );
     let error = late.unwrap_err();
     assert!(error.to_string().contains("waited for a snapshot"), "{error}");
     assert!(alarms.concat().contains("mostly for a snapshot"), "{alarms:?}");

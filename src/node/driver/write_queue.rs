@@ -26,12 +26,15 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::fair_queue::{FairQueue, FlowId, WriteBacklog};
 use super::flood_pause::{FloodPause, FloodState};
 use super::mailbox::PendingRequest;
 use crate::base::entry::EntryPages;
 use crate::base::send_window::SendWindow;
 use crate::base::time::Instant;
+use crate::base::vec_map::VecMap;
 use crate::cluster::lifecycle::Core;
 use crate::cluster::replication::LaggingSnapshot;
 use crate::error::{Error, ErrorKind, Result};
@@ -68,7 +71,7 @@ pub(super) struct WriteQueue {
     held: FairQueue,
     lagging: Option<LaggingSnapshot>,
     /// How much of the reserve of `lagging` the small writes have used.
-    used_reserve_bytes: u64,
+    used_reserve: UsedReserve,
     /// Holds back the writes of `medium`.
     flood_pause: FloodPause,
     /// Whether a large write is in flight: the core has received it, and has not responded yet.
@@ -102,6 +105,26 @@ enum WriteClass {
     Small,
     Medium,
     Large,
+}
+
+/// The cost of the small writes that have passed a lagging snapshot.
+#[derive(Default)]
+struct UsedReserve {
+    bytes: u64,
+    by_share: VecMap<Option<Bytes>, u64>,
+}
+
+impl UsedReserve {
+    /// Returns whether the share of `request` has used less than half of what the others leave. So
+    /// an import of small values leaves a reserve for the other shares.
+    fn leaves_room(&self, request: &PendingRequest, reserve_bytes: u64) -> bool {
+        self.bytes + self.by_share.get(&request.share).unwrap_or(&0) < reserve_bytes
+    }
+
+    fn add(&mut self, request: &PendingRequest) {
+        self.bytes += request.cost.bytes as u64;
+        *self.by_share.get_or_default(request.share.clone()) += request.cost.bytes as u64;
+    }
 }
 
 /// What a lagging snapshot means for a write.
@@ -144,7 +167,7 @@ impl WriteQueue {
             large: FairQueue::default(),
             held: FairQueue::default(),
             lagging: None,
-            used_reserve_bytes: 0,
+            used_reserve: UsedReserve::default(),
             flood_pause: FloodPause::default(),
             has_sent_large: false,
             failed: Vec::new(),
@@ -229,7 +252,7 @@ impl WriteQueue {
         let is_small = request.cost.bytes <= SMALL_WRITE_BYTES + SMALL_WRITE_BYTES / 2;
         if decode_unstamped(payload).is_none_or(is_cleanup) {
             SnapshotWait::Exempt
-        } else if is_small && self.used_reserve_bytes < lagging.reserve_bytes {
+        } else if is_small && self.used_reserve.leaves_room(request, lagging.reserve_bytes) {
             SnapshotWait::UsesReserve
         } else {
             SnapshotWait::Held
@@ -242,7 +265,7 @@ impl WriteQueue {
             return;
         }
         self.lagging = lagging;
-        self.used_reserve_bytes = 0;
+        self.used_reserve = UsedReserve::default();
         while let Some((request, flow)) = self.held.pop() {
             self.waiting(request.cost).push(request, flow);
         }
@@ -301,7 +324,7 @@ impl WriteQueue {
             }
             match self.snapshot_wait(&request, machine) {
                 SnapshotWait::Exempt => {}
-                SnapshotWait::UsesReserve => self.used_reserve_bytes += request.cost.bytes as u64,
+                SnapshotWait::UsesReserve => self.used_reserve.add(&request),
                 SnapshotWait::Held => {
                     request.was_held = true;
                     self.held.push(request, flow);

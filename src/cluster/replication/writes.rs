@@ -21,7 +21,7 @@ use crate::base::entry::Entry;
 use crate::base::ids::{Index, Term};
 use crate::base::time::Instant;
 use crate::cluster::consensus::Consensus;
-use crate::cluster::envelope::{Envelope, EnvelopeBody, HEADER_BYTES};
+use crate::cluster::envelope::{Envelope, EnvelopeBody};
 use crate::cluster::io::{RequestId, Response};
 use crate::config::MAX_REQUEST_BYTES;
 use crate::error::{Error, ErrorKind};
@@ -40,6 +40,12 @@ const MAX_ENTRY_BYTES: usize = MAX_REQUEST_BYTES + 512;
 
 /// The maximum size of this node's own writes in one proposal, in bytes.
 const MAX_PROPOSAL_BYTES: usize = 4 << 20;
+
+/// The maximum size of the writes that a follower forwards together. They fit into any envelope.
+///
+/// If a whole send window travelled in one envelope, it would return in one append. Each direction
+/// of a slow link would then be idle half of the time, and a backlog might never shrink.
+const MAX_FORWARD_BYTES: usize = 32 << 10;
 
 /// Accepts the new write of a caller.
 ///
@@ -254,14 +260,8 @@ impl<'a> WriteHandler<'a> {
             return;
         }
         self.proposals.forwarded = ForwardedWrites::default();
-        // Compute how many payload bytes fit into one envelope. The number of writes takes 4 bytes.
-        // Each payload has about 44 bytes or more, and needs a length prefix of 4 bytes, so
-        // the prefixes take at most one twelfth of the remaining space. A write larger than
-        // `max_bytes` is forwarded alone, in pieces.
-        let max_envelope_bytes = self.cx.peers.max_envelope_bytes(leader);
-        let max_bytes = (max_envelope_bytes - HEADER_BYTES - 4) / 12 * 11;
         loop {
-            let batch = self.next_batch(max_bytes);
+            let batch = self.next_batch(MAX_FORWARD_BYTES);
             if batch.is_empty() {
                 return;
             }

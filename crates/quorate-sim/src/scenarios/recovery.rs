@@ -114,9 +114,10 @@ fn the_latency_returns_to_normal_after_a_congestion() {
         let congestion = Congestion { bytes_per_second: u64::from(rate / 10), until };
         let leader = scenario.cluster.position(&scenario.leader).unwrap();
         scenario.cluster.shared.world.lock().network.congest(leader, congestion);
-        assert!(slowest_in(duration + SECOND * 9) > normal * 2, "seed {seed}: no overload");
-        let latency = slowest_in(SECOND);
-        assert!(latency < normal * 2, "seed {seed}: a write takes {latency:?}, not {normal:?}");
+        scenario.run(duration);
+        let after = [SECOND; 10].map(slowest_in);
+        assert!(after[0] > normal * 2, "seed {seed}: no overload");
+        assert!(after[9] < normal * 2, "seed {seed}: writes take {after:?}, not {normal:?}");
     }
 }
 

@@ -121,7 +121,7 @@ impl Acquire<Option<LockGuard>> {
                 let rule = rule?;
                 if context.has_no_time() {
                     let text = "the timeout is zero, but the attempt needs a response from the \
-                                cluster: remove the timeout, since it never waits for a holder";
+                                cluster: remove the timeout; an attempt never waits for a holder";
                     return Err(Error::new(ErrorKind::Timeout, text));
                 }
                 let started_at = context.store.now();

@@ -220,8 +220,8 @@ impl Election {
     ///
     /// That is the case while it has a [`Leadership`] that is not [lost](LockGuard::is_lost), from
     /// [`lead`](Self::lead) or another call on any of its handles. A leader that is stopping still
-    /// leads, and one that is cut off does until its session's deadline. The result is false if the
-    /// name is empty, or if the handle may not read the election.
+    /// leads. A leader that is cut off from the cluster leads until the deadline of its session.
+    /// The result is false if the name is empty, or if the handle may not read the election.
     ///
     /// Use it to route requests. It does not make a write safe, because the leadership can end just
     /// after the call: write through [`store`](LockGuard::store) instead.

@@ -62,7 +62,7 @@ impl ValueReaders<'_, '_> {
     #[expect(clippy::disallowed_methods, reason = "the threads end before the node thread")]
     pub(super) fn beside(shared: &NodeShared, run: impl FnOnce(&mut ValueReaders<'_, '_>)) {
         thread::scope(|scope| {
-            run(&mut ValueReaders { scope, shared, started: 0, has_warned: false })
+            run(&mut ValueReaders { scope, shared, started: 0, has_warned: false });
         });
     }
 

@@ -235,18 +235,18 @@ impl ServedClient {
             Steps::Left(left) => left.response_bytes.unwrap_or(MAX_RESPONSE_BYTES),
         };
         // Box the rare futures, which would otherwise enlarge the future of every request.
+        if bytes > self.server.share_bytes() {
+            let produce = async move {
+                if deadline.is_some_and(|deadline| self.store.now() >= deadline) {
+                    let text = "the deadline passed while the responses to other clients filled \
+                                the member's memory_bytes";
+                    return Err(Error::new(ErrorKind::Timeout, text));
+                }
+                steps.complete().await
+            };
+            return Box::pin(self.respond_in_turn(bytes, produce)).await;
+        }
         match steps {
-            steps if bytes > self.server.share_bytes() => {
-                let produce = async move {
-                    if deadline.is_some_and(|deadline| self.store.now() >= deadline) {
-                        let text = "the deadline passed while the responses to other clients \
-                                    filled the member's memory_bytes";
-                        return Err(Error::new(ErrorKind::Timeout, text));
-                    }
-                    steps.complete().await
-                };
-                Box::pin(self.respond_in_turn(bytes, produce)).await
-            }
             Steps::Done(response) => Ok(response),
             steps @ Steps::Left(_) => Box::pin(self.scan_turn.run(steps.complete())).await,
         }

@@ -408,7 +408,7 @@ impl<'a> SearchHandler<'a> {
     pub(super) fn handle(&mut self, input: SearchInput) -> Option<SearchOutcome> {
         match input {
             SearchInput::Message(from, message) => match *message {
-                SearchMessage::Probe(probe) => return self.on_probe(from, probe),
+                SearchMessage::Probe(probe) => return self.on_probe(&from, &probe),
                 SearchMessage::Answer(answer) => return self.on_answer(&from, answer),
             },
             SearchInput::Resolved { address, nodes } => {
@@ -429,16 +429,16 @@ impl<'a> SearchHandler<'a> {
         None
     }
 
-    fn on_probe(&mut self, from: Contact, probe: Probe) -> Option<SearchOutcome> {
-        self.learn_route(&from, &probe.sender);
+    fn on_probe(&mut self, from: &Contact, probe: &Probe) -> Option<SearchOutcome> {
+        self.learn_route(from, &probe.sender);
         if probe.sender.member.is_none() {
-            self.end_detours(&from);
+            self.end_detours(from);
         }
-        let (answer, mut change) = joining::answer(&self.view(), &from, &probe);
+        let (answer, mut change) = joining::answer(&self.view(), from, probe);
         // Before binding the sender to an invitation, require it to answer a probe at the invited
         // address. The transport may have verified only the sender's name, and an invitation need
         // not contain a name.
-        if matches!(change, Some(MemberChange::Bind { .. })) && !self.search.has_answered(&from) {
+        if matches!(change, Some(MemberChange::Bind { .. })) && !self.search.has_answered(from) {
             change = None;
             self.probe(Probe { target: from.address.clone(), ..Probe::default() });
         }
@@ -447,7 +447,7 @@ impl<'a> SearchHandler<'a> {
         change.filter(|_| self.members.pending().is_none()).map(SearchOutcome::Request)
     }
 
-    fn record_probe(&mut self, from: Contact, probe: Probe) {
+    fn record_probe(&mut self, from: &Contact, probe: &Probe) {
         if let Some(name) = &probe.expected_name {
             // Ignore a probe that is meant for another node: a different cluster may still list an
             // address that this node has taken over. An empty name comes from an invitation without
@@ -459,7 +459,7 @@ impl<'a> SearchHandler<'a> {
             // Keep the first prober until it expires. Several members probe in turn, and the prober
             // appears in the "not ready" reason (`obstacle.rs`), which is logged only if it stays
             // the same for a while.
-            let is_first = self.search.prober.as_ref().is_none_or(|known| known.contact == from);
+            let is_first = self.search.prober.as_ref().is_none_or(|known| known.contact == *from);
             if is_first && !probe.sender.is_empty {
                 self.search.prober = Some(Prober {
                     probed_at: self.cx.now,
@@ -472,7 +472,7 @@ impl<'a> SearchHandler<'a> {
         let source = ReportSource { contact: from.clone(), target: None };
         let is_changed = self.search.record(source, probe.sender.clone(), self.cx.now);
         if is_changed {
-            self.probe_back(&from, &probe.sender);
+            self.probe_back(from, &probe.sender);
         }
     }
 

@@ -140,15 +140,13 @@ impl LifecycleView<'_> {
         self.stage.is_member() && !self.stage.has_state() && self.cx.has_contact()
     }
 
-    /// Returns whether `target` has an empty node, which may know of this node's data only from
-    /// this node's probes.
+    /// Returns whether `target` may have an empty node, which may know of this node's data only
+    /// from this node's probes. Such a node can start at any time where no node answers.
     pub(super) fn restrains_bootstrap(&self, target: &String) -> bool {
-        let mut reports = self.search.reports.iter();
-        !self.is_empty()
-            && !self.cx.has_contact()
-            && reports.any(|(source, received)| {
-                source.target.as_ref() == Some(target) && received.report.is_empty
-            })
+        let reports = self.search.reports.iter();
+        let answers = reports.filter(|(source, _)| source.target.as_ref() == Some(target));
+        let has_empty_node = answers.map(|(_, received)| received.report.is_empty).max();
+        !self.is_empty() && !self.cx.has_contact() && has_empty_node.unwrap_or(true)
     }
 
     /// Returns the answers to the probes that went to a seed.

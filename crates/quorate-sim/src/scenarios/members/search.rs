@@ -99,3 +99,20 @@ fn a_member_with_many_targets_prevents_a_bootstrap_at_any_time() {
         scenario.advance(HEARTBEAT * 7);
     }
 }
+
+/// MEM-57
+#[test]
+fn a_member_with_many_targets_finds_a_new_empty_node_within_a_round() {
+    for phase in 0..4 {
+        let scenario = MemberScenario::with(7, |config| config.autopilot(false));
+        for name in ["b", "c", "d", "e", "f", "g"] {
+            scenario.crash(name).unwrap();
+        }
+        scenario.advance(ELECTION * 8 + ELECTION / 2 * phase);
+        scenario.join("g", "g").unwrap();
+        scenario.configure("g", |config| config.seeds(["g"])).unwrap();
+        scenario.advance(ELECTION * 3 / 4);
+        let error = scenario.finish(scenario.bootstrap("g").unwrap()).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::ClusterExists, "phase {phase}");
+    }
+}

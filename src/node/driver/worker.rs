@@ -32,6 +32,7 @@ pub struct SnapshotWorker {
     name: String,
     /// The number of bytes that values may take in memory.
     value_budget: u64,
+    has_memory_budget: bool,
     /// The maximum size of the history files that only older snapshots need.
     max_old_bytes: u64,
     /// The disk space to keep free, in addition to the space that the next snapshot needs.
@@ -69,6 +70,7 @@ impl SnapshotWorker {
             dirs,
             name: config.name.clone(),
             value_budget: config.effective_value_memory_bytes(),
+            has_memory_budget: config.memory_bytes.is_some(),
             max_old_bytes: max_old_bytes.max(MIN_OLD_BYTES),
             margin_bytes: config.disk_margin_bytes(),
             catch_up: None,
@@ -432,7 +434,11 @@ impl SnapshotWorker {
     /// file with a snapshot that lists this member's own history files.
     fn decode(&mut self, stage: &mut IncomingSnapshot, catch_up: CatchUp) -> Result<Input> {
         let replaced = self.replaced.take();
-        let loaded = match catch_up.finish(replaced.as_deref(), self.value_budget) {
+        // The old state is still in memory, and the backlog of entries follows. If the values do
+        // not all fit anyway, a small member has better uses for that room.
+        let is_tight = self.has_memory_budget && catch_up.sender_bytes > self.value_budget;
+        let value_budget = if is_tight { 0 } else { self.value_budget };
+        let loaded = match catch_up.finish(replaced.as_deref(), value_budget) {
             Err(LoadError::Mismatch(error)) => {
                 return Ok(SnapshotInput::Contradicted { reason: error.to_string() }.into());
             }

@@ -7,7 +7,7 @@
 //! move. It is ignored, because it is long and needs a release build:
 //!
 //! ```sh
-//! cargo test --release -p quorate-tcp --test fleet -- --ignored --nocapture
+//! cargo test --release -p quorate-tcp --test fleet -- --ignored --nocapture --skip recovery::
 //! ```
 //!
 //! | environment variable | effect |

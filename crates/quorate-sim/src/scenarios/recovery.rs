@@ -174,8 +174,8 @@ fn a_backlog_is_not_copied_into_the_queue_of_a_slow_link() {
     let store = scenario.store(&scenario.leader);
     scenario.limit(&scenario.others[0], 100_000);
     for _ in 0..50 {
-        store.put("key", vec![7; 20_000]).wait().unwrap();
-        store.get("other").wait().unwrap();
+        scenario.wait(store.put("key", vec![7; 20_000])).unwrap();
+        scenario.wait(store.get("other")).unwrap();
     }
     let queued = scenario.cluster.shared.world.lock().network.peak_queue_bytes;
     assert!(queued < BUDGET / 4, "{queued} bytes wait for a link");

@@ -219,6 +219,13 @@ impl Replay {
         Ok(())
     }
 
+    /// Returns whether a job is claimed with a lease that has not expired. If many leases expire
+    /// together, their claims remain until a later tick.
+    pub fn is_claim_valid(&self, token: Revision) -> bool {
+        let Some(leases) = self.machine.as_ref().map(StateMachine::leases) else { return false };
+        self.jobs.is_claimed(token, |id| leases.get(id).is_some_and(|lease| leases.is_alive(lease)))
+    }
+
     /// Returns the newest entry that any member has applied.
     pub fn applied(&self) -> (Index, Term) {
         self.machine.as_ref().map(StateMachine::applied).unwrap_or_default()

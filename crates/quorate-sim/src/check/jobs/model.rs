@@ -704,8 +704,8 @@ impl ReferenceJobs {
     }
 
     /// Returns whether a claim with this token holds a job.
-    pub fn is_claimed(&self, token: Revision) -> bool {
-        !self.find_claims(|_, claim| claim.token == token).is_empty()
+    pub fn is_claimed(&self, token: Revision, is_alive: impl Fn(LeaseId) -> bool) -> bool {
+        !self.find_claims(|_, claim| claim.token == token && is_alive(claim.lease)).is_empty()
     }
 
     pub fn has_changed(&self) -> bool {

@@ -67,7 +67,7 @@ impl StopWitness<'_> {
                 let model = &replay.lock().model;
                 model.get(&key, model.revision()).is_some_and(|kv| kv.create == guard.token())
             }
-            WorkGuard::Job(job) if !job.is_lost() => replay.lock().jobs.is_claimed(job.token()),
+            WorkGuard::Job(job) if !job.is_lost() => replay.lock().is_claim_valid(job.token()),
             WorkGuard::Key(_) | WorkGuard::Job(_) => false,
         }
     }

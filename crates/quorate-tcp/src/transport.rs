@@ -33,7 +33,7 @@ use crate::tls::{CertificateHolder, Tls};
 
 /// The capacities of the two send queues for each member. The urgent lane carries only small
 /// envelopes. The bulk lane holds all that a node may send before it waits for replies, which is 64
-/// MiB by default. A budget for the memory lowers both.
+/// MiB by default. A budget for the memory lowers only the capacity of the bulk lane.
 const URGENT_QUEUE_BYTES: usize = 1 << 20;
 const BULK_QUEUE_BYTES: usize = 72 << 20;
 

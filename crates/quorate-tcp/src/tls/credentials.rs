@@ -246,7 +246,7 @@ impl TrustedCertificates {
 
     /// Returns whether a rotation is replacing the authority of a trusted `certificate`.
     ///
-    /// Only a bundle tells which authority is new. Other files can have several for good.
+    /// Only a bundle tells which authority is new. Other files can have several permanent ones.
     pub(super) fn needs_old_authority(&self, certificate: &CertificateDer<'_>) -> bool {
         let [newest, _, ..] = &self.certificates[..] else { return false };
         self.is_bundle && !is_signed_by(certificate, newest, self.algorithms)

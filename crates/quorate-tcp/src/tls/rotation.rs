@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::logging::log_event;
 
-/// How often the warning is repeated. An operator can tell from its absence that none is due.
+/// How often the warning is repeated. It stops when no connection needs an old authority.
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The maximum number of connections that one warning names.

@@ -145,8 +145,9 @@ impl AlarmInput {
             raise(
                 AlarmKind::DirectoryLost,
                 "the data directory of this member was deleted or replaced",
-                "put the directory back if it still exists; its memory may have the only copy, so \
-                 run `quorate backup FILE` before you stop it, unless it heals",
+                "put the directory back, unless you have moved it on purpose; the memory may have \
+                 the only copy, so run `quorate backup FILE` before you stop this member, unless \
+                 it heals",
             );
         }
         if let Some(address) = &self.disputed_by {

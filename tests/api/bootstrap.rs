@@ -192,8 +192,11 @@ fn replicas_bootstrap_by_themselves_only_if_all_are_empty() {
 /// `BST-25`, `BST-8`
 #[test]
 fn two_wiped_members_leave_no_quorum_until_an_operator_bootstraps_anew() {
-    const REMEDY: &str = "back up the member that has applied the most before you stop it, move \
-                          all directories away, and bootstrap a new cluster from the backup";
+    // The member cannot tell whether an operator has removed the other directories on purpose.
+    const REMEDY: &str = "unless you have chosen another history; if their data is lost or \
+                          unwanted, back up the remaining member that has applied the most before \
+                          you stop it, move all directories away, and bootstrap a new cluster \
+                          from the backup";
     let cluster = bootstrap(3);
     let old = cluster.store_at(2).put("k", "v").wait().unwrap().header.cluster;
     cluster.stop(2).wait().unwrap();

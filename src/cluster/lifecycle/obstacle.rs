@@ -14,10 +14,12 @@ use crate::cluster::replication::RaftReplica;
 /// The number of election timeouts that an obstacle must last before it is logged.
 const LOG_TIMEOUTS: u32 = 3;
 
+/// A node cannot tell a lost directory from one that an operator has moved away after a fork.
 const LOST_QUORUM_REMEDY: &str = "start the missing members with their data, or put their \
-                                  directories back; if the data is lost, back up the member that \
-                                  has applied the most before you stop it, move all directories \
-                                  away, and bootstrap a new cluster from the backup";
+                                  directories back, unless you have chosen another history; if \
+                                  their data is lost or unwanted, back up the remaining member \
+                                  that has applied the most before you stop it, move all \
+                                  directories away, and bootstrap a new cluster from the backup";
 
 /// The current reason why this node is not ready. It is logged once, if it persists.
 #[derive(Debug, Default)]

@@ -325,19 +325,15 @@ impl LockedDirs {
         }
     }
 
-    /// Prepares the directory of the detached `wal` for a restart, if it has returned.
+    /// Returns whether the directory of the detached `wal` has returned.
     ///
-    /// Returns whether a restart finds all that the member has synced. The directory may be an
+    /// A restart must find all that the member has synced. The directory may be an
     /// older copy, or a deletion or a copy may still be running, so every needed file counts.
-    pub fn reclaim(&self, wal: &mut Wal) -> bool {
+    pub fn has_returned(&self, wal: &Wal) -> bool {
         let found = identity::read(&*self.vfs, &self.options.data_dir).ok().flatten();
-        let is_complete = found.is_some_and(|found| found.owner == wal.owner())
+        found.is_some_and(|found| found.owner == wal.owner())
             && wal.is_complete()
-            && self.snapshots.check_newest_files().is_ok();
-        if !is_complete {
-            return false;
-        }
-        wal.cancel_rotation().is_ok()
+            && self.snapshots.check_newest_files().is_ok()
     }
 
     /// Reads the identity file. Returns `None` if the directory has no data, or its creation was

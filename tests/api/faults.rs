@@ -32,6 +32,8 @@ struct DiskFaultsState {
     is_blocking: bool,
     /// Whether the syncs of the log pass nevertheless.
     spares_log: bool,
+    /// Whether the blocking begins when the next log segment has its name.
+    blocks_rotation: bool,
     /// The number of blocked syncs.
     blocked_syncs: usize,
     /// The text of the error with which every sync fails.
@@ -63,6 +65,11 @@ impl DiskFaults {
     pub(crate) fn block_snapshots(&self) {
         self.state.lock().spares_log = true;
         self.block_syncs();
+    }
+
+    /// Like [`block_syncs`](Self::block_syncs), from the middle of the next rotation of the log.
+    pub(crate) fn block_rotation(&self) {
+        self.state.lock().blocks_rotation = true;
     }
 
     /// Unblocks all syncs.
@@ -167,7 +174,15 @@ impl Vfs for FaultyDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.disk.rename(from, to)
+        self.disk.rename(from, to)?;
+        if to.extension().is_some_and(|extension| extension == "wal") {
+            let must_block = std::mem::take(&mut self.faults.state.lock().blocks_rotation);
+            if must_block {
+                self.faults.block_syncs();
+                self.faults.before_sync(true)?;
+            }
+        }
+        Ok(())
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {

@@ -4,13 +4,16 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use futures_executor::block_on;
 use quorate::admin::AlarmKind;
 use quorate::members::MemberState;
 use quorate::{Config, ErrorKind, LocalCluster, Node, Outage, WriteOutcome};
 use tracing::Level;
 
-use super::cluster::{ClusterChecks, TIMEOUT, assert_says, quick, value};
+use super::closing::begin;
+use super::cluster::{ClusterChecks, TIMEOUT, assert_says, open_with, quick, value};
 use super::directories::contents;
+use super::faults::FaultyDisk;
 use super::log_events::logged;
 use super::replicas::{
     add_voter, address, bare_config, bootstrap, bootstrap_with, name, summary, wait_for_halt,
@@ -284,6 +287,38 @@ fn members_whose_directories_return_halt_and_a_restart_cures_them() {
         cluster.settle(members);
         assert_eq!(value(&cluster.store_at(0), "k").unwrap(), b"v");
         assert!((0..members).all(|member| cluster.at(member).status().healings == 0));
+    }
+}
+
+/// `BST-34`: The log has created its next segment, but continues in the current one.
+#[test]
+fn a_directory_that_vanishes_during_a_rotation_opens_with_all_writes() {
+    for has_stopped in [true, false] {
+        let (disk, faults) = FaultyDisk::new();
+        let cluster =
+            open_with(1, move |_, config| config.segment_bytes(64 << 10).vfs(disk.clone()));
+        faults.block_rotation();
+        block_on(cluster.store_at(0).put("first", vec![1; 64 << 10])).unwrap();
+        let before = cluster.at(0).status().raft.last_index;
+        let second = begin(cluster.store_at(0).put("second", "v"));
+        cluster.wait_until("the entry", || cluster.at(0).status().raft.last_index > before);
+        faults.wait_for_a_sync();
+        fs::rename(cluster.dir(0), cluster.path("away")).unwrap();
+        faults.unblock_syncs();
+        block_on(second).unwrap();
+        wait_for_lost_directory(&cluster, 0);
+
+        if has_stopped {
+            cluster.crash(0).wait().unwrap();
+        }
+        fs::rename(cluster.path("away"), cluster.dir(0)).unwrap();
+        if !has_stopped {
+            assert_says(&wait_for_halt(&cluster.at(0)), "has returned");
+        }
+        for _ in 0..2 {
+            cluster.restart(0).wait().unwrap();
+            assert!(value(&cluster.store_at(0), "second").is_some());
+        }
     }
 }
 

@@ -173,7 +173,7 @@ impl LogStorage {
         self.dirs.check_unmerged();
         let Some(wal) = wal.as_mut() else { return false };
         if wal.is_detached() {
-            self.has_unreported_return = self.dirs.reclaim(wal);
+            self.has_unreported_return = self.dirs.has_returned(wal);
             return !self.has_unreported_return;
         }
         self.detach_if_lost(wal);

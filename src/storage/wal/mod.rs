@@ -399,16 +399,6 @@ impl Wal {
         self.sealed.iter().all(is_whole) && self.current.is_whole_at_path(vfs).unwrap_or(false)
     }
 
-    /// Removes the next segment if the log was detached during a rotation.
-    ///
-    /// The current segment has grown since then, so recovery would take the two for corrupt.
-    pub(super) fn cancel_rotation(&mut self) -> Result<()> {
-        let Some(next) = &self.next else { return Ok(()) };
-        self.config.vfs.remove(&next.path).map_err(io_context("remove", &next.path))?;
-        self.next = None;
-        sync_dir(&self.config)
-    }
-
     pub fn is_detached(&self) -> bool {
         self.is_detached
     }

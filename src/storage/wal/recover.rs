@@ -11,6 +11,8 @@
 //! - Every segment except the last ends with a seal record. There is one exception: if a crash
 //!   happens after a segment is created and before the previous one is sealed, the last segment is
 //!   empty, and the one before it has no seal.
+//! - If the directory vanishes at that moment, the segment without a seal can get more records. The
+//!   empty segment then continues an earlier record, and is ignored.
 //! - Entries have no gap, and their terms never decrease. If an index occurs again, the new entry
 //!   replaces the old one and all entries after it. Segments with replaced entries may have been
 //!   released.
@@ -161,11 +163,16 @@ fn read_segments(
         unread.segments.pop_front();
         let file = vfs.open(&path, OpenMode::Read).map_err(io_context("open", &path))?;
         let header = SegmentHeader::read_checked(&*file, &path, sequence, owner)?;
-        if let Some(previous) = previous {
-            log.check_link(previous, &header).map_err(|cause| corrupt_error(&path, 0, cause))?;
+        let mut scan = SegmentScanner::new(&*file, &path, header);
+        if let Some(previous) = previous
+            && let Err(cause) = log.check_link(previous, &header)
+        {
+            if unread.segments.is_empty() && is_abandoned(vfs, previous, scan)? {
+                break;
+            }
+            return Err(corrupt_error(&path, 0, cause));
         }
 
-        let mut scan = SegmentScanner::new(&*file, &path, header);
         let is_first = previous.is_none();
         let mut position = 0;
         if let Some(tail) = tail.take() {
@@ -207,6 +214,24 @@ fn read_segments(
         return Err(corrupt_error(&unsealed.segment.path, unsealed.segment.end, cause));
     }
     Ok(segments)
+}
+
+/// Returns whether the log has created the segment `next`, but has then continued in `previous`.
+///
+/// `previous` must have the record that `next` continues. Otherwise it has lost synced records.
+fn is_abandoned(
+    vfs: &dyn Vfs,
+    previous: &ScannedSegment,
+    mut next: SegmentScanner<'_>,
+) -> Result<bool> {
+    while next.next()?.is_some() {}
+    let next = next.finish()?;
+    if previous.is_sealed || next.records != PREAMBLE_RECORDS {
+        return Ok(false);
+    }
+    let ClosedSegment { path, header, .. } = &previous.segment;
+    let file = vfs.open(path, OpenMode::Read).map_err(io_context("open", path))?;
+    SegmentScanner::new(&*file, path, *header).continues_after(next.segment.header.previous_chain)
 }
 
 fn check_sequence(dir: &Path, previous: &ScannedSegment, sequence: u64) -> Result<()> {

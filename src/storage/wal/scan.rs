@@ -219,6 +219,16 @@ impl<'a> SegmentScanner<'a> {
         Ok(Some((offset, record)))
     }
 
+    /// Returns whether the segment has a record with the checksum `chain`, and another after it.
+    pub(super) fn continues_after(mut self, chain: u32) -> Result<bool> {
+        while self.next()?.is_some() {
+            if self.previous_chain == chain {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Checks the file length, and why the records ended. Call this after `next` returns `None`.
     pub(super) fn finish(mut self) -> Result<ScannedSegment> {
         self.header.check_length(self.file, self.path)?;

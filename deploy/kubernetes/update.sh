@@ -47,7 +47,8 @@ find_risks() {
     elif ! grep -q '^quorate_alarm{' <<<"$output"; then
       echo "  cannot read the alarms of $pod: its metrics lack quorate_alarm"
     fi
-    for kind in link_cut voter_lagging; do
+    # A member without a Raft leader knows of no cut and no lag, but its pod can still be ready.
+    for kind in link_cut voter_lagging not_ready; do
       if grep -q "^quorate_alarm{.*kind=\"$kind\".*} 1" <<<"$output"; then
         echo "  $pod has the alarm $kind: see \`quorate status\`"
       fi

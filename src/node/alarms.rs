@@ -378,8 +378,14 @@ fn member_alarms(
     }
     let mut working = Vec::new();
     for member in &list.members {
+        // A rolling update waits for this alarm, so no other problem of the voter may replace it.
+        let is_lagging =
+            lagging.contains(&member.id) && is_responding(member, list, own, election_timeout);
+        if is_lagging {
+            alarms.push(lag_alarm(member));
+        }
         match obstacle_of(member, list, own, election_timeout) {
-            None if lagging.contains(&member.id) => alarms.push(lag_alarm(member)),
+            None if is_lagging => {}
             None => working.push(member),
             Some(_) if member.id == own.id => {}
             Some(_) if member.promotion_delay == Some(PromotionDelay::Closed) => {}
@@ -471,14 +477,30 @@ pub(crate) fn obstacle_of(
     if member.is_stalled {
         return Some("gets no entries: only small messages arrive".to_owned());
     }
-    let is_heard = member.last_heard.is_some_and(|age| age < election_timeout);
+    let responds = |member: &MemberInfo| is_responding(member, list, own, election_timeout);
+    let is_successor = |other: &MemberInfo| {
+        other.replaces == Some(member.id) && other.name == member.name && responds(other)
+    };
+    if !responds(member) && list.members.iter().any(is_successor) {
+        return Some("is rejoining with a new id".to_owned());
+    }
     let delay = match member.promotion_delay {
         _ if member.is_disk_full => PromotionDelay::DiskFull,
         Some(delay) if !member.has_final_role || delay == PromotionDelay::Closed => delay,
-        _ if is_heard || [list.leader, Some(own.id)].contains(&Some(member.id)) => return None,
+        _ if responds(member) => return None,
         _ => PromotionDelay::Unreachable,
     };
     Some(delay.to_string())
+}
+
+fn is_responding(
+    member: &MemberInfo,
+    list: &MemberList,
+    own: &Status,
+    election_timeout: Duration,
+) -> bool {
+    member.last_heard.is_some_and(|age| age < election_timeout)
+        || [list.leader, Some(own.id)].contains(&Some(member.id))
 }
 
 #[cfg(test)]

@@ -143,7 +143,8 @@ fn a_cut_link_between_the_followers_is_an_alarm_that_names_both() {
 /// A link on which the bulk envelopes for one member wait until the test passes them on.
 #[derive(Default)]
 struct Bottleneck {
-    receiver: Option<NodeId>,
+    /// The other two members. `None` lets all envelopes pass.
+    spared: Option<[NodeId; 2]>,
     waiting: VecDeque<Box<dyn FnOnce() + Send>>,
 }
 
@@ -164,7 +165,8 @@ impl Transport for SlowTransport {
     fn send(&self, to: NodeId, lane: Lane, envelope: Bytes) {
         let inner = Arc::clone(&self.inner);
         let send = move || inner.send(to, lane, envelope);
-        let is_slow = lane == Lane::Bulk && self.bottleneck.lock().receiver == Some(to);
+        let is_slow = lane == Lane::Bulk
+            && self.bottleneck.lock().spared.is_some_and(|spared| !spared.contains(&to));
         if is_slow {
             self.bottleneck.lock().waiting.push_back(Box::new(send));
         } else {
@@ -177,9 +179,7 @@ impl Transport for SlowTransport {
     }
 }
 
-/// ALM-20, ALM-21
-#[test]
-fn a_lagging_voter_is_an_alarm_on_all_members_and_does_not_blame_the_quorum() -> Result<()> {
+fn open_with_bottleneck() -> Result<(LocalCluster, Arc<Mutex<Bottleneck>>)> {
     let cluster = prepare(3, |_, config| config.slow_call_threshold(ELECTION_TIMEOUT / 4));
     let bottleneck = Arc::<Mutex<Bottleneck>>::default();
     for member in 0..3 {
@@ -188,9 +188,55 @@ fn a_lagging_voter_is_an_alarm_on_all_members_and_does_not_blame_the_quorum() ->
         cluster.insert(member, Node::open(cluster.config(member), transport).wait()?)?;
     }
     cluster.wait_ready(TIMEOUT).wait()?;
-    let [leader, slow, _] = cluster.roles();
+    Ok((cluster, bottleneck))
+}
+
+/// ALM-23
+#[test]
+fn a_summary_is_ready_only_if_wait_ready_succeeds() -> Result<()> {
+    let (cluster, bottleneck) = open_with_bottleneck()?;
+    let [leader, slow, other] = cluster.roles();
+    let node = cluster.at(slow);
+    let is_ready = || node.monitor().overview().wait().unwrap().node.is_ready;
+    cluster.wait_until("a ready summary", is_ready);
+    bottleneck.lock().spared = Some([cluster.id(leader), cluster.id(other)]);
+    cluster.store_at(leader).put("k", "v").wait()?;
+    assert!(!is_ready());
+    node.wait_ready(ELECTION_TIMEOUT / 2).wait().unwrap_err();
+    bottleneck.lock().spared = None;
+    cluster.wait_until("a ready summary", is_ready);
+    Ok(())
+}
+
+/// ALM-24
+#[test]
+fn a_replica_that_rejoins_slowly_is_not_reported_as_unreachable() -> Result<()> {
+    let (cluster, bottleneck) = open_with_bottleneck()?;
+    let [leader, slow, other] = cluster.roles();
+    let old = cluster.id(slow);
+    bottleneck.lock().spared = Some([cluster.id(leader), cluster.id(other)]);
+    cluster.wipe(slow).wait()?;
+    cluster.start(slow).wait()?;
+    cluster.wait_until("the new id", || ![old, NodeId::default()].contains(&cluster.id(slow)));
+    let reported = || problems(&cluster, leader, AlarmKind::MemberUnavailable).concat();
+    let mut text = String::new();
+    cluster.wait_until("the catch-up", || {
+        text = reported();
+        text.contains("is catching up")
+    });
+    assert!(!text.contains("does not respond"), "{text}");
+    cluster.crash(slow).wait()?;
+    cluster.wait_until("the crash", || reported().contains("does not respond"));
+    Ok(())
+}
+
+/// ALM-20, ALM-21
+#[test]
+fn a_lagging_voter_is_an_alarm_on_all_members_and_does_not_blame_the_quorum() -> Result<()> {
+    let (cluster, bottleneck) = open_with_bottleneck()?;
+    let [leader, slow, other] = cluster.roles();
     cluster.catch_up(slow);
-    bottleneck.lock().receiver = Some(cluster.id(slow));
+    bottleneck.lock().spared = Some([cluster.id(leader), cluster.id(other)]);
 
     let name = format!("{:?}", cluster.at(slow).status().name);
     let names_it = |member| {
@@ -213,11 +259,29 @@ fn a_lagging_voter_is_an_alarm_on_all_members_and_does_not_blame_the_quorum() ->
             && (0..3).all(names_it)
     });
 
-    bottleneck.lock().receiver = None;
+    bottleneck.lock().spared = None;
     for member in 0..3 {
         wait_for_no_alarm(&cluster, member, AlarmKind::VoterLagging);
     }
     Ok(())
+}
+
+/// ALM-20
+#[test]
+fn the_alarm_about_a_full_disk_does_not_hide_the_lag() {
+    let (disk, faults) = FaultyDisk::new();
+    let cluster = open_with(
+        3,
+        move |member, config| if member == 2 { config.vfs(disk.clone()) } else { config },
+    );
+    faults.fill_while_exists(&cluster.dir(2));
+    cluster.wait_until("both alarms", || {
+        // A write can fail if the faulty member leads.
+        let _ = cluster.store_at(0).put("k", vec![1; 16 << 10]).timeout(ELECTION_TIMEOUT).wait();
+        let alarms = cluster.at(0).alarms();
+        alarms.iter().any(|alarm| alarm.problem.contains("has no room"))
+            && alarms.iter().any(|alarm| alarm.kind == AlarmKind::VoterLagging)
+    });
 }
 
 #[test]

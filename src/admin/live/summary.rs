@@ -26,7 +26,8 @@ pub struct NodeSummary {
     pub cluster: ClusterId,
     /// Whether the node takes part in the cluster.
     pub state: MemberState,
-    /// See [`Status::is_ready`](crate::Status::is_ready).
+    /// Whether the node meets the conditions of [`Node::wait_ready`](crate::Node::wait_ready)
+    /// within half an election timeout.
     pub is_ready: bool,
     /// The current Raft term.
     pub term: Term,
@@ -91,7 +92,9 @@ impl NodeSummary {
 
         let (store, list) =
             node.with_state(|core| (StateStatus::new(core.machine()), core.member_list()))?;
-        let (status, alarms) = node.status_and_alarms(&caller.scope().readable());
+        let (mut status, alarms) = node.status_and_alarms(&caller.scope().readable());
+        // `wait_ready`, and so each readiness probe, needs the same confirmation.
+        status.is_ready &= is_confirmed;
         let describe = |member: &MemberInfo| MemberSummary {
             id: member.id,
             name: member.name.clone(),

@@ -24,6 +24,7 @@ pub struct CommitHistory {
     overdue: Index,
     /// The newer reports, the oldest first.
     samples: VecDeque<CommitSample>,
+    reported_at: Instant,
 }
 
 #[derive(Debug)]
@@ -35,6 +36,14 @@ struct CommitSample {
 impl CommitHistory {
     /// Records the commit index of a report that this member has made or received.
     pub(super) fn record(&mut self, now: Instant, commit: Index, election: Duration) {
+        // No member can catch up without a leader, so a pause of the reports counts as at most one
+        // election timeout.
+        let excess = now.since(self.reported_at).saturating_sub(election);
+        self.reported_at = now;
+        for sample in &mut self.samples {
+            sample.due_at = sample.due_at.after(excess);
+        }
+
         while let Some(sample) = self.samples.front().filter(|sample| sample.due_at <= now) {
             self.overdue = sample.commit;
             self.samples.pop_front();
@@ -54,5 +63,23 @@ impl CommitHistory {
     /// Returns whether a member lags if its last acknowledged entry is at `acknowledged`.
     pub(super) fn is_lagging(&self, acknowledged: Index) -> bool {
         acknowledged < self.overdue
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// ALM-20
+    #[test]
+    fn a_long_election_neither_causes_nor_hides_a_lag() {
+        let mut history = CommitHistory::default();
+        let mut lags_at = |seconds| {
+            let now = Instant::default().after(Duration::from_secs(seconds));
+            history.record(now, Index::new(10), Duration::from_secs(1));
+            history.is_lagging(Index::new(9))
+        };
+        assert_eq!([5, 30, 31].map(&mut lags_at), [false; 3]);
+        assert_eq!([32, 60].map(lags_at), [true; 2]);
     }
 }

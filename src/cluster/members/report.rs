@@ -118,8 +118,11 @@ impl<'a> ReportedMembers<'a> {
     pub fn lagging_voters(&self) -> Vec<NodeId> {
         let Some(replica) = self.replica else { return Vec::new() };
         let is_lagging = |id: &NodeId| {
-            let progress = self.report().members.get(id);
-            progress.is_some_and(|known| replica.health.commits.is_lagging(known.acknowledged.0))
+            let Some(progress) = self.report().members.get(id) else { return false };
+            // A new leader can know less than its predecessor has reported.
+            let earlier = self.cx.peers.by_id.get(id).map(|peer| peer.acknowledged);
+            let (acknowledged, _) = progress.acknowledged.max(earlier.unwrap_or_default());
+            replica.health.commits.is_lagging(acknowledged)
         };
         let voters = self.members.iter().filter(|member| !member.learner);
         voters.map(|member| member.id).filter(is_lagging).collect()

@@ -210,7 +210,6 @@ impl Members {
     ///
     /// If you restart the member anyway, you can instead set the new address in its
     /// [`Config::address`](crate::Config::address). That setting takes effect at every start.
-    /// Without the autopilot, a member that restarts before its first snapshot needs that setting.
     #[doc(alias = "MemberUpdate")]
     pub fn set_address(&self, id: NodeId, address: impl Into<String>) -> Call<()> {
         let address = address.into();

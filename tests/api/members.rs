@@ -362,6 +362,31 @@ fn compare_and_set_address_moves_one_of_two_voters_only_from_the_expected_addres
     cluster.store_at(0).put("k", "v").wait().unwrap();
 }
 
+/// `MEM-43`
+#[test]
+fn a_member_that_is_moved_before_its_first_snapshot_returns_after_a_restart() {
+    for has_address in [true, false] {
+        let cluster = bootstrap_with(1, |config| config.autopilot(false));
+        let members = cluster.at(0).members();
+        let id = succeed(|| members.invite_learner("m1", "m1:1"));
+        cluster.network().set_outage("m1:1", Outage::Envelopes);
+        cluster.start(1).wait().unwrap();
+        cluster.wait_until("member 1 has joined", || cluster.id(1) == id);
+        cluster.crash(1).wait().unwrap();
+        cluster.network().end_outage("m1:1");
+        assert!(succeed(|| members.compare_and_set_address(id, "m1:1", "m1:2")));
+
+        let config = bare_config(&cluster, 1).autopilot(false).seeds([address(0)]);
+        let config = if has_address { config.address("m1:1") } else { config };
+        cluster.start_with(1, config).wait().unwrap();
+        // The name and the incarnation are not enough.
+        cluster.at(1).wait_ready(SOON * 4).wait().unwrap_err();
+        cluster.network().add_address(if has_address { "m1:1" } else { "m1" }, "m1:2");
+        cluster.at(1).wait_ready(TIMEOUT).wait().unwrap();
+        assert_eq!(cluster.id(1), id);
+    }
+}
+
 /// `BST-1`, `BST-13`
 #[test]
 fn a_joined_member_needs_only_its_name_and_directory() {

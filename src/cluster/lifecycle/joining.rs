@@ -73,6 +73,23 @@ pub(super) fn answer(
     (answer, change)
 }
 
+/// Returns the recorded name and address of a member without a state that probes from elsewhere.
+///
+/// Such a member forgets a new address when it restarts. The probe does not prove that it comes
+/// from the member, so the view may go only to the recorded address.
+pub(super) fn forgotten_contact(
+    view: &LifecycleView<'_>,
+    from: &Contact,
+    probe: &Probe,
+) -> Option<Contact> {
+    let claimed = probe.sender.member.filter(|_| probe.sender.is_empty && probe.join.is_none())?;
+    let member = view.members.get(claimed.node)?;
+    let recorded = Contact { name: from.name.clone(), address: member.address.clone() };
+    let is_moved =
+        !is_at(view, member, from) && is_sender(view, member, &recorded, claimed.incarnation);
+    is_moved.then_some(recorded)
+}
+
 /// Returns the entry that the sender of `report` must have, if the sender is a member.
 fn acknowledged_entry(
     view: &LifecycleView<'_>,

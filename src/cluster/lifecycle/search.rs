@@ -443,6 +443,10 @@ impl<'a> SearchHandler<'a> {
             self.probe(Probe { target: from.address.clone(), ..Probe::default() });
         }
         self.send_to(from.address.clone(), &SearchMessage::Answer(answer));
+        if let Some(recorded) = joining::forgotten_contact(&self.view(), from, probe) {
+            let (answer, _) = joining::answer(&self.view(), &recorded, probe);
+            self.send_to(recorded.address, &SearchMessage::Answer(answer));
+        }
         self.record_probe(from, probe);
         change.filter(|_| self.members.pending().is_none()).map(SearchOutcome::Request)
     }

@@ -247,13 +247,6 @@ impl Operator {
 
     /// Gives a member a new address. In 25% of the cases, the address is unreachable.
     async fn set_address(&mut self, member: &MemberInfo) -> Option<()> {
-        let has_state = |node: &SimNode| {
-            node.core().is_some_and(|core| core.machine().members().get(member.id).is_some())
-        };
-        // A member without a state would need the new address in its configuration too.
-        if !self.world().machines.machine_of(member.id).is_some_and(has_state) {
-            return None;
-        }
         let address = self.new_address(&member.name);
         self.set_activity(&format!("sets the address {address}"));
         if self.rng.chance(750_000) {

@@ -55,7 +55,11 @@ fn cut_off_leader<T, F: Future<Output = quorate::Result<T>> + Unpin>(
     let write = begin(write(&cluster.store_at(leader)));
     cluster.wait_until("the entry is in the log", || {
         let mut files = segments(&dir).into_iter().filter_map(|path| fs::read(path).ok());
-        files.any(|bytes| String::from_utf8_lossy(&bytes).contains("uncommitted"))
+        files.any(|bytes| {
+            // The text can span two sectors, each of which ends with a footer.
+            let content = bytes.chunks_exact(512).map(|sector| &sector[..496]);
+            String::from_utf8_lossy(&Vec::from_iter(content).concat()).contains("uncommitted")
+        })
     });
     cluster.crash(leader).wait().unwrap();
     assert_eq!(block_on(write).map(drop).unwrap_err().outcome(), WriteOutcome::Unknown);

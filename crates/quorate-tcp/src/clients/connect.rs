@@ -382,6 +382,11 @@ impl ClientDialer {
             Some(tls) => format!("connection to {address}: {}", tls.0.explain(error)),
             None => format!("connection to {address}: {error} (or the port requires TLS)"),
         };
+        // The link of an administrator has one call, such as a backup, which cannot resume.
+        let certificate = match self.fixed {
+            Some(_) => certificate.map(PeerCertificate::without_reconnect),
+            None => certificate,
+        };
         run_link(link, &mut *connection, wait_for_distrust(certificate), describe).await;
     }
 

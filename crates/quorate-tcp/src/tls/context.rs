@@ -378,6 +378,11 @@ impl PeerCertificate {
         Err(io::Error::new(io::ErrorKind::PermissionDenied, explain_false_claim(first, peer)))
     }
 
+    /// Keeps the connection open when a rotation replaces the own certificate.
+    pub(crate) fn without_reconnect(self) -> Self {
+        Self { dialed_with: None, ..self }
+    }
+
     /// Waits for the next change of the files, and fails if the change ends the connection.
     async fn check_next_change(&mut self) -> io::Result<()> {
         self.settled.changed().await.expect("the context keeps the sender");

@@ -1,6 +1,8 @@
 //! Replaces the authorities with `quorate credentials --rotate`.
 
 use std::fs;
+use std::io::{self, Read};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate::Store;
@@ -113,6 +115,39 @@ fn a_member_logs_only_the_processes_that_have_missed_a_step_of_a_rotation() {
     }
     operator.put("k", "v").timeout(MINUTE).wait().unwrap();
     worker.keep_alive(session.lease()).timeout(MINUTE).wait().unwrap();
+}
+
+/// ALM-22. The backup shares its credentials with a client, which watches the file.
+#[test]
+fn a_running_backup_keeps_its_connection_when_its_certificate_is_switched() {
+    let service = Service::start_with_copies();
+    service.distribute("operator.pem", "operator");
+    let file = service.processes.dir("credentials").join("operator.copy");
+    let tls = Tls::from_credentials(file).unwrap();
+    let endpoint = &service.endpoints[..1];
+    let store = quorate_tcp::connect(endpoint, tls.clone()).timeout(MINUTE).wait().unwrap();
+    // The backup must not fit into the buffers of its link.
+    for key in 0..16 {
+        store.put(key.to_string(), vec![1; 512 << 10]).timeout(MINUTE).wait().unwrap();
+    }
+    let (_, admin) = quorate_tcp::administer(endpoint, Some(&tls)).unwrap().remove(0);
+    for step in ["add", "switch"] {
+        service.check(&format!("credentials --rotate {step} --yes"), 0, "distribute these files");
+    }
+    let (mut reader, writer) = io::pipe().unwrap();
+    let backup = thread::spawn(move || admin.timeout(MINUTE).backup(writer));
+    reader.read_exact(&mut [0]).unwrap();
+
+    // The members lack the new authority, so the client stays disconnected after the switch.
+    service.distribute("operator.pem", "operator");
+    let deadline = Instant::now() + MINUTE;
+    while matches!(store.connection_state(), ConnectionState::Connected) {
+        // The read only paces the loop.
+        let _ = store.get("k").timeout(Duration::from_millis(100)).wait();
+        assert!(Instant::now() < deadline, "the client keeps its connection");
+    }
+    io::copy(&mut reader, &mut io::sink()).unwrap();
+    backup.join().unwrap().unwrap();
 }
 
 #[test]

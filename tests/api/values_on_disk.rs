@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_executor::block_on;
+use quorate::admin::AlarmKind;
 use quorate::inspect::{StateQuery, StateRow};
 use quorate::internals::repetitions;
 use quorate::{
@@ -15,9 +16,13 @@ use quorate::{
 };
 
 use super::administration::{admin, rows};
-use super::cluster::{ClusterChecks, SOON, TIMEOUT, hasty, open_with, prepare, value};
+use super::alarms::wait_for_alarm;
+use super::closing::begin;
+use super::cluster::{ClusterChecks, SOON, TIMEOUT, assert_says, hasty, open_with, prepare, value};
 use super::faults::FaultyDisk;
 use super::jobs::take;
+use super::log_events;
+use super::replicas::{wait_for_halt, warnings};
 
 const VALUE_BYTES: usize = 300;
 
@@ -308,6 +313,47 @@ fn a_running_member_salvages_the_keys_whose_values_are_not_lost() {
     assert_eq!(lost, [key(1), key(2)]);
     assert_eq!(Backup::read(cluster.path("saved")).wait().unwrap(), rescue.backup);
     assert_eq!(rescue.backup.keys, 2, "the small key, and the filler of the eviction");
+}
+
+/// Returns a single member whose next committed entry needs a lost value.
+fn member_with_waiting_entry() -> LocalCluster {
+    log_events::record();
+    let (disk, faults) = FaultyDisk::new();
+    let cluster = cold_cluster(1, 1, move |config| config.vfs(disk.clone()));
+    // No further snapshot may copy the value.
+    cluster.stop(0).wait().unwrap();
+    cluster.start_with(0, cluster.config(0).snapshot_count(10_000)).wait().unwrap();
+    evict(&cluster, &[0]);
+    let node = cluster.at(0);
+    node.store().put("filler", "").wait().unwrap();
+    let before = node.status().raft.last_index;
+    faults.block_syncs();
+    let txn = node.store().txn().when([Compare::value(key(0)).equals(value_of(0))]);
+    let _write = begin(txn.then([Op::put("k", "v")]));
+    cluster.wait_until("the entry", || node.status().raft.last_index > before);
+    // A deletion would not affect this file, because the member still has it open.
+    corrupt_value(&cluster.dir(0), 0);
+    faults.unblock_syncs();
+    cluster.wait_until("the entry waits", || {
+        assert_eq!(node.status().halted, None);
+        warnings(&cluster, 0, "a committed entry waits for a value") > 0
+    });
+    cluster
+}
+
+/// `DUR-30`: The value is lost first, and the member notices the loss of the directory later.
+#[test]
+fn the_only_voter_can_be_salvaged_if_an_entry_needs_a_value_of_its_deleted_directory() {
+    let cluster = member_with_waiting_entry();
+    let node = cluster.at(0);
+    fs::rename(cluster.dir(0), cluster.path("away")).unwrap();
+    wait_for_alarm(&cluster, 0, AlarmKind::DirectoryLost);
+    // This member keeps its directory. When it halts, the delay of the first one has passed too.
+    let with_directory = member_with_waiting_entry();
+    assert_says(&wait_for_halt(&with_directory.at(0)), "a committed entry cannot be applied");
+
+    let rescue = admin(&node, Access::all().administration()).salvage(Vec::new()).unwrap();
+    assert_eq!((rescue.backup.keys, rescue.lost_keys.len()), (1, 1));
 }
 
 /// Corrupts a file in a way that depends on `number`. Returns false if the file is gone.

@@ -1,6 +1,7 @@
 //! The components of one member, and the order in which they run.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use super::apply::{ApplyHandler, ApplyQueue, CompletedWrite};
 use super::client_responses::ClientResponses;
@@ -34,6 +35,10 @@ use crate::requests::WriteOwner;
 
 /// The maximum size of the entries that are applied in one batch, in bytes.
 const MAX_APPLY_BYTES: u64 = 8 << 20;
+
+/// How long the only voter waits before a lost value halts it. In that time, a running deletion of
+/// the directory can reach the files that the periodic check reads.
+const LOST_VALUE_DELAY: Duration = Duration::from_secs(10);
 
 /// The Raft log and related data, as read from a member's data directory. The state machine is not
 /// included.
@@ -293,7 +298,16 @@ impl RaftReplica {
         result: Result<()>,
     ) {
         let result = result.map_err(|error| {
-            let failure = RepairHandler::new(serving, self).on_read_failed(read.missing(), &error);
+            // The only voter cannot heal. If its directory is lost, its memory has the only copy,
+            // which a halt would discard. So its entry waits, and no value counts as lost for it.
+            let entry = serving.values.entry.filter(|entry| entry.read_id == read.id);
+            let may_be_deleted = entry.is_some_and(|entry| {
+                serving.disk.is_directory_lost
+                    || serving.cx.now.since(entry.since) < LOST_VALUE_DELAY
+            });
+            let must_wait = may_be_deleted && serving.is_only_voter();
+            let missing = if must_wait { Vec::new() } else { read.missing() };
+            let failure = RepairHandler::new(serving, self).on_read_failed(missing, &error);
             (error, failure)
         });
         match ValueHandler::new(serving).on_read(read, result) {

@@ -65,7 +65,7 @@ struct ParkedRead {
 /// The read for which the next committed entry waits, and when the wait began.
 #[derive(Clone, Copy, Debug)]
 pub struct WaitingEntry {
-    read_id: u64,
+    pub read_id: u64,
     pub since: Instant,
 }
 

@@ -67,10 +67,7 @@ impl SectorFile {
         let end = offset.saturating_add(data.len());
         for sector in offset / SECTOR..end.div_ceil(SECTOR) {
             let old = self.bytes.get(sector * SECTOR..).unwrap_or_default();
-            // If the file ends in this sector, the rest of the sector is blank.
-            let len = old.len().min(SECTOR);
-            let mut content = [0; SECTOR];
-            content[..len].copy_from_slice(&old[..len]);
+            let content = old[..old.len().min(SECTOR)].into();
             self.images.push(SectorImage { sector, content });
         }
 
@@ -189,14 +186,16 @@ impl SectorFile {
 struct SectorImage {
     /// The number of the sector in its file.
     sector: usize,
-    content: [u8; SECTOR],
+    /// The bytes up to the end of the file. The rest of the sector is blank.
+    content: Box<[u8]>,
 }
 
 impl SectorImage {
     /// Copies the image into its sector, unless the sector is after the end of `bytes`.
     fn restore(&self, bytes: &mut [u8]) {
         if let Some(target) = bytes.get_mut(self.sector * SECTOR..(self.sector + 1) * SECTOR) {
-            target.copy_from_slice(&self.content);
+            target.fill(0);
+            target[..self.content.len()].copy_from_slice(&self.content);
         }
     }
 }

@@ -15,7 +15,7 @@ use super::*;
 use crate::base::ids::LeaseId;
 use crate::error::ErrorKind;
 use crate::mvcc::KeyRange;
-use crate::testing::effort::proptest_cases;
+use crate::testing::effort::{proptest_cases, repetitions};
 
 fn op() -> impl Strategy<Value = MvccOp> {
     prop_oneof![
@@ -308,7 +308,7 @@ fn a_read_sees_all_keys_of_a_transaction_or_none() {
         }
         let _stop = StopOnDrop(&stop);
         start.wait();
-        for _ in 0..400 {
+        for _ in 0..repetitions(400).max(80) {
             let mut write = mvcc.begin();
             for key in 0..KEYS {
                 write.put(format!("d/{key:03}").as_bytes(), b"", LeaseId::new(0));
@@ -390,7 +390,7 @@ fn a_read_during_a_replacement_sees_one_content() {
             }
         });
         let _stop = StopOnDrop(&stop);
-        for _ in 0..500 {
+        for _ in 0..repetitions(500).max(100) {
             // Let a read complete before each replacement. A read starts again after a replacement,
             // so it might otherwise never complete.
             let before = reads.load(Ordering::Relaxed);

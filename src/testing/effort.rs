@@ -23,6 +23,16 @@ pub fn repetitions<T: TryFrom<u64> + TryInto<u64>>(full: T) -> T {
     scaled.unwrap_or_else(|| panic!("{VARIABLE} is too large: {percent}"))
 }
 
+/// Returns whether the tests run all of their cases.
+pub fn is_full_effort() -> bool {
+    repetitions(100_u64) >= 100
+}
+
+/// Returns all `cases` at full effort, and otherwise one in `stride`, beginning with the first.
+pub fn sample<I: IntoIterator>(stride: usize, cases: I) -> impl Iterator<Item = I::Item> {
+    cases.into_iter().step_by(if is_full_effort() { 1 } else { stride })
+}
+
 /// Returns the settings for a property test that runs `full` cases at 100% effort.
 ///
 /// The cases in `proptest-regressions/`, which once failed, run at any effort.

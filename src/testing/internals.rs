@@ -86,7 +86,7 @@ pub use crate::storage::{
     SnapshotHeader, SnapshotInfo, StorageOptions, WalStats, has_data,
     open_with_entries as open_storage,
 };
-pub use crate::testing::effort::repetitions;
+pub use crate::testing::effort::{is_full_effort, repetitions, sample};
 pub use crate::testing::{rng, simulated_disk as disk};
 
 use std::path::{Path, PathBuf};

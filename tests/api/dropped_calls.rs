@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
+use quorate::internals::repetitions;
 use quorate::queue::JobState;
 use quorate::{ErrorKind, Store};
 
@@ -42,7 +43,7 @@ async fn claims_that_are_dropped_in_select_lose_no_job_and_cost_no_attempt(via: 
     for members in [1, 3] {
         let (_cluster, stores) = via.open(members);
         let store = stores[members - 1].clone();
-        let values = fill(&store, 200).await;
+        let values = fill(&store, repetitions(200).max(40)).await;
         let session = store.session(TTL).await.unwrap();
         let mut received = Vec::new();
         let mut patience = 0;
@@ -68,7 +69,7 @@ async fn claims_that_are_dropped_in_select_lose_no_job_and_cost_no_attempt(via: 
             }
         };
         let ended = tokio::time::timeout(TIMEOUT * 2, receive).await;
-        assert!(ended.is_ok(), "{} of 200 jobs have arrived", received.len());
+        assert!(ended.is_ok(), "{} of {} jobs have arrived", received.len(), values.len());
         // The order is not checked: a claim can overtake the release of the one before it.
         received.sort_by_key(|value| (value.len(), value.clone()));
         assert_eq!(received, values);

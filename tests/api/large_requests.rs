@@ -118,7 +118,8 @@ fn large_reads_of_a_write_see_the_state_at_their_place() {
 
 /// TXN-23
 #[test]
-fn a_transaction_compares_and_returns_at_most_ten_million_keys() {
+#[ignore = "it is slow"]
+fn slow_a_transaction_compares_and_returns_at_most_ten_million_keys() {
     let (cluster, _) = filled(1);
     let store = cluster.store_at(0);
     let minute = Duration::from_secs(60);

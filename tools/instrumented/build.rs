@@ -17,10 +17,12 @@ type Folder = (&'static str, &'static [(&'static str, &'static str)]);
 const WITHOUT_UNIT_TESTS: (&str, &str) = ("#[cfg(test)]", "#[cfg(any())]");
 const WITHOUT_INTERNALS: (&str, &str) =
     ("#[cfg(any(test, feature = \"internals\"))]", "#[cfg(any())]");
+/// The short run of a test may omit the case that detects a bug.
+const WITH_FULL_EFFORT: (&str, &str) = ("Some(DEFAULT_PERCENT)", "Some(100)");
 
 /// The source that `tests/bugs/main.rs` compiles as one crate.
 const BUG_TEST_SOURCES: &[Folder] = &[
-    ("src", &[WITHOUT_UNIT_TESTS]),
+    ("src", &[WITHOUT_UNIT_TESTS, WITH_FULL_EFFORT]),
     // The unit tests become functions, which the tests of the bugs can call.
     (
         "crates/quorate-sim/src",

@@ -36,7 +36,7 @@ use crate::faults::Faults;
 use crate::node::SimNode;
 use crate::rng::Seed;
 use crate::world::World;
-use quorate::internals::{ConsensusRole, Core, MAX_CHANGES};
+use quorate::internals::{ConsensusRole, Core, MAX_CHANGES, is_full_effort};
 use quorate::{Config, Session};
 
 /// Half a heartbeat interval.
@@ -418,6 +418,8 @@ fn scripts() {
     let files = std::fs::read_dir(SCRIPTS).unwrap();
     let mut paths: Vec<_> = files.map(|file| file.unwrap().path()).collect();
     paths.sort();
+    // This script simulates an hour, which takes longer than all others together.
+    paths.retain(|path| is_full_effort() || !path.ends_with("announcement_expires"));
     let mut failed = Vec::new();
     for path in &paths {
         let mut script = ClusterScript::default();

@@ -64,7 +64,8 @@ fn tied_client() {
 
 /// LSE-31. Each client blames its member for its own pause, and tries the silent member next.
 #[test]
-fn paused_clients_keep_their_tied_sessions_while_a_follower_is_silent() {
+#[ignore = "it is slow"]
+fn slow_paused_clients_keep_their_tied_sessions_while_a_follower_is_silent() {
     let mut cluster = Deployment::start().bootstrapped();
     cluster.processes.process("c").signal(ProcessSignal::Suspend);
     let mut command = Command::new(env::current_exe().unwrap());
@@ -177,7 +178,8 @@ fn start_narrow_proxy(address: &str, member: String, is_broken: Arc<AtomicBool>)
 
 /// MEM-51, MEM-52
 #[test]
-fn writes_resume_after_a_large_one_has_blocked_the_links_of_the_raft_leader() {
+#[ignore = "it is slow"]
+fn slow_writes_resume_after_a_large_one_has_blocked_the_links_of_the_raft_leader() {
     let addresses = ports();
     let cluster = Deployment::start_behind(&addresses, ports());
     let is_broken = Arc::<AtomicBool>::default();
@@ -208,7 +210,8 @@ fn writes_resume_after_a_large_one_has_blocked_the_links_of_the_raft_leader() {
 
 /// MEM-53
 #[test]
-fn a_cut_link_between_the_followers_is_an_alarm() {
+#[ignore = "it is slow"]
+fn slow_a_cut_link_between_the_followers_is_an_alarm() {
     let mut cluster = Deployment::start().bootstrapped();
     cluster.check("members transfer a", 0, "");
     cluster.processes.process("b").send_line("c");

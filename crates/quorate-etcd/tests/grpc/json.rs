@@ -210,7 +210,8 @@ async fn a_slow_request_and_a_call_with_a_timeout_fail() {
 }
 
 #[tokio::test]
-async fn unread_json_holds_the_budget_of_its_connection() {
+#[ignore = "it is slow"]
+async fn slow_unread_json_holds_the_budget_of_its_connection() {
     let client = JsonClient::start().await;
     for key in 0..80 {
         client.member.put(&key.to_string(), &"v".repeat(60_000)).await;

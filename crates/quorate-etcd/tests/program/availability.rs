@@ -17,11 +17,12 @@ use super::harness::{
 #[test]
 fn members_start_lose_their_peers_and_stop() {
     run_concurrently!(
-        a_rolling_update_without_volumes_keeps_the_quorum,
-        clients_skip_a_member_that_has_lost_its_peers_or_starts_without_them,
         a_follower_completes_its_writes_at_sigterm,
         a_leader_completes_its_writes_at_sigint,
-        a_member_that_stops_withdraws_its_waiting_clients,
+        a_member_that_stops_withdraws_its_waiting_clients;
+        at full effort:
+        a_rolling_update_without_volumes_keeps_the_quorum,
+        clients_skip_a_member_that_has_lost_its_peers_or_starts_without_them,
     );
 }
 

@@ -22,7 +22,8 @@ const COMPLETE: &str = "the restore is complete";
 fn clusters_are_restored() {
     run_concurrently!(
         a_member_that_restarts_without_a_quorum_saves_its_data,
-        a_snapshot_begins_a_cluster_of_several_members,
+        a_snapshot_begins_a_cluster_of_several_members;
+        at full effort:
         a_member_that_is_restored_beside_a_quorum_joins_it_and_warns,
         three_restored_members_end_in_one_cluster_and_only_another_snapshot_warns,
         empty_members_join_a_restored_one,

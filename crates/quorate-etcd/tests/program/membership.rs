@@ -24,13 +24,14 @@ fn members_bootstrap_join_and_return() {
     run_concurrently!(
         a_new_cluster_waits_for_all_members_unless_a_flag_lets_a_majority_begin,
         a_wiped_member_returns_with_unchanged_flags_and_a_new_id,
+        a_member_that_was_never_added_fails;
+        at full effort:
         the_wiped_first_member_of_a_grown_cluster_bootstraps_nothing_in_the_state_existing,
         the_wiped_first_member_of_a_grown_cluster_fails_in_the_state_new,
         a_member_with_a_certificate_stops_a_sole_bootstrap_node,
         health_checks_and_stray_connections_do_not_stop_a_sole_bootstrap_node,
         a_member_that_a_cluster_refuses_is_not_advised_to_bootstrap_one,
         a_cluster_shrinks_below_the_number_of_its_initial_members,
-        a_member_that_was_never_added_fails,
         a_member_that_has_lost_its_log_returns_with_unchanged_flags,
         an_old_copy_heals_once_and_then_ends_the_process_with_its_cause,
     );

@@ -4,6 +4,13 @@
 ///
 /// As separate tests, only a few would run at a time.
 macro_rules! run_concurrently {
+    ($($short:ident),+; at full effort: $($long:ident),+ $(,)?) => {
+        if quorate::internals::is_full_effort() {
+            run_concurrently!($($short),+, $($long),+);
+        } else {
+            run_concurrently!($($short),+);
+        }
+    };
     ($($(#[$condition:meta])* $scenario:ident),+ $(,)?) => {
         super::harness::run_scenarios(&[
             $($(#[$condition])* (stringify!($scenario), || Box::pin($scenario()))),+

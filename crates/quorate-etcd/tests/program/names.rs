@@ -16,9 +16,10 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 #[test]
 fn members_survive_bad_name_servers() {
     run_concurrently!(
+        a_restarted_member_uses_slow_lookups_and_logs_them_once;
+        at full effort:
         members_recover_after_a_restart_at_the_addresses_of_each_other,
         members_with_a_wildcard_certificate_recover_at_the_addresses_of_each_other,
-        a_restarted_member_uses_slow_lookups_and_logs_them_once,
         a_member_restarts_while_all_name_servers_are_dead,
         the_gateway_and_a_new_member_use_slow_lookups,
     );

@@ -25,7 +25,8 @@ const MOVED: &str = "a member has moved to its new peer URLs";
 fn members_move_to_other_urls() {
     run_concurrently!(
         a_single_member_moves_after_its_update,
-        both_members_of_two_move_after_their_updates,
+        both_members_of_two_move_after_their_updates;
+        at full effort:
         a_member_that_the_quorum_needs_can_be_forced_to_move,
         wrong_urls_for_all_members_cost_no_quorum_and_can_be_corrected,
         a_member_that_is_down_moves_and_then_returns_without_its_data,

@@ -26,7 +26,8 @@ fn restrictions_hold_for_members_and_open_connections() {
     run_concurrently!(
         versions_and_cipher_suites_are_enforced_on_both_ports,
         a_revocation_ends_the_open_connections_of_a_client,
-        a_member_needs_one_of_the_allowed_names,
+        a_member_needs_one_of_the_allowed_names;
+        at full effort:
         members_need_a_common_version_of_tls,
         a_revocation_ends_the_open_connections_of_a_member,
         a_member_connects_with_its_separate_certificate,

@@ -139,6 +139,8 @@ fn print(text: &str) {
 
 #[cfg(test)]
 mod tests {
+    use quorate::internals::sample;
+
     use super::*;
 
     const THREADS: usize = 4;
@@ -163,10 +165,13 @@ mod tests {
         assert_eq!(parsed.unwrap(), expected);
     }
 
-    /// Each line has a name, a seed and options. Most of these runs detect an injected bug.
+    /// Each line has a name, a seed and options. Most of these runs detect an injected bug. Those
+    /// whose names begin with `found_` once detected a real one, and run at any effort.
     #[test]
     fn the_recorded_seeds_pass() {
-        let runs = include_str!("seeds.txt").lines().map(|line| line.split_once(' ').unwrap().1);
+        let lines = include_str!("seeds.txt").lines();
+        let found = lines.clone().filter(|line| line.starts_with("found_"));
+        let runs = sample(100, lines).chain(found).map(|line| line.split_once(' ').unwrap().1);
         // A line without options belongs to a run with faults that only its own test can set.
         let runs = std::collections::BTreeSet::from_iter(runs.filter(|run| run.contains(' ')));
         assert!(!runs.is_empty());

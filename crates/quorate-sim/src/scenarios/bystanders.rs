@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::rng::SimRng;
 use crate::{Builder, Cluster, Faults, Seed};
-use quorate::internals::repetitions;
+use quorate::internals::{repetitions, sample};
 use quorate::lock::LockGuard;
 use quorate::{Access, Compare, Config, ErrorKind, KeyRange, Op, Result, Session, Store};
 
@@ -253,7 +253,7 @@ fn bystanders_make_progress_beside_greedy_clients() {
 /// DUR-23
 #[test]
 fn nearly_full_disks_recover_after_a_deletion() {
-    for seed in 0..repetitions(60) {
+    for seed in sample(2, 0..repetitions(60)) {
         let small = |config: Config| config.segment_bytes(64 << 10).max_request_bytes(16 << 10);
         let count = if seed % 3 == 0 { 1 } else { 3 };
         let mut neighborhood =
@@ -307,7 +307,7 @@ fn nearly_full_disks_recover_after_a_deletion() {
 /// more than one.
 #[test]
 fn small_disks_refuse_no_write_to_one_key() {
-    for seed in 0..repetitions(60) {
+    for seed in sample(2, 0..repetitions(60)) {
         let small = |config: Config| config.segment_bytes(64 << 10).max_request_bytes(16 << 10);
         let count = if seed % 3 == 0 { 1 } else { 3 };
         let neighborhood = Neighborhood::new(seed, |builder| builder.members(count).config(small));
@@ -358,7 +358,7 @@ fn a_member_with_a_smaller_disk_returns_after_a_deletion() {
 /// SEL-20
 #[test]
 fn no_client_loses_its_session_if_two_of_five_members_are_cut_off() {
-    for seed in 0..repetitions(40) {
+    for seed in sample(2, 0..repetitions(40)) {
         let mut neighborhood = Neighborhood::new(seed, |builder| builder.members(5));
         for at in 0..30 {
             neighborhood.hold(&neighborhood.client(&format!("worker{at}")), Duration::ZERO);

@@ -111,7 +111,7 @@ fn keep_sessions_through_elections(members: usize, heartbeat_ms: u64, election_m
         let cluster = cluster.faults(Faults::none().delay(delay.clone())).build().unwrap();
         cluster.wait_for_leader().unwrap();
         let mut open = OpenSessions { cluster, sessions: Vec::new(), ttl: Duration::ZERO };
-        for round in 0..18 {
+        for round in 0..repetitions(18_u32).clamp(6, 18) {
             open.open_missing_sessions();
             // Each election begins at a different offset from the last renewals.
             open.cluster.run_for(open.ttl * round / 54).unwrap();

@@ -10,7 +10,7 @@ use super::Scenario;
 use crate::node::SimNode;
 use crate::rng::SimRng;
 use crate::{Builder, Cluster, Seed};
-use quorate::internals::repetitions;
+use quorate::internals::{repetitions, sample};
 use quorate::members::{MemberInfo, MemberList};
 use quorate::{Config, Status, Store};
 
@@ -43,7 +43,7 @@ fn start_large_put(cluster: &Cluster, name: &str, bytes: usize) {
 /// MEM-52
 #[test]
 fn a_leader_that_replicates_nothing_gives_way() {
-    for seed in 0..repetitions(200).max(20) {
+    for seed in 0..repetitions(200) {
         let cluster = builder(seed).members(if seed % 2 == 0 { 3 } else { 5 }).build().unwrap();
         let leader = cluster.wait_for_leader().unwrap();
         cluster.run_for(SECOND).unwrap();
@@ -202,7 +202,7 @@ fn a_follower_that_gets_no_large_part_of_its_snapshot_stalls() {
 /// link, whether its disk is old or empty.
 fn check_catch_up(bytes: u32, write: fn(&Store)) {
     // An envelope takes from one to more than four election timeouts.
-    for (rate, is_wiped) in [(60_000, false), (60_000, true), (15_000, false)] {
+    for (rate, is_wiped) in sample(3, [(60_000, false), (60_000, true), (15_000, false)]) {
         let Scenario { cluster, leader, others: [one, _] } = with_missed_writes(write);
         if is_wiped {
             cluster.wipe(&one).unwrap();
@@ -315,7 +315,7 @@ fn largest_clique(cluster: &Cluster) -> u32 {
 /// MEM-51, MEM-52, MEM-53: Random links are cut or lose large envelopes, and stay so.
 #[test]
 fn writes_resume_if_a_majority_is_connected_and_no_failure_is_silent() {
-    for seed in 0..repetitions(300) {
+    for seed in sample(5, 0..repetitions(300)) {
         let mut rng = SimRng::for_component(Seed::new(seed), "links");
         let cluster = builder(seed).members(if seed % 2 == 0 { 3 } else { 5 }).build().unwrap();
         cluster.wait_for_leader().unwrap();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::Scenario;
 use super::dropped_calls::poll_once;
 use super::roles::{HOSTS, Host, builder};
+use quorate::internals::sample;
 use quorate::lock::{Acquire, LockGuard};
 use quorate::{Access, Config, ErrorKind, KeyRange, LeaseId, Op, Store, WriteOutcome};
 
@@ -44,12 +45,13 @@ impl Kind {
 
 /// Runs `check` for each kind on each host. Its last argument is a handle of another member.
 pub(super) fn for_each_case(check: impl Fn(&Scenario, Host, Kind, Store, Store)) {
-    for host in HOSTS {
-        for kind in [Kind::Lock, Kind::Writer, Kind::Permit] {
-            let scenario = Scenario::of(builder(7));
-            let other = scenario.store(&scenario.others[1]);
-            check(&scenario, host, kind, host.store(&scenario), other);
-        }
+    let kinds = [Kind::Lock, Kind::Writer, Kind::Permit];
+    let cases = HOSTS.into_iter().flat_map(|host| kinds.map(|kind| (host, kind)));
+    // The sample has each host and each kind once.
+    for (host, kind) in sample(kinds.len() + 1, cases) {
+        let scenario = Scenario::of(builder(7));
+        let other = scenario.store(&scenario.others[1]);
+        check(&scenario, host, kind, host.store(&scenario), other);
     }
 }
 
@@ -164,7 +166,7 @@ async fn join_all(mut requests: Vec<Acquire>) -> Vec<LockGuard> {
 /// REC-78: The pauses between the uses cover the moment at which the session closes.
 #[test]
 fn a_shared_session_closes_when_it_is_idle_and_then_nothing_is_written() {
-    for host in HOSTS {
+    for host in sample(2, HOSTS) {
         let scenario = Scenario::of(builder(7));
         let store = host.store(&scenario);
         let guard = scenario.wait(store.lock("l").acquire()).unwrap();

@@ -11,7 +11,7 @@ use crate::network::Congestion;
 use crate::node::SimNode;
 use crate::rng::SimRng;
 use crate::{Builder, Faults, Seed};
-use quorate::internals::{Core, nanos, repetitions, with_buffer_budget};
+use quorate::internals::{Core, nanos, repetitions, sample, with_buffer_budget};
 use quorate::{Access, Config, ErrorKind, KeyRange, Store};
 
 /// The election timeout.
@@ -91,7 +91,7 @@ impl Scenario {
 /// LIN-40: Writes fill half of the links of the leader, which drop to a tenth for a while.
 #[test]
 fn the_latency_returns_to_normal_after_a_congestion() {
-    for seed in 0..repetitions(200).max(6) {
+    for seed in sample(5, 0..repetitions(200).max(6)) {
         let mut rng = SimRng::for_component(Seed::new(seed), "congestion");
         let scenario = ordered(seed, if seed % 2 == 0 { default_timers } else { least_budget });
         let value_bytes = [2_000, 4_000, 20_000][rng.position(3)];

@@ -11,7 +11,7 @@ use crate::rng::SimRng;
 use crate::selftest::workload::loops::TransparentError;
 use crate::{Builder, Cluster, Seed};
 use quorate::election::Observed;
-use quorate::internals::repetitions;
+use quorate::internals::{repetitions, sample};
 use quorate::lock::LockGuard;
 use quorate::role::{RoleHandle, RoleLoop};
 use quorate::{Access, Config, Error, ErrorKind, Result, Store};
@@ -185,7 +185,7 @@ fn work_that_ignores_the_warning_is_dropped_even_if_its_session_survives() {
 /// REC-74: The Raft leader vanishes at any point between two renewals.
 #[test]
 fn an_ordinary_raft_election_stops_no_work_with_the_shortest_ttl() {
-    for seed in 0..40 {
+    for seed in sample(13, 0..40) {
         // With these settings, the minimum TTL has the least room.
         let scenario = Scenario::of(
             builder(seed)
@@ -446,7 +446,7 @@ async fn run_replica(cluster: Cluster, name: String, delay: Duration, work_time:
 /// standbys, and one of the members may have crashed, long or shortly before.
 #[test]
 fn the_last_leader_has_a_quorum_when_all_members_stop() {
-    for seed in 0..repetitions(600).max(60) {
+    for seed in sample(3, 0..repetitions(600)) {
         let mut rng = SimRng::for_component(Seed::new(seed), "signals");
         let count = [3, 3, 5][rng.position(3)];
         let voters = [3, count][rng.position(2)];

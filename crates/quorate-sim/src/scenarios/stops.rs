@@ -12,7 +12,7 @@ use super::locks::{TTL, for_each_case};
 use super::roles::{Host, builder};
 use crate::Cluster;
 use quorate::election::Leadership;
-use quorate::internals::stop_guards;
+use quorate::internals::{sample, stop_guards};
 use quorate::{Error, ErrorKind, Result, Store};
 
 const MS: Duration = Duration::from_millis(1);
@@ -242,7 +242,8 @@ fn time_of_hand_over(host: Host, role: Role, end: End, asks: bool) -> Duration {
 fn dropped_work_keeps_its_role_until_the_deadline_that_it_was_given() {
     let roles = [Role::Lead, Role::LeadWithSession, Role::Run, Role::Hold, Role::Job, Role::Shard];
     let hosts = [Host::Follower, Host::Client];
-    for (host, role) in hosts.into_iter().flat_map(|host| roles.map(|role| (host, role))) {
+    let cases = hosts.into_iter().flat_map(|host| roles.map(|role| (host, role)));
+    for (host, role) in sample(5, cases) {
         for end in [End::Grace, End::LoopDropped, End::Close, End::Return] {
             // `run` has no stop of its own, and its leadership is the guard of a direct call.
             if role == Role::Run && end != End::LoopDropped {

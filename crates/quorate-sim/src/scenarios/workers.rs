@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use super::Scenario;
 use crate::selftest::workload::with_timeout;
 use crate::{Builder, Faults, Seed};
+use quorate::internals::{repetitions, sample};
 use quorate::queue::{Job, JobState};
 use quorate::{Config, Op, Result, Store};
 
@@ -75,13 +76,13 @@ impl Scenario {
         self.cluster.inject_faults(Faults::none().delay(delay..delay + Duration::from_nanos(1)));
     }
 
-    /// Checks that the workers run all shared jobs, and that each worker runs at least a tenth.
-    fn assert_shared(&self, workers: &[Attempts]) {
+    /// Checks that the workers run all `jobs`, and that each worker runs at least a tenth.
+    fn assert_shared(&self, workers: &[Attempts], jobs: usize) {
         let counts = || Vec::from_iter(workers.iter().map(|attempts| attempts.lock().len()));
         let is_done =
-            self.cluster.run_until(SECOND * 60, |_| counts().iter().sum::<usize>() == SHARED_JOBS);
+            self.cluster.run_until(SECOND * 60, |_| counts().iter().sum::<usize>() == jobs);
         assert!(
-            is_done.unwrap() && counts().iter().all(|count| *count >= SHARED_JOBS / 10),
+            is_done.unwrap() && counts().iter().all(|count| *count >= jobs / 10),
             "{:?}",
             counts()
         );
@@ -91,7 +92,7 @@ impl Scenario {
 /// JOB-9
 #[test]
 fn one_job_costs_few_entries_however_many_slots_wait_behind_a_slow_link() {
-    for (count, is_remote) in [(1, false), (1, true), (100, false), (100, true)] {
+    for (count, is_remote) in sample(3, [(1, false), (1, true), (100, false), (100, true)]) {
         for is_handed_over in [false, true] {
             let scenario = Scenario::new();
             let follower = &scenario.others[0];
@@ -131,11 +132,11 @@ fn a_slow_link_repeats_no_write_that_has_reached_the_log() {
 #[test]
 fn equal_workers_share_a_backlog() {
     let spread = ["a", "b", "c", "a"];
-    for (members, slots) in [(["a"; 4], 256), (spread, 256), (spread, 1_024)] {
+    for (members, slots) in sample(3, [(spread, 256), (spread, 1_024), (["a"; 4], 256)]) {
         let scenario = Scenario::of(Builder::new(Seed::new(1)));
         scenario.add_jobs("a", SHARED_JOBS);
         let workers = members.map(|member| scenario.spawn_worker(&scenario.store(member), slots));
-        scenario.assert_shared(&workers);
+        scenario.assert_shared(&workers, SHARED_JOBS);
     }
 }
 
@@ -144,14 +145,15 @@ fn share_flow(members: [&str; 4], producers: &[&str]) {
     let scenario = Scenario::new();
     let workers = members.map(|member| scenario.spawn_worker(&scenario.store(member), 64));
     scenario.run(SECOND);
-    for producer in producers.iter().cycle().take(SHARED_JOBS / 20) {
+    let batches = repetitions(SHARED_JOBS / 20).max(100);
+    for producer in producers.iter().cycle().take(batches) {
         for _ in 0..20 {
             let enqueue = scenario.store(producer).queue("q").enqueue("");
             scenario.cluster.spawn(async move { assert!(enqueue.await.is_ok()) });
         }
         scenario.run(MILLISECOND * 20);
     }
-    scenario.assert_shared(&workers);
+    scenario.assert_shared(&workers, batches * 20);
 }
 
 /// JOB-26
@@ -433,7 +435,7 @@ fn the_stop_of_a_worker_does_not_overtake_its_acks() {
 /// LSE-16: The outage is longer than the TTL, so the worker loses its session.
 #[test]
 fn a_worker_that_outlives_an_outage_spends_no_attempt() {
-    for seed in 0..12 {
+    for seed in sample(12, 0..12) {
         for (client, survives) in [(None, true), (Some("worker"), true), (Some("worker"), false)] {
             let scenario = Scenario::of(Builder::new(Seed::new(seed)));
             let store = scenario.endpoint("a", client);

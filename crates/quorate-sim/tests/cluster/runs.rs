@@ -12,7 +12,7 @@ use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::process::Command;
 
-use quorate::internals::repetitions;
+use quorate::internals::{is_full_effort, repetitions, sample};
 use quorate_sim::selftest::{RarePath, Run};
 use quorate_sim::{Profile, Seed};
 
@@ -37,7 +37,7 @@ const UPGRADE_SEEDS: u64 = 5;
 /// INV-1 to INV-11, WAT-1 to WAT-36, LIN-1 to LIN-15, DUR-8 to DUR-11, SEL-10 to SEL-12: no fault
 /// violates these rules.
 fn run_seeds(profile: Profile) {
-    for seed in 0..repetitions(SEEDS) {
+    for seed in sample(3, 0..repetitions(SEEDS)) {
         Run::new(Seed::new(seed)).profile(profile).calls(CALLS).run().unwrap();
     }
 }
@@ -69,11 +69,17 @@ profile_tests! {
     members: Members;
 }
 
+/// Returns the profiles for the expensive workloads. In a short run, `Swarm` stands for all,
+/// because its seed selects the faults.
+fn profiles() -> Vec<Profile> {
+    if is_full_effort() { Profile::ALL.to_vec() } else { vec![Profile::Swarm] }
+}
+
 /// LSE-8 to LSE-20, REC-1 to REC-25, REC-36 to REC-38, JOB-1 to JOB-12: no fault violates these
 /// rules for leases, locks, elections and queues.
 #[test]
 fn leases_and_locks_with_every_profile() {
-    for profile in Profile::ALL {
+    for profile in profiles() {
         for seed in 0..repetitions(HOLDER_SEEDS) {
             Run::new(Seed::new(seed)).profile(profile).holders().run().unwrap();
         }
@@ -84,7 +90,7 @@ fn leases_and_locks_with_every_profile() {
 /// `src/check/replay/clients.rs`.
 #[test]
 fn clients_with_every_profile() {
-    for profile in Profile::ALL {
+    for profile in profiles() {
         for seed in 0..repetitions(CLIENT_SEEDS) {
             let run = Run::new(Seed::new(seed)).profile(profile).clients();
             run.clone().calls(CALLS).run().unwrap();
@@ -96,7 +102,7 @@ fn clients_with_every_profile() {
 /// No fault or trouble violates the properties at the top of `src/selftest/run/loops.rs`.
 #[test]
 fn loops_with_every_profile() {
-    for (nth, profile) in (0..).zip(Profile::ALL) {
+    for (nth, profile) in (0..).zip(profiles()) {
         // Each profile has its own seeds, because the seed alone selects the troubles.
         let first = nth * LOOP_SEEDS;
         for seed in first..first + repetitions(LOOP_SEEDS) {
@@ -111,7 +117,7 @@ fn loops_with_every_profile() {
 #[test]
 fn upgrades_with_every_profile() {
     let mut paths = BTreeMap::new();
-    for (nth, profile) in (0..).zip(Profile::ALL) {
+    for (nth, profile) in (0..).zip(profiles()) {
         // Each profile has its own seeds. Only in the first of them do the clients hold locks.
         let first = nth * UPGRADE_SEEDS;
         for seed in first..first + repetitions(UPGRADE_SEEDS).max(2) {
@@ -120,7 +126,8 @@ fn upgrades_with_every_profile() {
             paths.extend(run.run().unwrap().paths);
         }
     }
-    for path in [RarePath::RolledBack, RarePath::FormatRisen, RarePath::FormatRefused] {
+    // A short run has too few seeds to reach more than the first of these paths.
+    for path in sample(3, [RarePath::FormatRisen, RarePath::RolledBack, RarePath::FormatRefused]) {
         assert!(paths.contains_key(&path), "in no run {path}");
     }
 }
@@ -128,7 +135,7 @@ fn upgrades_with_every_profile() {
 /// Returns one line for each of a few runs, with hashes of the run's events and client results.
 fn describe_runs() -> String {
     let mut text = String::new();
-    for seed in 0..5 {
+    for seed in sample(3, 0..5) {
         let run = Run::new(Seed::new(seed)).calls(300).history();
         let report = if seed < 3 { run } else { run.clients() }.run().unwrap();
         let hash = report.trace_hash;
@@ -175,7 +182,7 @@ fn print_traces() {
 /// does not continue after an unknown outcome.
 #[test]
 fn a_process_has_one_pending_call() {
-    for seed in 0..5 {
+    for seed in sample(3, 0..5) {
         let report = Run::new(Seed::new(seed)).calls(300).history().run().unwrap();
         let mut pending = BTreeSet::new();
         let mut last = 0_u64;

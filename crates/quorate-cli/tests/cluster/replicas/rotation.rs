@@ -92,7 +92,8 @@ fn a_rotation_keeps_the_cluster_running_and_locks_out_the_old_files() {
 
 /// ALM-22. All connections are older than the rotation, so all have begun with an old certificate.
 #[test]
-fn a_member_logs_only_the_processes_that_have_missed_a_step_of_a_rotation() {
+#[ignore = "it is slow"]
+fn slow_a_member_logs_only_the_processes_that_have_missed_a_step_of_a_rotation() {
     let mut service = Service::start_with_copies();
     service.wait_for("members --json", |text| text.matches(r#""role":"voter""#).count() == 3);
     let [worker, operator] = ["worker", "operator"].map(|holder| {

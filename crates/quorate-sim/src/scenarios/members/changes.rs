@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{ELECTION, HEARTBEAT, MemberScenario, has_uncommitted_change, without_autopilot};
 use quorate::ErrorKind;
-use quorate::internals::Core;
+use quorate::internals::{Core, sample};
 use quorate::members::MemberState;
 
 #[test]
@@ -40,8 +40,8 @@ fn two_members_move_at_once() {
 /// Until the remaining voter has stored the removal, it may need the vote of the leaving voter.
 #[test]
 fn a_power_loss_at_each_step_from_two_voters_to_one_leaves_a_leader() {
-    for (leaving, stays) in [("a", "b"), ("b", "a")] {
-        for victims in [&["a"][..], &["b"], &["a", "b"]] {
+    for (leaving, stays) in sample(2, [("a", "b"), ("b", "a")]) {
+        for victims in sample(3, [&["a", "b"][..], &["a"], &["b"]]) {
             let mut outcomes: Vec<_> = (0..)
                 .map_while(|steps| interrupt_removal(leaving, stays, victims, steps))
                 .collect();

@@ -6,7 +6,7 @@ use super::{ELECTION, MemberScenario};
 use crate::rng::SimRng;
 use crate::{Builder, Seed};
 use quorate::NodeId;
-use quorate::internals::{Core, repetitions};
+use quorate::internals::{Core, repetitions, sample};
 use quorate::members::MemberState;
 
 const REMOVE_AFTER: Duration = Duration::from_secs(30);
@@ -79,7 +79,7 @@ impl CopyScenario {
 /// MEM-54: In half of the runs, the cluster is idle, so the copies lack no entry at first.
 #[test]
 fn copies_take_no_place_while_the_originals_restart_or_pause() {
-    for seed in 0..repetitions(500) {
+    for seed in sample(7, 0..repetitions(500)) {
         let mut run = CopyScenario::new(seed);
         if seed % 2 == 0 {
             run.cluster.write_load("a");
@@ -130,9 +130,9 @@ fn a_copy_takes_the_place_of_a_member_that_stays_silent() {
 /// BST-29: The Raft leader of the original is the member that stops in a third of the runs.
 #[test]
 fn two_histories_both_keep_their_data_when_a_copy_gets_a_freed_address() {
-    let runs = repetitions(500);
+    let seeds = Vec::from_iter(sample(5, 0..repetitions(500)));
     let mut disputes = 0;
-    for seed in 0..runs {
+    for &seed in &seeds {
         let mut run = CopyScenario::new(seed);
         run.grow_apart();
         let moved = ORIGINALS[run.rng.position(3)];
@@ -144,7 +144,7 @@ fn two_histories_both_keep_their_data_when_a_copy_gets_a_freed_address() {
 
         let is_disputed = |core: &Core| core.disputed_by() == Some(moved);
         disputes +=
-            u64::from(ORIGINALS.iter().any(|name| run.cluster.satisfies(name, is_disputed)));
+            usize::from(ORIGINALS.iter().any(|name| run.cluster.satisfies(name, is_disputed)));
         for copy in COPIES {
             assert_eq!(run.cluster.state(copy).unwrap(), MemberState::Active, "seed {seed}");
             run.cluster.put(copy, 1);
@@ -152,7 +152,7 @@ fn two_histories_both_keep_their_data_when_a_copy_gets_a_freed_address() {
         run.cluster.start(moved).unwrap();
         run.assert_unharmed();
     }
-    assert_eq!(disputes, runs);
+    assert_eq!(disputes, seeds.len());
 }
 
 /// BST-29: Two copies have elected a leader, and still take the original `c` for their third voter.

@@ -6,6 +6,7 @@ use super::{ELECTION, MemberScenario};
 use crate::Seed;
 use crate::rng::SimRng;
 use crate::world::stop::PowerFailure;
+use quorate::internals::sample;
 use quorate::members::MemberState;
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -50,7 +51,7 @@ fn corrupt_files_stay_in_place_until_a_quorum_has_agreed() {
 #[test]
 fn a_crash_at_each_disk_operation_of_a_healing_loses_no_file() {
     let random = |seed| PowerFailure::LoseRandom(SimRng::new(Seed::new(seed)));
-    for power in [|_| PowerFailure::None, |_| PowerFailure::LoseAll, random] {
+    for power in sample(3, [random, |_| PowerFailure::None, |_| PowerFailure::LoseAll]) {
         let heals_after = |operations: &u64| {
             let scenario = MemberScenario::new(3);
             scenario.put("c", 3);

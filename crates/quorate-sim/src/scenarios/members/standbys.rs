@@ -10,7 +10,7 @@ use super::{ELECTION, HEARTBEAT, MemberScenario, is_joint};
 use crate::node::SimNode;
 use crate::rng::SimRng;
 use crate::{Builder, MemoryDisk, Seed};
-use quorate::internals::{Core, repetitions, with_name};
+use quorate::internals::{Core, repetitions, sample, with_name};
 use quorate::members::{MemberRole, MemberState, PromotionDelay};
 use quorate::{Config, ErrorKind};
 
@@ -149,8 +149,8 @@ fn a_close_fails_if_its_successor_may_still_need_it() {
 /// MEM-45.
 #[test]
 fn the_exchange_of_all_voters_survives_any_crash_at_any_step() {
-    for crashed in ["a", "b", "c", "d", "e"] {
-        for syncs in 3..12 {
+    for crashed in sample(3, ["a", "b", "c", "d", "e"]) {
+        for syncs in sample(3, 3..12) {
             let scenario = MemberScenario::with_standbys("d e f");
             scenario.delay_syncs(HEARTBEAT);
             let cluster = scenario.0.clone();

@@ -116,7 +116,8 @@ fn a_job_wakes_one_consumer_and_all_if_it_stays_ready() {
 
 /// JOB-9
 #[test]
-fn the_waiting_consumers_have_a_limit_in_bytes() {
+#[ignore = "it is slow"]
+fn slow_the_waiting_consumers_have_a_limit_in_bytes() {
     let mut member = SingleMember::new();
     let name = [b'q'; 4000];
     let waiters = std::iter::repeat_with(|| member.wait_for_job(&name));

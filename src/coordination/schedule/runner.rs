@@ -219,7 +219,7 @@ impl RunnerContext<'_> {
         let mut pace = Pace::starting_at(store.now());
         loop {
             while let Some(update) = reflector.pull()? {
-                schedules.apply(update, self.monitor);
+                self.observe(update, &mut schedules, &mut pace);
             }
 
             let now = store.now();
@@ -231,7 +231,7 @@ impl RunnerContext<'_> {
                 let next_update = poll_fn(|context| reflector.poll_item(context));
                 match run_unless(next_update, pause(store, wait)).await {
                     Ok(waited) => waited?,
-                    Err(update) => schedules.apply(update?, self.monitor),
+                    Err(update) => self.observe(update?, &mut schedules, &mut pace),
                 }
                 continue;
             }
@@ -243,23 +243,44 @@ impl RunnerContext<'_> {
             }
         }
     }
+
+    /// Applies `update`, and tells `pace` if it has replaced the record that was next in turn.
+    fn observe(&self, update: RangeUpdate, schedules: &mut WatchedSchedules, pace: &mut Pace) {
+        let now = self.context.store.now();
+        let next = schedules.next_shared(now).cloned();
+        schedules.apply(update, self.monitor);
+        if schedules.next_shared(now) != next.as_ref() {
+            pace.extend_delay(now);
+        }
+    }
 }
 
 /// Limits the writes of a runner while another runner handles the same schedules.
 ///
 /// The runner that wins most of a collision continues with full batches. The others try one
-/// schedule after each delay. They never stop trying, so they take over the schedules that the
-/// winner leaves, without knowing whether it has died or cannot run them.
+/// schedule once it has been next in turn for a whole delay. So they take over the schedules that
+/// the winner leaves, without knowing whether it has died or cannot run them.
 struct Pace {
     /// The size of the next batch, from 1 to [`MAX_CONCURRENT_RUNS`].
     batch_size: usize,
     /// Before this time, the runner only runs the schedules whose records it has written last.
     not_before: Instant,
+    /// The delay after the last lost batch.
+    delay: Duration,
 }
 
 impl Pace {
     fn starting_at(not_before: Instant) -> Self {
-        Self { batch_size: 1, not_before }
+        Self { batch_size: 1, not_before, delay: Duration::ZERO }
+    }
+
+    /// Starts a running delay again, because the winner is making progress.
+    ///
+    /// Each loser would otherwise waste a write per delay, for as long as a slow winner takes.
+    fn extend_delay(&mut self, now: Instant) {
+        if now < self.not_before {
+            self.not_before = now.after(self.delay);
+        }
     }
 
     /// Starts again after a lost batch, and doubles the size after any other full batch.
@@ -279,7 +300,7 @@ impl Pace {
         }
         // After a tie, both runners hold back, and their ranks decide which one starts first.
         if losses > 0 && losses >= wins {
-            *self = Self::starting_at(now.after(delay));
+            *self = Self { delay, ..Self::starting_at(now.after(delay)) };
         } else if outcomes.len() == self.batch_size {
             self.batch_size = (self.batch_size * 2).min(MAX_CONCURRENT_RUNS);
         }
@@ -400,6 +421,11 @@ impl WatchedSchedules {
             AgendaTime::Own(at) | AgendaTime::Shared(at) if kind(at) == *time => Some((at, key)),
             _ => None,
         })
+    }
+
+    /// Returns the key of the first schedule that waits only for the [`Pace`].
+    fn next_shared(&self, now: Instant) -> Option<&Bytes> {
+        self.attempts(AgendaTime::Shared).next().filter(|(at, _)| *at <= now).map(|(_, key)| key)
     }
 
     /// Removes and returns the next batch.

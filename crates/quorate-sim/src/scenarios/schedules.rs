@@ -69,19 +69,20 @@ impl ScheduleScenario {
     }
 }
 
-/// Checks that ten runners write at most 1.3 times as many log entries as one runner, on average.
+/// Checks that ten runners write at most 1.3 times as many log entries as one runner.
 fn check_entries(delay: Duration, clients: usize) {
     let one = count_entries(7, delay, 1, clients);
     // The ranks of the runners, and so the waste of a single race, depend on the seed.
-    let [first, second] = [7, 8].map(|seed| count_entries(seed, delay, 10, clients));
-    let ten = [0, 1].map(|round| first[round].midpoint(second[round]));
-    let is_within_limit = one.iter().zip(&ten).all(|(one, ten)| ten * 10 <= one * 13);
-    assert!(is_within_limit, "one runner writes {one:?} entries, and ten write {ten:?}");
+    for seed in [7, 8] {
+        let ten = count_entries(seed, delay, 10, clients);
+        let is_within_limit = one.iter().zip(&ten).all(|(one, ten)| ten * 10 <= one * 13);
+        assert!(is_within_limit, "seed {seed}: one runner writes {one:?} entries, and ten {ten:?}");
+    }
 }
 
 /// Counts the log entries for each of two due times. The first `clients` runners use clients.
 fn count_entries(seed: u64, delay: Duration, runners: usize, clients: usize) -> [u64; 2] {
-    // Ten runners waste up to 300 entries until one has won, however many schedules are due.
+    // Ten runners waste some entries until one has won, however few schedules are due.
     let test = ScheduleScenario::with_seed(seed, repetitions(5000).clamp(1200, 5000), delay);
     let members = test.scenario.cluster.names();
     for number in 0..runners {

@@ -224,6 +224,9 @@ impl<T> Call<T> {
 
     /// Returns the error for a call that has stopped waiting before its steps have completed.
     fn no_result_error(&self) -> Error {
+        if let Err(error) = self.store.backend().check_running() {
+            return error.with_unknown_outcome();
+        }
         if let CallState::Running { limit: Some(limit), .. } = &self.state {
             return limit.error();
         }

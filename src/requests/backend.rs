@@ -143,6 +143,11 @@ pub trait Scheduler: Send + Sync + 'static {
     ///
     /// Callers that would block anyway use this, because it saves waking another thread.
     fn run_log_io(&self, _is_done: &mut dyn FnMut() -> bool) {}
+
+    /// Fails if time has stopped for good, so that no response can arrive. Only a simulation stops.
+    fn check_running(&self) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// The published state of a member, which any thread can read.
@@ -301,7 +306,7 @@ impl_encode!(struct Limits {
 
 /// Returns why a backend has shut down, for a call that has ended without a response.
 pub fn shutdown_error(backend: &dyn Backend) -> Error {
-    backend.check_open().err().unwrap_or_else(Error::closed)
+    backend.check_running().and_then(|()| backend.check_open()).err().unwrap_or_else(Error::closed)
 }
 
 /// Returns why a node that has [begun to stop](crate::Node::begin_stop) is not ready.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::failure::Failure;
 use crate::local_clock::system_time;
 use quorate::internals::{
     Backend, BackendInfo, Core, ErrorInternals, ErrorKind, Instant, LeaseReleases, Limits,
@@ -51,6 +52,9 @@ pub(super) trait Runtime: Send + Sync {
 
     /// Records a violation, which stops the simulation.
     fn fail(&self, message: String);
+
+    /// Returns the failure that has stopped the simulation. `None` while the world is locked.
+    fn try_failure(&self) -> Option<Failure>;
 }
 
 /// The backend of a member's process. Each restart of the member creates a new backend.
@@ -260,6 +264,10 @@ impl Scheduler for SimBackend {
     fn run_log_io(&self, is_done: &mut dyn FnMut() -> bool) {
         run_blocking(&self.runtime, is_done);
     }
+
+    fn check_running(&self) -> Result<()> {
+        check_running(&self.runtime)
+    }
 }
 
 impl LocalData for SimBackend {
@@ -300,7 +308,20 @@ impl LocalData for SimBackend {
 /// Runs the simulation for a blocking call that waits for its response without [`park`].
 pub(super) fn run_blocking(runtime: &Weak<dyn Runtime>, is_done: &mut dyn FnMut() -> bool) {
     let Some(runtime) = runtime.upgrade() else { return };
+    if runtime.is_running() {
+        runtime.fail(TASK_BLOCKS.to_owned());
+    }
     while !is_done() && runtime.step() {}
+}
+
+/// Fails if the simulation has failed or was dropped.
+pub(super) fn check_running(runtime: &Weak<dyn Runtime>) -> Result<()> {
+    let Some(runtime) = runtime.upgrade() else {
+        return Err(Error::new(ErrorKind::Closed, "the simulated cluster was dropped"));
+    };
+    let Some(Failure { seed, at, message, .. }) = runtime.try_failure() else { return Ok(()) };
+    let text = format!("the simulation with the seed {seed} failed after {at:?}: {message}");
+    Err(Error::new(ErrorKind::Halted, text))
 }
 
 /// Runs the simulation while a caller outside the simulation blocks. Returns whether the caller was

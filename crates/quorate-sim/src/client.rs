@@ -8,10 +8,10 @@ use std::task::Waker;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::backend::{Runtime, park, run_blocking};
+use crate::backend::{Runtime, check_running, park, run_blocking};
 use crate::local_clock::{LocalClock, system_time};
 use quorate::internals::{ClientHost, Instant, Scheduler};
-use quorate::{Access, NodeId};
+use quorate::{Access, NodeId, Result};
 
 /// The process of a client. It never restarts. All times are simulated times in nanoseconds.
 pub(super) struct SimClient {
@@ -79,6 +79,10 @@ impl Scheduler for SimClientHost {
 
     fn run_log_io(&self, is_done: &mut dyn FnMut() -> bool) {
         run_blocking(&self.runtime, is_done);
+    }
+
+    fn check_running(&self) -> Result<()> {
+        check_running(&self.runtime)
     }
 }
 

@@ -36,7 +36,8 @@ use quorate::{Call, Error, NodeId, RaftRole, Result, Store};
 /// handle from outside of the simulation. Simulated time passes as fast as the processor permits.
 ///
 /// Checkers verify the protocol all the time. After a violation, every method that runs the cluster
-/// returns the [`Failure`], and the simulation stops. A panic in a task is a failure too.
+/// returns the [`Failure`], and the simulation stops. A panic in a task is a failure too. A
+/// blocking call then fails with [`Halted`](quorate::ErrorKind::Halted) and the failure's message.
 ///
 /// ```
 /// use quorate_sim::{Cluster, Seed};

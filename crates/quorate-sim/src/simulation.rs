@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 
 use crate::backend::Runtime;
+use crate::failure::Failure;
 use crate::tasks::Tasks;
 use crate::world::World;
 use quorate::LeaseId;
@@ -141,6 +142,10 @@ impl Runtime for Simulation {
 
     fn fail(&self, message: String) {
         self.world.lock().cx.fail(message);
+    }
+
+    fn try_failure(&self) -> Option<Failure> {
+        self.world.try_lock()?.cx.failure().cloned()
     }
 }
 

@@ -135,7 +135,7 @@ impl<M: Method> MethodCall<M> {
             return store.block_on(limit, |context| self.poll(context)).unwrap_or_else(|| {
                 // Dropping the receiver tells the backend that this call no longer waits.
                 drop(self.take_receiver());
-                let error = if self.timeout.is_some() {
+                let error = if self.timeout.is_some() && store.backend().check_running().is_ok() {
                     Error::new(ErrorKind::Timeout, "the node did not respond before the deadline")
                 } else {
                     store.shutdown_error()
@@ -248,6 +248,9 @@ impl<M: Method> MethodCall<M> {
         let submitted = self.start(SubmitMode::Blocking)?;
         if let Submitted::Pending(receiver) = &submitted {
             self.store.backend().run_log_io(&mut || receiver.has_message() || receiver.is_closed());
+            if !receiver.has_message() {
+                self.store.backend().check_running().map_err(mark_unknown_if_write::<M>)?;
+            }
         }
         Ok(submitted)
     }

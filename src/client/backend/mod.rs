@@ -281,6 +281,10 @@ impl Scheduler for ClientHandle {
     fn run_log_io(&self, is_done: &mut dyn FnMut() -> bool) {
         self.0.host.run_log_io(is_done);
     }
+
+    fn check_running(&self) -> Result<()> {
+        self.0.host.check_running()
+    }
 }
 
 impl Drop for ClientHandle {

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::codec::{ABSENT_RECEIVER, Hello, MAX_HANDSHAKE_BYTES, OTHER_RECEIVER};
 use crate::frames::{Connection, FrameReader, Reader, Writer, write_frame};
-use crate::socket::{SocketTarget, connect_tcp};
+use crate::socket::{Socket, SocketTarget, connect_tcp};
 use crate::tls::{PeerCertificate, Tls, names_of};
 
 /// The time limit for connecting to one address.
@@ -50,7 +50,8 @@ pub(crate) async fn greet(
     hello: Hello,
     other_receiver: &mut Option<DialedConnection>,
 ) -> io::Result<DialedConnection> {
-    let mut connection = dial(target, ExpectedNode::Member(peer), tls).await?;
+    let socket = connect_target(target).await?;
+    let mut connection = authenticate(socket, target, ExpectedNode::Member(peer), tls).await?;
     let exchange = async {
         write_frame(&mut connection.writer, &hello.encode()).await?;
         connection.writer.flush().await?;
@@ -65,13 +66,17 @@ pub(crate) async fn greet(
     run_step("hello to", target, exchange).await
 }
 
-/// Connects to a node, authenticates it, and waits until it has accepted this node's certificate.
-pub(crate) async fn dial(
+pub(crate) async fn connect_target(address: &SocketTarget) -> io::Result<Socket> {
+    limit_step("connecting to", address, CONNECT_TIMEOUT, address.connect()).await
+}
+
+/// Authenticates a node, and waits until it has accepted this node's certificate.
+pub(crate) async fn authenticate(
+    socket: Socket,
     address: &SocketTarget,
     expected: ExpectedNode<'_>,
     tls: Option<&Tls>,
 ) -> io::Result<DialedConnection> {
-    let socket = limit_step("connecting to", address, CONNECT_TIMEOUT, address.connect()).await?;
     let open = |connection: Box<dyn Connection>, certificate| {
         let (input, writer) = split(connection);
         DialedConnection {

@@ -4,6 +4,9 @@
 //! A node sends only a few of these messages a second, and only while it has no leader or a member
 //! is silent. Connections are therefore not reused: each message opens a short connection to each
 //! socket address.
+//!
+//! A node repeats its messages. If each copy began a handshake, a node with little processor time
+//! would finish none in time. So a message is discarded while an equal one waits for its handshake.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -17,7 +20,10 @@ use tokio::io::AsyncWriteExt;
 
 use crate::address::{AddressPart, parts};
 use crate::codec::{SearchHello, invalid_data};
-use crate::dial::{DialedConnection, ExpectedNode, check_accepted, dial, is_rejection, run_step};
+use crate::dial::{
+    DialedConnection, ExpectedNode, authenticate, check_accepted, connect_target, is_rejection,
+    run_step,
+};
 use crate::endpoint::Endpoint;
 use crate::frames::write_frame;
 use crate::logging::{RecentReasons, log_event};
@@ -42,11 +48,14 @@ pub(crate) struct SearchSender {
     /// The remote address of each open connection. An entry counts toward the limits as long as the
     /// connection's task holds the `Arc`.
     connections: Mutex<Vec<Weak<SocketTarget>>>,
+    /// An entry counts as long as the connection's task holds the `Arc`.
+    waiting: Mutex<Vec<Weak<WaitingMessage>>>,
     logged_rejections: RecentReasons,
     logged_failures: RecentReasons,
 }
 
 /// A search message, with the data that all connections for it share.
+#[derive(Clone, PartialEq)]
 struct AddressedMessage {
     /// The destination, exactly as the node passed it to `send_to`.
     address: String,
@@ -56,12 +65,22 @@ struct AddressedMessage {
     content: Bytes,
 }
 
+/// A message whose socket is connected, and whose handshake has not ended.
+#[derive(PartialEq)]
+struct WaitingMessage {
+    remote: SocketTarget,
+    /// The parts of a list can lead to one socket address with different server names.
+    location: String,
+    message: AddressedMessage,
+}
+
 impl SearchSender {
     pub(crate) fn new(endpoint: Arc<Endpoint>) -> Self {
         Self {
             endpoint,
             resolvers: Mutex::default(),
             connections: Mutex::default(),
+            waiting: Mutex::default(),
             logged_rejections: RecentReasons::default(),
             logged_failures: RecentReasons::default(),
         }
@@ -132,8 +151,20 @@ impl SearchSender {
         message: &AddressedMessage,
     ) -> io::Result<()> {
         let tls = part.select_tls(self.endpoint.tls.as_ref(), self.endpoint.allows_plain)?;
+        let waiting = Arc::new(WaitingMessage {
+            remote: remote.clone(),
+            location: part.location.to_owned(),
+            message: message.clone(),
+        });
+        if tls.is_some() && self.is_waiting(&waiting) {
+            return Ok(());
+        }
+        // A host that is down holds back no copy, so a node that starts there is reached as early.
+        let socket = connect_target(remote).await?;
+        self.add_waiting(&waiting);
         let DialedConnection { mut reader, mut writer, .. } =
-            dial(remote, ExpectedNode::Any { host: part.host() }, tls).await?;
+            authenticate(socket, remote, ExpectedNode::Any { host: part.host() }, tls).await?;
+        drop(waiting);
         let exchange = async {
             write_frame(&mut writer, &message.hello).await?;
             write_frame(&mut writer, &message.content).await?;
@@ -141,6 +172,16 @@ impl SearchSender {
             check_accepted(&reader.next().await?)
         };
         run_step("message to", remote, exchange).await
+    }
+
+    fn is_waiting(&self, message: &WaitingMessage) -> bool {
+        self.waiting.lock().iter().filter_map(Weak::upgrade).any(|other| *other == *message)
+    }
+
+    fn add_waiting(&self, message: &Arc<WaitingMessage>) {
+        let mut waiting = self.waiting.lock();
+        waiting.retain(|other| other.strong_count() > 0);
+        waiting.push(Arc::downgrade(message));
     }
 
     /// Returns the resolver for `host` (`HOST:PORT`), or `None` if the cache is full and all its
@@ -243,9 +284,47 @@ mod tests {
     use std::sync::mpsc::channel;
 
     use quorate::NodeId;
+    use tokio::io::AsyncReadExt;
+    use tokio::net::TcpListener;
 
     use super::*;
-    use crate::tests::endpoint;
+    use crate::test_kit::TestAuthority;
+    use crate::tests::{endpoint, tls};
+
+    #[tokio::test]
+    async fn a_message_is_not_repeated_while_it_waits_for_its_handshake() {
+        let tls = Some(tls(&TestAuthority::new(), "m1"));
+        let sender =
+            Arc::new(SearchSender::new(Arc::new(Endpoint { tls, ..endpoint(NodeId::new(1)) })));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let begin_handshake = async |content: &'static str| {
+            let sender = Arc::clone(&sender);
+            let message = AddressedMessage {
+                address: address.clone(),
+                is_list: false,
+                hello: Bytes::new(),
+                content: content.into(),
+            };
+            let mut task = tokio::spawn(async move {
+                let part = parts(&message.address).next().unwrap();
+                sender.send_to_host(part, &message).await
+            });
+            let (mut socket, _) = tokio::select! {
+                accepted = listener.accept() => accepted.unwrap(),
+                _ = &mut task => return None,
+            };
+            socket.read_u8().await.unwrap();
+            Some((socket, task))
+        };
+
+        let (socket, task) = begin_handshake("probe").await.unwrap();
+        assert!(begin_handshake("probe").await.is_none());
+        assert!(begin_handshake("answer").await.is_some());
+        drop(socket);
+        task.await.unwrap();
+        assert!(begin_handshake("probe").await.is_some());
+    }
 
     #[test]
     fn the_connections_are_limited_for_each_socket_address_and_in_total() {

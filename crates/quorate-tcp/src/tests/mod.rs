@@ -311,7 +311,7 @@ pub(crate) fn peer(id: u64, address: &(impl Display + ?Sized)) -> Peer {
 }
 
 /// Creates a valid certificate with this name, and reads it.
-fn tls(authority: &TestAuthority, name: &str) -> Tls {
+pub(crate) fn tls(authority: &TestAuthority, name: &str) -> Tls {
     authority.issue(name, 2090);
     read_tls(authority, name)
 }

@@ -367,8 +367,8 @@ impl<'a> SearchHandler<'a> {
             return self.search.schedule.take_after_pause(now, targets, pause);
         }
         let size_of = |target| self.search.seed_sizes.get(target).copied().unwrap_or(1);
-        let is_urgent =
-            |target: &&String| bootstrap::is_candidate(&view) || view.restrains_bootstrap(target);
+        let is_candidate = bootstrap::is_candidate(&view);
+        let is_urgent = |target: &&String| is_candidate || view.restrains_bootstrap(target);
         let pace = ProbePace {
             round: election / 2,
             nodes: targets.keys().map(size_of).fold(0, usize::saturating_add),

@@ -4,12 +4,14 @@ use std::fs;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate::{ErrorKind, LocalCluster, Store};
+use quorate::{Disk, ErrorKind, LocalCluster, Store};
 
 use super::cluster::{ClusterChecks, TIMEOUT, open_with, prepare, value, wait_for_bootstrap};
 use super::faults::FaultyDisk;
+use super::log_events;
 
 const SEGMENT_BYTES: u64 = 64 << 10;
 
@@ -77,6 +79,23 @@ fn put_until(store: &Store, is_done: impl Fn() -> bool) -> Vec<quorate::Result<(
 
 fn is_ok_or_full(result: &quorate::Result<()>) -> bool {
     result.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::NoSpace)
+}
+
+/// `DUR-33`
+#[test]
+fn a_member_warns_once_that_its_disk_shortens_the_history() {
+    log_events::record();
+    // The default disk of these tests does not know its free space.
+    let cluster = prepare(1, |_, config| config.vfs(Arc::new(Disk::new())).segment_bytes(1 << 20));
+    let Some(_disks) = SmallDisks::mount(&cluster, 1) else { return };
+    cluster.start(0).wait().unwrap();
+    wait_for_bootstrap(&cluster);
+    for _ in 0..200 {
+        cluster.store_at(0).put("k", vec![1; 250_000]).wait().unwrap();
+    }
+    let warnings = log_events::logged(&cluster.at(0), tracing::Level::WARN);
+    let count = warnings.iter().filter(|warning| warning.contains("short of space")).count();
+    assert_eq!(count, 1, "{warnings:?}");
 }
 
 /// `DUR-23`: members without room wait, and the cluster continues as long as a majority has room.

@@ -39,6 +39,7 @@ use super::context::Context;
 use super::disk::DiskState;
 use crate::base::application_code::log_event;
 use crate::base::ids::Revision;
+use crate::base::log_limit::LogLimit;
 use crate::base::time::{Instant, nanos};
 use crate::mvcc::watch::WatchHub;
 use crate::mvcc::{GcLimits, Mvcc};
@@ -116,6 +117,8 @@ pub struct Retention {
     proposed: Option<ProposedCompaction>,
     /// When this member last tried to halve the history because its disk was short of space.
     halved_at: Instant,
+    /// Limits the warnings that the disk of this member shortens the history.
+    disk_warnings: LogLimit,
     watcher_scan: Option<WatcherScan>,
     /// The compacted revision that GC has last seen.
     seen_compaction: Option<Revision>,
@@ -154,6 +157,7 @@ impl Retention {
             time_samples: VecDeque::new(),
             proposed: None,
             halved_at: Instant::default(),
+            disk_warnings: LogLimit::default(),
             watcher_scan: None,
             seen_compaction: None,
             compaction_seen_at: Instant::default(),
@@ -259,7 +263,30 @@ impl Retention {
                 revision,
                 deadline: cx.now.after(cx.settings.stall_timeout()),
             });
+            if stats.oversized == Some(revision) && fitting < self.max_history_bytes(cx, mvcc) {
+                self.report_short_history(cx, disk, revision, fitting);
+            }
         }
+    }
+
+    /// Warns that this member compacts history that the settings would retain.
+    fn report_short_history(
+        &self,
+        cx: &Context,
+        disk: &DiskState,
+        revision: Revision,
+        max_history_bytes: u64,
+    ) {
+        if !self.disk_warnings.allows(cx.now) {
+            return;
+        }
+        let free_bytes = disk.free_bytes;
+        cx.report(move |cluster, member| {
+            tracing::warn!(
+                %cluster, member, %revision, max_history_bytes, free_bytes,
+                "the disk is short of space: compacting the history of all members early"
+            );
+        });
     }
 
     /// Reports when the live data approaches the quota, so that the warning comes before writes

@@ -341,6 +341,11 @@ impl PendingWrites {
         }
     }
 
+    /// Marks all writes of a follower as unsent that have not reached its log.
+    pub fn resend_unlogged(&mut self) {
+        self.resend(|pending| pending.unlogged_attempt().is_some());
+    }
+
     /// Returns the position in `window` of the write that is due as a loss probe.
     ///
     /// The newest write is best, because its arrival reveals the loss of all others. But the writes

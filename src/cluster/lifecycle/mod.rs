@@ -512,6 +512,11 @@ impl Core {
         self.stage.replica()?.snapshots.lagging(cx, machine.mvcc(), disk)
     }
 
+    /// Returns why the disks have no room for a write that adds data, or `None` if they have.
+    pub fn disk_refusal(&self) -> Option<&'static str> {
+        self.serving.disk.refusal(&self.serving.cx).map(|(_, reason)| reason)
+    }
+
     /// Returns the names of the members that this leader's snapshots bring no closer.
     pub fn stuck_members(&self) -> Vec<String> {
         let Some(replica) = self.stage.replica() else { return Vec::new() };

@@ -16,6 +16,9 @@
 //! It also fails all writes of its own callers, because without new entries it would never learn
 //! their results.
 //!
+//! A burst can fill a small disk until its next snapshot. So writes first wait for room, and fail
+//! only if the [`DiskShortage`] lasts.
+//!
 //! Reports are repeated with every tick, and expire after an election timeout. The cluster
 //! therefore resumes automatically when there is room again.
 
@@ -32,6 +35,10 @@ use crate::state_machine::{Command, StateMachine};
 /// The size of the largest append that may use the log's reserve. The reserve is up to 1 MiB of
 /// disk space, set aside for when the disk is full.
 const MAX_RESERVE_APPEND_BYTES: usize = 16 << 10;
+
+/// How long writes wait for room, in election timeouts. Two are for a compaction and a snapshot.
+/// The report of the full member then takes one to expire, and so does the report of the leader.
+const SHORTAGE_TIMEOUTS: u32 = 4;
 
 /// The kinds of writes for which a disk has room. Each variant includes the earlier variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,6 +82,15 @@ pub enum DiskSpace {
     Exhausted,
 }
 
+/// A period in which this member or a majority has no room for data.
+#[derive(Clone, Copy, Debug)]
+enum DiskShortage {
+    /// Writes that add data wait, because a compaction and a snapshot may free space.
+    Recent { since: Instant },
+    /// Such writes fail.
+    Lasting,
+}
+
 /// The state of the disks, as far as this member knows it.
 #[derive(Debug, Default)]
 pub struct DiskState {
@@ -106,6 +122,7 @@ pub struct DiskState {
     /// The latest report that no majority has room for data. The leader computes it, and sends it
     /// to the followers.
     majority: Option<DiskReport>,
+    shortage: Option<DiskShortage>,
 }
 
 impl DiskState {
@@ -322,6 +339,31 @@ impl DiskState {
             DiskRoom::Data => "no majority of the members has room on its disk",
         };
         Some((if self.rejects_entries(cx) { DiskRoom::Renewals } else { room }, reason))
+    }
+
+    /// Decides whether the writes without room wait or fail. Returns whether a wait has ended.
+    pub fn update_shortage(&mut self, cx: &Context) -> bool {
+        let was_waiting = self.awaits_room_since().is_some();
+        self.shortage = self.refusal(cx).map(|(room, _)| {
+            let max_wait = cx.settings.election * SHORTAGE_TIMEOUTS;
+            match self.shortage {
+                _ if room == DiskRoom::Renewals => DiskShortage::Lasting,
+                None => DiskShortage::Recent { since: cx.now },
+                Some(DiskShortage::Recent { since }) if cx.now.since(since) < max_wait => {
+                    DiskShortage::Recent { since }
+                }
+                Some(_) => DiskShortage::Lasting,
+            }
+        });
+        was_waiting && self.awaits_room_since().is_none()
+    }
+
+    /// Returns since when the writes that add data wait for room. `None` if they pass or fail.
+    pub fn awaits_room_since(&self) -> Option<Instant> {
+        match self.shortage? {
+            DiskShortage::Recent { since } => Some(since),
+            DiskShortage::Lasting => None,
+        }
     }
 
     /// Reserves disk space for the entries in `append`. Returns false if there is not enough.

@@ -410,6 +410,10 @@ impl RaftReplica {
 
             serving.leases.maintain(&mut serving.cx, &mut serving.writes);
             WriteHandler::new(serving, self).continue_command();
+            let has_wait_ended = serving.disk.update_shortage(&serving.cx);
+            if has_wait_ended {
+                WriteHandler::new(serving, self).resume_after_shortage();
+            }
             for (owner, response) in WriteHandler::new(serving, self).take_refused() {
                 self.complete_write(serving, owner, response, serving.cx.now);
             }

@@ -14,7 +14,7 @@ use bytes::{Bytes, BytesMut};
 use super::RaftReplica;
 use super::ServingState;
 use super::context::Context;
-use super::disk::DiskState;
+use super::disk::{DiskRoom, DiskState};
 use super::lease_clock::LeaseTicker;
 use super::value_reads::ValueHandler;
 use crate::base::entry::Entry;
@@ -207,7 +207,7 @@ impl<'a> WriteHandler<'a> {
                 // again.
                 Some(_) if encoded_format(&payload) > Some(self.cx.format) => {}
                 // Ignore a write for which the majority has no disk space. This leader reports the
-                // full disks to all members, so the member that forwarded the write will fail it.
+                // full disks to all members, so the sender will repeat the write or fail it.
                 Some((_, command)) if !room.allows(&command, self.machine) => {}
                 Some((_, command)) => {
                     self.proposals.forwarded.reads_clock |= command.reads_clock();
@@ -232,6 +232,15 @@ impl<'a> WriteHandler<'a> {
         }
     }
 
+    /// Lets the writes that have waited for room on the disks be sent or refused.
+    pub fn resume_after_shortage(&mut self) {
+        self.writes.rewind();
+        if !self.cx.is_leader() {
+            // The leader may have ignored them, and a large write is repeated only after seconds.
+            self.writes.resend_unlogged();
+        }
+    }
+
     /// Removes and returns the unsent writes for which the disks have no room.
     pub fn take_refused(&mut self) -> Vec<(WriteOwner, Response)> {
         let Some(route) = self.cx.route() else { return Vec::new() };
@@ -245,10 +254,10 @@ impl<'a> WriteHandler<'a> {
             return self.writes.refuse_unsent(route, &error, |_| false);
         }
         let Some((room, reason)) = self.disk.refusal(self.cx) else { return Vec::new() };
-        let fits = |payload: &Bytes| {
-            decode_command(payload.clone())
-                .is_ok_and(|(_, command)| room.allows(&command, self.machine))
-        };
+        if self.disk.awaits_room_since().is_some() {
+            return Vec::new();
+        }
+        let fits = |payload: &Bytes| fits_into(room, payload, self.machine);
         self.writes.refuse_unsent(route, &Error::full_disk(reason), fits)
     }
 
@@ -269,11 +278,17 @@ impl<'a> WriteHandler<'a> {
         }
     }
 
-    /// Returns the next unsent writes. In a new cluster, holds back callers' writes until the
-    /// cluster is open.
+    /// Returns the next unsent writes. Holds back callers' writes until a new cluster is open, and
+    /// while they wait for room on the disks.
     fn next_batch(&mut self, max_bytes: usize) -> Vec<Bytes> {
         let is_open = self.cx.is_open;
-        let may_send = |_, write: &PendingWrite| is_open || !waits_until_open(write);
+        let awaits_room = |write: &PendingWrite| {
+            self.disk.awaits_room_since().is_some()
+                && write.owner.is_caller()
+                && !fits_into(DiskRoom::Cleanup, &write.payload, self.machine)
+        };
+        let may_send =
+            |_, write: &PendingWrite| (is_open || !waits_until_open(write)) && !awaits_room(write);
         self.writes.next_batch(self.cx, max_bytes, may_send)
     }
 
@@ -323,6 +338,10 @@ enum Proposal {
     Empty,
     Accepted,
     Rejected,
+}
+
+fn fits_into(room: DiskRoom, payload: &Bytes, machine: &StateMachine) -> bool {
+    decode_command(payload.clone()).is_ok_and(|(_, command)| room.allows(&command, machine))
 }
 
 /// Returns whether `write` must wait until a newly bootstrapped cluster accepts requests.

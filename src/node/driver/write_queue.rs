@@ -402,6 +402,13 @@ impl WriteQueue {
 
         let outage = core.outage();
         for request in self.remove_where(|request| request.deadline() <= now) {
+            self.expired += 1;
+            if request.was_held
+                && let Some(reason) = core.disk_refusal()
+            {
+                self.failed.push((request, Error::full_disk(reason)));
+                continue;
+            }
             let reason = match &outage {
                 Some((_, reason)) => format!("in an outage: {reason}"),
                 None if request.was_held => format!(
@@ -411,7 +418,6 @@ impl WriteQueue {
                 None => "while it waited for other writes".to_owned(),
             };
             let text = format!("the write was not applied: its deadline passed {reason}");
-            self.expired += 1;
             self.failed.push((request, Error::new(ErrorKind::Timeout, text)));
         }
         let requests = self.all().into_iter().flat_map(FairQueue::iter);

@@ -322,6 +322,55 @@ fn small_disks_refuse_no_write_to_one_key() {
     }
 }
 
+/// DUR-36. The callers use the leader or a follower, whose own disk always has room.
+#[test]
+fn writes_wait_while_the_disks_of_other_members_are_briefly_full() {
+    for own in 0..3 {
+        let small = |config: Config| config.segment_bytes(64 << 10).max_request_bytes(16 << 10);
+        let mut neighborhood = Neighborhood::new(0, |builder| builder.config(small));
+        let store = neighborhood.members().remove(own);
+        neighborhood.hold(&store, Duration::ZERO);
+        let value = Bytes::from(vec![7; 15_000]);
+        neighborhood.repeat(2, SECOND / 10, move || store.put("same", value.clone()), |_| false);
+        for free_bytes in [300 << 10, 4 << 20] {
+            for position in (0..3).filter(|position| *position != own) {
+                let disk = neighborhood.cluster.shared.world.lock().machines[position].disk.clone();
+                disk.set_capacity(Some(disk.used() + free_bytes));
+            }
+            neighborhood.run(SECOND);
+        }
+        neighborhood.finish();
+    }
+}
+
+/// DUR-36
+#[test]
+fn writes_wait_for_full_disks_only_at_first_and_locks_pass_them() {
+    let small = |config: Config| config.segment_bytes(64 << 10).max_request_bytes(16 << 10);
+    let mut neighborhood = Neighborhood::new(0, |builder| builder.config(small));
+    let store = neighborhood.members().remove(0);
+    for position in 0..3 {
+        let disk = neighborhood.cluster.shared.world.lock().machines[position].disk.clone();
+        disk.set_capacity(Some(disk.used() + (250 << 10)));
+    }
+    let put = || store.put("key", vec![7; 2_000]);
+    let error = (0..99).find_map(|_| put().timeout(SECOND / 2).wait().err()).unwrap();
+    assert_eq!(error.kind(), ErrorKind::NoSpace, "{error}");
+
+    let clock = neighborhood.cluster.clock();
+    let start = clock.now();
+    let flooder = store.clone();
+    let flood = move || flooder.put("key", vec![7; 2_000]);
+    neighborhood.repeat(100, SECOND, flood, |error| error.kind() == ErrorKind::NoSpace);
+    neighborhood.hold(&store, Duration::ZERO);
+    assert!(clock.now() < start + SECOND);
+    for _ in 0..3 {
+        assert_eq!(put().wait().unwrap_err().kind(), ErrorKind::NoSpace);
+        assert!((start + SECOND * 2..start + SECOND * 4).contains(&clock.now()));
+    }
+    neighborhood.finish();
+}
+
 /// DUR-23. With odd seeds, a second disk fills up while the first member lags.
 #[test]
 fn a_member_with_a_smaller_disk_returns_after_a_deletion() {

@@ -316,6 +316,10 @@ impl Snapshots {
     /// Returns the snapshot for which writes wait, if callers write faster than the snapshots free
     /// a small disk or the memory. A value can leave the memory only after a snapshot has saved it.
     pub fn lagging(&self, cx: &Context, mvcc: &Mvcc, disk: &DiskState) -> Option<LaggingSnapshot> {
+        if let Some(started_at) = disk.awaits_room_since() {
+            // The snapshot that frees the space can be that of another member.
+            return Some(LaggingSnapshot { started_at, reserve_bytes: 0 });
+        }
         let throttle_bytes = cx.settings.throttle_bytes;
         let reserve_bytes = if self.lags_for_disk(cx, disk) {
             (cx.settings.disk_margin_bytes / 32).min(throttle_bytes / 4)

@@ -437,7 +437,7 @@ impl MemberLink {
             let server = &self.client.server;
             let Some(mut message) = self.watchers.poll_next(server.part_bytes()) else { continue };
             let bytes = match &mut message {
-                MemberMessage::Page { events, .. } if server.buffers.is_set() => {
+                MemberMessage::Page { events, .. } if server.buffers().is_set() => {
                     events.whole_bytes()
                 }
                 _ => 0,

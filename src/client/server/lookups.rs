@@ -121,7 +121,7 @@ impl ServedClient {
 
     /// Returns until when a response may wait for room. Without a budget, it never waits.
     fn deadline(&self, timeout: Duration) -> Option<Instant> {
-        self.server.buffers.is_set().then(|| self.store.now().after(timeout))
+        self.server.buffers().is_set().then(|| self.store.now().after(timeout))
     }
 
     async fn read_chunk(
@@ -136,7 +136,7 @@ impl ServedClient {
         let kept = self.pins.lock().extract_if(.., is_continued).next();
         let mut pin = kept.map(|kept| kept.pin);
         let steps = self.store.look_up_chunk(&query, freshness, timeout, &mut pin).await?;
-        if let Some(pin) = pin.filter(|_| self.server.buffers.is_set()) {
+        if let Some(pin) = pin.filter(|_| self.server.buffers().is_set()) {
             let since = self.store.now();
             let mut pins = self.pins.lock();
             pins.insert(0, KeptPin { pin, since });

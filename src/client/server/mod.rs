@@ -95,19 +95,22 @@ struct ClientServerShared {
     /// The last time, in nanoseconds, at which any link asked a quorum to confirm this member's
     /// state. The links check this time so that they do not all ask at once.
     confirming_since: AtomicU64,
-    buffers: BufferBudget,
     request_pool: Arc<FramePool>,
     response_pool: Arc<FramePool>,
 }
 
 impl ClientServerShared {
+    fn buffers(&self) -> BufferBudget {
+        self.store.limits().buffers
+    }
+
     /// Returns the size up to which a frame needs no reservation (`frame_pool.rs`).
     fn share_bytes(&self) -> usize {
-        if !self.buffers.is_set() {
+        if !self.buffers().is_set() {
             return usize::MAX;
         }
         let links = usize::try_from(self.links.load(Ordering::Relaxed)).unwrap_or(usize::MAX);
-        (self.buffers.link_bytes() / links.max(1)).max(MIN_SHARE_BYTES)
+        (self.buffers().link_bytes() / links.max(1)).max(MIN_SHARE_BYTES)
     }
 
     /// Returns the size of a chunk or a page. The rest of the share is for its last key.
@@ -133,7 +136,6 @@ impl ClientServer {
             pending_requests: AtomicUsize::new(0),
             pending_bytes: AtomicUsize::new(0),
             confirming_since: AtomicU64::new(0),
-            buffers,
             request_pool: FramePool::new(buffers.buffer_bytes()),
             response_pool: FramePool::new(buffers.buffer_bytes()),
         };
@@ -230,7 +232,7 @@ impl ServedClient {
         deadline: Option<Instant>,
     ) -> Result<R> {
         let bytes = match &mut steps {
-            _ if !self.server.buffers.is_set() => 0,
+            _ if !self.server.buffers().is_set() => 0,
             Steps::Done(response) => response.whole_bytes(),
             Steps::Left(left) => left.response_bytes.unwrap_or(MAX_RESPONSE_BYTES),
         };

@@ -426,8 +426,7 @@ impl Peers {
         let peer = self.by_id.get_mut(&from)?;
         let is_full_size = piece.bytes.len() == piece.piece_bytes as usize;
         let bytes_before = peer.incoming.bytes();
-        let message = peer.incoming.add(piece, now);
-        peer.incoming.discard_oldest(max_bytes);
+        let message = peer.incoming.add(piece, now, max_bytes);
         // A link that loses all other pieces can still pass the short last one, again and again.
         peer.has_bulk_arrival |= is_full_size || peer.incoming.bytes() != bytes_before;
         message
@@ -570,7 +569,7 @@ impl IncomingMessage {
 pub struct IncomingMessages(pub VecDeque<IncomingMessage>);
 
 impl IncomingMessages {
-    fn add(&mut self, piece: MessagePiece, now: Instant) -> Option<(u8, Bytes)> {
+    fn add(&mut self, piece: MessagePiece, now: Instant, max_bytes: usize) -> Option<(u8, Bytes)> {
         let is_same = |message: &IncomingMessage| {
             message.pieces.values().next().is_some_and(|first| first.is_of_same_message(&piece))
         };
@@ -591,7 +590,7 @@ impl IncomingMessages {
             return Some((kind, body.freeze()));
         }
         self.0.push_back(message);
-        self.discard_oldest(MAX_LARGE_MESSAGE_BYTES);
+        self.discard_oldest(max_bytes.min(MAX_LARGE_MESSAGE_BYTES));
         None
     }
 

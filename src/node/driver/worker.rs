@@ -70,7 +70,7 @@ impl SnapshotWorker {
             dirs,
             name: config.name.clone(),
             value_budget: config.effective_value_memory_bytes(),
-            has_memory_budget: config.memory_bytes.is_some(),
+            has_memory_budget: config.buffer_budget().is_set(),
             max_old_bytes: max_old_bytes.max(MIN_OLD_BYTES),
             margin_bytes: config.disk_margin_bytes(),
             catch_up: None,

@@ -19,7 +19,7 @@ fn receive(
     pieces: impl IntoIterator<Item = MessagePiece>,
 ) -> Vec<(u8, Bytes)> {
     let pieces = pieces.into_iter();
-    pieces.filter_map(|piece| messages.add(piece, NOW)).collect()
+    pieces.filter_map(|piece| messages.add(piece, NOW, usize::MAX)).collect()
 }
 
 /// Cuts a message for the given attempt to send it.
@@ -108,7 +108,7 @@ fn incomplete_messages_are_limited_and_expire() {
     let timeout = Duration::from_secs(1);
     let later = NOW.after(timeout);
     let piece = cut_in_attempt(0, 1, 0, &message("", 9_000)).remove(0);
-    assert!(receiver.add(piece, later).is_none());
+    assert!(receiver.add(piece, later, usize::MAX).is_none());
     receiver.expire(later, timeout);
     assert_eq!(receiver.0.len(), 1, "only the last message is new enough");
 }

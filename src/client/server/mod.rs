@@ -240,8 +240,12 @@ impl ServedClient {
         if bytes > self.server.share_bytes() {
             let produce = async move {
                 if deadline.is_some_and(|deadline| self.store.now() >= deadline) {
-                    let text = "the deadline passed while the responses to other clients filled \
-                                the member's memory_bytes";
+                    let text = format!(
+                        "the deadline passed while a response of up to {bytes} bytes waited for \
+                         those to other clients (limit {} bytes): read in chunks, allow more \
+                         time, or raise the member's memory_bytes",
+                        self.server.buffers().buffer_bytes()
+                    );
                     return Err(Error::new(ErrorKind::Timeout, text));
                 }
                 steps.complete().await

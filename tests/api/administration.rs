@@ -11,7 +11,7 @@ use quorate::members::MemberState;
 use quorate::schedule::Schedule;
 use quorate::{Access, Config, ErrorKind, KeyRange, LocalNetwork, Node, Op, Result, WriteOutcome};
 
-use super::cluster::TIMEOUT;
+use super::cluster::{ClusterChecks, TIMEOUT, open_with};
 
 fn empty_node() -> (tempfile::TempDir, Node) {
     let dir = tempfile::tempdir().unwrap();
@@ -254,6 +254,22 @@ fn neither_backlogs_nor_the_values_of_candidates_hide_the_rest_of_the_overview()
     }
     let overview = node.monitor().overview().wait()?;
     assert_eq!((overview.locks.len(), overview.queues.len(), overview.omitted.len()), (10, 300, 0));
+    Ok(())
+}
+
+#[test]
+fn the_results_for_an_administrator_follow_the_budget() -> Result<()> {
+    for (budget, fits) in [(8 << 20, false), (64 << 20, true)] {
+        let cluster = open_with(1, move |_, config| config.memory_bytes(budget));
+        let store = cluster.store_at(0);
+        let acquire = |number| store.lock(format!("{number:03000}")).acquire().wait();
+        let _guards = (0..800).map(acquire).collect::<Result<Vec<_>>>()?;
+
+        let operator = admin(&cluster.at(0), Access::all());
+        assert_eq!(operator.overview()?.omitted.is_empty(), fits);
+        let refusal = rows(&operator, &StateQuery::Locks).err().map(|error| error.kind());
+        assert_eq!(refusal, (!fits).then_some(ErrorKind::TooLarge));
+    }
     Ok(())
 }
 

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::Monitor;
 use super::queues::{FoundQueue, QueueSummary, summarize_queues};
 use super::summary::NodeSummary;
-use super::{MAX_RESULT_BYTES, Monitor};
 use crate::admin::stopped::{HoldTime, LockEntry};
 use crate::admin::view::{ROW_BYTES, StateView, is_contender, list_locks};
 use crate::api::Store;
@@ -116,14 +116,14 @@ pub(super) struct ScanLimits {
 
 impl ScanLimits {
     pub(super) const BRIEF: Self = Self { keys: 50_000, skips_below: 40_000, bytes: 8 << 20 };
-    pub(super) const COMPLETE: Self =
-        Self { keys: usize::MAX, skips_below: 0, bytes: MAX_RESULT_BYTES };
+    pub(super) const COMPLETE: Self = Self { keys: usize::MAX, skips_below: 0, bytes: usize::MAX };
 }
 
 /// Returns the overview of the keys that `store` may read.
 pub(super) fn scan(monitor: &Monitor, limits: ScanLimits, store: &Store) -> Result<Overview> {
     let summary = NodeSummary::new(monitor, store)?;
     let view = monitor.view(store)?;
+    let limits = ScanLimits { bytes: limits.bytes.min(view.max_bytes), ..limits };
 
     let mut scan =
         KeyScan { view: &view, limits, items: Vec::new(), queues: Vec::new(), omitted: Vec::new() };

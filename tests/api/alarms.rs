@@ -504,10 +504,16 @@ fn an_import_waits_for_a_slow_snapshot_and_says_so_while_locks_pass() -> Result<
 
     let late = import(3).timeout(patience).wait();
     let alarms = problems(&cluster, 0, AlarmKind::SlowCall);
+    let start =
+        |client: &Store, bytes| Started::new(client.put("key", vec![0; bytes]).timeout(TIMEOUT));
+    let waiting = start(&store, 500_000);
+    let bulk = cluster.connect(&[0], "bulk", Access::all());
+    let _room_of_all_clients = [start(&bulk, 500_000), start(&bulk, 500_000)];
     let importer = cluster.connect(&[0], "importer", Access::all());
     let small = |number| importer.put(format!("small/{number}"), vec![0; 3_000]).timeout(patience);
     let passed = (0..400).take_while(|number| small(*number).wait().is_ok()).count();
-    let waiting = Started::new(import(4).timeout(TIMEOUT));
+    let _assured_requests = [start(&importer, 100), start(&importer, 100)];
+    let lock_of_importer = importer.lock("import").acquire().timeout(TIMEOUT).wait();
     let handle_request = |store: Store| {
         let guard = store.lock("customer").acquire().timeout(TIMEOUT).wait()?;
         guard.store().put("balance", vec![0; 4 << 10]).wait()?;
@@ -523,6 +529,7 @@ fn an_import_waits_for_a_slow_snapshot_and_says_so_while_locks_pass() -> Result<
         (50..100).contains(&passed),
         "the reserve has taken {passed} small writes of one share"
     );
+    drop(lock_of_importer?);
     let error = late.unwrap_err();
     assert!(error.to_string().contains("waited for a snapshot"), "{error}");
     assert!(alarms.concat().contains("mostly for a snapshot"), "{alarms:?}");

@@ -257,6 +257,42 @@ fn a_client_that_does_not_read_blocks_no_other() {
     late.lock().take().unwrap().unwrap();
 }
 
+/// CFG-64: The member cannot process the request, because the client takes no output.
+#[test]
+fn a_client_that_does_not_read_loses_the_room_of_its_request() {
+    let scenario = single_member();
+    let [frozen, healthy] = scenario.connect_clients(2).try_into().unwrap();
+    frozen.put("large", vec![7; 900_000]).wait().unwrap();
+    scenario.run(SECOND);
+    scenario.cluster.limit_client_bandwidth("c0", NonZeroU32::new(200_000).unwrap()).unwrap();
+    scenario.start(frozen.get("large").timeout(SECOND * 30));
+    scenario.run(SECOND / 10);
+    scenario.start(frozen.put("key", vec![7; 100_000]).timeout(SECOND * 30));
+    scenario.run(SECOND * 2);
+    scenario.cluster.pause_client("c0", SECOND * 20).unwrap();
+
+    let start = scenario.cluster.clock().now();
+    healthy.put("key", vec![7; 900_000]).timeout(SECOND * 4).wait().unwrap();
+    assert!(scenario.cluster.clock().now() - start > SECOND, "the frozen client had the room");
+}
+
+/// CFG-63
+#[test]
+fn a_client_with_a_stream_of_small_responses_gives_up_its_turn() {
+    let scenario = single_member();
+    let [busy, other] = scenario.connect_clients(2).try_into().unwrap();
+    other.put("large", vec![7; 100_000]).wait().unwrap();
+    other.put("small", vec![7; 20_000]).wait().unwrap();
+    scenario.cluster.limit_client_bandwidth("c0", NonZeroU32::new(2_000_000).unwrap()).unwrap();
+    for _ in 0..100 {
+        let busy = busy.clone();
+        scenario.cluster.spawn(async move { while busy.get("small").await.is_ok() {} });
+    }
+    busy.get("large").wait().unwrap();
+
+    other.get("large").timeout(SECOND * 2).wait().unwrap();
+}
+
 /// CFG-63
 #[test]
 fn a_compaction_ends_the_chunks_of_a_client_only_after_a_while() {
@@ -268,8 +304,8 @@ fn a_compaction_ends_the_chunks_of_a_client_only_after_a_while() {
     }
     let mut chunks = client.chunks(KeyRange::all()).wait().unwrap();
     client.compact(put(1).header.revision).wait().unwrap();
-    for _ in 0..3 {
-        scenario.run(SECOND);
+    for _ in 0..6 {
+        scenario.run(SECOND * 4);
         let [kv] = chunks.next().wait().unwrap().unwrap().try_into().unwrap();
         assert_eq!(kv.version(), 1);
     }

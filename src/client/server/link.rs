@@ -515,14 +515,14 @@ impl MemberLink {
 
     /// Sends a pong if a ping is waiting.
     ///
-    /// While a large frame is arriving slowly, this also sends pongs with the number 0. Otherwise
-    /// the client would conclude that the member is silent.
+    /// While input arrives slowly or is held back, this also sends pongs with the number 0.
+    /// Otherwise the client would conclude that the member is unreachable.
     fn pong(&mut self) {
         let server = &self.client.server;
         let timeout = self.limits.election_timeout;
         let now = server.store.now();
         let is_arriving =
-            self.stream.unread_bytes() > 0 && now.since(self.client.ponged_at()) >= timeout / 2;
+            self.stream.unread_bytes() > 0 && now.since(self.client.ponged_at()) >= timeout / 4;
         let number = match self.ping.take() {
             Some(number) => number,
             None if is_arriving => 0,
@@ -545,7 +545,9 @@ impl MemberLink {
     }
 
     fn poll_stalls(&mut self, context: &mut Context<'_>) {
-        if !self.client.presence.lock().is_tied() {
+        // A ping can be among the frames that wait, and then only this timer causes a pong.
+        let is_holding_back = self.stream.has_frame(Lane::Bulk) && !self.can_process(Lane::Bulk);
+        if !is_holding_back && !self.client.presence.lock().is_tied() {
             return;
         }
         let store = &self.client.server.store;
@@ -672,6 +674,9 @@ impl LinkEnd for MemberLink {
             return Poll::Ready(output);
         }
 
+        if self.stream.has_frame(Lane::Bulk) {
+            self.poll_stalls(context);
+        }
         self.completed.shrink_to_fit();
         // `wait` registers the waker, and returns whether the queue is empty.
         let waker = context.waker();

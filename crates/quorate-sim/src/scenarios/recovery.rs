@@ -34,7 +34,7 @@ fn small_budget(config: Config) -> Config {
 }
 
 /// Returns a cluster whose links keep the order of the envelopes, as TCP does.
-fn ordered(seed: u64, config: fn(Config) -> Config) -> Scenario {
+fn ordered(seed: u64, config: impl Fn(Config) -> Config + Send + 'static) -> Scenario {
     let faults = Faults::none().delay(SECOND / 1_000..SECOND / 1_000);
     Scenario::of(Builder::new(Seed::new(seed)).faults(faults).config(config))
 }
@@ -255,6 +255,35 @@ fn a_client_that_does_not_read_blocks_no_other() {
     healthy.get("large").timeout(SECOND * 3).wait().unwrap();
     scenario.run(SECOND * 15);
     late.lock().take().unwrap().unwrap();
+}
+
+/// CFG-64: On a new link, the client would send its pending writes again.
+#[test]
+fn a_client_keeps_its_link_while_a_busy_member_holds_its_requests_back() {
+    for (seed, budget) in (0..).zip([default_timers, least_budget].repeat(2)) {
+        let config =
+            move |config| budget(config).max_request_bytes(150_000).max_pending_bytes(400_000);
+        let scenario = ordered(seed, config);
+        let client = scenario.connect_clients(1).remove(0);
+        // The client would rightly leave a follower, which lags on the slow link.
+        let member = Some(scenario.leader.clone());
+        while scenario.cluster.member_of("c0") != member {
+            scenario.cluster.reset_connection("c0").unwrap();
+            scenario.run(SECOND);
+        }
+        scenario.limit(&scenario.leader, 50_000);
+        scenario.run(SECOND / 8 * u32::try_from(seed).unwrap());
+
+        let put = || scenario.start(client.put("key", vec![7; 110_000]).timeout(SECOND * 30));
+        let puts = [put(), put(), put()];
+        while puts.iter().any(|put| put.lock().is_none()) {
+            scenario.run(SECOND / 100);
+            assert_eq!(scenario.cluster.member_of("c0"), member, "seed {seed}");
+        }
+        for put in puts {
+            put.lock().take().unwrap().unwrap();
+        }
+    }
 }
 
 /// CFG-64: The member cannot process the request, because the client takes no output.

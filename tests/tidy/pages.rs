@@ -282,6 +282,7 @@ fn every_path_that_a_page_names_exists() {
 fn the_readme_is_short_and_shows_the_commands_that_ci_runs() {
     let readme = include_str!("../../README.md");
     assert!(readme.lines().count() <= 170, "{} lines", readme.lines().count());
+    assert_eq!(readme.lines().find(|line| line.chars().count() > 100), None, "a long line");
     for (command, script) in [
         ("cargo run --release --example quickstart", include_str!("../../.ci/full")),
         ("cargo test --workspace", include_str!("../../.ci/run")),

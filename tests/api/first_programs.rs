@@ -73,7 +73,7 @@ async fn the_scheduler_of_the_readme_stores_each_result_once(via: Via) -> anyhow
     Ok(())
 }
 
-/// REC-44
+/// REC-92
 async fn lead_returns_the_error_type_of_its_work(via: Via) {
     let (cluster, store) = via.open_single();
     let election = store.election("e");
@@ -92,7 +92,7 @@ async fn lead_returns_the_error_type_of_its_work(via: Via) {
     assert_eq!(election.leader().await.unwrap(), None);
 }
 
-/// REC-44
+/// REC-92
 async fn a_transient_error_inside_another_type_counts_as_a_loss(via: Via) {
     let (_cluster, store) = via.open_single();
     let session = store.session(TTL).await.unwrap();

@@ -212,7 +212,7 @@ fn work_that_releases_the_role_is_not_repeated() {
     assert_eq!(*ends.borrow(), 2);
 }
 
-/// REC-44
+/// REC-92
 #[test]
 fn a_panic_releases_the_role() {
     let (_, store) = responding_node();
@@ -234,7 +234,7 @@ fn a_stall_timeout_has_a_minimum() {
     assert!(hold.wait().unwrap_err().to_string().contains("the progress timeout is too short"));
 }
 
-/// REC-70
+/// REC-93
 #[test]
 fn the_status_shows_an_error_while_the_session_is_closing() {
     let (node, store) = responding_node();

@@ -232,7 +232,7 @@ fn ends_roles<E: WorkError<K>, K>(fail: impl Fn() -> E) -> bool {
     lead.is_some()
 }
 
-/// REC-70
+/// REC-92
 #[test]
 fn an_error_of_the_store_counts_alike_in_every_wrapper() {
     for (kind, ends) in all_kinds() {
@@ -280,7 +280,7 @@ where
     assert!(settle(node, &mut role).unwrap().is_ok());
 }
 
-/// REC-44, ALM-13
+/// REC-91, ALM-13
 #[test]
 fn no_failure_of_the_work_ends_a_leader_or_a_holder_that_retries() {
     for fail in failures() {
@@ -292,7 +292,7 @@ fn no_failure_of_the_work_ends_a_leader_or_a_holder_that_retries() {
     }
 }
 
-/// REC-44
+/// REC-92
 #[test]
 fn the_option_to_end_wins_in_any_order() {
     let (node, store) = responding_node();
@@ -312,7 +312,7 @@ impl Drop for PanicOnDrop {
     }
 }
 
-/// REC-44
+/// REC-91
 #[test]
 fn a_panic_while_work_is_dropped_ends_no_loop() {
     async fn stuck<G>(_: G) -> Result<()> {

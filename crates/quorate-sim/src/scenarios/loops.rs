@@ -10,7 +10,7 @@ use quorate::{Access, Result};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// REC-70
+/// REC-93
 #[test]
 fn a_loop_pauses_stops_and_releases_while_its_member_refuses_requests() {
     let builder = Builder::new(Seed::new(7)).config(|config| config.max_pending_requests(8));

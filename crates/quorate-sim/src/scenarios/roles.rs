@@ -222,7 +222,7 @@ fn the_shortest_session_always_has_time_for_an_election_before_its_warning() {
     }
 }
 
-/// REC-70
+/// REC-92
 #[test]
 fn a_holder_outlasts_an_error_of_the_store_in_a_transparent_wrapper() {
     let scenario = Scenario::of(builder(7));

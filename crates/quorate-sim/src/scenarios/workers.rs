@@ -432,7 +432,7 @@ fn the_stop_of_a_worker_does_not_overtake_its_acks() {
     }
 }
 
-/// LSE-16: The outage is longer than the TTL, so the worker loses its session.
+/// LSE-35: The outage is longer than the TTL, so the worker loses its session.
 #[test]
 fn a_worker_that_outlives_an_outage_spends_no_attempt() {
     for seed in sample(12, 0..12) {

@@ -24,7 +24,7 @@ fn leader_clock() -> (LeaseTicker, TickDemand) {
     (clock, demand)
 }
 
-/// LSE-8
+/// LSE-8, LSE-34
 #[test]
 fn a_rejected_tick_is_retried_after_a_pause() {
     let (mut clock, demand) = leader_clock();
@@ -57,7 +57,7 @@ fn the_rest_of_a_millisecond_counts_for_the_next_tick() {
     assert_eq!(clock.advance_for_batch(at(3), &demand, true), Some(2));
 }
 
-/// LSE-16
+/// LSE-33
 #[test]
 fn a_tick_adds_at_most_twenty_election_timeouts() {
     let (mut clock, demand) = leader_clock();
@@ -68,7 +68,7 @@ fn a_tick_adds_at_most_twenty_election_timeouts() {
     assert_eq!(advance(&clock, 3_600_007), Some(7), "time above the maximum never counts");
 }
 
-/// LSE-16
+/// LSE-35
 #[test]
 fn the_first_tick_leaves_a_worker_two_election_timeouts() {
     let (_, demand) = leader_clock();

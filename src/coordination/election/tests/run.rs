@@ -64,7 +64,7 @@ fn a_leader_can_use_its_own_session() {
     assert!(!session.is_lost(), "dropping the leadership does not end the session");
 }
 
-/// REC-44
+/// REC-44, REC-93
 #[test]
 fn errors_that_occur_at_once_cause_no_busy_loop() {
     let (node, store) = responding_node();
@@ -80,7 +80,7 @@ fn errors_that_occur_at_once_cause_no_busy_loop() {
     notify_and_poll(&node, &mut lead).unwrap().unwrap();
 }
 
-/// REC-44
+/// REC-70
 #[test]
 fn an_error_that_cannot_pass_ends_the_candidate() {
     let (node, store) = responding_node();

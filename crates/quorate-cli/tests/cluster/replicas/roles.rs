@@ -162,7 +162,7 @@ impl Service {
     }
 }
 
-/// REC-44, REC-76
+/// REC-76, REC-91
 #[test]
 fn failing_work_stops_no_replica_and_runs_again() {
     for (file, text) in [("fails", "the database is away"), ("panics", "a bug in the work")] {

@@ -5,7 +5,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::base::application_code::contain_panics;
 use crate::base::ids::Revision;
@@ -19,19 +18,18 @@ use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::MissingValues;
 use crate::requests::{
-    LeaseState, Limits, Lookup, MAX_NAMED_LEASES, ManagedLease, Request, ResponseSender,
-    StageTimes, Timers, TurnWaiters,
+    LeaseState, Limits, Lookup, MAX_NAMED_LEASES, ManagedLease, Request, ResponseSender, StageTimes,
 };
 use crate::state_machine::{
     Command, CommandResponse, KEYS_PER_CHANGE, LeaseKeys, MAX_CHANGES, MemberChange, Turn,
-    TurnQuery, decode_standing_claim,
+    TurnQuery,
 };
 
-use super::claim_waiters::ClaimWaiters;
 use super::job_reports::JobReports;
-use super::job_waiters::{JobWaiter, JobWaiters, StandingClaim};
+use super::job_waiters::StandingClaim;
 use super::mailbox::{Mailbox, MailboxBatch, PendingRequest};
 use super::slow_requests::SlowRequests;
+use super::waiters::Waiters;
 use super::write_queue::WriteQueue;
 
 /// The name that the log message uses for application code that panics while a response is being
@@ -60,24 +58,7 @@ pub struct Driver {
     /// Lookups that are ready to run, because the local state is recent enough for them. Each
     /// iteration responds to a limited number.
     lookups: VecDeque<PendingRequest>,
-    timers: Timers<Instant>,
-    /// The timers of loops, which do not count toward the limit of `timers`.
-    pauses: Timers<Instant>,
-    /// The loops that wait for a loss of contact.
-    contact_watchers: Timers<()>,
-    /// The last iteration in which the node had [contact](Core::has_contact).
-    connected_at: Instant,
-    /// How long a node may be disconnected before it has lost contact. It notices a missing Raft
-    /// leader within two election timeouts, and an ordinary election ends soon after that.
-    max_disconnection: Duration,
-    /// Callers that wait for the member list to reach a version. The version takes the place of a
-    /// timer's deadline.
-    member_watchers: Timers<u64>,
-    /// Callers that wait for the attributes to reach a version.
-    attribute_watchers: Timers<u64>,
-    turn_waiters: TurnWaiters,
-    claim_waiters: ClaimWaiters,
-    job_waiters: JobWaiters,
+    waiters: Waiters,
     job_reports: JobReports,
     slow: SlowRequests,
     /// The responses of the current iteration. They are sent after the driver lock is released,
@@ -114,16 +95,7 @@ impl Driver {
             pending_compactions: Vec::new(),
             closers: Vec::new(),
             lookups: VecDeque::new(),
-            timers: Timers::default(),
-            pauses: Timers::default(),
-            contact_watchers: Timers::default(),
-            connected_at: Instant::default(),
-            max_disconnection: limits.election_timeout / 2,
-            member_watchers: Timers::default(),
-            attribute_watchers: Timers::default(),
-            turn_waiters: TurnWaiters::default(),
-            claim_waiters: ClaimWaiters::default(),
-            job_waiters: JobWaiters::new(limits.election_timeout),
+            waiters: Waiters::new(limits.election_timeout),
             job_reports: JobReports::default(),
             slow: SlowRequests::new(limits.slow_call_threshold),
             responses: Responses::default(),
@@ -194,46 +166,9 @@ impl Driver {
         self.finish_lookups();
         self.finish_drain();
         self.slow.end_iteration(now, &self.core, &mut self.responses.responses);
-        self.finish_waits(now);
+        self.waiters.end_iteration(now, &mut self.core, &mut self.responses);
         self.job_reports.end_iteration(now, &mut self.core);
         Ok(std::mem::take(&mut self.responses))
-    }
-
-    /// Responds to expired timers, and to the callers whose event has happened.
-    fn finish_waits(&mut self, now: Instant) {
-        let version = self.core.machine().members().version();
-        let attributes_version = self.core.machine().attributes_version().get();
-        while let Some(timer) = self
-            .timers
-            .take_expired(now)
-            .or_else(|| self.pauses.take_expired(now))
-            .or_else(|| self.member_watchers.take_expired(version.get()))
-            .or_else(|| self.attribute_watchers.take_expired(attributes_version))
-        {
-            self.responses.push(PendingRequest::timer(timer), Response::Done);
-        }
-        if self.core.has_contact() {
-            self.connected_at = now;
-        } else if now.since(self.connected_at) >= self.max_disconnection {
-            for watcher in self.contact_watchers.take_all() {
-                self.responses.push(PendingRequest::timer(watcher), Response::Done);
-            }
-        }
-
-        self.turn_waiters.on_changes(self.core.take_changed_entries());
-        // A diverged state must grant no lock. Its waiters are examined when it is replaced.
-        if self.core.watch_hub().check_not_diverged().is_ok() {
-            self.turn_waiters.resolve(self.core.machine(), |waiter, turn| {
-                self.responses.push(PendingRequest::timer(waiter), turn);
-            });
-        }
-        for waiter in self.claim_waiters.end_iteration(self.core.jobs_mut().take_claim_ends()) {
-            self.responses.push(PendingRequest::timer(waiter), Response::Done);
-        }
-        let arrivals = self.core.jobs_mut().take_arrivals();
-        for waiter in self.job_waiters.end_iteration(now, arrivals, self.core.machine()) {
-            self.responses.push(PendingRequest::timer(waiter), Response::Done);
-        }
     }
 
     /// Returns the state of the queues, and their attempts since the last call.
@@ -262,7 +197,7 @@ impl Driver {
     /// Returns the next standing claim for the core, as a write of its worker.
     fn next_claim(&mut self, now: Instant, mailbox: &Mailbox) -> Option<PendingRequest> {
         loop {
-            let claim = self.job_waiters.next_claim(self.core.machine())?;
+            let claim = self.waiters.jobs.next_claim(self.core.machine())?;
             let payload = claim.payload();
             let StandingClaim { share, timeout, response, .. } = claim;
             let waiter = PendingRequest::timer(response);
@@ -291,12 +226,9 @@ impl Driver {
 
     /// Returns the latest time at which the next iteration may start.
     pub fn wake_at(&self) -> Instant {
-        if self.job_waiters.has_claims() {
-            return Instant::default();
-        }
         let at = self.lookups.front().map_or(self.core.wake_at(), |next| next.received_at);
-        let timers = self.timers.next_due().into_iter().chain(self.pauses.next_due());
-        timers.fold(at.min(self.write_queue.wake_at()), Instant::min)
+        let at = at.min(self.write_queue.wake_at());
+        self.waiters.wake_at().map_or(at, |due| due.min(at))
     }
 
     /// Collects some garbage. Examines about `record_count` records, in about 2 µs each.
@@ -323,22 +255,12 @@ impl Driver {
     ) -> Responses {
         let Responses { responses, mut lost_leases } = std::mem::take(&mut self.responses);
         let compactions = self.pending_compactions.drain(..).map(|compaction| compaction.request);
-        let timers = self
-            .timers
-            .take_all()
-            .chain(self.pauses.take_all())
-            .chain(self.contact_watchers.take_all())
-            .chain(self.member_watchers.take_all())
-            .chain(self.attribute_watchers.take_all())
-            .chain(self.turn_waiters.take_all())
-            .chain(self.claim_waiters.take_all())
-            .chain(self.job_waiters.take_all());
         let admitted = self.pending_requests.drain(..).flatten().chain(compactions);
         let admitted = admitted
             .chain(self.closers.drain(..))
             .chain(self.lookups.drain(..))
             .chain(responses.into_iter().map(|(request, _)| request))
-            .chain(timers.map(PendingRequest::timer));
+            .chain(self.waiters.take_all().map(PendingRequest::timer));
         let mut unanswered = Responses::default();
         for request in admitted {
             let error = make_error();
@@ -372,12 +294,9 @@ impl Driver {
             BoundedSize::new("queued writes", self.write_queue.len(), limit),
             BoundedSize::new("compactions waiting for GC", self.pending_compactions.len(), limit),
             BoundedSize::new("waiting lookups", self.lookups.len(), limit),
-            BoundedSize::new("pending timers", self.timers.len(), limit),
-            BoundedSize::new("watchers of the members", self.member_watchers.len(), limit),
-            BoundedSize::new("watchers of the attributes", self.attribute_watchers.len(), limit),
-            self.job_waiters.size(),
             BoundedSize::new("unsent responses", self.responses.responses.len(), 0),
         ]);
+        out.extend(self.waiters.sizes(limit));
     }
 
     /// Registers a request, and returns the input for the core.
@@ -394,7 +313,7 @@ impl Driver {
         let request_id = RequestId(index as u64);
         let input = match &mut pending.request {
             Request::Write(payload) | Request::Compact(payload) => {
-                self.job_waiters.on_write(request_id, payload, self.core.machine());
+                self.waiters.jobs.on_write(request_id, payload, self.core.machine());
                 Input::Request(RequestInput::Write {
                     request_id,
                     payload: std::mem::take(payload),
@@ -423,7 +342,7 @@ impl Driver {
                 }
                 Lookup::Hash(_) => Input::Request(RequestInput::Pin { request_id }),
                 _ if lookup.waits() => {
-                    self.add_waiter(pending, mailbox);
+                    self.waiters.add(pending, self.core.machine(), mailbox, &mut self.responses);
                     return None;
                 }
                 _ => Input::Request(RequestInput::Inspect { request_id }),
@@ -455,16 +374,12 @@ impl Driver {
                 let payload = Command::ChangeMembers(Box::new(leave)).encode();
                 Input::Request(RequestInput::Write { request_id, payload, deadline })
             }
-            Request::Pause => {
-                self.pauses.add_unlimited(deadline, pending.response);
-                return None;
-            }
-            Request::ContactLoss => {
-                self.contact_watchers.add_unlimited((), pending.response);
-                return None;
-            }
-            Request::Timer | Request::MembersChanged(_) | Request::AttributesChanged(_) => {
-                self.add_timer(pending, mailbox);
+            Request::Timer
+            | Request::Pause
+            | Request::ContactLoss
+            | Request::MembersChanged(_)
+            | Request::AttributesChanged(_) => {
+                self.waiters.add(pending, self.core.machine(), mailbox, &mut self.responses);
                 return None;
             }
         };
@@ -480,95 +395,12 @@ impl Driver {
         Some(input)
     }
 
-    /// Starts a timer, or a wait for a change of the members or the attributes.
-    ///
-    /// Rejects the request if too many of its kind are waiting.
-    fn add_timer(&mut self, pending: PendingRequest, mailbox: &Mailbox) {
-        // Stop counting this as a pending request. Timers cause no work in the core, so they have a
-        // separate limit.
-        mailbox.mark_completed(1, 0);
-        let limit = mailbox.max_timers();
-        let added = match pending.request {
-            Request::Timer => self.timers.add(pending.deadline(), pending.response, limit),
-            Request::MembersChanged(after) => {
-                // Saturate, because the caller can pass `u64::MAX`. No member list ever reaches
-                // that version.
-                self.member_watchers.add(after.get().saturating_add(1), pending.response, limit)
-            }
-            Request::AttributesChanged(after) => {
-                self.attribute_watchers.add(after.saturating_add(1), pending.response, limit)
-            }
-            other => unreachable!("not a timer: {other:?}"),
-        };
-        if let Err(response) = added {
-            let text = format!("too many pending timers (limit {limit})");
-            let error = Error::new(ErrorKind::Overloaded, text);
-            self.responses.push(PendingRequest::timer(response), Response::Failed(error));
-        }
-    }
-
-    /// Makes a caller wait for a turn, for the end of a claim, or for a ready job.
-    ///
-    /// Like a timer, the wait no longer counts as a pending request, and has a separate limit.
-    fn add_waiter(&mut self, pending: PendingRequest, mailbox: &Mailbox) {
-        mailbox.mark_completed(1, pending.bytes);
-        let PendingRequest { request, response, share, timeout, .. } = pending;
-        let Request::Lookup(lookup) = request else { unreachable!("a waiter has a lookup") };
-        let machine = self.core.machine();
-        let refusal = match *lookup {
-            Lookup::AwaitTurn(query) if query.token.is_some() => {
-                self.turn_waiters.add(query, response);
-                None
-            }
-            Lookup::AwaitClaimEnd { lease, filter, after } => {
-                if machine.leases().find(lease, &filter).is_none() {
-                    Some((response, Response::Done))
-                } else {
-                    self.claim_waiters.add(lease, after, response, machine);
-                    None
-                }
-            }
-            Lookup::AwaitJob(queue, lease) => {
-                self.add_job_waiter(&queue, JobWaiter::Plain { lease, response })
-            }
-            Lookup::StandingClaim(body) => match decode_standing_claim(body.clone()) {
-                Ok((command, _)) => {
-                    let queue = command.queue.clone();
-                    let claim = StandingClaim { command, body, share, timeout, response };
-                    self.add_job_waiter(&queue, JobWaiter::Standing(Box::new(claim)))
-                }
-                Err(error) => Some((response, Response::Failed(error))),
-            },
-            _ => Some((response, Response::Failed(unknown_lookup_error()))),
-        };
-        if let Some((waiter, response)) = refusal {
-            self.responses.push(PendingRequest::timer(waiter), response);
-        }
-    }
-
-    /// Makes a consumer wait until its queue has a ready job. Returns the response that refuses it
-    /// if there are too many.
-    fn add_job_waiter(
-        &mut self,
-        queue: &[u8],
-        waiter: JobWaiter,
-    ) -> Option<(ResponseSender, Response)> {
-        if self.job_waiters.has_job_for(queue, &waiter, self.core.machine()) {
-            self.job_waiters.wake(waiter);
-        } else if let Err(error) = self.job_waiters.check_room() {
-            return Some((waiter.into_response(), Response::Failed(error)));
-        } else {
-            self.job_waiters.add(queue, waiter);
-        }
-        None
-    }
-
     /// Handles the response of the core to a request.
     fn finish(&mut self, request_id: RequestId, mut response: Response) {
         let index = usize::try_from(request_id.0).expect("a request id is the index of a slot");
         let pending = self.pending_requests[index].take().expect("a request has one response");
         self.free_slots.push(index);
-        self.job_waiters.on_response(request_id, &mut response, self.core.machine());
+        self.waiters.jobs.on_response(request_id, &mut response, self.core.machine());
         self.write_queue.on_response(&pending, &response);
         // After a large batch, most of the core's remaining outputs are responses. Reserve room for
         // all of them now, so that the vector is not reallocated repeatedly.
@@ -682,13 +514,18 @@ fn look_up(core: &Core, request: &Request) -> Result<Response> {
     })
 }
 
-fn unknown_lookup_error() -> Error {
+pub(super) fn unknown_lookup_error() -> Error {
     Error::invalid("the event loop does not run this lookup")
 }
 
 impl Responses {
     fn push(&mut self, request: PendingRequest, response: Response) {
         self.responses.push((request, response));
+    }
+
+    /// Responds to a caller that no longer counts as a pending request.
+    pub(super) fn end_wait(&mut self, waiter: ResponseSender, response: Response) {
+        self.push(PendingRequest::timer(waiter), response);
     }
 
     /// Sends the responses. The driver lock must be released first.

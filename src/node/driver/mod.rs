@@ -36,6 +36,7 @@ mod open;
 pub(super) mod queue_samples;
 mod recovery;
 mod slow_requests;
+mod waiters;
 mod worker;
 mod write_queue;
 

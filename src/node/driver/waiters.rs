@@ -1,0 +1,204 @@
+//! The callers that wait for a time or an event, and cause no work in the core.
+//!
+//! They do not count as pending requests, so each kind of wait has its own limit.
+
+use std::time::Duration;
+
+use super::claim_waiters::ClaimWaiters;
+use super::event_loop::{Responses, unknown_lookup_error};
+use super::job_waiters::{JobWaiter, JobWaiters, StandingClaim};
+use super::mailbox::{Mailbox, PendingRequest};
+use crate::base::time::Instant;
+use crate::cluster::lifecycle::Core;
+#[cfg(any(test, feature = "internals"))]
+use crate::cluster::replication::inspect::BoundedSize;
+use crate::error::{Error, ErrorKind};
+use crate::requests::{Lookup, Request, Response, ResponseSender, Timers, TurnWaiters};
+use crate::state_machine::{StateMachine, decode_standing_claim};
+
+/// The waiting callers of a node, by what they wait for.
+pub(super) struct Waiters {
+    timers: Timers<Instant>,
+    /// The timers of loops, which do not count toward the limit of `timers`.
+    pauses: Timers<Instant>,
+    /// The loops that wait for a loss of contact.
+    contact_loss: Timers<()>,
+    /// The last iteration in which the node had [contact](Core::has_contact).
+    connected_at: Instant,
+    /// How long a node may be disconnected before it has lost contact. It notices a missing Raft
+    /// leader within two election timeouts, and an ordinary election ends soon after that.
+    max_disconnection: Duration,
+    /// Callers that wait for the member list to reach a version. The version takes the place of a
+    /// timer's deadline.
+    members: Timers<u64>,
+    /// Callers that wait for the attributes to reach a version.
+    attributes: Timers<u64>,
+    turns: TurnWaiters,
+    claims: ClaimWaiters,
+    /// The driver passes their standing claims to the core.
+    pub(super) jobs: JobWaiters,
+}
+
+impl Waiters {
+    pub(super) fn new(election_timeout: Duration) -> Self {
+        Self {
+            timers: Timers::default(),
+            pauses: Timers::default(),
+            contact_loss: Timers::default(),
+            connected_at: Instant::default(),
+            max_disconnection: election_timeout / 2,
+            members: Timers::default(),
+            attributes: Timers::default(),
+            turns: TurnWaiters::default(),
+            claims: ClaimWaiters::default(),
+            jobs: JobWaiters::new(election_timeout),
+        }
+    }
+
+    /// Makes a caller wait, or refuses it if too many of its kind are waiting.
+    pub(super) fn add(
+        &mut self,
+        pending: PendingRequest,
+        machine: &StateMachine,
+        mailbox: &Mailbox,
+        responses: &mut Responses,
+    ) {
+        if !pending.request.is_wait_of_loop() {
+            mailbox.mark_completed(1, pending.bytes);
+        }
+        let deadline = pending.deadline();
+        let limit = mailbox.max_timers();
+        let added = match pending.request {
+            Request::Lookup(_) => return self.add_lookup(pending, machine, responses),
+            Request::Pause => return self.pauses.add_unlimited(deadline, pending.response),
+            Request::ContactLoss => return self.contact_loss.add_unlimited((), pending.response),
+            Request::Timer => self.timers.add(deadline, pending.response, limit),
+            Request::MembersChanged(after) => {
+                // Saturate, because the caller can pass `u64::MAX`. No member list ever reaches
+                // that version.
+                self.members.add(after.get().saturating_add(1), pending.response, limit)
+            }
+            Request::AttributesChanged(after) => {
+                self.attributes.add(after.saturating_add(1), pending.response, limit)
+            }
+            other => unreachable!("not a wait: {other:?}"),
+        };
+        if let Err(waiter) = added {
+            let text = format!("too many pending timers (limit {limit})");
+            responses.end_wait(waiter, Response::Failed(Error::new(ErrorKind::Overloaded, text)));
+        }
+    }
+
+    /// Makes a caller wait for a turn, for the end of a claim, or for a ready job.
+    fn add_lookup(
+        &mut self,
+        pending: PendingRequest,
+        machine: &StateMachine,
+        responses: &mut Responses,
+    ) {
+        let PendingRequest { request, response, share, timeout, .. } = pending;
+        let Request::Lookup(lookup) = request else { unreachable!("not a lookup: {request:?}") };
+        let mut wait_for_job = |queue: &[u8], waiter: JobWaiter| {
+            if self.jobs.has_job_for(queue, &waiter, machine) {
+                self.jobs.wake(waiter);
+            } else if let Err(error) = self.jobs.check_room() {
+                responses.end_wait(waiter.into_response(), Response::Failed(error));
+            } else {
+                self.jobs.add(queue, waiter);
+            }
+        };
+        match *lookup {
+            Lookup::AwaitTurn(query) if query.token.is_some() => self.turns.add(query, response),
+            Lookup::AwaitClaimEnd { lease, filter, after } => {
+                match machine.leases().find(lease, &filter) {
+                    Some(_) => self.claims.add(lease, after, response, machine),
+                    None => responses.end_wait(response, Response::Done),
+                }
+            }
+            Lookup::AwaitJob(queue, lease) => {
+                wait_for_job(&queue, JobWaiter::Plain { lease, response })
+            }
+            Lookup::StandingClaim(body) => match decode_standing_claim(body.clone()) {
+                Ok((command, _)) => {
+                    let queue = command.queue.clone();
+                    let claim = StandingClaim { command, body, share, timeout, response };
+                    wait_for_job(&queue, JobWaiter::Standing(Box::new(claim)));
+                }
+                Err(error) => responses.end_wait(response, Response::Failed(error)),
+            },
+            _ => responses.end_wait(response, Response::Failed(unknown_lookup_error())),
+        }
+    }
+
+    /// Responds to expired timers, and to the callers whose event has happened.
+    pub(super) fn end_iteration(
+        &mut self,
+        now: Instant,
+        core: &mut Core,
+        responses: &mut Responses,
+    ) {
+        let version = core.machine().members().version();
+        let attributes_version = core.machine().attributes_version().get();
+        while let Some(timer) = self
+            .timers
+            .take_expired(now)
+            .or_else(|| self.pauses.take_expired(now))
+            .or_else(|| self.members.take_expired(version.get()))
+            .or_else(|| self.attributes.take_expired(attributes_version))
+        {
+            responses.end_wait(timer, Response::Done);
+        }
+        if core.has_contact() {
+            self.connected_at = now;
+        } else if now.since(self.connected_at) >= self.max_disconnection {
+            for watcher in self.contact_loss.take_all() {
+                responses.end_wait(watcher, Response::Done);
+            }
+        }
+
+        self.turns.on_changes(core.take_changed_entries());
+        // A diverged state must grant no lock. Its waiters are examined when it is replaced.
+        if core.watch_hub().check_not_diverged().is_ok() {
+            self.turns.resolve(core.machine(), |waiter, turn| {
+                responses.end_wait(waiter, turn);
+            });
+        }
+        for waiter in self.claims.end_iteration(core.jobs_mut().take_claim_ends()) {
+            responses.end_wait(waiter, Response::Done);
+        }
+        let arrivals = core.jobs_mut().take_arrivals();
+        for waiter in self.jobs.end_iteration(now, arrivals, core.machine()) {
+            responses.end_wait(waiter, Response::Done);
+        }
+    }
+
+    /// Returns when a waiting caller next needs an iteration, if no input arrives earlier.
+    pub(super) fn wake_at(&self) -> Option<Instant> {
+        if self.jobs.has_claims() {
+            return Some(Instant::default());
+        }
+        self.timers.next_due().into_iter().chain(self.pauses.next_due()).min()
+    }
+
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = ResponseSender> {
+        self.timers
+            .take_all()
+            .chain(self.pauses.take_all())
+            .chain(self.contact_loss.take_all())
+            .chain(self.members.take_all())
+            .chain(self.attributes.take_all())
+            .chain(self.turns.take_all())
+            .chain(self.claims.take_all())
+            .chain(self.jobs.take_all())
+    }
+
+    #[cfg(any(test, feature = "internals"))]
+    pub(super) fn sizes(&self, limit: usize) -> [BoundedSize; 4] {
+        [
+            BoundedSize::new("pending timers", self.timers.len(), limit),
+            BoundedSize::new("watchers of the members", self.members.len(), limit),
+            BoundedSize::new("watchers of the attributes", self.attributes.len(), limit),
+            self.jobs.size(),
+        ]
+    }
+}

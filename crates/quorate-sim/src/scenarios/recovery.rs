@@ -271,7 +271,9 @@ fn a_client_keeps_its_link_while_a_busy_member_holds_its_requests_back() {
             scenario.cluster.reset_connection("c0").unwrap();
             scenario.run(SECOND);
         }
-        scenario.limit(&scenario.leader, 50_000);
+        for follower in &scenario.others {
+            scenario.limit(follower, 50_000);
+        }
         scenario.run(SECOND / 8 * u32::try_from(seed).unwrap());
 
         let put = || scenario.start(client.put("key", vec![7; 110_000]).timeout(SECOND * 30));

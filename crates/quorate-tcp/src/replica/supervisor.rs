@@ -99,14 +99,16 @@ impl Supervisor {
                 _ = node.halted() => self.stop(),
             }
         });
-        let was_ready = tokio::select! {
+        let has_seen_ready = tokio::select! {
             () = &mut stopped => false,
             () = wait_ready(node) => true,
         };
         drop(suspension);
-        if was_ready {
+        if has_seen_ready {
             stopped.await;
         }
+        // The application can see a ready node, and accept requests, before this task does.
+        let was_ready = has_seen_ready || node.status().is_ready;
 
         node.begin_stop();
         let loops = self.loops.lock().clone();

@@ -267,6 +267,24 @@ async fn a_replica_closes_after_its_stop_delay() {
     replica.run::<quorate::Error>(server).await.unwrap();
 }
 
+/// REC-76: The stop arrives before the supervisor has seen that the node is ready.
+#[tokio::test]
+async fn a_stop_right_after_the_start_leaves_the_store_to_the_servers() {
+    // `select` chooses at random among the branches that are ready.
+    for _ in 0..8 {
+        let folder = tempfile::tempdir().unwrap();
+        let replica = Replica::open(read(&dev_variables(folder.path())).unwrap()).await.unwrap();
+        let node = replica.node();
+        node.wait_ready(TIMEOUT).await.unwrap();
+
+        let supervisor = super::Supervisor::default();
+        supervisor.begin_run();
+        supervisor.stop();
+        supervisor.run(node, node.suspend_timeouts(), Duration::ZERO).await;
+        replica.store().put("last-request", "").await.unwrap();
+    }
+}
+
 /// REC-76: The leader blocks the task of `run` until the spawned task has responded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_spawned_task_runs_beside_blocking_work_and_its_end_stops_the_replica() {

@@ -88,7 +88,10 @@ impl Transport for ThreadTransport {
     }
 
     fn members_changed(&self, peers: &[Peer]) {
-        assert!(!self.makes(TransportMistake::Panics), "no list is expected");
+        if self.makes(TransportMistake::Panics) {
+            // Skip the panic hook, whose backtrace can take so long that it counts as blocking.
+            std::panic::resume_unwind(Box::new("no list is expected"));
+        }
         *self.peers.lock() = peers.to_vec();
         let mut queues = self.queues.lock();
         if !self.makes(TransportMistake::KeepsOldAddresses) {

@@ -380,7 +380,7 @@ fn member_alarms(
     for member in &list.members {
         // A rolling update waits for this alarm, so no other problem of the voter may replace it.
         let is_lagging =
-            lagging.contains(&member.id) && is_responding(member, list, own, election_timeout);
+            lagging.contains(&member.id) && is_heard_in_list(member, list, own, election_timeout);
         if is_lagging {
             alarms.push(lag_alarm(member));
         }
@@ -477,7 +477,7 @@ pub(crate) fn obstacle_of(
     if member.is_stalled {
         return Some("gets no entries: only small messages arrive".to_owned());
     }
-    let responds = |member: &MemberInfo| is_responding(member, list, own, election_timeout);
+    let responds = |member: &MemberInfo| is_heard_in_list(member, list, own, election_timeout);
     let is_successor = |other: &MemberInfo| {
         other.replaces == Some(member.id) && other.name == member.name && responds(other)
     };
@@ -493,7 +493,7 @@ pub(crate) fn obstacle_of(
     Some(delay.to_string())
 }
 
-fn is_responding(
+fn is_heard_in_list(
     member: &MemberInfo,
     list: &MemberList,
     own: &Status,

@@ -193,7 +193,8 @@ fn let_join(
     join.formats.check(view.cx.format, subject).map_err(|error| error.to_string())?;
     let change = change_for(view, from, join)?;
     if matches!(change, MemberChange::Invite(InviteCommand { replaces: None, .. })) {
-        let responding = view.members.iter().filter(|member| !view.cx.peers.is_lost(member.id));
+        let responding =
+            view.members.iter().filter(|member| !view.cx.has_stopped_answering(member.id));
         check_joining(responding).map_err(|rejection| rejection.to_string())?;
     }
     match (view.members.check(&change), most_silent_learner(view)) {
@@ -205,9 +206,8 @@ fn let_join(
 
 /// Returns the learner to evict if the list of the members is full.
 fn most_silent_learner(view: &LifecycleView<'_>) -> Option<NodeId> {
-    let Context { peers, settings, .. } = view.cx;
-    let absence =
-        |member: &Member| Some((peers.by_id.get(&member.id)?.lost_for(settings.tick)?, member.id));
+    let settings = &view.cx.settings;
+    let absence = |member: &Member| Some((view.cx.unanswered_for(member.id)?, member.id));
     let learners = view.members.iter().filter(|member| settings.autopilot && member.is_evictable());
     learners.filter_map(absence).max().map(|(_, id)| id)
 }
@@ -231,7 +231,7 @@ fn change_for(
     // Refuse the join if a member with the same name still responds. A stray copy of a replica must
     // not replace the running member.
     let namesakes = members.iter().filter(|member| member.name == name);
-    if let Some(running) = namesakes.clone().find(|member| !view.cx.peers.is_lost(member.id)) {
+    if let Some(running) = namesakes.clone().find(|old| !view.cx.has_stopped_answering(old.id)) {
         return Err(format!(
             "the member at {:?} has the name {name:?} and still responds: give each replica \
              its own name",
@@ -271,7 +271,7 @@ fn change_for(
 /// at the same time.
 fn is_original(cx: &Context, member: &Member, from: &Contact, join: JoinRequest) -> bool {
     let has_responded_within = |span| {
-        let last_heard = cx.peers.by_id.get(&member.id).and_then(|peer| peer.last_heard);
+        let last_heard = cx.heard_at(member.id);
         member.id == cx.identity.node || last_heard.is_some_and(|at| nanos(cx.now.since(at)) < span)
     };
     match join.old_data {
@@ -287,7 +287,7 @@ fn is_original(cx: &Context, member: &Member, from: &Contact, join: JoinRequest)
 /// Fails if `member` may only be restarting.
 fn check_gone(cx: &Context, member: &Member) -> Result<(), String> {
     let limit = cx.settings.remove_after;
-    if cx.peers.by_id.get(&member.id).is_some_and(|peer| peer.absence >= limit) {
+    if cx.absence(member.id) >= Some(limit) {
         return Ok(());
     }
     Err(format!(

@@ -618,7 +618,7 @@ impl<'a> SearchHandler<'a> {
             && peer
                 .is_some_and(|peer| peer.name == from.name && peer.incarnation == Some(incarnation))
             && !boot.contradicts(announced)
-            && !self.cx.is_running(id)
+            && !self.cx.is_heard_here_or_by_leader(id)
         {
             self.cx.set_detour(id, Some(&from.address));
         }

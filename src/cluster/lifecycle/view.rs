@@ -106,11 +106,11 @@ impl LifecycleView<'_> {
     /// the leader of an open cluster. The leader probes the silent members.
     pub(super) fn search_targets(&self) -> ProbeTargets {
         let is_settled = self.cx.is_open && self.cx.has_contact() && self.stage.is_admitted();
-        let is_silent = |id| self.cx.is_leader() && !self.cx.is_responding(id);
+        let needs_probe = |id| self.cx.is_leader() && !self.cx.is_heard_directly(id);
         let others =
             self.cx.peers.view.members.iter().filter(|member| member.id != self.cx.identity.node);
         let members = others.filter(|member| {
-            !is_settled || (is_silent(member.id) && !self.cx.peers.is_dormant(member.id))
+            !is_settled || (needs_probe(member.id) && !self.cx.peers.is_dormant(member.id))
         });
         let mut targets: ProbeTargets =
             members.map(|member| (member.address.clone(), Some(member.name.clone()))).collect();
@@ -183,11 +183,11 @@ impl LifecycleView<'_> {
     /// Returns the seeds from which an answer is missing.
     pub(super) fn silent_seeds(&self) -> Vec<&str> {
         let Search { reports, seed_sizes, .. } = &self.search;
-        let is_silent = |seed: &&String| {
+        let lacks_answer = |seed: &&String| {
             let answers = reports.keys().filter(|source| source.target.as_ref() == Some(seed));
             *seed != self.cx.own_address() && answers.count() < *seed_sizes.get(*seed).unwrap_or(&1)
         };
-        self.cx.settings.seeds.iter().filter(is_silent).map(String::as_str).collect()
+        self.cx.settings.seeds.iter().filter(lacks_answer).map(String::as_str).collect()
     }
 
     /// Returns the cluster that this node asks to join, and the address of its leader.

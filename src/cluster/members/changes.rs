@@ -233,7 +233,7 @@ impl<'a> ChangeHandler<'a> {
         let own = self.cx.identity.node;
         let conf = self.machine.conf();
         let subject = pending.member;
-        let is_reachable = |id: &NodeId| self.consensus.acknowledged(*id).0 >= pending.requested_at;
+        let has_request = |id: &NodeId| self.consensus.acknowledged(*id).0 >= pending.requested_at;
         let mut voters = pending.voters(conf);
         let quorum = voters.len() / 2 + 1;
         // For `CheckStop`, the other voters must form a quorum without `subject`. The same applies
@@ -248,13 +248,13 @@ impl<'a> ChangeHandler<'a> {
             ));
         }
 
-        if let Some(&id) = pending.change.promoted().iter().find(|id| !is_reachable(id)) {
+        if let Some(&id) = pending.change.promoted().iter().find(|id| !has_request(id)) {
             return self.await_learner(pending, id);
         }
-        let (reachable, missing): (Vec<_>, Vec<_>) = voters.iter().copied().partition(is_reachable);
+        let (reachable, missing): (Vec<_>, Vec<_>) = voters.iter().copied().partition(has_request);
         if reachable.len() < quorum {
             let may_still_respond =
-                missing.iter().filter(|id| !self.cx.peers.is_lost(**id)).count();
+                missing.iter().filter(|id| !self.cx.has_stopped_answering(**id)).count();
             let names = missing.into_iter().map(|id| self.cx.peers.name(id));
             let reason = MemberRejection::NoQuorum(names.collect());
             let is_hopeless = reachable.len() + may_still_respond < quorum;
@@ -297,7 +297,7 @@ impl<'a> ChangeHandler<'a> {
     /// another learner.
     fn await_learner(&self, pending: &PendingChange, id: NodeId) -> ChangeAction {
         let reason = MemberRejection::NotCaughtUp(self.cx.peers.name(id));
-        let absence = self.cx.peers.by_id.get(&id).map(|peer| peer.absence);
+        let absence = self.cx.absence(id);
         match pending.change {
             MemberChange::MoveVotes { .. } if absence > Some(self.cx.settings.election / 2) => {
                 ChangeAction::Refuse(reason)

@@ -106,7 +106,7 @@ impl LearnerRound {
     }
 
     fn update(&mut self, cx: &Context, id: NodeId, acknowledged: Index, commit: Index) {
-        let is_short = cx.is_responding(id) && cx.now.since(self.began) < cx.settings.election;
+        let is_short = cx.is_heard_directly(id) && cx.now.since(self.began) < cx.settings.election;
         if !is_short {
             self.keeps_up_since = None;
         }
@@ -174,14 +174,14 @@ impl MemberHealth {
         let age = |at| cx.now.since(at);
         let election = cx.settings.election;
         let observe = |&Member { id, invited_at, .. }: &Member| {
-            let peer = cx.peers.by_id.get(&id)?;
+            let absence = cx.absence(id)?;
             let round = self.learners.get(&id);
             let observation = MemberObservation {
-                silence: peer.last_heard.map(age).filter(|age| *age < election),
-                absence: peer.lost_for(cx.settings.tick),
+                silence: cx.heard_at(id).map(age).filter(|age| *age < election),
+                absence: cx.unanswered_for(id),
                 current_for: round.and_then(|round| round.keeps_up_since).map(age),
                 is_unmeasured: round.is_none_or(|round| age(round.measured_since) < election)
-                    && peer.absence < election,
+                    && absence < election,
                 is_disk_full: peer_room(cx, id) < DiskRoom::Data,
                 failures: self.failures.get(&id).map_or(0, |failures| failures.count(cx.now)),
                 invited_for: self.invitations.get(&(id, invited_at)).copied().map(age),
@@ -222,13 +222,13 @@ impl MemberHealth {
             let acknowledged = peer.acknowledged.max(consensus.acknowledged(member.id));
             let is_known = acknowledged.0.get() > 0;
             let is_leader = member.id == cx.identity.node;
-            let last_heard = if is_leader { Some(cx.now) } else { peer.last_heard };
+            let last_heard = if is_leader { Some(cx.now) } else { cx.heard_at(member.id) };
             let progress = MemberProgress {
                 acknowledged,
                 lag: is_known.then(|| commit.get().saturating_sub(acknowledged.0.get())),
                 silence: last_heard.map(|at| nanos(cx.now.since(at))),
                 promotion_delay: delays.get(&member.id).copied(),
-                absence: if is_leader { 0 } else { nanos(peer.absence) },
+                absence: if is_leader { 0 } else { nanos(peer.liveness.absence()) },
                 is_disk_full: if is_leader {
                     disk.is_full()
                 } else {
@@ -292,7 +292,7 @@ impl<'a> HealthHandler<'a> {
 
     /// Measures the members' health, requests any due change, and sends a progress report if due.
     fn watch_members(&mut self) {
-        self.count_silent_ticks();
+        self.count_unanswered_ticks();
         self.health.links.watch_followers(self.cx, self.consensus, self.snapshots);
         self.measure_learners();
         if let Some(change) = self.health.autopilot(self.cx, self.machine.members()).next_change() {
@@ -327,23 +327,17 @@ impl<'a> HealthHandler<'a> {
     }
 
     /// Counts how long the other members have been silent, and logs each loss and return.
-    fn count_silent_ticks(&mut self) {
-        let settings = &self.cx.settings;
-        let ticks = settings.election.as_nanos() / settings.tick.as_nanos().max(1);
-        let max_silent = u32::try_from(ticks).expect("consensus limits the ticks");
-        let tick = settings.tick;
+    fn count_unanswered_ticks(&mut self) {
         for peer in self.consensus.status().peers {
-            if let Some(known) = self.cx.peers.by_id.get_mut(&peer.id) {
-                known.absence = known.absence.saturating_add(tick);
-            }
-            let has_changed = self.cx.peers.count_tick(peer.id, peer.is_active, max_silent);
+            let Some(known) = self.cx.peers.by_id.get_mut(&peer.id) else { continue };
+            let has_changed = known.liveness.count_tick(peer.is_active, &self.cx.settings);
             if !has_changed {
                 continue;
             }
-            let is_lost = self.cx.peers.is_lost(peer.id);
+            let has_stopped = self.cx.has_stopped_answering(peer.id);
             let peer = self.cx.peers.name(peer.id);
             self.cx.report(move |cluster, member| {
-                if is_lost {
+                if has_stopped {
                     tracing::info!(
                         %cluster, member, peer, "a member no longer responds to the Raft leader"
                     );
@@ -375,10 +369,9 @@ impl<'a> HealthHandler<'a> {
         let members = machine.members();
         health.failures.retain(|id, _| members.get(*id).is_some());
         for member in health.voters.iter().filter_map(|id| members.get(*id)) {
-            let peer = cx.peers.by_id.get(&member.id);
-            let is_silent =
-                peer.is_some_and(|peer| peer.is_lost || peer.absence >= cx.settings.election);
-            if member.is_standby && member.candidacy.is_willing() && is_silent {
+            let has_failed = cx.has_stopped_answering(member.id)
+                || cx.absence(member.id) >= Some(cx.settings.election);
+            if member.is_standby && member.candidacy.is_willing() && has_failed {
                 health.failures.get_or_default(member.id).record(cx.now);
             }
         }
@@ -413,7 +406,7 @@ impl<'a> HealthHandler<'a> {
         for (id, progress) in report.members.iter() {
             if let Some(peer) = self.cx.peers.by_id.get_mut(id) {
                 peer.acknowledged = peer.acknowledged.max(progress.acknowledged);
-                peer.absence = Duration::from_nanos(progress.absence);
+                peer.liveness.set_absence(Duration::from_nanos(progress.absence));
             }
         }
         let own = report.members.get(&self.cx.identity.node).map(|own| own.acknowledged);
@@ -423,7 +416,7 @@ impl<'a> HealthHandler<'a> {
             self.admission.end(ReplicaEnd::for_missing_entry(self.consensus, index, term));
         }
         self.health.set_report(self.cx, report);
-        self.cx.leader_heard_at = Some(self.cx.now);
+        self.cx.note_leader_report();
     }
 }
 

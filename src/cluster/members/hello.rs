@@ -145,7 +145,7 @@ impl<'a> HelloHandler<'a> {
             return;
         }
         for id in self.cx.peers.others() {
-            if self.cx.peers.is_lost(id) {
+            if self.cx.has_stopped_answering(id) {
                 self.admission.last_hello_at = self.cx.now;
                 greet(self.cx, self.consensus, id);
             }
@@ -251,7 +251,7 @@ impl<'a> HelloHandler<'a> {
         // The outdated node may run at another address than the recorded one, so send the verdict
         // to the address in its hello. Do not do so while the real member responds, because the
         // detour would divert that member's messages.
-        if verdict == Verdict::Outdated && !self.cx.is_running(from) {
+        if verdict == Verdict::Outdated && !self.cx.is_heard_here_or_by_leader(from) {
             self.cx.set_detour(from, Some(&hello.address));
         }
         let reply = Some(HelloReply { boot, round, verdict });
@@ -275,9 +275,9 @@ impl<'a> HelloHandler<'a> {
     /// Adopts the hello's view if that view is newer. Routes messages for the sender to the address
     /// that the hello claims.
     fn learn_from(&mut self, from: NodeId, hello: &Hello) {
-        let is_running = self.cx.is_running(from);
+        let is_route_in_use = self.cx.is_heard_here_or_by_leader(from);
         if let Some(peer) = self.cx.peers.by_id.get_mut(&from)
-            && is_running
+            && is_route_in_use
             && !peer.accepts(hello.boot)
             && peer.route() != hello.address
         {

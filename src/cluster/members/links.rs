@@ -169,9 +169,8 @@ impl Links {
         });
         // A voter that the leader does not hear either is down, which says nothing about the link.
         let is_expected = |id: &NodeId| {
-            let is_up = cx.has_contact() && cx.peers.by_id[id].absence < cx.settings.election;
             let both_vote = conf.is_voter(*id) && conf.is_voter(cx.identity.node);
-            is_up && both_vote && Some(*id) != cx.role.leader
+            cx.is_heard_by_leader(*id) && both_vote && Some(*id) != cx.role.leader
         };
         let count =
             |id| (id, self.missed_reports.get(&id).map_or(1, |missed| missed.saturating_add(1)));
@@ -193,7 +192,7 @@ impl Links {
             let was_stalled = follower.is_stalled(cx);
             let has_advanced = peer.matched > follower.matched;
             follower.matched = peer.matched;
-            if cx.peers.is_lost(peer.id) {
+            if cx.has_stopped_answering(peer.id) {
                 *follower = FollowerLinks::default();
             } else if has_advanced || peer.matched >= status.last_index {
                 follower.idle_time = Duration::ZERO;
@@ -239,8 +238,8 @@ impl Links {
 
     /// Returns whether this leader hears a quorum, but replicates to none.
     pub(super) fn is_quorum_stalled(&self, cx: &Context, conf: &ConfState) -> bool {
-        let is_heard = |id| !cx.peers.is_lost(id);
-        conf.is_quorum(is_heard) && !conf.is_quorum(|id| is_heard(id) && !self.is_stalled(cx, id))
+        let answers = |id| !cx.has_stopped_answering(id);
+        conf.is_quorum(answers) && !conf.is_quorum(|id| answers(id) && !self.is_stalled(cx, id))
     }
 
     /// Returns whether this leader cannot commit, and the other voters could elect another one.
@@ -248,8 +247,9 @@ impl Links {
         // The link to a voter may be cut only for this leader.
         let is_reported =
             |id| self.followers.values().any(|follower| follower.report.heard.contains(&id));
-        let is_up = |id| !cx.peers.is_lost(id) || is_reported(id);
-        self.is_quorum_stalled(cx, conf) && conf.is_quorum(|id| id != cx.identity.node && is_up(id))
+        let can_vote =
+            |id| id != cx.identity.node && (!cx.has_stopped_answering(id) || is_reported(id));
+        self.is_quorum_stalled(cx, conf) && conf.is_quorum(can_vote)
     }
 
     /// Returns a voter that this leader hears, but the voter `id` does not.

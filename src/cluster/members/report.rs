@@ -38,8 +38,7 @@ pub(super) struct MemberProgress {
     /// The time since the leader last received an envelope from the member, in nanoseconds.
     pub(super) silence: Option<u64>,
     pub(super) promotion_delay: Option<PromotionDelay>,
-    /// See [`PeerInfo::absence`](crate::cluster::replication::peers::PeerInfo::absence).
-    /// In nanoseconds.
+    /// See [`Context::absence`]. In nanoseconds.
     pub(super) absence: u64,
     pub(super) is_disk_full: bool,
     /// See the fields of [`MemberInfo`] with the same names.
@@ -130,8 +129,7 @@ impl<'a> ReportedMembers<'a> {
 
     fn info(&self, member: &Member) -> MemberInfo {
         let progress = self.report().members.get(&member.id);
-        let received_at = self.cx.leader_heard_at.filter(|_| !self.cx.is_leader());
-        let age = received_at.map(|at| self.cx.now.since(at)).unwrap_or_default();
+        let age = self.cx.leader_report_age().unwrap_or_default();
         let silence = progress.and_then(|progress| progress.silence).map(Duration::from_nanos);
         MemberInfo {
             id: member.id,
@@ -216,9 +214,9 @@ impl<'a> ReportedMembers<'a> {
         if !own.candidacy.is_closing() {
             return Some(CloseDelay::Unannounced);
         }
-        let is_other = |member: &&Member| member.id != own.id && self.is_reachable(member);
+        let is_other = |member: &&Member| member.id != own.id && self.is_heard_in_report(member);
         let others = Vec::from_iter(members.iter().filter(is_other));
-        // A voter that has just crashed still counts as reachable, but acknowledges nothing.
+        // A voter that has just crashed still counts as heard, but acknowledges nothing.
         let stays = |other: &&&Member| {
             let progress = self.report().members.get(&other.id);
             let is_current =
@@ -236,7 +234,8 @@ impl<'a> ReportedMembers<'a> {
         (is_recent || others.iter().any(is_finishing)).then_some(CloseDelay::OthersStop)
     }
 
-    fn is_reachable(&self, member: &Member) -> bool {
+    /// Returns whether the last report lists the member as heard, however old that report is.
+    fn is_heard_in_report(&self, member: &Member) -> bool {
         let progress = self.report().members.get(&member.id);
         let absence = progress.map_or(0, |progress| progress.absence);
         member.incarnation.is_some() && Duration::from_nanos(absence) < self.cx.settings.election

@@ -28,14 +28,15 @@ const RESTART_TIMEOUTS: u32 = 3;
 pub(super) fn due_raise(cx: &Context, machine: &StateMachine) -> Option<Command> {
     let members = machine.members();
     let format = machine.format().next();
-    let is_running = |member: &Member| {
+    let runs_known_boot = |member: &Member| {
         member.id == cx.identity.node
-            || (cx.is_responding(member.id) && !has_later_boot(cx, member.id, member.boot.count))
+            || (cx.is_heard_directly(member.id)
+                && !has_later_boot(cx, member.id, member.boot.count))
     };
     let is_due = members.agree_to(format)
         && cx.is_open
         && cx.is_announced
-        && members.iter().filter(|member| member.incarnation.is_some()).all(is_running);
+        && members.iter().filter(|member| member.incarnation.is_some()).all(runs_known_boot);
     is_due.then_some(Command::RaiseFormat { format })
 }
 

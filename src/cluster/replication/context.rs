@@ -6,8 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::inbound::DroppedEnvelopes;
+use super::liveness::LeaderContact;
 use super::log_cache::KEPT_QUEUE_ITEMS;
-use super::peers::{Detour, PeerInfo, Peers};
+use super::peers::{Detour, Peers};
 use super::repair::RepairCounts;
 use super::settings::ReplicationSettings;
 use crate::base::application_code::log_event;
@@ -119,8 +120,7 @@ pub struct Context {
     pub now: Instant,
     /// This member's Raft role, the term and the leader, as last reported by consensus.
     pub role: RoleInfo,
-    /// When the last progress report of a leader arrived.
-    pub leader_heard_at: Option<Instant>,
+    pub(super) leader_contact: LeaderContact,
     /// This member's address, from the latest member list that contained this member.
     pub recorded_address: String,
     /// Whether this boot has ever been [admitted](crate::cluster::members::Admission) as this
@@ -161,7 +161,7 @@ impl Context {
             peers,
             now,
             role: RoleInfo { role: ConsensusRole::Follower, term: Term::default(), leader: None },
-            leader_heard_at: None,
+            leader_contact: LeaderContact::default(),
             recorded_address: String::new(),
             was_admitted: false,
             is_announced: false,
@@ -224,26 +224,6 @@ impl Context {
         let recorded = Some(&self.recorded_address).filter(|address| !address.is_empty());
         let claimed = settings.address.as_ref().filter(|_| !self.is_announced);
         claimed.or(recorded).unwrap_or(&settings.name)
-    }
-
-    /// Returns whether this member leads, or has heard from a leader within an election timeout.
-    pub fn has_contact(&self) -> bool {
-        let is_recent = |at| self.now.since(at) < self.settings.election;
-        self.is_leader() || self.leader_heard_at.is_some_and(is_recent)
-    }
-
-    pub fn is_responding(&self, id: NodeId) -> bool {
-        let last_heard = self.peers.by_id.get(&id).and_then(|peer| peer.last_heard);
-        last_heard.is_some_and(|at| self.now.since(at) < self.settings.election)
-    }
-
-    /// Returns whether this member or its leader has heard from a member within an election
-    /// timeout. Followers do not hear from each other.
-    pub fn is_running(&self, id: NodeId) -> bool {
-        let is_reported = |peer: &PeerInfo| {
-            !self.is_leader() && self.has_contact() && peer.absence < self.settings.election
-        };
-        self.is_responding(id) || self.peers.by_id.get(&id).is_some_and(is_reported)
     }
 
     /// Redirects a member's messages to `address` for a limited time. `None` ends this detour.

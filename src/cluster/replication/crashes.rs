@@ -138,7 +138,7 @@ impl<'a> CrashHandler<'a> {
     /// Returns the valid crash reports about `member`, by witness, if the witnesses form a quorum.
     fn confirmed(&self, member: NodeId) -> Option<VecMap<NodeId, CrashReport>> {
         let witnesses = &self.crashes.0.get(&member)?.witnesses;
-        let heard_at = self.cx.peers.by_id.get(&member).and_then(|peer| peer.last_heard);
+        let heard_at = self.cx.heard_at(member);
         let own_at = witnesses.get(&self.cx.identity.node).map(|own| own.received_at);
         // Ignore a report if an envelope from `member` arrived later, unless this node's own report
         // is at least as recent as that envelope.

@@ -432,7 +432,8 @@ impl DiskState {
     /// A member counts as full only after its own report, and as missing only after an election
     /// timeout of silence. Otherwise a late heartbeat could make the cluster refuse writes.
     fn count_room(&self, cx: &Context, voters: &[NodeId]) -> Option<DiskRoom> {
-        let others = voters.iter().filter(|id| **id != cx.identity.node && !cx.peers.is_lost(**id));
+        let others =
+            voters.iter().filter(|id| **id != cx.identity.node && !cx.has_stopped_answering(**id));
         let rooms = others.map(|id| peer_room(cx, *id)).chain([self.own_room()]);
         let has_majority = |room: &DiskRoom| {
             rooms.clone().filter(|other| other >= room).count() > voters.len() / 2

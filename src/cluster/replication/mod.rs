@@ -50,6 +50,7 @@ mod inbound;
 pub mod inspect;
 mod leadership;
 mod lease_clock;
+mod liveness;
 mod log_cache;
 mod loss_timer;
 pub(super) mod peers;

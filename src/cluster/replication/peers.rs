@@ -20,6 +20,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use twox_hash::XxHash3_64;
 
 use super::disk::DiskReport;
+use super::liveness::Liveness;
 use super::repeated_appends::LastAppend;
 use crate::base::ids::{BootId, Incarnation, Index, NodeId, Term};
 use crate::base::members::{ClusterView, ViewMember};
@@ -80,15 +81,10 @@ pub struct PeerInfo {
     /// When a message last began or ended a detour.
     pub route_changed_at: Option<Instant>,
     pub last_hello: Option<LastHello>,
-    /// When the last envelope of the member arrived, not counting hellos and reports on links.
-    pub last_heard: Option<Instant>,
+    pub liveness: Liveness,
     /// The index and term of the last committed entry that the member is known to have
     /// acknowledged.
     pub acknowledged: (Index, Term),
-    /// The time since any leader last heard from the member. The current leader increases it at
-    /// each tick and reports it to the followers, so that the next leader continues from that
-    /// total.
-    pub absence: Duration,
     /// The size of the largest envelope that the member accepts, in bytes. The member states this
     /// limit in each envelope.
     max_envelope_bytes: usize,
@@ -96,10 +92,6 @@ pub struct PeerInfo {
     pub incoming: IncomingMessages,
     /// See [`Peers::take_bulk_arrival`].
     has_bulk_arrival: bool,
-    /// The number of ticks since this leader last saw a response.
-    silent_ticks: u32,
-    /// Whether the member has not responded to this leader for an election timeout.
-    pub is_lost: bool,
     /// The last report of a full disk that the member has sent to this leader.
     pub disk_report: Option<DiskReport>,
     pub last_append: LastAppend,
@@ -127,14 +119,6 @@ impl PeerInfo {
 
     pub fn is_at(&self, name: &str, address: &str) -> bool {
         self.address == address && self.name == name
-    }
-
-    /// Returns for how long the member has not responded, if this leader counts it as lost.
-    ///
-    /// `absence` alone is not enough, because any envelope resets it, and a member that cannot
-    /// receive messages still sends envelopes. So `silent_ticks` counts too.
-    pub fn lost_for(&self, tick: Duration) -> Option<Duration> {
-        self.is_lost.then(|| self.absence.max(tick.saturating_mul(self.silent_ticks)))
     }
 
     /// Returns whether a message has changed the route within the last `span`.
@@ -257,7 +241,7 @@ impl Peers {
     /// Lets a dormant member return. Its hellos count once the transport has listed it again.
     pub fn wake(&mut self, id: NodeId) {
         if let Some(peer) = self.by_id.get_mut(&id).filter(|peer| peer.is_dormant) {
-            peer.absence = Duration::ZERO;
+            peer.liveness.set_absence(Duration::ZERO);
         }
     }
 
@@ -314,7 +298,7 @@ impl Peers {
         let mut has_changed = false;
         self.by_id.retain(|_, peer| {
             peer.unverified_ticks = peer.unverified_ticks.saturating_sub(1);
-            let is_dormant = peer.has_closed && peer.absence >= election;
+            let is_dormant = peer.has_closed && peer.liveness.absence() >= election;
             if is_dormant || peer.is_dormant {
                 peer.unverified_ticks = UNVERIFIED_TICKS;
             }
@@ -369,11 +353,6 @@ impl Peers {
         self.by_id.get(&id).is_some_and(|peer| peer.forget_at.is_none())
     }
 
-    /// Returns whether this leader has not heard from a member for an election timeout.
-    pub fn is_lost(&self, id: NodeId) -> bool {
-        self.by_id.get(&id).is_some_and(|peer| peer.is_lost)
-    }
-
     /// Returns a member's name, or its address if it has no name. Returns "" if the member has
     /// left.
     pub fn name(&self, id: NodeId) -> String {
@@ -408,8 +387,7 @@ impl Peers {
         }
         peer.max_envelope_bytes = envelope.max_message_bytes;
         if !envelope.is_link_report() {
-            peer.last_heard = Some(now);
-            peer.absence = Duration::ZERO;
+            peer.liveness.on_envelope(now);
         }
         true
     }
@@ -487,25 +465,10 @@ impl Peers {
         self.cut_count = self.cut_count.wrapping_add(1);
     }
 
-    /// Records on the leader whether member `id` has responded during the last tick.
-    ///
-    /// Returns whether `is_lost` has changed. Silence is measured in ticks instead of time: after a
-    /// pause of this process, much time has passed, but the responses that arrived meanwhile are
-    /// not processed yet.
-    pub fn count_tick(&mut self, id: NodeId, is_active: bool, max_silent: u32) -> bool {
-        let Some(peer) = self.by_id.get_mut(&id) else { return false };
-        peer.silent_ticks = if is_active { 0 } else { peer.silent_ticks.saturating_add(1) };
-        let is_lost = peer.silent_ticks >= max_silent;
-        let has_changed = peer.is_lost != is_lost;
-        peer.is_lost = is_lost;
-        has_changed
-    }
-
     /// Forgets what only a leader can know about the other members.
     pub fn clear_reports(&mut self) {
         for peer in self.by_id.values_mut() {
-            peer.silent_ticks = 0;
-            peer.is_lost = false;
+            peer.liveness.forget_answers();
             peer.disk_report = None;
         }
     }

@@ -244,7 +244,7 @@ impl Repair {
         // The repair asks the peers in reverse list order: first the leader, then the members that
         // respond, and finally the members that count as lost.
         let mut peers = cx.peers.others();
-        peers.sort_by_key(|id| (Some(*id) == cx.role.leader, !cx.peers.is_lost(*id)));
+        peers.sort_by_key(|id| (Some(*id) == cx.role.leader, !cx.has_stopped_answering(*id)));
         let stubs = records.iter().filter(|record| record.is_stub());
         let asked: Vec<_> = stubs.map(Record::position).collect();
         self.fetch = Some(RepairFetch {

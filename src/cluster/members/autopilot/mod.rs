@@ -168,7 +168,7 @@ impl Autopilot<'_> {
     /// caught up.
     fn has_joined(&self, member: &Member) -> bool {
         let Some(current_for) = self.observed(member).current_for else { return false };
-        let is_running = |voter: &Member| {
+        let heard_since = |voter: &Member| {
             let MemberObservation { silence, absence, .. } = self.observed(voter);
             absence.is_none() && silence.is_some_and(|span| span < current_for)
         };
@@ -177,7 +177,7 @@ impl Autopilot<'_> {
         let has_announced = member.formats.is_some();
         member.is_joining()
             && has_announced
-            && (member.candidacy.never_votes || (self.chooses_voters() && voters.all(is_running)))
+            && (member.candidacy.never_votes || (self.chooses_voters() && voters.all(heard_since)))
     }
 
     /// Returns whether a learner has been silent for `remove_after`.

@@ -46,7 +46,7 @@ impl CatchUps {
     pub(super) fn forget_finished(&mut self, cx: &Context, consensus: &Consensus, saved: Index) {
         self.0.retain(|id, _| {
             let peers = consensus.status().peers;
-            !cx.peers.is_lost(*id)
+            !cx.has_stopped_answering(*id)
                 && peers.iter().any(|peer| peer.id == *id && peer.matched < saved)
         });
     }
@@ -72,7 +72,7 @@ impl CatchUps {
             return sent.chain(consensus.oldest_pending_snapshot()).min();
         };
         let takes_entries =
-            |id: &NodeId| !cx.peers.is_lost(*id) && peer_room(cx, *id) == DiskRoom::Data;
+            |id: &NodeId| !cx.has_stopped_answering(*id) && peer_room(cx, *id) == DiskRoom::Data;
         let members = cx.peers.others().into_iter().filter(takes_entries);
         let needed = members.filter_map(|id| consensus.needs_entries_after(id));
         // A part of its entries would be useless to a member.

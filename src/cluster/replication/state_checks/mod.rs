@@ -298,7 +298,7 @@ impl<'a> StateCheckHandler<'a> {
         if !self.admission.is_admitted() || checks.is_disputed() {
             return false;
         }
-        let is_witness = |id| id != to && !cx.peers.is_lost(id);
+        let is_witness = |id| id != to && !cx.has_stopped_answering(id);
         let conf = self.machine.conf();
         let can_check = is_enabled(cx) && conf.voters.len() > 1 && is_majority(conf, is_witness);
         if can_check && checks.confirmed < index {

@@ -450,7 +450,7 @@ mod tests {
     use super::*;
     use crate::state_machine::queue::JobChange;
 
-    /// SCH-5: A client can send commands that the library would not build.
+    /// SCH-15: A client can send commands that the library would not build.
     #[test]
     fn only_a_writer_of_the_schedules_may_enqueue_a_run() {
         let queue = ReservedKind::Queue.directory(b"q").unwrap();

@@ -405,7 +405,7 @@ fn an_operation_keeps_the_access_of_its_handle(via: Via) {
     commit(writer.put("k", "").into()).unwrap();
 }
 
-/// SCH-5
+/// SCH-15
 fn a_producer_cannot_name_the_jobs_of_a_schedule(via: Via) {
     let (_cluster, store) = via.open_single();
     let enqueue = || store.queue("q").enqueue("");

@@ -237,7 +237,7 @@ fn a_standing_claim_has_only_the_rights_of_its_client() {
     assert_eq!(queue.counts().wait().unwrap().ready, 1);
 }
 
-/// JOB-25
+/// JOB-32
 #[test]
 fn a_standing_claim_runs_once_through_two_members() {
     let cluster = open(3);

@@ -441,7 +441,7 @@ async fn a_good_job_waits_for_one_attempt_of_each_failing_job(via: Via) -> Resul
     Ok(())
 }
 
-/// JOB-17, JOB-18: each run causes two more changes of its object, and some runs fail.
+/// JOB-17, JOB-18, JOB-31: each run causes two more changes of its object, and some runs fail.
 async fn the_last_change_of_each_object_is_synced_last(via: Via) -> Result<()> {
     let (_cluster, stores) = via.open(3);
     let syncs = stores[0].scoped("a/").typed::<u64>().queue("sync");

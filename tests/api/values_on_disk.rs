@@ -232,7 +232,7 @@ fn keys_counts_hashes_and_compactions_read_no_file() {
     assert_eq!(cluster.at(0).status().disk.corruptions, 0);
 }
 
-/// `DUR-29`.
+/// `DUR-29`, `DUR-39`.
 #[test]
 fn on_a_single_member_only_the_corrupt_key_fails() {
     let cluster = cold_cluster(1, 200, |config| config);

@@ -158,7 +158,7 @@ async fn work_that_awaits_blocks_or_polls_learns_of_its_cancellation(via: Via) -
     Ok(())
 }
 
-/// JOB-8
+/// JOB-30
 async fn a_blocked_thread_keeps_its_slot_after_its_claim_or_its_session(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
     let jobs = store.queue("q");
@@ -193,7 +193,7 @@ async fn a_blocked_thread_keeps_its_slot_after_its_claim_or_its_session(via: Via
     Ok(())
 }
 
-/// JOB-8
+/// JOB-30
 async fn a_blocking_job_overlaps_neither_its_retry_nor_its_key(via: Via) -> Result<()> {
     let (log, _recording) = ThreadLog::record();
     let (_cluster, store) = via.open_single();
@@ -228,7 +228,7 @@ async fn a_blocking_job_overlaps_neither_its_retry_nor_its_key(via: Via) -> Resu
     Ok(())
 }
 
-/// JOB-8
+/// JOB-8, JOB-30
 async fn a_stopped_or_dropped_worker_releases_its_blocked_jobs(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
     let jobs = store.queue("q");
@@ -255,7 +255,7 @@ async fn a_stopped_or_dropped_worker_releases_its_blocked_jobs(via: Via) -> Resu
     Ok(())
 }
 
-/// JOB-8: If the second job were postponed, its closure would have a later claim.
+/// JOB-30: If the second job were postponed, its closure would have a later claim.
 async fn the_next_job_of_a_key_waits_for_a_closure_that_has_acknowledged(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
     let jobs = store.queue("q");
@@ -310,7 +310,7 @@ async fn a_thread_outlasts_errors_and_panics(via: Via) -> Result<()> {
     Ok(())
 }
 
-/// JOB-8
+/// JOB-29
 async fn each_attempt_has_a_span(via: Via) -> Result<()> {
     let (log, _recording) = ThreadLog::record();
     let (_cluster, store) = via.open_single();
@@ -328,7 +328,7 @@ async fn each_attempt_has_a_span(via: Via) -> Result<()> {
     Ok(())
 }
 
-/// JOB-8, JOB-10
+/// JOB-29, JOB-10
 async fn each_kind_of_failed_attempt_is_logged(via: Via) -> Result<()> {
     let (log, _recording) = ThreadLog::record();
     let (_cluster, store) = via.open_single();

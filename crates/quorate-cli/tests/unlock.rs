@@ -151,7 +151,7 @@ fn the_other_locks_of_the_process_survive() {
     }
 }
 
-/// MNT-11
+/// MNT-12
 #[test]
 fn a_waiter_stays_and_becomes_the_holder() {
     let member = Member::start();
@@ -202,7 +202,7 @@ fn a_key_that_has_left_the_lease_of_the_named_holder_stays() {
     assert!(member.store.get(held.key).wait().unwrap().kv.is_some());
 }
 
-/// MNT-11
+/// MNT-12
 #[test]
 fn several_holders_with_one_name_need_a_token() {
     let member = Member::start();
@@ -227,7 +227,7 @@ fn several_holders_with_one_name_need_a_token() {
     }
 }
 
-/// MNT-11
+/// MNT-12
 #[test]
 fn a_double_barrier_keeps_its_participant() {
     let member = Member::start();

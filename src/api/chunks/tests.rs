@@ -86,7 +86,7 @@ fn a_chunked_read_fails_like_other_reads() {
     assert_eq!(error(store.chunks(..)).kind(), ErrorKind::Timeout);
 }
 
-/// KV-19
+/// KV-56
 #[test]
 fn a_compaction_waits_for_chunks_until_they_are_too_far_behind() {
     let (node, store) = node_with_keys(FakeMode::RespondAtOnce, 40);

@@ -150,7 +150,7 @@ fn leases_are_listed_in_the_order_in_which_they_end() {
     assert_eq!(store.leases().wait().unwrap().leases, [6, 4, 5].map(id));
 }
 
-/// HLP-1
+/// HLP-21
 #[test]
 fn a_lease_belongs_to_the_scope_of_its_grant() {
     let (_, store) = node();

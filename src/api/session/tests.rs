@@ -41,7 +41,7 @@ fn a_session_has_a_longer_minimum_ttl() {
     assert_eq!(store.session(secs(10)).lease(lease).wait().unwrap().ttl(), MIN_TTL);
 }
 
-/// HLP-1: Without the check of the scope, the lock would fail with `Lost`, and its caller would
+/// HLP-21: Without the check of the scope, the lock would fail with `Lost`, and its caller would
 /// open new sessions forever.
 #[test]
 fn a_session_holds_locks_in_its_scope_only() {

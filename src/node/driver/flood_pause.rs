@@ -103,6 +103,7 @@ mod tests {
         pause
     }
 
+    /// SEL-23
     #[test]
     fn a_pause_needs_both_a_flood_and_small_writes() {
         let mut alone = FloodPause::default();
@@ -114,6 +115,7 @@ mod tests {
         }
     }
 
+    /// SEL-23
     #[test]
     fn a_pause_lasts_as_long_as_its_round() {
         let mut pause = paused();
@@ -123,6 +125,7 @@ mod tests {
         }
     }
 
+    /// SEL-23
     #[test]
     fn a_pause_ends_early_without_small_writes() {
         let mut pause = paused();

@@ -220,7 +220,7 @@ fn ready_jobs_are_an_alarm_after_a_minute_without_a_claim_or_a_pause() -> crate:
     Ok(())
 }
 
-/// ALM-12
+/// ALM-25
 #[test]
 fn ready_jobs_are_an_alarm_after_five_minutes_in_which_the_only_claim_hangs() -> crate::Result<()> {
     let node = ThreadlessNode::lead();

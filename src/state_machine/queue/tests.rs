@@ -496,7 +496,7 @@ fn replacements_do_not_hide_that_no_worker_takes_a_job() {
     assert_eq!(tester.0.jobs().unclaimed_queues(&all).count(), 1);
 }
 
-/// ALM-12
+/// ALM-25
 #[test]
 fn a_queue_is_stuck_only_if_its_claim_is_unlimited_and_unusually_old() {
     const MINUTE: u64 = 60_000;
@@ -521,7 +521,7 @@ fn a_queue_is_stuck_only_if_its_claim_is_unlimited_and_unusually_old() {
     }
 }
 
-/// ALM-12
+/// ALM-25
 #[test]
 fn the_ack_of_a_slow_job_delays_the_alarm_of_its_queue() {
     const MINUTE: u64 = 60_000;

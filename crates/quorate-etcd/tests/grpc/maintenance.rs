@@ -86,7 +86,7 @@ async fn the_alarm_rejects_new_data_until_it_is_disarmed() {
     assert_fails(kv.put(put("b", "")).await, Code::ResourceExhausted, NO_SPACE);
 }
 
-/// DUR-23
+/// DUR-23, DUR-37
 #[tokio::test]
 async fn the_alarm_of_a_full_disk_ends_by_itself_after_a_compaction() {
     let member = TestMember::single_with(|config| {

@@ -107,8 +107,8 @@ impl Model {
         })
     }
 
-    /// Checks the lease of a put, which must exist and allow the key (`KV-31`, `HLP-1`). If the put
-    /// keeps the value or lease of its key, the key must exist (`KV-34`, `KV-35`, `KV-38`).
+    /// Checks the lease of a put, which must exist and allow the key (`KV-31`, `HLP-21`). If the
+    /// put keeps the value or lease of its key, the key must exist (`KV-34`, `KV-35`, `KV-38`).
     fn check_put(&self, put: &PutCommand) -> Result<(), CallError> {
         let is_in_scope = |scope: &Bytes| put.key.starts_with(scope) && put.key != *scope;
         if is_queue_key(&put.key) {
@@ -242,7 +242,7 @@ impl Model {
 
     // ---- leases, which exist from their grant until they are revoked
 
-    /// Grants a lease for the keys below the prefix `scope` (`HLP-1`), unless the id is in use
+    /// Grants a lease for the keys below the prefix `scope` (`HLP-21`), unless the id is in use
     /// (`LSE-2`).
     pub fn grant(&mut self, lease: LeaseId, scope: &Bytes) {
         self.leases.entry(lease).or_insert_with(|| scope.clone());

@@ -250,7 +250,7 @@ fn bystanders_make_progress_beside_greedy_clients() {
     }
 }
 
-/// DUR-23
+/// DUR-23, DUR-37
 #[test]
 fn nearly_full_disks_recover_after_a_deletion() {
     for seed in sample(2, 0..repetitions(60)) {

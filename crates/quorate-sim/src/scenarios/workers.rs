@@ -127,7 +127,7 @@ fn a_slow_link_repeats_no_write_that_has_reached_the_log() {
     assert_eq!(scenario.applied_entries() - before, 10);
 }
 
-/// JOB-26: With 1,024 slots, a share consists of only a few batches. So about one seed in fifty
+/// JOB-33: With 1,024 slots, a share consists of only a few batches. So about one seed in fifty
 /// gives a worker less than a tenth.
 #[test]
 fn equal_workers_share_a_backlog() {
@@ -200,7 +200,7 @@ fn a_lagging_worker_that_is_gone_or_busy_delays_at_most_one_job() {
     }
 }
 
-/// JOB-25: the link breaks at each stage, from before the enqueue to after the ack.
+/// JOB-32: the link breaks at each stage, from before the enqueue to after the ack.
 #[test]
 fn a_link_that_breaks_during_a_hand_over_costs_no_attempt() {
     for stage in 0..16 {
@@ -218,7 +218,7 @@ fn a_link_that_breaks_during_a_hand_over_costs_no_attempt() {
     }
 }
 
-/// JOB-25: the first member does not notice that the worker has moved to another one.
+/// JOB-32: the first member does not notice that the worker has moved to another one.
 #[test]
 fn a_job_that_was_sent_into_a_silent_link_costs_no_attempt() {
     for seconds in [0, 2, 4] {
@@ -244,7 +244,7 @@ fn a_silent_link_does_not_use_up_a_short_time_limit() {
     assert_eq!(scenario.job_state("a"), (JobState::Done, 0));
 }
 
-/// JOB-25
+/// JOB-32
 #[test]
 fn a_worker_that_ends_during_a_hand_over_costs_no_attempt() {
     for (client, is_dropped) in [(None, false), (None, true), (Some("w"), false), (Some("w"), true)]
@@ -390,7 +390,7 @@ fn the_batches_of_a_worker_fit_its_link() {
     }
 }
 
-/// JOB-25
+/// JOB-32
 #[test]
 fn a_worker_receives_no_job_while_it_is_silent() {
     let scenario = Scenario::for_workers();

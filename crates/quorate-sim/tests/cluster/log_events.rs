@@ -240,7 +240,7 @@ fn a_quota_is_reported_before_it_is_reached() {
     assert_counts(&events, &expected);
 }
 
-/// JOB-8
+/// JOB-29
 #[test]
 fn a_worker_and_the_leader_count_each_failure_that_they_do_not_log() {
     let events = events_of(Builder::new(Seed::new(1)), |cluster| {

@@ -188,7 +188,7 @@ fn a_transfer_waits_for_the_receiver_only_while_its_disk_works() {
     assert!(snapshots.delays_transfer(&cx), "it ignores the offer");
 }
 
-/// DUR-23. Each attempt fills the disk, and frees its files after the failure.
+/// DUR-37. Each attempt fills the disk, and frees its files after the failure.
 #[test]
 fn only_room_from_elsewhere_ends_the_delay_after_a_failed_snapshot() {
     for failures in 1..8 {

@@ -177,7 +177,7 @@ fn a_coalescing_job_inherits_the_attempts_of_the_one_that_it_replaces() {
     assert_eq!(queue.counts().wait().unwrap(), JobCounts { dead: 1, ..JobCounts::default() });
 }
 
-/// JOB-18
+/// JOB-31
 #[test]
 fn a_stale_dead_letter_never_runs_last() {
     let (_, queue, session) = open_queue();

@@ -78,7 +78,7 @@ fn only_the_first_job_of_a_sent_claim_may_exceed_the_limit_in_bytes() {
     }
 }
 
-/// JOB-25
+/// JOB-32
 #[test]
 fn a_standing_claim_runs_once_and_never_after_its_release() {
     let mut tester = QueueTester::with_jobs(100, &[0; 3]);

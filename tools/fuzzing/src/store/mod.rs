@@ -19,14 +19,14 @@
 //! - A repeated proposal changes nothing. It gets the same response as the original, but without
 //!   key-value records. A proposal outside the dedup window gets the response `Superseded`.
 //! - The machines have exactly the leases that were granted and not revoked, with their scopes and
-//!   their attached keys (`LSE-6`, `LSE-7`, `LSE-24`, `HLP-1`). Leases do not expire in this test.
+//!   their attached keys (`LSE-6`, `LSE-7`, `LSE-24`, `HLP-21`). Leases do not expire in this test.
 //! - A state snapshot contains exactly the records that the rules retain (`DM-2`, `CMP-4` to
 //!   `CMP-6`, `HSH-3`).
 //! - The hash of the state is the same on all three machines and on a machine restored from a state
 //!   snapshot (`INV-11`). The hash of the data up to a revision equals the hash of its records
 //!   (`HSH-1` to `HSH-4`).
 //! - A long read returns all data at its revision, or fails. It fails only if it is too far behind,
-//!   or if its records are missing in a restored snapshot (`KV-18`, `KV-19`).
+//!   or if its records are missing in a restored snapshot (`KV-18`, `KV-56`).
 //!
 //! This target uses few keys. `src/mvcc/tests.rs` compares the store with a model on many keys.
 

@@ -35,7 +35,7 @@ pub struct ReferenceJobs {
     paused: BTreeSet<Bytes>,
     /// The registered workers, by the directories of their queues.
     workers: BTreeMap<Bytes, BTreeMap<LeaseId, WorkerRecord>>,
-    /// For each lease, the highest tag with which no standing claim may run (`JOB-25`).
+    /// For each lease, the highest tag with which no standing claim may run (`JOB-32`).
     spent_tags: BTreeMap<LeaseId, u64>,
     /// The number of positions that the model has assigned.
     position_count: u32,

@@ -207,7 +207,7 @@ fn with_one_good_copy() -> MemberScenario {
     scenario
 }
 
-/// DUR-29
+/// DUR-38
 #[test]
 fn a_read_waits_for_the_member_with_the_good_copy() {
     let scenario = with_one_good_copy();
@@ -238,7 +238,7 @@ fn a_value_is_repaired_over_a_slow_link() {
     }
 }
 
-/// DUR-29: A member whose disk reports an error may still have the value.
+/// DUR-29, DUR-38: A member whose disk reports an error may still have the value.
 #[test]
 fn a_read_waits_for_a_member_that_cannot_read_its_copy_now() {
     let scenario = with_one_good_copy();

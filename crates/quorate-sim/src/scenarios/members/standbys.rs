@@ -176,7 +176,7 @@ fn the_only_voter_hands_its_vote_over() {
     }
 }
 
-/// MEM-45.
+/// MEM-58.
 #[test]
 fn a_close_does_not_wait_for_a_standby_that_cannot_take_the_vote() {
     let scenario = MemberScenario::with_standbys("d e");
@@ -189,7 +189,7 @@ fn a_close_does_not_wait_for_a_standby_that_cannot_take_the_vote() {
     }
 }
 
-/// MEM-45.
+/// MEM-58.
 #[test]
 fn a_close_waits_for_standbys_that_stall() {
     for stalled_for in [Duration::ZERO, ELECTION * 2] {
@@ -296,7 +296,7 @@ fn a_cluster_whose_replicas_have_all_closed_starts_again() {
     }
 }
 
-/// MEM-45.
+/// MEM-45, MEM-58.
 #[test]
 fn all_replicas_can_close_in_any_order() {
     for (voters, standbys) in [(1, "b c"), (3, "d"), (3, "d e"), (3, "d e f"), (5, "f g")] {
@@ -324,7 +324,7 @@ fn all_replicas_can_close_in_any_order() {
     }
 }
 
-/// MEM-45. The leadership transfer of the closing leader restarts the wait.
+/// MEM-58. The leadership transfer of the closing leader restarts the wait.
 #[test]
 fn closing_voters_wait_for_a_voter_that_missed_the_end_of_the_last_standby() {
     for pause in [Duration::ZERO, ELECTION * 3 / 4] {
@@ -343,7 +343,7 @@ fn closing_voters_wait_for_a_voter_that_missed_the_end_of_the_last_standby() {
     }
 }
 
-/// MEM-45.
+/// MEM-58.
 #[test]
 fn a_voter_that_stays_cut_off_fails_to_close_and_delays_the_others_only_briefly() {
     let scenario = MemberScenario::with_standbys("d");
@@ -355,7 +355,7 @@ fn a_voter_that_stays_cut_off_fails_to_close_and_delays_the_others_only_briefly(
     assert_eq!(closed.unwrap_err().kind(), ErrorKind::Unavailable);
 }
 
-/// MEM-45. The leader gives up on the standby first, and the followers learn it from a report.
+/// MEM-58. The leader gives up on the standby first, and the followers learn it from a report.
 #[test]
 fn all_voters_can_close_while_they_wait_for_a_crashed_standby() {
     let scenario = MemberScenario::with_standbys("d");

@@ -1,4 +1,4 @@
-//! The acks and the claims of a batch (`JOB-24`), and the rules of standing claims (`JOB-25`).
+//! The acks and the claims of a batch (`JOB-24`), and standing claims (`JOB-25`, `JOB-32`).
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! The rules of ordering keys (`JOB-17`) and of coalescing (`JOB-18`).
+//! The rules of ordering keys (`JOB-17`) and of coalescing (`JOB-18`, `JOB-31`).
 
 use bytes::Bytes;
 

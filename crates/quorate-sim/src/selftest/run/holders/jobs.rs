@@ -146,7 +146,7 @@ fn ids(checks: &HolderChecks, queue: SimQueue, state: JobState) -> Vec<String> {
 }
 
 /// Checks that living workers receive or release all their claims, at the cost of no attempt,
-/// although clients lose their links while jobs arrive (`JOB-25`).
+/// although clients lose their links while jobs arrive (`JOB-32`).
 pub(super) fn check_hand_overs(
     endpoints: &Endpoints,
     settings: &RunSettings,

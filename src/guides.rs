@@ -77,9 +77,11 @@ guides! {
     running_a_cluster "guides/" "running-a-cluster" "building" "certificates" "credentials"
         "settings" "the-first-start" "one-replica";
     schedules "guides/" "schedules" "missed-and-overlapping-runs" "wrong-clocks";
-    semantics "reference/" "semantics" "barriers-and-shared-locks" "configuration" "errors"
-        "groups-and-shards" "jobs" "keys-and-calls" "leases" "locks-and-elections" "range-and-get"
-        "sessions" "shared-sessions-timeouts-and-stops" "status-and-quota" "typed-values" "watch";
+    semantics "reference/" "semantics" "barriers-and-shared-locks" "compaction" "configuration"
+        "data-model" "delete" "durability" "errors" "events-and-order" "groups-and-shards" "jobs"
+        "keys-and-calls" "leases" "locks-and-elections" "progress" "put" "range-and-get" "schedules"
+        "sessions" "shared-sessions-timeouts-and-stops" "slow-consumers-raft-leader-loss-restarts"
+        "start-end-and-compaction" "status-and-quota" "transactions" "typed-values" "watch";
     settings "reference/" "settings" "credential-files" "dev-mode" "memory"
         "other-certificates" "stopping";
     store_rules "reference/" "store-rules" "history-for-slow-watchers" "limits-of-watchers"

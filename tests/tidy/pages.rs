@@ -1,13 +1,17 @@
-//! Checks the links and paths in Markdown pages, and that every rule has a test.
+//! Checks the links and paths in Markdown pages, and that every rule is short and has a test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
+use super::rustdoc::anchor_of;
 use super::source::{SourceTree, line_of};
 use super::{assert_error, assert_no_errors};
 
 /// The page that defines the rules. The id of a rule is in bold there.
 const RULES: &str = "docs/reference/semantics.md";
+
+/// A longer rule has several subjects, so its id does not say what a test checks.
+const MAX_RULE_WORDS: usize = 100;
 
 /// The page whose table rows begin with the ids of rules that differ from etcd on purpose.
 const DIFFERENCES: &str = "docs/reference/differences-from-etcd.md";
@@ -77,7 +81,7 @@ const MACHINE_PATHS: &[&str] = &[
 /// The families of rule ids, which are the letters before the number.
 const FAMILIES: &[&str] = &[
     "DM", "SEL", "KV", "TXN", "CMP", "HSH", "WAT", "LSE", "REC", "LIN", "MEM", "BST", "MNT", "SNP",
-    "ALM", "AUT", "CFG", "DUR", "ERR", "INV", "HLP",
+    "ALM", "AUT", "CFG", "DUR", "ERR", "INV", "HLP", "JOB", "SCH",
 ];
 
 fn is_page(path: &str) -> bool {
@@ -251,6 +255,84 @@ fn check_omitted_rules(page: &str, differences: &str, omitted: &[(&str, &str)]) 
     let unknown = omitted.iter().filter(|(id, _)| !all.contains(*id));
     errors.extend(unknown.map(|(id, _)| format!("{id}: OMITTED_RULES contains an unknown id")));
     errors
+}
+
+/// Finds rules that are too long. The indented lines after a rule belong to it.
+fn check_rule_lengths(page: &str) -> Vec<String> {
+    let mut errors = Vec::new();
+    for line in page.replace("\n ", " ").lines() {
+        let rule = line.strip_prefix("- **").and_then(|rest| rest.split_once("**"));
+        let Some((id, text)) = rule else { continue };
+        let words = text.split_whitespace().count();
+        if words > MAX_RULE_WORDS {
+            errors.push(format!("{id} has {words} words (limit {MAX_RULE_WORDS}): split it"));
+        }
+    }
+    errors
+}
+
+/// Returns the rules below the heading with this anchor, including those of its subsections.
+fn rules_of_section(page: &str, anchor: &str) -> BTreeSet<String> {
+    let level = |line: &str| line.bytes().take_while(|byte| *byte == b'#').count();
+    let mut lines = page.lines();
+    let Some(heading) = lines.find(|line| anchor_of(line).as_deref() == Some(anchor)) else {
+        return BTreeSet::new();
+    };
+    let section = lines.take_while(|line| !(1..=level(heading)).contains(&level(line)));
+    section.flat_map(defined_rules).collect()
+}
+
+/// Finds links such as `[KV-5][semantics#put]` whose target does not define the rule.
+fn check_rule_links(tree: &SourceTree) -> Vec<String> {
+    let rules = &tree.get(RULES).unwrap().text;
+    let mut errors = Vec::new();
+    for page in tree.0.iter().filter(|file| is_page(&file.path)) {
+        for (at, _) in page.text.match_indices("][").chain(page.text.match_indices("](")) {
+            let text = page.text[..at].rsplit('[').next().unwrap();
+            let target = page.text[at + 2..].split([']', ')']).next().unwrap();
+            // A link without an anchor leads to the title, whose section is the whole page.
+            let (path, anchor) = target.split_once('#').unwrap_or((target, "semantics"));
+            if !path.trim_end_matches(".md").ends_with("semantics") {
+                continue;
+            }
+            let defined = rules_of_section(rules, anchor);
+            for (_, id) in rule_ids(text).iter().filter(|(_, id)| !defined.contains(id)) {
+                let line = line_of(&page.text, at);
+                errors.push(format!("{}:{line}: {target} does not define {id}", page.path));
+            }
+        }
+    }
+    errors
+}
+
+#[test]
+fn every_rule_is_short() {
+    assert_no_errors(&check_rule_lengths(&SourceTree::load().get(RULES).unwrap().text));
+}
+
+#[test]
+fn a_long_rule_is_detected() {
+    let words = " word".repeat(MAX_RULE_WORDS);
+    let with = |more| check_rule_lengths(&format!("- **DM-1**{words}{more}"));
+    assert_no_errors(&with("\n- **DM-2** x\n\nText."));
+    assert_error(&with(" more"), "DM-1 has 101 words");
+    assert_error(&with("\n  more"), "DM-1 has 101 words");
+}
+
+#[test]
+fn every_link_to_a_rule_leads_to_its_section() {
+    assert_no_errors(&check_rule_links(SourceTree::load()));
+}
+
+#[test]
+fn a_link_to_the_wrong_section_is_detected() {
+    let rules = (RULES, "# Semantics\n## A\n**DM-1** DM-3\n### B\n**DM-2**\n## C\n**DM-3**");
+    let with = |text| check_rule_links(&SourceTree::of(&[rules, ("docs/a.md", text)]));
+    assert_no_errors(&with("DM-3 [DM-1, DM-2][semantics#a] [DM-3][semantics]"));
+    assert_error(&with("[DM-1 to\nDM-3][semantics#a]"), "a.md:2: semantics#a does not define DM-3");
+    assert_error(&with("[DM-1](reference/semantics.md#b)"), "does not define DM-1");
+    assert_error(&with("[DM-1][semantics#gone]"), "does not define DM-1");
+    assert_error(&with("[DM-4][semantics]"), "does not define DM-4");
 }
 
 #[test]

@@ -37,11 +37,14 @@ fn guides(tree: &SourceTree) -> Vec<Vec<&str>> {
     rows.filter(|row| !row.is_empty()).collect()
 }
 
+/// Returns the anchor of a line that is a heading.
+pub(crate) fn anchor_of(line: &str) -> Option<String> {
+    let heading = line.strip_prefix('#')?.trim_start_matches('#').trim().to_lowercase();
+    Some(heading.replace(' ', "-").replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), ""))
+}
+
 fn has_anchor(page: &str, anchor: &str) -> bool {
-    page.lines().filter(|line| line.starts_with('#')).any(|line| {
-        let heading = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-        heading.replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), "") == anchor
-    })
+    page.lines().filter_map(anchor_of).any(|found| found == anchor)
 }
 
 fn check_guides(tree: &SourceTree, reports: &[(&str, &str)]) -> Vec<String> {

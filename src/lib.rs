@@ -172,7 +172,7 @@
 //!
 //! - Restrict a handle to the keys with a prefix: [`Store::scoped`]
 //! - Allow a handle only some keys: [`Store::restricted`], [`Access`]
-//! - Use the store from a process that is no member: [`client`], [`Node::client_server`]
+//! - Use the store from a process that is not a member: [`client`], [`Node::client_server`]
 //! - Store Rust types as values: `Store::typed`, with the feature `serde`
 //!
 //! **Handle errors**

@@ -1,6 +1,6 @@
 # An alert for each kind of alarm. `quorate status` and the dashboard show the details and the remedy.
 #
-# All members report the alarms about their cluster, so these rules merge them. `for` outlasts an
+# All members report the alarms about their cluster, so these rules merge them. `for` exceeds an
 # election or the restart of one member. A process that is down reports nothing: also alert on the
 # metric `up` of your scrape job.
 groups:

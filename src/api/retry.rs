@@ -105,7 +105,7 @@ struct MonitorState {
     obstacles: BTreeMap<u64, String>,
 }
 
-/// The errors that a loop has outlasted.
+/// The errors that a loop has survived.
 pub(crate) struct LoopErrors {
     pub(crate) count: u64,
     /// The newest error from which the loop has not recovered yet.
@@ -160,11 +160,11 @@ impl Retry {
         if ends_loops(error.kind()) {
             return Err(error);
         }
-        self.outlast(&error)
+        self.continue_after(&error)
     }
 
     /// Reports `error`, whatever its kind is. Fails only if the loop has lost its fence.
-    pub(crate) fn outlast(&mut self, error: &dyn fmt::Display) -> Result<()> {
+    pub(crate) fn continue_after(&mut self, error: &dyn fmt::Display) -> Result<()> {
         self.monitor.store.scope().check_fences()?;
         self.report(error);
         Ok(())

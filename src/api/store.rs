@@ -19,7 +19,7 @@ use crate::mvcc::{IntoBytes, KeyRange, Query};
 use crate::requests::{Backend, ConnectionState, Request};
 
 /// A handle to the data of a cluster, created by [`Node::store`](crate::Node::store), or for a
-/// process that is no member by [`connect`](crate::client::connect).
+/// process that is not a member by [`connect`](crate::client::connect).
 ///
 /// The handle reads and writes through one member. It is cheap to clone, and any thread can use it.
 /// A request does nothing until it is awaited, on any async runtime, or until its `wait` method is

@@ -89,7 +89,7 @@ alarm_kinds! {
     Disputed = "disputed",
     /// The node has set files aside that may have writes that the cluster lacks.
     ///
-    /// The alarm outlasts restarts, and ends when an operator removes the files.
+    /// The alarm survives restarts, and ends when an operator removes the files.
     UnmergedFiles = "unmerged_files",
     /// A certificate of the member, or an authority on which it depends, has expired.
     CertificateExpired = "certificate_expired",

@@ -1,6 +1,6 @@
 //! What the roles of one node or client have done, for its alarms and its metrics.
 //!
-//! A record outlasts its loop, because counters must not restart and an alarm must stay visible.
+//! A record outlives its loop, because counters must not restart and an alarm must stay visible.
 //! All loops with the same kind and name share a record.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -200,7 +200,7 @@ impl Config {
         self.election_timeout * 3 / 2
     }
 
-    /// Returns the minimum session TTL, which is long enough to outlast an ordinary election.
+    /// Returns the minimum session TTL, which is long enough to survive an ordinary election.
     ///
     /// A session is renewed after a third of its TTL. If the Raft leader fails just before a
     /// renewal, two thirds are left. That remainder covers 2 election timeouts, within which

@@ -298,7 +298,7 @@ impl LockGuard {
     pub(super) async fn leave(mut self, context: &CallContext) -> Result<bool> {
         self.before_leaving();
         let leave = self.entry.leave(context);
-        // The request cleans up after itself, so the guard must not outlast its start.
+        // The request cleans up after itself, so the guard must not outlive its start.
         drop(self);
         leave.await
     }

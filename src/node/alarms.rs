@@ -1,4 +1,4 @@
-//! Computes `Node::alarms`, the one list that the metrics, the page and the program show.
+//! Computes `Node::alarms`, the one list that the metrics, the dashboard and the CLI show.
 //!
 //! Each status computes the list anew, so a condition must be cheap: it uses counters and indexes,
 //! and reads no keys. A new kind needs an entry in `base/alarm.rs`, a condition here, and a rule in
@@ -325,7 +325,7 @@ fn idle_queue_alarm(queue: &Bytes, counts: &QueueCounts) -> Alarm {
     Alarm::new(AlarmKind::UnclaimedJobs, problem, remedy)
 }
 
-/// Returns the arguments with which the program selects a queue or a schedule.
+/// Returns the arguments with which the CLI selects a queue or a schedule.
 fn arguments_for(directory: &[u8]) -> String {
     match ReservedKey::parse(directory) {
         Some(key) if key.scope.is_empty() => shell_word(&key.name, "NAME").to_owned(),

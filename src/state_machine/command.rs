@@ -461,7 +461,7 @@ impl Command {
         matches!(payload.get(COMMAND_HEADER_BYTES), Some(&(DELETE_TAG | REVOKE_TAG)))
     }
 
-    /// Returns the directory of the queue, if a payload enqueues a job by itself.
+    /// Returns the directory of the queue, if a payload only enqueues a job.
     pub fn encoded_enqueue_target(payload: &[u8]) -> Option<&[u8]> {
         let (queue, change) = split_queue(payload, JOB_TAG)?;
         (change.first() == Some(&ENQUEUE_TAG)).then_some(queue)

@@ -28,7 +28,7 @@ const COMPARED_BYTES_PER_COST: usize = 20;
 /// of the cost, because the cost in flight limits how far writes can overshoot the quota.
 const NEW_JOB_COST: usize = 256;
 
-/// The cost of each ack and each claim in a batch: about the size of such a write by itself.
+/// The cost of each ack and each claim in a batch: about the size of a separate write for it.
 const BATCHED_JOB_COST: usize = 128;
 
 /// The result of [`estimate_write`].

@@ -202,7 +202,7 @@ fn a_failed_read_that_is_no_corruption_replaces_no_schedule() {
 
 /// REC-70, REC-73
 #[test]
-fn loops_outlast_a_changed_condition_of_their_access() {
+fn loops_survive_a_changed_condition_of_their_access() {
     let (cluster, store) = Via::Node.open_single();
     let server = cluster.at(0).client_server();
     let version = Arc::new(Mutex::new(None));

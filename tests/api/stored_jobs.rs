@@ -16,7 +16,7 @@ use super::via::{Via, test_both};
 test_both! {
     a_restore_keeps_the_jobs_in_all_states_with_their_delays,
     a_large_value_on_disk_is_claimed,
-    long_ordering_keys_errors_and_results_outlast_evictions_and_restarts,
+    long_ordering_keys_errors_and_results_survive_evictions_and_restarts,
 }
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -116,7 +116,7 @@ fn a_large_value_on_disk_is_claimed(via: Via) {
 }
 
 /// JOB-1, JOB-18, JOB-19
-fn long_ordering_keys_errors_and_results_outlast_evictions_and_restarts(via: Via) {
+fn long_ordering_keys_errors_and_results_survive_evictions_and_restarts(via: Via) {
     let (cluster, stores) = via.open_with(3, |_, config| on_disk(config));
     let jobs = stores[0].queue("jobs");
     let long = "x".repeat(256);

@@ -25,7 +25,7 @@ test_both! {
     a_blocking_job_overlaps_neither_its_retry_nor_its_key,
     the_next_job_of_a_key_waits_for_a_closure_that_has_acknowledged,
     a_stopped_or_dropped_worker_releases_its_blocked_jobs,
-    a_thread_outlasts_errors_and_panics,
+    a_thread_survives_errors_and_panics,
     work_that_awaits_blocks_or_polls_learns_of_its_cancellation,
     each_attempt_has_a_span,
     each_kind_of_failed_attempt_is_logged,
@@ -284,7 +284,7 @@ async fn the_next_job_of_a_key_waits_for_a_closure_that_has_acknowledged(via: Vi
 }
 
 /// JOB-8
-async fn a_thread_outlasts_errors_and_panics(via: Via) -> Result<()> {
+async fn a_thread_survives_errors_and_panics(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
     let jobs = store.typed::<u8>().queue("q");
     for number in 0..3 {

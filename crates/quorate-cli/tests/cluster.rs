@@ -177,7 +177,7 @@ impl Deployment {
 }
 
 #[test]
-fn an_operator_bootstraps_inspects_steers_and_restores_a_cluster() {
+fn an_operator_bootstraps_inspects_manages_and_restores_a_cluster() {
     let mut cluster = Deployment::start();
     cluster.check("status", 1, "searching");
     cluster.check("get color --timeout 2", 4, "has no data");

@@ -137,7 +137,7 @@ def lock_without_a_lease():
         lock = lambda: etcd_client.Client([url]).with_lock(etcd_client.EtcdLockOption(b"bare"))
         async with lock():
             start = time.monotonic()
-            await asyncio.sleep(5)  # The lease of the waiter must outlast that of the holder.
+            await asyncio.sleep(5)  # The lease of the waiter must outlive that of the holder.
             async with lock():
                 return time.monotonic() - start
 

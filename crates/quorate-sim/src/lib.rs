@@ -10,7 +10,7 @@
 //! rates that [`Faults`] specifies.
 //! Replicas can also [bootstrap](Cluster::bootstrap) the cluster, [join](Cluster::join) or
 //! [leave](Cluster::leave) it, [move](Cluster::move_to) and [lose their disks](Cluster::wipe).
-//! A program that is no member [connects](Cluster::connect) as a client.
+//! A program that is not a member [connects](Cluster::connect) as a client.
 //!
 //! ```
 //! use quorate_sim::{Builder, Fault, Faults, Seed};

@@ -103,7 +103,7 @@ impl_freshness_options!(CacheBuilder);
 /// [`Halted`](crate::ErrorKind::Halted). While the members refuse a client, they fail with
 /// [`Refused`](crate::ErrorKind::Refused).
 ///
-/// The cache outlasts [other errors](crate::role#errors): it is [stale](Self::stale_since) until it
+/// The cache survives [other errors](crate::role#errors): it is [stale](Self::stale_since) until it
 /// has read its range again. Reads fail in two such cases, but [`run`](Self::run) continues:
 ///
 /// - If the value of a key is corrupt, the reads that include this key fail with

@@ -55,9 +55,10 @@ impl ServedClient {
         self.server.backend.check_readable()?;
         let before = self.store.info();
         let limits = self.store.limits();
-        // If this member is behind the client or in another cluster, catch up with a linearizable
-        // read. A new client sends the cluster id 0, so it always causes this read. The read keeps
-        // a new client from binding itself to a cluster that may never accept requests.
+        // If this member lags behind the client or is in another cluster, catch up with a
+        // linearizable read. A new client sends the cluster id 0, so it always causes this read.
+        // The read keeps a new client from binding itself to a cluster that may never accept
+        // requests.
         if before.cluster != cluster || before.revision < seen {
             self.store.submit::<()>(Request::Probe, limits.election_timeout).await?;
         }

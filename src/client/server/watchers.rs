@@ -102,7 +102,7 @@ impl LinkWatchers {
     ///
     /// `matched` is the result of `WatchSource::catch_up`.
     ///
-    /// Stops at the first watcher that is behind, and notifies it.
+    /// Stops at the first watcher that lags, and notifies it.
     pub(super) fn are_idle(&mut self, matched: Revision) -> bool {
         let mut pulled = self.watchers.values_mut().filter(|watcher| watcher.is_pulled);
         pulled.all(|watcher| watcher.cursor.idle_or_notify(matched) != WatchProgress::Behind)

@@ -159,7 +159,7 @@ impl Creation {
         let NewMember { plan, view, .. } = &self.member;
         let UnusedDirectory { cause, old_files } = &self.directory;
         let id = plan.identity.node;
-        let is_founder = !plan.genesis.members.is_empty();
+        let is_bootstrap_node = !plan.genesis.members.is_empty();
         let replaces = view.get(id).is_some_and(|own| own.has_predecessor);
         let reason = (replaces || *cause != SearchCause::Empty).then(|| cause.to_string());
         healing.count += u64::from(reason.is_some());
@@ -174,7 +174,9 @@ impl Creation {
             Some(reason) => tracing::warn!(
                 %cluster, member, %id, reason, set_aside, "healed: continues as a new member"
             ),
-            None if is_founder => tracing::info!(%cluster, member, %id, "bootstrapped a cluster"),
+            None if is_bootstrap_node => {
+                tracing::info!(%cluster, member, %id, "bootstrapped a cluster")
+            }
             None => tracing::info!(%cluster, member, %id, "joined a cluster"),
         });
     }

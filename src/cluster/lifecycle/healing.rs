@@ -76,7 +76,7 @@ impl SearchCause {
     }
 }
 
-/// The data directory of a node that is no member.
+/// The data directory of a node that is not a member.
 #[derive(Clone, Debug)]
 pub(super) struct UnusedDirectory {
     pub cause: SearchCause,

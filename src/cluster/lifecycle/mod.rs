@@ -603,7 +603,7 @@ impl Core {
         self.serving.machine.corrupt(key, value);
     }
 
-    /// Returns the log of this member, or `None` if the node is no member.
+    /// Returns the log of this member, or `None` if the node is not a member.
     #[cfg(any(test, feature = "internals"))]
     pub fn inspect(&self) -> Option<ReplicaView<'_>> {
         self.stage.replica().map(|replica| ReplicaView::of(&self.serving, replica))

@@ -164,8 +164,8 @@ impl LifecycleView<'_> {
         let token = &self.cx.settings.token;
         let is_rival =
             |report: &NodeReport| report.is_open && report.cluster != own && report.accepts(token);
-        let is_founding = self.has_own_state() && !self.cx.is_open;
-        self.search.answers().find(|(_, report)| is_founding && is_rival(report))
+        let is_bootstrapping = self.has_own_state() && !self.cx.is_open;
+        self.search.answers().find(|(_, report)| is_bootstrapping && is_rival(report))
     }
 
     /// Returns an answer from another, open cluster, if this node's new cluster must wait for it.

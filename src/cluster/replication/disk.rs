@@ -150,9 +150,9 @@ impl DiskState {
         self.update_overdue_since(cx);
     }
 
-    /// Records whether the member is behind in saving snapshots or in applying entries.
+    /// Records whether the member lags in saving snapshots or in applying entries.
     ///
-    /// Runs once per tick. To keep its memory bounded, a member that is behind accepts no new
+    /// Runs once per tick. To keep its memory bounded, a member that lags accepts no new
     /// entries, just as if its disk were full or slow.
     pub fn set_backlog(&mut self, cx: &Context, is_snapshot_overdue: bool, is_apply_overdue: bool) {
         let was_lagging = self.is_snapshot_overdue || self.is_apply_overdue;

@@ -1,6 +1,6 @@
 //! A worker whose work blocks: each job runs on an idle thread, and awaits its result.
 //!
-//! A thread cannot be stopped, so its work can outlast the claim, the session and the worker. The
+//! A thread cannot be stopped, so its work can outlive the claim, the session and the worker. The
 //! threads therefore belong to the whole worker, and not to one of its tenures.
 //!
 //! # Invariants

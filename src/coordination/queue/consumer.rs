@@ -139,8 +139,8 @@ impl Consumer {
     fn allows_hand_over(&self) -> bool {
         let ClaimCommand { policy, time_limit, .. } = self.template;
         // A response can be lost unnoticed for almost the TTL, and the time limit runs meanwhile.
-        let outlasts_silence = time_limit == 0 || time_limit >= millis(self.session_ref.ttl());
-        outlasts_silence && policy.max_attempts > 1
+        let is_limit_beyond_ttl = time_limit == 0 || time_limit >= millis(self.session_ref.ttl());
+        is_limit_beyond_ttl && policy.max_attempts > 1
     }
 
     fn new_command(&self, max_jobs: usize) -> Result<ClaimCommand> {

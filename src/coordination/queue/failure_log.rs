@@ -8,7 +8,7 @@ use crate::base::application_code::contain_panic;
 use crate::base::log_limit::{LOG_PAUSE, LogLimit};
 use crate::base::time::Instant;
 
-/// Logs one failure a minute, and counts the others. It outlasts the sessions of its worker.
+/// Logs one failure a minute, and counts the others. It outlives the sessions of its worker.
 ///
 /// It also logs during a drop, which must not panic.
 pub(super) struct FailureLog {

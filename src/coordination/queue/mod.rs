@@ -206,7 +206,7 @@ impl<T: ?Sized> Queue<T> {
     /// Stops all new claims until [`resume`](Self::resume). Returns false if it was paused already.
     ///
     /// Claimed jobs run to their end, producers can enqueue, and delays continue to pass. The pause
-    /// is stored, so it outlasts restarts, and applies to workers that start later.
+    /// is stored, so it survives restarts, and applies to workers that start later.
     ///
     /// # Errors
     ///

@@ -15,7 +15,7 @@ use crate::queue::JobState;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A TTL that outlasts every test, because the fake node renews no session.
+/// A TTL that is longer than every test, because the fake node renews no session.
 const LONG_TTL: Duration = Duration::from_secs(1_000_000);
 
 fn open_queue() -> (Arc<FakeNode>, Queue, Session) {

@@ -45,7 +45,7 @@ impl<T: ?Sized + Send + Sync> Queue<T> {
     /// [commit a result with the ack](super::Ack::then). If the claim is lost, because its time
     /// limit has passed or the job was cancelled, the future of `work` is dropped.
     ///
-    /// The worker is a [`RoleLoop`]: it keeps a session open, outlasts every outage, and runs
+    /// The worker is a [`RoleLoop`]: it keeps a session open, survives every outage, and runs
     /// [`until`](RoleLoop::until) it is stopped. It then claims no further job. Running jobs can
     /// finish within the [`grace`](RoleLoop::grace) period, and the others are released without an
     /// attempt. So are all its jobs if the worker is dropped.

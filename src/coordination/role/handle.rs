@@ -54,7 +54,7 @@ pub struct RoleStatus {
     pub gains: u64,
     /// Whether the loop has completed or was dropped.
     pub has_ended: bool,
-    /// The number of errors that the loop has [outlasted](crate::role#errors).
+    /// The number of errors that the loop has [survived](crate::role#errors).
     ///
     /// The failures of jobs do not count, because their queue records them.
     pub errors: u64,

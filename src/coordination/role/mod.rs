@@ -341,7 +341,7 @@ impl<F, T> RoleLoop<F, HolderOptions<T>> {
     /// Ends the loop if the work fails, instead of running the work again.
     ///
     /// The loop releases the role, and then returns the error or continues the panic. It still
-    /// [outlasts](crate::role#errors) the passing errors of this crate that the work returns, such
+    /// [survives](crate::role#errors) the passing errors of this crate that the work returns, such
     /// as a timeout.
     pub fn end_on_failure(self) -> Self {
         self.set_failure_policy(FailurePolicy::End)

@@ -33,7 +33,7 @@ pub(in crate::coordination) enum StopCause {
     Resignation,
     Outranked,
     Reassigned,
-    /// A part of the loop has failed with an error that it cannot outlast.
+    /// A part of the loop has failed with an error that it cannot survive.
     Error,
     Expiry,
 }

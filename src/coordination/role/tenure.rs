@@ -89,7 +89,7 @@ impl Tenure {
         Some(self.watchdog.promise(timeout, "the work has reported no progress"))
     }
 
-    /// Ends the tenure because of an error that a part of it cannot outlast.
+    /// Ends the tenure because of an error that a part of it cannot survive.
     ///
     /// If the role is lost, this returns `error`, and the caller must drop its work. Otherwise the
     /// work is asked to stop, and the tenure ends with `error` after the work or the grace period.
@@ -278,7 +278,7 @@ fn decide_after<T: Default, E: WorkError<K>, K>(
                 return ControlFlow::Break(Ok(T::default()));
             }
             log.count_failure();
-            return retry.outlast(&text).map_or_else(fail, ControlFlow::Continue);
+            return retry.continue_after(&text).map_or_else(fail, ControlFlow::Continue);
         }
     };
     let error = control.take_tenure_error().or(error);
@@ -294,7 +294,7 @@ fn decide_after<T: Default, E: WorkError<K>, K>(
     retry.check(error).map_or_else(fail, ControlFlow::Continue)
 }
 
-/// Returns whether a failure of the work ends its loop. An error that the loop would outlast in its
+/// Returns whether a failure of the work ends its loop. An error that the loop would survive in its
 /// own requests never does, because an outage of the cluster would otherwise end all loops.
 fn ends_loop<E: WorkError<K>, K>(failure: &WorkFailure<E>, policy: FailurePolicy) -> bool {
     match failure {

@@ -106,7 +106,7 @@ fn a_stop_reports_only_errors_that_are_not_transient() {
 
 /// REC-60
 #[test]
-fn a_value_outlasts_a_stop_but_not_a_resignation() {
+fn a_value_survives_a_stop_but_not_a_resignation() {
     let (node, store) = responding_node();
     for (pause, expected) in [(MS * 99, None), (MS * 100, Some(2))] {
         let runs = Cell::new(0);

@@ -16,7 +16,7 @@ use crate::error::{Error, ErrorKind};
 /// The compiler infers `Kind`, which tells these cases apart.
 ///
 /// A loop that [ends on a failure](crate::role::RoleLoop::end_on_failure), as `hold` does by
-/// default, still [outlasts](crate::role#errors) most errors of this crate. It finds such an error
+/// default, still [survives](crate::role#errors) most errors of this crate. It finds such an error
 /// among the [`source`](std::error::Error::source)s of the work's error, in its fields, and in a
 /// variant with `#[error(transparent)]`. An error that keeps only the text is the work's own. So to
 /// give up after an error of the store, return its text, as in `anyhow::bail!("{error}")`.

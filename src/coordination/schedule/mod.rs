@@ -134,7 +134,7 @@ impl Schedules {
     /// this build cannot read, is replaced. The schedule is then new: it is not paused, and its
     /// counts start at 0.
     ///
-    /// At the start of a service, pass the schedules to [`run`](Self::run), which outlasts outages.
+    /// At the start of a service, pass the schedules to [`run`](Self::run), which survives outages.
     ///
     /// # Errors
     ///

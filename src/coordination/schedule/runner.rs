@@ -3,7 +3,7 @@
 //! Runners do not elect a leader, because each may be able to run different schedules. They race
 //! for each record instead, and a lost write costs a log entry. Two rules keep such writes rare. A
 //! runner holds back after a due time, unless it has written the record last. If many schedules
-//! are due, they outlast that delay, so a runner that loses also slows down: see [`Pace`].
+//! are due, they take longer than that delay, so a runner that loses also slows down: see [`Pace`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -53,7 +53,7 @@ const MAX_CONCURRENT_RUNS: usize = 32;
 /// The runner first [declares](Schedules::declare) the schedules that it was given, each one once.
 /// If that changes a schedule or brings back a deleted one, it logs a warning with the definitions.
 /// It replaces a corrupt record, but not a record that a newer release may have written. It
-/// [outlasts errors](crate::role#errors), even if the cluster has no majority for hours. A schedule
+/// [survives errors](crate::role#errors), even if the cluster has no majority for hours. A schedule
 /// that cannot run, for example because its queue is full or its record is corrupt, is logged at
 /// the level `warn` and tried again. It holds up no other schedule.
 ///

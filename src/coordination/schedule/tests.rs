@@ -430,7 +430,7 @@ fn an_invalid_schedule_is_refused() {
 
 /// SCH-10: an election has lost runs in Dkron.
 #[test]
-fn a_runner_outlasts_outages_also_at_its_start() {
+fn a_runner_survives_outages_also_at_its_start() {
     let bench = ScheduleBench::new();
     bench.node.set_response(FakeResponse::Fail(ErrorKind::Timeout));
     let mut runner = bench.start([bench.hourly("a").allow_overlap()]);

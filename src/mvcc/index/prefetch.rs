@@ -21,7 +21,7 @@ pub const PREFETCH_KEYS: usize = 16;
 /// The size of a cache line on common processors.
 pub(super) const CACHE_LINE_BYTES: usize = 64;
 
-/// The number of cache lines of a record to prefetch. The processor streams the rest by itself.
+/// The number of cache lines of a record to prefetch. The processor streams the rest automatically.
 const RECORD_LINES: usize = 6;
 
 pub(in crate::mvcc) type Batch<T> = SmallVec<[T; PREFETCH_KEYS]>;

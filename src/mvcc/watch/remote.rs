@@ -164,7 +164,7 @@ impl RemoteWatcher {
 
     /// Returns whether the watcher has delivered everything up to `revision`.
     ///
-    /// A watcher that is behind is notified when it has more to deliver, or reaches the revision.
+    /// A watcher that lags is notified when it has more to deliver, or reaches the revision.
     pub fn progress(&mut self, revision: Revision) -> WatchProgress {
         if self.spec.from > Some(revision) {
             return WatchProgress::NotStarted;

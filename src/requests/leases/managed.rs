@@ -58,7 +58,7 @@ pub fn warning_time(ttl: Duration) -> Duration {
 
 /// Returns how much earlier than after a third of its TTL a session must be renewed.
 ///
-/// A renewal outlasts an ordinary change of the Raft leader if it has two thirds of the minimum
+/// A renewal survives an ordinary change of the Raft leader if it has two thirds of the minimum
 /// TTL. That time must end before the work is [warned](warning_time), which concerns only TTLs
 /// near the minimum.
 pub fn renewal_advance(ttl: Duration, min_ttl: Duration) -> Duration {

@@ -120,7 +120,7 @@ pub struct InviteCommand {
     pub address: String,
     pub replaces: Option<NodeId>,
     pub stays_learner: bool,
-    /// Set if a node asks to join by itself. Contains the id that the node proposes, and the
+    /// Set if a node asks to join uninvited. Contains the id that the node proposes, and the
     /// incarnation of the data directory that the node will create.
     pub joining: Option<(NodeId, Incarnation)>,
 }
@@ -561,7 +561,7 @@ fn check_room(new: &Member, others: &[&Member], replaces: bool) -> Result<(), Me
         if other.name == new.name && !new.name.is_empty() {
             return Err(MemberRejection::NameInUse { id: other.id, name: new.name.clone() });
         }
-        // A node that joins by itself has proved that it listens at the address. An invitation
+        // A node that joins uninvited has proved that it listens at the address. An invitation
         // identifies its node only by the address, which must therefore be unique.
         if other.address == new.address && !new.has_joined_itself {
             return Err(address_in_use(other, &new.address));
@@ -571,7 +571,7 @@ fn check_room(new: &Member, others: &[&Member], replaces: bool) -> Result<(), Me
     if others.len() >= limit {
         return Err(MemberRejection::TooManyMembers(limit));
     }
-    // A replacement may always join. For a node that joins by itself, the leader has already
+    // A replacement may always join. For a node that joins uninvited, the leader has already
     // checked `MAX_JOINING`, counting only the joining members that respond.
     if replaces || new.has_joined_itself { Ok(()) } else { check_joining(others.iter().copied()) }
 }

@@ -59,12 +59,12 @@ pub struct Member {
     /// The log index of the member's newest invitation. 0 for the bootstrap node, and for the seeds
     /// that the bootstrap node invited.
     pub invited_at: Index,
-    /// Whether the leader must not promote this learner by itself.
+    /// Whether the leader must not promote this learner automatically.
     pub stays_learner: bool,
     /// The member that this member replaces. The replaced member leaves when this member is
     /// promoted.
     pub replaces: Option<NodeId>,
-    /// Whether the member's node has asked to join by itself, without an invitation.
+    /// Whether the member's node has asked to join without an invitation.
     pub has_joined_itself: bool,
     /// Whether this member has taken the place of an earlier member with the same name.
     pub has_predecessor: bool,

@@ -70,7 +70,7 @@ pub(super) fn save(
     select_rewrites(&mut old, FILE_BYTES.max(appended_bytes * REWRITE_FACTOR), room);
 
     // Group the files into runs. Adjacent selected files form one run, which is rewritten as a
-    // whole. Each unselected file is a run by itself.
+    // whole. Each unselected file is a separate run.
     //
     // Pin only the new records and the records of the selected runs. Dropping `history` releases
     // the rest.

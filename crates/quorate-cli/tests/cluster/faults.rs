@@ -95,7 +95,7 @@ fn resume_after(process: &TestProcess, pause: Duration) {
 
 /// A ping is due after one second, and a client gives up its handshake after two.
 #[test]
-fn commands_outlast_a_member_that_stalls_in_the_handshake() {
+fn commands_survive_a_member_that_stalls_in_the_handshake() {
     let mut cluster = Deployment::start().bootstrapped();
     let member = cluster.processes.take("c");
     for pause_ms in [1500, 2500] {
@@ -132,7 +132,7 @@ fn start_unreliable_proxy(member: String) -> String {
 }
 
 #[test]
-fn commands_outlast_a_proxy_that_chooses_dead_members() {
+fn commands_survive_a_proxy_that_chooses_dead_members() {
     let cluster = Deployment::start().bootstrapped();
     for (line, expected) in [
         ("put color red --json", r#""revision":2"#),

@@ -112,7 +112,7 @@ impl Maintenance for Services {
         }))
     }
 
-    /// Does nothing: there is no database file, and a compaction frees memory by itself.
+    /// Does nothing: there is no database file, and a compaction frees memory automatically.
     async fn defragment(
         &self,
         request: Request<pb::DefragmentRequest>,

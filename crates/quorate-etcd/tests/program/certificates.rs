@@ -215,7 +215,7 @@ async fn a_removed_authority_ends_the_open_connections_of_its_clients() {
 }
 
 #[test]
-fn a_resumed_session_does_not_outlast_its_authority() {
+fn a_resumed_session_does_not_outlive_its_authority() {
     let guarded = GuardedMember::new();
     let _program = guarded.start("");
     let client = guarded.client_of("ca-client", &TLS12);

@@ -55,7 +55,7 @@ pub(crate) struct Options {
     /// Clients use leases and locks instead of reads and writes
     #[arg(long)]
     pub(crate) holders: bool,
-    /// Most calls are made in processes that are no members, with their own faults
+    /// Most calls are made in processes that are not members, with their own faults
     #[arg(long)]
     pub(crate) clients: bool,
     /// Members and clients run loops, such as lead and work, beside overload and a full quota

@@ -32,7 +32,7 @@ fn a_loop_pauses_stops_and_releases_while_its_member_refuses_requests() {
     assert!(first_handle.status().is_held, "the grace period has not passed");
     assert!(second.lock().is_none());
 
-    // The outage outlasts the first attempt of the revocation.
+    // The outage lasts longer than the first attempt of the revocation.
     scenario.run(SECOND * 30);
     first.lock().take().unwrap().unwrap();
     scenario.cluster.heal();

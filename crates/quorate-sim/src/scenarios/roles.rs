@@ -224,7 +224,7 @@ fn the_shortest_session_always_has_time_for_an_election_before_its_warning() {
 
 /// REC-92
 #[test]
-fn a_holder_outlasts_an_error_of_the_store_in_a_transparent_wrapper() {
+fn a_holder_survives_an_error_of_the_store_in_a_transparent_wrapper() {
     let scenario = Scenario::of(builder(7));
     let attempts = Arc::new(Mutex::new(0));
     let hold = scenario.store(&scenario.leader).lock("l").hold(async move |_| {

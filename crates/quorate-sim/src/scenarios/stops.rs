@@ -314,7 +314,7 @@ fn an_outranked_leader_keeps_its_role_until_the_deadline_of_its_dropped_work() {
 
 /// REC-80, REC-87: A step on another thread has the session of a dropped leader, or a guard of it.
 #[test]
-fn a_step_that_outlasts_its_leader_can_rely_on_its_session_and_its_guard() {
+fn a_step_that_outlives_its_leader_can_rely_on_its_session_and_its_guard() {
     for has_guard in [false, true] {
         let scenario = Scenario::of(builder(7));
         let store = scenario.store(&scenario.leader);

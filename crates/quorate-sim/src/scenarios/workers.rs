@@ -495,7 +495,7 @@ fn the_acks_of_a_fenced_worker_are_repeated_under_its_fence() {
 
 /// JOB-10
 #[test]
-fn a_list_outlasts_compactions() {
+fn a_list_survives_compactions() {
     let scenario = Scenario::for_workers();
     let store = scenario.store("a");
     scenario.add_jobs("a", 3);

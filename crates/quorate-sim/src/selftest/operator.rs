@@ -78,7 +78,7 @@ impl Operator {
     async fn run(mut self) {
         let clock = self.cluster.clock();
         let duration = self.plan.duration;
-        while self.world().faults.is_founding {
+        while self.world().faults.is_bootstrapping {
             clock.sleep(self.plan.election / 4).await;
         }
         self.take_over();
@@ -195,7 +195,7 @@ impl Operator {
             self.call_with_retries(None, |members| members.replace(old, name, address)).await?;
 
         // Do not start a node if one is already searching for its cluster from this address. That
-        // node accepts the invitation by itself.
+        // node accepts the invitation automatically.
         let may_use = |node: &SimNode| {
             node.name == name
                 && node.can_run()

@@ -77,7 +77,7 @@ impl DiskFaultHandler<'_> {
 
     /// Flips a bit in a random file of a member. Returns `None` if no file may be corrupt now.
     pub(super) fn flip_random_bit(&mut self, fault: Fault, position: usize) -> Option<String> {
-        if self.faults.is_founding {
+        if self.faults.is_bootstrapping {
             return None;
         }
         let node = &self.machines[position];
@@ -94,7 +94,7 @@ impl DiskFaultHandler<'_> {
 
     /// Corrupts a random history file of a member. Returns `None` if no file may be corrupt now.
     pub(super) fn corrupt_history(&mut self, position: usize) -> Option<String> {
-        if self.faults.is_founding || !self.are_others_intact(&self.machines[position]) {
+        if self.faults.is_bootstrapping || !self.are_others_intact(&self.machines[position]) {
             return None;
         }
         let rng = &mut self.cx.rng;

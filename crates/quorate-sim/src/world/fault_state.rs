@@ -21,7 +21,7 @@ pub(crate) struct FaultState {
     ///
     /// No bit rot is injected during that time, because a corrupt member would need an operator if
     /// its cluster never opens.
-    pub(crate) is_founding: bool,
+    pub(crate) is_bootstrapping: bool,
 }
 
 impl FaultState {
@@ -34,7 +34,7 @@ impl FaultState {
             delayed_until: 0,
             suspends_crashes: false,
             had_false_crashes: false,
-            is_founding: false,
+            is_bootstrapping: false,
         }
     }
 

@@ -25,7 +25,7 @@ const CALLS: u64 = 400;
 /// The number of seeds for each profile in which clients use leases and locks.
 const HOLDER_SEEDS: u64 = 40;
 
-/// The number of seeds for each profile and workload with clients that are no members.
+/// The number of seeds for each profile and workload with clients that are not members.
 const CLIENT_SEEDS: u64 = 5;
 
 /// The number of seeds for each profile in which members and clients run loops.
@@ -86,7 +86,7 @@ fn leases_and_locks_with_every_profile() {
     }
 }
 
-/// The same rules hold for clients that are no members, and so do the invariants at the top of
+/// The same rules hold for clients that are not members, and so do the invariants at the top of
 /// `src/check/replay/clients.rs`.
 #[test]
 fn clients_with_every_profile() {

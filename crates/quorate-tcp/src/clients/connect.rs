@@ -416,7 +416,7 @@ impl ClientDialer {
             join_all(self.resolvers.iter().map(|resolver| resolver.resolve())).await;
         } else {
             // Use the known addresses, and refresh them in the background. Waiting for a dead name
-            // server could outlast the link, so that no attempt would ever connect.
+            // server could outlive the link, so that no attempt would ever connect.
             for resolver in self.resolvers.iter().map(Arc::clone) {
                 self.runtime.handle.spawn(async move { resolver.resolve().await });
             }

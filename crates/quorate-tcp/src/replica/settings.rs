@@ -358,7 +358,7 @@ pub(super) fn all_missing(settings: &[&str]) -> Error {
 fn meaning_of(setting: &str) -> &'static str {
     match setting {
         "name" => "a name that only this replica has, and that never changes",
-        "data_dir" => "a directory for this replica that outlasts restarts",
+        "data_dir" => "a directory for this replica that survives restarts",
         "address" => "the HOST:PORT at which the other replicas reach this one",
         "seeds" => "the addresses of the replicas, as HOST:PORT,..",
         "credentials" => "the path of members.pem, which `quorate credentials` creates",

@@ -180,7 +180,7 @@ fn a_client_that_stops_trusting_its_member_gives_no_evidence_of_a_crash() {
     std::fs::copy(TestAuthority::new().dir().join("ca.pem"), trusted).unwrap();
     wait_until(|| listener.connections() == 0);
 
-    // This key outlasts the grace period that follows a crash.
+    // This key outlives the grace period that follows a crash.
     let store = member.node.store();
     store.put("timer", "").ttl(Duration::from_secs(1)).wait().unwrap();
     wait_until(|| store.get("timer").wait().unwrap().kv.is_none());

@@ -63,7 +63,7 @@ fn the_largest_message_arrives_with_a_name_or_an_address_that_the_certificate_co
 }
 
 #[test]
-fn a_name_is_resolved_for_each_message_and_its_last_addresses_outlast_the_name_server() {
+fn a_name_is_resolved_for_each_message_and_its_last_addresses_outlive_the_name_server() {
     let [old, new] = [2, 3].map(|id| TestMember::start(id, None));
     let (sender, records) = start_sender(&[old.address()]);
     send_to(&sender, SEED, "first");

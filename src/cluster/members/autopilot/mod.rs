@@ -1,4 +1,5 @@
-//! The autopilot: the policy that decides which membership change the leader requests by itself.
+//! The autopilot: the policy that decides which membership change the leader requests
+//! automatically.
 //!
 //! The policy is a function of the members and of what the leader has observed about them. It has
 //! no state, and returns the first of these changes that is due:

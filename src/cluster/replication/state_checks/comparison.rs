@@ -56,7 +56,7 @@ impl HashComparison {
 
     /// Returns whether a majority of the voters agrees on another hash.
     ///
-    /// At least two voters must agree. A sole voter would be a majority by itself, but one faulty
+    /// At least two voters must agree. A sole voter alone would be a majority, but one faulty
     /// member must not make another member discard its data.
     pub fn is_outvoted(&self) -> bool {
         let count = |hash: u64| self.hashes.values().filter(|other| **other == hash).count();

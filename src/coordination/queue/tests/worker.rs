@@ -91,7 +91,7 @@ fn a_worker_claims_only_what_it_starts_and_drops_work_after_its_time_limit() {
 
 /// JOB-8
 #[test]
-fn a_worker_outlasts_a_panic_in_work_that_it_drops() {
+fn a_worker_survives_a_panic_in_work_that_it_drops() {
     struct PanicOnDrop;
     impl Drop for PanicOnDrop {
         fn drop(&mut self) {

@@ -1,4 +1,4 @@
-//! The changes that a cluster makes by itself: it opens, and replicas join, move and leave.
+//! The changes that a cluster makes automatically: it opens, and replicas join, move and leave.
 
 use super::*;
 use crate::base::format::FormatRange;

@@ -40,7 +40,7 @@ impl Bug {
         self.assert_detected(seeds, &texts, |run| run.profile(profile).calls(0).holders());
     }
 
-    /// Like [`Self::fails_holder_runs`], with most holders on clients that are no members.
+    /// Like [`Self::fails_holder_runs`], with most holders on clients that are not members.
     pub fn fails_remote_holder_runs<const N: usize>(
         &self,
         seeds: u64,
@@ -57,7 +57,7 @@ impl Bug {
         self.assert_detected(seeds, &texts, |run| run.profile(profile).loops());
     }
 
-    /// Like [`Self::fails_runs`], with most calls on clients that are no members.
+    /// Like [`Self::fails_runs`], with most calls on clients that are not members.
     pub fn fails_client_runs<const N: usize>(
         &self,
         seeds: u64,

@@ -76,7 +76,7 @@ impl BootstrapPlan {
         let mut rng = SimRng::for_component(cluster.seed(), "bootstrap nodes");
         let mut names = cluster.names();
         let mut world = cluster.shared.world.lock();
-        world.faults.is_founding = true;
+        world.faults.is_bootstrapping = true;
         for position in 0..self.members {
             if rng.chance(200_000) {
                 let downtime = rng.duration(Duration::ZERO, duration / 2);
@@ -97,7 +97,7 @@ impl BootstrapPlan {
 
     /// Calls `bootstrap` repeatedly until the bootstrap is complete. Most calls are refused.
     async fn call_bootstrap(self, cluster: Cluster, name: String) {
-        while cluster.shared.world.lock().faults.is_founding {
+        while cluster.shared.world.lock().faults.is_bootstrapping {
             if let Ok(call) = cluster.bootstrap(&name) {
                 // Ignore the result: `watch` detects when the bootstrap is complete.
                 let _ = call.await;
@@ -115,7 +115,7 @@ impl BootstrapPlan {
         }
 
         let mut world = cluster.shared.world.lock();
-        world.faults.is_founding = false;
+        world.faults.is_bootstrapping = false;
         let mut clusters =
             world.machines.iter().filter_map(|node| Some(node.core()?.address().cluster));
         let first = clusters.next();
@@ -128,7 +128,7 @@ impl BootstrapPlan {
 /// Checks that all replicas become voters soon after the faults have ended.
 pub(super) fn wait_for_members(cluster: &Cluster, settings: &RunSettings) -> Result<(), Failure> {
     let bound = settings.election * MEMBER_CHANGE_ELECTIONS;
-    if !cluster.run_until(bound, |cluster| !cluster.shared.world.lock().faults.is_founding)? {
+    if !cluster.run_until(bound, |cluster| !cluster.shared.world.lock().faults.is_bootstrapping)? {
         let state = |node: &SimNode| {
             let status = node.core()?.status();
             Some((status.state, status.obstacle))

@@ -43,10 +43,10 @@ impl Holder {
         };
         // A stop is an outage, so it must be over when the faults end.
         let ends = self.cluster.clock().now() + stop.grace + stop.timeout + stop.downtime;
-        let is_founding = self.cluster.shared.world.lock().faults.is_founding;
+        let is_bootstrapping = self.cluster.shared.world.lock().faults.is_bootstrapping;
         let is_client = self.cluster.is_client(member.process);
         let is_allowed = self.workload.has_stops
-            && (is_client || !(self.workload.changes_members || is_founding))
+            && (is_client || !(self.workload.changes_members || is_bootstrapping))
             && ends < self.workload.until
             && self.cluster.is_serving(member.process);
         if is_allowed {
@@ -80,7 +80,7 @@ impl Stop {
     async fn close(&self) {
         let Endpoint { name, process, store } = &self.member;
         let backend = store.to_backend();
-        // A replica also closes if its guards outlast the grace period.
+        // A replica also closes if its guards outlive the grace period.
         let _ = stop_guards(&backend, self.grace).await;
         if !self.cluster.is_running(*process) {
             return;

@@ -1,4 +1,4 @@
-//! The troubles that loops must outlast, beside the faults of the profile.
+//! The troubles that loops must survive, beside the faults of the profile.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -260,7 +260,7 @@ def rollback_replaces_the_unready_pod_first(store):
     store.broken.add(("store-1", NEW))
     store.apply_new_image()
     store.start_update()
-    store.wait("the update to stall at store-1", lambda: (
+    store.wait("the update to wait at store-1", lambda: (
         store.ready() == {"store-0": OLD, "store-2": NEW} and "store-1" in store.pods
         and version_of(store.pods["store-1"]) == NEW
         and store.pods["store-1"]["status"]["phase"] == "Running"))

@@ -328,22 +328,24 @@ fn a_link_that_never_reads_takes_bounded_input_and_delays_no_other_client() {
     let store = cluster.store_at(0);
     store.put("own/large", vec![7; 500_000]).wait().unwrap();
     let server = cluster.at(0).client_server();
-    let mut stalled = Forger::connect(&server, "a");
+    let mut non_reader = Forger::connect(&server, "a");
     let context = &mut Context::from_waker(Waker::noop());
     // It is the first consumer of the queue, and then only sends.
-    stalled.send(&lookup(0, &Lookup::AwaitJob(queue_directory("own/"), LeaseId::default())));
+    non_reader.send(&lookup(0, &Lookup::AwaitJob(queue_directory("own/"), LeaseId::default())));
     let read = keys(OpCommand::Range(Query::new(KeyRange::key("own/large"))));
     for id in 1..=100 {
-        stalled.send(&lookup(id, &read));
+        non_reader.send(&lookup(id, &read));
     }
-    let Poll::Ready(Some(unread)) = stalled.link.poll_output(context) else { panic!("no output") };
+    let Poll::Ready(Some(unread)) = non_reader.link.poll_output(context) else {
+        panic!("no output")
+    };
     assert!(unread.len() < 600_000, "{} bytes", unread.len());
     let mut frames = 100;
-    while stalled.link.wants_input() {
+    while non_reader.link.wants_input() {
         frames += 1;
         assert!(frames < MAX_WINDOW_BYTES as u64 / 8, "the link reads without a limit");
-        stalled.send(&lookup(frames, &read));
-        assert!(stalled.link.poll_closed(context).is_pending());
+        non_reader.send(&lookup(frames, &read));
+        assert!(non_reader.link.poll_closed(context).is_pending());
     }
     let other = LocalConnector::new(move || server.accept("b", Access::all()));
     let other = connect(other).timeout(TIMEOUT).wait().unwrap();
@@ -351,7 +353,7 @@ fn a_link_that_never_reads_takes_bounded_input_and_delays_no_other_client() {
         let job = scope.spawn(|| block_on(take(&other.scoped("own/").queue("q"))));
         store.scoped("own/").queue("q").enqueue("job").wait().unwrap();
         while !job.is_finished() {
-            assert!(stalled.link.poll_closed(context).is_pending());
+            assert!(non_reader.link.poll_closed(context).is_pending());
             std::thread::yield_now();
         }
         assert_eq!(job.join().unwrap().unwrap(), b"job");

@@ -56,7 +56,7 @@ fn history_and_slow_readers_do_not_fill_the_store() {
 
 /// `CMP-9`, `CMP-12`: a watcher that is not read delays no compaction, and keeps a limited history.
 #[test]
-fn a_stalled_watcher_keeps_a_limited_history() {
+fn a_paused_watcher_keeps_a_limited_history() {
     const LIMIT: u64 = 1 << 20;
     let cluster = open_with(1, |_, config| config.max_watch_history_bytes(LIMIT));
     let store = cluster.store_at(0);
@@ -67,27 +67,27 @@ fn a_stalled_watcher_keeps_a_limited_history() {
     let mut slow = store.watch("key").start().unwrap();
     write_and_compact(8);
     assert_eq!(slow.try_next().unwrap().unwrap().events().len(), 8, "within the limit");
-    let mut stalled = store.watch("key").start().unwrap();
+    let mut paused = store.watch("key").start().unwrap();
     write_and_compact(40);
-    assert!(matches!(stalled.try_next(), Err(WatchEnd::Compacted(_))));
+    assert!(matches!(paused.try_next(), Err(WatchEnd::Compacted(_))));
     wait_for_data_below(&cluster, LIMIT);
 }
 
 /// `CMP-12`: the previous values of a single revision count towards the limit too.
 #[test]
-fn a_stalled_watcher_does_not_keep_the_values_of_a_large_delete() {
+fn a_paused_watcher_does_not_keep_the_values_of_a_large_delete() {
     const LIMIT: u64 = 1 << 20;
     let cluster = open_with(1, |_, config| config.max_watch_history_bytes(LIMIT));
     let store = cluster.store_at(0);
     for number in 0..40 {
         store.put(format!("{number}"), vec![7; 100_000]).wait().unwrap();
     }
-    let mut stalled = store.watch(..).start().unwrap();
+    let mut paused = store.watch(..).start().unwrap();
     store.delete(..).wait().unwrap();
     let last = store.put("last", "").wait().unwrap().header.revision;
     store.compact(last).physical().wait().unwrap();
     wait_for_data_below(&cluster, LIMIT);
-    assert_eq!(stalled.try_next().unwrap().unwrap().events().len(), 41);
+    assert_eq!(paused.try_next().unwrap().unwrap().events().len(), 41);
 }
 
 /// ALM-3, ALM-5: a full store accepts writes again after a delete. In etcd, a client must also

@@ -245,7 +245,7 @@ coverage! {
         StampSuperseded = "an abandoned write of a client is not applied";
         OriginEvicted = "a client writes with an evicted origin";
         IntruderRefused = "a forged request of a client is refused";
-        ReaderStalled = "a member stops reading from a client that does not read";
+        ClientNotReading = "a member stops reading from a client that does not read";
     }
     Upgrades {
         RolledBack = "a member restarts with the previous release";

@@ -42,7 +42,7 @@ pub(crate) struct LaneCounters {
 }
 
 impl LaneCounters {
-    /// Records a round-trip time, and keeps only the maximum. After a stall, several pongs arrive
+    /// Records a round-trip time, and keeps only the maximum. After a freeze, several pongs arrive
     /// at once, and the last of them would hide the delay.
     pub(crate) fn add_round_trip(&self, time: Option<Duration>) {
         let mut longest = self.round_trip.lock();

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::ServedClient;
 use super::frame_pool::ReservationStage;
-use super::presence::LinkStalls;
+use super::presence::FreezeDetector;
 use super::tasks::LinkTasks;
 use super::watchers::LinkWatchers;
 use crate::base::codec::{ByteReader, Malformed, decode_all};
@@ -85,7 +85,7 @@ pub(super) struct MemberLink {
     /// Whether an election timeout or more passed between the last two pongs. If the client then
     /// closes the link, the cause may be this member's silence rather than a crash.
     was_silent: bool,
-    stalls: LinkStalls,
+    freezes: FreezeDetector,
     /// Wakes the link when one of its reservations changes.
     reservation_waker: WakerSlot,
     /// Whether bytes have arrived since the last output.
@@ -136,7 +136,7 @@ impl MemberLink {
             watchers: LinkWatchers::default(),
             ping: None,
             was_silent: false,
-            stalls: LinkStalls::default(),
+            freezes: FreezeDetector::default(),
             successor: None,
         }
     }
@@ -502,7 +502,7 @@ impl MemberLink {
                 ReservationStage::Revoked => return Poll::Ready(()),
                 ReservationStage::Waiting => {
                     // The timer repeats this check, and lets the link send its pongs.
-                    self.stalls.poll(&server.store, context, timeout);
+                    self.freezes.poll(&server.store, context, timeout);
                     reservation.pool().revoke_idle(server.store.now(), timeout * HOLD_UP_TIMEOUTS);
                 }
                 ReservationStage::Unused
@@ -544,7 +544,7 @@ impl MemberLink {
         self.send(MemberMessage::Pong { number, is_current, has_leader, watched, clients });
     }
 
-    fn poll_stalls(&mut self, context: &mut Context<'_>) {
+    fn detect_freezes(&mut self, context: &mut Context<'_>) {
         // A ping can be among the frames that wait, and then only this timer causes a pong.
         let is_holding_back = self.stream.has_frame(Lane::Bulk) && !self.can_process(Lane::Bulk);
         if !is_holding_back && !self.client.presence.lock().is_tied() {
@@ -554,7 +554,7 @@ impl MemberLink {
         let timeout = self.limits.election_timeout;
         // The timer must not keep an idle link awake forever.
         if store.now().since(self.client.ponged_at()) < timeout.saturating_mul(IDLE_TIMEOUTS) {
-            self.stalls.poll(store, context, timeout);
+            self.freezes.poll(store, context, timeout);
         }
     }
 
@@ -644,7 +644,7 @@ impl LinkEnd for MemberLink {
     }
 
     fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        self.poll_stalls(context);
+        self.detect_freezes(context);
         if self.completed.is_empty() && self.stream.has_room() && self.is_sending_large_response() {
             self.client.large_response.release();
         }
@@ -675,7 +675,7 @@ impl LinkEnd for MemberLink {
         }
 
         if self.stream.has_frame(Lane::Bulk) {
-            self.poll_stalls(context);
+            self.detect_freezes(context);
         }
         self.completed.shrink_to_fit();
         // `wait` registers the waker, and returns whether the queue is empty.
@@ -700,7 +700,7 @@ impl LinkEnd for MemberLink {
     /// Consumers of a job queue are woken one at a time. If this client's lookup were not polled,
     /// the client would keep its turn and block the other consumers.
     fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        self.poll_stalls(context);
+        self.detect_freezes(context);
         self.client.expire_pins(self.client.store.now(), self.limits.election_timeout);
         // Remove this link's requests from the server-wide totals. The node completes them even
         // though the link no longer polls them.
@@ -737,11 +737,11 @@ impl LinkEnd for MemberLink {
         let now = self.client.store.now();
         let is_overdue = now.since(self.client.ponged_at()) >= timeout;
         let may_have_left = if is_overdue {
-            // No pong was sent for an election timeout. If this member has stalled, or has left a
+            // No pong was sent for an election timeout. If this member was frozen, or has left a
             // ping or other input waiting, the client may have moved to another member. Otherwise
-            // the client itself has stalled, which often happens just before its process is killed.
-            let has_stalled = self.stalls.has_stalled(now, self.client.ponged_at(), timeout);
-            has_stalled || self.ping.is_some() || has_unread_input
+            // the client itself was frozen, which often happens just before its process is killed.
+            let was_frozen = self.freezes.was_frozen(now, self.client.ponged_at(), timeout);
+            was_frozen || self.ping.is_some() || has_unread_input
         } else {
             self.was_silent || !self.is_current_within(timeout)
         };

@@ -41,10 +41,10 @@ const MIN_SHARE_BYTES: usize = 32 << 10;
 /// [`Node::client_server`](crate::Node::client_server).
 ///
 /// A transport authenticates each client, and then carries the [`Link`] that the server returns.
-/// The transport also limits their number. An idle link takes a few KiB. A link whose client stalls
-/// or never reads takes up to about 16 MiB for its watchers and waiting calls, 16 MiB for its
-/// requests, and the results of these requests. With a [budget](crate::Config::memory_bytes), the
-/// links of one server take turns with large frames. All links end when the node ends.
+/// The transport also limits their number. An idle link takes a few KiB. A link whose client
+/// freezes or never reads takes up to about 16 MiB for its watchers and waiting calls, 16 MiB for
+/// its requests, and the results of these requests. With a [budget](crate::Config::memory_bytes),
+/// the links of one server take turns with large frames. All links end when the node ends.
 ///
 /// ```no_run
 /// # fn example(node: quorate::Node) {

@@ -98,19 +98,19 @@ impl LinkPresence {
     }
 }
 
-/// Tells a stall of this member from the silence of its client.
+/// Tells a freeze of this member from the silence of its client.
 ///
 /// Unanswered pings are not enough for that, because a reset discards them. So a timer makes the
-/// link run twice per election timeout, and a longer gap is a stall.
+/// link run twice per election timeout, and a longer gap is a freeze.
 #[derive(Default)]
-pub(super) struct LinkStalls {
+pub(super) struct FreezeDetector {
     polled_at: Option<Instant>,
-    /// When the last stall has ended.
+    /// When the last freeze has ended.
     resumed_at: Option<Instant>,
     timer: Option<PendingResponse>,
 }
 
-impl LinkStalls {
+impl FreezeDetector {
     /// Records that the link runs, and makes it run again within half of `timeout`.
     pub(super) fn poll(&mut self, store: &Store, context: &mut Context<'_>, timeout: Duration) {
         let now = store.now();
@@ -120,7 +120,7 @@ impl LinkStalls {
         self.polled_at = Some(now);
 
         if self.timer.is_none() {
-            // Without a timer, silence counts as a stall, and the leases expire normally.
+            // Without a timer, silence counts as a freeze, and the leases expire normally.
             self.timer = store.start(Request::Pause, timeout / 2).ok();
         }
         let Some(timer) = &mut self.timer else { return };
@@ -132,7 +132,7 @@ impl LinkStalls {
     }
 
     /// Returns whether the link has not run for `timeout` at some time after `start`.
-    pub(super) fn has_stalled(&self, now: Instant, start: Instant, timeout: Duration) -> bool {
+    pub(super) fn was_frozen(&self, now: Instant, start: Instant, timeout: Duration) -> bool {
         self.is_overdue(now, timeout) || self.resumed_at.is_some_and(|resumed| resumed > start)
     }
 

@@ -330,7 +330,7 @@ impl RaftReplica {
         self.apply_committed(serving)
     }
 
-    /// Passes `ticks` to consensus, retries lost messages, and checks for stalled work.
+    /// Passes `ticks` to consensus, retries lost messages, and checks the timeouts.
     pub fn tick(&mut self, serving: &mut ServingState, ticks: u32, awaits_other_cluster: bool) {
         if self.admission.is_admitted() {
             for _ in 0..ticks {

@@ -60,7 +60,7 @@ pub(super) struct JobWaiters {
 struct WaitedQueue {
     waiters: VecDeque<JobWaiter>,
     /// The number of consecutive checks that have found ready jobs, and no claim in flight.
-    stalls: u32,
+    unserved_checks: u32,
     /// The id of the first ready job at the last check.
     first_ready: Option<Vec<u8>>,
     /// The number of checks until the workers yield again.
@@ -228,7 +228,7 @@ impl JobWaiters {
         }
     }
 
-    /// Wakes consumers of each stalled queue, and removes the waiters that need not wait any more.
+    /// Wakes consumers of each unserved queue, and removes the waiters that need not wait any more.
     fn check(&mut self, machine: &StateMachine) {
         let claimed: BTreeSet<_> =
             self.claims_in_flight.values().map(|claim| &claim.queue).collect();
@@ -295,7 +295,7 @@ impl WaitedQueue {
 
     /// Records a check that finds the job `first`. Returns the number of consumers to wake.
     fn observe(&mut self, first: Option<&[u8]>, has_claim_in_flight: bool) -> usize {
-        // A job that no consumer waits for is not stalled.
+        // A job that no consumer waits for does not count as unserved.
         let first = first.filter(|_| !self.waiters.is_empty());
         let is_stuck = first.is_some() && first == self.first_ready.as_deref();
         self.checks_without_yielding = if is_stuck {
@@ -305,9 +305,9 @@ impl WaitedQueue {
         };
         self.first_ready = first.map(Vec::from);
 
-        let is_stalled = first.is_some() && !has_claim_in_flight;
-        self.stalls = if is_stalled { self.stalls.saturating_add(1) } else { 0 };
-        if self.stalls > 1 { 2_usize.saturating_pow(self.stalls - 1) } else { 0 }
+        let is_unserved = first.is_some() && !has_claim_in_flight;
+        self.unserved_checks = if is_unserved { self.unserved_checks.saturating_add(1) } else { 0 };
+        if self.unserved_checks > 1 { 2_usize.saturating_pow(self.unserved_checks - 1) } else { 0 }
     }
 }
 

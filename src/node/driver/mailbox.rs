@@ -135,7 +135,7 @@ pub struct Mailbox {
     /// The number of envelopes that were dropped because too many were queued.
     dropped_envelopes: AtomicU64,
     /// The number of requests without a response, whether they are still queued or not.
-    /// `max_requests` limits it, so a stalled cluster cannot accumulate requests.
+    /// `max_requests` limits it, so a blocked cluster cannot accumulate requests.
     pending: AtomicU64,
     /// The size of all requests without a response, in bytes.
     pending_bytes: AtomicUsize,

@@ -18,7 +18,7 @@ use crate::histogram::LatencyHistogram;
 use crate::locks::cycles::CycleLoad;
 use crate::pacer::Pacer;
 use crate::report::{MeasurementSummary, Meter, ResultRecord};
-use crate::stalls::{PeriodUnion, StallDetector};
+use crate::steals::{PeriodUnion, StealDetector};
 use crate::waiting::WaitingLoad;
 use crate::watching::WatchPlan;
 use crate::workloads::{CountWorkload, Deletes, Gets, Puts, RANGE, Ranges, deletable_key, key};
@@ -481,17 +481,17 @@ impl Bench {
     ) -> BoxResult<f64> {
         let log = self.cluster.log();
         log.begin();
-        let stall_detector = StallDetector::start();
+        let steal_detector = StealDetector::start();
         let window = self.window().with_periods();
         let start = window.start;
         let writers = self.options.concurrency(&[WRITERS]).first().copied().unwrap_or(WRITERS);
         self.measure_in(window, name, self.create_callers(writers)?, puts, |results| {
-            let stalls = stall_detector.end();
+            let steals = steal_detector.end();
             let calls = log.end();
             let counted = calls.iter().filter(|(begun, _)| *begun >= start);
             let slowest = counted.map(|(begun, ended)| *ended - *begun).max().unwrap_or_default();
-            let stalls_and_calls = PeriodUnion::new([stalls.as_slice(), &calls].concat());
-            let stalls = PeriodUnion::new(stalls);
+            let steals_and_calls = PeriodUnion::new([steals.as_slice(), &calls].concat());
+            let steals = PeriodUnion::new(steals);
             let calls = PeriodUnion::new(calls);
             let mut without_disk = LatencyHistogram::new();
             for span in &results.periods {
@@ -500,7 +500,7 @@ impl Bench {
             let own = results
                 .periods
                 .iter()
-                .map(|span| stalls_and_calls.uncovered(*span))
+                .map(|span| steals_and_calls.uncovered(*span))
                 .max()
                 .unwrap_or_default();
             let mut extra_fields = extra_fields()?;
@@ -509,7 +509,7 @@ impl Bench {
             extra_fields.set("apart_p999_us", without_disk.quantile_us(0.999));
             extra_fields.set("apart_max_us", without_disk.max_us());
             extra_fields.set("own_max_us", own.as_secs_f64() * 1e6);
-            extra_fields.seconds("away_s", stalls.total());
+            extra_fields.seconds("away_s", steals.total());
             extra_fields.set("log_max_us", slowest.as_secs_f64() * 1e6);
             Ok(extra_fields)
         })

@@ -18,7 +18,7 @@ use tokio::runtime::{Builder, Runtime};
 use crate::BoxResult;
 use crate::args::CallerKind;
 use crate::histogram::LatencyHistogram;
-use crate::stalls::Period;
+use crate::steals::Period;
 use crate::workloads::Fill;
 
 /// The number of callers that fill a store.

@@ -8,7 +8,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use quorate::{Disk, OpenMode, Vfs, VfsFile, VfsLock};
 
-use crate::stalls::Period;
+use crate::steals::Period;
 
 /// Records the disk calls of the logs of all members.
 #[derive(Clone, Default)]

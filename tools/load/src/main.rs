@@ -75,7 +75,7 @@ mod processes;
 mod report;
 mod rest;
 mod soak;
-mod stalls;
+mod steals;
 #[cfg(feature = "tcp")]
 mod tcp;
 mod waiting;

@@ -95,7 +95,7 @@ fn resume_after(process: &TestProcess, pause: Duration) {
 
 /// A ping is due after one second, and a client gives up its handshake after two.
 #[test]
-fn commands_survive_a_member_that_stalls_in_the_handshake() {
+fn commands_survive_a_member_that_freezes_in_the_handshake() {
     let mut cluster = Deployment::start().bootstrapped();
     let member = cluster.processes.take("c");
     for pause_ms in [1500, 2500] {

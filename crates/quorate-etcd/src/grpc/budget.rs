@@ -6,7 +6,7 @@
 //! response that is larger than a pool takes the whole pool, and so runs alone.
 //!
 //! Each [`ResponseClass`] has its own pools, so that a huge range delays no read of a single key,
-//! and a stalled watcher delays only streams and responses above 4 MiB.
+//! and a paused watcher delays only streams and responses above 4 MiB.
 //!
 //! Ten concurrent ranges over 200 MiB take 431 MiB at their peak with the budget, and 2,427 MiB
 //! without it. A client may pause a watch, so the member closes an unread stream only if that
@@ -36,7 +36,7 @@ const SHARE_DIVISOR: u32 = 4;
 /// The time between two checks of the progress of a response.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A response counts as stalled after this many consecutive checks without progress, even if no
+/// A response counts as too slow after this many consecutive checks without progress, even if no
 /// other response is waiting for memory.
 const MAX_IDLE_CHECKS: u32 = 4;
 
@@ -126,7 +126,7 @@ pub struct ClientConnection(Arc<ConnectionShare>);
 #[derive(Debug)]
 struct ConnectionShare {
     pools: ClassPools,
-    stall: Notify,
+    too_slow: Notify,
     logins: Semaphore,
     /// The bytes received so far for this connection's large, incomplete requests.
     arriving: AtomicUsize,
@@ -136,7 +136,7 @@ impl Default for ClientConnection {
     fn default() -> Self {
         Self(Arc::new(ConnectionShare {
             pools: ClassPools::new(SHARE_DIVISOR),
-            stall: Notify::new(),
+            too_slow: Notify::new(),
             logins: Semaphore::new(MAX_CONNECTION_LOGINS),
             arriving: AtomicUsize::new(0),
         }))
@@ -164,7 +164,7 @@ impl ClientConnection {
 
     /// Completes when the client holds a part of the budget, and reads too slowly.
     pub async fn stalled(&self) {
-        self.0.stall.notified().await;
+        self.0.too_slow.notified().await;
     }
 }
 
@@ -245,7 +245,7 @@ impl ProgressChecks {
     }
 
     /// Measures the progress since the last check. Returns whether the connection must be closed.
-    fn is_stalled(&mut self, reservation: &Reservation) -> bool {
+    fn is_too_slow(&mut self, reservation: &Reservation) -> bool {
         let sent_bytes = reservation.share().sent_bytes.load(Ordering::Relaxed);
         let progress = sent_bytes.wrapping_sub(self.sent_bytes);
         self.sent_bytes = sent_bytes;
@@ -301,8 +301,8 @@ async fn check_progress(response: Weak<ResponseInFlight>, mut progress: Progress
     loop {
         checks.tick().await;
         let Some(response) = response.upgrade() else { return };
-        if progress.is_stalled(&response.reservation) {
-            response.reservation.connection.0.stall.notify_one();
+        if progress.is_too_slow(&response.reservation) {
+            response.reservation.connection.0.too_slow.notify_one();
             return;
         }
     }

@@ -30,7 +30,7 @@ const MAX_QUEUED_CHUNKS: usize = 8;
 
 /// A download fails if the client reads nothing for this long. The limit is needed because an open
 /// snapshot keeps memory from being freed.
-const MAX_STALL: Duration = Duration::from_secs(60);
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Verifies the digest at the end of a snapshot.
 ///
@@ -156,7 +156,7 @@ impl Write for ChunkWriter {
             blob: Bytes::copy_from_slice(chunk),
             version: super::CLUSTER_VERSION.to_owned(),
         };
-        let sent = self.runtime.block_on(self.sender.send_timeout(response, MAX_STALL));
+        let sent = self.runtime.block_on(self.sender.send_timeout(response, SEND_TIMEOUT));
         sent.map(|()| chunk.len()).map_err(|_| io::Error::other("the client has stopped reading"))
     }
 

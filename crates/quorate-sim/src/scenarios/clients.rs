@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Scenario, TTL};
 use crate::selftest::watch_checks::WatchChecks;
-use crate::selftest::workload::hostile::stall;
+use crate::selftest::workload::hostile::stop_reading;
 use crate::selftest::workload::jobs::QUEUES;
 use crate::{Builder, Seed};
 use quorate::internals::Settings;
@@ -290,12 +290,12 @@ fn a_job_causes_one_claim_however_many_clients_wait() {
 fn a_client_that_never_reads_does_not_keep_a_job_from_others() {
     let scenario = Scenario::for_clients();
     let cluster = scenario.cluster.clone();
-    let stalled = scenario.start(async move { stall(&cluster, "a", &QUEUES[..1]).await });
+    let non_reader = scenario.start(async move { stop_reading(&cluster, "a", &QUEUES[..1]).await });
     let store = scenario.client("worker", "a");
     let session = scenario.wait(store.session(TTL)).unwrap();
     let job = scenario.start(QUEUES[0].open(&store).claim(&session));
     scenario.wait(QUEUES[0].open(&scenario.store("b")).enqueue("job")).unwrap();
     scenario.run(SECOND);
-    assert!(job.lock().take().unwrap().is_ok() && stalled.lock().is_none());
+    assert!(job.lock().take().unwrap().is_ok() && non_reader.lock().is_none());
     scenario.cluster.settle().unwrap();
 }

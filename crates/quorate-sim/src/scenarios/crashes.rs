@@ -200,7 +200,7 @@ fn a_client_that_returns_too_late_learns_at_once_that_its_session_has_ended() {
 
 /// LSE-31
 #[test]
-fn a_client_that_stalls_before_its_crash_loses_its_session_after_the_grace() {
+fn a_client_that_freezes_before_its_crash_loses_its_session_after_the_grace() {
     let scenario = Scenario::with_default_timers();
     let session = scenario.tied_session(&scenario.client("worker", &scenario.others[0]));
     scenario.cluster.pause_client("worker", ELECTION * 10).unwrap();

@@ -1,4 +1,4 @@
-//! Roles, observers and caches while their processes are cut off, stall or stop together.
+//! Roles, observers and caches while their processes are cut off, freeze or stop together.
 
 use std::future::pending;
 use std::sync::Arc;

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_handshake_that_has_begun_overtakes_the_queue_and_a_stalled_one_holds_nothing() {
+    fn a_handshake_that_has_begun_overtakes_the_queue_and_an_idle_one_holds_nothing() {
         let queue = HandshakeQueue::new(1);
         let order = RefCell::new(Vec::new());
         let run = async |name, input: Option<oneshot::Receiver<()>>| {

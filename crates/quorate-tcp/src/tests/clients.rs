@@ -242,15 +242,15 @@ fn a_client_above_the_limit_of_its_name_waits_for_room() {
 }
 
 #[test]
-fn a_burst_of_clients_connects_beside_stalled_handshakes() {
+fn a_burst_of_clients_connects_beside_idle_handshakes() {
     let member = ServingMember::start();
     let listener = member.serve_all();
-    let stall = |_| {
+    let connect_idle = |_| {
         let mut socket = TcpStream::connect(listener.local_addr()).unwrap();
         socket.write_all(b"\x16\x03").unwrap();
         socket
     };
-    let _stalled: Vec<_> = (0..10).map(stall).collect();
+    let _idle: Vec<_> = (0..10).map(connect_idle).collect();
     let tls = member.client_tls("worker");
     // These are more than the handshakes that the port of the members allows.
     let all = (0..150).map(|_| connect(seed(&listener), tls.clone()).timeout(TIMEOUT));

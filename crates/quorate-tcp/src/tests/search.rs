@@ -200,7 +200,7 @@ fn a_seed_that_is_down_is_no_rejection() {
 }
 
 #[test]
-fn stalled_connections_of_the_search_and_of_members_do_not_displace_each_other() {
+fn idle_connections_of_the_search_and_of_members_do_not_displace_each_other() {
     let member = TestMember::start(1, None);
     member.set_peers(&[(2, CLOSED_PORT)]);
     let connect = |hello: &[u8]| {
@@ -218,19 +218,19 @@ fn stalled_connections_of_the_search_and_of_members_do_not_displace_each_other()
         assert_eq!(connection.read_frame(), b"");
     };
     let mut slow_member = Stranger::connect(&member);
-    let mut stalled = Vec::new();
+    let mut idle = Vec::new();
     for _ in 0..10 {
-        stalled.extend((0..15).map(|_| connect(&search)));
+        idle.extend((0..15).map(|_| connect(&search)));
         complete_search(connect(&search));
     }
     member.wait_for_event(&["WARN rejected a connection", "of nodes that search"]);
     slow_member.send_frame(&hello(2));
     assert_eq!(slow_member.read_frame(), b"");
 
-    stalled.clear();
+    idle.clear();
     let slow_search = connect(&search);
     complete_search(connect(&search));
-    stalled.extend((0..140).map(|_| Stranger::connect(&member)));
+    idle.extend((0..140).map(|_| Stranger::connect(&member)));
     member.wait_for_event(&["WARN rejected a connection", "too many connections without"]);
     complete_search(slow_search);
 }

@@ -69,7 +69,7 @@ pub(super) struct StagedState {
 
 impl IncomingTransfer {
     /// Returns whether the sender has been silent for `timeout` while the snapshot is incomplete.
-    pub fn is_stalled(&self, now: Instant, timeout: Duration) -> bool {
+    pub fn is_idle_for(&self, now: Instant, timeout: Duration) -> bool {
         matches!(
             self.state,
             IncomingState::Opening | IncomingState::Receiving | IncomingState::Fetching(_)

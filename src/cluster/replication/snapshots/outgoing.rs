@@ -234,14 +234,14 @@ impl Snapshots {
         }
     }
 
-    /// Repeats the offers of stalled transfers, and ends transfers that stay stalled.
+    /// Repeats the offers of idle transfers, and ends transfers that stay idle.
     pub fn tick(&mut self, cx: &mut Context) {
         let now = cx.now;
         let stall_timeout = cx.settings.stall_timeout();
-        let mut stalled = Vec::new();
+        let mut idle = Vec::new();
         for (&to, outgoing) in self.outgoing.iter_mut() {
             if now.since(outgoing.last_progress) >= stall_timeout {
-                stalled.push(to);
+                idle.push(to);
             } else if outgoing.check_for_loss(cx) {
                 outgoing.last_offer = now;
                 outgoing.requested = None;
@@ -249,14 +249,14 @@ impl Snapshots {
                 cx.send(to, &outgoing.offer());
             }
         }
-        for to in stalled {
+        for to in idle {
             self.finish(cx, to, false);
         }
 
         self.send_request(cx, false);
-        // Drop a stalled incoming transfer, because it prevents this member from taking its own
+        // Drop an idle incoming transfer, because it prevents this member from taking its own
         // snapshots. The received bytes stay on disk, so the transfer resumes if the same file is
         // offered again.
-        self.incoming.take_if(|incoming| incoming.is_stalled(now, stall_timeout));
+        self.incoming.take_if(|incoming| incoming.is_idle_for(now, stall_timeout));
     }
 }

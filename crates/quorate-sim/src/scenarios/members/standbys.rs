@@ -191,13 +191,13 @@ fn a_close_does_not_wait_for_a_standby_that_cannot_take_the_vote() {
 
 /// MEM-58.
 #[test]
-fn a_close_waits_for_standbys_that_stall() {
-    for stalled_for in [Duration::ZERO, ELECTION * 2] {
+fn a_close_waits_for_standbys_that_freeze() {
+    for frozen_for in [Duration::ZERO, ELECTION * 2] {
         let scenario = MemberScenario::with_standbys("d e");
         for name in ["d", "e"] {
             scenario.isolate(name).unwrap();
         }
-        scenario.advance(stalled_for);
+        scenario.advance(frozen_for);
         scenario.heal_after(ELECTION * 3);
         scenario.close_together("b c");
         scenario.advance(HEARTBEAT * 3);

@@ -42,14 +42,18 @@ pub(crate) async fn run_hostile(endpoints: Endpoints, mut rng: SimRng, until: Du
         if rng.chance(500_000) {
             with_timeout(&clock, limit, forge(&endpoints, &member.name, &mut rng)).await;
         } else {
-            with_timeout(&clock, limit, stall(cluster, &member.name, &QUEUES)).await;
+            with_timeout(&clock, limit, stop_reading(cluster, &member.name, &QUEUES)).await;
         }
     }
 }
 
 /// Acts as a client that never reads. It starts a watch and waits for jobs, and then sends as many
 /// requests as the member accepts.
-pub(crate) async fn stall(cluster: &Cluster, member: &str, queues: &[SimQueue]) -> Option<()> {
+pub(crate) async fn stop_reading(
+    cluster: &Cluster,
+    member: &str,
+    queues: &[SimQueue],
+) -> Option<()> {
     let mut raw = RawLink::open(cluster, member, "stalled", Access::all()).await?;
     raw.send(&watch_all(1));
     for (id, queue) in (2..).zip(queues) {
@@ -67,7 +71,7 @@ pub(crate) async fn stall(cluster: &Cluster, member: &str, queues: &[SimQueue]) 
             return None;
         }
     }
-    cluster.record_rare_path(RarePath::ReaderStalled);
+    cluster.record_rare_path(RarePath::ClientNotReading);
     poll_fn(|context| raw.link.poll_closed(context).map(Some)).await
 }
 

@@ -42,8 +42,8 @@ pub(crate) struct WatchWorkload {
     max_use: Duration,
     /// The maximum pause of a slow consumer between two batches.
     slow: Duration,
-    /// The maximum pause of a consumer that stalls.
-    max_stall: Duration,
+    /// The maximum pause of a consumer that freezes.
+    max_freeze: Duration,
     pub(crate) max_pinned: u64,
     pub(crate) watch_limits: WatchLimits,
 }
@@ -59,7 +59,7 @@ impl WatchWorkload {
             count: rng.below(9),
             max_use: rng.duration(duration / 20, duration),
             slow: rng.duration(Duration::ZERO, Duration::from_millis(400)),
-            max_stall: duration / 3,
+            max_freeze: duration / 3,
             max_pinned: max_pinned.unwrap_or(50),
             watch_limits: WatchLimits {
                 step: Some(ReadStep { max_records, max_bytes }),
@@ -115,7 +115,7 @@ struct ConsumerBehavior {
     /// The maximum pause between two batches.
     slow: Duration,
     /// The average number of batches between two long pauses; 0 disables long pauses.
-    stalls: u64,
+    freezes: u64,
     /// Whether the consumer requests progress from time to time.
     requests_progress: bool,
 }
@@ -453,13 +453,13 @@ impl Consumer {
         false
     }
 
-    /// Pauses between two batches if the consumer is slow or stalls.
+    /// Pauses between two batches if the consumer is slow or freezes.
     async fn pause_between_batches(&mut self, behavior: ConsumerBehavior) {
         if self.watch_checks.phase() != WatchPhase::Random {
             return;
         }
-        if behavior.stalls > 0 && self.rng.below(behavior.stalls) == 0 {
-            let long = self.rng.duration(Duration::ZERO, self.watchers.max_stall);
+        if behavior.freezes > 0 && self.rng.below(behavior.freezes) == 0 {
+            let long = self.rng.duration(Duration::ZERO, self.watchers.max_freeze);
             self.pause(long).await;
         } else if behavior.slow > Duration::ZERO {
             let short = self.rng.duration(Duration::ZERO, behavior.slow);

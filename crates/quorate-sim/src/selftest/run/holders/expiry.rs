@@ -45,7 +45,7 @@ struct LeaseTiming {
 enum LeaderChange {
     /// The leadership moves to a member that was up all the time.
     Transfer,
-    /// The leader stalls, and the others elect a new one. No tick precedes this change.
+    /// The leader freezes, and the others elect a new one. No tick precedes this change.
     Election,
     /// All members stop and start again.
     Restart,

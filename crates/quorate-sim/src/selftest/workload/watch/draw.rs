@@ -17,12 +17,12 @@ const SCOPES: [&str; 3] = ["k", "k00", "n1/"];
 impl Consumer {
     pub(super) fn draw_behavior(&mut self) -> ConsumerBehavior {
         let requests_progress = self.rng.chance(500_000);
-        let (slow, stalls) = match self.rng.below(4) {
+        let (slow, freezes) = match self.rng.below(4) {
             0 => (self.watchers.slow, 0),
             1 => (Duration::ZERO, 1 + self.rng.below(20)),
             _ => (Duration::ZERO, 0),
         };
-        ConsumerBehavior { until: self.draw_deadline(), slow, stalls, requests_progress }
+        ConsumerBehavior { until: self.draw_deadline(), slow, freezes, requests_progress }
     }
 
     /// Draws the time until which a watcher is used.

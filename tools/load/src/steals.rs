@@ -4,8 +4,8 @@
 //! repeatedly sleeps for a short time. If the thread wakes up late, although no other thread of
 //! this machine was using the processor, the hypervisor had taken the processor away.
 //!
-//! Time that the thread spends waiting for other threads does not count as a stall. If the
-//! hypervisor takes the processor away during this time, the stall is not detected. The detector
+//! Time that the thread spends waiting for other threads does not count as stolen. If the
+//! hypervisor takes the processor away during this time, the steal is not detected. The detector
 //! therefore tends to underestimate the stolen time. The error is smaller if the threads can have a
 //! high priority, which requires root privileges.
 
@@ -19,7 +19,7 @@ use crate::machine;
 /// The start and the end of a period.
 pub(crate) type Period = (Instant, Instant);
 
-/// How long a thread sleeps. The part of a stall that falls into this time is not detected.
+/// How long a thread sleeps. The part of a steal that falls into this time is not detected.
 const SLEEP: Duration = Duration::from_micros(200);
 
 /// The tolerance for timers that wake a thread too late.
@@ -75,20 +75,20 @@ impl PeriodUnion {
     }
 }
 
-/// The threads that detect stalls, one on each processor.
-pub(crate) struct StallDetector {
+/// The threads that detect steals, one on each processor.
+pub(crate) struct StealDetector {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Vec<Period>>>,
 }
 
-impl StallDetector {
+impl StealDetector {
     pub(crate) fn start() -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let threads = machine::processors().into_iter().map(|processor| {
             let stop = Arc::clone(&stop);
             thread::spawn(move || {
                 if machine::bind_to_processor(processor) {
-                    detect_stalls(&stop)
+                    detect_steals(&stop)
                 } else {
                     Vec::new()
                 }
@@ -104,10 +104,10 @@ impl StallDetector {
     }
 }
 
-fn detect_stalls(stop: &AtomicBool) -> Vec<Period> {
-    let mut stalls = Vec::new();
+fn detect_steals(stop: &AtomicBool) -> Vec<Period> {
+    let mut steals = Vec::new();
     let mut woken = Instant::now();
-    let Some(queued) = machine::run_queue_delay() else { return stalls };
+    let Some(queued) = machine::run_queue_delay() else { return steals };
     let mut queued = [queued; 2];
     while !stop.load(Ordering::Relaxed) {
         let due = woken + SLEEP;
@@ -117,12 +117,12 @@ fn detect_stalls(stop: &AtomicBool) -> Vec<Period> {
         // thread may also have waited just before `last` was read, so count from the older reading,
         // `before`.
         let [before, last] = queued;
-        let Some(now) = machine::run_queue_delay() else { return stalls };
+        let Some(now) = machine::run_queue_delay() else { return steals };
         queued = [last, now];
         let resumed = woken - now.saturating_sub(before);
         if resumed > due + TIMER_TOLERANCE {
-            stalls.push((due, resumed));
+            steals.push((due, resumed));
         }
     }
-    stalls
+    steals
 }

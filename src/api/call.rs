@@ -25,7 +25,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 pub(crate) use self::background::{on_response, run_after};
-use self::deadline::{CallLimit, Obstacle, limit_steps};
+use self::deadline::{CallTimeout, Obstacle, enforce_timeout};
 pub(crate) use self::lazy::LazyCall;
 pub(crate) use self::method_call::{Method, MethodCall, PlainMethod, SubmitContext, Submitted};
 pub use self::notice::Notice;
@@ -84,13 +84,13 @@ pub struct Call<T> {
 struct CallGoal<T> {
     /// What the call waits for, as in the error "the deadline passed before {text}".
     text: &'static str,
-    /// Always [`limit_steps`]. With the pointer, `Call` itself needs no bound on `T`.
-    limit_steps: fn(StepFuture<T>, Arc<CallLimit>) -> Result<StepFuture<T>>,
+    /// Always [`enforce_timeout`]. With the pointer, `Call` itself needs no bound on `T`.
+    enforce_timeout: fn(StepFuture<T>, Arc<CallTimeout>) -> Result<StepFuture<T>>,
 }
 
 enum CallState<T> {
     New(Box<dyn FnOnce(CallContext) -> StepFuture<T> + Send>),
-    Running { steps: StepFuture<T>, limit: Option<Arc<CallLimit>> },
+    Running { steps: StepFuture<T>, limit: Option<Arc<CallTimeout>> },
     Ended,
 }
 
@@ -105,7 +105,7 @@ pub(crate) struct CallContext {
     /// blocking call without a timeout.
     runs_log_io: bool,
     /// The timeout of the whole call, if it has one.
-    limit: Option<Arc<CallLimit>>,
+    limit: Option<Arc<CallTimeout>>,
 }
 
 impl<T> Call<T> {
@@ -134,7 +134,7 @@ impl<T> Call<T> {
     where
         T: 'static,
     {
-        self.goal = Some(CallGoal { text: goal, limit_steps });
+        self.goal = Some(CallGoal { text: goal, enforce_timeout });
         self
     }
 
@@ -198,7 +198,7 @@ impl<T> Call<T> {
         };
 
         let limit = self.goal.as_ref().zip(self.timeout).map(|(goal, timeout)| {
-            Arc::new(CallLimit {
+            Arc::new(CallTimeout {
                 store: self.store.clone(),
                 timeout,
                 goal: goal.text,
@@ -216,7 +216,7 @@ impl<T> Call<T> {
         });
         // A blocking call does not need a timer, because its thread wakes at the deadline.
         if !is_blocking && let (Some(goal), Some(limit)) = (&self.goal, &limit) {
-            steps = (goal.limit_steps)(steps, Arc::clone(limit))?;
+            steps = (goal.enforce_timeout)(steps, Arc::clone(limit))?;
         }
         self.state = CallState::Running { steps, limit };
         Ok(())
@@ -282,7 +282,7 @@ impl CallContext {
     }
 
     /// Returns whether the whole call has a timeout of zero.
-    pub(crate) fn has_no_time(&self) -> bool {
+    pub(crate) fn has_zero_timeout(&self) -> bool {
         self.limit.as_ref().is_some_and(|limit| limit.timeout.is_zero())
     }
 

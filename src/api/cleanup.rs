@@ -82,12 +82,12 @@ impl KeyDeletion {
 
 /// A transaction whose last operation deletes the key of a holder. It is encoded already, so the
 /// holder can mark its key as lost before the transaction is submitted.
-pub(crate) struct FinalTxn {
+pub(crate) struct ReleaseTxn {
     converter: TxnConverter,
     payload: BytesMut,
 }
 
-impl FinalTxn {
+impl ReleaseTxn {
     /// `store` must have the fence of `key`. Fails like a transaction that is not submitted.
     pub(crate) fn new(store: &Store, ops: Vec<Op>, key: Bytes) -> Result<Self> {
         let txn = store.txn().then(ops).then(Op::delete(key));

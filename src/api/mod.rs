@@ -70,7 +70,7 @@ pub(crate) use call::block_on;
 pub use call::{Call, Notice};
 use chunks::ChunksQuery;
 pub use chunks::{ChunkIter, ChunkedRead, NextChunk, RangeChunks};
-pub(crate) use cleanup::{FinalTxn, KeyDeletion, run_tracked};
+pub(crate) use cleanup::{KeyDeletion, ReleaseTxn, run_tracked};
 pub(crate) use cluster::{bootstrap, transfer_leader, wait_ready};
 pub(crate) use direct_reads::{client_names, member_names};
 pub(crate) use fence::{Fence, FenceChanged, run_fenced};
@@ -97,7 +97,7 @@ pub(crate) use session_hold::{SessionHold, check_guards_allowed, guards_stopping
 pub use store::Store;
 pub use transact::{Isolation, Transact, TransactResponse, Transaction};
 pub(crate) use turns::{
-    CreatedEntry, EntryWrite, check_not_own_lock, is_leader, list_leadership, read_turn,
+    CreatedEntry, EntryWrite, check_not_own_lock, is_leader, read_turn, register_leadership,
     turn_query, wait_for_own_releases, wait_for_turn,
 };
 pub use txn::{Compare, IntoOps, Op, OpResponse, Operand, Txn, TxnOp, TxnResponse};
@@ -112,7 +112,7 @@ pub use watch::{
 };
 
 pub(crate) use crate::requests::quota::max_holder_puts;
-pub(crate) use crate::requests::{ListedLeadership, WaiterKey};
+pub(crate) use crate::requests::{RegisteredLeadership, WaiterKey};
 pub(crate) use crate::state_machine::reserved::{
     ReservedKey, ReservedKind, escape_name, unescape_name,
 };

@@ -1,7 +1,7 @@
 //! What a loop does after an error. Every loop of the library decides here.
 //!
 //! A *loop* is anything that runs until it is stopped: a role, a worker, the runner of schedules, a
-//! cache. It ends only for the causes that [`ends_loops`] lists, or if its own handle has lost its
+//! cache. It ends only for the causes that [`is_fatal`] lists, or if its own handle has lost its
 //! fence. After any other error it logs a warning, shows the cause in its status, pauses, and tries
 //! again. A needless retry costs a request every few seconds, whereas a needless end stops a
 //! service until a person restarts it.
@@ -32,7 +32,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(5);
 const MAX_CAUSE_CHARS: usize = 1024;
 
 /// Returns whether an error of this kind ends a loop.
-pub(crate) fn ends_loops(kind: ErrorKind) -> bool {
+pub(crate) fn is_fatal(kind: ErrorKind) -> bool {
     match kind {
         // The node or the client has ended, or the members refuse the client.
         ErrorKind::Closed | ErrorKind::Halted | ErrorKind::Refused => true,
@@ -157,7 +157,7 @@ impl Retry {
 
     /// Fails if the loop must end. Otherwise reports `error`.
     pub(crate) fn check(&mut self, error: Error) -> Result<()> {
-        if ends_loops(error.kind()) {
+        if is_fatal(error.kind()) {
             return Err(error);
         }
         self.continue_after(&error)

@@ -13,7 +13,7 @@ use super::{Fence, SessionRef, Store};
 use crate::base::ids::Revision;
 use crate::error::{Error, ErrorKind, Result, WriteOutcome};
 use crate::mvcc::{KeyRange, Query};
-use crate::requests::{ListedLeadership, Lookup, Request, WaiterKey};
+use crate::requests::{Lookup, RegisteredLeadership, Request, WaiterKey};
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
     PutCommand, TxnCommand,
@@ -137,10 +137,10 @@ pub(crate) async fn wait_for_own_releases(store: &Store, query: &TurnQuery) {
 }
 
 /// Makes [`is_leader`] true for the election in `directory`, until `fence` is lost.
-pub(crate) fn list_leadership(directory: Bytes, fence: Arc<Fence>) -> ListedLeadership {
+pub(crate) fn register_leadership(directory: Bytes, fence: Arc<Fence>) -> RegisteredLeadership {
     let directory = fence.store.scope().add_prefix(directory);
     let releases = Arc::clone(fence.store.backend().lease_releases());
-    ListedLeadership::new(&releases, directory, Arc::new(move || !fence.is_lost()))
+    RegisteredLeadership::new(&releases, directory, Arc::new(move || !fence.is_lost()))
 }
 
 /// Returns whether the backend of `store` leads the election in `directory`.

@@ -83,7 +83,7 @@ impl Acquire {
             let own_lease = options.own.as_ref().and_then(|own| Some(own.as_ref().ok()?.lease()));
             let call = Call::new(contenders.store(), async move |context| {
                 let rule = rule?;
-                if context.has_no_time() {
+                if context.has_zero_timeout() {
                     let text = "the timeout is zero: to acquire a lock without waiting, call \
                                 `try_acquire`, `try_read` or `try_write`";
                     return Err(Error::new(ErrorKind::Timeout, text));
@@ -101,7 +101,7 @@ impl Acquire {
                     };
                     match session.run(attempt).await {
                         Ok(guard) => return Ok(guard),
-                        Err(error) => sessions.check_replaceable(&session, error, &context).await?,
+                        Err(error) => sessions.check_retryable(&session, error, &context).await?,
                     }
                 }
             });
@@ -119,7 +119,7 @@ impl Acquire<Option<LockGuard>> {
         Self::new(rule, contenders, |LockRequest { contenders, rule, options }| {
             let call = Call::new(contenders.store(), async move |context| {
                 let rule = rule?;
-                if context.has_no_time() {
+                if context.has_zero_timeout() {
                     let text = "the timeout is zero, but the attempt needs a response from the \
                                 cluster: remove the timeout; an attempt never waits for a holder";
                     return Err(Error::new(ErrorKind::Timeout, text));
@@ -140,7 +140,7 @@ impl Acquire<Option<LockGuard>> {
                     };
                     match session.run(attempt).await {
                         Ok(guard) => return Ok(guard),
-                        Err(error) => sessions.check_replaceable(&session, error, &context).await?,
+                        Err(error) => sessions.check_retryable(&session, error, &context).await?,
                     }
                 }
             });
@@ -246,7 +246,7 @@ impl SessionSource {
     }
 
     /// Fails with `error`, unless its cause is the loss of a shared session.
-    async fn check_replaceable(
+    async fn check_retryable(
         &self,
         session_ref: &SessionRef,
         error: Error,

@@ -51,7 +51,7 @@ pub struct LockGuard {
     granted_at: Option<Instant>,
     /// Whether a `RoleLoop` has passed this guard to the user's work closure. The `RoleLoop` then
     /// owns the entry, and dropping this guard releases nothing.
-    is_of_work: bool,
+    is_owned_by_loop: bool,
     /// `None` unless the loop of the work has a timeout for progress.
     progress: Option<ProgressReporter>,
 }
@@ -63,7 +63,7 @@ impl LockGuard {
             entry: Arc::new(entry),
             stop: StopRequest::default(),
             granted_at: None,
-            is_of_work: false,
+            is_owned_by_loop: false,
             progress: None,
         }
     }
@@ -110,7 +110,7 @@ impl LockGuard {
             entry,
             stop: StopRequest { signal: Some(stop.clone()), is_direct: false },
             granted_at: None,
-            is_of_work: true,
+            is_owned_by_loop: true,
             progress: None,
         }
     }
@@ -145,7 +145,7 @@ impl LockGuard {
     /// If `work` is dropped, the key stays until the latest time that `valid_until` has returned.
     pub(super) async fn run_while_held<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         // For the guard of a loop's work, the loop does this with its own guard.
-        let mut running = RunningWork((!self.is_of_work).then_some(&self.entry));
+        let mut running = RunningWork((!self.is_owned_by_loop).then_some(&self.entry));
         let work = async {
             let output = work.await;
             running.0 = None;
@@ -165,8 +165,8 @@ impl LockGuard {
     }
 
     /// Returns whether this guard was created by [`for_work`](Self::for_work), for a `RoleLoop`.
-    pub(super) fn is_of_work(&self) -> bool {
-        self.is_of_work
+    pub(super) fn is_owned_by_loop(&self) -> bool {
+        self.is_owned_by_loop
     }
 
     pub(super) fn entry(&self) -> &Arc<WaitQueueEntry> {
@@ -315,7 +315,7 @@ impl LockGuard {
 
     fn before_leaving(&mut self) {
         self.count_end();
-        if self.is_of_work {
+        if self.is_owned_by_loop {
             self.entry.mark_released_by_work();
         }
     }
@@ -330,7 +330,7 @@ impl fmt::Debug for LockGuard {
 impl Drop for LockGuard {
     fn drop(&mut self) {
         self.count_end();
-        if !self.is_of_work {
+        if !self.is_owned_by_loop {
             self.entry.leave_in_background();
         }
     }

@@ -42,9 +42,9 @@ impl Mvcc {
             while received.peek().is_some_and(|record| record.position() < position) {
                 received.next();
             }
-            let twin = received.next_if(|record| record.position() == position);
-            let is_consistent = if let Some(twin) = twin {
-                position < copied_end || twin.digest() == own.digest()
+            let counterpart = received.next_if(|record| record.position() == position);
+            let is_consistent = if let Some(counterpart) = counterpart {
+                position < copied_end || counterpart.digest() == own.digest()
             } else {
                 inherited.remove(&(own.create_revision(), own.key()));
                 self.may_have_freed(own)

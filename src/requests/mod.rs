@@ -47,7 +47,7 @@ pub use self::backend::{
     shutdown_error, stopping_error,
 };
 pub use self::leases::holds::{HoldKind, WaiterKey};
-pub use self::leases::leaderships::ListedLeadership;
+pub use self::leases::leaderships::RegisteredLeadership;
 pub use self::leases::leaving::LeavingKey;
 #[cfg(any(test, feature = "internals"))]
 pub use self::leases::managed::MAX_PENDING_DELETIONS;

@@ -92,7 +92,7 @@ pub struct PendingWrite {
     /// members is complete. The write must then be sent again.
     is_postponed: bool,
     /// If the next attempt is a loss probe, the [number](Attempt::number) of the last attempt.
-    probed: Option<u64>,
+    probe_number: Option<u64>,
     #[cfg(feature = "metrics")]
     received_at: Instant,
 }
@@ -224,7 +224,7 @@ impl PendingWrites {
             sent: None,
             attempts: 0,
             is_postponed: false,
-            probed: None,
+            probe_number: None,
             #[cfg(feature = "metrics")]
             received_at: cx.now(),
         }));
@@ -280,7 +280,7 @@ impl PendingWrites {
                     });
                 }
                 self.last_attempt += 1;
-                let number = pending.probed.take().unwrap_or(self.last_attempt);
+                let number = pending.probe_number.take().unwrap_or(self.last_attempt);
                 pending.sent = Some(Attempt { route, sent_at: cx.now(), number, is_logged: false });
                 pending.attempts += 1;
                 batch.push(pending.payload.clone());
@@ -335,7 +335,7 @@ impl PendingWrites {
 
         if let Some(position) = self.next_loss_probe(cx) {
             let pending = self.window[position].as_mut().expect("the write is pending");
-            pending.probed = pending.sent.take().map(|attempt| attempt.number);
+            pending.probe_number = pending.sent.take().map(|attempt| attempt.number);
             self.next_unsent = self.next_unsent.min(position);
             self.quiet_since = cx.now();
         }

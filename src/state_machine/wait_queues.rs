@@ -32,8 +32,9 @@ pub struct WaitQueues {
     now: HoldStart,
     /// The queues that have entries, by their directories.
     queues: BTreeMap<Bytes, IndexedQueue>,
-    /// The number of commands that have begun and may need several steps.
-    commands: u64,
+    /// The serial number of the latest command that may need several steps. It identifies the
+    /// holders that an unfinished command has admitted.
+    command_serial: u64,
     /// See [`StateMachine::take_changed_entries`]. Nothing is collected before its first call.
     changed: Option<Vec<EntryChange>>,
 }
@@ -91,8 +92,8 @@ struct IndexedEntry {
     token: Revision,
     /// `None` while the entry waits.
     hold: Option<HoldStart>,
-    /// The value of [`WaitQueues::commands`] when the entry became a holder.
-    admitted_in: u64,
+    /// The value of [`WaitQueues::command_serial`] when the entry became a holder.
+    admitted_by_command: u64,
 }
 
 /// Asks for the turn of an entry.
@@ -150,7 +151,7 @@ impl WaitQueues {
 
     /// Notes the start of a command that may stay unfinished.
     pub(super) fn begin_command(&mut self) {
-        self.commands += 1;
+        self.command_serial += 1;
     }
 
     /// Returns whether a leased key is an entry of a wait queue.
@@ -205,7 +206,7 @@ impl WaitQueues {
 
     /// Returns an entry that becomes a holder now.
     fn new_holder(&self, token: Revision) -> IndexedEntry {
-        IndexedEntry { token, hold: Some(self.now), admitted_in: self.commands }
+        IndexedEntry { token, hold: Some(self.now), admitted_by_command: self.command_serial }
     }
 
     fn note_admitted(&mut self, keys: Vec<Bytes>) {
@@ -238,7 +239,8 @@ impl WaitQueues {
             None => queue.waiters.is_empty() && queue.has_room_for(&query.key),
             Some(token) => match queue.entries.get(&query.key) {
                 Some(entry) if entry.token == token => {
-                    entry.hold.is_some() && !(is_unfinished && entry.admitted_in == self.commands)
+                    entry.hold.is_some()
+                        && !(is_unfinished && entry.admitted_by_command == self.command_serial)
                 }
                 _ => return Turn::Gone,
             },

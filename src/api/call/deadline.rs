@@ -22,7 +22,7 @@ use crate::requests::{ConnectionState, Request, Submission, SubmitMode};
 pub(super) type Obstacle = Box<dyn Fn(Option<Revision>) -> String + Send + Sync>;
 
 /// The timeout of a whole call, and what its error says.
-pub(super) struct CallLimit {
+pub(super) struct CallTimeout {
     pub(super) store: Store,
     pub(super) timeout: Duration,
     pub(super) goal: &'static str,
@@ -31,7 +31,7 @@ pub(super) struct CallLimit {
     pub(super) queued_token: Mutex<Option<Revision>>,
 }
 
-impl CallLimit {
+impl CallTimeout {
     pub(super) fn error(&self) -> Error {
         let text = format!("the deadline passed before {}", self.goal);
         let Some(obstacle) = &self.obstacle else { return Error::new(ErrorKind::Timeout, text) };
@@ -54,9 +54,9 @@ impl CallLimit {
 }
 
 /// Returns steps that fail at the deadline of `limit`, whether or not they are polled.
-pub(super) fn limit_steps<T: 'static>(
+pub(super) fn enforce_timeout<T: 'static>(
     steps: StepFuture<T>,
-    limit: Arc<CallLimit>,
+    limit: Arc<CallTimeout>,
 ) -> Result<StepFuture<T>> {
     let store = &limit.store;
     let deadline = store.now().after(limit.timeout);
@@ -90,7 +90,7 @@ enum TimerStage {
 
 /// What the caller shares with the thread of the backend. It is the waker of the timer.
 struct TimedShared<T> {
-    limit: Arc<CallLimit>,
+    limit: Arc<CallTimeout>,
     state: Mutex<TimedState<T>>,
 }
 

@@ -57,7 +57,7 @@ pub(crate) enum RangeUpdate {
     Listed(RangeContents),
 }
 
-/// Follows a range until an error [ends loops](crate::api::retry::ends_loops).
+/// Follows a range until an error [is fatal](crate::api::retry::is_fatal).
 pub(crate) struct Reflector {
     /// The watcher of the last listing. Only the phase `Watching` reads from it.
     watcher: Watcher,

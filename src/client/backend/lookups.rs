@@ -24,7 +24,7 @@ pub(super) struct ClientLookups {
     /// The ids of the lookups that wait for a change and have not been sent on the current link.
     unsent_waits: BTreeSet<u64>,
     /// The ids of the [monitors](LookupKind::Monitor) that are held back, and until when.
-    delayed_waits: BTreeMap<u64, Instant>,
+    delayed_monitors: BTreeMap<u64, Instant>,
     /// The ids of the lookups for which a `Cancel` frame must be sent.
     cancelled: Vec<u64>,
     /// The number of pending reads, sent or not.
@@ -89,7 +89,7 @@ impl ClientLookups {
                 // Round the time, so that one tick serves many monitors.
                 let step = nanos(cx.heartbeat() / 2).max(1);
                 let at = (cx.now.nanos() / step + 2).saturating_mul(step);
-                self.delayed_waits.insert(id, Instant::from_nanos(at));
+                self.delayed_monitors.insert(id, Instant::from_nanos(at));
             }
         }
         if deadline.is_none() {
@@ -101,7 +101,7 @@ impl ClientLookups {
     /// Lets the link send the monitors that are due, unless their guards are gone.
     pub(super) fn start_monitors(&mut self, cx: &mut ClientContext) {
         while let Some(due) =
-            self.delayed_waits.first_entry().filter(|first| *first.get() <= cx.now)
+            self.delayed_monitors.first_entry().filter(|first| *first.get() <= cx.now)
         {
             let (id, _) = due.remove_entry();
             if self.pending[&id].response.is_closed() {
@@ -113,7 +113,7 @@ impl ClientLookups {
     }
 
     pub(super) fn next_monitor_at(&self) -> Option<Instant> {
-        self.delayed_waits.first_key_value().map(|(_, at)| *at)
+        self.delayed_monitors.first_key_value().map(|(_, at)| *at)
     }
 
     pub(super) fn on_new_link(&mut self) {
@@ -122,7 +122,7 @@ impl ClientLookups {
         for (id, pending) in &self.pending {
             if pending.deadline.is_some() {
                 self.unsent_reads.insert(*id);
-            } else if !self.delayed_waits.contains_key(id) {
+            } else if !self.delayed_monitors.contains_key(id) {
                 self.unsent_waits.insert(*id);
             }
         }
@@ -191,7 +191,7 @@ impl ClientLookups {
         for id in self.ids_where(|pending| pending.response.is_closed()) {
             let is_sent = !self.unsent_waits.contains(&id)
                 && !self.unsent_reads.contains(&id)
-                && !self.delayed_waits.contains_key(&id);
+                && !self.delayed_monitors.contains_key(&id);
             if is_sent && cx.route.is_some() {
                 if self.pending[&id].deadline.is_some() {
                     continue;
@@ -224,7 +224,7 @@ impl ClientLookups {
         } else {
             self.wait_bytes -= WAIT_OVERHEAD_BYTES + pending.bytes();
             self.unsent_waits.remove(&id);
-            self.delayed_waits.remove(&id);
+            self.delayed_monitors.remove(&id);
         }
         cx.wakeups.responses.push((pending.response, response));
     }

@@ -56,20 +56,20 @@ impl FramePool {
 
     /// Grants the reservations that fit.
     fn grant(&self) {
-        self.change_fitting(|state| {
+        self.update_within_limit(|state| {
             (state.stage == ReservationStage::Waiting).then_some(ReservationStage::Granted)
         });
     }
 
     /// Revokes the granted reservations whose links have waited for their clients for `timeout`.
     pub(super) fn revoke_idle(&self, now: Instant, timeout: Duration) {
-        self.change_fitting(|state| {
+        self.update_within_limit(|state| {
             (now.since(state.progressed_at) >= timeout).then_some(ReservationStage::Revoked)
         });
     }
 
     /// Moves each reservation that fits into the pool to the stage that `next` returns, if any.
-    fn change_fitting(&self, next: impl Fn(&ReservationState) -> Option<ReservationStage>) {
+    fn update_within_limit(&self, next: impl Fn(&ReservationState) -> Option<ReservationStage>) {
         let mut changed = Vec::new();
         let mut bytes = 0_usize;
         for (position, reservation) in self.queue.lock().iter().enumerate() {

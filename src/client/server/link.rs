@@ -474,7 +474,7 @@ impl MemberLink {
         let ServedClient { large_request, large_response, server, .. } = &*self.client;
         // The client sends nothing while this link withholds its acknowledgements.
         let is_held_back = self.stream.is_input_paused || self.stream.has_frame(Lane::Bulk);
-        let is_running = std::mem::take(&mut self.has_received) || is_held_back;
+        let is_client_active = std::mem::take(&mut self.has_received) || is_held_back;
         if self.stream.arriving_bytes() > server.share_bytes() {
             large_request.request(self.max_frame_bytes());
         }
@@ -482,7 +482,8 @@ impl MemberLink {
 
         let unsent_bytes = self.stream.unsent_bytes();
         let output = self.stream.take_output(now, timeout);
-        if is_running && (self.stream.has_room() || self.stream.unsent_bytes() < unsent_bytes) {
+        if is_client_active && (self.stream.has_room() || self.stream.unsent_bytes() < unsent_bytes)
+        {
             large_request.note_progress(now);
             large_response.note_progress(now);
         }

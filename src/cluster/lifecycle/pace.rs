@@ -50,7 +50,7 @@ impl ProbeSchedule {
     }
 
     /// Makes `target` due now.
-    pub(super) fn hasten(&mut self, target: String) {
+    pub(super) fn make_due(&mut self, target: String) {
         self.turns.insert(target, ProbeTurn::default());
     }
 

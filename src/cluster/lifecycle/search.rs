@@ -362,13 +362,15 @@ impl<'a> SearchHandler<'a> {
         }
 
         let view = self.view();
-        if leader.is_some_and(|leader| view.has_found(leader)) || view.awaits_first_snapshot() {
+        if leader.is_some_and(|leader| view.is_confirmed_leader(leader))
+            || view.awaits_first_snapshot()
+        {
             let pause = election * RECHECK_TIMEOUTS;
             return self.search.schedule.take_after_pause(now, targets, pause);
         }
         let size_of = |target| self.search.seed_sizes.get(target).copied().unwrap_or(1);
         let is_candidate = bootstrap::is_candidate(&view);
-        let is_urgent = |target: &&String| is_candidate || view.restrains_bootstrap(target);
+        let is_urgent = |target: &&String| is_candidate || view.may_have_empty_node(target);
         let pace = ProbePace {
             round: election / 2,
             nodes: targets.keys().map(size_of).fold(0, usize::saturating_add),
@@ -484,15 +486,17 @@ impl<'a> SearchHandler<'a> {
     fn probe_back(&mut self, from: &Contact, report: &NodeReport) {
         let view = self.view();
         let is_known = self.search.answers().any(|(_, answer)| agrees(answer, report));
-        let is_news = bootstrap::is_candidate(&view) || !(report.is_empty || is_known);
+        let may_have_news = bootstrap::is_candidate(&view) || !(report.is_empty || is_known);
         let is_missed =
             self.stage.has_state() && !self.cx.has_contact() && !self.search.has_answered(from);
         let seeds = &self.cx.settings.seeds;
         for (target, _) in view.search_targets() {
             // Unless the sender's address is a seed, any seed can be another name for it.
             let may_be_sender = seeds.contains(&target) && !seeds.contains(&from.address);
-            if (target == from.address && (is_news || is_missed)) || (may_be_sender && is_news) {
-                self.search.schedule.hasten(target);
+            if (target == from.address && (may_have_news || is_missed))
+                || (may_be_sender && may_have_news)
+            {
+                self.search.schedule.make_due(target);
             }
         }
     }

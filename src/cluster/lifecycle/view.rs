@@ -127,7 +127,7 @@ impl LifecycleView<'_> {
     }
 
     /// Returns whether `leader` has answered that it leads an open cluster, and a seed agrees.
-    pub(super) fn has_found(&self, leader: &str) -> bool {
+    pub(super) fn is_confirmed_leader(&self, leader: &str) -> bool {
         let names_leader =
             |report: &NodeReport| report.is_open && report.leader.as_deref() == Some(leader);
         let mut answers = self.search.answers();
@@ -142,7 +142,7 @@ impl LifecycleView<'_> {
 
     /// Returns whether `target` may have an empty node, which may know of this node's data only
     /// from this node's probes. Such a node can start at any time where no node answers.
-    pub(super) fn restrains_bootstrap(&self, target: &String) -> bool {
+    pub(super) fn may_have_empty_node(&self, target: &String) -> bool {
         let reports = self.search.reports.iter();
         let answers = reports.filter(|(source, _)| source.target.as_ref() == Some(target));
         let has_empty_node = answers.map(|(_, received)| received.report.is_empty).max();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::api::call::{Call, Notice};
 use crate::api::response::PutResponse;
 use crate::api::retry::LoopMonitor;
-use crate::api::{EntryRole, IntoBytes, ListedLeadership, Session, list_leadership};
+use crate::api::{EntryRole, IntoBytes, RegisteredLeadership, Session, register_leadership};
 use crate::coordination::guard::LockGuard;
 use crate::coordination::role::{StopCause, run_unless};
 use crate::coordination::wait_queue::WaitQueue;
@@ -37,14 +37,15 @@ pub struct Leadership {
     pub(super) session: Session,
     pub(super) queue: WaitQueue,
     pub(super) priority: u32,
-    _listed: ListedLeadership,
+    _registration: RegisteredLeadership,
 }
 
 impl Leadership {
     pub(super) fn new(guard: LockGuard, queue: WaitQueue, priority: u32) -> Self {
         let session = Session::of_fence(guard.entry());
-        let listed = list_leadership(queue.directory.clone(), Arc::clone(&**guard.entry()));
-        Self { guard, session, queue, priority, _listed: listed }
+        let registration =
+            register_leadership(queue.directory.clone(), Arc::clone(&**guard.entry()));
+        Self { guard, session, queue, priority, _registration: registration }
     }
 
     /// Returns the session of this candidate.
@@ -101,9 +102,9 @@ impl Leadership {
     /// pending call is dropped, the candidate resigns in the background.
     pub fn resign(&self) -> Call<bool> {
         let entry = Arc::clone(self.guard.entry());
-        let is_of_work = self.guard.is_of_work();
+        let is_owned_by_loop = self.guard.is_owned_by_loop();
         Call::new(&self.queue.store, async move |context| {
-            if is_of_work {
+            if is_owned_by_loop {
                 entry.mark_released_by_work();
             }
             entry.leave(&context).await

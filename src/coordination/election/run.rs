@@ -135,7 +135,7 @@ impl Leadership {
         let _warning = stop.before_expiry(&self.queue.store, self.session.session_ref());
         let overdue = async {
             // In the work of `lead`, the loop has its own grace period.
-            if self.guard.is_of_work() {
+            if self.guard.is_owned_by_loop() {
                 pending::<()>().await;
             }
             stop.grace_started().await;

@@ -105,10 +105,12 @@ struct WorkThreadsState {
     started: usize,
     /// The channel to each idle thread.
     idle: Vec<Sender<ThreadTask>>,
-    /// The jobs whose closures have not returned. The reference is dead if the worker no longer
-    /// awaits the closure, because its claim is lost.
-    running: BTreeMap<JobSeries, Weak<()>>,
+    /// The jobs whose closures have not returned. A closure can outlive its attempt.
+    running: BTreeMap<JobSeries, Weak<LiveAttempt>>,
 }
+
+/// Exists while the worker awaits the closure of a job. The worker drops it if the claim is lost.
+struct LiveAttempt;
 
 /// Identifies the attempts that must not overlap.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -152,13 +154,13 @@ impl WorkThreads {
     async fn begin_series(
         &self,
         series: &JobSeries,
-        awaited: &Arc<()>,
+        attempt: &Arc<LiveAttempt>,
         store: &Store,
         max_wait: Duration,
     ) -> bool {
         let try_begin = || match self.state.lock().running.entry(series.clone()) {
             Entry::Vacant(entry) => {
-                entry.insert(Arc::downgrade(awaited));
+                entry.insert(Arc::downgrade(attempt));
                 Poll::Ready(true)
             }
             Entry::Occupied(earlier) if earlier.get().strong_count() == 0 => Poll::Ready(false),
@@ -187,11 +189,11 @@ impl WorkThreads {
             Some(key) => JobSeries::OrderingKey(key.to_vec()),
             None => JobSeries::Id(job.id().to_owned()),
         };
-        let awaited = Arc::new(());
+        let live_attempt = Arc::new(LiveAttempt);
         // The wait is short, because the time limit would otherwise use up attempts that never ran.
         let max_wait = time_limit.map_or(MAX_OVERLAP_WAIT, |limit| MAX_OVERLAP_WAIT.min(limit / 8));
         let store = job.store().clone();
-        if !self.begin_series(&series, &awaited, &store, max_wait).await {
+        if !self.begin_series(&series, &live_attempt, &store, max_wait).await {
             if self.overlap_log.allows(store.now()) {
                 tracing::warn!(job = job.id(), "a job waits for a closure whose claim has ended");
             }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::api::call::BackgroundTask;
-use crate::api::retry::{ends_loops, pause};
+use crate::api::retry::{is_fatal, pause};
 use crate::api::{Fence, Store};
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::sync::Mutex;
@@ -134,7 +134,7 @@ impl WatchedClaims {
                 // The list shrinks when jobs end, and the fences protect the store until then.
                 Err(error) if error.kind() == ErrorKind::TooLarge => RETRY_PAUSE,
                 // The client can no longer detect a loss, so the claims count as lost.
-                Err(error) if ends_loops(error.kind()) => {
+                Err(error) if is_fatal(error.kind()) => {
                     self.keep_only(&[], Revision::new(u64::MAX));
                     RETRY_PAUSE
                 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Queue, change_jobs};
 use crate::api::call::CallContext;
-use crate::api::retry::{ends_loops, pause};
+use crate::api::retry::{is_fatal, pause};
 use crate::base::ids::LeaseId;
 use crate::error::Result;
 use crate::state_machine::queue::{JobChange, WorkerRecord};
@@ -20,7 +20,7 @@ pub(super) async fn register(queue: Queue, lease: LeaseId, concurrency: usize) -
         match change_jobs(&context, queue.directory()?, JobChange::Register { lease, worker }).await
         {
             Ok(_) => return Ok(()),
-            Err(error) if ends_loops(error.kind()) => return Err(error),
+            Err(error) if is_fatal(error.kind()) => return Err(error),
             Err(_) => pause(&queue.store, RETRY_PAUSE).await?,
         }
     }

@@ -18,7 +18,7 @@ use super::{
     WorkError, WorkFailure, run_unless,
 };
 use crate::api::call::BackgroundTask;
-use crate::api::retry::{LoopMonitor, Retry, contact_lost, ends_loops, pause};
+use crate::api::retry::{LoopMonitor, Retry, contact_lost, is_fatal, pause};
 use crate::api::{Session, Store};
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, ErrorKind, Result};
@@ -269,7 +269,7 @@ fn decide_after<T: Default, E: WorkError<K>, K>(
         }
         TenureEnd::Failed(TenureError::Role(error)) => Some(error),
         TenureEnd::Failed(TenureError::Work(failure)) => {
-            if ends_loop(&failure, control.options().on_failure) {
+            if must_end_after(&failure, control.options().on_failure) {
                 return ControlFlow::Break(Err(failure));
             }
             let text = describe_failure(&failure);
@@ -286,8 +286,8 @@ fn decide_after<T: Default, E: WorkError<K>, K>(
         retry.reset();
     }
     // A host that stops a loop may close its node before the loop has seen the stop.
-    let is_fatal = |error: &Error| ends_loops(error.kind()) && error.kind() != ErrorKind::Closed;
-    if is_stopped && !error.as_ref().is_some_and(is_fatal) {
+    let must_report = |error: &Error| is_fatal(error.kind()) && error.kind() != ErrorKind::Closed;
+    if is_stopped && !error.as_ref().is_some_and(must_report) {
         return ControlFlow::Break(Ok(returned.unwrap_or_default()));
     }
     let Some(error) = error else { return ControlFlow::Continue(()) };
@@ -296,10 +296,10 @@ fn decide_after<T: Default, E: WorkError<K>, K>(
 
 /// Returns whether a failure of the work ends its loop. An error that the loop would survive in its
 /// own requests never does, because an outage of the cluster would otherwise end all loops.
-fn ends_loop<E: WorkError<K>, K>(failure: &WorkFailure<E>, policy: FailurePolicy) -> bool {
+fn must_end_after<E: WorkError<K>, K>(failure: &WorkFailure<E>, policy: FailurePolicy) -> bool {
     match failure {
         _ if policy == FailurePolicy::Retry => false,
-        WorkFailure::Error(error) => store_error_kind(error.as_error()).is_none_or(ends_loops),
+        WorkFailure::Error(error) => store_error_kind(error.as_error()).is_none_or(is_fatal),
         WorkFailure::Panic(_) => true,
     }
 }

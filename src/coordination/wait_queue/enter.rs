@@ -71,7 +71,9 @@ impl WaitQueue {
                 Err(error) if error.kind() == ErrorKind::Timeout && options.can_repeat() => {}
                 // The member may lack only the count. So repeat the write without it.
                 Err(error)
-                    if counts_entries && self.is_unanswered(&error) && options.can_repeat() =>
+                    if counts_entries
+                        && self.may_have_lost_reads(&error)
+                        && options.can_repeat() =>
                 {
                     counts_entries = false;
                 }
@@ -128,7 +130,7 @@ impl WaitQueue {
     }
 
     /// Returns whether a write may have failed only because the results of its reads are lost.
-    fn is_unanswered(&self, error: &Error) -> bool {
+    fn may_have_lost_reads(&self, error: &Error) -> bool {
         self.store.can_lose_reads()
             && error.kind() == ErrorKind::Unavailable
             && error.outcome() == WriteOutcome::Unknown

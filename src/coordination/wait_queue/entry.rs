@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::view::{EntryQuery, ReadMode, WaitQueueReader, WaitQueueView};
 use crate::api::call::CallContext;
 use crate::api::{
-    CreatedEntry, Fence, FinalTxn, KeyAge, KeyDeletion, Op, SessionHold, SessionRef, Store,
+    CreatedEntry, Fence, KeyAge, KeyDeletion, Op, ReleaseTxn, SessionHold, SessionRef, Store,
     TxnResponse, WaiterKey,
 };
 use crate::base::ids::Revision;
@@ -169,7 +169,7 @@ impl WaitQueueEntry {
         ops: Vec<Op>,
         context: &CallContext,
     ) -> Result<TxnResponse> {
-        let txn = FinalTxn::new(store, ops, self.key.clone());
+        let txn = ReleaseTxn::new(store, ops, self.key.clone());
         let txn = txn.inspect_err(|_| self.leave_in_background())?;
         let Some(LeavingEntry { deletion, hold: _hold }) = self.start_leaving() else {
             return Err(self.lost_error());

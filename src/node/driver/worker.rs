@@ -43,7 +43,7 @@ pub struct SnapshotWorker {
     /// The history of this member, which the snapshot that is being received must continue.
     replaced: Option<Box<PinnedHistory>>,
     /// The member whose divergence the disk has failed to record.
-    unmarked: Option<NodeId>,
+    unrecorded_divergence: Option<NodeId>,
     /// The size of the snapshot that is being received, as far as it is known.
     received_bytes: u64,
     /// Whether the restore of the last received snapshot failed. This member's own records may then
@@ -75,7 +75,7 @@ impl SnapshotWorker {
             margin_bytes: config.disk_margin_bytes(),
             catch_up: None,
             replaced: None,
-            unmarked: None,
+            unrecorded_divergence: None,
             received_bytes: 0,
             distrusts_own_records: false,
         };
@@ -156,7 +156,7 @@ impl SnapshotWorker {
                 // divergence again.
                 if let Err(error) = self.dirs.mark_diverged(id) {
                     tracing::debug!(%error, "cannot mark the data directory as diverged");
-                    self.unmarked = Some(id);
+                    self.unrecorded_divergence = Some(id);
                 }
                 Ok(Some(MemberInput::Marked.into()))
             }
@@ -215,12 +215,12 @@ impl SnapshotWorker {
             return Ok(MemberInput::NoRoom(reason).into());
         }
         // Without the mark, the old files would not count as unmerged.
-        if let Some(id) = self.unmarked
+        if let Some(id) = self.unrecorded_divergence
             && let Err(error) = self.dirs.mark_diverged(id)
         {
             return Ok(MemberInput::NoRoom(format!("{error}{}", self.set_aside_advice())).into());
         }
-        self.unmarked = None;
+        self.unrecorded_divergence = None;
 
         // A failed creation may be retried only while the new member's files are incomplete. Once
         // they are complete, a retry would set them aside as old files. That would overwrite the

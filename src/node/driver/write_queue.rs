@@ -260,7 +260,7 @@ impl WriteQueue {
     }
 
     /// Returns the held writes to their queues if their snapshot has ended.
-    fn follow_snapshots(&mut self, lagging: Option<LaggingSnapshot>) {
+    fn set_lagging_snapshot(&mut self, lagging: Option<LaggingSnapshot>) {
         if self.lagging == lagging {
             return;
         }
@@ -395,7 +395,7 @@ impl WriteQueue {
         for queue in [&mut self.small, &mut self.medium] {
             queue.window.advance(now, self.limits.election_timeout);
         }
-        self.follow_snapshots(core.lagging_snapshot());
+        self.set_lagging_snapshot(core.lagging_snapshot());
         if !self.deadlines.start_expiry(now) || self.len() == 0 {
             return;
         }

@@ -36,14 +36,14 @@ impl fmt::Debug for Leaderships {
     }
 }
 
-/// Lists a leadership in [`Leaderships`], until this value is dropped.
+/// Registers a leadership in [`Leaderships`], until this value is dropped.
 #[derive(Debug)]
-pub struct ListedLeadership {
+pub struct RegisteredLeadership {
     releases: Arc<LeaseReleases>,
     id: (Bytes, u64),
 }
 
-impl ListedLeadership {
+impl RegisteredLeadership {
     /// `directory` includes the prefix of its scope.
     pub fn new(releases: &Arc<LeaseReleases>, directory: Bytes, is_held: HeldCheck) -> Self {
         let mut all = releases.leaderships.0.lock();
@@ -54,7 +54,7 @@ impl ListedLeadership {
     }
 }
 
-impl Drop for ListedLeadership {
+impl Drop for RegisteredLeadership {
     fn drop(&mut self) {
         let is_held = self.releases.leaderships.0.lock().remove(&self.id);
         // The check can own the last reference to a session, so drop it without the lock.

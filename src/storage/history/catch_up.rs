@@ -46,7 +46,7 @@ pub struct CatchUp {
     own_end: Position,
     /// Whether some records were fetched for another snapshot. Its sender may have freed garbage
     /// that this snapshot lists, so the versions of a key can have a gap.
-    is_continued: bool,
+    is_resumed: bool,
     /// The records whose values the sender has lost.
     lost: Vec<Position>,
     files: Vec<Arc<HistoryFile>>,
@@ -74,7 +74,7 @@ impl CatchUp {
         let mut wanted = list.positions.iter();
         if let Some(earlier) = earlier {
             wanted.seek(earlier.next);
-            return Ok(Self { header, list, wanted, is_continued: true, ..earlier });
+            return Ok(Self { header, list, wanted, is_resumed: true, ..earlier });
         }
         wanted.seek(base_end);
         let saved =
@@ -93,7 +93,7 @@ impl CatchUp {
             next: base_end,
             own_positions: base.map(PinnedHistory::positions).unwrap_or_default(),
             own_end: base_end,
-            is_continued: false,
+            is_resumed: false,
             lost: Vec::new(),
             files: saved.into_iter().chain(&appended).flatten().cloned().collect(),
             writer: HistoryWriter::new(dir),
@@ -151,7 +151,7 @@ impl CatchUp {
         let own_end = self.own_end;
         let is_kept = &mut |position| position >= own_end || own.seek(position);
         let mvcc = match load::load(&self.dir, &self.header, entries, &self.list, is_kept, budget) {
-            Err(error) if self.is_continued || self.own_positions.is_empty() => {
+            Err(error) if self.is_resumed || self.own_positions.is_empty() => {
                 return Err(LoadError::Failed(error.into()));
             }
             loaded => loaded?,

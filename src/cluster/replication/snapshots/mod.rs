@@ -289,7 +289,7 @@ impl Snapshots {
     ///
     /// The limits exceed those of [`check_space`](Self::check_space), so a snapshot is running, or
     /// starts with the next tick.
-    fn lags_for_disk(&self, cx: &Context, disk: &DiskState) -> bool {
+    fn would_fill_disk(&self, cx: &Context, disk: &DiskState) -> bool {
         let max_unsaved = match disk.spare_margins(cx) {
             Some(0) => cx.settings.disk_margin_bytes / 7,
             Some(1) => cx.settings.disk_margin_bytes / 3,
@@ -321,7 +321,7 @@ impl Snapshots {
             return Some(LaggingSnapshot { started_at, reserve_bytes: 0 });
         }
         let throttle_bytes = cx.settings.throttle_bytes;
-        let reserve_bytes = if self.lags_for_disk(cx, disk) {
+        let reserve_bytes = if self.would_fill_disk(cx, disk) {
             (cx.settings.disk_margin_bytes / 32).min(throttle_bytes / 4)
         } else if self.writing.is_some() && self.unsaved_value_bytes(mvcc) > throttle_bytes {
             throttle_bytes / 4

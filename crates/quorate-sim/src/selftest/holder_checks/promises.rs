@@ -42,11 +42,11 @@ struct Promise {
 
 impl Promises {
     pub(super) fn record(&mut self, grant: &Grant, until: Instant, guard: Option<Weak<dyn Guard>>) {
-        let is_of_work = guard.is_none();
+        let is_owned_by_loop = guard.is_none();
         let promise = self.0.entry((grant.name.clone(), grant.token));
         let promise = promise.or_insert_with(|| Promise { grant: grant.clone(), until, guard });
         promise.until = promise.until.max(until);
-        if is_of_work {
+        if is_owned_by_loop {
             promise.guard = None;
         }
     }

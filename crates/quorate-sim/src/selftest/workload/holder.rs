@@ -602,8 +602,8 @@ impl SessionView {
         let deadline = session.managed_lease().deadline();
         let lost = session.is_lost();
         let remaining = session.remaining();
-        let has_no_time = lost || session.managed_lease().is_tied;
-        let left = if has_no_time { Duration::ZERO } else { deadline.since(now) };
+        let has_zero_timeout = lost || session.managed_lease().is_tied;
+        let left = if has_zero_timeout { Duration::ZERO } else { deadline.since(now) };
         let wrong = if self.was_lost && !lost {
             Some("REC-2: a lost session became valid again")
         } else if deadline < self.deadline && !lost {

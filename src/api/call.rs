@@ -84,7 +84,7 @@ pub struct Call<T> {
 struct CallGoal<T> {
     /// What the call waits for, as in the error "the deadline passed before {text}".
     text: &'static str,
-    /// Always [`enforce_timeout`]. With the pointer, `Call` itself needs no bound on `T`.
+    /// Always [`enforce_timeout`]. Storing the function saves `Call` the bound `T: 'static`.
     enforce_timeout: fn(StepFuture<T>, Arc<CallTimeout>) -> Result<StepFuture<T>>,
 }
 
@@ -286,8 +286,8 @@ impl CallContext {
         self.limit.as_ref().is_some_and(|limit| limit.timeout.is_zero())
     }
 
-    /// Runs `wait`, in which the entry with `token` waits for its turn. A timeout meanwhile is
-    /// [contended](Error::is_contended).
+    /// Runs `wait`, in which the entry with `token` waits for its turn. If the call times out
+    /// during that wait, its error is [contended](Error::is_contended).
     pub(crate) async fn while_queued<T>(
         &self,
         token: Revision,

@@ -45,8 +45,8 @@ impl KeyDeletion {
 
     /// Deletes the key, and returns whether it still existed.
     ///
-    /// If the write fails, also after the future was dropped, the backend retries it, and
-    /// `on_failure` runs.
+    /// If the write fails, the backend retries it and calls `on_failure`, even if the future was
+    /// dropped.
     pub(crate) async fn run(
         self,
         context: &CallContext,
@@ -88,7 +88,7 @@ pub(crate) struct ReleaseTxn {
 }
 
 impl ReleaseTxn {
-    /// `store` must have the fence of `key`. Fails like a transaction that is not submitted.
+    /// `store` must have the fence of `key`. Fails if the transaction is invalid or not permitted.
     pub(crate) fn new(store: &Store, ops: Vec<Op>, key: Bytes) -> Result<Self> {
         let txn = store.txn().then(ops).then(Op::delete(key));
         let command = txn.call.to_command()?;
@@ -134,7 +134,7 @@ impl Store {
         self.repeat_in_background(pending, None);
     }
 
-    /// Drops `leaving` after the first attempt.
+    /// Repeats a write until it commits. The key counts as `leaving` during the first attempt.
     fn repeat_in_background(&self, pending: PendingDeletion, leaving: Option<LeavingKey>) {
         let request = Request::Write(pending.encode());
         let (submission, receiver) = Submission::new(request, self.limits().request_timeout);
@@ -177,7 +177,8 @@ pub(super) struct TrackedTxn<F: FnOnce(Result<TxnCommandResponse>) + Send + 'sta
     call: MethodCall<PlainMethod<CommandResponse, true>>,
     /// `None` after the response has arrived.
     cleanup: Option<F>,
-    /// The full key that is leaving if this value is dropped while the write is pending.
+    /// The full key that the write or its cleanup deletes. It becomes a [`LeavingKey`] if this
+    /// value is dropped while the write is pending.
     deleted_key: Option<Bytes>,
 }
 

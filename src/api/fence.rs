@@ -208,14 +208,16 @@ impl Fence {
         if self.session_ref.is_lost() { Err(self.lost_error()) } else { Ok(()) }
     }
 
-    /// Takes the hold of the key. A release keeps it, so that no revocation overtakes its write.
+    /// Removes and returns the key's hold on its session. The caller keeps the hold while it
+    /// releases the key, so that the lease is not revoked before that write.
     pub(crate) fn take_hold(&self) -> Option<SessionHold> {
         self.state.lock().hold.take()
     }
 
     /// Records that the holder may rely on the key until `deadline`, and returns that time.
     ///
-    /// After the work was dropped, the time of the release is fixed, and limits the result.
+    /// If the work was dropped, the release is already scheduled, and the result is no later than
+    /// that release.
     pub(super) fn promise(&self, deadline: Instant) -> Instant {
         let mut state = self.state.lock();
         if !state.is_work_dropped && !self.session_ref.managed_lease.is_tied {
@@ -244,8 +246,9 @@ impl Fence {
     /// Marks the key as lost, because its work is dropped. A step of that work may still run on
     /// another thread, and rely on a result of `valid_until`.
     ///
-    /// If such a deadline is in the future, the session stays open until then, and the result must
-    /// release the key. Otherwise the caller releases the key as usual.
+    /// If such a deadline is in the future, the session stays open until then, and the caller must
+    /// release the key through the returned [`PromisedKey`]. Otherwise the caller releases the key
+    /// as usual.
     pub(crate) fn on_work_dropped(&self) -> Option<PromisedKey> {
         // Take a new hold first, so that a concurrent close never finds the key without one.
         let hold = SessionHold::of(self.session_ref.clone(), HoldKind::Promise);

@@ -108,7 +108,7 @@ impl Scope {
         self.bounds.as_ref()?.access.as_ref()
     }
 
-    /// Returns bytes that are equal for two scopes exactly if their access is.
+    /// Returns the access in encoded form, so that it can be part of a map's key.
     pub(super) fn encoded_access(&self) -> Bytes {
         self.access().map(|access| access.encode()).unwrap_or_default()
     }

@@ -29,7 +29,8 @@ use crate::requests::{
 };
 use crate::state_machine::{Command, CommandResponse, Rejection};
 
-/// How often a caller checks for the renewal of a session that is about to expire.
+/// How often a caller checks for the renewal of a session that is about to expire. Polling in this
+/// rare case saves waking all tasks of the session at every renewal.
 const RENEWAL_CHECK_PAUSE: Duration = Duration::from_millis(20);
 
 /// A request that opens a [`Session`], created by [`Store::session`](crate::Store::session).
@@ -253,8 +254,8 @@ pub struct Session {
     session_ref: SessionRef,
     /// `None` if this handle does not keep the session open.
     _hold: Option<SessionHold>,
-    /// The key of the leader that has received this handle. It must last until each deadline that
-    /// the handle returns.
+    /// The leader's key, if this handle comes from a `Leadership`. Each deadline that the handle
+    /// returns is also a promise for that key.
     fence: Option<Arc<Fence>>,
 }
 

@@ -34,7 +34,7 @@ impl SessionHold {
         Self { session_ref, kind }
     }
 
-    /// Returns a hold on the session that the backend keeps for handles like `store`.
+    /// Returns a hold on the shared session for the scope and the access of `store`.
     ///
     /// Opens that session if there is none, with the errors of [`Store::session`].
     pub(crate) async fn shared(store: &Store, ttl: Duration, is_tied: bool) -> Result<Self> {
@@ -96,7 +96,7 @@ pub(crate) fn guards_stopping(store: &Store) -> &Latch {
 
 /// Fails if a call of `store` must not return a guard, because the guards were asked to finish.
 ///
-/// The close would follow before a new holder could do its work, and its lock would stay for a TTL.
+/// The backend would close before a new holder could finish, which would block the lock for a TTL.
 /// A call through a fenced handle is part of work that is finishing, so it may continue.
 pub(crate) fn check_guards_allowed(store: &Store) -> Result<()> {
     let is_refused = guards_stopping(store).is_set() && store.scope().fence().is_none();

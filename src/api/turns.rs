@@ -108,7 +108,7 @@ impl EntryWrite<'_> {
     }
 }
 
-/// Fails if an entry with this key would wait for a guard whose fence `store` has.
+/// Fails if `store` belongs to a guard, and an entry with this key would wait for that guard.
 ///
 /// Such a wait could never end with a guard: the waiter fails as soon as that guard is released.
 pub(crate) fn check_not_own_lock(store: &Store, key: impl FnOnce() -> Bytes) -> Result<()> {
@@ -165,7 +165,7 @@ pub(crate) fn turn_query(
 /// Returns the keys of the queue of an entry. Fails unless the handle may read them.
 fn readable_queue(store: &Store, full_key: &Bytes) -> Result<KeyRange> {
     let directory = queue_directory(full_key);
-    // The member would count such an entry toward the queue in whose directory the scope is.
+    // The scope is inside the directory of another queue, so the entry would join that queue.
     if directory.len() <= store.scope().prefix_len() {
         return Err(Error::invalid("the scope is among the reserved keys: use another prefix"));
     }
@@ -185,7 +185,7 @@ pub(crate) async fn wait_for_turn(store: &Store, query: TurnQuery) -> Result<Tur
         let request = Request::lookup(Lookup::AwaitTurn(query.clone()));
         let result = match store.start(request, Duration::MAX) {
             Ok(response) => response.await,
-            // The limit of a client on its own waits lasts as long as they do.
+            // A retry would not help: the client stays at its limit until another wait ends.
             Err(error) if store.limits_waits() => return Err(error),
             Err(error) => Err(error),
         };

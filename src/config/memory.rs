@@ -19,7 +19,7 @@ impl BufferBudget {
 
     /// Returns the size of the log that a leader keeps for a member that catches up.
     ///
-    /// `is_stuck` means that further snapshots bring the member no closer to the leader.
+    /// `is_stuck` means that repeated snapshots have not reduced the member's lag.
     pub fn catch_up_bytes(self, is_stuck: bool) -> Option<u64> {
         self.0.map(|budget| if is_stuck { budget } else { budget / 2 })
     }

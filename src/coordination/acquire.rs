@@ -50,7 +50,7 @@ use crate::error::{Error, ErrorKind, Result};
 ///   if the handle loses a fence, or if a [session of your own](Self::session) ends.
 /// - [`Closed`](ErrorKind::Closed) if the node or the client closes, or is about to.
 /// - [`is_invalid`](Error::is_invalid) if the name is empty, if the options do not fit together, or
-///   if the request would wait for the guard through whose [store](LockGuard::store) it is made.
+///   if the request uses the [store](LockGuard::store) of a guard and would wait for that guard.
 /// - The errors of [`OpenSession`](crate::lease::OpenSession), and those of
 ///   [`Put`](crate::kv::Put) that do not concern keys.
 ///

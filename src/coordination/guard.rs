@@ -47,7 +47,8 @@ pub struct LockGuard {
     entry: Arc<WaitQueueEntry>,
     store: Store,
     stop: StopRequest,
-    /// When the caller has received the guard, if the metrics of locks still have to count its end.
+    /// When the caller received the guard. `None` if the metrics ignore the guard, or have counted
+    /// its end.
     granted_at: Option<Instant>,
     /// Whether a `RoleLoop` has passed this guard to the user's work closure. The `RoleLoop` then
     /// owns the entry, and dropping this guard releases nothing.
@@ -68,7 +69,8 @@ impl LockGuard {
         }
     }
 
-    /// Like [`for_caller_now`](Self::for_caller_now), but not while the session is about to expire.
+    /// Like [`for_caller_now`](Self::for_caller_now), but first waits for a renewal if the session
+    /// is about to expire.
     ///
     /// After an outage, the turn can come before the renewal. The caller could then lose the guard
     /// during its first steps.
@@ -144,7 +146,7 @@ impl LockGuard {
     ///
     /// If `work` is dropped, the key stays until the latest time that `valid_until` has returned.
     pub(super) async fn run_while_held<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        // For the guard of a loop's work, the loop does this with its own guard.
+        // A loop detects dropped work through its own guard, so the work's guard need not.
         let mut running = RunningWork((!self.is_owned_by_loop).then_some(&self.entry));
         let work = async {
             let output = work.await;
@@ -298,7 +300,7 @@ impl LockGuard {
     pub(super) async fn leave(mut self, context: &CallContext) -> Result<bool> {
         self.before_leaving();
         let leave = self.entry.leave(context);
-        // The request cleans up after itself, so the guard must not outlive its start.
+        // Drop the guard now. After a failed request, dropping it would start a second deletion.
         drop(self);
         leave.await
     }

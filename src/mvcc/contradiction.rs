@@ -27,7 +27,8 @@ impl Mvcc {
             ));
         }
 
-        // These keys claim to be live in `earlier`, with a version that this store has freed.
+        // Collect the keys that must exist in `earlier`, according to their create revisions. This
+        // store has freed the versions that they had there.
         let later = self.pin_history();
         let collected = later.collected().unwrap_or_default().max(revision);
         let mut inherited: BTreeSet<_> = later

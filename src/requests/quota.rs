@@ -220,8 +220,8 @@ fn freed_bytes(
         reader.pin(None).and_then(|view| view.chunk(&delete.range, None, MAX_FREED_KEYS));
     let mut bytes = 0;
     for kv in first_keys.iter().flatten() {
-        // The key of a lock lives in a reserve. If it counted, each release could turn some of that
-        // reserve into data.
+        // Holder keys use a reserve beyond the quota. If deleting one counted as freed space, each
+        // release of a lock could add data to a full store.
         let is_kept = protected_prefix(delete.range.start(), kv.key()).is_some();
         if is_kept || is_holder_key(kv.key(), kv.lease()) {
             continue;

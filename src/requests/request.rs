@@ -88,7 +88,8 @@ impl Request {
         }
     }
 
-    /// Returns whether this is a wait of a loop, which takes no room from the requests of callers.
+    /// Returns whether a loop waits with this request. Such a request does not count toward
+    /// `max_pending_requests`, so idle loops cannot cause `Overloaded` for other callers.
     pub fn is_wait_of_loop(&self) -> bool {
         matches!(self, Self::Pause | Self::ContactLoss)
     }

@@ -323,7 +323,7 @@ impl PendingWrites {
         }
     }
 
-    /// Marks the lost writes as unsent, and a loss probe if one is due.
+    /// Schedules the lost writes to be sent again, and also a loss probe if one is due.
     ///
     /// Only followers need this: a write in the leader's own log cannot be lost on the way.
     pub fn expire_attempts(&mut self, cx: &impl AgentContext) {
@@ -341,7 +341,7 @@ impl PendingWrites {
         }
     }
 
-    /// Marks all writes of a follower as unsent that have not reached its log.
+    /// Schedules each write that has not reached this follower's log to be sent again.
     pub fn resend_unlogged(&mut self) {
         self.resend(|pending| pending.unlogged_attempt().is_some());
     }

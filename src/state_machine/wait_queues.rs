@@ -318,7 +318,8 @@ impl SharedQueue {
         group.remove(&position);
     }
 
-    /// Turns the first waiters into copies of `holder` while there is room. Returns their keys.
+    /// Admits the first waiters while there is room, and returns their keys. They keep their
+    /// tokens, and take the other fields from `holder`.
     fn admit_waiters(&mut self, holder: IndexedEntry) -> Vec<Bytes> {
         let mut admitted = Vec::new();
         while self.waiters.first().is_some_and(|(_, key)| self.has_room_for(key)) {

@@ -77,7 +77,8 @@ impl LockedDirs {
     /// Returns whether [`set_aside`](Self::set_aside) would replace unmerged files.
     pub fn would_replace_unmerged(&self, cluster: ClusterId) -> Result<bool> {
         let names = list(&*self.vfs, &self.options.data_dir)?;
-        // An attempt that was interrupted, or that has left no data, has created the mark itself.
+        // If the last attempt was interrupted or has left no identity, the mark comes from that
+        // attempt, and repeating it replaces nothing.
         Ok(names.contains(&format!("{UNMERGED_PREFIX}{cluster}"))
             && HealingMarks::among(&names).setting_aside.is_none()
             && !matches!(self.identity(), Ok(None)))

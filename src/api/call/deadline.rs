@@ -1,8 +1,8 @@
 //! The timeout of a call that waits for other clients.
 //!
-//! Such a call has a place in a queue, or something else that others wait for. Its caller may keep
-//! the call without polling it, for example across a `select!`. So the thread of the backend drops
-//! the steps of the call at the deadline, which runs their cleanup.
+//! Such a call can block other callers, for example with its entry in a wait queue. Its caller may
+//! keep the call without polling it, for example across a `select!`. So the thread of the backend
+//! drops the steps of the call at the deadline, which runs their cleanup.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ struct TimedSteps<T> {
     stage: TimerStage,
 }
 
-/// How far the request for the timer has come. It is batched like any other request.
+/// The progress of the timer's request, which is batched like any other request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TimerStage {
     New,
@@ -97,7 +97,8 @@ struct TimedShared<T> {
 struct TimedState<T> {
     /// `None` while a thread polls it, and after the call has ended.
     running: Option<RunningSteps<T>>,
-    /// Whether the timer may have a response that the thread which has `running` has not seen.
+    /// Whether the timer has fired while `running` was taken. The thread that has taken it must
+    /// then poll the timer again.
     has_fired: bool,
     /// The result, if the thread of the backend has ended the call.
     error: Option<Error>,
@@ -110,7 +111,8 @@ struct RunningSteps<T> {
 }
 
 impl<T: 'static> TimedShared<T> {
-    /// Puts the steps back until the timer expires. If it has, drops them and returns the error.
+    /// Stores the steps for the next poll. If the timer has expired, drops them and returns the
+    /// error instead.
     fn suspend(self: &Arc<Self>, mut running: RunningSteps<T>) -> Option<Error> {
         let waker = Waker::from(Arc::clone(self));
         loop {

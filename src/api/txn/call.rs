@@ -111,7 +111,7 @@ impl TxnCall {
         self.op.to_command(&self.store)
     }
 
-    /// Returns what converts the result of the command from [`to_command`](Self::to_command).
+    /// Returns the converter for the result of [`to_command`](Self::to_command).
     pub(in crate::api) fn into_converter(self) -> TxnConverter {
         TxnConverter { store: self.store, op: self.op }
     }

@@ -71,8 +71,8 @@ impl Vfs for Disk {
         };
         let Err(cause) = self.sync_dir(parent) else { return Ok(()) };
         if is_new {
-            // The next call would take the directory for durable. If the removal fails too, the
-            // error of the sync is the one to report.
+            // Remove the directory, or the next call would assume that it is durable. If the
+            // removal fails too, the error of the sync is the one to report.
             let _ = fs::remove_dir(dir);
         }
         Err(io::Error::new(cause.kind(), UnsyncedDir { dir: dir.to_owned(), cause }))

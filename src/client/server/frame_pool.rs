@@ -34,7 +34,7 @@ pub(super) struct Reservation {
 struct ReservationState {
     stage: ReservationStage,
     bytes: usize,
-    /// The last time at which the link did not wait for its client.
+    /// When the client last made progress, or had nothing to send or read.
     progressed_at: Instant,
 }
 
@@ -45,7 +45,7 @@ pub(super) enum ReservationStage {
     Granted,
     /// The response is complete, and the link releases the reservation when it has sent it.
     Sending,
-    /// The link must end. Its memory counts until it has.
+    /// The link must end. Its memory stays reserved until then.
     Revoked,
 }
 
@@ -61,7 +61,7 @@ impl FramePool {
         });
     }
 
-    /// Revokes the granted reservations whose links have waited for their clients for `timeout`.
+    /// Revokes each granted reservation whose client has made no progress for `timeout`.
     pub(super) fn revoke_idle(&self, now: Instant, timeout: Duration) {
         self.update_within_limit(|state| {
             (now.since(state.progressed_at) >= timeout).then_some(ReservationStage::Revoked)

@@ -40,8 +40,8 @@ const MAX_REQUESTS: usize = 4 * MAX_READS;
 /// A link may always have this many pending requests, even if other links keep the node busy.
 const ASSURED_REQUESTS: usize = 2;
 
-/// While the requests of a link total at most this many bytes, the size of other links' requests
-/// does not stop it. So an import that waits for a snapshot delays no lock of another client.
+/// The bytes of requests that a link may always have pending, however many bytes the other links
+/// have. So one client's blocked import does not delay the locks of another client.
 const ASSURED_BYTES: usize = 8 << 10;
 
 /// The link stops processing lease renewals while the pending ones total at least this many bytes.
@@ -369,7 +369,7 @@ impl MemberLink {
     }
 
     fn poll_requests(&mut self) {
-        // Further responses would keep `completed` from emptying, which releases the reservation.
+        // The reservation is released only when `completed` is empty, so add no responses now.
         if self.is_sending_large_response() {
             return;
         }

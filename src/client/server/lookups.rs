@@ -23,7 +23,7 @@ use crate::state_machine::{LeaseKeys, queue_directory};
 /// The maximum size of the keys and values in a chunk.
 const MAX_CHUNK_BYTES: usize = 1 << 20;
 
-/// What a key takes in a frame at most, besides its name and its value.
+/// The maximum size of a key's metadata in a frame.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
 /// The most keys that all reads of one request may return together. This bounds the memory of a

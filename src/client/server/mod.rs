@@ -34,7 +34,7 @@ use crate::requests::{Backend, MAX_RESPONSE_BYTES, max_response_bytes};
 /// The maximum length of the address that a lease keeps. Each IP address with a port fits.
 const MAX_CLIENT_ADDRESS_BYTES: usize = 64;
 
-/// The least share of a link, however many links there are.
+/// The minimum share of the budget for each link.
 const MIN_SHARE_BYTES: usize = 32 << 10;
 
 /// Serves the [clients](crate::client) of a node. Created by
@@ -113,7 +113,8 @@ impl ClientServerShared {
         (self.buffers().link_bytes() / links.max(1)).max(MIN_SHARE_BYTES)
     }
 
-    /// Returns the size of a chunk or a page. The rest of the share is for its last key.
+    /// Returns the target size of a chunk or a page. It is half a share, because the last key can
+    /// exceed the target.
     fn part_bytes(&self) -> usize {
         self.share_bytes() / 2
     }

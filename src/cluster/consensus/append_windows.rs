@@ -23,7 +23,7 @@ pub(super) struct AppendWindows {
     max_appends: usize,
     /// The limit for all followers together.
     max_bytes: u64,
-    /// The followers that the crate neither probes nor sends a snapshot, by their ids.
+    /// The window of each follower that is in the state `Replicate`, by its id.
     windows: VecMap<u64, AppendWindow>,
 }
 

@@ -183,9 +183,10 @@ impl MessageChecker<'_> {
         Ok(())
     }
 
-    /// Returns whether no log can have both this entry and the committed entries of this member.
+    /// Returns whether an entry contradicts the committed entries of this member.
     ///
-    /// The terms in a log never decrease, so an entry before or after them can show that too.
+    /// The terms in a log never decrease, so even an entry outside the committed range can
+    /// contradict them.
     fn contradicts_committed(&self, index: u64, term: u64) -> bool {
         let log = &self.raft.raft_log;
         let nearest = index.clamp(log.first_index() - 1, log.committed);

@@ -73,7 +73,7 @@ pub(super) fn answer(
     (answer, change)
 }
 
-/// Returns the recorded name and address of a member without a state that probes from elsewhere.
+/// Returns the recorded contact of a member that has no state yet and probes from another address.
 ///
 /// Such a member forgets a new address when it restarts. The probe does not prove that it comes
 /// from the member, so the view may go only to the recorded address.

@@ -517,7 +517,7 @@ impl Core {
         self.serving.disk.refusal(&self.serving.cx).map(|(_, reason)| reason)
     }
 
-    /// Returns the names of the members that this leader's snapshots bring no closer.
+    /// Returns the names of the members that do not catch up despite repeated snapshots.
     pub fn stuck_members(&self) -> Vec<String> {
         let Some(replica) = self.stage.replica() else { return Vec::new() };
         let stuck = replica.snapshots.catch_ups.stuck_members();

@@ -9,7 +9,7 @@ use super::view::ProbeTargets;
 use crate::base::time::Instant;
 use crate::base::vec_map::{VecMap, VecSet};
 
-/// The number of nodes that a round probes, if that reaches all of them within `MAX_ROUNDS`.
+/// The usual number of nodes that a round probes. It is higher if `MAX_ROUNDS` requires that.
 const NODES_PER_ROUND: usize = 2;
 
 /// Each target has its turn within this many rounds, before the reports on both sides expire.
@@ -99,7 +99,7 @@ impl ProbeSchedule {
         targets
     }
 
-    /// Lets the turns begin anew, without a full round.
+    /// Restarts the schedule, without first probing all targets together.
     pub(super) fn skip_full_round(&mut self, now: Instant) {
         *self = Self { last_probe_at: now, ..Self::default() };
     }

@@ -202,7 +202,7 @@ impl Search {
         is_changed
     }
 
-    /// Keeps the answers from expiring that agree with the new answer of their Raft leader.
+    /// Refreshes the stored answers that agree with a new answer from the Raft leader.
     ///
     /// A seed then vouches for that leader's cluster without being probed.
     fn confirm_answers(&mut self, of_leader: &NodeReport, now: Instant) {
@@ -482,7 +482,7 @@ impl<'a> SearchHandler<'a> {
         }
     }
 
-    /// Probes a node out of turn if its new or changed `report` suggests that its answer helps.
+    /// Probes the sender of a new or changed `report` early, if its answer may advance the search.
     fn probe_back(&mut self, from: &Contact, report: &NodeReport) {
         let view = self.view();
         let is_known = self.search.answers().any(|(_, answer)| agrees(answer, report));

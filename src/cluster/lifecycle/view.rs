@@ -140,8 +140,9 @@ impl LifecycleView<'_> {
         self.stage.is_member() && !self.stage.has_state() && self.cx.has_contact()
     }
 
-    /// Returns whether `target` may have an empty node, which may know of this node's data only
-    /// from this node's probes. Such a node can start at any time where no node answers.
+    /// Returns whether this node has data but no leader, and an empty node may run at `target`.
+    /// Frequent probes keep that node from bootstrapping a second cluster. A target that does not
+    /// answer counts too, because an empty node can start there at any time.
     pub(super) fn may_have_empty_node(&self, target: &String) -> bool {
         let reports = self.search.reports.iter();
         let answers = reports.filter(|(source, _)| source.target.as_ref() == Some(target));

@@ -52,7 +52,8 @@ pub struct LinkReport {
     /// The last entry from the current leader that has arrived, or 0.
     pub received: Index,
     /// Whether the sender has a reason for missing acknowledgements, other than a broken link: a
-    /// large message is still arriving, its disk is slow or full, or it is storing a snapshot.
+    /// large message is still arriving, its disk is slow or full, it is storing a snapshot, or it
+    /// ignores the offer of a snapshot because an earlier one has failed.
     pub is_busy: bool,
     /// Whether a write of the sender has been pending for a whole period.
     pub has_overdue_write: bool,

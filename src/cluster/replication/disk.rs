@@ -303,12 +303,12 @@ impl DiskState {
     /// Returns how much history fits on a disk whose space is tight, or `None` for any other disk.
     ///
     /// A compaction frees space only with a later snapshot, so the limit leaves a second margin for
-    /// the writes until then. The compacted records in the files count as free space, or each call
-    /// before that snapshot would ask for another compaction.
+    /// the writes until then. The compacted records in the files count as free space. Otherwise
+    /// each call before that snapshot would ask for another compaction.
     pub fn fitting_history_bytes(&self, cx: &Context, mvcc: &Mvcc) -> Option<u64> {
         let free_bytes = self.tight_free_bytes()?;
         let saved_bytes = mvcc.files().map_or(0, |files| files.record_bytes());
-        // With half a margin more, callers wait less for the snapshots.
+        // Leave another half of a margin, so that writes wait for a snapshot less often.
         let slack_bytes = cx.settings.disk_margin_bytes / 2 * 3;
         let taken_bytes = mvcc.live_bytes() + self.needed_bytes + slack_bytes;
         Some((free_bytes + saved_bytes).saturating_sub(taken_bytes))

@@ -163,8 +163,8 @@ impl<'a> EnvelopeHandler<'a> {
             }
             EnvelopeBody::ChunkAck { transfer, stored_bytes, stage } => {
                 snapshots.on_ack(cx, from, transfer, stored_bytes, stage);
-                // The member's next message can start another transfer, for which consensus would
-                // mistake this result.
+                // Report the result now. The member's next message can start another transfer, and
+                // consensus would then attribute the result to the new transfer.
                 snapshots.report_results(self.consensus);
             }
             EnvelopeBody::Piece(piece) => {

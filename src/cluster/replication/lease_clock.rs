@@ -14,7 +14,8 @@
 //! much time, because it applied that tick after the old leader had proposed it. It may count too
 //! little, and leases then last longer than their TTL. Three periods are not counted:
 //! - The time between the proposal of the last tick and its application on the new leader. It is
-//!   usually short. If the new leader was restarted or has installed a snapshot since that tick, it
+//!   usually short. If the old leader failed while the tick was in flight, it is the duration of
+//!   the election. If the new leader was restarted or has installed a snapshot since that tick, it
 //!   can be up to [`TICK_INTERVAL`] plus the duration of the election.
 //! - The part of a period without ticks that exceeds the maximum of one tick
 //!   ([`MAX_TICK_ADVANCE`]). Without this maximum, a leader that continues after an hour's

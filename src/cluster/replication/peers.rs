@@ -393,7 +393,7 @@ impl Peers {
     }
 
     /// Adds a piece from a member. Returns the kind and the body of the message once it is
-    /// complete. The member's other incomplete messages stay only within `max_bytes`.
+    /// complete. Discards the member's oldest incomplete messages if they exceed `max_bytes`.
     pub fn add_piece(
         &mut self,
         from: NodeId,

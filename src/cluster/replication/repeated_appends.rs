@@ -23,9 +23,10 @@ pub struct LastAppend {
 
 /// Removes the entries from `message` if it is too early to send them again.
 ///
-/// A large append is repeated only after a response. The empty append is queued after the first
-/// copy, so its response shows that this copy has arrived or is lost. A member with a full disk
-/// receives the same entries at most four times in an election timeout.
+/// A large append is repeated only after a response. Until then, the member receives the append
+/// without its entries. That empty append travels after the first copy, so its response shows that
+/// this copy has arrived or is lost. A member with a full disk receives the same entries at most
+/// four times in an election timeout.
 pub fn omit_repeated_entries(cx: &mut Context, to: NodeId, message: &mut Message) {
     let Some(first_index) = message.first_index() else { return };
     let is_full = peer_room(cx, to) < DiskRoom::Data;

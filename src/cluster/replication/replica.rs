@@ -36,8 +36,8 @@ use crate::requests::WriteOwner;
 /// The maximum size of the entries that are applied in one batch, in bytes.
 const MAX_APPLY_BYTES: u64 = 8 << 20;
 
-/// How long the only voter waits before a lost value halts it. In that time, a running deletion of
-/// the directory can reach the files that the periodic check reads.
+/// How long the only voter waits before a lost value halts it. If the whole directory is being
+/// deleted, the periodic check can notice that meanwhile, and the node keeps running.
 const LOST_VALUE_DELAY: Duration = Duration::from_secs(10);
 
 /// The Raft log and related data, as read from a member's data directory. The state machine is not
@@ -299,7 +299,8 @@ impl RaftReplica {
     ) {
         let result = result.map_err(|error| {
             // The only voter cannot heal. If its directory is lost, its memory has the only copy,
-            // which a halt would discard. So its entry waits, and no value counts as lost for it.
+            // which a halt would discard. So the entry keeps waiting, and its values are not
+            // reported as lost.
             let entry = serving.values.entry.filter(|entry| entry.read_id == read.id);
             let may_be_deleted = entry.is_some_and(|entry| {
                 serving.disk.is_directory_lost

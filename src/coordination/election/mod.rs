@@ -9,7 +9,8 @@
 //! priority than a waiting candidate before it, the waiting candidate moves to the end of the
 //! queue: one transaction deletes its key and creates a new one. The leader keeps its position. It
 //! is [outranked](Leadership::outranked) when the first waiting candidate has a higher priority,
-//! and may then resign. Later candidates do not count, because a dead one before them never moves.
+//! and may then resign. Later candidates do not count: a dead candidate ahead of them would become
+//! the leader instead.
 //!
 //! During its [delay](Election::preempt_delay), a candidate has a key that ends in `-w5`, which
 //! the others ignore. It then replaces the key itself. The others could not measure the delay,
@@ -327,7 +328,7 @@ impl Election {
             // priority.
             let priority = own_priority(&key);
             let entry = WaitQueueEntry::new(&queue.store, SessionRef::clone(&session), key, token)?;
-            // Do not wait with the guard, because dropping the call would then delete the key.
+            // Do not await anything once the guard exists: dropping the call would delete the key.
             Ok(Leadership::new(LockGuard::new(entry).for_caller_now()?, queue, priority))
         })
     }

@@ -117,7 +117,7 @@ impl StopSignal {
 pub(in crate::coordination) struct StopRequest {
     /// The signal of the loop that supervises the holder's work, if there is one.
     pub(in crate::coordination) signal: Option<StopSignal>,
-    /// Whether the holder comes from a direct call, so that the stop of its node concerns it.
+    /// Whether the holder comes from a direct call, and so must finish when its node stops.
     pub(in crate::coordination) is_direct: bool,
 }
 

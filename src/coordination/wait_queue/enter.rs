@@ -31,7 +31,8 @@ pub(in crate::coordination) struct EnterOptions {
     pub(in crate::coordination) replaces: Option<Arc<WaitQueueEntry>>,
     /// Whether the write also finds out if the entry is alone, and so a holder.
     pub(in crate::coordination) counts_entries: bool,
-    /// Whether the caller must not wait, not even for an entry of its own first write.
+    /// Whether a failed write must not be repeated. The second entry could have to wait for an
+    /// entry that the first write has created.
     pub(in crate::coordination) is_single_attempt: bool,
 }
 
@@ -69,7 +70,7 @@ impl WaitQueue {
                 }
                 Ok(None) => names_taken += 1,
                 Err(error) if error.kind() == ErrorKind::Timeout && options.can_repeat() => {}
-                // The member may lack only the count. So repeat the write without it.
+                // Perhaps only the count was lost, so repeat the write without counting.
                 Err(error)
                     if counts_entries
                         && self.may_have_lost_reads(&error)
@@ -119,7 +120,7 @@ impl WaitQueue {
         Ok(Some(LockGuard::new(entry)))
     }
 
-    /// Fails if a new entry would wait for a guard whose fence the handle has.
+    /// Fails if the handle belongs to a guard, and a new entry would wait for that guard.
     pub(in crate::coordination) fn check_not_own(&self, options: &EnterOptions) -> Result<()> {
         check_not_own_lock(&self.store, || self.new_key(LeaseId::default(), options))
     }

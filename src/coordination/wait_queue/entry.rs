@@ -28,7 +28,8 @@ pub(in crate::coordination) struct WaitQueueEntry {
     /// Whether the user's work in a `RoleLoop` has released the guard itself. The loop then does
     /// not treat the entry as lost.
     released_by_work: AtomicBool,
-    /// Makes a backend that closes delete the key. `None` after the turn of the entry has come.
+    /// Registers the key for deletion if the backend closes. `None` after the turn of the entry has
+    /// come.
     waiter_key: Mutex<Option<WaiterKey>>,
     /// Whether the key stays until a deadline that was promised to dropped work.
     is_promised: AtomicBool,

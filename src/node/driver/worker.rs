@@ -434,8 +434,8 @@ impl SnapshotWorker {
     /// file with a snapshot that lists this member's own history files.
     fn decode(&mut self, stage: &mut IncomingSnapshot, catch_up: CatchUp) -> Result<Input> {
         let replaced = self.replaced.take();
-        // The old state is still in memory, and the backlog of entries follows. If the values do
-        // not all fit anyway, a small member has better uses for that room.
+        // The old state is still in memory, and the backlog of entries follows. So a member with a
+        // budget loads no values, unless all of them fit.
         let is_tight = self.has_memory_budget && catch_up.sender_bytes > self.value_budget;
         let value_budget = if is_tight { 0 } else { self.value_budget };
         let loaded = match catch_up.finish(replaced.as_deref(), value_budget) {

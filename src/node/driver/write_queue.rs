@@ -115,8 +115,8 @@ struct UsedReserve {
 }
 
 impl UsedReserve {
-    /// Returns whether the share of `request` has used less than half of what the others leave. So
-    /// an import of small values leaves a reserve for the other shares.
+    /// Returns whether the share of `request` may use more of the reserve. A share gets half of
+    /// what the other shares have left, so one import of small values cannot use it all.
     fn leaves_room(&self, request: &PendingRequest, reserve_bytes: u64) -> bool {
         self.bytes + self.by_share.get(&request.share).unwrap_or(&0) < reserve_bytes
     }

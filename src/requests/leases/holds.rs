@@ -29,7 +29,7 @@ pub enum HoldKind {
     Handle,
     /// A guard, a leadership or a job that a caller has received from a direct call.
     Guard,
-    /// A key of a loop, whose work has asked until when the key is valid.
+    /// The key of a loop whose work has called `valid_until`.
     Promise,
 }
 
@@ -141,8 +141,8 @@ impl ManagedLease {
         }
     }
 
-    /// Records the holds before a close ends the lease. A holder that then finds its guard lost
-    /// gives up its hold, although one of its steps may still run.
+    /// Records whether work relies on the lease, before a close ends it. Afterwards the holds do
+    /// not show that: a lost guard gives up its hold, although its work may still run.
     pub(super) fn begin_close(&self) {
         let mut holds = self.holds.lock();
         holds.close_stage =
@@ -202,7 +202,7 @@ impl ManagedLease {
     }
 }
 
-/// Records a key as that of a waiter, until this value is dropped.
+/// Registers the key of a waiter with its lease, until this value is dropped.
 #[derive(Debug)]
 pub struct WaiterKey {
     lease: Arc<ManagedLease>,

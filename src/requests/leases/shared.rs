@@ -36,8 +36,8 @@ type Opening = BoxFuture<'static, Result<()>>;
 /// The result of [`SharedSessions::get`].
 pub enum SharedLease {
     Open(Arc<ManagedLease>),
-    /// Any caller that polls this future drives the one request of all callers. The request is
-    /// dropped with the last of them.
+    /// All callers share one request, and any of them can poll it. The request is dropped when the
+    /// last caller drops this future.
     Opening(Shared<Opening>),
 }
 

@@ -313,7 +313,7 @@ impl JobIndex {
 
     /// Returns when the deadlines need a tick, if the last tick was at `now`.
     ///
-    /// An id is free at the end of its window even so, because a tick precedes each enqueue.
+    /// Delaying the expiries does not extend an id window, because a tick precedes each enqueue.
     pub(in crate::state_machine) fn next_due(&self, now: u64) -> Option<u64> {
         let first_of = |deadlines: &Deadlines| deadlines.first().map(|((at, _), _)| *at);
         // Records that have not fitted into the last tick do not wait again.

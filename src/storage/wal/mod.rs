@@ -389,7 +389,7 @@ impl Wal {
         self.spares.clear();
     }
 
-    /// Returns whether the paths lead to all segments, with all records that this log has synced.
+    /// Returns whether each segment exists at its path, and contains all of its synced records.
     pub(super) fn is_complete(&self) -> bool {
         let vfs = &*self.config.vfs;
         let is_whole = |segment: &ClosedSegment| {

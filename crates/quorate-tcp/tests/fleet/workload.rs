@@ -32,8 +32,8 @@ const ADDRESSES: usize = 9;
 /// Lets only one cluster of a debug build run at a time.
 ///
 /// Nodes open connections to search for an unreachable member, and an unoptimized TLS handshake
-/// takes about 10 ms. With the short timeouts of these tests, the searches of three clusters use up
-/// a core, so that the members stay unreachable.
+/// is slow. With the short timeouts of these tests, the searches of three clusters use up a core,
+/// so that the members stay unreachable.
 static DEBUG_CLUSTER: Mutex<()> = Mutex::new(());
 
 /// The program of the replicas, and their load.

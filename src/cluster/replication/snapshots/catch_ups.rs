@@ -75,7 +75,7 @@ impl CatchUps {
             |id: &NodeId| !cx.has_stopped_answering(*id) && peer_room(cx, *id) == DiskRoom::Data;
         let members = cx.peers.others().into_iter().filter(takes_entries);
         let needed = members.filter_map(|id| consensus.needs_entries_after(id));
-        // A part of its entries would be useless to a member.
+        // Keep nothing for a member whose entries do not all fit: it needs a snapshot anyway.
         let oldest = consensus.last_before_newest(max_bytes);
         needed.filter(|needed| *needed >= oldest).min()
     }

@@ -128,7 +128,7 @@ pub struct TransferResult {
 /// A snapshot for which the writes of callers wait (`node/driver/write_queue.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LaggingSnapshot {
-    /// Tells this snapshot from the next one.
+    /// Identifies the snapshot, so that the write queue notices when the next one begins.
     started_at: Instant,
     /// The size of the small writes that need not wait for it.
     pub reserve_bytes: u64,
@@ -278,7 +278,7 @@ impl Snapshots {
             0 if !has_freed => cx.settings.stall_timeout() * 6,
             _ => cx.settings.stall_timeout(),
         };
-        // New data takes its space twice until its snapshot has ended.
+        // Until a snapshot is complete, new data takes space in both the log and the history files.
         let max_unsaved = if disk.spare_margins(cx) == Some(0) { margin / 8 } else { margin / 4 };
         self.is_cleanup_due |= self.log_bytes.max(self.unsaved_value_bytes(mvcc)) >= max_unsaved
             || (has_freed && mvcc.collected() != self.collected && age >= cx.settings.election)

@@ -159,8 +159,8 @@ fn check_idle_sessions(
 
 /// Pauses the leader until the others can have replaced it, and waits until the cluster settles.
 ///
-/// Returns the most time that the new leader may leave out of the lease clock. That is zero, unless
-/// a tick may have been in flight or a lease holds a job.
+/// Returns by how much the election may delay the expiry of a lease. There is a delay only if a
+/// tick may have been in flight, or if a lease holds a job.
 fn force_election(cluster: &Cluster, settings: &RunSettings) -> Result<Duration, Failure> {
     let Some(leader) = cluster.leader() else { return Ok(Duration::ZERO) };
     let was_settled = cluster.is_settled();
@@ -174,7 +174,7 @@ fn force_election(cluster: &Cluster, settings: &RunSettings) -> Result<Duration,
 
     // The new leader applies a tick that was in flight only after the election.
     let for_late_tick = if was_settled { Duration::ZERO } else { outage };
-    // It also leaves out the time that would end a worker's lease too soon.
+    // The new leader also holds the lease clock back, so that each worker keeps its grace period.
     let needed_ttl = outage + settings.election * WORKER_GRACE_ELECTIONS;
     let for_worker = worker_ttl.map_or(Duration::ZERO, |ttl| needed_ttl.saturating_sub(ttl));
     Ok(for_late_tick.max(for_worker))

@@ -35,13 +35,18 @@ impl WakerSet {
 
     /// Waits until `is_met` returns true. The code that makes it true must wake this set.
     pub async fn wait_until(self: &Arc<Self>, is_met: impl Fn() -> bool) {
+        self.wait_for(|| is_met().then_some(())).await;
+    }
+
+    /// Like [`wait_until`](Self::wait_until), but waits until `check` returns a value.
+    pub async fn wait_for<T>(self: &Arc<Self>, check: impl Fn() -> Option<T>) -> T {
         let mut waker = WakerSlot::new(self);
         poll_fn(|context| {
             // Set the waker first. Otherwise the change could happen unnoticed after the check.
             waker.set(context.waker());
-            if is_met() { Poll::Ready(()) } else { Poll::Pending }
+            check().map_or(Poll::Pending, Poll::Ready)
         })
-        .await;
+        .await
     }
 }
 

@@ -1,13 +1,10 @@
 //! Calls that wait until a cache has changed or has reached a revision.
 
-use std::future::poll_fn;
-use std::task::Poll;
 use std::time::Duration;
 
 use super::{Cache, CacheState};
 use crate::api::call::Call;
 use crate::base::ids::Revision;
-use crate::base::waker_set::WakerSlot;
 use crate::requests::Lookup;
 
 /// Creates a call that waits until a key of the cache has changed after `since`.
@@ -17,16 +14,11 @@ pub(super) fn changed(cache: &Cache, since: Revision) -> Call<Revision> {
     let store = cache.shared.store.clone();
     let cache = cache.clone();
     let changed = async move |_| {
-        let mut waker = WakerSlot::new(&cache.shared.wakers);
-        poll_fn(|context| {
-            // Set the waker before the read, so that any later change wakes the task.
-            waker.set(context.waker());
-            match cache.update(|state| state.last_change()) {
-                Ok(newest) if newest <= since => Poll::Pending,
-                result => Poll::Ready(result),
-            }
-        })
-        .await
+        let check = || match cache.update(|state| state.last_change()) {
+            Ok(newest) if newest <= since => None,
+            result => Some(result),
+        };
+        cache.shared.wakers.wait_for(check).await
     };
     Call::new(&store, changed).waits_until("the cache has changed")
 }
@@ -42,15 +34,11 @@ pub(super) fn reached(cache: &Cache, revision: Revision) -> Call<Revision> {
             cache.shared.store.look_up(lookup, Duration::MAX).await?.complete().await?;
             cache.update(CacheState::request_progress)?;
         }
-        let mut waker = WakerSlot::new(&cache.shared.wakers);
-        poll_fn(|context| {
-            waker.set(context.waker());
-            match cache.update(|state| state.revision()) {
-                Ok(current) if current < revision => Poll::Pending,
-                result => Poll::Ready(result),
-            }
-        })
-        .await
+        let check = || match cache.update(|state| state.revision()) {
+            Ok(current) if current < revision => None,
+            result => Some(result),
+        };
+        cache.shared.wakers.wait_for(check).await
     };
     Call::new(&store, reached).waits_until("the cache has reached the revision")
 }

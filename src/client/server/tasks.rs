@@ -1,13 +1,12 @@
 //! The pending requests of a link, as futures that the link polls itself.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
 use crate::base::sync::atomic::{AtomicBool, Ordering};
-use crate::base::waker_set::{WakerSet, WakerSlot};
+use crate::base::waker_set::WakerSet;
 use crate::client::frame::MemberMessage;
 use crate::mvcc::watch::NotifierQueue;
 
@@ -111,14 +110,9 @@ struct ScanGuard<'a>(&'a ScanTurn);
 impl ScanTurn {
     /// Waits until no other scan of the link runs, and then runs `scan`.
     pub(super) async fn run<R>(&self, scan: impl Future<Output = R>) -> R {
-        let mut waker = WakerSlot::new(&self.waiting);
-        let take = |context: &mut Context<'_>| {
-            waker.set(context.waker());
-            let was_taken = self.is_taken.swap(true, Ordering::SeqCst);
-            if was_taken { Poll::Pending } else { Poll::Ready(ScanGuard(self)) }
-        };
-        let _guard = poll_fn(take).await;
-        drop(waker);
+        let try_take = || !self.is_taken.swap(true, Ordering::SeqCst);
+        self.waiting.wait_until(try_take).await;
+        let _guard = ScanGuard(self);
         scan.await
     }
 }

@@ -11,10 +11,8 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fmt::Display;
-use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
-use std::task::Poll;
 use std::time::Duration;
 
 use tracing::{Dispatch, Span, dispatcher};
@@ -27,7 +25,7 @@ use crate::base::application_code::contain_panic;
 use crate::base::log_limit::LogLimit;
 use crate::base::sync::channel::{self, Sender};
 use crate::base::sync::{Mutex, oneshot, thread};
-use crate::base::waker_set::{WakerSet, WakerSlot};
+use crate::base::waker_set::WakerSet;
 use crate::coordination::role::{RoleLoop, panic_failure, run_unless};
 use crate::error::{Error, Result};
 
@@ -161,19 +159,15 @@ impl WorkThreads {
         let try_begin = || match self.state.lock().running.entry(series.clone()) {
             Entry::Vacant(entry) => {
                 entry.insert(Arc::downgrade(attempt));
-                Poll::Ready(true)
+                Some(true)
             }
-            Entry::Occupied(earlier) if earlier.get().strong_count() == 0 => Poll::Ready(false),
-            Entry::Occupied(_) => Poll::Pending,
+            Entry::Occupied(earlier) if earlier.get().strong_count() == 0 => Some(false),
+            Entry::Occupied(_) => None,
         };
-        if let Poll::Ready(has_begun) = try_begin() {
+        if let Some(has_begun) = try_begin() {
             return has_begun;
         }
-        let mut waker = WakerSlot::new(&self.wakers);
-        let wait = poll_fn(|context| {
-            waker.set(context.waker());
-            try_begin()
-        });
+        let wait = self.wakers.wait_for(try_begin);
         run_unless(pause(store, max_wait), wait).await.unwrap_or(false)
     }
 

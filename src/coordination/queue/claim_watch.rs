@@ -8,9 +8,7 @@
 //! The thread of the client runs these requests, because the work may block the worker's task.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +18,7 @@ use crate::api::retry::{is_fatal, pause};
 use crate::api::{Fence, Store};
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::sync::Mutex;
-use crate::base::waker_set::{WakerSet, WakerSlot};
+use crate::base::waker_set::WakerSet;
 use crate::coordination::role::run_unless;
 use crate::error::{ErrorKind, Result};
 use crate::requests::{Lookup, Request};
@@ -146,13 +144,7 @@ impl WatchedClaims {
 
     /// Waits until there is a claim, and `held_at` differs from `known`.
     async fn next_revision(&self, known: Option<Revision>) -> Revision {
-        let mut waker = WakerSlot::new(&self.wakers);
-        poll_fn(|context| {
-            waker.set(context.waker());
-            let held_at = self.state.lock().held_at.filter(|at| Some(*at) != known);
-            held_at.map_or(Poll::Pending, Poll::Ready)
-        })
-        .await
+        self.wakers.wait_for(|| self.state.lock().held_at.filter(|at| Some(*at) != known)).await
     }
 
     /// Ends the claims that are missing from `keys`, the sorted keys of the lease at `revision`.

@@ -36,6 +36,7 @@ mod cluster;
 mod direct_reads;
 mod fence;
 pub(crate) mod kv;
+mod leaderships;
 pub(crate) mod lease;
 mod maintenance;
 mod members;
@@ -76,6 +77,7 @@ pub(crate) use direct_reads::{client_names, member_names};
 pub(crate) use fence::{Fence, FenceChanged, run_fenced};
 pub use kv::{Delete, ExpiringPut, Put};
 use kv::{DeleteMethod, PutMethod};
+pub(crate) use leaderships::{is_leader, register_leadership};
 pub use lease::{Grant, TimeToLive};
 use lease::{GrantMethod, TimeToLiveMethod};
 pub(crate) use lease::{keep_alive, leases, revoke};
@@ -97,8 +99,8 @@ pub(crate) use session_hold::{SessionHold, check_guards_allowed, guards_stopping
 pub use store::Store;
 pub use transact::{Isolation, Transact, TransactResponse, Transaction};
 pub(crate) use turns::{
-    CreatedEntry, EntryWrite, check_not_own_lock, is_leader, read_turn, register_leadership,
-    turn_query, wait_for_own_releases, wait_for_turn,
+    CreatedEntry, EntryWrite, check_not_own_lock, read_turn, turn_query, wait_for_own_releases,
+    wait_for_turn,
 };
 pub use txn::{Compare, IntoOps, Op, OpResponse, Operand, Txn, TxnOp, TxnResponse};
 #[cfg(feature = "serde")]

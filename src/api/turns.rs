@@ -1,6 +1,5 @@
 //! Creates an entry in a wait queue, and asks the member for its turn (`requests/turns.rs`).
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,11 +8,11 @@ use super::call::{CallContext, FromResponse, unexpected_response};
 use super::cleanup::{KeyDeletion, TrackedTxn};
 use super::kv::encode_command;
 use super::retry::pause;
-use super::{Fence, SessionRef, Store};
+use super::{SessionRef, Store};
 use crate::base::ids::Revision;
 use crate::error::{Error, ErrorKind, Result, WriteOutcome};
 use crate::mvcc::{KeyRange, Query};
-use crate::requests::{Lookup, RegisteredLeadership, Request, WaiterKey};
+use crate::requests::{Lookup, Request, WaiterKey};
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, OpCommandResponse,
     PutCommand, TxnCommand,
@@ -134,20 +133,6 @@ pub(crate) fn check_not_own_lock(store: &Store, key: impl FnOnce() -> Bytes) -> 
 /// Waits until the entries that this process is giving up have left the queue of `query`.
 pub(crate) async fn wait_for_own_releases(store: &Store, query: &TurnQuery) {
     store.backend().lease_releases().leaving.wait_for(&queue_directory(&query.key)).await;
-}
-
-/// Makes [`is_leader`] true for the election in `directory`, until `fence` is lost.
-pub(crate) fn register_leadership(directory: Bytes, fence: Arc<Fence>) -> RegisteredLeadership {
-    let directory = fence.store.scope().add_prefix(directory);
-    let releases = Arc::clone(fence.store.backend().lease_releases());
-    RegisteredLeadership::new(&releases, directory, Arc::new(move || !fence.is_lost()))
-}
-
-/// Returns whether the backend of `store` leads the election in `directory`.
-pub(crate) fn is_leader(store: &Store, directory: Bytes) -> bool {
-    let directory = store.scope().add_prefix(directory);
-    store.scope().check_read(&KeyRange::prefix(directory.clone())).is_ok()
-        && store.backend().lease_releases().leaderships.is_held(directory)
 }
 
 /// Returns the query for an entry of `store`. Fails unless the handle may read the entry's queue.

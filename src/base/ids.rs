@@ -134,6 +134,14 @@ id! {
     Incarnation
 }
 
+#[cfg(feature = "metrics")]
+impl ClusterId {
+    /// Returns false for the id that a node or a client has before it finds its cluster.
+    pub(crate) fn is_known(self) -> bool {
+        self != Self::default()
+    }
+}
+
 /// Converts a revision, such as a fencing token, for a `bigint` of SQL.
 ///
 /// The result is exact for every revision of a store, because those stay below 2<sup>62</sup>. Only

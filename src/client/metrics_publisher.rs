@@ -70,7 +70,7 @@ impl ClientMetrics {
         roles: &RoleRecords,
     ) -> GaugeValues {
         let mut gauges = GaugeValues::new();
-        if cluster == ClusterId::default() {
+        if !cluster.is_known() {
             return gauges;
         }
         let labels = [Label::new("cluster", cluster.to_string()), Label::new("member", "")];

@@ -214,7 +214,7 @@ impl<'a> MetricsPublisher<'a> {
 
         let publish = || {
             // A recorder never forgets a series, so none may have the label of an unknown cluster.
-            let has_cluster = input.status.cluster != ClusterId::default();
+            let has_cluster = input.status.cluster.is_known();
             metrics::describe_gauge!(HAS_CLUSTER, HAS_CLUSTER_DESCRIPTION);
             let gauge = metrics::gauge!(HAS_CLUSTER, "member" => input.status.name.clone());
             gauge.set(f64::from(has_cluster));

@@ -54,15 +54,18 @@ fn complete_reads(snapshots: &mut Snapshots, cx: &mut Context) -> Vec<u64> {
     offsets
 }
 
+/// Acknowledges the first `chunks` chunks of the first transfer.
+fn ack(snapshots: &mut Snapshots, cx: &mut Context, chunks: u64) {
+    let bytes = chunks * u64::from(chunk_bytes(cx.settings.max_message_bytes));
+    snapshots.on_ack(cx, PEER, 1, bytes, TransferStage::Receiving);
+}
+
 /// The receiver was restarted and has lost everything that it had acknowledged.
 #[test]
 fn a_restarted_receiver_gets_one_window_at_a_time() {
     let mut snapshots = Snapshots::new(BootId::new(0));
     let mut cx = context();
     let chunk = u64::from(chunk_bytes(cx.settings.max_message_bytes));
-    let ack = |snapshots: &mut Snapshots, cx: &mut Context, chunks: u64| {
-        snapshots.on_ack(cx, PEER, 1, chunks * chunk, TransferStage::Receiving);
-    };
     send(&mut snapshots, &mut cx, 100 * chunk);
     for chunks in 0..=50 {
         ack(&mut snapshots, &mut cx, chunks);
@@ -92,15 +95,13 @@ fn acknowledgements_that_arrive_together_do_not_shorten_the_timeout() {
     let mut cx = context();
     let chunk = u64::from(chunk_bytes(cx.settings.max_message_bytes));
     let window_time = cx.settings.retry_interval() * 2;
-    let ack = |snapshots: &mut Snapshots, cx: &mut Context, chunks: u64| {
-        snapshots.on_ack(cx, PEER, 1, chunks * chunk, TransferStage::Receiving);
-        complete_reads(snapshots, cx);
-    };
     send(&mut snapshots, &mut cx, 100 * chunk);
     ack(&mut snapshots, &mut cx, 0);
+    complete_reads(&mut snapshots, &mut cx);
     cx.now = cx.now.after(window_time);
     for chunks in 1..=WINDOW_CHUNKS {
         ack(&mut snapshots, &mut cx, chunks);
+        complete_reads(&mut snapshots, &mut cx);
     }
 
     cx.now = cx.now.after(window_time);

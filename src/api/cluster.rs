@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::call::Call;
 use crate::api::{Members, Store};
 use crate::base::ids::NodeId;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{Request, stopping_error};
 
@@ -71,7 +71,7 @@ async fn wait_for_final_role(store: &Store, deadline: Instant) -> Result<()> {
         // Read the list again after a short interval even if `changes` reports nothing. The
         // leader's reports about a standby do not change the list's version, so the watcher misses
         // them.
-        let interval = left.min(store.limits().election_timeout / 10);
+        let interval = left.min(timeouts::MEMBER_POLL.of(store.limits().election_timeout));
         if let Err(error) = changes.next().timeout(interval).await
             && error.kind() != ErrorKind::Timeout
         {

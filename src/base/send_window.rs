@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 
 /// Limits the work in flight to about the amount that was both sent and delivered recently.
 ///
@@ -64,8 +64,9 @@ impl SendWindow {
     /// Starts a new period if the current one is over, so that older work no longer counts.
     pub fn advance(&mut self, now: Instant, election_timeout: Duration) {
         let age = now.since(self.since);
-        if age >= election_timeout / 4 {
-            self.sent_before = if age < election_timeout / 2 { self.sent_now } else { 0 };
+        if age >= timeouts::SEND_PERIOD.of(election_timeout) {
+            let is_recent = age < timeouts::SEND_PERIOD.times(2).of(election_timeout);
+            self.sent_before = if is_recent { self.sent_now } else { 0 };
             self.sent_now = 0;
             self.since = now;
         }

@@ -8,10 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::base::application_code::panic_text;
+use crate::base::time::timeouts;
 use crate::config::ANY_TOKEN;
-
-/// A transport closes a link that has made no progress for this many election timeouts.
-pub(super) const IDLE_TIMEOUTS: u32 = 10;
 
 /// Connects the links of a client to members. The crate `quorate-tcp` has one for TCP with TLS.
 ///
@@ -178,7 +176,7 @@ impl Link {
     ///
     /// This is ten election timeouts. A client sends two pings per election timeout.
     pub fn idle_timeout(&self) -> Duration {
-        let timeout = |end: &dyn LinkEnd| end.election_timeout().saturating_mul(IDLE_TIMEOUTS);
+        let timeout = |end: &dyn LinkEnd| timeouts::IDLE_LINK.of(end.election_timeout());
         self.end.as_deref().map_or(Duration::ZERO, timeout)
     }
 

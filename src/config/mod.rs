@@ -16,6 +16,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::base::time::timeouts;
 use crate::base::vfs::{ContainedVfs, Vfs};
 use crate::error::Result;
 
@@ -197,7 +198,7 @@ impl Config {
 
     /// Returns the minimum TTL of a lease.
     pub(crate) fn min_ttl(&self) -> Duration {
-        self.election_timeout * 3 / 2
+        timeouts::MIN_TTL.of(self.election_timeout)
     }
 
     /// Returns the minimum session TTL, which is long enough to survive an ordinary election.
@@ -207,7 +208,7 @@ impl Config {
     /// another member starts an election. It also covers more than 6 heartbeat intervals, for the
     /// disk syncs and round trips that the election and the renewal need.
     pub(crate) fn min_session_ttl(&self) -> Duration {
-        self.election_timeout * 3 + self.heartbeat_interval * 10
+        timeouts::MEMBER_SESSION.of(self.election_timeout) + self.heartbeat_interval * 10
     }
 
     /// Returns the election timeout in ticks, rounded up. It is at least 5 heartbeat intervals.
@@ -218,7 +219,8 @@ impl Config {
 
     /// Returns the timeout of requests that do not set their own.
     pub(crate) fn effective_request_timeout(&self) -> Duration {
-        self.request_timeout.unwrap_or(Duration::from_secs(5) + self.election_timeout * 2)
+        let allowance = timeouts::REQUEST_ALLOWANCE.of(self.election_timeout);
+        self.request_timeout.unwrap_or(Duration::from_secs(5) + allowance)
     }
 
     /// Returns the maximum size of the entries in one append message, in bytes.

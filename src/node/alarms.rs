@@ -15,8 +15,7 @@ use crate::base::alarm::{Alarm, AlarmKind};
 use crate::base::ids::NodeId;
 use crate::base::members::{MemberInfo, MemberList, MemberRole, PromotionDelay, STALL_REMEDY};
 use crate::base::status::Status;
-use crate::base::time::Instant;
-use crate::cluster::members::LAG_TIMEOUTS;
+use crate::base::time::{Instant, timeouts};
 use crate::mvcc::RangeSet;
 use crate::requests::{StageTimes, WaitStage};
 use crate::state_machine::queue::{JobState, QueueCounts};
@@ -418,8 +417,9 @@ fn member_alarms(
 /// Returns the alarm about a lagging voter. The text has no measurement, so that `quorate status`
 /// can merge the alarms of all members.
 fn lag_alarm(member: &MemberInfo) -> Alarm {
+    let limit = timeouts::LAG.count();
     let problem =
-        format!("the voter {:?} lags by more than {LAG_TIMEOUTS} election timeouts", member.name);
+        format!("the voter {:?} lags by more than {limit} election timeouts", member.name);
     let remedy = "stop no other voter meanwhile, because writes may then wait until it has caught \
                   up; check its disk, its cores and its link from the Raft leader, or write less";
     Alarm::new(AlarmKind::VoterLagging, problem, remedy)

@@ -8,7 +8,7 @@ use crate::api::changed_member;
 use crate::base::ids::NodeId;
 use crate::base::members::MemberState;
 use crate::base::sync::atomic::Ordering;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::cluster::lifecycle::Core;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{Backend, Request, Submission, SubmitMode};
@@ -148,7 +148,8 @@ pub(crate) fn drain_steps(
     let now = backend.now();
     // To close its files, the node completes one sync and makes another. A disk that is not overdue
     // needs less than an election timeout for both, and the rest is for the threads to end.
-    let for_files = (backend.limits().election_timeout * 3 / 2).clamp(timeout / 10, timeout / 2);
+    let needed = timeouts::CLOSE_FILES.of(backend.limits().election_timeout);
+    let for_files = needed.clamp(timeout / 10, timeout / 2);
     // Transfer the leadership before ending the sessions: a leader whose disk hangs cannot revoke
     // their leases, but the next leader can.
     let transfer = successor.map(|to| (Request::Transfer(to), now.after(timeout / 4)));

@@ -13,6 +13,7 @@ use crate::base::members::MAX_MEMBERS;
 use crate::base::status::RaftRole;
 use crate::base::sync::atomic::{AtomicUsize, Ordering};
 use crate::base::sync::{Mutex, thread};
+use crate::base::time::timeouts;
 use crate::base::vec_map::{VecMap, VecSet};
 use crate::base::vfs::{Disk, Vfs};
 use crate::client::{ClientServer, LocalConnector, connect};
@@ -555,7 +556,7 @@ impl LocalClusterShared {
             .voters(self.initial_members)
             .bootstrap_if_all_empty(true)
             .promotion_delay(Duration::ZERO)
-            .heartbeat_interval(ELECTION_TIMEOUT / 10)
+            .heartbeat_interval(timeouts::HEARTBEAT.of(ELECTION_TIMEOUT))
             .election_timeout(ELECTION_TIMEOUT);
         (self.configure.lock())(member, config)
     }

@@ -25,6 +25,7 @@ mod rustdoc;
 mod simulator_layers;
 mod source;
 mod style;
+mod timeouts;
 
 /// Asserts that a check found no errors. Prints all of them otherwise.
 #[track_caller]

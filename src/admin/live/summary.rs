@@ -9,6 +9,7 @@ use crate::base::alarm::Alarm;
 use crate::base::codec::impl_encode;
 use crate::base::ids::{ClusterId, NodeId, Term};
 use crate::base::members::{MemberInfo, MemberRole, MemberState};
+use crate::base::time::timeouts;
 use crate::error::Result;
 use crate::node::obstacle_of;
 use crate::requests::Request;
@@ -86,7 +87,7 @@ impl NodeSummary {
         let handle = node.store();
         let timeout = handle.limits().election_timeout;
         let probe = Call::new(&handle, async |context| context.submit::<()>(Request::Probe).await);
-        let is_confirmed = probe.timeout(timeout / 2).wait().is_ok();
+        let is_confirmed = probe.timeout(timeouts::SUMMARY_PROBE.of(timeout)).wait().is_ok();
         node.record_probe(is_confirmed);
         let data_age = if is_confirmed { None } else { Some(node.unconfirmed_for()) };
 

@@ -15,7 +15,7 @@ use super::Client;
 use super::state::ClientContext;
 use crate::base::format::FormatRange;
 use crate::base::ids::{ClusterId, Revision};
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::client::frame::{ClientFrame, LinkIdentity, MemberFrame, MemberMessage};
 use crate::client::link::{LinkEnd, LinkFailure};
 use crate::client::stream::LinkStream;
@@ -28,9 +28,6 @@ const MIN_CLIENTS: u64 = 4;
 /// least one eighth.
 const TOLERANCE_DIVISOR: u64 = 8;
 
-/// The maximum pause before the first probe, in election timeouts. The maximum doubles with each
-/// probe, up to `MAX_DOUBLINGS` times.
-const FIRST_PAUSE_TIMEOUTS: u32 = 5;
 const MAX_DOUBLINGS: u32 = 5;
 
 /// The maximum size of a member's answer to a probe, which is a welcome or a refusal.
@@ -95,15 +92,15 @@ impl ClientBalancer {
             return None;
         }
 
-        let deadline = cx.now.after(cx.limits.election_timeout.saturating_mul(2));
+        let deadline = cx.now.after(timeouts::WELCOME_WAIT.of(cx.limits.election_timeout));
         self.probe = Some(OpenProbe { deadline, waker: None });
         self.last_number += 1;
         Some(self.last_number)
     }
 
     fn plan_probe(&mut self, cx: &ClientContext) {
-        let timeouts = FIRST_PAUSE_TIMEOUTS << self.round.min(MAX_DOUBLINGS);
-        let max = cx.limits.election_timeout.saturating_mul(timeouts);
+        let factor = timeouts::BALANCE_PAUSE.times(1 << self.round.min(MAX_DOUBLINGS));
+        let max = factor.of(cx.limits.election_timeout);
         self.probe_at = cx.now.after(cx.jitter(max));
     }
 

@@ -14,25 +14,13 @@ use std::time::Duration;
 use super::outage::{ClientOutage, UNCONFIRMED};
 use super::state::ClientContext;
 use crate::base::format::FormatRange;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::client::frame::{ClientFrame, LinkIdentity};
 use crate::client::link::LinkFailure;
 use crate::error::Error;
 
 /// How many connection attempts a client makes without pausing: enough to try three members.
 const PROMPT_ATTEMPTS: u32 = 3;
-
-/// The first pause between two connection attempts is the election timeout divided by this number.
-/// Later pauses double.
-const FIRST_PAUSE_DIVISOR: u32 = 32;
-
-/// The client considers the cluster leaderless if no member has been confirmed by a quorum for this
-/// many election timeouts.
-const LEADERLESS_TIMEOUTS: u32 = 3;
-
-/// After leaving a member that has no quorum, a client is quicker to leave further members. This
-/// mode lasts for this many election timeouts.
-const FAST_FAILOVER_TIMEOUTS: u32 = 3;
 
 pub(super) struct ClientConnection {
     link: Option<CurrentLink>,
@@ -192,7 +180,8 @@ impl ClientConnection {
         let Some(doublings) = self.attempts.checked_sub(PROMPT_ATTEMPTS) else {
             return Duration::ZERO;
         };
-        cx.jitter(cx.limits.election_timeout / (FIRST_PAUSE_DIVISOR >> doublings.min(4)))
+        let factor = timeouts::CONNECT_PAUSE.times(1 << doublings.min(4));
+        cx.jitter(factor.of(cx.limits.election_timeout))
     }
 
     /// Records that bytes have arrived. Returns false if they belong to a link that has ended.
@@ -244,14 +233,13 @@ impl ClientConnection {
 
         let timeout = cx.limits.election_timeout;
         let must_leave = if cx.now < self.fast_failover_until {
-            !has_leader || cx.now.since(link.trusted_at) >= timeout / 2
+            !has_leader || cx.now.since(link.trusted_at) >= timeouts::FAST_UNCONFIRMED.of(timeout)
         } else {
-            cx.now.since(link.trusted_at) >= timeout.saturating_mul(2)
+            cx.now.since(link.trusted_at) >= timeouts::UNCONFIRMED.of(timeout)
         };
         if must_leave {
             if self.attempts == 0 {
-                self.fast_failover_until =
-                    cx.now.after(timeout.saturating_mul(FAST_FAILOVER_TIMEOUTS));
+                self.fast_failover_until = cx.now.after(timeouts::FAST_FAILOVER.of(timeout));
             }
             let number = link.number;
             self.fail(cx, number, LinkFailure::temporary(UNCONFIRMED));
@@ -308,8 +296,7 @@ impl ClientConnection {
     }
 
     pub(super) fn is_leaderless(&self, cx: &ClientContext) -> bool {
-        cx.now.since(self.confirmed_at)
-            >= cx.limits.election_timeout.saturating_mul(LEADERLESS_TIMEOUTS)
+        cx.now.since(self.confirmed_at) >= timeouts::LEADERLESS.of(cx.limits.election_timeout)
     }
 
     /// Returns when the client loses contact, unless a quorum confirms its member before.
@@ -317,7 +304,7 @@ impl ClientConnection {
     /// A pong can confirm a member that was cut off an election timeout before. So the client loses
     /// contact at most three timeouts after that.
     pub(super) fn contact_ends_at(&self, cx: &ClientContext) -> Instant {
-        self.contact_at.after(cx.limits.election_timeout.saturating_mul(2))
+        self.contact_at.after(timeouts::CLIENT_CONTACT.of(cx.limits.election_timeout))
     }
 
     pub(super) fn is_current(&self, number: u64) -> bool {
@@ -363,8 +350,8 @@ impl CurrentLink {
     /// The timeout is doubled until the member has welcomed the client. That leaves time for the
     /// handshake, and for a member that must first catch up.
     fn silent_at(&self, cx: &ClientContext) -> Instant {
-        let timeouts = if cx.route.is_some() { 1 } else { 2 };
-        self.heard_at.after(cx.limits.election_timeout.saturating_mul(timeouts))
+        let wait = if cx.route.is_some() { timeouts::PONG_WAIT } else { timeouts::WELCOME_WAIT };
+        self.heard_at.after(wait.of(cx.limits.election_timeout))
     }
 }
 

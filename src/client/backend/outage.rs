@@ -6,7 +6,7 @@
 //! If only a minority refuses and all other members are down, the client's calls keep waiting.
 
 use super::state::ClientContext;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::client::link::LinkFailure;
 use crate::error::{Error, ErrorKind};
 
@@ -14,10 +14,6 @@ use crate::error::{Error, ErrorKind};
 /// minority of the members cannot cause that alone: even among nine members, a minority has at most
 /// four.
 const REFUSAL_SURPLUS: u32 = 5;
-
-/// An outage is logged after this many election timeouts. Refusals must also persist this long
-/// before they make the client's calls fail.
-const LASTING_TIMEOUTS: u32 = 3;
 
 pub(super) const UNCONFIRMED: &str = "no quorum has confirmed the state of the member";
 
@@ -102,7 +98,7 @@ impl ClientOutage {
 }
 
 fn has_lasted(cx: &ClientContext, since: Instant) -> bool {
-    cx.now.since(since) >= cx.limits.election_timeout.saturating_mul(LASTING_TIMEOUTS)
+    cx.now.since(since) >= timeouts::LASTING_OUTAGE.of(cx.limits.election_timeout)
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use super::writes::ClientWrites;
 use crate::base::application_code::{contain_panics, log_event};
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{BootId, ClusterId, Incarnation, NodeId};
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::client::frame::{
     ClientFrame, FRAME_OVERHEAD_BYTES, MAX_WAIT_BYTES, MemberFrame, MemberMessage,
 };
@@ -40,10 +40,6 @@ const MAX_PENDING_BYTES: usize = 64 << 20;
 
 /// The election timeout that the client assumes until a welcome contains the real one.
 const ASSUMED_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The shortest TTL of a session, in election timeouts. This TTL gives the client time to move to
-/// another member (see `connection.rs`).
-const SESSION_TIMEOUTS: u32 = 6;
 
 /// The client skips rebalancing to a less loaded member while its pending writes exceed this size.
 const MAX_MOVED_BYTES: usize = 256 << 10;
@@ -283,7 +279,7 @@ impl ClientState {
         }
         self.lookups.start_monitors(cx);
         if self.upkeep_at <= cx.now {
-            self.upkeep_at = cx.now.after(cx.limits.election_timeout / 2);
+            self.upkeep_at = cx.now.after(timeouts::PING.of(cx.limits.election_timeout));
             self.lookups.cancel_dropped(cx);
             if self.connection.is_leaderless(cx) {
                 self.watchers.end_where(cx, &RemoteEnd::NoLeader, |spec| spec.needs_leader);
@@ -346,7 +342,8 @@ impl ClientState {
     }
 
     fn ping_at(&self) -> Option<Instant> {
-        let interval = self.watchers.ping_interval(self.cx.limits.election_timeout / 2);
+        let interval =
+            self.watchers.ping_interval(timeouts::PING.of(self.cx.limits.election_timeout));
         self.connection.ping_at(&self.cx, interval)
     }
 
@@ -449,11 +446,12 @@ impl ClientState {
 
     fn on_welcome(&mut self, cluster: ClusterId, member: NodeId, limits: Limits) {
         let cx = &mut self.cx;
-        let min_ttl = limits.election_timeout.saturating_mul(SESSION_TIMEOUTS);
+        let min_ttl = timeouts::CLIENT_SESSION.of(limits.election_timeout);
         cx.limits = Limits { min_session_ttl: limits.min_session_ttl.max(min_ttl), ..limits };
         cx.info.cluster = cluster;
         cx.info.member = member;
-        self.upkeep_at = self.upkeep_at.min(cx.now.after(limits.election_timeout / 2));
+        self.upkeep_at =
+            self.upkeep_at.min(cx.now.after(timeouts::PING.of(limits.election_timeout)));
 
         self.connection.on_welcome(cx);
         self.balancer.on_welcome(cx);
@@ -589,7 +587,7 @@ impl ClientContext {
 
     /// Returns the default interval between the heartbeats of a member.
     pub(super) fn heartbeat(&self) -> Duration {
-        self.limits.election_timeout / 10
+        timeouts::HEARTBEAT.of(self.limits.election_timeout)
     }
 
     /// Fails if `bytes` of content are too large for one frame. Such a frame would make the member
@@ -613,7 +611,7 @@ impl AgentContext for ClientContext {
     fn agent_settings(&self) -> AgentSettings {
         AgentSettings {
             retry_interval: self.heartbeat().saturating_mul(2),
-            stall_timeout: self.limits.election_timeout.saturating_mul(10),
+            stall_timeout: timeouts::GIVE_UP.of(self.limits.election_timeout),
             max_request_bytes: self.limits.max_request_bytes,
         }
     }

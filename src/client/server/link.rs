@@ -17,13 +17,13 @@ use crate::base::codec::{ByteReader, Malformed, decode_all};
 use crate::base::format::FormatRange;
 use crate::base::ids::{ClusterId, Revision};
 use crate::base::sync::atomic::{AtomicUsize, Ordering};
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::base::waker_set::WakerSlot;
 use crate::client::frame::{
     ClientFrame, FRAME_OVERHEAD_BYTES, MAX_FLIGHT_BYTES, MAX_READS, MAX_WAIT_BYTES, MemberFrame,
     MemberMessage, RelayedWrite, WAIT_OVERHEAD_BYTES,
 };
-use crate::client::link::{IDLE_TIMEOUTS, LinkEnd, LinkFailure};
+use crate::client::link::{LinkEnd, LinkFailure};
 use crate::client::stream::{LinkStream, MAX_WINDOW_BYTES};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyValues;
@@ -54,9 +54,6 @@ const INPUT_BYTES: usize = MAX_WINDOW_BYTES + (64 << 10);
 /// One poll of the link processes at most this many frames, and this many tasks of each kind. Then
 /// it yields to the thread's other tasks.
 const MAX_STEPS: usize = 128;
-
-/// For how many election timeouts a client may hold up a large frame while other links wait.
-const HOLD_UP_TIMEOUTS: u32 = 2;
 
 pub(super) struct MemberLink {
     client: Arc<ServedClient>,
@@ -504,7 +501,8 @@ impl MemberLink {
                 ReservationStage::Waiting => {
                     // The timer repeats this check, and lets the link send its pongs.
                     self.freezes.poll(&server.store, context, timeout);
-                    reservation.pool().revoke_idle(server.store.now(), timeout * HOLD_UP_TIMEOUTS);
+                    let max_idle = timeouts::HOLD_UP.of(timeout);
+                    reservation.pool().revoke_idle(server.store.now(), max_idle);
                 }
                 ReservationStage::Unused
                 | ReservationStage::Granted
@@ -522,8 +520,8 @@ impl MemberLink {
         let server = &self.client.server;
         let timeout = self.limits.election_timeout;
         let now = server.store.now();
-        let is_arriving =
-            self.stream.unread_bytes() > 0 && now.since(self.client.ponged_at()) >= timeout / 4;
+        let is_arriving = self.stream.unread_bytes() > 0
+            && now.since(self.client.ponged_at()) >= timeouts::EXTRA_PONG.of(timeout);
         let number = match self.ping.take() {
             Some(number) => number,
             None if is_arriving => 0,
@@ -554,7 +552,7 @@ impl MemberLink {
         let store = &self.client.server.store;
         let timeout = self.limits.election_timeout;
         // The timer must not keep an idle link awake forever.
-        if store.now().since(self.client.ponged_at()) < timeout.saturating_mul(IDLE_TIMEOUTS) {
+        if store.now().since(self.client.ponged_at()) < timeouts::IDLE_LINK.of(timeout) {
             self.freezes.poll(store, context, timeout);
         }
     }
@@ -573,7 +571,8 @@ impl MemberLink {
         let timeout = self.limits.election_timeout;
         let now = server.store.now();
         let since = Instant::from_nanos(server.confirming_since.load(Ordering::Relaxed));
-        if now.since(since) >= timeout / 4 && !self.is_current_within(timeout / 4) {
+        let interval = timeouts::RECONFIRM.of(timeout);
+        if now.since(since) >= interval && !self.is_current_within(interval) {
             server.confirming_since.store(now.nanos(), Ordering::Relaxed);
             // Ignore the result. The next pong gets the outcome from `is_current_within`.
             let _ = server.store.start(Request::Probe, timeout);

@@ -8,7 +8,7 @@ use super::ServedClient;
 use crate::api::call::FromResponse;
 use crate::api::kv::MIN_RELAYED_TXN_OPS;
 use crate::base::ids::LeaseId;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyRange, RevisionPin, STEP_KEYS};
 use crate::requests::{
@@ -32,9 +32,6 @@ const MAX_RESPONSE_KEYS: usize = MAX_RESPONSE_BYTES / 32;
 
 /// The maximum number of [`KeptPin`]s of a link.
 const MAX_KEPT_PINS: usize = 16;
-
-/// For how many election timeouts after a chunk a link keeps a pin.
-const PIN_TIMEOUTS: u32 = 10;
 
 /// Keeps the revision of a range readable until the client requests its next chunk.
 ///
@@ -147,7 +144,7 @@ impl ServedClient {
 
     /// Releases the pins of the ranges that the client has abandoned.
     pub(super) fn expire_pins(&self, now: Instant, election_timeout: Duration) {
-        self.pins.lock().retain(|kept| now.since(kept.since) < election_timeout * PIN_TIMEOUTS);
+        self.pins.lock().retain(|kept| now.since(kept.since) < timeouts::PIN.of(election_timeout));
     }
 
     async fn read_keys(

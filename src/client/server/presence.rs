@@ -14,14 +14,10 @@ use futures_util::FutureExt;
 
 use crate::api::Store;
 use crate::api::call::PendingResponse;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::client::frame::LinkIdentity;
 use crate::requests::Request;
 use crate::state_machine::{Command, LeaseProcess};
-
-/// A client that is reported as gone can keep its tied leases by reconnecting within a grace
-/// period. That period is the election timeout divided by this number.
-const GRACE_DIVISOR: u32 = 3;
 
 /// What one link has reported about its client.
 pub(super) struct LinkPresence {
@@ -78,7 +74,7 @@ impl LinkPresence {
     /// normally.
     pub(super) fn report_gone(&self) {
         let Some(process) = self.process() else { return };
-        let grace = self.store.limits().election_timeout / GRACE_DIVISOR;
+        let grace = timeouts::CRASH_GRACE.of(self.store.limits().election_timeout);
         let grace = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX).max(1);
         let _ = self.submit(&Command::ProcessGone { process, link: self.identity.number, grace });
     }
@@ -121,7 +117,7 @@ impl FreezeDetector {
 
         if self.timer.is_none() {
             // Without a timer, silence counts as a freeze, and the leases expire normally.
-            self.timer = store.start(Request::Pause, timeout / 2).ok();
+            self.timer = store.start(Request::Pause, timeouts::LINK_POLL.of(timeout)).ok();
         }
         let Some(timer) = &mut self.timer else { return };
         let Poll::Ready(result) = timer.poll_unpin(context) else { return };

@@ -20,6 +20,7 @@ use crate::api::kv::encode_relayed;
 use crate::api::retry::pause;
 use crate::api::txn::complete_reads;
 use crate::base::ids::{Index, LeaseId};
+use crate::base::time::timeouts;
 use crate::client::frame::RelayedWrite;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{Lookup, Request, Response, response_lost};
@@ -30,9 +31,6 @@ use crate::state_machine::{
 /// The maximum number of standing claims of a link. It bounds the responses for a client that does
 /// not read. Further workers are only woken, and then send their claims.
 const MAX_STANDING_CLAIMS: usize = 128;
-
-/// A client loses its standing claims after this many election timeouts without a ping.
-const SILENT_TIMEOUTS: u32 = 2;
 
 type WriteCall = MethodCall<PlainMethod<CommandResponse, true>>;
 
@@ -172,7 +170,7 @@ impl ServedClient {
 
     /// Returns `Done` when the client is silent, so that it receives no more jobs.
     async fn decline_when_silent(&self) -> Result<Response> {
-        let limit = self.store.limits().election_timeout * SILENT_TIMEOUTS;
+        let limit = timeouts::STANDING_CLAIM.of(self.store.limits().election_timeout);
         loop {
             let silence = self.store.now().since(self.ponged_at());
             if silence >= limit {

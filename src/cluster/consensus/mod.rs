@@ -98,15 +98,12 @@ pub use self::wire::Message;
 use super::io::LogWrite;
 use crate::base::entry::{ConfState, Entry, HardState, SnapshotMetadata};
 use crate::base::ids::{Index, NodeId, Term};
+use crate::base::time::timeouts;
 use crate::error::{Error, ErrorKind};
 
 /// The maximum number of entries by which the target of a leadership transfer may lag behind. The
 /// lag is limited because proposals fail during the transfer, until the target has caught up.
 const MAX_TRANSFER_LAG: u64 = 1_024;
-
-/// For how many election timeouts a leader that has given way does not campaign. Each of the other
-/// voters campaigns within two.
-const GIVE_WAY_TIMEOUTS: usize = 3;
 
 /// The recovered state and the settings that a member starts consensus with.
 #[derive(Clone, Debug)]
@@ -453,7 +450,7 @@ impl Consensus {
     /// This member still votes. With its longer log, it would otherwise often win again.
     pub fn give_way(&mut self) {
         self.step_down();
-        self.give_way_ticks = self.election_ticks * GIVE_WAY_TIMEOUTS;
+        self.give_way_ticks = timeouts::GIVE_WAY.of_ticks(self.election_ticks);
     }
 
     /// Reports that the connection to `peer` broke. Call this once for each broken connection,

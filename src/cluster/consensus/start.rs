@@ -5,6 +5,7 @@ use raft::ReadOnlyOption;
 use super::{ConsensusInit, conf};
 use crate::base::entry::{ConfState, EntryKind};
 use crate::base::ids::{COUNTER_LIMIT, Index};
+use crate::base::time::timeouts;
 use crate::error::Error;
 
 /// The longest election timeout in ticks. Prevents overflow in tick arithmetic.
@@ -94,7 +95,7 @@ pub(super) fn raft_config(start: &ConsensusInit) -> raft::Config {
         election_tick: start.election_ticks,
         heartbeat_tick: start.heartbeat_ticks,
         min_election_tick: start.election_ticks,
-        max_election_tick: start.election_ticks * 2,
+        max_election_tick: timeouts::LATEST_CAMPAIGN.of_ticks(start.election_ticks),
         applied: start.applied.get(),
         max_size_per_msg: start.max_append_bytes,
         // `append_windows.rs` lets the crate send one append at a time, and has both limits itself.

@@ -9,13 +9,10 @@
 //! cluster (`search.rs`).
 
 use super::view::LifecycleView;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::cluster::members::{BootstrapRequest, Contact, NodeReport};
 use crate::cluster::replication::Context;
 use crate::error::Error;
-
-/// How long a call to `bootstrap` waits for silent seeds to answer, in election timeouts.
-const ANSWER_TIMEOUTS: u32 = 2;
 
 /// A call of `bootstrap` that waits for the answers of the seeds.
 #[derive(Debug)]
@@ -26,7 +23,7 @@ pub(super) struct PendingBootstrap {
 
 impl PendingBootstrap {
     pub(super) fn new(cx: &Context, request: BootstrapRequest) -> Self {
-        Self { request, until: cx.now.after(cx.settings.election * ANSWER_TIMEOUTS) }
+        Self { request, until: cx.now.after(timeouts::SEED_ANSWER.of(cx.settings.election)) }
     }
 }
 

@@ -14,17 +14,13 @@
 use super::view::LifecycleView;
 use crate::base::ids::{Incarnation, NodeId};
 use crate::base::members::ClusterView;
-use crate::base::time::nanos;
+use crate::base::time::{nanos, timeouts};
 use crate::cluster::members::{
     AcknowledgedEntry, Answer, Contact, JoinRequest, MAX_REASON_BYTES, NodeReport, OldData, Probe,
     outdated_proof, removal_proof,
 };
 use crate::cluster::replication::{Context, MemberIdentity};
 use crate::state_machine::{InviteCommand, Member, MemberChange, MemberRejection, check_joining};
-
-/// The number of election timeouts that a member has to reconnect after its route has changed. The
-/// leader does not replace the member during this time.
-const RECONNECT_TIMEOUTS: u32 = 5;
 
 /// Returns the answer to `probe`, and any membership change that is needed for its sender to join.
 pub(super) fn answer(
@@ -247,7 +243,7 @@ fn change_for(
     }
     // If the sender is a copy of the member, it may have diverted the messages for that member.
     let peer = replaced.and_then(|member| view.cx.peers.by_id.get(&member.id));
-    let reconnect_time = view.cx.settings.election * RECONNECT_TIMEOUTS;
+    let reconnect_time = timeouts::RECONNECT.of(view.cx.settings.election);
     if peer.is_some_and(|peer| peer.has_new_route(view.cx.now, reconnect_time)) {
         return Err(format!("the Raft leader reconnects to {name:?}: wait {reconnect_time:?}"));
     }

@@ -5,14 +5,11 @@ use super::healing::UnusedDirectory;
 use super::search::Prober;
 use super::view::LifecycleView;
 use crate::base::members::{MemberState, PromotionDelay};
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::base::vec_map::VecSet;
 use crate::cluster::members::{Contact, NodeReport, ReportedMembers};
 use crate::cluster::replication::Context;
 use crate::cluster::replication::RaftReplica;
-
-/// The number of election timeouts that an obstacle must last before it is logged.
-const LOG_TIMEOUTS: u32 = 3;
 
 /// A node cannot tell a lost directory from one that an operator has moved away after a fork.
 const LOST_QUORUM_REMEDY: &str = "start the missing members with their data, or put their \
@@ -34,7 +31,7 @@ impl ObstacleLog {
     pub(super) fn update(&mut self, cx: &Context, obstacle: Option<String>) {
         let now = cx.now;
         if self.current != obstacle {
-            let due_at = now.after(cx.settings.election * LOG_TIMEOUTS);
+            let due_at = now.after(timeouts::OBSTACLE_LOG.of(cx.settings.election));
             *self = Self { current: obstacle, due_at: Some(due_at) };
         } else if let Some(reason) = obstacle
             && self.due_at.is_some_and(|at| at <= now)

@@ -23,7 +23,7 @@ use super::view::{LifecycleView, ProbeTargets};
 use super::{Core, Stage, joining};
 use crate::base::ids::ClusterId;
 use crate::base::members::{ClusterView, MAX_LISTED_MEMBERS};
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::base::vec_map::VecMap;
 use crate::cluster::io::{Output, Response};
 use crate::cluster::members::{
@@ -37,12 +37,6 @@ use crate::state_machine::{MemberChange, Membership};
 /// The maximum number of entries in `Search::reports`. There is room for four reports per node: one
 /// from its probe, and three from its answers at different addresses.
 pub const MAX_REPORTS: usize = 4 * MAX_LISTED_MEMBERS;
-
-/// After how many election timeouts a stored report or refusal expires.
-const REPORT_TIMEOUTS: u32 = 3;
-
-/// After how many election timeouts a node that has found its Raft leader asks all targets again.
-const RECHECK_TIMEOUTS: u32 = 10;
 
 /// What this node has learned from probes and answers.
 #[derive(Debug)]
@@ -295,7 +289,7 @@ impl<'a> SearchHandler<'a> {
     /// Forgets old reports, bootstraps a cluster if that is due, and sends the probes that are due.
     pub(super) fn advance(&mut self) -> Option<SearchOutcome> {
         let now = self.cx.now;
-        let max_age = self.cx.settings.election * REPORT_TIMEOUTS;
+        let max_age = timeouts::PROBE_REPORT.of(self.cx.settings.election);
         let Search { reports, refusal, rejection, prober, .. } = self.search;
         reports.retain(|_, report| now.since(report.received_at) < max_age);
         refusal.take_if(|refusal| now.since(refusal.received_at) >= max_age);
@@ -328,7 +322,7 @@ impl<'a> SearchHandler<'a> {
             if now >= self.search.join_pace.due_at {
                 let pause = self.search.join_pace.on_request(now);
                 self.search.join_pace.due_at =
-                    self.retry_at(pause.max(self.cx.settings.election / 2));
+                    self.retry_at(pause.max(timeouts::PROBE_ROUND.of(self.cx.settings.election)));
                 targets.insert(leader.clone(), None);
             }
         }
@@ -365,14 +359,14 @@ impl<'a> SearchHandler<'a> {
         if leader.is_some_and(|leader| view.is_confirmed_leader(leader))
             || view.awaits_first_snapshot()
         {
-            let pause = election * RECHECK_TIMEOUTS;
+            let pause = timeouts::RECHECK.of(election);
             return self.search.schedule.take_after_pause(now, targets, pause);
         }
         let size_of = |target| self.search.seed_sizes.get(target).copied().unwrap_or(1);
         let is_candidate = bootstrap::is_candidate(&view);
         let is_urgent = |target: &&String| is_candidate || view.may_have_empty_node(target);
         let pace = ProbePace {
-            round: election / 2,
+            round: timeouts::PROBE_ROUND.of(election),
             nodes: targets.keys().map(size_of).fold(0, usize::saturating_add),
             urgent: targets.keys().filter(is_urgent).cloned().collect(),
             retry_at: self.retry_at(Duration::ZERO),
@@ -392,7 +386,7 @@ impl<'a> SearchHandler<'a> {
 
     /// Returns the longest pause between two probes. It ends before a report expires.
     fn max_pause(&self) -> Duration {
-        self.cx.settings.election * (REPORT_TIMEOUTS - 1)
+        timeouts::MAX_PROBE_PAUSE.of(self.cx.settings.election)
     }
 
     /// Sends a probe, with the nonce and the report of this node.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 
 /// A clock that counts the Raft ticks that are due: two per heartbeat interval.
 ///
@@ -21,8 +21,8 @@ pub struct Timekeeper {
 
 impl Timekeeper {
     pub fn new(now: Instant, tick: Duration, election_ticks: usize) -> Self {
-        let max_burst =
-            u32::try_from(election_ticks / 4).expect("consensus limits the ticks").max(1);
+        let ticks = timeouts::TICK_BURST.of_ticks(election_ticks);
+        let max_burst = u32::try_from(ticks).expect("consensus limits the ticks").max(1);
         Self { tick, next_tick: now.after(tick), max_burst }
     }
 

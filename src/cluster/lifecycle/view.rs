@@ -7,15 +7,11 @@ use super::healing::SearchCause;
 use super::search::Search;
 use crate::base::ids::ClusterId;
 use crate::base::members::MemberState;
-use crate::base::time::nanos;
+use crate::base::time::{nanos, timeouts};
 use crate::base::vec_map::{VecMap, VecSet};
 use crate::cluster::members::{Contact, NodeReport, OldData};
 use crate::cluster::replication::Context;
 use crate::state_machine::Membership;
-
-/// The number of election timeouts that a newly bootstrapped cluster waits before it opens. This
-/// delay applies if it finds another cluster that is already open but has no leader.
-const ELECTION_WAIT_TIMEOUTS: u32 = 10;
 
 /// The addresses to probe, each with the name of the member that is recorded there.
 pub(super) type ProbeTargets = VecMap<String, Option<String>>;
@@ -176,7 +172,7 @@ impl LifecycleView<'_> {
     /// limited, because the open cluster may have lost its quorum, which is a common reason for a
     /// restore.
     pub(super) fn awaited_cluster(&self) -> Option<(&Contact, &NodeReport)> {
-        let wait = self.cx.settings.election * ELECTION_WAIT_TIMEOUTS;
+        let wait = timeouts::RIVAL_ELECTION.of(self.cx.settings.election);
         let is_recent = self.cx.now.since(self.search.rival_seen_at?) < wait;
         self.open_rival().filter(|(_, report)| is_recent || report.leader.is_some())
     }

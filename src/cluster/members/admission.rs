@@ -23,7 +23,7 @@ use std::time::Duration;
 use super::hello::Verdict;
 use crate::base::entry::{ConfState, LogPosition};
 use crate::base::ids::{Index, NodeId, Term};
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::base::vec_map::VecSet;
 use crate::cluster::consensus::Consensus;
 use crate::cluster::io::Response;
@@ -31,10 +31,6 @@ use crate::cluster::replication::context::Context;
 use crate::error::Error;
 use crate::requests::{PendingWrites, WriteOwner};
 use crate::state_machine::{Announcement, Candidacy, Command, CommandResponse, Rejection};
-
-/// For how many election timeouts after its last contact with a Raft leader a member still counts
-/// as confirmed. An ordinary election ends within that time.
-const CONFIRMED_TIMEOUTS: u32 = 3;
 
 /// For how long a member reports a rejection that it has ignored.
 const DISPUTE_MEMORY: Duration = Duration::from_secs(300);
@@ -137,7 +133,7 @@ impl Admission {
     }
 
     fn has_quorum(&self, cx: &Context) -> bool {
-        let max_age = cx.settings.election * CONFIRMED_TIMEOUTS;
+        let max_age = timeouts::CONFIRMED.of(cx.settings.election);
         self.quorum_seen_at.is_some_and(|at| cx.now.since(at) < max_age)
     }
 

@@ -13,7 +13,7 @@ use super::hello::greet;
 use super::links::Links;
 use super::plan::{Purpose, SecretSeed};
 use crate::base::ids::{Index, NodeId};
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::cluster::consensus::Consensus;
 use crate::cluster::io::Response;
 use crate::cluster::replication::peers::TrialRoute;
@@ -22,9 +22,6 @@ use crate::requests::{PendingWrites, WriteOwner};
 use crate::state_machine::{
     Command, CommandResponse, MemberChange, MemberRejection, PendingChange, StateMachine,
 };
-
-/// How many election timeouts the leader waits before it refuses a change.
-const CHANGE_TIMEOUTS: u32 = 2;
 
 /// The leader's work on the pending change.
 #[derive(Debug)]
@@ -93,9 +90,8 @@ impl ChangeCoordinator {
     /// retry.
     pub fn on_response(&mut self, cx: &Context, response: &Response) {
         self.pause = match response {
-            Response::Applied(CommandResponse::Rejected(_)) => {
-                (self.pause * 2).clamp(cx.settings.tick, cx.settings.election * CHANGE_TIMEOUTS)
-            }
+            Response::Applied(CommandResponse::Rejected(_)) => (self.pause * 2)
+                .clamp(cx.settings.tick, timeouts::MEMBER_CHANGE.of(cx.settings.election)),
             _ => Duration::ZERO,
         };
         self.is_requesting = false;
@@ -168,7 +164,7 @@ impl<'a> ChangeHandler<'a> {
         {
             self.changes.end_attempt(self.cx);
         }
-        let deadline = self.cx.now.after(self.cx.settings.election * CHANGE_TIMEOUTS);
+        let deadline = self.cx.now.after(timeouts::MEMBER_CHANGE.of(self.cx.settings.election));
         let first = ChangeAttempt { requested_at, deadline, proposed: requested_at, trial: None };
         let attempt = self.changes.attempt.get_or_insert(first);
 
@@ -297,11 +293,10 @@ impl<'a> ChangeHandler<'a> {
     /// another learner.
     fn await_learner(&self, pending: &PendingChange, id: NodeId) -> ChangeAction {
         let reason = MemberRejection::NotCaughtUp(self.cx.peers.name(id));
-        let absence = self.cx.absence(id);
+        let limit = timeouts::LEARNER_ABSENT.of(self.cx.settings.election);
+        let is_absent = self.cx.absence(id) > Some(limit);
         match pending.change {
-            MemberChange::MoveVotes { .. } if absence > Some(self.cx.settings.election / 2) => {
-                ChangeAction::Refuse(reason)
-            }
+            MemberChange::MoveVotes { .. } if is_absent => ChangeAction::Refuse(reason),
             _ => ChangeAction::Wait(reason),
         }
     }

@@ -13,7 +13,7 @@ use super::links::Links;
 use super::report::{MemberProgress, ProgressReport};
 use super::upgrade::due_raise;
 use crate::base::ids::{Index, NodeId};
-use crate::base::time::{Instant, nanos};
+use crate::base::time::{Instant, nanos, timeouts};
 use crate::base::vec_map::VecMap;
 use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::EnvelopeBody;
@@ -23,9 +23,6 @@ use crate::cluster::replication::snapshots::Snapshots;
 use crate::cluster::replication::{Context, RaftReplica, ServingState};
 use crate::requests::PendingWrites;
 use crate::state_machine::{Command, Member, Membership, StateMachine, StopStage};
-
-/// How many progress reports the leader sends per election timeout.
-const REPORTS_PER_TIMEOUT: u32 = 4;
 
 /// A learner that lacks at most this many entries has caught up.
 const MAX_PROMOTION_LAG: u64 = 1_024;
@@ -314,7 +311,7 @@ impl<'a> HealthHandler<'a> {
         let is_stalled = self.health.is_stalled(self.cx, self.machine, self.consensus);
         let is_urgent = is_awaited || is_stalled != self.health.last_report.is_stalled;
         if (is_urgent || self.cx.now >= self.health.next_report_at) && members.len() > 1 {
-            let interval = self.cx.settings.election / REPORTS_PER_TIMEOUT;
+            let interval = timeouts::PROGRESS_REPORT.of(self.cx.settings.election);
             self.health.next_report_at = self.cx.now.after(interval);
             note_acknowledged(self.cx, self.consensus);
             let Self { cx, machine, consensus, disk, health, .. } = self;

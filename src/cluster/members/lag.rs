@@ -7,20 +7,17 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::base::ids::Index;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 
-/// A voter lags if it lacks an entry that was committed this many election timeouts ago.
-pub const LAG_TIMEOUTS: u32 = 3;
-
-/// The maximum number of remembered reports. A leader usually sends 12 within `LAG_TIMEOUTS`.
+/// The maximum number of remembered reports. A leader usually sends 12 within `timeouts::LAG`.
 const MAX_SAMPLES: usize = 64;
 
-/// The commit index of the cluster, now and [`LAG_TIMEOUTS`] ago.
+/// The commit index of the cluster, now and [`timeouts::LAG`] ago.
 #[derive(Debug, Default)]
 pub struct CommitHistory {
     /// The commit index in the last report.
     latest: Index,
-    /// The commit index in the last report that is at least `LAG_TIMEOUTS` old.
+    /// The commit index in the last report that is at least `timeouts::LAG` old.
     overdue: Index,
     /// The newer reports, the oldest first.
     samples: VecDeque<CommitSample>,
@@ -50,7 +47,7 @@ impl CommitHistory {
         }
         self.latest = commit;
         if self.samples.len() < MAX_SAMPLES {
-            let due_at = now.after(election * LAG_TIMEOUTS);
+            let due_at = now.after(timeouts::LAG.of(election));
             self.samples.push_back(CommitSample { commit, due_at });
         }
     }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use crate::base::codec::impl_encode;
 use crate::base::entry::ConfState;
 use crate::base::ids::{Index, NodeId};
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::base::vec_map::VecMap;
 use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::EnvelopeBody;
@@ -26,16 +26,6 @@ use crate::cluster::replication::disk::DiskState;
 use crate::cluster::replication::snapshots::Snapshots;
 use crate::requests::PendingWrites;
 use crate::state_machine::Command;
-
-/// After how many election timeouts without progress a member is stalled. This allows five for an
-/// envelope, half of one until a disk counts as slow, and one for the next report.
-const NO_PROGRESS_TIMEOUTS: u32 = 7;
-
-/// After this many periods without a report from a voter, a follower counts the link as cut.
-const MAX_MISSED_REPORTS: u32 = 4;
-
-/// For how many election timeouts a voter counts another one as heard.
-const HEARD_TIMEOUTS: u32 = 3;
 
 /// The padding of the entry that tests the links of the leader. It exceeds a jumbo frame.
 static PADDING: [u8; 10 << 10] = [0; 10 << 10];
@@ -93,7 +83,7 @@ struct FollowerLinks {
 
 impl FollowerLinks {
     fn is_stalled(&self, cx: &Context) -> bool {
-        self.idle_time >= cx.settings.election * NO_PROGRESS_TIMEOUTS
+        self.idle_time >= timeouts::NO_PROGRESS.of(cx.settings.election)
     }
 }
 
@@ -105,7 +95,7 @@ impl Links {
     pub fn on_report(&mut self, cx: &mut Context, from: NodeId, report: LinkReport) {
         if !cx.is_leader() {
             self.missed_reports.remove(&from);
-            if self.heard.insert(from, HEARD_TIMEOUTS).is_none() {
+            if self.heard.insert(from, timeouts::LINK_HEARD.count()).is_none() {
                 // A rolling restart waits until the leader knows that this link works.
                 self.has_new_link = true;
             }
@@ -145,7 +135,8 @@ impl Links {
         }
         self.has_new_link = false;
 
-        let unheard = self.missed_reports.iter().filter(|(_, count)| **count >= MAX_MISSED_REPORTS);
+        let unheard =
+            self.missed_reports.iter().filter(|(_, count)| **count >= timeouts::LINK_CUT.count());
         let report = EnvelopeBody::Links(LinkReport {
             heard: self.heard.keys().copied().collect(),
             unheard: unheard.map(|(id, _)| *id).collect(),
@@ -229,7 +220,7 @@ impl Links {
         // If the log rejects the entry, the next tick tries again.
         if consensus.propose(vec![cx.encode_once(&command)]).is_ok() {
             self.padded_index = consensus.last_index();
-            self.next_padding_at = cx.now.after(cx.settings.election * NO_PROGRESS_TIMEOUTS);
+            self.next_padding_at = cx.now.after(timeouts::NO_PROGRESS.of(cx.settings.election));
         }
     }
 

@@ -36,7 +36,6 @@ pub use self::health::{HealthHandler, MemberHealth};
 pub use self::hello::{Hello, HelloHandler};
 #[cfg(any(test, feature = "internals"))]
 pub use self::hello::{HelloReply, Verdict};
-pub use self::lag::LAG_TIMEOUTS;
 pub use self::links::LinkReport;
 pub use self::plan::{BootstrapRequest, CreatedMember, MemberPlan, OldFiles, SecretSeed};
 pub use self::probe::{

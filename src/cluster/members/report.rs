@@ -9,8 +9,8 @@ use crate::base::ids::{Index, NodeId, Term};
 use crate::base::members::{
     MAX_LISTED_MEMBERS, MemberInfo, MemberList, MemberRole, PromotionDelay,
 };
+use crate::base::time::timeouts;
 use crate::base::vec_map::VecMap;
-use crate::cluster::members::autopilot::STALL_TIMEOUTS;
 use crate::cluster::replication::{Context, RaftReplica, ServingState};
 use crate::state_machine::{Member, MemberChange, Membership, StopStage};
 
@@ -247,7 +247,7 @@ impl<'a> ReportedMembers<'a> {
         }
         // A standby that has been silent only briefly can still take a vote. A rolling deployment
         // considers such a standby ready, and so continues to close voters.
-        let max_absence = self.cx.settings.election * STALL_TIMEOUTS;
+        let max_absence = timeouts::BRIEF_ABSENCE.of(self.cx.settings.election);
         let is_fit = self.report().members.get(&member.id).is_some_and(|progress| {
             !progress.is_disk_full && Duration::from_nanos(progress.absence) < max_absence
         });

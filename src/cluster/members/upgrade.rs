@@ -12,17 +12,11 @@
 
 use super::hello::Hello;
 use crate::base::ids::NodeId;
+use crate::base::time::timeouts;
 use crate::cluster::replication::context::Context;
 use crate::cluster::replication::peers::LastHello;
 use crate::error::Result;
 use crate::state_machine::{Command, Member, StateMachine};
-
-/// How long a member's restart delays a format upgrade, in election timeouts. The leader detects a
-/// restart when it receives a hello from a boot that the log has not recorded yet.
-///
-/// The delay is limited because the hello may come from a copy of the data directory. The boot of
-/// such a copy is never recorded.
-const RESTART_TIMEOUTS: u32 = 3;
 
 /// Returns the command that raises the format, if all members agree to it and are running.
 pub(super) fn due_raise(cx: &Context, machine: &StateMachine) -> Option<Command> {
@@ -44,7 +38,7 @@ pub(super) fn due_raise(cx: &Context, machine: &StateMachine) -> Option<Command>
 fn has_later_boot(cx: &Context, id: NodeId, count: u32) -> bool {
     let hello = cx.peers.by_id.get(&id).and_then(|peer| peer.last_hello);
     hello.is_some_and(|LastHello { received_at: at, boot_count: boot }| {
-        boot > count && cx.now.since(at) < cx.settings.election * RESTART_TIMEOUTS
+        boot > count && cx.now.since(at) < timeouts::RESTART.of(cx.settings.election)
     })
 }
 

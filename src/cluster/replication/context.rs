@@ -15,7 +15,7 @@ use crate::base::application_code::log_event;
 use crate::base::codec::impl_encode;
 use crate::base::format::Format;
 use crate::base::ids::{BootId, ClusterId, Incarnation, NodeId, Term};
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::cluster::consensus::{ConsensusRole, RoleInfo};
 use crate::cluster::envelope::{EnvelopeAddress, EnvelopeBody};
 use crate::cluster::io::{Output, RequestId, Response};
@@ -23,16 +23,6 @@ use crate::error::{Error, ErrorKind};
 use crate::requests::ManagedLease;
 use crate::requests::{AgentContext, AgentEvent, AgentSettings, Deadlines};
 use crate::state_machine::{Command, Membership, Origin, StateMachine, StopStage, set_header};
-
-/// The lifetime of a detour, in election timeouts. During a detour, messages for a member go to the
-/// address in its hello instead of its recorded address.
-const DETOUR_TIMEOUTS: u32 = 3;
-
-/// The number of election timeouts for which a new route stays fixed.
-///
-/// A member and a running copy of it both ask for the route, and the transport connects anew after
-/// each change. If the route changed faster than that, neither of them would receive anything.
-const FIXED_ROUTE_TIMEOUTS: u32 = 2;
 
 /// The identity that this node adds to each of its writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -231,19 +221,19 @@ impl Context {
     /// A member with a new address repeats its hellos until the log records that address. Each
     /// hello renews the detour. If the hellos stop earlier, the detour expires.
     ///
-    /// Does nothing if this would change a route that is still [fixed](FIXED_ROUTE_TIMEOUTS).
+    /// Does nothing if this would change a route that is still [fixed](timeouts::FIXED_ROUTE).
     pub fn set_detour(&mut self, id: NodeId, address: Option<&String>) {
         if !self.peers.is_member(id) {
             return;
         }
         let peer = self.peers.by_id.get_mut(&id).expect("a member is a peer");
         if address.unwrap_or(&peer.address) != peer.route() {
-            if peer.has_new_route(self.now, self.settings.election * FIXED_ROUTE_TIMEOUTS) {
+            if peer.has_new_route(self.now, timeouts::FIXED_ROUTE.of(self.settings.election)) {
                 return;
             }
             peer.route_changed_at = Some(self.now);
         }
-        let until = self.now.after(self.settings.election * DETOUR_TIMEOUTS);
+        let until = self.now.after(timeouts::DETOUR.of(self.settings.election));
         let other_address = address.filter(|address| **address != peer.address);
         peer.detour = other_address.map(|address| Detour { address: address.clone(), until });
         self.publish_peers();

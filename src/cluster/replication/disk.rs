@@ -24,7 +24,7 @@
 
 use super::context::Context;
 use crate::base::ids::{Index, NodeId};
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::cluster::consensus::Message;
 use crate::cluster::envelope::EnvelopeBody;
 use crate::cluster::io::Output;
@@ -35,10 +35,6 @@ use crate::state_machine::{Command, StateMachine};
 /// The size of the largest append that may use the log's reserve. The reserve is up to 1 MiB of
 /// disk space, set aside for when the disk is full.
 const MAX_RESERVE_APPEND_BYTES: usize = 16 << 10;
-
-/// How long writes wait for room, in election timeouts. Two are for a compaction and a snapshot.
-/// The report of the full member then takes one to expire, and so does the report of the leader.
-const SHORTAGE_TIMEOUTS: u32 = 4;
 
 /// The kinds of writes for which a disk has room. Each variant includes the earlier variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -236,7 +232,7 @@ impl DiskState {
         };
 
         if self.space > DiskSpace::Ample
-            && cx.now.since(self.measured_at) >= cx.settings.election / 4
+            && cx.now.since(self.measured_at) >= timeouts::SPACE_CHECK.of(cx.settings.election)
         {
             self.measured_at = cx.now;
             // The log also measures the free space again after a release.
@@ -345,7 +341,7 @@ impl DiskState {
     pub fn update_shortage(&mut self, cx: &Context) -> bool {
         let was_waiting = self.awaits_room_since().is_some();
         self.shortage = self.refusal(cx).map(|(room, _)| {
-            let max_wait = cx.settings.election * SHORTAGE_TIMEOUTS;
+            let max_wait = timeouts::SHORTAGE.of(cx.settings.election);
             match self.shortage {
                 _ if room == DiskRoom::Renewals => DiskShortage::Lasting,
                 None => DiskShortage::Recent { since: cx.now },

@@ -5,7 +5,7 @@ use super::ServingState;
 use super::context::Context;
 use super::disk::peer_room;
 use crate::base::ids::{NodeId, Term};
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::cluster::consensus::Consensus;
 use crate::cluster::io::{RequestId, Response};
 use crate::error::{Error, ErrorKind};
@@ -42,7 +42,8 @@ impl LeaderHistory {
             self.last_known_at = Some(cx.now);
         }
         let last_known_at = *self.last_known_at.get_or_insert(cx.now);
-        let is_missing = cx.now.since(last_known_at) >= cx.settings.election * 3;
+        let is_missing =
+            cx.now.since(last_known_at) >= timeouts::LEADER_MISSING.of(cx.settings.election);
         if is_missing && !self.is_missing {
             cx.report(move |cluster, member| {
                 tracing::warn!(
@@ -113,7 +114,8 @@ impl<'a> LeadershipHandler<'a> {
         } else {
             // Wait for at most two election timeouts. Consensus cancels the transfer after one, but
             // the target may have started an election by then, which needs a little more time.
-            let deadline = deadline.min(cx.now.after(cx.settings.election * 2));
+            let deadline =
+                deadline.min(cx.now.after(timeouts::LEADER_TRANSFER.of(cx.settings.election)));
             cx.add_deadline(deadline);
             *self.transfer = Some(LeadershipTransfer { request_id, to, deadline });
         }

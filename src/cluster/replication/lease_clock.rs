@@ -16,12 +16,13 @@
 //! - The time between the proposal of the last tick and its application on the new leader. It is
 //!   usually short. If the old leader failed while the tick was in flight, it is the duration of
 //!   the election. If the new leader was restarted or has installed a snapshot since that tick, it
-//!   can be up to [`TICK_INTERVAL`] plus the duration of the election.
+//!   can be up to [`timeouts::LEASE_TICK`] plus the duration of the election.
 //! - The part of a period without ticks that exceeds the maximum of one tick
-//!   ([`MAX_TICK_ADVANCE`]). Without this maximum, a leader that continues after an hour's
-//!   stop would end all leases at once.
-//! - The part of an outage that would leave a worker with running jobs less than [`WORKER_GRACE`].
-//!   The worker has lost its session, but can then release its jobs before they lose an attempt.
+//!   ([`timeouts::MAX_LEASE_ADVANCE`]). Without this maximum, a leader that continues after an
+//!   hour's stop would end all leases at once.
+//! - The part of an outage that would leave a worker with running jobs less than
+//!   [`timeouts::WORKER_GRACE`]. The worker has lost its session, but can then release its jobs
+//!   before they lose an attempt.
 //!
 //! Time is left out at most once for each change of the leader. An orderly change leaves out almost
 //! nothing, because a leader proposes a tick before it hands over, and a member requests a tick
@@ -38,21 +39,8 @@
 use std::time::Duration;
 
 use crate::base::ids::Term;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::state_machine::TickDemand;
-
-/// The interval between periodic ticks, in election timeouts. A tick is a log entry that advances
-/// the lease clock.
-///
-/// A new leader may miss up to this much time after the last tick.
-const TICK_INTERVAL: u32 = 10;
-
-/// The most that one tick may advance the lease clock, in election timeouts. It covers one
-/// `TICK_INTERVAL` and an election.
-const MAX_TICK_ADVANCE: u32 = 2 * TICK_INTERVAL;
-
-/// How long a worker has to return after an outage, in election timeouts.
-const WORKER_GRACE: u32 = 2;
 
 /// The state that decides when to propose a tick. See the module documentation.
 #[derive(Debug)]
@@ -118,7 +106,7 @@ impl LeaseTicker {
         let clock = demand.clock.now;
         let countable = first_worker_expiry().map_or(Duration::MAX, |until| {
             let remaining = Duration::from_millis(until.saturating_sub(clock));
-            remaining.saturating_sub(self.election * WORKER_GRACE)
+            remaining.saturating_sub(timeouts::WORKER_GRACE.of(self.election))
         });
         let at = self.applied_at.after(now.since(self.applied_at).saturating_sub(countable));
         self.leader_clock = Some(LeaderClock { term, clock, at, in_flight: 0 });
@@ -147,7 +135,7 @@ impl LeaseTicker {
             .leader_clock
             .filter(|leader_clock| leader_clock.in_flight == 0 && demand.is_running)?;
         let at = if demand.clock.is_current(leader_clock.term) {
-            let periodic = leader_clock.at.after(self.election * TICK_INTERVAL);
+            let periodic = leader_clock.at.after(timeouts::LEASE_TICK.of(self.election));
             demand.next_due.map_or(periodic, |due| {
                 let remaining = Duration::from_millis(due.saturating_sub(leader_clock.clock));
                 leader_clock.at.after(remaining).min(periodic)
@@ -161,7 +149,7 @@ impl LeaseTicker {
     }
 
     fn max_advance(&self) -> Duration {
-        self.election * MAX_TICK_ADVANCE
+        timeouts::MAX_LEASE_ADVANCE.of(self.election)
     }
 
     /// Records that the log accepted a tick.

@@ -25,14 +25,10 @@ use super::disk::{DiskRoom, peer_room};
 use super::settings::ReplicationSettings;
 use super::snapshots::Snapshots;
 use crate::base::ids::{Index, NodeId};
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::base::vec_map::VecMap;
 use crate::cluster::consensus::Consensus;
 use crate::state_machine::StateMachine;
-
-/// The length of a period, in election timeouts. Old entries are discarded at the end of each
-/// period. A member that restarts within this time catches up from the log, without a snapshot.
-const PERIOD_ELECTIONS: u32 = 15;
 
 /// The upper limit for the length of a period. Old entries are discarded after at most two periods.
 const MAX_PERIOD: Duration = Duration::from_secs(15);
@@ -115,7 +111,7 @@ impl<'a> LogCacheHandler<'a> {
         if self.cx.now < self.log_cache.period_end {
             return false;
         }
-        let period = MAX_PERIOD.min(self.cx.settings.election * PERIOD_ELECTIONS);
+        let period = MAX_PERIOD.min(timeouts::LOG_CACHE_PERIOD.of(self.cx.settings.election));
         self.log_cache.period_end = self.cx.now.after(period);
         let acknowledged = self.acknowledged_by_others().collect();
         let old = self.log_cache.next_period(self.machine.applied().0, acknowledged);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::context::Context;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 
 /// The timeout of a transfer in which each step waits for a large envelope.
 ///
@@ -53,7 +53,6 @@ impl LossTimer {
     }
 
     fn set_timeout(&mut self, cx: &Context, timeout: Duration) {
-        // The other end gives up a transfer after the stall timeout.
-        self.timeout = timeout.min(cx.settings.stall_timeout() / 2).max(self.min);
+        self.timeout = timeout.min(timeouts::MAX_RESEND.of(cx.settings.election)).max(self.min);
     }
 }

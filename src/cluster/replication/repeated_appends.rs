@@ -6,7 +6,7 @@
 use super::context::Context;
 use super::disk::{DiskRoom, peer_room};
 use crate::base::ids::NodeId;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::cluster::consensus::Message;
 
 /// The size from which an append is too costly to repeat after each heartbeat.
@@ -33,7 +33,7 @@ pub fn omit_repeated_entries(cx: &mut Context, to: NodeId, message: &mut Message
     let Some(peer) = cx.peers.by_id.get_mut(&to) else { return };
 
     let last = peer.last_append;
-    let is_recent = cx.now.since(last.sent_at) < cx.settings.election / 4;
+    let is_recent = cx.now.since(last.sent_at) < timeouts::REPEAT_APPEND.of(cx.settings.election);
     if first_index == last.first_index && (last.occupies_link || (is_full && is_recent)) {
         message.remove_entries();
     } else {

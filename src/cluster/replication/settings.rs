@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::retention::RetentionPolicy;
 use crate::base::format::FormatRange;
+use crate::base::time::timeouts;
 use crate::config::BufferBudget;
 
 /// The part of the configuration that the replica uses.
@@ -78,7 +79,7 @@ impl ReplicationSettings {
 
     /// Returns the timeout of stalled transfers and internal writes: ten election timeouts.
     pub fn stall_timeout(&self) -> Duration {
-        self.election * 10
+        timeouts::GIVE_UP.of(self.election)
     }
 }
 

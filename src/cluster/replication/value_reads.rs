@@ -22,7 +22,7 @@ use super::context::Context;
 use super::inspect::BoundedSize;
 use super::writes::{DeliveryFailure, queue_write, return_claimed_jobs};
 use crate::base::entry::{Entry, EntryPages};
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::cluster::io::{Output, RequestId, Response, ValueRead};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyValues, MissingValues, Position};
@@ -34,10 +34,6 @@ use crate::state_machine::{
 /// The maximum number of disk reads that run at the same time. One of these slots is reserved for
 /// the next committed log entry.
 pub const MAX_VALUE_READS: usize = 8;
-
-/// For how many election timeouts a failing read is repeated, at most. A caller without a timeout,
-/// such as a cache, then continues with the other keys.
-const MAX_FAILING_TIMEOUTS: u32 = 60;
 
 /// The reads that have not ended. See the module documentation.
 #[derive(Debug, Default)]
@@ -373,7 +369,7 @@ impl<'a> ValueHandler<'a> {
                     "the parked reads are ordered by the repair that they await"
                 );
                 if let (None, Some(deadline)) = (&pending.last_error, &mut pending.deadline) {
-                    let longest = self.cx.settings.election * MAX_FAILING_TIMEOUTS;
+                    let longest = timeouts::FAILING_READ.of(self.cx.settings.election);
                     *deadline = self.cx.now.after(longest).min(*deadline);
                     self.cx.deadlines.add(*deadline);
                 } else if pending.last_error.is_none() {

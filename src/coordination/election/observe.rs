@@ -14,6 +14,7 @@ use crate::api::watch::{
     WatchIter, impl_stream,
 };
 use crate::api::{KeyValue, Store};
+use crate::base::time::timeouts;
 use crate::coordination::wait_queue::is_wait_queue_entry;
 
 /// An item that an [`Observer`] returns.
@@ -109,7 +110,7 @@ impl Observer {
         self.contact_lost = Some(StepsLeft::new(async move {
             // A quorum may just have confirmed the listing, although the backend still counts as
             // cut off. The pause keeps the observer from listing again and again meanwhile.
-            pause(&store, store.limits().election_timeout / 2).await?;
+            pause(&store, timeouts::OBSERVER_PAUSE.of(store.limits().election_timeout)).await?;
             contact_lost(&store).await;
             Ok(())
         }));

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use crate::base::ids::LeaseId;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::BoundedSize;
 use crate::error::{Error, ErrorKind, Result};
@@ -32,12 +32,6 @@ const MAX_BYTES: usize = 64 << 20;
 
 /// The bytes that each waiter counts toward `MAX_BYTES`, in addition to its queue and its claim.
 const WAITER_BYTES: usize = 256;
-
-const CHECKS_PER_ELECTION_TIMEOUT: u32 = 10;
-
-/// After a job has stayed first for a whole check, no worker of its queue yields for this many
-/// checks. The lagging worker may be dead, and stays registered until its session expires.
-const CHECKS_WITHOUT_YIELDING: u32 = 30 * CHECKS_PER_ELECTION_TIMEOUT;
 
 /// The maximum number of workers that yield in one search for a waiter, which bounds its time.
 const MAX_YIELDS: usize = 64;
@@ -107,7 +101,7 @@ impl JobWaiters {
             woken: WokenWaiters::default(),
             claims_in_flight: BTreeMap::new(),
             enqueued: BTreeMap::new(),
-            check_interval: election_timeout / CHECKS_PER_ELECTION_TIMEOUT,
+            check_interval: timeouts::JOB_CHECK.of(election_timeout),
             next_check: Instant::default(),
         }
     }
@@ -299,7 +293,7 @@ impl WaitedQueue {
         let first = first.filter(|_| !self.waiters.is_empty());
         let is_stuck = first.is_some() && first == self.first_ready.as_deref();
         self.checks_without_yielding = if is_stuck {
-            CHECKS_WITHOUT_YIELDING
+            timeouts::NO_YIELDING.count_of(timeouts::JOB_CHECK)
         } else {
             self.checks_without_yielding.saturating_sub(1)
         };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::base::entry::SnapshotMetadata;
 use crate::base::ids::ClusterId;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::base::vfs::Disk;
 use crate::cluster::envelope::EnvelopeAddress;
 use crate::cluster::lifecycle::{Core, DirectoryState, RecoveredMember, SearchCause, forked_error};
@@ -133,7 +133,7 @@ pub fn open(
         worker,
         snapshots,
         unmerged,
-        slow_disk_timeout: config.election_timeout / 2,
+        slow_disk_timeout: timeouts::SLOW_DISK.of(config.election_timeout),
         #[cfg(any(test, feature = "internals"))]
         was_truncated,
         lock,

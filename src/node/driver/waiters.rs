@@ -8,7 +8,7 @@ use super::claim_waiters::ClaimWaiters;
 use super::event_loop::{Responses, unknown_lookup_error};
 use super::job_waiters::{JobWaiter, JobWaiters, StandingClaim};
 use super::mailbox::{Mailbox, PendingRequest};
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::cluster::lifecycle::Core;
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::BoundedSize;
@@ -46,7 +46,7 @@ impl Waiters {
             pauses: Timers::default(),
             contact_loss: Timers::default(),
             connected_at: Instant::default(),
-            max_disconnection: election_timeout / 2,
+            max_disconnection: timeouts::DISCONNECTION.of(election_timeout),
             members: Timers::default(),
             attributes: Timers::default(),
             turns: TurnWaiters::default(),

@@ -24,10 +24,6 @@ use crate::base::members::PromotionDelay;
 use crate::base::vec_map::VecMap;
 use crate::state_machine::{Member, MemberChange, Membership};
 
-/// The number of election timeouts during which a silent member counts as merely stalled. Such a
-/// member is likely to return soon.
-pub const STALL_TIMEOUTS: u32 = 10;
-
 /// The leader's settings, as far as the policy needs them. See [`Config`](crate::Config).
 #[derive(Clone, Copy, Debug)]
 pub struct AutopilotSettings {

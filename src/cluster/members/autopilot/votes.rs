@@ -25,12 +25,10 @@
 
 use std::cmp::Reverse;
 
-use super::{Autopilot, STALL_TIMEOUTS};
+use super::Autopilot;
 use crate::base::ids::NodeId;
+use crate::base::time::timeouts;
 use crate::state_machine::Member;
-
-/// For how many election timeouts a voter may be silent before it loses its vote.
-const SILENT_TIMEOUTS: u32 = 2;
 
 /// How many recent failures of a member do not delay a move that spreads the votes. While that move
 /// waits, the loss of the crowded zone can stop the cluster.
@@ -127,7 +125,7 @@ impl<'a> VotePlanner<'a> {
     /// All votes move in one change. Each change takes four commits, and on slow disks the closing
     /// voters cannot wait for several changes.
     fn relieve(&self) -> Option<VoteMove> {
-        let min_absence = self.policy.settings.election * SILENT_TIMEOUTS;
+        let min_absence = timeouts::VOTE_LOSS.of(self.policy.settings.election);
         let absence = |voter: &Member| self.policy.observed(voter).absence;
         let is_due =
             |voter: &&Member| !voter.candidacy.is_willing() || absence(voter) >= Some(min_absence);
@@ -144,7 +142,8 @@ impl<'a> VotePlanner<'a> {
         for voter in due {
             // If the voter is unlikely to return, accept even a learner that has failed recently.
             let is_gone = voter.candidacy.is_closing()
-                || absence(voter) >= Some(self.policy.settings.election * STALL_TIMEOUTS);
+                || absence(voter)
+                    >= Some(timeouts::BRIEF_ABSENCE.of(self.policy.settings.election));
             let is_eligible = |learner: &Member| is_gone || self.is_reliable(learner);
             if let Some(learner) = self.best_candidate(&promoted, is_eligible) {
                 promoted.push(learner);
@@ -176,7 +175,8 @@ impl<'a> VotePlanner<'a> {
         };
         self.candidates.iter().copied().filter(is_free).min_by_key(|learner| {
             let observed = self.policy.observed(learner);
-            let may_be_down = observed.silence > Some(self.policy.settings.election / 3);
+            let may_be_down = observed.silence
+                > Some(timeouts::LEARNER_SUSPECT.of(self.policy.settings.election));
             (
                 may_be_down,
                 count_in_zone(&voters, learner),

@@ -48,7 +48,7 @@ pub use self::outgoing::OutgoingTransfer;
 pub use self::records::MAX_READS_PER_MEMBER;
 use super::disk::{DiskSpace, DiskState};
 use crate::base::ids::{BootId, Index, NodeId, Revision};
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::base::vec_map::{VecMap, VecSet};
 use crate::cluster::consensus::Consensus;
 use crate::cluster::io::{Output, SnapshotFile};
@@ -64,9 +64,6 @@ const MIN_FREED_BYTES: u64 = 1 << 20;
 /// this constant and eight times `snapshot_log_bytes`. Writes are refused if the unsaved values
 /// exceed that limit and the values in memory also exceed `value_memory_bytes`.
 const MAX_UNSAVED_BYTES: u64 = 256 << 20;
-
-/// The maximum delay before a failed snapshot is retried, in election timeouts.
-const MAX_RETRY_DELAY: u32 = 64;
 
 /// The number of chunks that a sender may send without an acknowledgement.
 const WINDOW_CHUNKS: u64 = 4;
@@ -275,7 +272,7 @@ impl Snapshots {
         // log segment, or may have kept an older snapshot for a transfer.
         let pause = match self.log_bytes {
             bytes if bytes >= margin / 32 => cx.settings.election,
-            0 if !has_freed => cx.settings.stall_timeout() * 6,
+            0 if !has_freed => timeouts::IDLE_CLEANUP.of(cx.settings.election),
             _ => cx.settings.stall_timeout(),
         };
         // Until a snapshot is complete, new data takes space in both the log and the history files.
@@ -392,7 +389,8 @@ impl Snapshots {
             }
         }
         let election = cx.settings.election;
-        self.retry_delay = (self.retry_delay * 2).clamp(election, election * MAX_RETRY_DELAY);
+        self.retry_delay =
+            (self.retry_delay * 2).clamp(election, timeouts::MAX_SNAPSHOT_RETRY.of(election));
         self.retry_at = cx.now.after(self.retry_delay);
     }
 

@@ -28,7 +28,7 @@ use super::disk::DiskState;
 use super::leadership::resign;
 use crate::base::entry::LogPosition;
 use crate::base::ids::{Index, NodeId};
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::base::vec_map::VecMap;
 use crate::cluster::consensus::Consensus;
 use crate::cluster::envelope::EnvelopeBody;
@@ -110,7 +110,7 @@ impl StateChecks {
 
         // The new check replaces the running check, whose responses may still be on their way. So
         // report the result of the running check only if it is late or disputed.
-        let is_late = |at| cx.now.since(at) >= cx.settings.election / 2;
+        let is_late = |at| cx.now.since(at) >= timeouts::HASH_LATE.of(cx.settings.election);
         if self.running.as_ref().is_some_and(|running| running.asked_at.is_some_and(is_late))
             || self.is_disputed()
         {
@@ -245,7 +245,8 @@ impl<'a> StateCheckHandler<'a> {
             return;
         }
         let Self { cx, checks, .. } = self;
-        checks.waiting.retain(|_, since| cx.now.since(*since) < cx.settings.election * 2);
+        let max_age = timeouts::CHECK_WAIT.of(cx.settings.election);
+        checks.waiting.retain(|_, since| cx.now.since(*since) < max_age);
         // Propose no check while a full disk restricts writes, because the entry would use up the
         // log's reserve.
         let is_due = cx.is_leader()

@@ -1,5 +1,7 @@
 //! Time as the core sees it: a number that the node or the simulator passes in.
 
+pub mod timeouts;
+
 use std::time::Duration;
 
 /// A point in time, in nanoseconds since an arbitrary start.

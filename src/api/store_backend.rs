@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -85,6 +86,15 @@ impl Store {
         poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
     ) -> Option<T> {
         block_on(&*self.backend, timeout, poll)
+    }
+
+    /// Blocks the thread until `future` completes. Fails if the backend shuts down first.
+    pub(crate) fn block_until_done<T, E: From<Error>>(
+        &self,
+        mut future: Pin<&mut impl Future<Output = Result<T, E>>>,
+    ) -> Result<T, E> {
+        let result = self.block_on(None, |context| future.as_mut().poll(context));
+        result.unwrap_or_else(|| Err(self.shutdown_error().into()))
     }
 
     /// Fails after the node or the client has shut down.

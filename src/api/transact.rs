@@ -245,9 +245,7 @@ where
     /// The errors that are listed in the documentation of this type.
     pub fn wait(mut self) -> Result<TransactResponse<T>, E> {
         self.options.lock().is_blocking = true;
-        let store = self.store.clone();
-        let result = store.block_on(None, |context| Pin::new(&mut self).poll(context));
-        result.unwrap_or_else(|| Err(store.shutdown_error().into()))
+        self.store.clone().block_until_done(Pin::new(&mut self))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Long work on the caller's thread, split into steps so that other tasks can run in between.
 
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 
 use crate::api::Store;
@@ -42,9 +42,7 @@ impl<R> Steps<R> {
     pub(crate) fn wait(self, store: &Store) -> Result<R> {
         match self {
             Self::Done(response) => Ok(response),
-            Self::Left(mut steps) => store
-                .block_on(None, |context| steps.poll(context))
-                .unwrap_or_else(|| Err(store.shutdown_error())),
+            left @ Self::Left(_) => store.block_until_done(pin!(left.complete())),
         }
     }
 }

@@ -163,10 +163,8 @@ impl Leadership {
     /// leader may then have done the same work, except for writes through the fenced store.
     pub fn run_blocking<T>(self, work: impl FnOnce(&Self) -> T) -> Result<T> {
         let store = self.queue.store.clone();
-        let mut run = pin!(self.run(async |lead: &Self| work(lead)));
-        store
-            .block_on(None, |context| run.as_mut().poll(context))
-            .unwrap_or_else(|| Err(store.shutdown_error()))
+        let run = pin!(self.run(async |lead: &Self| work(lead)));
+        store.block_until_done(run)
     }
 
     /// Asks the work of this guard to stop when a candidate with a higher priority is ready.

@@ -329,10 +329,7 @@ where
     /// # }
     /// ```
     pub fn wait(mut self) -> Result<T, E> {
-        let store = self.control.store.clone();
-        store
-            .block_on(None, |context| Pin::new(&mut self).poll(context))
-            .unwrap_or_else(|| Err(store.shutdown_error().into()))
+        self.control.store.clone().block_until_done(Pin::new(&mut self))
     }
 }
 

@@ -130,10 +130,7 @@ impl<S: Future> ScheduleRunner<S> {
     ///
     /// The errors that are listed in the documentation of this type.
     pub fn wait(mut self) -> Result<()> {
-        let store = self.store.clone();
-        store
-            .block_on(None, |context| Pin::new(&mut self).poll(context))
-            .unwrap_or_else(|| Err(store.shutdown_error()))
+        self.store.clone().block_until_done(Pin::new(&mut self))
     }
 }
 

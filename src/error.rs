@@ -354,6 +354,12 @@ impl Error {
         self.0.is_contended
     }
 
+    pub(crate) fn request_too_large(bytes: usize, max: usize) -> Self {
+        let text =
+            format!("request too large: {bytes} bytes when encoded (max_request_bytes is {max})");
+        Self::new(ErrorKind::TooLarge, text)
+    }
+
     /// Returns the timeout error of a caller that has waited for other callers.
     pub(crate) fn contended(message: String) -> Self {
         let mut error = Self::new(ErrorKind::Timeout, message);

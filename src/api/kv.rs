@@ -385,12 +385,7 @@ pub(crate) fn encode_command(store: &Store, command: &Command) -> Result<BytesMu
 
 fn check_request_size(bytes: usize, limits: &Limits) -> Result<()> {
     let max = limits.max_request_bytes;
-    if bytes <= max {
-        return Ok(());
-    }
-    let text =
-        format!("request too large: {bytes} bytes when encoded (max_request_bytes is {max})");
-    Err(Error::new(ErrorKind::TooLarge, text))
+    if bytes <= max { Ok(()) } else { Err(Error::request_too_large(bytes, max)) }
 }
 
 /// Encodes a command that this member has received from a client, with the same checks as

@@ -176,9 +176,7 @@ impl Scope {
 
     /// Adds the prefix to a key. Fails if `key` is empty.
     pub(crate) fn full_key(&self, key: Bytes) -> Result<Bytes> {
-        if key.is_empty() {
-            return Err(Error::invalid("the key is empty: a key has at least one byte"));
-        }
+        KeyRange::check_key(&key)?;
         Ok(self.add_prefix(key))
     }
 

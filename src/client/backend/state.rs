@@ -597,9 +597,7 @@ impl ClientContext {
         if bytes <= max.saturating_add(FRAME_OVERHEAD_BYTES / 2) {
             return Ok(());
         }
-        let text =
-            format!("request too large: {bytes} bytes when encoded (max_request_bytes is {max})");
-        Err(Error::new(ErrorKind::TooLarge, text))
+        Err(Error::request_too_large(bytes, max))
     }
 }
 

@@ -1,5 +1,6 @@
 //! A worker's state for one shard that it owns, and the runs of the user's work for that shard.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::pin::pin;
 
@@ -93,6 +94,13 @@ impl ShardSlot {
     /// Deletes the key in the background, unless it is [promised](Self::is_promised).
     pub(super) fn leave_in_background(&self) {
         self.guard.entry().leave_in_background();
+    }
+
+    /// Removes the slot from its worker's agenda. Call this before a method changes `due`.
+    pub(super) fn remove_from(&self, agenda: &mut BTreeSet<(Instant, usize)>) {
+        if let Some(due) = self.due {
+            agenda.remove(&(due, self.index));
+        }
     }
 
     /// Aborts the work if it is overdue or the shard is lost, and returns the worker's next action.

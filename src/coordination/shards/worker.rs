@@ -345,9 +345,7 @@ impl ShardWorker {
             return Ok(None);
         };
 
-        if let Some(due) = slot.due {
-            self.agenda.remove(&(due, index));
-        }
+        slot.remove_from(&mut self.agenda);
         let is_owned = token == Some(slot.token());
         let leave_cause = tenure.stop.cause().filter(|_| self.registration.is_none());
         if !is_owned {
@@ -468,9 +466,7 @@ impl ShardWorker {
     /// Records that the work of a shard has ended.
     fn finish(&mut self, end: ShardRunEnd) {
         let slot = self.slots[end.index].as_mut().expect("a slot outlives its work");
-        if let Some(due) = slot.due {
-            self.agenda.remove(&(due, end.index));
-        }
+        slot.remove_from(&mut self.agenda);
         self.changed.insert(end.index);
         slot.finish(self.store.now(), end);
         self.is_outdated = true;

@@ -132,7 +132,7 @@ pub struct AgentSettings {
     /// The time after which a failed renewal or an unanswered write is sent again.
     pub retry_interval: Duration,
     /// The timeout of the agent's own writes.
-    pub stall_timeout: Duration,
+    pub write_timeout: Duration,
     pub max_request_bytes: usize,
 }
 

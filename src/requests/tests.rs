@@ -45,7 +45,7 @@ impl AgentContext for AgentTestContext {
     fn agent_settings(&self) -> AgentSettings {
         AgentSettings {
             retry_interval: Duration::from_secs(1),
-            stall_timeout: Duration::from_secs(5),
+            write_timeout: Duration::from_secs(5),
             max_request_bytes: 64 << 10,
         }
     }

@@ -238,7 +238,7 @@ impl PendingWrites {
         owner: WriteOwner,
         payload: BytesMut,
     ) -> bool {
-        let deadline = cx.now().after(cx.agent_settings().stall_timeout);
+        let deadline = cx.now().after(cx.agent_settings().write_timeout);
         self.push(cx, owner, payload, deadline).is_ok()
     }
 

@@ -609,7 +609,7 @@ impl AgentContext for ClientContext {
     fn agent_settings(&self) -> AgentSettings {
         AgentSettings {
             retry_interval: self.heartbeat().saturating_mul(2),
-            stall_timeout: timeouts::GIVE_UP.of(self.limits.election_timeout),
+            write_timeout: timeouts::GIVE_UP.of(self.limits.election_timeout),
             max_request_bytes: self.limits.max_request_bytes,
         }
     }

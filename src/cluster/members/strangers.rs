@@ -84,7 +84,7 @@ fn may_list(cx: &Context, members: &Membership, id: NodeId) -> bool {
 }
 
 fn list_stranger(cx: &mut Context, id: NodeId, hello: &Hello) {
-    let forget_at = cx.now.after(cx.settings.stall_timeout());
+    let forget_at = cx.now.after(cx.settings.give_up_timeout());
     cx.peers.add_stranger(Peer::new(id, &hello.name, &hello.address), forget_at);
     cx.publish_peers();
 }

@@ -321,7 +321,7 @@ impl AgentContext for Context {
     fn agent_settings(&self) -> AgentSettings {
         AgentSettings {
             retry_interval: self.settings.retry_interval(),
-            stall_timeout: self.settings.stall_timeout(),
+            write_timeout: self.settings.give_up_timeout(),
             max_request_bytes: self.settings.max_request_bytes,
         }
     }

@@ -388,7 +388,7 @@ impl RaftReplica {
         }
 
         let ServingState { cx, machine, retention, writes, disk, .. } = serving;
-        cx.peers.expire_pieces(cx.now, cx.settings.stall_timeout());
+        cx.peers.expire_pieces(cx.now, cx.settings.give_up_timeout());
         retention.compact_if_due(cx, machine.mvcc(), disk, writes);
         retention.report_quota(cx, machine.mvcc());
     }

@@ -261,7 +261,7 @@ impl Retention {
             log_event(move || tracing::debug!(%revision, "proposed an automatic compaction"));
             self.proposed = Some(ProposedCompaction {
                 revision,
-                deadline: cx.now.after(cx.settings.stall_timeout()),
+                deadline: cx.now.after(cx.settings.give_up_timeout()),
             });
             if stats.oversized == Some(revision) && fitting < self.max_history_bytes(cx, mvcc) {
                 self.report_short_history(cx, disk, revision, fitting);

@@ -77,8 +77,8 @@ impl ReplicationSettings {
         self.heartbeat * 2
     }
 
-    /// Returns the timeout of stalled transfers and internal writes: ten election timeouts.
-    pub fn stall_timeout(&self) -> Duration {
+    /// Returns the timeout of idle transfers and internal writes: ten election timeouts.
+    pub fn give_up_timeout(&self) -> Duration {
         timeouts::GIVE_UP.of(self.election)
     }
 }

@@ -273,7 +273,7 @@ impl<'a> ValueHandler<'a> {
         if self.values.queued.len() < MAX_QUEUED
             && let Some(response) = kept.get(&write)
         {
-            let deadline = Some(self.cx.now.after(self.cx.settings.stall_timeout()));
+            let deadline = Some(self.cx.now.after(self.cx.settings.give_up_timeout()));
             self.add_read(ValueWaiter::KeptResponse(write), deadline, Response::Applied(response));
         }
     }

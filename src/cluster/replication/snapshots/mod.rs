@@ -239,7 +239,7 @@ impl Snapshots {
                 || ((is_mostly_freed || may_be_needless) && mvcc.is_gc_complete())
         };
         self.is_cleanup_due = !self.is_busy(cx)
-            && cx.now.since(self.started_at) >= cx.settings.stall_timeout()
+            && cx.now.since(self.started_at) >= cx.settings.give_up_timeout()
             && mvcc.files().is_some_and(needs_rewrite);
     }
 
@@ -273,7 +273,7 @@ impl Snapshots {
         let pause = match self.log_bytes {
             bytes if bytes >= margin / 32 => cx.settings.election,
             0 if !has_freed => timeouts::IDLE_CLEANUP.of(cx.settings.election),
-            _ => cx.settings.stall_timeout(),
+            _ => cx.settings.give_up_timeout(),
         };
         // Until a snapshot is complete, new data takes space in both the log and the history files.
         let max_unsaved = if disk.spare_margins(cx) == Some(0) { margin / 8 } else { margin / 4 };

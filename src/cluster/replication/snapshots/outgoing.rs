@@ -237,10 +237,10 @@ impl Snapshots {
     /// Repeats the offers of idle transfers, and ends transfers that stay idle.
     pub fn tick(&mut self, cx: &mut Context) {
         let now = cx.now;
-        let stall_timeout = cx.settings.stall_timeout();
+        let give_up_timeout = cx.settings.give_up_timeout();
         let mut idle = Vec::new();
         for (&to, outgoing) in self.outgoing.iter_mut() {
-            if now.since(outgoing.last_progress) >= stall_timeout {
+            if now.since(outgoing.last_progress) >= give_up_timeout {
                 idle.push(to);
             } else if outgoing.check_for_loss(cx) {
                 outgoing.last_offer = now;
@@ -257,6 +257,6 @@ impl Snapshots {
         // Drop an idle incoming transfer, because it prevents this member from taking its own
         // snapshots. The received bytes stay on disk, so the transfer resumes if the same file is
         // offered again.
-        self.incoming.take_if(|incoming| incoming.is_idle_for(now, stall_timeout));
+        self.incoming.take_if(|incoming| incoming.is_idle_for(now, give_up_timeout));
     }
 }

@@ -130,7 +130,7 @@ impl StateChecks {
     fn ask(&mut self, cx: &mut Context) {
         let Some(running) = &mut self.running else { return };
         let asked_at = *running.asked_at.get_or_insert(cx.now);
-        if cx.now.since(asked_at) >= cx.settings.stall_timeout() {
+        if cx.now.since(asked_at) >= cx.settings.give_up_timeout() {
             self.finish(cx);
             return;
         }

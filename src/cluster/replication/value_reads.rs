@@ -337,7 +337,7 @@ impl<'a> ValueHandler<'a> {
         result: Result<(), (Error, ReadFailure)>,
     ) -> Option<ValueOutcome> {
         self.values.running -= 1;
-        let pending = self.values.waiters.get_mut(&read.id)?;
+        let pending = self.values.waiters.get(&read.id)?;
         let claimed = match (&pending.waiter, &read.response) {
             (ValueWaiter::AppliedWrite(_), Response::Applied(CommandResponse::Claimed(batch))) => {
                 batch.jobs.first()
@@ -363,25 +363,7 @@ impl<'a> ValueHandler<'a> {
                 Err(Error::new(ErrorKind::Timeout, text).because(error))
             }
             Err((error, ReadFailure::Passing { awaited_repairs })) => {
-                let parked = &mut self.values.parked;
-                debug_assert!(
-                    parked.back().is_none_or(|last| last.awaited_repairs <= awaited_repairs),
-                    "the parked reads are ordered by the repair that they await"
-                );
-                if let (None, Some(deadline)) = (&pending.last_error, &mut pending.deadline) {
-                    let longest = timeouts::FAILING_READ.of(self.cx.settings.election);
-                    *deadline = self.cx.now.after(longest).min(*deadline);
-                    self.cx.deadlines.add(*deadline);
-                } else if pending.last_error.is_none() {
-                    let reason = error.to_string();
-                    self.cx.report(move |cluster, member| {
-                        tracing::warn!(
-                            %cluster, member, reason, "a committed entry waits for a value"
-                        );
-                    });
-                }
-                pending.last_error = Some(error);
-                parked.push_back(ParkedRead { awaited_repairs, read });
+                self.park(read, awaited_repairs, error);
                 return None;
             }
         };
@@ -419,5 +401,29 @@ impl<'a> ValueHandler<'a> {
             }
         }
         None
+    }
+
+    /// Keeps a failed read until a repair has ended. The first failure limits a caller's wait.
+    fn park(&mut self, read: Box<ValueRead>, awaited_repairs: u64, error: Error) {
+        let pending = self.values.waiters.get_mut(&read.id).expect("the read has a waiter");
+        let parked = &mut self.values.parked;
+        debug_assert!(
+            parked.back().is_none_or(|last| last.awaited_repairs <= awaited_repairs),
+            "the parked reads are ordered by the repair that they await"
+        );
+        if let (None, Some(deadline)) = (&pending.last_error, &mut pending.deadline) {
+            let longest = timeouts::FAILING_READ.of(self.cx.settings.election);
+            *deadline = self.cx.now.after(longest).min(*deadline);
+            self.cx.deadlines.add(*deadline);
+        } else if pending.last_error.is_none() {
+            let reason = error.to_string();
+            self.cx.report(move |cluster, member| {
+                tracing::warn!(
+                    %cluster, member, reason, "a committed entry waits for a value"
+                );
+            });
+        }
+        pending.last_error = Some(error);
+        parked.push_back(ParkedRead { awaited_repairs, read });
     }
 }

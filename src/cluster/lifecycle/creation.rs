@@ -175,7 +175,7 @@ impl Creation {
                 %cluster, member, %id, reason, set_aside, "healed: continues as a new member"
             ),
             None if is_bootstrap_node => {
-                tracing::info!(%cluster, member, %id, "bootstrapped a cluster")
+                tracing::info!(%cluster, member, %id, "bootstrapped a cluster");
             }
             None => tracing::info!(%cluster, member, %id, "joined a cluster"),
         });

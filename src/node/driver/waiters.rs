@@ -116,7 +116,7 @@ impl Waiters {
                 }
             }
             Lookup::AwaitJob(queue, lease) => {
-                wait_for_job(&queue, JobWaiter::Plain { lease, response })
+                wait_for_job(&queue, JobWaiter::Plain { lease, response });
             }
             Lookup::StandingClaim(body) => match decode_standing_claim(body.clone()) {
                 Ok((command, _)) => {

@@ -41,8 +41,8 @@ impl SendWindow {
         self.min.saturating_add(delivered).min(self.max).saturating_sub(self.in_flight)
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.in_flight == 0
+    pub fn in_flight(&self) -> usize {
+        self.in_flight
     }
 
     pub fn on_sent(&mut self, amount: usize) {

@@ -495,7 +495,9 @@ impl Core {
         let next = machine.applied().0.next();
         if self.has_unapplied() || machine.unfinished_since().is_some() {
             WaitStage::Apply
-        } else if replica.is_some_and(|replica| replica.consensus.is_syncing(next)) {
+        } else if self.awaits_disk_room()
+            || replica.is_some_and(|replica| replica.consensus.is_syncing(next))
+        {
             WaitStage::Disk
         } else if self.has_leader()
             && !self.serving.cx.is_leader()
@@ -505,6 +507,11 @@ impl Core {
         } else {
             WaitStage::Quorum
         }
+    }
+
+    /// Returns whether the writes that add data wait for room on the disks.
+    pub fn awaits_disk_room(&self) -> bool {
+        self.serving.disk.awaits_room_since().is_some()
     }
 
     pub fn lagging_snapshot(&self) -> Option<LaggingSnapshot> {

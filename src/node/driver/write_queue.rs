@@ -138,17 +138,21 @@ enum SnapshotWait {
 struct WindowedQueue {
     waiting: FairQueue,
     window: SendWindow,
+    /// The cost that was in flight when the disks ran out of room, while that shortage lasts. These
+    /// writes wait in the core, and must not keep locks and releases out of the window.
+    parked_cost: Option<usize>,
 }
 
 impl WindowedQueue {
     fn new(quota_bytes: u64) -> Self {
         let max_cost = usize::try_from(quota_bytes / QUOTA_DIVISOR).unwrap_or(usize::MAX);
         let window = SendWindow::new(MIN_WINDOW_COST, max_cost.clamp(1, STEP_COST));
-        Self { waiting: FairQueue::default(), window }
+        Self { waiting: FairQueue::default(), window, parked_cost: None }
     }
 
     fn has_room(&self) -> bool {
         self.window.room() > 0
+            || self.parked_cost.is_some_and(|cost| self.window.in_flight() < cost + MIN_WINDOW_COST)
     }
 
     /// Returns the arrival time of the next waiting write, or `None` if no write is waiting or the
@@ -379,7 +383,7 @@ impl WriteQueue {
         let flood = FloodState {
             // Entries that are small themselves must not pause for each other.
             is_flooded: waiting.bytes() >= STEP_COST.max(waiting.len() * 2 * SMALL_WRITE_BYTES),
-            is_window_empty: self.medium.window.is_empty(),
+            is_window_empty: self.medium.window.in_flight() == 0,
             small_writes: machine.small_writes(),
         };
         self.flood_pause.observe(now, flood);
@@ -394,6 +398,9 @@ impl WriteQueue {
     pub(super) fn expire(&mut self, now: Instant, core: &Core) {
         for queue in [&mut self.small, &mut self.medium] {
             queue.window.advance(now, self.limits.election_timeout);
+            queue.parked_cost = core
+                .awaits_disk_room()
+                .then(|| queue.parked_cost.unwrap_or(queue.window.in_flight()));
         }
         self.set_lagging_snapshot(core.lagging_snapshot());
         if !self.deadlines.start_expiry(now) || self.len() == 0 {

@@ -371,6 +371,31 @@ fn writes_wait_for_full_disks_only_at_first_and_locks_pass_them() {
     neighborhood.finish();
 }
 
+/// DUR-36: The shortage begins while the puts of a follower fill its window.
+#[test]
+fn locks_pass_the_writes_that_are_in_flight_when_the_disks_fill_up() {
+    let small = |config: Config| config.segment_bytes(1 << 20).max_request_bytes(16 << 10);
+    let neighborhood = Neighborhood::new(0, |builder| builder.config(small));
+    let cluster = &neighborhood.cluster;
+    let own = (cluster.position(&cluster.leader().unwrap()).unwrap() + 1) % 3;
+    let store = neighborhood.members().remove(own);
+    for position in (0..3).filter(|position| *position != own) {
+        let disk = cluster.shared.world.lock().machines[position].disk.clone();
+        disk.set_capacity(Some(disk.used() + (5 << 20)));
+    }
+    let queue = store.queue("flood");
+    let flood = move || queue.enqueue(vec![7; 2_000]);
+    neighborhood.repeat(100, SECOND / 50, flood, |error| error.kind() == ErrorKind::NoSpace);
+
+    for _ in 0..20 {
+        let guard = store.lock("l").acquire().timeout(SECOND / 2).wait().unwrap();
+        guard.release().timeout(SECOND / 2).wait().unwrap();
+        neighborhood.run(SECOND / 5);
+    }
+    assert_eq!(store.put("key", "").wait().unwrap_err().kind(), ErrorKind::NoSpace);
+    neighborhood.finish();
+}
+
 /// DUR-23. With odd seeds, a second disk fills up while the first member lags.
 #[test]
 fn a_member_with_a_smaller_disk_returns_after_a_deletion() {

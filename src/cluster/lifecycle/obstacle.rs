@@ -129,7 +129,7 @@ fn quorum_advice(view: &LifecycleView<'_>) -> String {
     let missing: VecSet<_> = silent.map(|voter| voter.name.as_str()).collect();
     let missing = Vec::from_iter(missing);
     if missing.is_empty() {
-        return "all voters answer: if this lasts, read their logs".into();
+        return "all voters have answered recently: if this lasts, read their logs".into();
     }
     format!("the voters {missing:?} are missing: start them, or check the network")
 }

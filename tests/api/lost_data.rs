@@ -322,6 +322,21 @@ fn a_directory_that_vanishes_during_a_rotation_opens_with_all_writes() {
     }
 }
 
+/// `BST-34`: The empty next segment is the only evidence that synced records are missing.
+#[test]
+fn an_empty_last_segment_is_not_ignored_if_its_predecessor_has_lost_records() {
+    let cluster = open_with(1, |_, config| config.segment_bytes(64 << 10));
+    let segment = |sequence: u64| cluster.dir(0).join(format!("wal/{sequence:016x}.wal"));
+    cluster.store_at(0).put("first", "").wait().unwrap();
+    let earlier = fs::read(segment(1)).unwrap();
+    cluster.store_at(0).put("second", vec![1; 64 << 10]).wait().unwrap();
+    cluster.wait_until("the next segment", || segment(2).exists());
+    cluster.crash(0).wait().unwrap();
+
+    fs::write(segment(1), earlier).unwrap();
+    assert_says(&cluster.start(0).wait().unwrap_err(), "0000000000000002.wal");
+}
+
 /// `BST-34`: `close` runs the same check as the running node.
 #[test]
 fn a_directory_has_not_returned_while_a_file_is_incomplete() {

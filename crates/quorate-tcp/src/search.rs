@@ -159,7 +159,7 @@ impl SearchSender {
         if tls.is_some() && self.is_waiting(&waiting) {
             return Ok(());
         }
-        // A host that is down holds back no copy, so a node that starts there is reached as early.
+        // Register after connecting, so that an unreachable host delays no retry.
         let socket = connect_target(remote).await?;
         self.add_waiting(&waiting);
         let DialedConnection { mut reader, mut writer, .. } =

@@ -8,7 +8,7 @@ use super::call::{CallContext, FromResponse, unexpected_response};
 use super::cleanup::{KeyDeletion, TrackedTxn};
 use super::kv::encode_command;
 use super::retry::pause;
-use super::{SessionRef, Store};
+use super::{ReservedKey, SessionRef, Store};
 use crate::base::ids::Revision;
 use crate::error::{Error, ErrorKind, Result, WriteOutcome};
 use crate::mvcc::{KeyRange, Query};
@@ -124,10 +124,12 @@ pub(crate) fn check_not_own_lock(store: &Store, key: impl FnOnce() -> Bytes) -> 
     if Sharing::of(&key).is_none_or(|sharing| sharing.holders(keys) > held.len()) {
         return Ok(());
     }
-    Err(Error::invalid(
-        "this call would wait for the guard through whose store it is made: a lock is not \
-         re-entrant, so pass the guard on instead",
-    ))
+    let name = ReservedKey::parse(&key).map(|parsed| parsed.name).unwrap_or_default();
+    Err(Error::invalid(format!(
+        "this call uses the store of a guard of \"{}\", and would wait for that guard: a lock is \
+         not re-entrant, so pass the guard on instead",
+        name.escape_ascii()
+    )))
 }
 
 /// Waits until the entries that this process is giving up have left the queue of `query`.

@@ -18,6 +18,7 @@ use crate::base::status::Status;
 use crate::base::time::{Instant, timeouts};
 use crate::mvcc::RangeSet;
 use crate::requests::{StageTimes, WaitStage};
+use crate::state_machine::lease::MAX_IMPLICIT_OWNER_BYTES;
 use crate::state_machine::queue::{JobState, QueueCounts};
 use crate::state_machine::reserved::ReservedKey;
 
@@ -257,7 +258,7 @@ impl AlarmInput {
         for (owner, percent) in &self.large_owners {
             let problem = format!(
                 "the leases of the client \"{}\" take {percent} % of the limit for its keys with \
-                 a TTL",
+                 a TTL ({MAX_IMPLICIT_OWNER_BYTES} bytes)",
                 owner.escape_ascii()
             );
             let remedy =

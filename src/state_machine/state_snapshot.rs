@@ -178,7 +178,8 @@ impl StateSnapshot {
                 if !(self.is_repairable && error.is_corrupt()) {
                     return error;
                 }
-                let text = "repeat the call after the repair, or use another member";
+                let text = "a value is corrupt on this member: repeat the call after the repair, \
+                            or use another member";
                 Error::new(ErrorKind::Io, text).because(error)
             })
         })

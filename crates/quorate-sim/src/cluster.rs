@@ -14,12 +14,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use self::builder::Builder;
-use crate::checker::is_open;
 use crate::clock::Clock;
 #[cfg(feature = "selftest")]
 use crate::coverage::RarePath;
 use crate::failure::Failure;
-use crate::node::SimNode;
 use crate::rng::Seed;
 use crate::simulation::Simulation;
 #[cfg(feature = "selftest")]
@@ -27,7 +25,7 @@ use quorate::internals::Instant;
 use quorate::internals::{
     Backend, ErrorInternals, ErrorKind, StoreInternals, nanos, transfer_leader,
 };
-use quorate::{Call, Error, NodeId, RaftRole, Result, Store};
+use quorate::{Call, Error, NodeId, Result, Store};
 
 /// A simulated cluster. Clones are cheap, so a task can own a clone and inject faults.
 ///
@@ -155,14 +153,7 @@ impl Cluster {
     ///
     /// The leader of an open cluster takes precedence over the leader of an unopened one.
     pub fn leader(&self) -> Option<String> {
-        let world = self.shared.world.lock();
-        let leads = |node: &SimNode| {
-            let core = node.core()?;
-            let status = core.status();
-            let rank = (is_open(core), status.raft.term);
-            (status.raft.role == RaftRole::Leader).then(|| (rank, node.name.clone()))
-        };
-        world.machines.originals().filter_map(leads).max().map(|(_, name)| name)
+        self.shared.world.lock().machines.newest_leader().map(|node| node.name.clone())
     }
 
     /// Returns whether the process of a member is running.

@@ -32,7 +32,7 @@ use crate::failure::Failure;
 use crate::local_clock::system_time;
 use crate::node::SimNode;
 use crate::rng::SimRng;
-use quorate::internals::{ConsensusRole, Core, Instant, LeaseFilter};
+use quorate::internals::{Instant, LeaseFilter};
 use quorate::{Index, KeyRange, LeaseId, NodeId, Revision, Term};
 
 /// The kinds of primitives whose reserved keys are all entries of wait queues.
@@ -458,7 +458,9 @@ impl Cluster {
     /// Returns each lease with its remaining TTL, according to the leader.
     pub(crate) fn remaining_ttls(&self) -> Vec<(LeaseId, Duration)> {
         let world = self.shared.world.lock();
-        let Some(leader) = find_leader(&world.machines) else { return Vec::new() };
+        let Some(leader) = world.machines.newest_leader().and_then(SimNode::core) else {
+            return Vec::new();
+        };
         let left =
             |lease| Some((lease, leader.lease_info(lease, &LeaseFilter::default())?.remaining_ttl));
         leader.machine().leases().ids_by_expiry().filter_map(left).collect()
@@ -467,7 +469,7 @@ impl Cluster {
     /// Returns the least remaining TTL of the leases that hold a job, according to the leader.
     pub(crate) fn least_worker_ttl(&self) -> Option<Duration> {
         let world = self.shared.world.lock();
-        let leader = find_leader(&world.machines)?;
+        let leader = world.machines.newest_leader().and_then(SimNode::core)?;
         let expiry = leader.machine().first_worker_expiry()?;
         Some(Duration::from_millis(expiry.saturating_sub(leader.estimate_clock())))
     }
@@ -488,8 +490,4 @@ impl Cluster {
         };
         world.machines.iter().find(has_lease).map(|node| node.name.clone())
     }
-}
-
-fn find_leader(machines: &[SimNode]) -> Option<&Core> {
-    machines.iter().filter_map(SimNode::core).find(|core| core.role() == ConsensusRole::Leader)
 }

@@ -18,7 +18,7 @@ use quorate::internals::{
     client_server,
 };
 use quorate::members::MemberState;
-use quorate::{ClusterId, Config, Error, Format, NodeId, Result};
+use quorate::{ClusterId, Config, Error, Format, NodeId, RaftRole, Result};
 
 /// The maximum number of machines, including those whose members have left.
 pub(crate) const MAX_MACHINES: usize = 32;
@@ -258,6 +258,17 @@ impl Machines {
     /// Returns the machines that do not belong to a copy of the cluster.
     pub(crate) fn originals(&self) -> impl Iterator<Item = &SimNode> {
         self.iter().filter(|node| !node.is_copy)
+    }
+
+    /// Returns the Raft leader with the highest term. Prefers the leader of an open cluster.
+    pub(crate) fn newest_leader(&self) -> Option<&SimNode> {
+        let leaders = self.originals().filter_map(|node| {
+            let core = node.core()?;
+            let raft = core.status().raft;
+            let rank = (is_open(core), raft.term, &node.name);
+            (raft.role == RaftRole::Leader).then_some((rank, node))
+        });
+        leaders.max_by_key(|(rank, _)| *rank).map(|(_, node)| node)
     }
 
     /// Returns the positions of the original machines that are not retired.

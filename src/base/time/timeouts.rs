@@ -9,7 +9,7 @@ const ONE: Factor = ratio(1, 1);
 
 // ---- Raft and its leader
 
-/// The most ticks that a node processes together after a pause of its process.
+/// The most ticks that a node processes together after a freeze of its process.
 pub const TICK_BURST: Factor = ratio(1, 4);
 /// A voter without a leader campaigns within this time.
 pub const LATEST_CAMPAIGN: Factor = ONE.times(2);
@@ -38,12 +38,12 @@ pub const VOTE_LOSS: Factor = ONE.times(2);
 pub const BRIEF_ABSENCE: Factor = ONE.times(10);
 /// A voter lags if it lacks an entry that was committed this long ago.
 pub const LAG: Factor = ONE.times(3);
-/// A follower counts another one as heard for this time after its report on links.
+/// After a report on links, a follower counts the sender as heard for this time.
 pub const LINK_HEARD: Factor = ONE.times(3);
 /// A follower counts the link to a voter as cut after this time without a report on links.
 pub const LINK_CUT: Factor = ONE.times(4);
 /// After this time without progress, the leader concludes that only small messages reach a member.
-/// This allows five election timeouts for an envelope, [`SLOW_DISK`], and one for the next report.
+/// It covers [`SLOW_DISK`], five election timeouts for an envelope, and one for the next report.
 pub const NO_PROGRESS: Factor = ONE.times(7);
 /// A member still counts as confirmed for this time after its last contact with a leader.
 pub const CONFIRMED: Factor = ONE.times(3);
@@ -157,7 +157,7 @@ pub const LEADERLESS: Factor = ONE.times(3);
 pub const LASTING_OUTAGE: Factor = ONE.times(3);
 /// The first pause between two attempts to connect. Later pauses double.
 pub const CONNECT_PAUSE: Factor = ratio(1, 32);
-/// The longest pause before a client first looks for a member with fewer clients. It then doubles.
+/// The longest pause before a client first looks for a less busy member. Later pauses double.
 pub const BALANCE_PAUSE: Factor = ONE.times(5);
 
 // ---- the member of a client
@@ -166,7 +166,7 @@ pub const BALANCE_PAUSE: Factor = ONE.times(5);
 pub const EXTRA_PONG: Factor = ratio(1, 4);
 /// A member with clients asks a quorum to confirm its state at most once in this time.
 pub const RECONFIRM: Factor = ratio(1, 4);
-/// A link runs at least once in this time, so that it notices a pause of its own process.
+/// A link runs at least once in this time, so that it notices a freeze of its own process.
 pub const LINK_POLL: Factor = ratio(1, 2);
 /// A client that is reported as gone keeps its tied leases if it reconnects within this time.
 pub const CRASH_GRACE: Factor = ratio(1, 3);
@@ -189,7 +189,7 @@ pub const OBSERVER_PAUSE: Factor = ratio(1, 2);
 pub const SUMMARY_PROBE: Factor = ratio(1, 2);
 
 const _: () = {
-    // A node must not campaign only because its own process has paused.
+    // A node must not campaign only because its own process was frozen.
     assert!(TICK_BURST.is_below(ONE));
     // The voters spread their campaigns over the whole second election timeout.
     assert!(LATEST_CAMPAIGN.count() == 2);
@@ -233,7 +233,7 @@ const _: () = {
     assert!(RECONFIRM.is_below(FAST_UNCONFIRMED));
     // A client tries another member before it blames the cluster.
     assert!(UNCONFIRMED.is_below(LEADERLESS));
-    // A member notices each pause of its process that could make a client leave.
+    // A member notices each freeze of its process that could make a client leave.
     assert!(LINK_POLL.is_below(PONG_WAIT));
     // The client decides to leave before the transport closes the link.
     assert!(WELCOME_WAIT.is_below(IDLE_LINK));

@@ -94,7 +94,7 @@ impl LinkPresence {
     }
 }
 
-/// Tells a freeze of this member from the silence of its client.
+/// Distinguishes a freeze of this member from the silence of its client.
 ///
 /// Unanswered pings are not enough for that, because a reset discards them. So a timer makes the
 /// link run twice per election timeout, and a longer gap is a freeze.

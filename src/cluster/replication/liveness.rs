@@ -23,7 +23,7 @@ use crate::base::time::Instant;
 /// The signs of life of one member.
 #[derive(Debug, Default)]
 pub struct Liveness {
-    /// When the last envelope of the member arrived.
+    /// When the last envelope from the member arrived.
     heard_at: Option<Instant>,
     /// See [`Self::absence`].
     absence: Duration,
@@ -46,7 +46,7 @@ impl Liveness {
 
     /// Counts a tick of this leader. Returns whether the member has stopped or resumed answering.
     ///
-    /// The leader counts ticks instead of time: after a pause of this process, much time has
+    /// The leader counts ticks instead of time: after a freeze of this process, much time has
     /// passed, but the responses that arrived meanwhile are not processed yet.
     pub fn count_tick(&mut self, is_active: bool, settings: &ReplicationSettings) -> bool {
         self.absence = self.absence.saturating_add(settings.tick);
@@ -86,7 +86,7 @@ impl Context {
         self.leader_report_age().is_some_and(|age| age < self.settings.election)
     }
 
-    /// Returns whether an envelope of the member has arrived here within an election timeout.
+    /// Returns whether an envelope from the member has arrived here within an election timeout.
     ///
     /// Followers usually send no envelopes to each other.
     pub fn is_heard_directly(&self, id: NodeId) -> bool {
@@ -120,7 +120,7 @@ impl Context {
         liveness.has_stopped_answering.then(|| liveness.absence.max(unanswered))
     }
 
-    /// Returns when the last envelope of the member arrived here.
+    /// Returns when the last envelope from the member arrived here.
     pub fn heard_at(&self, id: NodeId) -> Option<Instant> {
         self.peers.by_id.get(&id)?.liveness.heard_at
     }

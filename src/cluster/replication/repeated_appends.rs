@@ -26,7 +26,7 @@ pub struct LastAppend {
 /// A large append is repeated only after a response. Until then, the member receives the append
 /// without its entries. That empty append travels after the first copy, so its response shows that
 /// this copy has arrived or is lost. A member with a full disk receives the same entries at most
-/// four times in an election timeout.
+/// once per [`timeouts::REPEAT_APPEND`].
 pub fn omit_repeated_entries(cx: &mut Context, to: NodeId, message: &mut Message) {
     let Some(first_index) = message.first_index() else { return };
     let is_full = peer_room(cx, to) < DiskRoom::Data;

@@ -77,7 +77,7 @@ impl ReplicationSettings {
         self.heartbeat * 2
     }
 
-    /// Returns the timeout of idle transfers and internal writes: ten election timeouts.
+    /// Returns the timeout of idle transfers and internal writes.
     pub fn give_up_timeout(&self) -> Duration {
         timeouts::GIVE_UP.of(self.election)
     }

@@ -1,6 +1,6 @@
 //! The callers that wait for a time or an event, and cause no work in the core.
 //!
-//! They do not count as pending requests, so each kind of wait has its own limit.
+//! They do not count as pending requests. A kind of wait that needs a limit has its own.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ pub(super) struct Waiters {
     attributes: Timers<u64>,
     turns: TurnWaiters,
     claims: ClaimWaiters,
-    /// The driver passes their standing claims to the core.
+    /// The consumers that wait for a job. The driver passes their standing claims to the core.
     pub(super) jobs: JobWaiters,
 }
 

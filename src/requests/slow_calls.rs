@@ -11,7 +11,7 @@ use std::time::Duration;
 use tracing::{Dispatch, Id};
 
 use crate::base::ids::ClusterId;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, whole_millis};
 use crate::requests::ResponseSender;
 
 /// The shortest time between two warnings.
@@ -162,14 +162,13 @@ impl SlowCall {
     /// A node passes the name of its member and the times of the call. A client passes `None`.
     pub fn log(self, cluster: ClusterId, details: Option<(String, StageTimes)>) {
         let Self { span, duration, suppressed } = self;
-        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let (member, stages) = details.unzip();
         let [disk_ms, quorum_ms, apply_ms, lag_ms, queue_ms, snapshot_ms] =
-            std::array::from_fn(|stage| stages.map(|times| millis(times.0[stage])));
+            std::array::from_fn(|stage| stages.map(|times| whole_millis(times.0[stage])));
         let warn = |parent: Option<Id>| {
             tracing::warn!(
-                parent: parent, %cluster, member, total_ms = millis(duration), queue_ms, disk_ms,
-                quorum_ms, apply_ms, lag_ms, snapshot_ms, suppressed, "a call was slow"
+                parent: parent, %cluster, member, total_ms = whole_millis(duration), queue_ms,
+                disk_ms, quorum_ms, apply_ms, lag_ms, snapshot_ms, suppressed, "a call was slow"
             );
         };
         // Log through the span's own subscriber, because this thread may have a different

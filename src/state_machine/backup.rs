@@ -15,6 +15,7 @@ use super::{
 use crate::base::entry::SnapshotMetadata;
 use crate::base::format::Format;
 use crate::base::ids::{COUNTER_LIMIT, Index, LeaseId, Revision, Term};
+use crate::base::time::whole_millis;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{KeyRange, KeyValue, Record, RecordFields, RecordPages};
 
@@ -155,9 +156,8 @@ pub struct BackupLease {
 
 impl BackupLease {
     fn to_lease(&self, id: LeaseId, granted_at: Index, now: u64) -> Result<Lease> {
-        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let ttl = millis(self.ttl);
-        let remaining = millis(self.remaining);
+        let ttl = whole_millis(self.ttl);
+        let remaining = whole_millis(self.remaining);
         if id.get() == 0 || !(1..=MAX_TTL_MS).contains(&ttl) || remaining > ttl {
             return Err(Error::invalid(format!(
                 "lease {id} has {remaining} of {ttl} ms left: it needs an id, and a TTL of 1 to \

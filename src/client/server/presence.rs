@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 
 use crate::api::Store;
 use crate::api::call::PendingResponse;
-use crate::base::time::{Instant, timeouts};
+use crate::base::time::{Instant, timeouts, whole_millis};
 use crate::client::frame::LinkIdentity;
 use crate::requests::Request;
 use crate::state_machine::{Command, LeaseProcess};
@@ -75,7 +75,7 @@ impl LinkPresence {
     pub(super) fn report_gone(&self) {
         let Some(process) = self.process() else { return };
         let grace = timeouts::CRASH_GRACE.of(self.store.limits().election_timeout);
-        let grace = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX).max(1);
+        let grace = whole_millis(grace).max(1);
         let _ = self.submit(&Command::ProcessGone { process, link: self.identity.number, grace });
     }
 

@@ -39,7 +39,7 @@
 use std::time::Duration;
 
 use crate::base::ids::Term;
-use crate::base::time::{Instant, timeouts};
+use crate::base::time::{Instant, timeouts, whole_millis};
 use crate::state_machine::TickDemand;
 
 /// The state that decides when to propose a tick. See the module documentation.
@@ -126,7 +126,7 @@ impl LeaseTicker {
         if !reads_clock && self.next_due(demand).is_none_or(|due| now < due) {
             return None;
         }
-        Some(millis(now.since(leader_clock.at).min(self.max_advance())))
+        Some(whole_millis(now.since(leader_clock.at).min(self.max_advance())))
     }
 
     /// Returns when the next periodic tick is due, if nothing changes before.
@@ -174,12 +174,8 @@ impl LeaseTicker {
     /// Returns the milliseconds since the last applied tick, capped at the maximum advance of one
     /// tick.
     pub fn millis_since_applied(&self, now: Instant) -> u64 {
-        millis(now.since(self.applied_at).min(self.max_advance()))
+        whole_millis(now.since(self.applied_at).min(self.max_advance()))
     }
-}
-
-fn millis(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).expect("the span lies between two instants")
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::api::Store;
 use crate::base::schedule_cursor::CLOCK_TOLERANCE_MS;
 use crate::base::sync::Mutex;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, whole_millis};
 use crate::base::wall_clock::{WallClock, to_system_time};
 
 /// How long a jump must last before a runner trusts it.
@@ -65,7 +65,7 @@ struct ClockReading {
 impl ClockReading {
     /// Returns what the wall clock shows at `now` if it has not jumped since this reading.
     fn wall_time_at(self, now: Instant) -> u64 {
-        let elapsed_ms = u64::try_from(now.since(self.at).as_millis()).unwrap_or(u64::MAX);
+        let elapsed_ms = whole_millis(now.since(self.at));
         self.wall_time.saturating_add(elapsed_ms)
     }
 }

@@ -22,6 +22,7 @@ use super::{
 };
 use crate::base::codec::impl_encode;
 use crate::base::ids::{LeaseId, Revision};
+use crate::base::time::whole_millis;
 use crate::error::{Error, Result};
 use crate::mvcc::{KeyValue, MvccView};
 use crate::state_machine::unfinished::LOOKUP_COST;
@@ -237,7 +238,7 @@ impl ClaimedJob {
         self.end_claim(view, |claim, record| {
             let failed = JobRecord { attempts: record.attempts.saturating_add(1), ..record };
             let backoff = failed.claim.unwrap_or_default().policy.backoff(&failed);
-            let min_delay = u64::try_from(min_delay.as_millis()).unwrap_or(u64::MAX);
+            let min_delay = whole_millis(min_delay);
             JobChange::Release { claim, delay: backoff.max(min_delay) }
         })
     }

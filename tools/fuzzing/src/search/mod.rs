@@ -144,9 +144,10 @@ struct LoneNode {
     jobs: VecDeque<Output>,
     /// Whether jobs are held back, so that messages can arrive while the node creates a member.
     holds_jobs: bool,
-    /// The last probe and the last answer that the node has sent.
+    /// The last probe that the node has sent.
     asked: Option<Probe>,
-    answered: Option<Answer>,
+    /// The answers to the last message, each with its destination.
+    answers: Vec<(String, Answer)>,
 }
 
 impl LoneNode {
@@ -178,7 +179,7 @@ impl LoneNode {
             jobs: VecDeque::new(),
             holds_jobs: false,
             asked: None,
-            answered: None,
+            answers: Vec::new(),
         };
         node.handle(Input::Time);
         node
@@ -217,12 +218,19 @@ impl LoneNode {
         let is_harmless =
             forged.is_from_stranger && !self.has_autopilot && is_in_open_cluster && has_view;
         let before = observe(self.core());
-        self.answered = None;
+        let others = self.core().machine().members().view().members.into_iter();
+        let trusted = Vec::from_iter(
+            others.map(|member| member.address).filter(|at| *at != forged.from.address),
+        );
+        self.answers.clear();
         self.handle(forged.into_input());
         if is_harmless {
             assert_eq!(observe(self.core()), before, "a stranger has changed a member");
-            let reveals = |answer: &Answer| answer.view.is_some() || answer.sender.member.is_some();
-            assert!(!self.answered.as_ref().is_some_and(reveals), "{:?}", self.answered);
+            // A probe in the name of a member also causes an answer to that member's own address.
+            for (address, answer) in &self.answers {
+                let reveals = answer.view.is_some() || answer.sender.member.is_some();
+                assert!(!reveals || trusted.contains(address), "to {address}: {answer:?}");
+            }
         }
     }
 
@@ -254,11 +262,11 @@ impl LoneNode {
                 self.member.log.write(&[write]).unwrap();
                 return Some(Input::Disk(DiskInput::Persisted(ticket)));
             }
-            Output::SendTo { message, .. } => {
+            Output::SendTo { address, message } => {
                 let own = Contact { name: "a".to_owned(), address: "a".to_owned() };
                 match SearchMessage::open(&own, &message).unwrap() {
                     SearchMessage::Probe(probe) => self.asked = Some(probe),
-                    SearchMessage::Answer(answer) => self.answered = Some(answer),
+                    SearchMessage::Answer(answer) => self.answers.push((address, answer)),
                 }
             }
             Output::CreateMember(_) | Output::MarkOutdated(_) => self.jobs.push_back(output),

@@ -18,8 +18,15 @@ echo '*' >data/.gitignore
 
 # With job control, Ctrl-C reaches only this script, so each replica receives a single signal.
 set -m
-trap 'kill $(jobs -pr); wait' HUP INT TERM
+trap 'kill $(jobs -pr); wait; exit' HUP INT TERM
+replicas=()
 for n in 1 2 3; do
   QUORATE_NAME=replica-$n QUORATE_DATA_DIR=data/$n QUORATE_ADDRESS=127.0.0.1:70${n}0 cargo run -q &
+  replicas+=($!)
 done
-wait
+
+status=0
+for replica in "${replicas[@]}"; do
+  wait "$replica" || status=$?
+done
+exit $status

@@ -13,11 +13,12 @@
 //!
 //! A member with less room than a majority accepts log entries and compacts the history only while
 //! its next snapshot fits. Once the snapshot no longer fits, the member transfers its leadership.
-//! It also fails all writes of its own callers, because without new entries it would never learn
-//! their results.
+//! It also sends no writes of its own callers except renewals, because without new entries it would
+//! never learn their results.
 //!
-//! A burst can fill a small disk until its next snapshot. So writes first wait for room, and fail
-//! only if the [`DiskShortage`] lasts.
+//! A burst or a catch-up can fill a small disk until its next snapshot. So writes first wait for
+//! room, and fail only if the [`DiskShortage`] lasts. New data waits in the driver's write queue.
+//! A write that has passed that queue waits among the pending writes (`writes.rs`).
 //!
 //! Reports are repeated with every tick, and expire after an election timeout. The cluster
 //! therefore resumes automatically when there is room again.
@@ -81,8 +82,8 @@ pub enum DiskSpace {
 /// A period in which this member or a majority has no room for data.
 #[derive(Clone, Copy, Debug)]
 enum DiskShortage {
-    /// Writes that add data wait, because a compaction and a snapshot may free space.
-    Recent { since: Instant },
+    /// Writes that need more than `room` wait, because a compaction and a snapshot may free space.
+    Recent { since: Instant, room: DiskRoom },
     /// Such writes fail.
     Lasting,
 }
@@ -281,6 +282,11 @@ impl DiskState {
         reported_room(cx, self.majority)
     }
 
+    /// Returns the room that both this member and a majority have.
+    fn least_room(&self, cx: &Context) -> DiskRoom {
+        self.own_room().min(self.majority_room(cx))
+    }
+
     /// Returns whether this member rejects entries. It does so when it is short of disk space and a
     /// majority with more room can commit them.
     fn rejects_entries(&self, cx: &Context) -> bool {
@@ -326,7 +332,7 @@ impl DiskState {
     ///
     /// Returns `None` if there is room for all writes.
     pub fn refusal(&self, cx: &Context) -> Option<(DiskRoom, &'static str)> {
-        let room = self.own_room().min(self.majority_room(cx));
+        let room = self.least_room(cx);
         let reason = match self.own_room() {
             _ if room == DiskRoom::Data => return None,
             DiskRoom::Renewals if self.is_log_full => "the disk of this member is full",
@@ -339,25 +345,34 @@ impl DiskState {
 
     /// Decides whether the writes without room wait or fail. Returns whether a wait has ended.
     pub fn update_shortage(&mut self, cx: &Context) -> bool {
-        let was_waiting = self.awaits_room_since().is_some();
+        let old_room = self.room_without_wait();
         self.shortage = self.refusal(cx).map(|(room, _)| {
             let max_wait = timeouts::SHORTAGE.of(cx.settings.election);
             match self.shortage {
-                _ if room == DiskRoom::Renewals => DiskShortage::Lasting,
-                None => DiskShortage::Recent { since: cx.now },
-                Some(DiskShortage::Recent { since }) if cx.now.since(since) < max_wait => {
-                    DiskShortage::Recent { since }
+                // No compaction could be stored, so waiting would not help.
+                _ if self.least_room(cx) == DiskRoom::Renewals => DiskShortage::Lasting,
+                None => DiskShortage::Recent { since: cx.now, room },
+                Some(DiskShortage::Recent { since, .. }) if cx.now.since(since) < max_wait => {
+                    DiskShortage::Recent { since, room }
                 }
                 Some(_) => DiskShortage::Lasting,
             }
         });
-        was_waiting && self.awaits_room_since().is_none()
+        self.room_without_wait() > old_room
+    }
+
+    /// Returns which writes of callers do not wait for room. They pass or fail immediately.
+    pub fn room_without_wait(&self) -> DiskRoom {
+        match self.shortage {
+            Some(DiskShortage::Recent { room, .. }) => room,
+            Some(DiskShortage::Lasting) | None => DiskRoom::Data,
+        }
     }
 
     /// Returns since when the writes that add data wait for room. `None` if they pass or fail.
     pub fn awaits_room_since(&self) -> Option<Instant> {
         match self.shortage? {
-            DiskShortage::Recent { since } => Some(since),
+            DiskShortage::Recent { since, .. } => Some(since),
             DiskShortage::Lasting => None,
         }
     }

@@ -282,10 +282,9 @@ impl<'a> WriteHandler<'a> {
     /// while they wait for room on the disks.
     fn next_batch(&mut self, max_bytes: usize) -> Vec<Bytes> {
         let is_open = self.cx.is_open;
+        let room = self.disk.room_without_wait();
         let awaits_room = |write: &PendingWrite| {
-            self.disk.awaits_room_since().is_some()
-                && write.owner.is_caller()
-                && !fits_into(DiskRoom::Cleanup, &write.payload, self.machine)
+            write.owner.is_caller() && !fits_into(room, &write.payload, self.machine)
         };
         let may_send =
             |_, write: &PendingWrite| (is_open || !waits_until_open(write)) && !awaits_room(write);
@@ -341,7 +340,8 @@ enum Proposal {
 }
 
 fn fits_into(room: DiskRoom, payload: &Bytes, machine: &StateMachine) -> bool {
-    decode_command(payload.clone()).is_ok_and(|(_, command)| room.allows(&command, machine))
+    room == DiskRoom::Data
+        || decode_command(payload.clone()).is_ok_and(|(_, command)| room.allows(&command, machine))
 }
 
 /// Returns whether `write` must wait until a newly bootstrapped cluster accepts requests.

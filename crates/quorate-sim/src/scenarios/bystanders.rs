@@ -396,6 +396,52 @@ fn locks_pass_the_writes_that_are_in_flight_when_the_disks_fill_up() {
     neighborhood.finish();
 }
 
+/// DUR-36: The member is the leader or a follower. Afterwards it has room for data, only for
+/// cleanup, or still for no entries.
+#[test]
+fn locks_wait_while_their_member_briefly_takes_no_entries() {
+    const EXHAUSTED_KIB: u64 = 50;
+    for (own, later_kib) in (0..3).flat_map(|own| [4_000, 230, EXHAUSTED_KIB].map(|kib| (own, kib)))
+    {
+        let small = |config: Config| config.segment_bytes(64 << 10).max_request_bytes(16 << 10);
+        let neighborhood = Neighborhood::new(0, |builder| builder.config(small));
+        let cluster = &neighborhood.cluster;
+        let store = neighborhood.members().remove(own);
+        let disk = cluster.shared.world.lock().machines[own].disk.clone();
+        // A member measures its free space regularly only once that space is tight.
+        disk.set_capacity(Some(disk.used() + (550 << 10)));
+        for _ in 0..5 {
+            store.put("key", vec![7; 15_000]).wait().unwrap();
+        }
+        store.delete("key").wait().unwrap();
+        neighborhood.run(SECOND * 2);
+        let session = store.session(SECOND * 30).wait().unwrap();
+        let set_free = move |kib: u64| disk.set_capacity(Some(disk.used() + (kib << 10)));
+        set_free(EXHAUSTED_KIB);
+        neighborhood.run(SECOND);
+
+        let error = store.delete("key").timeout(SECOND / 10).wait().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
+        assert!(error.to_string().contains("waited for the disk"), "{error}");
+
+        let clock = cluster.clock();
+        let start = clock.now();
+        let delay = clock.sleep(SECOND / 5);
+        cluster.spawn(async move {
+            delay.await;
+            set_free(later_kib);
+        });
+        let result = store.lock("l").acquire().session(&session).wait();
+        if later_kib == EXHAUSTED_KIB {
+            assert_eq!(result.unwrap_err().kind(), ErrorKind::NoSpace);
+            assert!(clock.now() < start + SECOND * 4);
+        } else {
+            result.unwrap().release().wait().unwrap();
+            assert!(clock.now() < start + SECOND * 2, "member {own} with {later_kib} KiB");
+        }
+    }
+}
+
 /// DUR-23. With odd seeds, a second disk fills up while the first member lags.
 #[test]
 fn a_member_with_a_smaller_disk_returns_after_a_deletion() {

@@ -6,6 +6,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use super::WatchEnd;
+use super::watcher::end_after_shutdown;
 use crate::api::Store;
 
 /// A source of items. It ends with a [`WatchEnd`].
@@ -81,13 +82,23 @@ pub trait Pull: Unpin {
 
     fn pull_timeout(&mut self, timeout: Duration) -> Result<Option<Self::Item>, WatchEnd> {
         let store = self.store().clone();
-        store.block_on(Some(timeout), |context| self.poll_item(context)).transpose()
+        let item = store.block_on(Some(timeout), |context| self.poll_item(context));
+        item.or_else(|| end_of_simulation(&store).map(Err)).transpose()
     }
 
     fn pull_blocking(&mut self) -> Option<Result<Self::Item, WatchEnd>> {
         let store = self.store().clone();
-        store.block_on(None, |context| self.poll_stream(context)).flatten()
+        store.block_on(None, |context| self.poll_stream(context)).unwrap_or_else(|| {
+            let end = end_of_simulation(&store)?;
+            *self.end_state() = WatchEndState { end: Some(end.clone()), is_reported: true };
+            Some(Err(end))
+        })
     }
+}
+
+/// Returns why no item can arrive any more, if `store` belongs to a simulation that has stopped.
+fn end_of_simulation(store: &Store) -> Option<WatchEnd> {
+    store.backend().check_running().is_err().then(|| end_after_shutdown(store))
 }
 
 /// The result of [`Pull::try_pull`].

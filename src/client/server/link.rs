@@ -543,10 +543,11 @@ impl MemberLink {
         self.send(MemberMessage::Pong { number, is_current, has_leader, watched, clients });
     }
 
-    fn detect_freezes(&mut self, context: &mut Context<'_>) {
+    /// Makes the link run regularly while it must detect freezes, or send pongs without a ping.
+    fn poll_timer(&mut self, context: &mut Context<'_>) {
         // A ping can be among the frames that wait, and then only this timer causes a pong.
-        let is_holding_back = self.stream.has_frame(Lane::Bulk) && !self.can_process(Lane::Bulk);
-        if !is_holding_back && !self.client.presence.lock().is_tied() {
+        let has_waiting_frames = self.stream.has_frame(Lane::Bulk) && !self.can_process(Lane::Bulk);
+        if !has_waiting_frames && !self.client.presence.lock().is_tied() {
             return;
         }
         let store = &self.client.server.store;
@@ -644,7 +645,7 @@ impl LinkEnd for MemberLink {
     }
 
     fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        self.detect_freezes(context);
+        self.poll_timer(context);
         if self.completed.is_empty() && self.stream.has_room() && self.is_sending_large_response() {
             self.client.large_response.release();
         }
@@ -675,7 +676,8 @@ impl LinkEnd for MemberLink {
         }
 
         if self.stream.has_frame(Lane::Bulk) {
-            self.detect_freezes(context);
+            // This call may have left frames waiting, so the link may need the timer only now.
+            self.poll_timer(context);
         }
         self.completed.shrink_to_fit();
         // `wait` registers the waker, and returns whether the queue is empty.
@@ -700,7 +702,7 @@ impl LinkEnd for MemberLink {
     /// Consumers of a job queue are woken one at a time. If this client's lookup were not polled,
     /// the client would keep its turn and block the other consumers.
     fn poll_closed(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        self.detect_freezes(context);
+        self.poll_timer(context);
         self.client.expire_pins(self.client.store.now(), self.limits.election_timeout);
         // Remove this link's requests from the server-wide totals. The node completes them even
         // though the link no longer polls them.

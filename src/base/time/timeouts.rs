@@ -227,7 +227,7 @@ const _: () = {
         LATEST_CAMPAIGN.is_below(MEMBER_SESSION) && UNCONFIRMED.times(2).is_below(CLIENT_SESSION)
     );
     // Both ends of a working link hear from each other in time.
-    assert!(PING.is_below(PONG_WAIT) && EXTRA_PONG.is_below(PONG_WAIT));
+    assert!(PING.is_below(PONG_WAIT) && EXTRA_PONG.plus(LINK_POLL).is_below(PONG_WAIT));
     assert!(PING.is_below(STANDING_CLAIM));
     // A member with a quorum is confirmed before its clients leave.
     assert!(RECONFIRM.is_below(FAST_UNCONFIRMED));
@@ -272,6 +272,11 @@ impl Factor {
     /// Returns how often `period` fits into this duration.
     pub const fn count_of(self, period: Self) -> u32 {
         self.numerator * period.denominator / (self.denominator * period.numerator)
+    }
+
+    const fn plus(self, other: Self) -> Self {
+        let numerator = self.numerator * other.denominator + other.numerator * self.denominator;
+        ratio(numerator, self.denominator * other.denominator)
     }
 
     const fn is_below(self, other: Self) -> bool {

@@ -29,8 +29,6 @@ pub struct Liveness {
     absence: Duration,
     /// The number of ticks since this leader last saw a response.
     unanswered_ticks: u32,
-    /// Whether `unanswered_ticks` amount to an election timeout.
-    has_stopped_answering: bool,
 }
 
 impl Liveness {
@@ -49,18 +47,20 @@ impl Liveness {
     /// The leader counts ticks instead of time: after a freeze of this process, much time has
     /// passed, but the responses that arrived meanwhile are not processed yet.
     pub fn count_tick(&mut self, is_active: bool, settings: &ReplicationSettings) -> bool {
+        let had_stopped = self.has_stopped_answering(settings);
         self.absence = self.absence.saturating_add(settings.tick);
         self.unanswered_ticks = if is_active { 0 } else { self.unanswered_ticks.saturating_add(1) };
+        self.has_stopped_answering(settings) != had_stopped
+    }
+
+    fn has_stopped_answering(&self, settings: &ReplicationSettings) -> bool {
         let max_ticks = settings.election.as_nanos() / settings.tick.as_nanos().max(1);
-        let had_stopped = self.has_stopped_answering;
-        self.has_stopped_answering = u128::from(self.unanswered_ticks) >= max_ticks;
-        self.has_stopped_answering != had_stopped
+        u128::from(self.unanswered_ticks) >= max_ticks
     }
 
     /// Forgets what only a leader can know.
     pub(super) fn forget_answers(&mut self) {
         self.unanswered_ticks = 0;
-        self.has_stopped_answering = false;
     }
 
     /// Returns the time since any leader last heard from the member.
@@ -107,7 +107,7 @@ impl Context {
     ///
     /// A follower and a new leader have no such evidence, so `false` does not prove life.
     pub fn has_stopped_answering(&self, id: NodeId) -> bool {
-        self.peers.by_id.get(&id).is_some_and(|peer| peer.liveness.has_stopped_answering)
+        self.unanswered_for(id).is_some()
     }
 
     /// Returns for how long the member has not responded, if it has stopped answering.
@@ -117,7 +117,7 @@ impl Context {
     pub fn unanswered_for(&self, id: NodeId) -> Option<Duration> {
         let liveness = &self.peers.by_id.get(&id)?.liveness;
         let unanswered = self.settings.tick.saturating_mul(liveness.unanswered_ticks);
-        liveness.has_stopped_answering.then(|| liveness.absence.max(unanswered))
+        liveness.has_stopped_answering(&self.settings).then(|| liveness.absence.max(unanswered))
     }
 
     /// Returns when the last envelope from the member arrived here.

@@ -48,7 +48,8 @@ pub(crate) struct SearchSender {
     /// The remote address of each open connection. An entry counts toward the limits as long as the
     /// connection's task holds the `Arc`.
     connections: Mutex<Vec<Weak<SocketTarget>>>,
-    /// An entry counts as long as the connection's task holds the `Arc`.
+    /// The messages that wait for a TLS handshake. An entry counts as long as the connection's task
+    /// holds the `Arc`.
     waiting: Mutex<Vec<Weak<WaitingMessage>>>,
     logged_rejections: RecentReasons,
     logged_failures: RecentReasons,
@@ -151,17 +152,21 @@ impl SearchSender {
         message: &AddressedMessage,
     ) -> io::Result<()> {
         let tls = part.select_tls(self.endpoint.tls.as_ref(), self.endpoint.allows_plain)?;
-        let waiting = Arc::new(WaitingMessage {
-            remote: remote.clone(),
-            location: part.location.to_owned(),
-            message: message.clone(),
+        let waiting = tls.is_some().then(|| {
+            Arc::new(WaitingMessage {
+                remote: remote.clone(),
+                location: part.location.to_owned(),
+                message: message.clone(),
+            })
         });
-        if tls.is_some() && self.is_waiting(&waiting) {
+        if waiting.as_ref().is_some_and(|waiting| self.is_waiting(waiting)) {
             return Ok(());
         }
         // Register after connecting, so that an unreachable host delays no retry.
         let socket = connect_target(remote).await?;
-        self.add_waiting(&waiting);
+        if let Some(waiting) = &waiting {
+            self.add_waiting(waiting);
+        }
         let DialedConnection { mut reader, mut writer, .. } =
             authenticate(socket, remote, ExpectedNode::Any { host: part.host() }, tls).await?;
         drop(waiting);

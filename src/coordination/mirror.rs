@@ -71,7 +71,7 @@ impl Directory {
 pub(super) enum DirectoryChange {
     /// The directory was listed, so any key can differ.
     Listed,
-    /// These keys were put or deleted.
+    /// These keys were put or deleted. They are copies, because events would keep old values.
     Keys(Vec<Vec<u8>>),
 }
 

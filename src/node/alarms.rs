@@ -145,9 +145,8 @@ impl AlarmInput {
             raise(
                 AlarmKind::DirectoryLost,
                 "the data directory of this member was deleted or replaced",
-                "put the directory back, unless you have moved it on purpose; the memory may have \
-                 the only copy, so run `quorate backup FILE` before you stop this member, unless \
-                 it heals",
+                "put the directory back if it was moved by mistake; until this member heals, its \
+                 memory may have the only copy, so run `quorate backup FILE` before you stop it",
             );
         }
         if let Some(address) = &self.disputed_by {

@@ -197,7 +197,7 @@ fn a_panic_in_a_waker_harms_no_other_call() {
     for put in others {
         futures_executor::block_on(put).unwrap();
     }
-    // A poll would find the result by itself, and replace the waker before it has run.
+    // A poll would find the result without a wake-up, and replace the waker before it has run.
     let started = Instant::now();
     while panics.0.load(Ordering::SeqCst) < 2 {
         assert!(started.elapsed() < TIMEOUT, "the call or the watcher was not woken");

@@ -161,7 +161,7 @@ impl Incoming {
         }
         drop(listener);
         // Wait forever instead of returning, which would drop `tasks` and could deadlock (see
-        // `ConnectionLimit`). The tasks end by themselves.
+        // `ConnectionLimit`). The tasks end automatically.
         std::future::pending::<()>().await;
     }
 

@@ -170,7 +170,7 @@ impl<'a> ChangeHandler<'a> {
 
         let (applied, term) = self.machine.applied();
         // Wait while the configuration is joint (old and new voters). Consensus leaves that state
-        // by itself.
+        // automatically.
         let is_joint = !self.machine.conf().voters_outgoing.is_empty();
         if applied < attempt.proposed || term != self.cx.role.term || is_joint {
             return;

@@ -138,8 +138,10 @@ enum SnapshotWait {
 struct WindowedQueue {
     waiting: FairQueue,
     window: SendWindow,
-    /// The cost that was in flight when the disks ran out of room, while that shortage lasts. These
-    /// writes wait in the core, and must not keep locks and releases out of the window.
+    /// During a wait for disk space, the cost of the writes that were in flight when it began.
+    ///
+    /// These writes can fill the window while they wait in the core. So the window gets extra room
+    /// above this cost, through which locks and releases still pass.
     parked_cost: Option<usize>,
 }
 

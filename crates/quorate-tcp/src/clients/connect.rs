@@ -415,8 +415,8 @@ impl ClientDialer {
         if self.resolvers.iter().all(|resolver| resolver.known_addresses().is_empty()) {
             join_all(self.resolvers.iter().map(|resolver| resolver.resolve())).await;
         } else {
-            // Use the known addresses, and refresh them in the background. Waiting for a dead name
-            // server could outlive the link, so that no attempt would ever connect.
+            // Use the known addresses, and refresh them in the background. If the name server is
+            // dead, the client would otherwise give up each attempt before its lookup has ended.
             for resolver in self.resolvers.iter().map(Arc::clone) {
                 self.runtime.handle.spawn(async move { resolver.resolve().await });
             }

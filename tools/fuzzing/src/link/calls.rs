@@ -18,7 +18,7 @@ const TTL: Duration = Duration::from_secs(5);
 
 pub(super) type FuzzedCall = Pin<Box<dyn Future<Output = Result<()>>>>;
 
-/// Returns a call, which succeeds by itself if the member is honest and no other call runs.
+/// Returns a call, which succeeds if the member is honest and no other call runs.
 pub(super) fn start_call(store: &Store, input: &mut CaseReader<'_>) -> FuzzedCall {
     let kind = input.byte() % CALL_KINDS;
     let bits = input.byte();

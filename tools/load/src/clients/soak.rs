@@ -96,7 +96,7 @@ impl ClientBench<'_> {
             // The line shows that the process has connected.
             process.receive()?;
             if let Some(status) = process.child.try_wait()? {
-                return Err(format!("a client has ended by itself: {status}").into());
+                return Err(format!("a client has ended unexpectedly: {status}").into());
             }
             counts.visitors.fetch_add(2, Ordering::Relaxed);
         }

@@ -121,7 +121,7 @@ impl HolderWorkload {
 
     /// Starts the clients as tasks, and returns the number of observers.
     ///
-    /// All tasks except the observers end by themselves.
+    /// All tasks except the observers end without being stopped.
     pub(crate) fn start(&mut self, endpoints: &Endpoints, checks: &HolderChecks) -> usize {
         let cluster = &endpoints.cluster;
         cluster.randomize_clock_offsets(&mut self.rng);

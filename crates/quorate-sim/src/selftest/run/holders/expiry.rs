@@ -168,9 +168,15 @@ fn force_election(cluster: &Cluster, settings: &RunSettings) -> Result<Duration,
 
     let paused_at = cluster.clock().now();
     cluster.pause(&leader, settings.election * 3).expect("the leader is a member");
-    cluster.run_for(settings.election * 4)?;
+    let elapsed = || cluster.clock().now().saturating_sub(paused_at);
+    let find_successor = || cluster.leader().filter(|name| *name != leader);
+    cluster.run_until(settings.election * 4, |_| find_successor().is_some())?;
+    let successor = find_successor();
+    let election = elapsed();
+    cluster.run_for((settings.election * 4).saturating_sub(election))?;
     cluster.run_until(settings.election * RECOVERY_ELECTIONS, Cluster::is_settled)?;
-    let outage = cluster.clock().now().saturating_sub(paused_at);
+    // The outage ends with the first election only if its winner has stayed the leader.
+    let outage = if cluster.leader() == successor { election } else { elapsed() };
 
     // The new leader applies a tick that was in flight only after the election.
     let for_late_tick = if was_settled { Duration::ZERO } else { outage };

@@ -29,7 +29,7 @@ const PUT_TIMEOUT: Duration = Duration::from_secs(7);
 
 #[tokio::main]
 pub(crate) async fn main() -> Result<()> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    tracing_subscriber::fmt().with_writer(std::io::stderr).log_internal_errors(false).init();
     let replica = Replica::from_env().await?;
     let name = replica.name();
     let clients = replica.client_listener().local_addr();

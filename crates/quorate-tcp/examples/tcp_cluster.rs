@@ -46,7 +46,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 #[tokio::main]
 pub(crate) async fn run(args: &[String]) -> Result<(), Box<dyn Error>> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    tracing_subscriber::fmt().with_writer(std::io::stderr).log_internal_errors(false).init();
     let (name, settings) = args.split_first().ok_or("usage: tcp_cluster NAME [SETTING=VALUE]..")?;
     let mut config = json!({
         "name": name,

@@ -82,7 +82,7 @@ fn main() -> ExitCode {
         Some("worker") => processes::run_worker,
         _ => return run_rounds(args),
     };
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    tracing_subscriber::fmt().with_writer(std::io::stderr).log_internal_errors(false).init();
     let ended = child(&args[1..]).inspect_err(|error| eprintln!("{error:#}"));
     ended.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }

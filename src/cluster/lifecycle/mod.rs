@@ -509,9 +509,9 @@ impl Core {
         }
     }
 
-    /// Returns whether the writes that add data wait for room on the disks.
+    /// Returns whether writes wait for room on the disks.
     pub fn awaits_disk_room(&self) -> bool {
-        self.serving.disk.awaits_room_since().is_some()
+        self.serving.disk.has_recent_shortage()
     }
 
     pub fn lagging_snapshot(&self) -> Option<LaggingSnapshot> {
@@ -521,7 +521,7 @@ impl Core {
 
     /// Returns why the disks have no room for a write that adds data, or `None` if they have.
     pub fn disk_refusal(&self) -> Option<&'static str> {
-        self.serving.disk.refusal(&self.serving.cx).map(|(_, reason)| reason)
+        self.serving.disk.refusal(&self.serving.cx)
     }
 
     /// Returns the names of the members that do not catch up despite repeated snapshots.

@@ -79,13 +79,19 @@ pub enum DiskSpace {
     Exhausted,
 }
 
-/// A period in which this member or a majority has no room for data.
+/// A period in which this member or a majority has no room for one kind of writes.
 #[derive(Clone, Copy, Debug)]
 enum DiskShortage {
-    /// Writes that need more than `room` wait, because a compaction and a snapshot may free space.
-    Recent { since: Instant, room: DiskRoom },
-    /// Such writes fail.
+    /// These writes wait, because a compaction and a snapshot may free space.
+    Recent { since: Instant },
+    /// These writes fail.
     Lasting,
+}
+
+impl DiskShortage {
+    fn is_recent(self) -> bool {
+        matches!(self, Self::Recent { .. })
+    }
 }
 
 /// The state of the disks, as far as this member knows it.
@@ -119,7 +125,8 @@ pub struct DiskState {
     /// The latest report that no majority has room for data. The leader computes it, and sends it
     /// to the followers.
     majority: Option<DiskReport>,
-    shortage: Option<DiskShortage>,
+    data_shortage: Option<DiskShortage>,
+    cleanup_shortage: Option<DiskShortage>,
 }
 
 impl DiskState {
@@ -282,11 +289,6 @@ impl DiskState {
         reported_room(cx, self.majority)
     }
 
-    /// Returns the room that both this member and a majority have.
-    fn least_room(&self, cx: &Context) -> DiskRoom {
-        self.own_room().min(self.majority_room(cx))
-    }
-
     /// Returns whether this member rejects entries. It does so when it is short of disk space and a
     /// majority with more room can commit them.
     fn rejects_entries(&self, cx: &Context) -> bool {
@@ -328,51 +330,71 @@ impl DiskState {
         self.free_bytes.filter(|_| is_tight)
     }
 
-    /// Returns which writes this member's callers may still make, and why other writes are refused.
-    ///
-    /// Returns `None` if there is room for all writes.
-    pub fn refusal(&self, cx: &Context) -> Option<(DiskRoom, &'static str)> {
-        let room = self.least_room(cx);
-        let reason = match self.own_room() {
-            _ if room == DiskRoom::Data => return None,
+    /// Returns why there is no room for writes that add data, or `None` if there is room.
+    pub fn refusal(&self, cx: &Context) -> Option<&'static str> {
+        Some(match self.own_room() {
             DiskRoom::Renewals if self.is_log_full => "the disk of this member is full",
             DiskRoom::Renewals => "this member cannot save its new values in a snapshot",
             DiskRoom::Cleanup => "the disk of this member is nearly full",
+            DiskRoom::Data if self.majority_room(cx) == DiskRoom::Data => return None,
             DiskRoom::Data => "no majority of the members has room on its disk",
-        };
-        Some((if self.rejects_entries(cx) { DiskRoom::Renewals } else { room }, reason))
+        })
     }
 
     /// Decides whether the writes without room wait or fail. Returns whether a wait has ended.
     pub fn update_shortage(&mut self, cx: &Context) -> bool {
-        let old_room = self.room_without_wait();
-        self.shortage = self.refusal(cx).map(|(room, _)| {
-            let max_wait = timeouts::SHORTAGE.of(cx.settings.election);
-            match self.shortage {
-                // No compaction could be stored, so waiting would not help.
-                _ if self.least_room(cx) == DiskRoom::Renewals => DiskShortage::Lasting,
-                None => DiskShortage::Recent { since: cx.now, room },
-                Some(DiskShortage::Recent { since, .. }) if cx.now.since(since) < max_wait => {
-                    DiskShortage::Recent { since, room }
+        let least_room = self.own_room().min(self.majority_room(cx));
+        let room = if self.rejects_entries(cx) { DiskRoom::Renewals } else { least_room };
+        // A full log or an overdue snapshot is not the result of a short burst.
+        let may_wait = least_room > DiskRoom::Renewals;
+        let max_wait = || timeouts::SHORTAGE.of(cx.settings.election);
+        let mut has_wait_ended = false;
+        for (needed, shortage) in [
+            (DiskRoom::Data, &mut self.data_shortage),
+            (DiskRoom::Cleanup, &mut self.cleanup_shortage),
+        ] {
+            let was_recent = shortage.is_some_and(DiskShortage::is_recent);
+            *shortage = match shortage.unwrap_or(DiskShortage::Recent { since: cx.now }) {
+                _ if room >= needed => None,
+                DiskShortage::Recent { since } if may_wait && cx.now.since(since) < max_wait() => {
+                    Some(DiskShortage::Recent { since })
                 }
-                Some(_) => DiskShortage::Lasting,
-            }
-        });
-        self.room_without_wait() > old_room
+                _ => Some(DiskShortage::Lasting),
+            };
+            has_wait_ended |= was_recent && !shortage.is_some_and(DiskShortage::is_recent);
+        }
+        has_wait_ended
     }
 
-    /// Returns which writes of callers do not wait for room. They pass or fail immediately.
+    pub fn has_recent_shortage(&self) -> bool {
+        self.room_without_wait() < DiskRoom::Data
+    }
+
+    /// Returns which writes of callers do not wait for room.
     pub fn room_without_wait(&self) -> DiskRoom {
-        match self.shortage {
-            Some(DiskShortage::Recent { room, .. }) => room,
-            Some(DiskShortage::Lasting) | None => DiskRoom::Data,
+        self.room_left_by(DiskShortage::is_recent)
+    }
+
+    /// Returns which writes of callers do not fail for lack of room.
+    pub fn room_without_failure(&self) -> DiskRoom {
+        self.room_left_by(|shortage| !shortage.is_recent())
+    }
+
+    /// Returns the room that is left if only the selected shortages count.
+    fn room_left_by(&self, is_selected: fn(DiskShortage) -> bool) -> DiskRoom {
+        if self.cleanup_shortage.is_some_and(is_selected) {
+            DiskRoom::Renewals
+        } else if self.data_shortage.is_some_and(is_selected) {
+            DiskRoom::Cleanup
+        } else {
+            DiskRoom::Data
         }
     }
 
     /// Returns since when the writes that add data wait for room. `None` if they pass or fail.
     pub fn awaits_room_since(&self) -> Option<Instant> {
-        match self.shortage? {
-            DiskShortage::Recent { since, .. } => Some(since),
+        match self.data_shortage? {
+            DiskShortage::Recent { since } => Some(since),
             DiskShortage::Lasting => None,
         }
     }

@@ -253,10 +253,8 @@ impl<'a> WriteHandler<'a> {
             let error = Error::new(ErrorKind::DataLost, text);
             return self.writes.refuse_unsent(route, &error, |_| false);
         }
-        let Some((room, reason)) = self.disk.refusal(self.cx) else { return Vec::new() };
-        if self.disk.awaits_room_since().is_some() {
-            return Vec::new();
-        }
+        let Some(reason) = self.disk.refusal(self.cx) else { return Vec::new() };
+        let room = self.disk.room_without_failure();
         let fits = |payload: &Bytes| fits_into(room, payload, self.machine);
         self.writes.refuse_unsent(route, &Error::full_disk(reason), fits)
     }

@@ -396,32 +396,38 @@ fn locks_pass_the_writes_that_are_in_flight_when_the_disks_fill_up() {
     neighborhood.finish();
 }
 
-/// DUR-36: The member is the leader or a follower. Afterwards it has room for data, only for
-/// cleanup, or still for no entries.
+/// DUR-36: The member is the leader or a follower. Before, it has had room for data, or for a long
+/// time only for cleanup.
 #[test]
 fn locks_wait_while_their_member_briefly_takes_no_entries() {
+    const DATA_KIB: u64 = 480;
+    const CLEANUP_KIB: u64 = 230;
     const EXHAUSTED_KIB: u64 = 50;
-    for (own, later_kib) in (0..3).flat_map(|own| [4_000, 230, EXHAUSTED_KIB].map(|kib| (own, kib)))
-    {
+    for case in 0..18 {
+        let own = case % 3;
+        let earlier_kib = [DATA_KIB, CLEANUP_KIB][case / 9];
+        let later_kib = [DATA_KIB, CLEANUP_KIB, EXHAUSTED_KIB][case / 3 % 3];
         let small = |config: Config| config.segment_bytes(64 << 10).max_request_bytes(16 << 10);
         let neighborhood = Neighborhood::new(0, |builder| builder.config(small));
         let cluster = &neighborhood.cluster;
         let store = neighborhood.members().remove(own);
         let disk = cluster.shared.world.lock().machines[own].disk.clone();
+        let set_free = move |kib: u64| disk.set_capacity(Some(disk.used() + (kib << 10)));
         // A member measures its free space regularly only once that space is tight.
-        disk.set_capacity(Some(disk.used() + (550 << 10)));
+        set_free(DATA_KIB);
         for _ in 0..5 {
             store.put("key", vec![7; 15_000]).wait().unwrap();
         }
         store.delete("key").wait().unwrap();
         neighborhood.run(SECOND * 2);
+        set_free(earlier_kib);
+        neighborhood.run(SECOND * 5);
         let session = store.session(SECOND * 30).wait().unwrap();
-        let set_free = move |kib: u64| disk.set_capacity(Some(disk.used() + (kib << 10)));
         set_free(EXHAUSTED_KIB);
         neighborhood.run(SECOND);
 
         let error = store.delete("key").timeout(SECOND / 10).wait().unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
+        assert_eq!(error.kind(), ErrorKind::Timeout, "case {case}: {error}");
         assert!(error.to_string().contains("waited for the disk"), "{error}");
 
         let clock = cluster.clock();
@@ -437,7 +443,7 @@ fn locks_wait_while_their_member_briefly_takes_no_entries() {
             assert!(clock.now() < start + SECOND * 4);
         } else {
             result.unwrap().release().wait().unwrap();
-            assert!(clock.now() < start + SECOND * 2, "member {own} with {later_kib} KiB");
+            assert!(clock.now() < start + SECOND * 2, "case {case}");
         }
     }
 }

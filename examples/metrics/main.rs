@@ -50,7 +50,7 @@ fn main() -> ExitCode {
 }
 
 fn run(address: Option<&str>) -> Result<(), BoxError> {
-    tracing_subscriber::fmt().with_writer(io::stderr).init();
+    tracing_subscriber::fmt().with_writer(io::stderr).log_internal_errors(false).init();
     let metrics = TextRecorder::default();
     metrics::set_global_recorder(metrics.clone())?;
     let serves_forever = address.is_some();

@@ -44,7 +44,7 @@ pub struct CatchUp {
     own_positions: PositionList,
     /// The position after the last record that this member had when the catch-up began.
     own_end: Position,
-    /// Whether some records were fetched for another snapshot. Its sender may have freed garbage
+    /// Whether some records were stored for another snapshot. Its sender may have freed garbage
     /// that this snapshot lists, so the versions of a key can have a gap.
     is_resumed: bool,
     /// The records whose values the sender has lost.
@@ -80,7 +80,7 @@ impl CatchUp {
         let saved =
             base.and_then(PinnedHistory::files).map(|files| &HistoryFiles::of(&**files).files);
         let appended = match base {
-            Some(base) => Some(save::append(dir, base)?),
+            Some(base) => Some(save::append_listed(dir, base, list.positions.iter())?),
             None => None,
         };
         Ok(Self {

@@ -17,7 +17,7 @@ use super::file::HistoryFile;
 use super::format::FILE_BYTES;
 use super::writer::HistoryWriter;
 use crate::error::{ErrorKind, Result};
-use crate::mvcc::{HistoryPart, PinnedHistory, Position, Record};
+use crate::mvcc::{HistoryPart, PinnedHistory, Position, PositionCursor, Record};
 
 /// Limits how much old data a snapshot rewrites. The budget is this factor times the bytes that the
 /// snapshot appends, and at least one full file. If the rewritten files are half freed, the
@@ -106,12 +106,20 @@ pub(super) fn save(
     Ok(HistoryFiles { is_rewrite_overdue, ..HistoryFiles::new(dir, files, revision) })
 }
 
-/// Writes the records that are newer than the files of `history`.
-pub(super) fn append(
+/// Writes the records that are newer than the files of `history`, if a snapshot has `listed` them.
+///
+/// The snapshot does not need the other records, and a nearly full disk may have no room for them.
+pub(super) fn append_listed(
     dir: &Arc<HistoryDir>,
     history: &PinnedHistory,
+    mut listed: PositionCursor,
 ) -> Result<Vec<Arc<HistoryFile>>> {
-    write(dir, history.part(unsaved_positions(history)), &|| Ok(()))
+    let unsaved = history.part(unsaved_positions(history));
+    let needed = unsaved.whole().filter(|result| match result {
+        Ok(record) => listed.seek(record.position()),
+        Err(_) => true,
+    });
+    write_records(dir, needed, &|| Ok(()))
 }
 
 fn unsaved_positions(history: &PinnedHistory) -> Range<Position> {

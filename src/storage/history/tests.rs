@@ -253,6 +253,23 @@ fn a_follower_fetches_only_what_it_has_missed() {
     );
 }
 
+/// DUR-23
+#[test]
+fn a_follower_needs_no_room_for_unsaved_records_that_the_leader_has_freed() {
+    let mut leader = SavedStore::new();
+    let mut follower = SavedStore::new();
+    leader.put(0..1000, 200);
+    follower.put(0..1000, 200);
+    follower.disk.set_capacity(Some(follower.disk.used() + 50_000));
+    leader.delete(5..995);
+    leader.compact(usize::MAX);
+    leader.snapshot().unwrap();
+    let mut catch_up = follower.start_catch_up(&leader, None);
+    leader.serve(&mut catch_up, usize::MAX);
+    let restored = catch_up.finish(Some(&follower.mvcc.pin_history()), 0).unwrap();
+    assert_eq!(contents(&restored).unwrap(), contents(&leader.mvcc).unwrap());
+}
+
 #[test]
 fn a_key_whose_tombstone_only_the_follower_has_freed_stays_deleted() {
     let mut stores = [SavedStore::new(), SavedStore::new()];

@@ -93,8 +93,9 @@ impl Snapshots {
         term: Term,
         file: SnapshotFile,
     ) {
-        // After a snapshot could not be stored, ignore offers for a while. The leader repeats them.
-        self.has_ignored_offer = cx.now < self.retry_at;
+        // After a received snapshot could not be stored, ignore offers for a while. The leader
+        // repeats them.
+        self.has_ignored_offer = self.has_receiving_failed && cx.now < self.retry_at;
         if self.has_ignored_offer {
             return;
         }

@@ -92,7 +92,10 @@ pub struct Snapshots {
     pub log_bytes: u64,
     /// When snapshots may be attempted again, after a snapshot could not be stored.
     pub retry_at: Instant,
-    /// Whether the last offer of a snapshot arrived before `retry_at`.
+    /// Whether the snapshot that failed last was a received one. Only then do offers wait for
+    /// `retry_at`: the leader's snapshot may fit on a disk on which this member's own never will.
+    has_receiving_failed: bool,
+    /// Whether the last offer of a snapshot had to wait for `retry_at`.
     has_ignored_offer: bool,
     /// The delay between the last failed snapshot and the next one.
     retry_delay: Duration,
@@ -155,6 +158,7 @@ impl Snapshots {
             is_requested: false,
             log_bytes: 0,
             retry_at: Instant::default(),
+            has_receiving_failed: false,
             has_ignored_offer: false,
             retry_delay: Duration::ZERO,
             free_bytes: 0,
@@ -364,6 +368,7 @@ impl Snapshots {
     pub fn set_saved(&mut self, consensus: &mut Consensus, file: SnapshotFile) {
         consensus.snapshot_saved(file.metadata.clone());
         self.saved = Some(file);
+        self.retry_at = Instant::default();
         self.retry_delay = Duration::ZERO;
         self.failure = None;
     }
@@ -374,6 +379,7 @@ impl Snapshots {
     /// snapshot failed.
     pub fn on_failed(&mut self, cx: &Context, received: Option<u64>, reason: String) {
         self.failure = Some(reason.clone());
+        self.has_receiving_failed = received.is_some();
         cx.report(move |cluster, member| {
             tracing::warn!(%cluster, member, reason, "cannot write a snapshot: retrying later");
         });

@@ -213,3 +213,19 @@ fn only_room_from_elsewhere_ends_the_delay_after_a_failed_snapshot() {
         assert!(!snapshots.is_busy(&cx) && offer(&mut snapshots, &mut cx, 1));
     }
 }
+
+/// DUR-23
+#[test]
+fn a_failed_own_snapshot_delays_no_offer() {
+    let mut snapshots = Snapshots::new(BootId::new(0));
+    let mut cx = context();
+    for _ in 0..3 {
+        cx.now = cx.now.max(snapshots.retry_at);
+        snapshots.writing =
+            Some(SnapshotInProgress { log_bytes: 0, value_bytes: 0, saves_repair: false });
+        snapshots.on_failed(&cx, None, "the disk is full".to_owned());
+        assert!(offer(&mut snapshots, &mut cx, 1));
+        snapshots.on_failed(&cx, Some(1), "the disk is full".to_owned());
+        assert!(!offer(&mut snapshots, &mut cx, 1));
+    }
+}

@@ -262,6 +262,8 @@ fn a_follower_needs_no_room_for_unsaved_records_that_the_leader_has_freed() {
     follower.put(0..1000, 200);
     follower.disk.set_capacity(Some(follower.disk.used() + 50_000));
     leader.delete(5..995);
+    // A compaction keeps the tombstones of its own revision.
+    leader.put([0], 200);
     leader.compact(usize::MAX);
     leader.snapshot().unwrap();
     let mut catch_up = follower.start_catch_up(&leader, None);

@@ -1,4 +1,4 @@
-//! A leader that writes to PostgreSQL, which rejects the writes of earlier leaders.
+//! A leader that writes to Postgres, which rejects the writes of earlier leaders.
 //!
 //! Create the tables of the guide `docs/guides/http-service.md`, and run:
 //!

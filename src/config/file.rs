@@ -45,6 +45,10 @@ impl<'de> Deserialize<'de> for FileValue<Duration, false> {
 }
 
 /// Reads a duration in the form of the settings. This is for `quorate-tcp`, and can change.
+///
+/// # Errors
+///
+/// Fails if the input is not a valid duration.
 pub fn deserialize_duration<'de, D: Deserializer<'de>>(input: D) -> Result<Duration, D::Error> {
     FileValue::<Duration, false>::deserialize(input).map(|FileValue(duration)| duration)
 }

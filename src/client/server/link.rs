@@ -676,7 +676,7 @@ impl LinkEnd for MemberLink {
         }
 
         if self.stream.has_frame(Lane::Bulk) {
-            // This call may have left frames waiting, so the link may need the timer only now.
+            // This call may have blocked the bulk lane. A ping that waits there needs the timer.
             self.poll_timer(context);
         }
         self.completed.shrink_to_fit();

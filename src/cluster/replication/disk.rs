@@ -392,7 +392,7 @@ impl DiskState {
     }
 
     /// Returns since when the writes that add data wait for room. `None` if they pass or fail.
-    pub fn awaits_room_since(&self) -> Option<Instant> {
+    pub fn data_writes_wait_since(&self) -> Option<Instant> {
         match self.data_shortage? {
             DiskShortage::Recent { since } => Some(since),
             DiskShortage::Lasting => None,

@@ -317,7 +317,7 @@ impl Snapshots {
     /// Returns the snapshot for which writes wait, if callers write faster than the snapshots free
     /// a small disk or the memory. A value can leave the memory only after a snapshot has saved it.
     pub fn lagging(&self, cx: &Context, mvcc: &Mvcc, disk: &DiskState) -> Option<LaggingSnapshot> {
-        if let Some(started_at) = disk.awaits_room_since() {
+        if let Some(started_at) = disk.data_writes_wait_since() {
             // The snapshot that frees the space can be that of another member.
             return Some(LaggingSnapshot { started_at, reserve_bytes: 0 });
         }

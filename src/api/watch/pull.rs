@@ -83,22 +83,24 @@ pub trait Pull: Unpin {
     fn pull_timeout(&mut self, timeout: Duration) -> Result<Option<Self::Item>, WatchEnd> {
         let store = self.store().clone();
         let item = store.block_on(Some(timeout), |context| self.poll_item(context));
-        item.or_else(|| end_of_simulation(&store).map(Err)).transpose()
+        item.or_else(|| end_if_simulation_stopped(self).map(Err)).transpose()
     }
 
     fn pull_blocking(&mut self) -> Option<Result<Self::Item, WatchEnd>> {
         let store = self.store().clone();
         store.block_on(None, |context| self.poll_stream(context)).unwrap_or_else(|| {
-            let end = end_of_simulation(&store)?;
-            *self.end_state() = WatchEndState { end: Some(end.clone()), is_reported: true };
+            let end = end_if_simulation_stopped(self)?;
+            self.end_state().is_reported = true;
             Some(Err(end))
         })
     }
 }
 
-/// Returns why no item can arrive any more, if `store` belongs to a simulation that has stopped.
-fn end_of_simulation(store: &Store) -> Option<WatchEnd> {
-    store.backend().check_running().is_err().then(|| end_after_shutdown(store))
+/// Ends `source` if its store belongs to a simulation that has stopped, and returns the reason.
+fn end_if_simulation_stopped(source: &mut (impl Pull + ?Sized)) -> Option<WatchEnd> {
+    let store = source.store();
+    let end = store.backend().check_running().is_err().then(|| end_after_shutdown(store))?;
+    Some(source.end_state().end.insert(end).clone())
 }
 
 /// The result of [`Pull::try_pull`].

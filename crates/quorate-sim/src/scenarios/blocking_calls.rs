@@ -21,6 +21,8 @@ fn a_blocking_call_ends_with_the_failure_of_the_simulation() {
     cluster.spawn(async move { checker.fail("a violation") });
     for store in [cluster.store("a").unwrap(), client] {
         let watch = || store.watch("key").start().unwrap();
+        let mut iterated = watch();
+        let mut timed = watch();
         for error in [
             store.put("key", "").wait().unwrap_err(),
             store.get("key").wait().unwrap_err(),
@@ -28,8 +30,10 @@ fn a_blocking_call_ends_with_the_failure_of_the_simulation() {
             store.session(TIMEOUT).wait().unwrap_err(),
             store.lock("lock").acquire().timeout(TIMEOUT).wait().unwrap_err(),
             store.schedules().run([]).wait().unwrap_err(),
-            watch().next().wait().unwrap().unwrap_err().into(),
-            watch().next_timeout(TIMEOUT).unwrap_err().into(),
+            iterated.next().wait().unwrap().unwrap_err().into(),
+            iterated.try_next().unwrap_err().into(),
+            timed.next_timeout(TIMEOUT).unwrap_err().into(),
+            timed.try_next().unwrap_err().into(),
         ] {
             assert_eq!(error.kind(), ErrorKind::Halted, "{error}");
             assert!(error.to_string().contains("a violation"), "{error}");

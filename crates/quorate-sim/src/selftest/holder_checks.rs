@@ -474,6 +474,13 @@ impl Cluster {
         Some(Duration::from_millis(expiry.saturating_sub(leader.estimate_clock())))
     }
 
+    /// Returns the term of the member that [`leader`](Self::leader) returns.
+    pub(crate) fn leader_term(&self) -> Option<u64> {
+        let world = self.shared.world.lock();
+        let leader = world.machines.newest_leader().and_then(SimNode::core)?;
+        Some(leader.status().raft.term.get())
+    }
+
     /// Returns the number of snapshots that a member has installed since it was opened.
     pub(crate) fn installed_snapshots(&self, name: &str) -> u64 {
         let world = self.shared.world.lock();

@@ -163,20 +163,21 @@ fn check_idle_sessions(
 /// tick may have been in flight, or if a lease holds a job.
 fn force_election(cluster: &Cluster, settings: &RunSettings) -> Result<Duration, Failure> {
     let Some(leader) = cluster.leader() else { return Ok(Duration::ZERO) };
+    let old_term = cluster.leader_term();
     let was_settled = cluster.is_settled();
     let worker_ttl = cluster.least_worker_ttl();
 
     let paused_at = cluster.clock().now();
     cluster.pause(&leader, settings.election * 3).expect("the leader is a member");
     let elapsed = || cluster.clock().now().saturating_sub(paused_at);
-    let find_successor = || cluster.leader().filter(|name| *name != leader);
-    cluster.run_until(settings.election * 4, |_| find_successor().is_some())?;
-    let successor = find_successor();
+    let find_new_term = || cluster.leader_term().filter(|term| Some(*term) > old_term);
+    cluster.run_until(settings.election * 4, |_| find_new_term().is_some())?;
+    let new_term = find_new_term();
     let election = elapsed();
     cluster.run_for((settings.election * 4).saturating_sub(election))?;
     cluster.run_until(settings.election * RECOVERY_ELECTIONS, Cluster::is_settled)?;
     // The outage ends with the first election only if its winner has stayed the leader.
-    let outage = if cluster.leader() == successor { election } else { elapsed() };
+    let outage = if cluster.leader_term() == new_term { election } else { elapsed() };
 
     // The new leader applies a tick that was in flight only after the election.
     let for_late_tick = if was_settled { Duration::ZERO } else { outage };

@@ -396,54 +396,134 @@ fn locks_pass_the_writes_that_are_in_flight_when_the_disks_fill_up() {
     neighborhood.finish();
 }
 
-/// DUR-36: The member is the leader or a follower. Before, it has had room for data, or for a long
-/// time only for cleanup.
-#[test]
-fn locks_wait_while_their_member_briefly_takes_no_entries() {
-    const DATA_KIB: u64 = 480;
-    const CLEANUP_KIB: u64 = 230;
-    const EXHAUSTED_KIB: u64 = 50;
-    for case in 0..18 {
-        let own = case % 3;
-        let earlier_kib = [DATA_KIB, CLEANUP_KIB][case / 9];
-        let later_kib = [DATA_KIB, CLEANUP_KIB, EXHAUSTED_KIB][case / 3 % 3];
+// The free space of a member that takes all writes, only cleanup, or no entries.
+const DATA_KIB: u64 = 480;
+const CLEANUP_KIB: u64 = 230;
+const EXHAUSTED_KIB: u64 = 50;
+
+#[derive(Clone, Copy, Debug)]
+enum Caller {
+    Member,
+    Client,
+}
+
+/// A member that has just stopped taking entries for lack of space, and one of its callers.
+#[derive(Clone)]
+struct ExhaustedMember {
+    cluster: Cluster,
+    position: usize,
+    store: Store,
+    session: Session,
+}
+
+impl ExhaustedMember {
+    /// Leaves `earlier_kib` free for longer than writes wait for room, and then fills the disk.
+    fn new(position: usize, earlier_kib: u64, caller: Caller) -> Self {
         let small = |config: Config| config.segment_bytes(64 << 10).max_request_bytes(16 << 10);
         let neighborhood = Neighborhood::new(0, |builder| builder.config(small));
-        let cluster = &neighborhood.cluster;
-        let store = neighborhood.members().remove(own);
-        let disk = cluster.shared.world.lock().machines[own].disk.clone();
-        let set_free = move |kib: u64| disk.set_capacity(Some(disk.used() + (kib << 10)));
+        let cluster = neighborhood.cluster.clone();
+        let name = cluster.names().remove(position);
+        let connect = |number: u32| {
+            let client = format!("client{number}");
+            let store = neighborhood.client(&client);
+            (cluster.member_of(&client)? == name).then_some(store)
+        };
+        let store = match caller {
+            Caller::Member => cluster.store(&name).unwrap(),
+            Caller::Client => (0..100).find_map(connect).unwrap(),
+        };
+        let session = store.session(SECOND * 60).wait().unwrap();
+        let member = Self { cluster, position, store: store.clone(), session };
+
         // A member measures its free space regularly only once that space is tight.
-        set_free(DATA_KIB);
+        member.set_free(DATA_KIB);
         for _ in 0..5 {
             store.put("key", vec![7; 15_000]).wait().unwrap();
         }
         store.delete("key").wait().unwrap();
         neighborhood.run(SECOND * 2);
-        set_free(earlier_kib);
+        member.set_free(earlier_kib);
         neighborhood.run(SECOND * 5);
-        let session = store.session(SECOND * 30).wait().unwrap();
-        set_free(EXHAUSTED_KIB);
+        member.set_free(EXHAUSTED_KIB);
         neighborhood.run(SECOND);
 
-        let error = store.delete("key").timeout(SECOND / 10).wait().unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Timeout, "case {case}: {error}");
+        let local = member.cluster.store(&name).unwrap();
+        let error = local.delete("key").timeout(SECOND / 10).wait().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Timeout, "{name}, {earlier_kib} KiB: {error}");
         assert!(error.to_string().contains("waited for the disk"), "{error}");
+        member
+    }
 
-        let clock = cluster.clock();
+    fn set_free(&self, kib: u64) {
+        let disk = self.cluster.shared.world.lock().machines[self.position].disk.clone();
+        disk.set_capacity(Some(disk.used() + (kib << 10)));
+    }
+
+    /// Acquires a lock, and runs `event` while the call waits for room.
+    fn acquire_during(
+        &self,
+        event: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<LockGuard> {
+        let clock = self.cluster.clock();
         let start = clock.now();
         let delay = clock.sleep(SECOND / 5);
-        cluster.spawn(async move {
+        self.cluster.spawn(async move {
             delay.await;
-            set_free(later_kib);
+            event.await;
         });
-        let result = store.lock("l").acquire().session(&session).wait();
+        let result = self.store.lock("l").acquire().session(&self.session).wait();
+        assert!(clock.now() >= start + SECOND / 5, "the call did not wait: {result:?}");
+        result
+    }
+
+    /// A client leaves a member that falls behind, so it can get its lock from another member.
+    fn assert_refused_or_moved(&self, result: Result<LockGuard>) {
+        let exhausted = self.cluster.id(&self.cluster.names()[self.position]).unwrap();
+        match result {
+            Ok(_) => assert_ne!(self.store.put("key", "").wait().unwrap().header.member, exhausted),
+            Err(error) => assert_eq!(error.kind(), ErrorKind::NoSpace),
+        }
+    }
+}
+
+/// DUR-36: A lock waits even if the writes that add data already fail without waiting.
+#[test]
+fn locks_wait_while_their_member_briefly_takes_no_entries() {
+    for case in 0..36 {
+        let later_kib = [DATA_KIB, CLEANUP_KIB, EXHAUSTED_KIB][case / 3 % 3];
+        let earlier_kib = [DATA_KIB, CLEANUP_KIB][case / 9 % 2];
+        let caller = [Caller::Member, Caller::Client][case / 18];
+        let member = ExhaustedMember::new(case % 3, earlier_kib, caller);
+
+        let clock = member.cluster.clock();
+        let start = clock.now();
+        let resized = member.clone();
+        let result = member.acquire_during(async move { resized.set_free(later_kib) });
         if later_kib == EXHAUSTED_KIB {
-            assert_eq!(result.unwrap_err().kind(), ErrorKind::NoSpace);
-            assert!(clock.now() < start + SECOND * 4);
+            member.assert_refused_or_moved(result);
+            assert!(clock.now() < start + SECOND * 4, "case {case}");
         } else {
             result.unwrap().release().wait().unwrap();
             assert!(clock.now() < start + SECOND * 2, "case {case}");
+        }
+    }
+}
+
+/// DUR-36
+#[test]
+fn a_lock_that_waits_for_room_ends_in_time_while_its_member_closes() {
+    for position in 0..3 {
+        for caller in [Caller::Member, Caller::Client] {
+            let member = ExhaustedMember::new(position, DATA_KIB, caller);
+            let cluster = &member.cluster;
+            let name = cluster.names().remove(position);
+            let start = cluster.clock().now();
+            let close = cluster.clone().close(name.clone(), SECOND * 10);
+            let result = member.acquire_during(async move { close.await.unwrap() });
+            assert!(cluster.clock().now() < start + SECOND * 4, "{caller:?} of {name}");
+            member.assert_refused_or_moved(result);
+            cluster.run_for(SECOND * 10).unwrap();
+            assert!(!cluster.is_up(&name).unwrap());
         }
     }
 }

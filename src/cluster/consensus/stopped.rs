@@ -41,7 +41,7 @@ pub fn conf_steps(data: Bytes) -> Option<Vec<ConfStep>> {
 
 /// Returns a start state with arbitrary valid settings. The settings do not matter, because the
 /// [`Consensus`] built from this state never ticks or sends.
-fn init(id: NodeId, metadata: SnapshotMetadata, entries: Vec<Entry>) -> ConsensusInit {
+pub(crate) fn init(id: NodeId, metadata: SnapshotMetadata, entries: Vec<Entry>) -> ConsensusInit {
     ConsensusInit {
         id,
         seed: 0,

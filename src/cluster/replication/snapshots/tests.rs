@@ -4,6 +4,7 @@ use super::*;
 use crate::base::entry::SnapshotMetadata;
 use crate::base::format::Format;
 use crate::base::ids::Term;
+use crate::cluster::consensus::stopped;
 use crate::cluster::envelope::{FetchedRecords, TransferStage};
 use crate::cluster::replication::context::tests::context;
 use crate::state_machine::Genesis;
@@ -228,4 +229,22 @@ fn a_failed_own_snapshot_delays_no_offer() {
         snapshots.on_failed(&cx, Some(1), "the disk is full".to_owned());
         assert!(!offer(&mut snapshots, &mut cx, 1));
     }
+}
+
+/// DUR-37: The leader's snapshot can arrive while this member waits to retry its own.
+#[test]
+fn a_saved_snapshot_ends_the_delay_after_a_failure() {
+    let mut snapshots = Snapshots::new(BootId::new(0));
+    let cx = context();
+    let init = stopped::init(cx.identity.node, SnapshotMetadata::default(), Vec::new());
+    let mut consensus = Consensus::new(init).unwrap();
+    snapshots.writing =
+        Some(SnapshotInProgress { log_bytes: 0, value_bytes: 0, saves_repair: false });
+    snapshots.on_failed(&cx, None, "the disk is full".to_owned());
+    assert!(snapshots.is_busy(&cx));
+
+    let saved = SnapshotFile { metadata: SnapshotMetadata::default(), ..file(100, 1) };
+    snapshots.set_saved(&mut consensus, saved);
+    assert!(!snapshots.is_busy(&cx));
+    assert_eq!(snapshots.retry_delay, Duration::ZERO);
 }

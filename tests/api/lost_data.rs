@@ -325,15 +325,20 @@ fn a_directory_that_vanishes_during_a_rotation_opens_with_all_writes() {
 /// `BST-34`: The empty next segment is the only evidence that synced records are missing.
 #[test]
 fn an_empty_last_segment_is_not_ignored_if_its_predecessor_has_lost_records() {
-    let cluster = open_with(1, |_, config| config.segment_bytes(64 << 10));
+    let (disk, faults) = FaultyDisk::new();
+    let cluster = open_with(1, move |_, config| config.segment_bytes(64 << 10).vfs(disk.clone()));
     let segment = |sequence: u64| cluster.dir(0).join(format!("wal/{sequence:016x}.wal"));
     cluster.store_at(0).put("first", "").wait().unwrap();
     let earlier = fs::read(segment(1)).unwrap();
-    cluster.store_at(0).put("second", vec![1; 64 << 10]).wait().unwrap();
-    cluster.wait_until("the next segment", || segment(2).exists());
+    faults.block_rotation();
+    block_on(cluster.store_at(0).put("second", vec![1; 64 << 10])).unwrap();
+    faults.wait_for_a_sync();
+    let empty = fs::read(segment(2)).unwrap();
+    faults.unblock_syncs();
     cluster.crash(0).wait().unwrap();
 
     fs::write(segment(1), earlier).unwrap();
+    fs::write(segment(2), empty).unwrap();
     assert_says(&cluster.start(0).wait().unwrap_err(), "0000000000000002.wal");
 }
 

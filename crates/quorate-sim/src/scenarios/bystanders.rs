@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::clients::connect_to;
 use crate::rng::SimRng;
 use crate::{Builder, Cluster, Faults, Seed};
 use quorate::internals::{repetitions, sample};
@@ -423,14 +424,9 @@ impl ExhaustedMember {
         let neighborhood = Neighborhood::new(0, |builder| builder.config(small));
         let cluster = neighborhood.cluster.clone();
         let name = cluster.names().remove(position);
-        let connect = |number: u32| {
-            let client = format!("client{number}");
-            let store = neighborhood.client(&client);
-            (cluster.member_of(&client)? == name).then_some(store)
-        };
         let store = match caller {
             Caller::Member => cluster.store(&name).unwrap(),
-            Caller::Client => (0..100).find_map(connect).unwrap(),
+            Caller::Client => connect_to(&cluster, "client", &name),
         };
         let session = store.session(SECOND * 60).wait().unwrap();
         let member = Self { cluster, position, store: store.clone(), session };
@@ -476,7 +472,7 @@ impl ExhaustedMember {
         result
     }
 
-    /// A client leaves a member that falls behind, so it can get its lock from another member.
+    /// Asserts that the call failed with `NoSpace`, or that another member now serves the caller.
     fn assert_refused_or_moved(&self, result: Result<LockGuard>) {
         let exhausted = self.cluster.id(&self.cluster.names()[self.position]).unwrap();
         match result {

@@ -6,7 +6,7 @@ use super::{Scenario, TTL};
 use crate::selftest::watch_checks::WatchChecks;
 use crate::selftest::workload::hostile::stop_reading;
 use crate::selftest::workload::jobs::QUEUES;
-use crate::{Builder, Seed};
+use crate::{Builder, Cluster, Seed};
 use quorate::internals::Settings;
 use quorate::queue::JobState;
 use quorate::watch::WatchUpdate;
@@ -14,6 +14,16 @@ use quorate::{Access, Config, ErrorKind, KeyRange, LeaseId, Op, Revision, Store,
 
 const LOCK_KEYS: &[u8] = b"\xffquorate/lock/l/";
 const SECOND: Duration = Duration::from_secs(1);
+
+/// Connects a client, and resets its connection until it reaches `member`.
+pub(super) fn connect_to(cluster: &Cluster, name: &str, member: &str) -> Store {
+    let store = cluster.block_on(cluster.connect(name, Access::all())).unwrap().unwrap();
+    while cluster.member_of(name).as_deref() != Some(member) {
+        cluster.reset_connection(name).unwrap();
+        cluster.block_on(store.get("k")).unwrap().unwrap();
+    }
+    store
+}
 
 impl Scenario {
     /// Creates a cluster whose log is replayed, so that the stamps of clients are checked.
@@ -32,11 +42,7 @@ impl Scenario {
 
     /// Returns a client that is connected to `member`, and has an origin.
     pub(super) fn client(&self, name: &str, member: &str) -> Store {
-        let store = self.wait(self.cluster.connect(name, Access::all())).unwrap();
-        while self.cluster.member_of(name).as_deref() != Some(member) {
-            self.cluster.reset_connection(name).unwrap();
-            self.wait(store.get("k")).unwrap();
-        }
+        let store = connect_to(&self.cluster, name, member);
         self.wait(store.put(name.to_owned(), "connected")).unwrap();
         self.run(Duration::from_millis(10));
         store

@@ -2,6 +2,11 @@
 //!
 //! A fence is part of the [`Scope`](super::Scope) of a handle, so every derived handle has it.
 //! `encode_command` adds it to the restriction of a command, which the state machine checks.
+//!
+//! A key that was created through a fenced handle is lost with that *outer* fence, although its own
+//! session lives on. Its holder may still rely on a deadline, or may hang. So the key is treated as
+//! if its session were no longer renewed: it stays until the deadline that the session has at that
+//! moment, and the backend then releases it. The holder can release it earlier.
 
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -12,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::api::call::{Notice, PendingResponse, run_after};
+use crate::api::call::{BackgroundTask, Notice, PendingResponse, run_after};
 use crate::api::retry::pause;
 use crate::api::watch::Watcher;
 use crate::api::{ReservedKey, SessionHold, SessionRef, Store, check_guards_allowed};
@@ -30,7 +35,7 @@ use crate::state_machine::{CommandResponse, KeyIdentity, Rejection};
 /// The maximum number of fences of a handle. Each one costs a lookup for every write.
 const MAX_FENCES: usize = 16;
 
-/// The pause after a client had no room for the request that monitors a key.
+/// The pause after a backend had no room for the request or the watcher that monitors a key.
 const MONITOR_PAUSE: Duration = Duration::from_millis(100);
 
 /// Fails if a handle or a command would have too many fences.
@@ -78,7 +83,7 @@ pub(crate) struct Fence {
     pub(crate) key: Bytes,
     /// The key (including the prefix of `store`), and the key's create revision and lease.
     pub(super) identity: KeyIdentity,
-    /// Whether the key is known to be gone or is being deleted. Never becomes false again.
+    /// Whether the key is known to be gone, or will be deleted. Never becomes false again.
     is_removed: AtomicBool,
     state: Mutex<FenceState>,
     /// On a client, the request that completes when the key is gone. `None` on a node, and if the
@@ -97,8 +102,8 @@ struct FenceState {
     hold: Option<SessionHold>,
     /// The latest deadline that `valid_until` has returned to the holder.
     promised_until: Instant,
-    /// Whether the work of the holder was dropped. `promised_until` is final then.
-    is_work_dropped: bool,
+    /// Whether the release is scheduled, because the work was dropped or the outer fence is lost.
+    is_promise_final: bool,
 }
 
 /// The request with which a client waits until its key is gone.
@@ -185,16 +190,34 @@ impl Fence {
 
     /// Records that the key is gone. The caller must hold no lock: see [`WakerSet::wake`].
     pub(crate) fn mark_removed(&self) {
-        if !self.is_removed.swap(true, Ordering::SeqCst) {
-            let mut state = self.state.lock();
-            let wakers = state.removal_wakers.clone();
-            let hold = state.hold.take();
-            drop(state);
-            if let Some(wakers) = wakers {
-                wakers.wake();
-            }
-            drop(hold);
+        let mut state = self.state.lock();
+        self.is_removed.store(true, Ordering::SeqCst);
+        let wakers = state.removal_wakers.take();
+        let hold = state.hold.take();
+        drop(state);
+        if let Some(wakers) = wakers {
+            wakers.wake();
         }
+        drop(hold);
+    }
+
+    /// Records that the outer fence is lost. The caller must hold no lock.
+    ///
+    /// No stop waits for the guard any more, but the key keeps its session open until its release.
+    fn mark_outer_lost(&self) {
+        let mut state = self.state.lock();
+        self.is_removed.store(true, Ordering::SeqCst);
+        state.is_promise_final = true;
+        let wakers = state.removal_wakers.take();
+        let hold = state.hold.take();
+        if hold.is_some() {
+            state.hold = Some(SessionHold::of(self.session_ref.clone(), HoldKind::Promise));
+        }
+        drop(state);
+        if let Some(wakers) = wakers {
+            wakers.wake();
+        }
+        drop(hold);
     }
 
     /// Makes the key keep its session open, because a direct call returns it to its caller.
@@ -216,15 +239,17 @@ impl Fence {
 
     /// Records that the holder may rely on the key until `deadline`, and returns that time.
     ///
-    /// If the work was dropped, the release is already scheduled, and the result is no later than
-    /// that release.
+    /// If the release is already scheduled, the result is no later than that release.
     pub(super) fn promise(&self, deadline: Instant) -> Instant {
+        if self.outer().is_some_and(|outer| outer.is_removed()) {
+            self.mark_outer_lost();
+        }
         let mut state = self.state.lock();
-        if !state.is_work_dropped && !self.session_ref.managed_lease.is_tied {
+        if !state.is_promise_final && !self.session_ref.managed_lease.is_tied {
             state.promised_until = state.promised_until.max(deadline);
             self.set_hold(&mut state, HoldKind::Promise);
         }
-        if state.is_work_dropped { deadline.min(state.promised_until) } else { deadline }
+        if state.is_promise_final { deadline.min(state.promised_until) } else { deadline }
     }
 
     /// Gives the key a hold, unless it has one or is removed.
@@ -253,7 +278,7 @@ impl Fence {
         // Take a new hold first, so that a concurrent close never finds the key without one.
         let hold = SessionHold::of(self.session_ref.clone(), HoldKind::Promise);
         let mut state = self.state.lock();
-        state.is_work_dropped = true;
+        state.is_promise_final = true;
         let until = state.promised_until;
         drop(state);
         self.mark_removed();
@@ -285,9 +310,13 @@ impl Fence {
         if self.is_removed() {
             return true;
         }
-        if self.session_ref.is_lost() || self.outer().is_some_and(|outer| outer.is_lost()) {
+        if self.session_ref.is_lost() {
             // This also gives up the hold, so that no stop waits for a lost guard.
             self.mark_removed();
+            return true;
+        }
+        if self.outer().is_some_and(|outer| outer.is_lost()) {
+            self.mark_outer_lost();
             return true;
         }
         !self.key_exists()
@@ -404,6 +433,44 @@ impl Fence {
         })
     }
 
+    /// Lets the backend run `steps` once the key is lost, unless the result is dropped first.
+    pub(crate) fn after_loss(
+        self: &Arc<Self>,
+        steps: impl Future<Output = ()> + Send + 'static,
+    ) -> BackgroundTask {
+        let fence = Arc::clone(self);
+        BackgroundTask::spawn(&self.store, async move {
+            loop {
+                fence.lost().await;
+                // The wait also ends if the key cannot be watched or read. Only a recorded loss is
+                // final, and keeps the inner fences from promising later deadlines.
+                if fence.is_lost() && fence.is_removed() {
+                    return steps.await;
+                }
+                if pause(&fence.store, MONITOR_PAUSE).await.is_err() {
+                    return;
+                }
+            }
+        })
+    }
+
+    /// Lets the backend release a key of `session_ref` that was created under this fence.
+    ///
+    /// `release` runs at the deadline that the session has when this fence is lost. It does not run
+    /// if the session ends or the result is dropped first.
+    pub(crate) fn release_after_loss(
+        self: &Arc<Self>,
+        session_ref: SessionRef,
+        release: impl FnOnce() + Send + 'static,
+    ) -> BackgroundTask {
+        self.after_loss(async move {
+            let until_deadline = pause(&session_ref.store, session_ref.remaining());
+            if session_ref.run(until_deadline).await.is_ok() {
+                release();
+            }
+        })
+    }
+
     /// Returns a handle whose writes commit only while the key is held.
     pub(crate) fn fenced_store(self: &Arc<Self>) -> Store {
         self.store.with_scope(self.store.scope().with_fence(Some(Arc::clone(self))))
@@ -411,7 +478,7 @@ impl Fence {
 
     /// Returns the enclosing fence, if the key was created through a handle that was already
     /// fenced.
-    pub(super) fn outer(&self) -> Option<&Arc<Self>> {
+    pub(crate) fn outer(&self) -> Option<&Arc<Self>> {
         self.store.scope().fence()
     }
 
@@ -515,7 +582,7 @@ impl Future for FenceChanged {
         if let Some(outer_lost) = outer_lost
             && Pin::new(outer_lost).poll(context).is_ready()
         {
-            fence.mark_removed();
+            fence.mark_outer_lost();
         }
         // Set the waker first. Otherwise the key could be lost unnoticed after the check.
         removal_waker.set(context.waker());

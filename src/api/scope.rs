@@ -56,7 +56,7 @@ impl Scope {
         self.with(|bounds| bounds.fence = fence)
     }
 
-    pub(super) fn fence(&self) -> Option<&Arc<Fence>> {
+    pub(crate) fn fence(&self) -> Option<&Arc<Fence>> {
         self.bounds.as_ref()?.fence.as_ref()
     }
 

@@ -431,9 +431,13 @@ impl SessionRef {
         self.managed_lease.ttl()
     }
 
-    /// Suspends or resumes the renewals.
-    pub(crate) fn set_stalled(&self, is_stalled: bool) {
-        self.managed_lease.set_stalled(is_stalled);
+    /// Suspends the renewals, until a matching call of [`end_stall`](Self::end_stall).
+    pub(crate) fn begin_stall(&self) {
+        self.managed_lease.begin_stall();
+    }
+
+    pub(crate) fn end_stall(&self) {
+        self.managed_lease.end_stall();
     }
 
     /// Returns the time until the work of this session must be asked to stop.

@@ -57,6 +57,12 @@ impl EntryWrite<'_> {
         let seen = store.info().revision;
         let payload = encode_command(store, &self.to_command(store, &key, session_ref)?);
         let waiter_key = session_ref.waiter_key(key.clone(), seen);
+        // The caller may hang before it has seen the response.
+        let _cleanup = store.scope().fence().map(|outer| {
+            let age = KeyAge::CreatedAfter(seen);
+            let deletion = KeyDeletion::of_full_key(store, key.clone(), lease, age);
+            outer.after_loss(async move { deletion.run_later() })
+        });
 
         let handle = store.clone();
         let created = key.clone();

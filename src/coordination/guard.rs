@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::release::Release;
 use super::role::{ProgressPromise, ProgressReporter, StopRequest, StopSignal, run_unless};
 use super::wait_queue::WaitQueueEntry;
-use crate::api::call::{CallContext, Notice};
+use crate::api::call::{BackgroundTask, CallContext, Notice};
 use crate::api::{Op, Store, TxnResponse};
 use crate::base::ids::Revision;
 use crate::base::lock_record::LockEvent;
@@ -55,17 +55,25 @@ pub struct LockGuard {
     is_owned_by_loop: bool,
     /// `None` unless the loop of the work has a timeout for progress.
     progress: Option<ProgressReporter>,
+    /// Deletes the key after the loss of an outer fence, even if the holder hangs.
+    _cleanup: Option<BackgroundTask>,
 }
 
 impl LockGuard {
     pub(super) fn new(entry: WaitQueueEntry) -> Self {
+        let entry = Arc::new(entry);
+        let cleanup = entry.outer().map(|outer| {
+            let entry = Arc::clone(&entry);
+            outer.release_after_loss(entry.session_ref.clone(), move || entry.leave_in_background())
+        });
         Self {
             store: entry.fenced_store(),
-            entry: Arc::new(entry),
+            entry,
             stop: StopRequest::default(),
             granted_at: None,
             is_owned_by_loop: false,
             progress: None,
+            _cleanup: cleanup,
         }
     }
 
@@ -114,6 +122,7 @@ impl LockGuard {
             granted_at: None,
             is_owned_by_loop: true,
             progress: None,
+            _cleanup: None,
         }
     }
 
@@ -207,7 +216,8 @@ impl LockGuard {
     /// | acquiring a lock, claiming a job, and `revoke` | releasing a guard, closing a session |
     ///
     /// A guard that is acquired through a fenced handle has both fences, and is lost when either
-    /// is. Up to 16 guards can be nested this way.
+    /// is. After the outer guard is lost, the inner lock comes free within its TTL, even if its
+    /// holder hangs. Up to 16 guards can be nested this way.
     ///
     /// A fenced transaction costs a log entry even if it only reads. It fails with
     /// [`is_invalid`](crate::Error::is_invalid) if it is `serializable`. So does a transaction that
@@ -235,10 +245,10 @@ impl LockGuard {
     /// session [ends on a crash](crate::lease::OpenSession::end_on_crash), the time is never in the
     /// future.
     ///
-    /// A stop keeps this promise. If the node closes, or a loop drops the work to which it has
-    /// passed this guard, the key stays at least until the latest time that this call has returned.
-    /// But dropping a guard that you have acquired yourself releases it. So move such a guard into
-    /// a step that runs on another thread.
+    /// The key stays at least until the latest time that this call has returned, even if the node
+    /// closes, an [outer guard](Self::store) is lost, or a loop drops the work to which it has
+    /// passed this guard. But dropping a guard that you have acquired yourself releases it. So move
+    /// such a guard into a step that runs on another thread.
     pub fn valid_until(&self) -> std::time::Instant {
         self.entry.valid_until()
     }

@@ -82,9 +82,7 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
         loop {
             let mut batch = consumer.claim(Vec::new(), 1).await?;
             if let Some(job) = batch.jobs.pop().and_then(|job| job.decode(self, None)) {
-                let fence = &job.claim.fence;
-                let prepared = fence.monitor().and_then(|()| fence.hold_for_caller());
-                prepared.inspect_err(|_| job.claim.release_in_background())?;
+                job.claim.hold_for_caller().inspect_err(|_| job.claim.release_in_background())?;
                 return Ok(Some(job));
             }
             if batch.ready == 0 {

@@ -91,6 +91,12 @@ impl Consumer {
         let store = &self.context.store;
         let max_bytes = Some(self.batch_limit.lock().bytes());
         let command = ClaimCommand { acks, max_bytes, ..self.new_command(max_jobs)? };
+        // The caller may hang before it has seen the response. A worker's session expires then.
+        let _cleanup = store.scope().fence().filter(|_| self.worker.is_none()).map(|outer| {
+            let store = store.clone();
+            let unclaim = Command::Job(command.unclaim());
+            outer.after_loss(async move { store.write_after_pending(unclaim) })
+        });
         let mut pending = PendingClaim::new(store, command)?;
         let sent_at = store.now();
         let result = pending.complete(&self.context).await;

@@ -12,7 +12,7 @@ use super::claim_watch::ClaimWatch;
 use super::failure_log::FailureLog;
 use super::metadata::JobMetadata;
 use super::{change_jobs, millis};
-use crate::api::call::{Call, CallContext, Notice, impl_call, unexpected_response};
+use crate::api::call::{BackgroundTask, Call, CallContext, Notice, impl_call, unexpected_response};
 use crate::api::{
     Compare, Fence, IntoBytes, IntoOps, Op, SessionRef, Store, Txn, TxnResponse, decode_text,
 };
@@ -308,6 +308,8 @@ pub(super) struct HeldClaim {
     /// Whether this process has ended the claim, or has asked its backend to end it in the
     /// background.
     has_ended: AtomicBool,
+    /// Releases the job of a direct call after the loss of an outer fence.
+    cleanup: OnceLock<BackgroundTask>,
 }
 
 /// What the claims of one worker share.
@@ -352,7 +354,23 @@ impl HeldClaim {
             has_logged: AtomicBool::new(false),
             ending: AtomicUsize::new(0),
             has_ended: AtomicBool::new(false),
+            cleanup: OnceLock::new(),
         })
+    }
+
+    /// Prepares the claim to be returned by a direct call: see [`Fence::hold_for_caller`].
+    pub(super) fn hold_for_caller(self: &Arc<Self>) -> Result<()> {
+        self.fence.monitor()?;
+        if let Some(outer) = self.fence.outer() {
+            let claim = Arc::downgrade(self);
+            let cleanup = outer.release_after_loss(self.fence.session_ref.clone(), move || {
+                if let Some(claim) = claim.upgrade() {
+                    claim.release_in_background();
+                }
+            });
+            self.cleanup.get_or_init(|| cleanup);
+        }
+        self.fence.hold_for_caller()
     }
 
     fn store(&self) -> &Store {

@@ -11,7 +11,7 @@ use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 
 use super::handle::{EndOnDrop, HeldRole, RoleControl};
-use super::watchdog::{ProgressPromise, Watchdog};
+use super::watchdog::{ProgressPromise, Watchdog, suspend_renewals};
 use super::work_error::{describe_error, store_error_kind};
 use super::{
     Contained, FailurePolicy, OverdueAction, RoleLog, RoleOptions, StopCause, StopSignal,
@@ -203,6 +203,9 @@ where
 
     let is_watched = options.stall_timeout.or(options.progress_timeout).is_some();
     let _watchdog = is_watched.then(|| watchdog.start(&session_ref, &log));
+    // A loop that has lost its fence ends at its next poll. If it hangs, its session must expire.
+    let _expiry =
+        store.scope().fence().map(|fence| fence.after_loss(suspend_renewals(session_ref.clone())));
     let overdue = tenure.overdue();
     let cutoff = async {
         overdue.await;

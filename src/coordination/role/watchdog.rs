@@ -5,6 +5,7 @@
 //! rely on `valid_until`.
 
 use std::collections::BTreeMap;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -81,7 +82,7 @@ impl Watchdog {
             };
             if let Some(missed) = first.filter(|deadline| deadline.at <= now) {
                 stall.get_or_insert_with(|| {
-                    session_ref.set_stalled(true);
+                    session_ref.begin_stall();
                     log.stall(missed.problem)
                 });
                 changed.wait().await;
@@ -89,7 +90,7 @@ impl Watchdog {
             }
 
             if let Some(stall) = stall.take() {
-                session_ref.set_stalled(false);
+                session_ref.end_stall();
                 stall.recover();
             }
             let span = first.map_or(Duration::MAX, |deadline| deadline.at.since(now));
@@ -144,4 +145,19 @@ impl ProgressReporter {
             changed.set();
         }
     }
+}
+
+/// Suspends the renewals of a session until the future is dropped.
+pub(super) async fn suspend_renewals(session_ref: SessionRef) {
+    struct Suspension(SessionRef);
+
+    impl Drop for Suspension {
+        fn drop(&mut self) {
+            self.0.end_stall();
+        }
+    }
+
+    session_ref.begin_stall();
+    let _suspension = Suspension(session_ref);
+    pending::<()>().await;
 }

@@ -29,7 +29,8 @@ pub enum HoldKind {
     Handle,
     /// A guard, a leadership or a job that a caller has received from a direct call.
     Guard,
-    /// The key of a loop whose work has called `valid_until`.
+    /// The key of a loop whose work has called `valid_until`, or of a guard whose outer fence is
+    /// lost.
     Promise,
 }
 

@@ -137,8 +137,8 @@ pub struct ManagedLease {
     /// The deadline in nanoseconds. The bit [`ENDED`] is set when the lease ends. Only then can the
     /// deadline move back.
     deadline: AtomicU64,
-    /// Whether the holder has stalled. The agent then suspends the renewals.
-    is_stalled: AtomicBool,
+    /// The number of reasons for which the agent suspends the renewals, such as stalled work.
+    stalls: AtomicUsize,
     pub(super) holds: Mutex<LeaseHolds>,
     /// The tasks that wait for the end of the lease.
     pub wakers: Arc<WakerSet>,
@@ -375,7 +375,7 @@ impl ManagedLease {
             ttl,
             is_tied: false,
             deadline: AtomicU64::new(deadline_nanos(deadline)),
-            is_stalled: AtomicBool::new(false),
+            stalls: AtomicUsize::new(0),
             holds: Mutex::default(),
             wakers: Arc::default(),
             releases: Arc::clone(releases),
@@ -408,14 +408,18 @@ impl ManagedLease {
         self.releases.is_closed()
     }
 
-    /// Suspends or resumes the renewals.
-    pub fn set_stalled(&self, is_stalled: bool) {
-        self.is_stalled.store(is_stalled, Ordering::SeqCst);
+    /// Suspends the renewals, until a matching call of [`end_stall`](Self::end_stall).
+    pub fn begin_stall(&self) {
+        self.stalls.fetch_add(1, Ordering::SeqCst);
+    }
+
+    pub fn end_stall(&self) {
+        self.stalls.fetch_sub(1, Ordering::SeqCst);
     }
 
     /// Returns whether the renewals are suspended.
     pub fn is_stalled(&self) -> bool {
-        self.is_stalled.load(Ordering::SeqCst)
+        self.stalls.load(Ordering::SeqCst) > 0
     }
 
     /// Extends the deadline after a renewal. Returns false if the lease has already ended.

@@ -101,6 +101,8 @@ pub(crate) struct CallContext {
     pub(crate) store: Store,
     /// The timeout of each request. `None` for the `request_timeout` of the node.
     timeout: Option<Duration>,
+    /// A lower bound for the timeout of each request.
+    min_timeout: Duration,
     /// Whether the calling thread writes the node's log while it waits. This is true only for a
     /// blocking call without a timeout.
     runs_log_io: bool,
@@ -159,8 +161,9 @@ impl<T> Call<T> {
     ///   the write may have taken effect.
     /// - A call that waits for other clients has no timeout, but each of its requests has one. A
     ///   request that times out is repeated if that is safe. If it is not, for example in `try_`
-    ///   methods, barriers and queues, the call fails with `Timeout` too. With a timeout, such a
-    ///   call stops waiting at its deadline even if it is not polled, and then returns `Timeout`.
+    ///   methods, barriers and queues, the call fails with `Timeout` too. With a timeout, no
+    ///   request gives up before the deadline of the call. The call then stops waiting even if it
+    ///   is not polled, and returns `Timeout`.
     ///
     /// A blocking call with a timeout returns at most 50 ms after the timeout, even if the disk
     /// hangs. A blocking call without a timeout may write the log on the caller's thread, and then
@@ -208,7 +211,9 @@ impl<T> Call<T> {
         });
         let mut steps = steps(CallContext {
             store: self.store.clone(),
-            timeout: if self.goal.is_some() { None } else { self.timeout },
+            timeout: self.timeout.filter(|_| self.goal.is_none()),
+            // No single request gives up while the caller is willing to wait.
+            min_timeout: self.timeout.unwrap_or_default(),
             // A call with a timeout must not write the log, because the disk could block its thread
             // beyond the timeout.
             runs_log_io: is_blocking && self.timeout.is_none(),
@@ -273,12 +278,23 @@ impl<T> fmt::Debug for Call<T> {
 impl CallContext {
     /// Returns the context for requests that a future makes outside of a [`Call`].
     pub(crate) fn new(store: Store) -> Self {
-        Self { store, timeout: None, runs_log_io: false, limit: None }
+        Self { store, timeout: None, min_timeout: Duration::ZERO, runs_log_io: false, limit: None }
     }
 
     /// Like [`new`](Self::new), but each request waits as long as possible.
     pub(crate) fn without_timeout(store: Store) -> Self {
         Self { timeout: Some(Duration::MAX), ..Self::new(store) }
+    }
+
+    /// Returns the context for requests that are repeated after a timeout, as all loops do.
+    pub(crate) fn for_retries(self) -> Self {
+        Self { min_timeout: self.min_timeout.max(self.store.limits().retry_timeout()), ..self }
+    }
+
+    /// Returns the timeout of each request.
+    pub(crate) fn request_timeout(&self) -> Duration {
+        let timeout = self.timeout.unwrap_or_else(|| self.store.backend().default_timeout());
+        timeout.max(self.min_timeout)
     }
 
     /// Returns whether the whole call has a timeout of zero.
@@ -310,11 +326,14 @@ impl CallContext {
 
     /// Runs a request builder, such as a [`Get`](crate::kv::Get).
     pub(crate) async fn run<R: BuiltRequest>(&self, request: R) -> Result<R::Response> {
-        let request = match self.timeout {
-            Some(timeout) => request.with_timeout(timeout),
-            None => request,
-        };
-        if self.runs_log_io { request.block() } else { request.await }
+        // A request with a timeout of its own would not write the log on this thread.
+        if self.runs_log_io {
+            return request.block();
+        }
+        if self.timeout.is_none() && self.min_timeout.is_zero() {
+            return request.await;
+        }
+        request.with_timeout(self.request_timeout()).await
     }
 
     /// Proposes a command.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::select;
 
-use super::call::Call;
+use super::call::{Call, CallContext};
 use super::retry::pause;
 use super::{Session, SessionRef, Store};
 use crate::base::latch::Latch;
@@ -34,16 +34,26 @@ impl SessionHold {
         Self { session_ref, kind }
     }
 
-    /// Returns a hold on the shared session for the scope and the access of `store`.
+    /// Returns a hold on the shared session for the scope and the access of the call.
     ///
     /// Opens that session if there is none, with the errors of [`Store::session`].
-    pub(crate) async fn shared(store: &Store, ttl: Duration, is_tied: bool) -> Result<Self> {
+    pub(crate) async fn shared(
+        context: &CallContext,
+        ttl: Duration,
+        is_tied: bool,
+    ) -> Result<Self> {
+        let store = &context.store;
         let scope = store.scope();
         let key =
             SessionKey { scope: scope.lease_scope(), access: scope.encoded_access(), ttl, is_tied };
         let sessions = &store.backend().lease_releases().sessions;
         loop {
-            let open = || open_shared(store.unfenced(), key.clone()).boxed();
+            let open = || {
+                // Other callers wait for this request too, so a very long timeout does not apply.
+                let longest = store.limits().retry_timeout().max(store.backend().default_timeout());
+                let timeout = context.request_timeout().min(longest);
+                open_shared(store.unfenced(), key.clone(), timeout).boxed()
+            };
             match sessions.get(store.now(), &key, open) {
                 SharedLease::Opening(opening) => opening.await?,
                 SharedLease::Open(managed_lease) => {
@@ -55,8 +65,8 @@ impl SessionHold {
     }
 }
 
-async fn open_shared(store: Store, key: SessionKey) -> Result<()> {
-    let open = store.session(key.ttl);
+async fn open_shared(store: Store, key: SessionKey, timeout: Duration) -> Result<()> {
+    let open = store.session(key.ttl).timeout(timeout);
     let opened = if key.is_tied { open.end_on_crash() } else { open }.await;
     let lease = opened.as_ref().ok().map(|session| &session.session_ref().managed_lease);
     store.backend().lease_releases().sessions.insert(key, lease);

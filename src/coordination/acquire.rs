@@ -7,7 +7,7 @@ use super::guard::LockGuard;
 use super::role::DEFAULT_TTL;
 use super::wait_queue::{ContenderQuery, LockRule};
 use crate::api::call::{Call, CallContext, LazyCall, impl_call};
-use crate::api::{Session, SessionHold, SessionRef, Store, check_guards_allowed, run_fenced};
+use crate::api::{Session, SessionHold, SessionRef, check_guards_allowed, run_fenced};
 use crate::base::lock_record::LockEvent;
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
@@ -90,9 +90,10 @@ impl Acquire {
                 }
                 let started_at = context.store.now();
                 let sessions = SessionSource::new(options)?;
+                let context = context.for_retries();
                 loop {
                     // Like the write that enters the queue, the grant is repeated after a timeout.
-                    let session = match sessions.next(&context.store).await {
+                    let session = match sessions.next(&context).await {
                         Err(error) if error.kind() == ErrorKind::Timeout => continue,
                         session => session?,
                     };
@@ -131,7 +132,7 @@ impl Acquire<Option<LockGuard>> {
                     if !rule.looks_free(&context).await? {
                         return Ok(None);
                     }
-                    let session = sessions.next(&context.store).await?;
+                    let session = sessions.next(&context).await?;
                     let attempt = async {
                         match rule.try_acquire(&session, &context).await? {
                             Some(guard) => hand_over(guard, started_at).await.map(Some),
@@ -235,11 +236,12 @@ impl SessionSource {
     }
 
     /// Returns the session for the next attempt.
-    async fn next(&self, store: &Store) -> Result<SessionHold> {
+    async fn next(&self, context: &CallContext) -> Result<SessionHold> {
+        let store = &context.store;
         check_guards_allowed(store)?;
         match self {
             Self::Shared { ttl, ends_on_crash } => {
-                run_fenced(store, SessionHold::shared(store, *ttl, *ends_on_crash)).await
+                run_fenced(store, SessionHold::shared(context, *ttl, *ends_on_crash)).await
             }
             Self::Own(session) => Ok(session.clone()),
         }

@@ -154,7 +154,9 @@ pub(super) fn register(
     let directory = [directory, &escape_name(name.as_bytes()), b"/"].concat().into();
     let queue = WaitQueue { store: store.clone(), directory };
     let session_ref = SessionRef::new(store, session)?;
-    Ok(Call::new(store, async move |context| queue.enter(&session_ref, &options, &context).await))
+    Ok(Call::new(store, async move |context| {
+        queue.enter(&session_ref, &options, &context.for_retries()).await
+    }))
 }
 
 /// Returns the newest registration of each name.

@@ -16,7 +16,7 @@ use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
 use crate::base::role_records::RoleRecords;
 use crate::base::sync::oneshot;
-use crate::base::time::Instant;
+use crate::base::time::{Instant, timeouts};
 use crate::config::BufferBudget;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::MvccReader;
@@ -295,6 +295,15 @@ pub struct Limits {
     pub slow_call_threshold: Duration,
     /// The formats that the program of the member supports.
     pub formats: FormatRange,
+}
+
+impl Limits {
+    /// Returns the timeout of a request that the library repeats after a timeout.
+    ///
+    /// If the cluster is slower than a short `request_timeout`, no repetition could succeed with it.
+    pub fn retry_timeout(&self) -> Duration {
+        self.request_timeout.max(timeouts::GIVE_UP.of(self.election_timeout))
+    }
 }
 
 impl_encode!(struct Limits {

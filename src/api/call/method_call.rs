@@ -151,7 +151,7 @@ impl<M: Method> MethodCall<M> {
 
     /// Completes the call as a step of a [`Call`](super::Call).
     pub(crate) async fn complete(&mut self, context: &CallContext) -> Result<M::Response> {
-        self.timeout = context.timeout;
+        self.timeout = Some(context.request_timeout());
         if context.runs_log_io {
             match self.start_blocking()? {
                 Submitted::Ready(steps) => return steps.wait(&self.store),

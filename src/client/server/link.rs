@@ -312,7 +312,7 @@ impl MemberLink {
 
         // Cap the timeout, because the request keeps running in the node even if the link ends. If
         // the client's deadline is later, the client resends the request.
-        let timeout = timeout.min(self.limits.request_timeout);
+        let timeout = timeout.min(self.limits.retry_timeout());
         let client = Arc::clone(&self.client);
         let task = async move {
             let result = match lookup {

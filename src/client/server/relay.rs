@@ -47,7 +47,7 @@ struct PendingRelay {
 impl ServedClient {
     pub(super) async fn open_origin(&self) -> Result<CommandResponse> {
         let payload = Command::OpenOrigin { name: self.name.clone() }.encode();
-        let timeout = self.store.limits().request_timeout;
+        let timeout = self.store.limits().retry_timeout();
         let mut call = write_call(&self.server.store, Request::Write(payload), timeout);
         check_proposer(poll_fn(|context| call.poll(context)).await?)
     }
@@ -97,7 +97,7 @@ impl ServedClient {
         } else {
             // Cap the timeout, because the request keeps running in the node even if the link ends.
             // If the client's deadline is later, the client resends the request.
-            (Request::Write(payload), timeout.min(self.store.limits().request_timeout))
+            (Request::Write(payload), timeout.min(self.store.limits().retry_timeout()))
         };
         let call = write_call(&self.store, request, timeout);
         Ok(PendingRelay { call, command, max_keys, owns_all_leases })
@@ -154,7 +154,7 @@ impl ServedClient {
             address: Bytes::new(),
         });
         let payload = encode_relayed(&self.store, &Command::Claim(claim), restriction)?;
-        let timeout = self.store.limits().request_timeout;
+        let timeout = self.store.limits().retry_timeout();
         if Arc::strong_count(&self.standing_claims) > MAX_STANDING_CLAIMS {
             return self.store.submit(Request::lookup(wake_up), timeout).await;
         }

@@ -187,7 +187,8 @@ impl Election {
         let prepared = self.prepare(session);
         let value = value.into_bytes();
         let election = self.clone();
-        let campaign = async move |context| {
+        let campaign = async move |context: CallContext| {
+            let context = context.for_retries();
             let (queue, session) = prepared?;
             let elected = election.win(&queue, &session, value, &context);
             let guard = session.run(elected).await?.for_caller().await?;

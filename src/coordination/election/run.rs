@@ -82,7 +82,7 @@ impl Election {
         work: impl AsyncFnOnce(Leadership) -> Result<(), E>,
     ) -> Result<(), TenureError<E>> {
         let (queue, session) = self.prepare(&tenure.session)?;
-        let context = CallContext::new(self.store.clone());
+        let context = CallContext::new(self.store.clone()).for_retries();
         let mut guard = Box::pin(self.win(&queue, &session, value, &context)).await?;
         guard.set_stop(&tenure.stop);
         let leadership = Leadership::new(guard, queue.clone(), self.priority);

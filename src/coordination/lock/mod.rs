@@ -121,7 +121,7 @@ impl Lock {
         work: impl AsyncFnOnce(LockGuard) -> Result<T, E>,
     ) -> Result<Option<T>, TenureError<E>> {
         let session_ref = SessionRef::new(&self.store, &tenure.session)?;
-        let context = CallContext::new(self.store.clone());
+        let context = CallContext::new(self.store.clone()).for_retries();
         let guard = Box::pin(self.rule()?.acquire(&session_ref, &context)).await?;
         tenure.run_work(&guard, |guard| work(guard)).await.map(Some)
     }

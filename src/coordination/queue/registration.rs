@@ -13,7 +13,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// Registers a worker until the end of `lease`. Retries unless the error ends loops.
 pub(super) async fn register(queue: Queue, lease: LeaseId, concurrency: usize) -> Result<()> {
-    let context = CallContext::new(queue.store.clone());
+    let context = CallContext::new(queue.store.clone()).for_retries();
     let member = queue.store.info().member;
     let worker = WorkerRecord { member, concurrency: concurrency.try_into().unwrap_or(u16::MAX) };
     loop {

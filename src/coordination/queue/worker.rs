@@ -197,7 +197,7 @@ impl<T: ?Sized> Worker<T> {
             let text = format!("the concurrency is {concurrency} (limit 1 to {MAX_CONCURRENCY})");
             return Err(Error::invalid(text));
         }
-        let context = CallContext::new(queue.store.clone());
+        let context = CallContext::new(queue.store.clone()).for_retries();
         let session_ref = SessionRef::new(&queue.store, &tenure.session)?;
         let log = Some(Arc::clone(failure_log));
         let consumer = Consumer::new(context, queue.directory()?, session_ref, claims, log)?;

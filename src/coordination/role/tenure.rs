@@ -17,7 +17,7 @@ use super::{
     Contained, FailurePolicy, OverdueAction, RoleLog, RoleOptions, StopCause, StopSignal,
     WorkError, WorkFailure, run_unless,
 };
-use crate::api::call::BackgroundTask;
+use crate::api::call::{BackgroundTask, CallContext};
 use crate::api::retry::{LoopMonitor, Retry, contact_lost, is_fatal, pause};
 use crate::api::{Session, Store};
 use crate::coordination::guard::LockGuard;
@@ -147,9 +147,10 @@ where
     let store = control.store.clone();
     let options = control.options();
     check_options(&options)?;
+    let context = CallContext::new(store.clone()).for_retries();
 
     while let Some(stop) = control.start_tenure() {
-        let open = store.session(options.ttl);
+        let open = store.session(options.ttl).timeout(context.request_timeout());
         let open = if options.ends_on_crash { open.end_on_crash() } else { open };
         let Ok(opened) = run_unless(stop.raised(), open).await else { break };
 

@@ -86,7 +86,7 @@ impl ScheduleRunner {
         given: Result<Vec<(String, ScheduleDefinition)>>,
     ) -> Self {
         let Schedules { store, clock } = schedules.clone();
-        let context = CallContext::new(store.clone());
+        let context = CallContext::new(store.clone()).for_retries();
         let control = Arc::new(RoleControl::new(&store, "runner of schedules".to_owned()));
         let handle = RoleHandle::new(Arc::clone(&control));
         let running = EndOnDrop(control);

@@ -176,7 +176,7 @@ impl ShardWorker {
             register(&store, &tenure.session, &keys.workers, &name, options)?.await?;
 
         let monitor = Arc::clone(tenure.monitor());
-        let context = CallContext::new(store.clone());
+        let context = CallContext::new(store.clone()).for_retries();
         let mirror = DirectoryMirror::open(&context, keys.directory.clone(), &monitor).await?;
 
         let key = || keys.count_key.clone();

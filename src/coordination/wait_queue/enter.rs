@@ -50,7 +50,7 @@ impl EnterOptions {
 impl WaitQueue {
     /// Creates an entry at the end of the queue. Later reads through this handle see the entry.
     ///
-    /// Each write has the usual request timeout. A write that times out is repeated if that is
+    /// Each write has the timeout of `context`. A write that times out is repeated if that is
     /// [safe](EnterOptions::can_repeat). If the call fails or is dropped, any key that it has
     /// created is deleted in the background. The caller must wrap this in [`SessionRef::run`],
     /// which cancels it when the session ends.

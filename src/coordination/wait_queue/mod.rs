@@ -35,8 +35,6 @@
 //!   was created. If the deletion is rejected or fails, the node retries it until it is applied
 //!   (`api/cleanup.rs`). A delayed write never creates the key again after that.
 //!   If the node itself ends, the key stays until its lease expires.
-//! - The writes have the usual timeout. A longer one would do harm, because a pending write can
-//!   block later ones.
 //! - A loss is permanent: an entry that was seen to be lost never becomes valid again. However, a
 //!   holder does not notice a loss if another client overwrites its key without the lease, and
 //!   attaches the key to the lease again before the holder checks.

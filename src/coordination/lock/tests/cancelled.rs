@@ -112,7 +112,7 @@ fn too_many_pending_deletions_reject_new_entries() {
     assert_eq!(keys(&store).len(), 1);
 }
 
-/// REC-10: A write that enters the queue has the usual timeout, so that it cannot block later
+/// REC-10, REC-96: A write that enters the queue has a timeout, so that it cannot block later
 /// writes. After a timeout, it is repeated.
 #[test]
 fn a_write_that_times_out_is_repeated() {
@@ -122,12 +122,12 @@ fn a_write_that_times_out_is_repeated() {
     node.take_log();
     let mut acquire = store.lock("l").acquire().session(&session);
     assert!(poll_once(&mut acquire).is_none());
-    assert_eq!(node.take_log(), ["write, 5s, Async"]);
+    assert_eq!(node.take_log(), ["write, 10s, Async"]);
     node.set_response(FakeResponse::Fail(ErrorKind::Timeout));
     node.respond();
     assert!(poll_once(&mut acquire).is_none());
     let log = node.take_log();
-    assert!(log.len() == 1 && log[0].starts_with("write, 5s"), "{log:?}");
+    assert!(log.len() == 1 && log[0].starts_with("write, 10s"), "{log:?}");
     node.set_response(FakeResponse::Normal);
     node.respond();
     node.set_mode(FakeMode::RespondAtOnce);

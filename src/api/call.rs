@@ -204,6 +204,7 @@ impl<T> Call<T> {
             Arc::new(CallTimeout {
                 store: self.store.clone(),
                 timeout,
+                deadline: self.store.now().after(timeout),
                 goal: goal.text,
                 obstacle: self.obstacle.take(),
                 queued_token: Mutex::default(),
@@ -295,6 +296,11 @@ impl CallContext {
     pub(crate) fn request_timeout(&self) -> Duration {
         let timeout = self.timeout.unwrap_or_else(|| self.store.backend().default_timeout());
         timeout.max(self.min_timeout)
+    }
+
+    /// Returns the time that is left of the timeout of the whole call.
+    pub(super) fn remaining(&self) -> Duration {
+        self.limit.as_ref().map_or(Duration::MAX, |limit| limit.deadline.since(self.store.now()))
     }
 
     /// Returns whether the whole call has a timeout of zero.

@@ -7,8 +7,10 @@ use bytes::{Bytes, BytesMut};
 use super::Store;
 use super::call::{CallContext, FromResponse, MethodCall, PlainMethod, on_response};
 use super::kv::encode_command;
+use super::lag::record_round_trip;
 use super::txn::{Op, Txn, TxnConverter, TxnResponse, txn_response};
 use crate::base::ids::LeaseId;
+use crate::base::time::Instant;
 use crate::error::{Error, Result};
 use crate::requests::{
     LeavingKey, PendingDeletion, Request, Submission, SubmitMode, must_repeat_cleanup,
@@ -180,6 +182,7 @@ pub(super) struct TrackedTxn<F: FnOnce(Result<TxnCommandResponse>) + Send + 'sta
     /// The full key that the write or its cleanup deletes. It becomes a [`LeavingKey`] if this
     /// value is dropped while the write is pending.
     deleted_key: Option<Bytes>,
+    started_at: Instant,
 }
 
 impl<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> TrackedTxn<F> {
@@ -188,7 +191,12 @@ impl<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> TrackedTxn<F> {
         match payload {
             Ok(payload) => {
                 let call = MethodCall::new(store, PlainMethod::new(Request::Write(payload)));
-                Ok(Self { call, cleanup: Some(cleanup), deleted_key: None })
+                Ok(Self {
+                    call,
+                    cleanup: Some(cleanup),
+                    deleted_key: None,
+                    started_at: store.now(),
+                })
             }
             Err(error) => {
                 cleanup(Err(error.clone()));
@@ -205,6 +213,7 @@ impl<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> TrackedTxn<F> {
 
     pub(super) async fn run(mut self, context: &CallContext) -> Result<TxnCommandResponse> {
         let result = self.call.complete(context).await.and_then(txn_response);
+        record_round_trip(self.call.store(), self.started_at, result.is_ok());
         let cleanup = self.cleanup.take().expect("only this method and `drop` take it");
         if let Err(error) = &result {
             cleanup(Err(error.clone()));
@@ -220,8 +229,11 @@ impl<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> Drop for TrackedTxn
         let store = self.call.store();
         let releases = store.backend().lease_releases();
         let leaving = self.deleted_key.take().map(|key| LeavingKey::new(releases, key));
+        let handle = store.unfenced();
+        let started_at = self.started_at;
         on_response(store, receiver, move |result| {
             if let Ok(result) = result {
+                record_round_trip(&handle, started_at, result.is_ok());
                 cleanup(result.and_then(CommandResponse::from_response).and_then(txn_response));
             }
             drop(leaving);

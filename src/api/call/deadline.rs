@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use super::{PendingResponse, StepFuture};
 use crate::api::Store;
+use crate::api::lag::describe_lag;
 use crate::base::application_code::contain_panics;
 use crate::base::ids::Revision;
 use crate::base::sync::Mutex;
@@ -25,6 +26,7 @@ pub(super) type Obstacle = Box<dyn Fn(Option<Revision>) -> String + Send + Sync>
 pub(super) struct CallTimeout {
     pub(super) store: Store,
     pub(super) timeout: Duration,
+    pub(super) deadline: Instant,
     pub(super) goal: &'static str,
     pub(super) obstacle: Option<Obstacle>,
     /// The token of the caller's entry, while it waits for its turn in a wait queue.
@@ -41,9 +43,8 @@ impl CallTimeout {
             ConnectionState::Connected if token.is_some() => {
                 return Error::contended(format!("{text}: {obstacle}"));
             }
-            ConnectionState::Connected => {
-                format!("the cluster has not responded in time; {obstacle}")
-            }
+            ConnectionState::Connected => describe_lag(&self.store, self.timeout)
+                .unwrap_or_else(|| format!("the cluster has not responded in time; {obstacle}")),
             ConnectionState::Reconnecting { reason, .. }
             | ConnectionState::Refused { reason, .. } => {
                 format!("there is no contact with a quorum: {reason}")
@@ -59,7 +60,6 @@ pub(super) fn enforce_timeout<T: 'static>(
     limit: Arc<CallTimeout>,
 ) -> Result<StepFuture<T>> {
     let store = &limit.store;
-    let deadline = store.now().after(limit.timeout);
     // Do not run the event loop for the timer alone, because the first step usually runs it.
     let (submission, receiver) = Submission::new(Request::Timer, limit.timeout);
     store.backend().submit(submission, SubmitMode::Batched)?;
@@ -71,12 +71,11 @@ pub(super) fn enforce_timeout<T: 'static>(
         caller: None,
     };
     let shared = Arc::new(TimedShared { limit, state: Mutex::new(state) });
-    Ok(Box::pin(TimedSteps { shared, deadline, stage: TimerStage::New }))
+    Ok(Box::pin(TimedSteps { shared, stage: TimerStage::New }))
 }
 
 struct TimedSteps<T> {
     shared: Arc<TimedShared<T>>,
-    deadline: Instant,
     stage: TimerStage,
 }
 
@@ -159,7 +158,7 @@ impl<T: 'static> Future for TimedSteps<T> {
     type Output = Result<T>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<T>> {
-        let Self { shared, deadline, stage } = &mut *self;
+        let Self { shared, stage } = &mut *self;
         let caller = context.waker().clone();
         let mut state = shared.state.lock();
         let previous = state.caller.replace(caller);
@@ -173,7 +172,7 @@ impl<T: 'static> Future for TimedSteps<T> {
         let Some(mut running) = running else { return Poll::Pending };
 
         let store = &shared.limit.store;
-        if *stage != TimerStage::New && store.now() >= *deadline {
+        if *stage != TimerStage::New && store.now() >= shared.limit.deadline {
             return Poll::Ready(Err(shared.limit.error()));
         }
         if let ready @ Poll::Ready(_) = running.steps.as_mut().poll(context) {

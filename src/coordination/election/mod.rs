@@ -49,7 +49,7 @@ use crate::api::retry::{LoopMonitor, pause};
 use crate::api::watch::Reflector;
 use crate::api::{
     EntryRole, IntoBytes, KeyValue, PRIORITY_MARKER, ReservedKind, Session, SessionHold,
-    SessionRef, Store, Turn, decode_text, is_leader,
+    SessionRef, Store, Turn, decode_text, is_leader, wait_while_lagging,
 };
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;
@@ -375,6 +375,7 @@ impl Election {
             priority_suffix(if is_delayed { DELAYED_MARKER } else { PRIORITY_MARKER }, priority);
         let mut options = EnterOptions { value, suffix, ..EnterOptions::default() };
         queue.check_not_own(&options)?;
+        wait_while_lagging(context).await?;
         let mut guard = queue.enter(session_ref, &options, context).await?;
         loop {
             let entry = guard.entry();

@@ -5,7 +5,8 @@ use bytes::Bytes;
 use super::{EnterOptions, WaitQueue};
 use crate::api::call::CallContext;
 use crate::api::{
-    EntryRole, SessionRef, Store, Turn, read_turn, turn_query, wait_for_own_releases,
+    EntryRole, SessionRef, Store, Turn, check_not_lagging, read_turn, turn_query,
+    wait_for_own_releases, wait_while_lagging,
 };
 use crate::base::ids::LeaseId;
 use crate::coordination::guard::LockGuard;
@@ -38,6 +39,7 @@ impl LockRule {
         context: &CallContext,
     ) -> Result<LockGuard> {
         self.queue.check_not_own(&self.options)?;
+        wait_while_lagging(context).await?;
         let guard = self.queue.enter(session_ref, &self.options, context).await?;
         if guard.entry().is_holder() {
             return Ok(guard);
@@ -68,6 +70,7 @@ impl LockRule {
         session_ref: &SessionRef,
         context: &CallContext,
     ) -> Result<Option<LockGuard>> {
+        check_not_lagging(context).await?;
         let options = EnterOptions { is_single_attempt: true, ..self.options.clone() };
         let guard = self.queue.enter(session_ref, &options, context).await?;
         if guard.entry().is_holder() {

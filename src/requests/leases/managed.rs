@@ -154,6 +154,8 @@ pub struct LeaseReleases {
     pub guards: LiveGuards,
     pub leaving: LeavingKeys,
     pub leaderships: Leaderships,
+    /// The duration of the last request that has measured the lag of the backend (`api/lag.rs`).
+    pub round_trip: Mutex<Duration>,
     /// Whether the backend is closing, and has ended all managed leases.
     is_closed: AtomicBool,
     /// Whether `releases` has entries. Can be read without locking `releases`.

@@ -139,12 +139,6 @@ impl Store {
         self.is_client()
     }
 
-    /// Returns whether a write can be applied, and yet lose the results of its reads. That happens
-    /// if a client repeats the write on a member that no longer has its response.
-    pub(crate) fn can_lose_reads(&self) -> bool {
-        self.is_client()
-    }
-
     /// Returns whether the backend limits how many calls may wait. A node only limits the requests
     /// that it has not processed yet.
     pub(super) fn limits_waits(&self) -> bool {

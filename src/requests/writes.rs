@@ -42,7 +42,7 @@ use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind};
 use crate::requests::Response;
 use crate::state_machine::{
-    COMMAND_HEADER_BYTES, Command, CommandResponse, MAX_WINDOW, decode_command, encoded_sequence,
+    COMMAND_HEADER_BYTES, Command, CommandResponse, MAX_WINDOW, decode_proposal, encoded_sequence,
     set_header,
 };
 
@@ -484,8 +484,9 @@ impl PendingWrites {
             let Some(recorded) = recorded_response(sequence) else { continue };
             let Some(PendingWrite { owner, payload, .. }) = slot.take() else { continue };
             // The snapshot records what each write changed, but no previous values or read results.
-            let command = decode_command(payload).ok();
-            let rebuilt = command.and_then(|(_, command)| command.rebuild_response(recorded));
+            let rebuilt = decode_proposal(payload).ok().and_then(|(_, command, restriction)| {
+                command.rebuild_response(&restriction.fences, recorded)
+            });
             let response = if let Some(rebuilt) = rebuilt {
                 Response::Applied(rebuilt)
             } else {

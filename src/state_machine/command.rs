@@ -22,7 +22,7 @@ use super::lease::MAX_TTL_MS;
 use super::members::{Announcement, MemberChange, MemberRejection};
 use super::processes::LeaseProcess;
 use super::queue::{ClaimCommand, JobChange, JobCommand};
-use super::restriction::Restriction;
+use super::restriction::{KeyIdentity, Restriction};
 use super::txn::{
     DeleteCommand, ExtendedPutCommand, MAX_DEPTH, MAX_ITEMS, OpCommand, PutCommand, TxnCommand,
 };
@@ -201,8 +201,13 @@ impl Command {
     /// Rebuilds this command's response from `recorded`, the part that a dedup window keeps.
     ///
     /// Returns `None` if the response contains data that is not recorded: previous key-value pairs,
-    /// read results, claimed jobs, and the number of keys that a transaction deleted.
-    pub fn rebuild_response(&self, recorded: CommandResponse) -> Option<CommandResponse> {
+    /// read results, claimed jobs, and the number of keys that a transaction deleted. The release
+    /// of a lock is an exception, because a condition or one of `fences` proves that its key existed.
+    pub fn rebuild_response(
+        &self,
+        fences: &[KeyIdentity],
+        recorded: CommandResponse,
+    ) -> Option<CommandResponse> {
         match (self, recorded) {
             (_, recorded @ (CommandResponse::Rejected(_) | CommandResponse::Superseded)) => {
                 Some(recorded)
@@ -212,7 +217,7 @@ impl Command {
                 Some(recorded)
             }
             (Self::Txn(txn), CommandResponse::Txn(recorded)) => {
-                txn.rebuild_response(&recorded).map(CommandResponse::Txn)
+                txn.rebuild_response(fences, &recorded).map(CommandResponse::Txn)
             }
             (Self::Txn(_) | Self::Renew { .. }, _) => None,
             (_, recorded) => (!self.returns_data()).then_some(recorded),

@@ -153,7 +153,7 @@ impl TxnCommand {
 
     /// Returns the lease if this transaction only deletes one holder key, on the condition that the
     /// key's lease and revision match.
-    fn released_lease(&self) -> Option<LeaseId> {
+    pub(super) fn released_lease(&self) -> Option<LeaseId> {
         use CompareTarget::{CreateRevision, Lease, ModRevision};
 
         let (

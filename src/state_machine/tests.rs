@@ -400,7 +400,7 @@ proptest! {
             let outcome = apply(&mut machine, &Proposal { origin, command: command.clone() });
             let recorded =
                 machine.recorded_response(origin.node, origin.boot, origin.sequence).unwrap();
-            let rebuilt = command.rebuild_response(recorded);
+            let rebuilt = command.rebuild_response(&[], recorded);
             prop_assert!(rebuilt.is_some() || !can_rebuild, "{:?}", outcome);
             prop_assert!(rebuilt.is_none_or(|rebuilt| rebuilt == outcome), "{:?}", outcome);
         }

@@ -25,7 +25,8 @@ use crate::client::frame::RelayedWrite;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{Lookup, Request, Response, response_lost};
 use crate::state_machine::{
-    ClientStamp, Command, CommandResponse, Rejection, decode_request, decode_standing_claim,
+    ClientStamp, Command, CommandResponse, KeyIdentity, Rejection, decode_request,
+    decode_standing_claim,
 };
 
 /// The maximum number of standing claims of a link. It bounds the responses for a client that does
@@ -38,6 +39,7 @@ type WriteCall = MethodCall<PlainMethod<CommandResponse, true>>;
 struct PendingRelay {
     call: WriteCall,
     command: Command,
+    fences: Vec<KeyIdentity>,
     /// The maximum number of keys that each read of a transaction may return.
     max_keys: usize,
     /// What the stamp of this write says. It can be less than the client's right.
@@ -87,6 +89,7 @@ impl ServedClient {
             Command::ExtendedPut(put) if put.ttl > 0 => self.raise_ttl(&mut put.ttl),
             _ => {}
         }
+        let fences = restriction.fences.clone();
         let payload = encode_relayed(&self.store, &command, restriction)?;
         if let Command::Grant { process: Some(id), .. } = command {
             self.presence.lock().on_grant(id);
@@ -100,7 +103,7 @@ impl ServedClient {
             (Request::Write(payload), timeout.min(self.store.limits().retry_timeout()))
         };
         let call = write_call(&self.store, request, timeout);
-        Ok(PendingRelay { call, command, max_keys, owns_all_leases })
+        Ok(PendingRelay { call, command, fences, max_keys, owns_all_leases })
     }
 
     /// Proposes a write, and returns the response for the client.
@@ -109,7 +112,7 @@ impl ServedClient {
         let response = check_proposer(poll_fn(|context| relay.call.poll(context)).await?)?;
         let response = match response {
             CommandResponse::Repeated(recorded) => {
-                relay.command.rebuild_response(*recorded).ok_or_else(|| {
+                relay.command.rebuild_response(&relay.fences, *recorded).ok_or_else(|| {
                     let text = "the write was applied, but this member does not have its response";
                     Error::new(ErrorKind::Unavailable, text).with_unknown_outcome()
                 })?

@@ -72,9 +72,7 @@ impl WaitQueue {
                 Err(error) if error.kind() == ErrorKind::Timeout && options.can_repeat() => {}
                 // Perhaps only the count was lost, so repeat the write without counting.
                 Err(error)
-                    if counts_entries
-                        && self.may_have_lost_reads(&error)
-                        && options.can_repeat() =>
+                    if counts_entries && may_have_lost_reads(&error) && options.can_repeat() =>
                 {
                     counts_entries = false;
                 }
@@ -129,11 +127,12 @@ impl WaitQueue {
     pub(super) fn new_key(&self, lease: LeaseId, options: &EnterOptions) -> Bytes {
         self.store.unique_key(&self.directory, lease, &options.suffix)
     }
+}
 
-    /// Returns whether a write may have failed only because the results of its reads are lost.
-    fn may_have_lost_reads(&self, error: &Error) -> bool {
-        self.store.can_lose_reads()
-            && error.kind() == ErrorKind::Unavailable
-            && error.outcome() == WriteOutcome::Unknown
-    }
+/// Returns whether a write may have failed only because the results of its reads are lost.
+///
+/// That happens if a member installs a snapshot in place of the entry, or if a client repeats the
+/// write on a member that no longer has its response.
+fn may_have_lost_reads(error: &Error) -> bool {
+    error.kind() == ErrorKind::Unavailable && error.outcome() == WriteOutcome::Unknown
 }

@@ -2,6 +2,7 @@ use super::*;
 use crate::base::ids::{NodeId, Revision};
 use crate::error::{ErrorKind, WriteOutcome};
 use crate::requests::tests::{AgentTestContext, context};
+use crate::state_machine::decode_command;
 
 fn at(ms: u64) -> Instant {
     Instant::from_nanos(ms * 1_000_000)

@@ -394,7 +394,7 @@ fn a_transaction_that_exceeds_the_maximum_length_changes_nothing() {
     let CommandResponse::Txn(response) = tester.apply(&txn(2)) else { panic!("rejected") };
     let recorded =
         crate::state_machine::txn::TxnCommandResponse { responses: Vec::new(), ..response.clone() };
-    let rebuilt = txn(2).rebuild_response(CommandResponse::Txn(recorded));
+    let rebuilt = txn(2).rebuild_response(&[], CommandResponse::Txn(recorded));
     assert_eq!(rebuilt, Some(CommandResponse::Txn(response)), "a repeat has the generated ids");
 
     tester.apply(&Command::Job(job(new_job("a", 0))));

@@ -71,7 +71,7 @@ proptest! {
             let applied = propose(&mut machine, node, command, Some(which as u64 + 1));
             if let Some(first) = responses.get(&which) {
                 let CommandResponse::Repeated(recorded) = applied.response else { panic!() };
-                match command.rebuild_response(*recorded) {
+                match command.rebuild_response(&[], *recorded) {
                     Some(rebuilt) => prop_assert_eq!(&rebuilt, first),
                     None => prop_assert!(applied.client.unwrap().returns_data),
                 }

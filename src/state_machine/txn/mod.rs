@@ -45,7 +45,8 @@ pub(super) use self::stub_values::StubValues;
 
 use bytes::Bytes;
 
-use super::queue::{JobCommand, JobEffect, JobResponse};
+use super::queue::{JobCommand, JobEffect, JobKey, JobResponse};
+use super::restriction::KeyIdentity;
 use crate::base::ids::{LeaseId, Revision};
 use crate::mvcc::{DeferredRange, KeyRange, KeyValue, Query, RangePage};
 
@@ -189,9 +190,11 @@ impl TxnCommand {
     /// Rebuilds the full response from `recorded`. A dedup window records only the revision and the
     /// branch.
     ///
-    /// Returns `None` unless the branch contains only [plain](OpCommand::is_plain) operations.
+    /// Returns `None` unless the branch contains only [plain](OpCommand::is_plain) operations, and
+    /// possibly a release after them.
     pub(super) fn rebuild_response(
         &self,
+        fences: &[KeyIdentity],
         recorded: &TxnCommandResponse,
     ) -> Option<TxnCommandResponse> {
         let TxnCommandResponse { revision, succeeded, .. } = *recorded;
@@ -205,8 +208,27 @@ impl TxnCommand {
             }
             _ => Some(OpCommandResponse::Put { revision, prev: None }),
         };
-        let responses = self.branch(succeeded).iter().map(rebuild).collect::<Option<_>>()?;
+        let ops = self.branch(succeeded);
+        let releases = succeeded && self.ends_with_release(fences);
+        let other_ops = &ops[..ops.len() - usize::from(releases)];
+        let mut responses = other_ops.iter().map(rebuild).collect::<Option<Vec<_>>>()?;
+        if releases {
+            responses.push(OpCommandResponse::Deleted { revision, count: 1, prev: Vec::new() });
+        }
         Some(TxnCommandResponse { revision, succeeded, responses })
+    }
+
+    /// Returns whether the last operation of `success` deletes one key that is certain to exist.
+    fn ends_with_release(&self, fences: &[KeyIdentity]) -> bool {
+        let Some(OpCommand::Delete(DeleteCommand { range, prev: false })) = self.success.last()
+        else {
+            return false;
+        };
+        // An earlier operation may have deleted the key of a job.
+        let is_fence = |key: &[u8]| {
+            fences.iter().any(|fence| fence.key == key) && JobKey::parse(key).is_none()
+        };
+        self.released_lease().is_some() || range.single().is_some_and(is_fence)
     }
 }
 

@@ -51,7 +51,7 @@ fn a_key_created_for_a_dropped_call_is_deleted() {
     assert!(node.take_held().is_empty());
 }
 
-/// REC-10: The write creates the key, but its response is lost.
+/// REC-10: The write and its repetition create their keys, but their responses are lost.
 #[test]
 fn a_key_that_may_have_been_created_is_deleted() {
     let (node, store) = responding_node();
@@ -61,13 +61,18 @@ fn a_key_that_may_have_been_created_is_deleted() {
     assert!(poll_once(&mut acquire).is_none());
     node.set_response(FakeResponse::UnknownOutcome);
     node.respond();
+    assert!(poll_once(&mut acquire).is_none());
+    node.respond();
     let error = notify_and_poll(&node, &mut acquire).unwrap().unwrap_err();
     assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error}");
-    assert_eq!(keys(&store).len(), 1);
-    assert!(node.take_held().is_empty(), "the node decides when to delete it");
+    assert_eq!(keys(&store).len(), 2);
+    assert!(node.take_held().is_empty(), "the node decides when to delete them");
     let deletions = node.take_keys_to_delete();
-    assert!(deletions.len() == 1 && !deletions[0].key_exists, "{deletions:?}");
-    node.apply_write(&deletions[0].command);
+    assert_eq!(deletions.len(), 2);
+    for deletion in deletions {
+        assert!(!deletion.key_exists, "{deletion:?}");
+        node.apply_write(&deletion.command);
+    }
     assert!(keys(&store).is_empty());
 }
 
@@ -158,7 +163,11 @@ fn a_key_that_existed_before_stays() {
         WriteOutcome::NotApplied
     );
     node.set_response(FakeResponse::Normal);
-    assert_eq!(keys(&store), [String::from_utf8_lossy(&name)], "the attempt used the same name");
+    assert_eq!(keys(&store).len(), 2, "the first of the two writes used the same name");
+    for deletion in node.take_keys_to_delete() {
+        node.apply_write(&deletion.command);
+    }
+    assert_eq!(keys(&store), [String::from_utf8_lossy(&name)]);
     // The next attempt uses another name.
     let mut next = store.lock("l").acquire().session(&session);
     assert!(poll_once(&mut next).is_none());

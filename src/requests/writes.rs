@@ -21,6 +21,8 @@
 //! write, the copies would keep the link full after the overload has ended. So it detects a loss
 //! as TCP does (RFC 8985). A late write is lost if a write that was sent after it has reached the
 //! log. While no write reaches the log, the follower repeats only one at a time, as a *loss probe*.
+//! A renewal of leases is the first choice, and has no backoff. Otherwise a session could expire
+//! after its link has returned.
 //!
 //! # Invariants
 //!
@@ -115,6 +117,10 @@ impl PendingWrite {
         self.sent.is_some_and(|attempt| attempt.route == route)
     }
 
+    pub fn is_renewal(&self) -> bool {
+        Command::encoded_is_renewal(&self.payload)
+    }
+
     /// Returns the last attempt, if the network can have lost it.
     fn unlogged_attempt(&self) -> Option<Attempt> {
         self.sent.filter(|attempt| !attempt.is_logged && !self.is_postponed)
@@ -123,7 +129,8 @@ impl PendingWrite {
     /// Returns whether the write has waited long enough after `since` to be sent again.
     fn is_late(&self, cx: &impl AgentContext, since: Instant) -> bool {
         // Exponential backoff: more copies do not make a slow leader faster.
-        let factor = 1 << self.attempts.saturating_sub(1).min(5);
+        let factor =
+            if self.is_renewal() { 1 } else { 1 << self.attempts.saturating_sub(1).min(5) };
         // Wait longer before resending a large write: it takes long to cross a slow link, and
         // every copy would enter the log.
         let size_factor = u32::try_from(self.payload.len() / BYTES_PER_RETRY_INTERVAL);
@@ -355,9 +362,14 @@ impl PendingWrites {
             let pending = self.window[position].as_ref()?;
             let attempt = pending.unlogged_attempt()?;
             let is_due = pending.is_late(cx, attempt.sent_at.max(self.quiet_since));
-            is_due.then_some((Reverse(pending.attempts), attempt.number, position))
+            is_due.then_some((
+                pending.is_renewal(),
+                Reverse(pending.attempts),
+                attempt.number,
+                position,
+            ))
         };
-        (0..self.window.len()).filter_map(rank).max().map(|(_, _, position)| position)
+        (0..self.window.len()).filter_map(rank).max().map(|(.., position)| position)
     }
 
     /// Records that an entry with a write of this member has reached its log.

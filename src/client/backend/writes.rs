@@ -28,7 +28,7 @@ use crate::requests::{
     Response, ResponseSender, WriteOwner, must_repeat_cleanup,
 };
 use crate::state_machine::{
-    CLIENT_WINDOW, COMMAND_HEADER_BYTES, Command, CommandResponse, Rejection, encoded_sequence,
+    CLIENT_WINDOW, COMMAND_HEADER_BYTES, CommandResponse, Rejection, encoded_sequence,
 };
 use crate::transport::Lane;
 
@@ -158,7 +158,7 @@ impl ClientWrites {
         // without having been sent, its caller can be told for certain that it was not applied.
         let mut unsent = out.unsent_bytes();
         let batch = self.pending.next_batch(cx, usize::MAX, |position, write| {
-            if is_renewal(write) {
+            if write.is_renewal() {
                 return true;
             }
             let may_send =
@@ -183,7 +183,7 @@ impl ClientWrites {
             let watermark = self.pending.oldest_sequence();
             let timeout = write.deadline.since(cx.now);
             let origin = origin.unwrap_or_default();
-            let lane = if is_renewal(write) { Lane::Urgent } else { Lane::Bulk };
+            let lane = if write.is_renewal() { Lane::Urgent } else { Lane::Bulk };
             let write = RelayedWrite { origin, sequence, watermark, timeout, is_physical, command };
             out.send(lane, &ClientFrame::Write(write));
         }
@@ -194,16 +194,16 @@ impl ClientWrites {
     /// After an eviction, this first waits until no write that uses the old origin is in flight.
     fn request_origin(&mut self, cx: &mut ClientContext, out: &mut LinkStream) {
         let is_in_flight = |write: &PendingWrite| {
-            !is_renewal(write) && cx.route.is_some_and(|route| write.is_sent_on(route))
+            !write.is_renewal() && cx.route.is_some_and(|route| write.is_sent_on(route))
         };
         if self.origin == OriginState::Evicted && !self.pending.iter().any(is_in_flight) {
             self.origin = OriginState::Missing(cx.now);
             self.fail_where(cx, |write| {
-                (write.attempts > 0 && !is_renewal(write)).then(evicted_error)
+                (write.attempts > 0 && !write.is_renewal()).then(evicted_error)
             });
         }
         if matches!(self.origin, OriginState::Missing(at) if at <= cx.now)
-            && !self.pending.iter().all(is_renewal)
+            && !self.pending.iter().all(PendingWrite::is_renewal)
         {
             self.origin = OriginState::Requested;
             out.send(Lane::Bulk, &ClientFrame::OpenOrigin);
@@ -229,7 +229,7 @@ impl ClientWrites {
             {
                 let refusal = || Error::new(error.kind(), error.to_string());
                 self.fail_where(cx, |write| {
-                    (write.owner.is_caller() && !is_renewal(write)).then(refusal)
+                    (write.owner.is_caller() && !write.is_renewal()).then(refusal)
                 });
             }
             _ => {}
@@ -352,7 +352,9 @@ impl ClientWrites {
     pub(super) fn is_closed(&mut self, cx: &mut ClientContext) -> bool {
         self.leases.respond_if_sessions_ended(cx, false);
         self.take_responses(cx);
-        self.have_sessions_ended && self.callers.is_empty() && self.pending.iter().all(is_renewal)
+        self.have_sessions_ended
+            && self.callers.is_empty()
+            && self.pending.iter().all(PendingWrite::is_renewal)
     }
 
     pub(super) fn shut_down(&mut self, cx: &mut ClientContext, end: &Error) {
@@ -385,10 +387,6 @@ fn report_lost_cleanup(cluster: ClusterId, error: &Error) {
 
 fn is_cleanup(owner: &WriteOwner) -> bool {
     matches!(owner, WriteOwner::Lease(LeaseWrite::Deletion(_)))
-}
-
-fn is_renewal(write: &PendingWrite) -> bool {
-    Command::encoded_is_renewal(&write.payload)
 }
 
 fn evicted_error() -> Error {

@@ -187,7 +187,6 @@ impl Method for OpenMethod {
             LeaseOpened::Managed(unclaimed) => {
                 let session_ref =
                     SessionRef { store: store.unfenced(), managed_lease: unclaimed.claim() };
-                session_ref.managed_lease.set_cluster(store.info().cluster);
                 if let Some(lease) = self.adopted
                     && session_ref.managed_lease.is_tied
                 {
@@ -209,6 +208,7 @@ impl Method for OpenMethod {
                     again.call.method_mut().is_tied = self.is_tied;
                     return Ok(Steps::of(again.into_future()));
                 }
+                session.session_ref.managed_lease.hand_over(store.info().cluster);
                 Ok(Steps::Done(session))
             }
             LeaseOpened::Failed(response) => {

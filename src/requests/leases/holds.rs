@@ -66,10 +66,10 @@ enum CloseStage {
 /// What is logged when a lease has ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum EndEvent {
-    #[default]
     Lost,
     LeftToExpire,
-    /// The end was expected, or is logged already.
+    /// No caller has received the session, or its end was expected or is logged already.
+    #[default]
     Nothing,
 }
 
@@ -171,8 +171,11 @@ impl ManagedLease {
         true
     }
 
-    pub fn set_cluster(&self, cluster: ClusterId) {
-        self.holds.lock().cluster = cluster;
+    /// Records that a caller receives the session, so that its loss is logged from now on.
+    pub fn hand_over(&self, cluster: ClusterId) {
+        let mut holds = self.holds.lock();
+        holds.cluster = cluster;
+        holds.end_event = EndEvent::Lost;
     }
 
     /// Records that the holder ends the lease on purpose, so that its end is not logged.

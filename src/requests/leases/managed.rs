@@ -350,7 +350,6 @@ impl Drop for UnclaimedLease {
     fn drop(&mut self) {
         if let Some(lease) = self.lease.take() {
             // Pass an arbitrary end time, because the lease has no holder that could read it.
-            lease.expect_end();
             lease.release(Instant::default());
             if !self.is_adopted {
                 lease.revoke_later();

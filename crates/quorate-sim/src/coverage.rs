@@ -203,6 +203,7 @@ coverage! {
         HolderPaused = "a client is paused until its session is lost";
         GuardLostInTxn = "a guard is lost during its transaction";
         WaiterLost = "a session is lost while its client is in a wait queue";
+        NestedHolderHangs = "a holder hangs with a guard that has an outer fence";
         SharedSessionLost = "a guard of a shared session is lost";
         ReleaseRefused = "the writes of a release are refused because its lock is lost";
         GuardOutlivesClose = "a guard outlives the close of its member or client";

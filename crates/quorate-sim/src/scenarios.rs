@@ -17,10 +17,12 @@ mod locks;
 mod loops;
 mod members;
 mod message_sizes;
+mod nested_guards;
 mod recovery;
 mod roles;
 mod schedules;
 mod shards;
+mod slow_locks;
 mod stops;
 mod workers;
 

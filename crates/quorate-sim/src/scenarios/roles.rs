@@ -25,8 +25,12 @@ const TTL: Duration = Duration::from_secs(10);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn builder(seed: u64) -> Builder {
-    let defaults = |config: Config| config.heartbeat_interval(MS * 100).election_timeout(SECOND);
-    Builder::new(Seed::new(seed)).config(defaults)
+    Builder::new(Seed::new(seed)).config(with_defaults)
+}
+
+/// Sets the timeouts that a member has outside of simulations.
+pub(super) fn with_defaults(config: Config) -> Config {
+    config.heartbeat_interval(MS * 100).election_timeout(SECOND)
 }
 
 /// Where a role or an observer runs.

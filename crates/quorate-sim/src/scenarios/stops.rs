@@ -22,7 +22,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const DELAY: Duration = Duration::from_millis(300);
 
 impl Host {
-    fn close(self, scenario: &Scenario, store: &Store) {
+    pub(super) fn close(self, scenario: &Scenario, store: &Store) {
         let name = match self {
             Self::RaftLeader => scenario.leader.clone(),
             Self::Follower => scenario.others[0].clone(),

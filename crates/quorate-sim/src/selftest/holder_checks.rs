@@ -55,6 +55,8 @@ pub(crate) struct HolderRecords {
     /// The states that each election observer has returned, keyed by client number.
     pub(crate) observers: BTreeMap<u64, ObserverHistory>,
     pub(crate) schedules: ScheduleCalls,
+    /// The nested guards that are never released or dropped, by their locks.
+    pub(crate) hanging: BTreeMap<QueueName, Vec<Arc<dyn Guard>>>,
     rounds: BarrierRounds,
     guards: Vec<GuardRecord>,
     promises: Promises,

@@ -290,3 +290,23 @@ fn a_runner_warns_when_it_changes_a_schedule_or_brings_it_back() {
         assert!(event.contains("new=every 90s") && !event.contains("secret"), "{event}");
     }
 }
+
+/// REC-88: The first grant of each request is older than its TTL when the cluster begins.
+#[test]
+fn a_session_is_reported_as_lost_only_if_its_caller_has_received_it() {
+    let ttl = Duration::from_secs(10);
+    let events = events_of(Builder::new(Seed::new(1)).unbootstrapped(), |cluster| {
+        cluster.run_for(Duration::from_secs(1)).unwrap();
+        for name in cluster.names() {
+            let open = cluster.store(&name).unwrap().session(ttl).timeout(Duration::MAX);
+            cluster.spawn(async move { open.await.unwrap().lost().await });
+        }
+        cluster.run_for(Duration::from_secs(15)).unwrap();
+        cluster.block_on(cluster.bootstrap("a").unwrap()).unwrap().unwrap();
+        let (_, follower) = leader_and_follower(cluster);
+        cluster.isolate(&follower).unwrap();
+        cluster.run_for(ttl).unwrap();
+    });
+    let losses = events.iter().filter(|event| event.contains("a session was lost"));
+    assert_eq!(losses.count(), 1, "{events:#?}");
+}

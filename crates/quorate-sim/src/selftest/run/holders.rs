@@ -55,6 +55,7 @@ pub(super) fn check_after_faults(
     }
     drop(leases);
 
+    cleanup::check_locks_come_free(endpoints, settings, checks)?;
     expiry::check_expiry(cluster, settings, checks)?;
     let leftover = retry_until_none(cluster, settings, || checks.find_queue_entry())?;
     if let Some(key) = leftover.filter(|_| cluster.remaining_ttls().is_empty()) {

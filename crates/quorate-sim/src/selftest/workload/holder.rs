@@ -15,7 +15,8 @@
 //!
 //! Other clients lock through the shared sessions or run loops (`shared.rs`), observe elections, or
 //! enqueue jobs, run workers and manage the queues. In half of the runs, holders also stop their
-//! member gracefully (`stop.rs`).
+//! member gracefully (`stop.rs`). All kinds of holders also acquire a second lock through their
+//! guard, and may hang while they hold it (`nested.rs`).
 //!
 //! Any call can fail while faults occur. The clients ignore a call's result if the checkers verify
 //! the call's effect in the log.
@@ -23,6 +24,7 @@
 mod barrier;
 mod election;
 mod lock;
+mod nested;
 mod queue;
 mod request;
 mod shared;

@@ -6,7 +6,8 @@ use crate::check::lock::HOLDER_SCOPE;
 use crate::cluster::Cluster;
 use crate::failure::Failure;
 use crate::selftest::holder_checks::HolderChecks;
-use crate::selftest::run::{RunSettings, retry_until_none};
+use crate::selftest::run::{RECOVERY_ELECTIONS, RunSettings, retry_until_none};
+use crate::selftest::workload::{Endpoints, SHARED_TTL_ELECTIONS};
 
 use quorate::{ErrorKind, Session, Store};
 
@@ -14,6 +15,28 @@ use quorate::{ErrorKind, Session, Store};
 pub(super) struct Participant {
     pub(super) store: Store,
     pub(super) session: Session,
+}
+
+/// Checks that a lock without a valid holder is granted in bounded time, although holders hang.
+///
+/// All clients have ended, so each remaining guard has lost its session or its outer fence. The
+/// other queues keep their entries for the check of the expiry, and must be empty after it.
+pub(super) fn check_locks_come_free(
+    endpoints: &Endpoints,
+    settings: &RunSettings,
+    checks: &HolderChecks,
+) -> Result<(), Failure> {
+    let cluster = &endpoints.cluster;
+    let Some(member) = endpoints.members().pop() else { return Ok(()) };
+    let ttl = settings.election * SHARED_TTL_ELECTIONS;
+    let bound = ttl + settings.election * RECOVERY_ELECTIONS;
+    for name in checks.record(|records| Vec::from_iter(records.hanging.keys().cloned())) {
+        let lock = member.store.lock(name.0.clone()).etcd_layout();
+        if let Err(error) = cluster.block_on(lock.acquire().ttl(ttl).timeout(bound))? {
+            cluster.fail(format!("REC-94: {name:?} has no valid holder, but is not free: {error}"));
+        }
+    }
+    cluster.failure().map_or(Ok(()), Err)
 }
 
 /// Checks that wait queues are empty after all holders have released and all waiters timed out.

@@ -112,6 +112,11 @@ impl Holder {
                 4 if self.rng.chance(300_000) => {
                     self.stop_while_holding(&held.member, &guarded.guard).await;
                 }
+                5 if self.rng.chance(500_000) => {
+                    let is_tied = held.session.managed_lease().is_tied;
+                    let step = self.draw_nested_step(&held.member);
+                    step.run(&guarded.guard, guarded.scope, is_tied).await;
+                }
                 _ => self.pause(ttl / 2).await,
             }
             if self.cluster.has_failed() {

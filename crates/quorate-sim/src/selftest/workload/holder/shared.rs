@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::nested::NestedStep;
 use super::request::{
     Acquisition, GuardRequest, MAX_WAIT, RequestSession, draw_election, draw_lock,
 };
@@ -72,6 +73,7 @@ impl Holder {
                 1 => self.pause_with(member, longer_ttl).await,
                 2..4 => self.stop_while_holding(member, &guard).await,
                 4..12 => self.write(&name, mode, &guard).await,
+                12..14 => self.draw_nested_step(member).run(&guard, scope, is_tied).await,
                 _ => self.pause(self.workload.min_ttl / 2).await,
             }
             self.checks.check_conflicts();
@@ -122,6 +124,7 @@ impl Holder {
             scope,
             process: member.process,
             longest_step: self.workload.max_ttl / 2,
+            nested_step: self.draw_nested_step(member),
         }
     }
 
@@ -155,6 +158,7 @@ struct RoleWork {
     scope: &'static str,
     process: ProcessId,
     longest_step: Duration,
+    nested_step: NestedStep,
 }
 
 impl RoleWork {
@@ -164,6 +168,9 @@ impl RoleWork {
         let holder = self.checks.holder_of(&key, token, self.process);
         self.cluster.note(format!("a loop holds {:?} with token {token}", self.name));
         let grant = Grant { name: self.name, mode: HoldMode::Exclusive, token, holder };
+        if self.rng.chance(300_000) {
+            self.nested_step.run(guard, self.scope, false).await;
+        }
         for _ in 0..=self.rng.below(3) {
             self.checks.check_work(&grant, guard.valid_until());
             self.cluster.clock().sleep(self.rng.duration(Duration::ZERO, self.longest_step)).await;

@@ -39,6 +39,11 @@ pub(super) const MAX_WAIT_BYTES: usize = 16 << 20;
 /// its keys is added to this.
 pub(super) const WAIT_OVERHEAD_BYTES: usize = 1 << 10;
 
+/// The number of clients that a member reports while only other members have room for data.
+///
+/// A client that does not know this value takes the member for the busiest, and avoids it too.
+pub(super) const NO_ROOM: u64 = u64::MAX;
+
 /// A frame from a client to a member. The client chooses each `id`. Ids are below 2^63 and never
 /// repeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -153,7 +158,7 @@ pub enum MemberMessage {
         cluster: ClusterId,
         member: NodeId,
         limits: Limits,
-        /// The number of links that the member has.
+        /// The number of links that the member has, or `NO_ROOM`. Each pong has it too.
         clients: u64,
     },
     /// The member does not serve the client, and closes the link.

@@ -190,6 +190,10 @@ impl LocalData for NodeShared {
         as_of > 0 && self.clock.now().since(Instant::from_nanos(as_of)) <= age
     }
 
+    fn is_in_full_minority(&self) -> bool {
+        self.is_in_full_minority.load(Ordering::Acquire)
+    }
+
     fn member_name(&self, member: NodeId) -> Option<String> {
         self.with_core(|core| Some(core.machine().members().get(member)?.name.clone()))
     }

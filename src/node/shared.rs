@@ -131,6 +131,8 @@ pub(super) struct NodeShared {
     pub(super) parked_until: AtomicU64,
     /// See [`LocalData::leads_alone`](crate::requests::LocalData::leads_alone).
     pub(super) leads_alone: AtomicBool,
+    /// See [`LocalData::is_in_full_minority`](crate::requests::LocalData::is_in_full_minority).
+    pub(super) is_in_full_minority: AtomicBool,
     /// See [`Core::is_connected`].
     pub(super) is_connected: AtomicBool,
     /// A time in nanoseconds. Readers on this node see every write that was acknowledged before
@@ -269,6 +271,7 @@ impl NodeShared {
             wake_at: AtomicU64::new(0),
             parked_until: AtomicU64::new(0),
             leads_alone: AtomicBool::new(false),
+            is_in_full_minority: AtomicBool::new(false),
             is_connected: AtomicBool::new(false),
             current_as_of: AtomicU64::new(0),
             rejected_envelopes: AtomicU64::new(0),
@@ -448,6 +451,7 @@ impl NodeShared {
     /// Publishes the values that callers read without the driver lock.
     fn publish(&self, core: &Core) {
         self.leads_alone.store(core.leads_alone(), Ordering::Release);
+        self.is_in_full_minority.store(core.is_in_full_minority(), Ordering::Release);
         self.is_connected.store(core.is_connected(), Ordering::Release);
         self.current_as_of.store(core.current_as_of().nanos(), Ordering::Release);
         self.term.store(core.term().get(), Ordering::Release);

@@ -64,6 +64,16 @@ pub trait Backend: Scheduler {
         quota::check(&self.limits(), local.reader()?, command)
     }
 
+    /// Returns whether callers should use another member, because only others have room for data.
+    ///
+    /// At the quota no member has room, whatever its disk has.
+    fn has_room_only_elsewhere(&self) -> bool {
+        self.local().is_some_and(|local| {
+            local.is_in_full_minority()
+                && local.reader().is_ok_and(|reader| !quota::is_at_quota(&self.limits(), reader))
+        })
+    }
+
     /// Returns whether the host has [begun to stop](crate::Node::begin_stop) the node.
     fn is_stopping(&self) -> bool {
         false
@@ -177,6 +187,9 @@ pub trait LocalData {
     /// This includes writes that other members acknowledged, because a quorum has confirmed how
     /// recent the state is. `age` is measured with this node's clock.
     fn is_current_within(&self, age: Duration) -> bool;
+
+    /// Returns whether this member refuses data for which the disks of a quorum have room.
+    fn is_in_full_minority(&self) -> bool;
 
     /// Returns the name of a member, as far as this member knows.
     fn member_name(&self, member: NodeId) -> Option<String>;

@@ -42,12 +42,16 @@ pub(crate) fn router(
 async fn health(State(state): State<HttpState>, uri: Uri) -> impl IntoResponse {
     let has_alarm = async || grpc::alarms(&state.node).await.is_ok_and(|alarms| !alarms.is_empty());
     let is_corrupt = state.node.status().checks.divergence_alarm;
+    let needs_space = !has_parameter(&uri, "exclude", Some("NOSPACE"));
     let problem = if is_corrupt && !has_parameter(&uri, "exclude", Some("CORRUPT")) {
         Some("ALARM CORRUPT".to_owned())
-    } else if !has_parameter(&uri, "exclude", Some("NOSPACE")) && has_alarm().await {
+    } else if needs_space && has_alarm().await {
         Some("ALARM NOSPACE".to_owned())
     } else if has_parameter(&uri, "serializable", Some("true")) {
         state.node.status().halted
+    } else if needs_space && state.node.monitor().has_room_only_elsewhere() {
+        // Liveness probes are serializable. They must pass, because a restart frees no space.
+        Some("ALARM NOSPACE".to_owned())
     } else {
         state.check_ready().await
     };
@@ -125,18 +129,25 @@ async fn metrics(State(state): State<HttpState>) -> impl IntoResponse {
     ([(CONTENT_TYPE, "text/plain; version=0.0.4")], text)
 }
 
-/// The checks of `/livez` and `/readyz` in etcd 3.6.
+/// The checks of `/livez` and `/readyz` in etcd 3.6, and `DiskSpace`.
 #[derive(Clone, Copy)]
 enum HealthCheck {
     DataCorruption,
     SerializableRead,
     LinearizableRead,
     NonLearner,
+    /// etcd has no such check, because a full disk ends its process.
+    DiskSpace,
 }
 
 impl HealthCheck {
-    const ALL: [Self; 4] =
-        [Self::DataCorruption, Self::SerializableRead, Self::LinearizableRead, Self::NonLearner];
+    const ALL: [Self; 5] = [
+        Self::DataCorruption,
+        Self::SerializableRead,
+        Self::LinearizableRead,
+        Self::NonLearner,
+        Self::DiskSpace,
+    ];
 
     fn name(self) -> &'static str {
         match self {
@@ -144,6 +155,7 @@ impl HealthCheck {
             Self::SerializableRead => "serializable_read",
             Self::LinearizableRead => "linearizable_read",
             Self::NonLearner => "non_learner",
+            Self::DiskSpace => "disk_space",
         }
     }
 }
@@ -162,6 +174,10 @@ impl HttpState {
             HealthCheck::NonLearner => {
                 grpc::is_learner(&self.node).await.then(|| "the member is a learner".to_owned())
             }
+            HealthCheck::DiskSpace => {
+                let is_full = self.node.monitor().has_room_only_elsewhere();
+                is_full.then(|| "the disk of the member is full".to_owned())
+            }
         }
     }
 
@@ -171,6 +187,52 @@ impl HttpState {
             Err(problem) => Some(problem),
             Ok(()) if !self.availability.has_started() => Some("starting".to_owned()),
             Ok(()) => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use axum::body::Body;
+    use axum::http::Request;
+    use metrics_exporter_prometheus::PrometheusBuilder;
+    use quorate::LocalCluster;
+    use quorate::internals::disk::MemoryDisk;
+    use tower::ServiceExt;
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    /// DUR-45
+    #[tokio::test]
+    async fn a_full_member_is_live_but_not_ready() {
+        let cluster = LocalCluster::new(3, |_, config| config.segment_bytes(4 << 20)).unwrap();
+        let disks = [(); 3].map(|()| MemoryDisk::new());
+        for (member, disk) in disks.iter().enumerate() {
+            let config = cluster.config(member).vfs(Arc::new(disk.clone()));
+            cluster.start_with(member, config).await.unwrap();
+        }
+        cluster.wait_ready(TIMEOUT).await.unwrap();
+        let node = cluster.node(2).unwrap();
+        disks[2].set_capacity(Some(disks[2].used() + (12 << 20)));
+        while node.store().put("k", vec![0; 64 << 10]).await.is_ok() {}
+
+        let availability = Arc::new(Availability::new(node.clone()));
+        availability.start();
+        let routes = router(node, PrometheusBuilder::new().build_recorder().handle(), availability);
+        for (path, status) in [
+            ("/readyz", 503),
+            ("/health", 503),
+            ("/readyz?exclude=disk_space", 200),
+            ("/health?exclude=NOSPACE", 200),
+            ("/health?serializable=true", 200),
+            ("/livez", 200),
+        ] {
+            let request = Request::get(path).body(Body::empty()).unwrap();
+            assert_eq!(routes.clone().oneshot(request).await.unwrap().status(), status, "{path}");
         }
     }
 }

@@ -73,6 +73,7 @@ pub(super) struct SimBackend {
     ended: OnceLock<Option<Arc<Error>>>,
     /// Whether this node is the leader and the only voter.
     leads_alone: AtomicBool,
+    is_in_full_minority: AtomicBool,
     /// `Core::current_as_of` in nanoseconds of the member's own clock; 0 if unknown.
     current_as_of: AtomicU64,
     term: AtomicU64,
@@ -129,6 +130,7 @@ impl SimBackend {
             roles: RoleRecords::default(),
             ended: OnceLock::new(),
             leads_alone: AtomicBool::new(false),
+            is_in_full_minority: AtomicBool::new(false),
             current_as_of: AtomicU64::new(0),
             term: AtomicU64::new(0),
             format: AtomicU8::new(1),
@@ -156,6 +158,7 @@ impl SimBackend {
     /// the world.
     pub(super) fn publish(&self, core: &Core) {
         self.leads_alone.store(core.leads_alone(), Ordering::Relaxed);
+        self.is_in_full_minority.store(core.is_in_full_minority(), Ordering::Relaxed);
         self.current_as_of.store(core.current_as_of().nanos(), Ordering::Relaxed);
         self.cluster.store(core.address().cluster.get(), Ordering::Relaxed);
         self.member.store(core.address().node.get(), Ordering::Relaxed);
@@ -285,6 +288,10 @@ impl LocalData for SimBackend {
         let as_of = self.current_as_of.load(Ordering::Relaxed);
         let now = self.local_now(&*runtime);
         as_of > 0 && now.since(Instant::from_nanos(as_of)) <= age
+    }
+
+    fn is_in_full_minority(&self) -> bool {
+        self.is_in_full_minority.load(Ordering::Relaxed)
     }
 
     fn member_name(&self, member: NodeId) -> Option<String> {

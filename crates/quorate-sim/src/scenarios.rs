@@ -9,6 +9,7 @@ mod clients;
 mod crashes;
 mod dropped_calls;
 mod failover;
+mod full_disks;
 mod job_clock;
 mod jobs;
 mod large_requests;

@@ -66,6 +66,14 @@ impl Monitor {
         wait_ready(&self.node.store(), timeout)
     }
 
+    /// Returns whether this member refuses data for which a quorum is known to have room.
+    ///
+    /// Its [disk is full](crate::DiskStatus::is_full), so a load balancer should use the other
+    /// members. The member can still be [ready](Self::wait_ready), because it keeps its vote.
+    pub fn has_room_only_elsewhere(&self) -> bool {
+        self.node.backend().has_room_only_elsewhere()
+    }
+
     /// Returns the members, locks, queues, schedules, shards and alarms, as this node knows them.
     ///
     /// The call waits up to half an election timeout for a quorum, and otherwise returns older

@@ -671,6 +671,10 @@ impl LocalData for FakeNode {
         self.state.lock().staleness.is_some_and(|known| known <= age)
     }
 
+    fn is_in_full_minority(&self) -> bool {
+        false
+    }
+
     fn member_name(&self, member: NodeId) -> Option<String> {
         Some(self.state.lock().machine.members().get(member)?.name.clone())
     }

@@ -143,6 +143,8 @@ pub const PING: Factor = ratio(1, 2);
 pub const PONG_WAIT: Factor = ONE.times(1);
 /// A client waits this long for the first answer on a new link.
 pub const WELCOME_WAIT: Factor = ONE.times(2);
+/// [`WELCOME_WAIT`] grows to this time while one new link after another exceeds it.
+pub const MAX_WELCOME_WAIT: Factor = ONE.times(8);
 /// A client loses contact after this time without a confirmation by a quorum.
 pub const CLIENT_CONTACT: Factor = ONE.times(2);
 /// A client leaves a member that no quorum has confirmed for this time.
@@ -159,6 +161,8 @@ pub const LASTING_OUTAGE: Factor = ONE.times(3);
 pub const CONNECT_PAUSE: Factor = ratio(1, 32);
 /// The longest pause before a client first looks for a less busy member. Later pauses double.
 pub const BALANCE_PAUSE: Factor = ONE.times(5);
+/// Replaces [`BALANCE_PAUSE`] while only other members have room for data.
+pub const ROOM_PAUSE: Factor = ratio(1, 2);
 
 // ---- the member of a client
 
@@ -240,7 +244,7 @@ const _: () = {
     // A member notices each freeze of its process that could make a client leave.
     assert!(LINK_POLL.is_below(PONG_WAIT));
     // The client decides to leave before the transport closes the link.
-    assert!(WELCOME_WAIT.is_below(IDLE_LINK));
+    assert!(WELCOME_WAIT.is_below(MAX_WELCOME_WAIT) && MAX_WELCOME_WAIT.is_below(IDLE_LINK));
 };
 
 /// A duration in election timeouts.

@@ -4,6 +4,10 @@
 //! another member how many clients it has, and the client moves there if that member has clearly
 //! fewer (Mitzenmacher's "power of two choices"). An answer also shows that the other member has a
 //! quorum, so a client moves only to a member that works.
+//!
+//! A member with a full disk reports [`NO_ROOM`] in place of its number of clients. Its clients
+//! then probe sooner. The member does not refuse them, because it may be the only one that they can
+//! reach, and still serves reads, locks and deletions.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -16,7 +20,7 @@ use super::state::ClientContext;
 use crate::base::format::FormatRange;
 use crate::base::ids::{ClusterId, Revision};
 use crate::base::time::{Instant, timeouts};
-use crate::client::frame::{ClientFrame, LinkIdentity, MemberFrame, MemberMessage};
+use crate::client::frame::{ClientFrame, LinkIdentity, MemberFrame, MemberMessage, NO_ROOM};
 use crate::client::link::{LinkEnd, LinkFailure};
 use crate::client::stream::LinkStream;
 use crate::transport::Lane;
@@ -35,9 +39,11 @@ const MAX_ANSWER_BYTES: usize = 16 << 10;
 
 #[derive(Default)]
 pub(super) struct ClientBalancer {
-    /// How many clients the current member has, according to its last pong.
+    /// How many clients the current member has, according to its welcome or its last pong.
     clients: u64,
-    /// The number of probes since the current member has welcomed the client.
+    /// Whether the current member is the first of this client, and no probe has ended yet.
+    is_first_choice: bool,
+    /// The number of probes since the current member has welcomed the client or run out of room.
     round: u32,
     /// When the client next decides whether to open a probe.
     probe_at: Instant,
@@ -63,15 +69,39 @@ pub(super) struct ProbeLink {
 }
 
 impl ClientBalancer {
-    pub(super) fn on_welcome(&mut self, cx: &mut ClientContext) {
-        self.end_probe(cx);
-        self.clients = 0;
-        self.round = 0;
-        self.plan_probe(cx);
+    pub(super) fn on_welcome(&mut self, cx: &mut ClientContext, clients: u64, is_first: bool) {
+        self.restart(cx, clients);
+        self.is_first_choice = is_first;
+        // Only a new client skips the pause. Behind a load balancer, each move can lead back to the
+        // full member.
+        if !self.delays_connect() {
+            self.plan_probe(cx);
+        }
     }
 
-    pub(super) fn on_pong(&mut self, clients: u64) {
+    pub(super) fn on_pong(&mut self, cx: &mut ClientContext, clients: u64) {
+        if clients == NO_ROOM && !self.is_member_full() {
+            self.restart(cx, clients);
+        }
         self.clients = clients;
+    }
+
+    /// Forgets the earlier probes, and makes the next one due.
+    fn restart(&mut self, cx: &mut ClientContext, clients: u64) {
+        self.end_probe(cx);
+        self.clients = clients;
+        self.round = 0;
+        self.probe_at = cx.now;
+    }
+
+    /// Returns whether the current member refuses data that other members would accept.
+    pub(super) fn is_member_full(&self) -> bool {
+        self.clients == NO_ROOM
+    }
+
+    /// Returns whether `connect` waits for a probe, so that the first write finds room.
+    pub(super) fn delays_connect(&self) -> bool {
+        self.is_first_choice && self.is_member_full()
     }
 
     /// Returns the number of a new probe if one is due.
@@ -84,8 +114,9 @@ impl ClientBalancer {
         }
 
         // Do not probe if the client has tied leases, which end when the client stays disconnected.
-        // A slow move to another member could end them.
-        let is_worthwhile = self.clients >= MIN_CLIENTS && !cx.has_tied_leases;
+        // A slow move to another member could end them. Only failing writes are worth that risk.
+        let is_worthwhile =
+            self.is_member_full() || (self.clients >= MIN_CLIENTS && !cx.has_tied_leases);
         self.round = self.round.saturating_add(u32::from(is_worthwhile));
         self.plan_probe(cx);
         if !is_worthwhile {
@@ -99,7 +130,9 @@ impl ClientBalancer {
     }
 
     fn plan_probe(&mut self, cx: &ClientContext) {
-        let factor = timeouts::BALANCE_PAUSE.times(1 << self.round.min(MAX_DOUBLINGS));
+        let first =
+            if self.is_member_full() { timeouts::ROOM_PAUSE } else { timeouts::BALANCE_PAUSE };
+        let factor = first.times(1 << self.round.min(MAX_DOUBLINGS));
         let max = factor.of(cx.limits.election_timeout);
         self.probe_at = cx.now.after(cx.jitter(max));
     }
@@ -130,6 +163,8 @@ impl ClientBalancer {
     }
 
     pub(super) fn end_probe(&mut self, cx: &mut ClientContext) {
+        cx.has_output |= self.delays_connect();
+        self.is_first_choice = false;
         cx.wakeups.wakers.extend(self.probe.take().and_then(|probe| probe.waker));
     }
 

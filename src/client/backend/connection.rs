@@ -6,6 +6,10 @@
 //! ordinary election time to finish. A client has therefore moved after about three timeouts, which
 //! leaves its sessions four timeouts to renew their leases. The members that it tries next may be
 //! cut off too, so for a while it leaves each one at the first sign of a missing quorum.
+//!
+//! A handshake takes several round trips and much processor time, so an overload delays it most. A
+//! client that gives up discards that work, and adds a new handshake to the load. With a fixed
+//! limit, no client might ever connect. So the limit grows after several handshakes exceed it.
 
 use std::collections::VecDeque;
 use std::task::Waker;
@@ -29,6 +33,8 @@ pub(super) struct ClientConnection {
     pub(super) position: usize,
     /// The number of links opened since `confirmed_at` was last updated by a pong.
     attempts: u32,
+    /// The number of handshakes that have timed out since the last welcome.
+    late_handshakes: u32,
     /// When the next link is opened.
     open_at: Instant,
     /// When the client last learned that its member is current, that is, confirmed by a quorum.
@@ -85,6 +91,7 @@ impl ClientConnection {
             last_number: 0,
             position,
             attempts: 0,
+            late_handshakes: 0,
             open_at: now,
             confirmed_at: now,
             contact_at: now,
@@ -98,10 +105,13 @@ impl ClientConnection {
     ///
     /// Returns the new link's number.
     pub(super) fn tick(&mut self, cx: &mut ClientContext) -> Option<u64> {
-        if let Some(link) = self.link.as_ref().filter(|link| link.silent_at(cx) <= cx.now) {
+        if let Some(link) = self.link.as_ref().filter(|link| self.silent_at(cx, link) <= cx.now) {
             let number = link.number;
             let span = cx.now.since(link.heard_at);
             let reason = format!("the member has not responded for {span:.1?}");
+            if cx.route.is_none() {
+                self.late_handshakes = self.late_handshakes.saturating_add(1);
+            }
             self.fail(cx, number, LinkFailure::temporary(reason));
         }
         if let Some(outage) = &mut self.outage {
@@ -130,7 +140,22 @@ impl ClientConnection {
 
     /// Returns when the current link times out, or, if there is no link, when to open the next one.
     pub(super) fn wake_at(&self, cx: &ClientContext) -> Instant {
-        self.link.as_ref().map_or(self.open_at, |link| link.silent_at(cx))
+        self.link.as_ref().map_or(self.open_at, |link| self.silent_at(cx, link))
+    }
+
+    /// Returns the time at which the link will count as silent if no further bytes arrive.
+    ///
+    /// The timeout is longer until the member has welcomed the client. That leaves time for the
+    /// handshake, and for a member that must first catch up.
+    fn silent_at(&self, cx: &ClientContext, link: &CurrentLink) -> Instant {
+        let wait = match self.late_handshakes {
+            _ if cx.route.is_some() => timeouts::PONG_WAIT,
+            // Two members can be frozen, and the sessions need the third one soon.
+            0 | 1 => timeouts::WELCOME_WAIT,
+            2 => timeouts::WELCOME_WAIT.times(2),
+            _ => timeouts::MAX_WELCOME_WAIT,
+        };
+        link.heard_at.after(wait.of(cx.limits.election_timeout))
     }
 
     /// Ends a link, unless the client has given it up already.
@@ -168,10 +193,10 @@ impl ClientConnection {
     }
 
     /// Leaves the current member, and selects the member `distance` positions further on.
-    pub(super) fn move_by(&mut self, cx: &mut ClientContext, distance: usize) {
+    pub(super) fn move_by(&mut self, cx: &mut ClientContext, distance: usize, reason: &str) {
         let Some(number) = cx.route else { return };
         let position = self.position + distance;
-        self.fail(cx, number, LinkFailure::temporary("another member has fewer clients"));
+        self.fail(cx, number, LinkFailure::temporary(reason));
         self.position = position;
     }
 
@@ -198,6 +223,7 @@ impl ClientConnection {
         cx.route = Some(link.number);
         cx.obstacle = None;
         self.failures.0.clear();
+        self.late_handshakes = 0;
         if let Some(outage) = &mut self.outage {
             outage.on_welcome();
         }
@@ -341,17 +367,6 @@ impl ClientConnection {
 
     fn current(&mut self, number: u64) -> Option<&mut CurrentLink> {
         self.link.as_mut().filter(|link| link.number == number)
-    }
-}
-
-impl CurrentLink {
-    /// Returns the time at which the link will count as silent if no further bytes arrive.
-    ///
-    /// The timeout is doubled until the member has welcomed the client. That leaves time for the
-    /// handshake, and for a member that must first catch up.
-    fn silent_at(&self, cx: &ClientContext) -> Instant {
-        let wait = if cx.route.is_some() { timeouts::PONG_WAIT } else { timeouts::WELCOME_WAIT };
-        self.heard_at.after(wait.of(cx.limits.election_timeout))
     }
 }
 

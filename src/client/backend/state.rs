@@ -395,14 +395,14 @@ impl ClientState {
                 }
                 return;
             }
-            MemberMessage::Welcome { format, cluster, member, limits, .. }
+            MemberMessage::Welcome { format, cluster, member, limits, clients }
                 if !is_welcomed
                     && FormatRange::SUPPORTED.contains(format)
                     && accepts_cluster(cluster)
                     && !limits.election_timeout.is_zero() =>
             {
                 cx.info.format = format;
-                self.on_welcome(cluster, member, limits);
+                self.on_welcome(cluster, member, limits, clients);
             }
             _ if !is_welcomed || revision < cx.info.revision => {
                 self.fail_link(link, LinkFailure::temporary(INVALID_FRAME));
@@ -410,7 +410,7 @@ impl ClientState {
             }
             MemberMessage::Welcome { .. } => {}
             MemberMessage::Pong { number, is_current, has_leader, watched, clients } => {
-                self.balancer.on_pong(clients);
+                self.balancer.on_pong(cx, clients);
                 self.watchers.on_pong(cx, number, watched);
                 self.connection.on_pong(cx, number, is_current, has_leader);
             }
@@ -444,8 +444,9 @@ impl ClientState {
         }
     }
 
-    fn on_welcome(&mut self, cluster: ClusterId, member: NodeId, limits: Limits) {
+    fn on_welcome(&mut self, cluster: ClusterId, member: NodeId, limits: Limits, clients: u64) {
         let cx = &mut self.cx;
+        let is_first = !cx.was_served();
         let min_ttl = timeouts::CLIENT_SESSION.of(limits.election_timeout);
         cx.limits = Limits { min_session_ttl: limits.min_session_ttl.max(min_ttl), ..limits };
         cx.info.cluster = cluster;
@@ -454,21 +455,29 @@ impl ClientState {
             self.upkeep_at.min(cx.now.after(timeouts::PING.of(limits.election_timeout)));
 
         self.connection.on_welcome(cx);
-        self.balancer.on_welcome(cx);
+        self.balancer.on_welcome(cx, clients, is_first);
+        if self.balancer.delays_connect() {
+            self.upkeep_at = cx.now;
+        }
         self.writes.on_new_link(cx.now);
         self.lookups.on_new_link();
         self.watchers.on_new_link();
     }
 
-    /// Ends a probe, and moves to the probed member if it has fewer clients than the current one.
+    /// Ends a probe, and moves to the probed member if it is better than the current one.
     pub(super) fn on_probe_answer(&mut self, number: u64, answer: Option<&MemberMessage>) {
         let is_better = self.balancer.on_answer(&mut self.cx, number, answer);
-        let can_move = !self.cx.has_tied_leases
-            && self.closing.is_none()
-            && self.writes.bytes() <= MAX_MOVED_BYTES;
-        if is_better && can_move {
-            self.connection.move_by(&mut self.cx, self.balancer.distance());
+        if !is_better || self.closing.is_some() {
+            return;
         }
+        let reason = if self.balancer.is_member_full() {
+            "the disk of the member is full"
+        } else if !self.cx.has_tied_leases && self.writes.bytes() <= MAX_MOVED_BYTES {
+            "another member has fewer clients"
+        } else {
+            return;
+        };
+        self.connection.move_by(&mut self.cx, self.balancer.distance(), reason);
     }
 
     /// Returns the next bytes of a link. If there are none, registers `waker` for further output.
@@ -500,7 +509,7 @@ impl ClientState {
                 }
             }
             self.writes.send(&mut self.cx, stream);
-            if has_room {
+            if has_room && !self.balancer.delays_connect() {
                 self.lookups.send(&mut self.cx, stream);
             }
         }

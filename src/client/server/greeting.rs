@@ -8,7 +8,6 @@ use bytes::Bytes;
 use super::ServedClient;
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{ClusterId, Revision, Term};
-use crate::base::sync::atomic::Ordering;
 use crate::base::time::Instant;
 use crate::client::frame::{MemberFrame, MemberMessage};
 use crate::client::link::{LinkEnd, LinkFailure};
@@ -79,7 +78,7 @@ impl ServedClient {
         let format = link_format(info.format, limits.formats, formats)?;
         self.presence.lock().report_connection();
         let BackendInfo { cluster, member, .. } = info;
-        let clients = self.server.links.load(Ordering::Relaxed);
+        let clients = self.server.reported_clients();
         Ok(MemberMessage::Welcome { format, cluster, member, limits, clients })
     }
 }

@@ -539,7 +539,7 @@ impl MemberLink {
         let watched = if are_idle { matched } else { Revision::new(0) };
         let is_current = self.is_current_within(timeout);
         let has_leader = watches.has_leader();
-        let clients = server.links.load(Ordering::Relaxed);
+        let clients = server.reported_clients();
         self.send(MemberMessage::Pong { number, is_current, has_leader, watched, clients });
     }
 

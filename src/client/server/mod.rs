@@ -26,6 +26,7 @@ use crate::base::members::MAX_NAME_BYTES;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use crate::base::time::Instant;
+use crate::client::frame::NO_ROOM;
 use crate::config::BufferBudget;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::KeyValues;
@@ -102,6 +103,15 @@ struct ClientServerShared {
 impl ClientServerShared {
     fn buffers(&self) -> BufferBudget {
         self.store.limits().buffers
+    }
+
+    /// Returns the number by which clients choose between the members.
+    fn reported_clients(&self) -> u64 {
+        if self.backend.has_room_only_elsewhere() {
+            NO_ROOM
+        } else {
+            self.links.load(Ordering::Relaxed)
+        }
     }
 
     /// Returns the size up to which a frame needs no reservation (`frame_pool.rs`).

@@ -47,6 +47,11 @@ impl Core {
         }
     }
 
+    /// Returns whether this member refuses data for which the disks of a quorum have room.
+    pub fn is_in_full_minority(&self) -> bool {
+        ReportedMembers::new(&self.serving, self.stage.replica()).is_in_full_minority()
+    }
+
     /// Returns the Raft role. Unlike the status, it tells a pre-candidate from a candidate.
     #[cfg(any(test, feature = "internals"))]
     pub fn role(&self) -> ConsensusRole {

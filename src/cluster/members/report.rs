@@ -11,6 +11,7 @@ use crate::base::members::{
 };
 use crate::base::time::timeouts;
 use crate::base::vec_map::VecMap;
+use crate::cluster::replication::disk::DiskRoom;
 use crate::cluster::replication::{Context, RaftReplica, ServingState};
 use crate::state_machine::{Member, MemberChange, Membership, StopStage};
 
@@ -125,6 +126,27 @@ impl<'a> ReportedMembers<'a> {
         };
         let voters = self.members.iter().filter(|member| !member.learner);
         voters.map(|member| member.id).filter(is_lagging).collect()
+    }
+
+    /// Returns whether this member refuses data for which a quorum is known to have room.
+    ///
+    /// A brief shortage does not count, because the writes wait for its end. Without a recent
+    /// report the result is false, so that the members never all send their callers away.
+    pub fn is_in_full_minority(&self) -> bool {
+        let Self { cx, members, .. } = self;
+        let disk = &self.serving.disk;
+        let has_room = |voter: &&Member| {
+            let progress = self.report().members.get(&voter.id);
+            voter.id != cx.identity.node
+                && self.is_heard_in_report(voter)
+                && progress.is_some_and(|progress| !progress.is_disk_full)
+        };
+        let voters = members.iter().filter(|member| !member.learner);
+        disk.is_full()
+            && disk.room_without_failure() < DiskRoom::Data
+            && disk.majority_room(cx) == DiskRoom::Data
+            && cx.has_contact()
+            && voters.filter(has_room).count() > members.voter_count() / 2
     }
 
     fn info(&self, member: &Member) -> MemberInfo {

@@ -78,7 +78,8 @@ fn status_changes(node: Node) -> BoxStream<'static, ServingStatus> {
 }
 
 async fn serving_status(node: &Node) -> ServingStatus {
-    check_ready(node).await.map_or(ServingStatus::NotServing, |()| ServingStatus::Serving)
+    let is_serving = check_ready(node).await.is_ok() && !node.monitor().has_room_only_elsewhere();
+    if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing }
 }
 
 fn response(status: ServingStatus) -> HealthCheckResponse {

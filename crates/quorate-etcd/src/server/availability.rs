@@ -77,7 +77,7 @@ pub(crate) struct Availability {
 }
 
 impl Availability {
-    pub(super) fn new(node: Node) -> Self {
+    pub(crate) fn new(node: Node) -> Self {
         Self {
             node,
             phase: watch::Sender::new(ServicePhase::Starting),
@@ -86,7 +86,7 @@ impl Availability {
     }
 
     /// Accepts all calls from now on.
-    pub(super) fn start(&self) {
+    pub(crate) fn start(&self) {
         self.phase.send_replace(ServicePhase::Serving);
     }
 

@@ -485,7 +485,8 @@ impl ExhaustedMember {
 /// DUR-36: A lock waits even if the writes that add data already fail without waiting.
 #[test]
 fn locks_wait_while_their_member_briefly_takes_no_entries() {
-    for case in 0..36 {
+    // The cases of a client have no earlier shortage, because it would have moved (SEL-24).
+    for case in 0..27 {
         let later_kib = [DATA_KIB, CLEANUP_KIB, EXHAUSTED_KIB][case / 3 % 3];
         let earlier_kib = [DATA_KIB, CLEANUP_KIB][case / 9 % 2];
         let caller = [Caller::Member, Caller::Client][case / 18];

@@ -175,6 +175,33 @@ fn a_session_outlives_a_member_that_fails_in_any_way() {
     }
 }
 
+/// SEL-25. Each new connection is delayed, like a handshake on a machine that is overloaded.
+#[test]
+fn a_client_connects_although_each_handshake_is_slow() {
+    for (delay, timeout) in [(SECOND * 3, SECOND * 10), (SECOND * 7, SECOND * 20)] {
+        let scenario = Scenario::for_clients();
+        let cluster = &scenario.cluster;
+        let connect = cluster.connect("worker", Access::all()).timeout(timeout);
+        let (sender, receiver) = std::sync::mpsc::channel();
+        cluster.spawn(async move { sender.send(connect.await).unwrap() });
+        let mut delayed = None;
+        while cluster.run_until(timeout, |_| cluster.member_of("worker") != delayed).unwrap() {
+            delayed = cluster.member_of("worker");
+            if delayed.is_some() {
+                cluster.hold_connection("worker", delay).unwrap();
+            }
+        }
+        let store = receiver.try_recv().unwrap().unwrap();
+
+        // The next failover has the short limits again.
+        cluster.reset_connection("worker").unwrap();
+        let has_moved = |_: &_| ![&None, &delayed].contains(&&cluster.member_of("worker"));
+        assert!(cluster.run_until(SECOND, has_moved).unwrap());
+        cluster.hold_connection("worker", SECOND * 60).unwrap();
+        scenario.wait(store.get("k").timeout(SECOND * 3)).unwrap();
+    }
+}
+
 /// REC-1
 #[test]
 fn a_session_is_valid_although_its_grant_has_taken_longer_than_its_ttl() {

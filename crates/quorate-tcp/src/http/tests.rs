@@ -3,7 +3,8 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use quorate::{Config, LocalNetwork};
+use quorate::internals::disk::MemoryDisk;
+use quorate::{Access, Config, ErrorKind, LocalCluster, LocalNetwork};
 
 use super::*;
 
@@ -44,6 +45,32 @@ fn a_node_is_live_and_has_a_page_before_it_is_ready() {
     // Connections that send nothing do not block a probe.
     let _idle = Vec::from_iter((0..100).map(|_| TcpStream::connect(http.probes_addr()).unwrap()));
     check(http.probes_addr(), "/ready", 200);
+}
+
+/// DUR-45, SEL-24
+#[test]
+fn a_full_member_fails_its_probe_but_still_serves_an_operator() {
+    let cluster = LocalCluster::new(3, |_, config| config.segment_bytes(4 << 20)).unwrap();
+    let disks = [(); 3].map(|()| MemoryDisk::new());
+    for (member, disk) in disks.iter().enumerate() {
+        let config = cluster.config(member).vfs(Arc::new(disk.clone()));
+        cluster.start_with(member, config).wait().unwrap();
+    }
+    cluster.wait_ready(TIMEOUT).wait().unwrap();
+    let node = cluster.node(2).unwrap();
+    disks[2].set_capacity(Some(disks[2].used() + (12 << 20)));
+    while node.store().put("k", vec![0; 64 << 10]).wait().is_ok() {}
+    let http = serve(&node, "127.0.0.1:0", "127.0.0.1:0").unwrap();
+    check(http.probes_addr(), "/ready", 503);
+    check(http.probes_addr(), "/live", 200);
+    node.wait_ready(TIMEOUT).wait().unwrap();
+
+    let connector = cluster.connector(&[2], "operator", Access::all());
+    let operator = quorate::client::connect(connector).wait().unwrap();
+    assert_eq!(operator.put("new", "").wait().unwrap_err().kind(), ErrorKind::NoSpace);
+    // The deletion also needs the vote of the full member.
+    cluster.crash(0).wait().unwrap();
+    operator.delete("k").timeout(TIMEOUT).wait().unwrap();
 }
 
 /// Only Linux has a second loopback address by default.

@@ -323,6 +323,10 @@ impl Error {
     /// [`Lost`](ErrorKind::Lost). After a loss, acquire the guard again first. Before you repeat a
     /// write, check its [`outcome`](Self::outcome).
     ///
+    /// [`Closed`](ErrorKind::Closed), [`Halted`](ErrorKind::Halted) and
+    /// [`Refused`](ErrorKind::Refused) are not transient, but another process may be able to do the
+    /// work. So a server reports them as unavailability too.
+    ///
     /// ```no_run
     /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
     /// match store.put("last-seen", "now").await {

@@ -60,7 +60,7 @@ guides! {
     groups_and_shards "guides/" "groups-and-shards";
     guarantees "reference/" "guarantees" "corrupt-values" "divergence" "bootstrap" "full-disks"
         "lost-disks-and-old-copies";
-    http_service "guides/" "http-service";
+    http_service "guides/" "http-service" "when-a-caller-hangs-up";
     job_rules "reference/" "job-rules" "access" "clock-jumps" "overlapping-runs"
         "runners-of-schedules" "time-zones";
     jobs "guides/" "jobs" "order";

@@ -9,13 +9,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::{Path, State};
+use axum::extract::{Path, Request, State};
 use axum::http::{StatusCode, Uri};
+use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
 use quorate::election::Leadership;
 use quorate::watch::Cache;
-use quorate::{KeyRange, Store, WriteOutcome};
+use quorate::{ErrorKind, KeyRange, Store, WriteOutcome};
 use quorate_tcp::{Replica, Task};
 
 const ELECTION: &str = "scheduler";
@@ -40,6 +41,7 @@ async fn serve() -> anyhow::Result<()> {
         .route("/customers/{id}/invoices", post(next_invoice))
         .route("/greeting", get(greeting))
         .route("/scheduler", get(scheduler_status))
+        .layer(middleware::from_fn(run_to_end))
         .with_state(service);
 
     let server = Task::spawn(axum::serve(listener, app).with_graceful_shutdown(replica.stopping()));
@@ -95,11 +97,14 @@ impl From<quorate::Error> for HttpError {
     fn from(error: quorate::Error) -> Self {
         // The text names members and locks, so it goes to the log and not to the caller.
         tracing::warn!(%error, "a request has failed");
+        // These errors are final for this process, but another replica can serve the request.
+        let has_ended =
+            matches!(error.kind(), ErrorKind::Closed | ErrorKind::Halted | ErrorKind::Refused);
         Self(match error {
             _ if error.is_contended() => StatusCode::CONFLICT,
             _ if error.is_invalid() => StatusCode::BAD_REQUEST,
             _ if error.outcome() == WriteOutcome::Unknown => StatusCode::INTERNAL_SERVER_ERROR,
-            _ if error.is_transient() => StatusCode::SERVICE_UNAVAILABLE,
+            _ if error.is_transient() || has_ended => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         })
     }
@@ -109,6 +114,11 @@ impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         self.0.into_response()
     }
+}
+
+/// Runs each handler in a task of its own, which continues if the caller hangs up.
+async fn run_to_end(request: Request, next: Next) -> Result<Response, StatusCode> {
+    tokio::spawn(next.run(request)).await.map_err(|_panic| StatusCode::INTERNAL_SERVER_ERROR)
 }
 
 async fn scheduler_status(State(service): State<Service>, uri: Uri) -> Result<Response, HttpError> {
@@ -146,5 +156,66 @@ async fn invoices_have_distinct_numbers_and_errors_have_their_status() -> anyhow
     cluster.crash(1).await?;
     cluster.crash(2).await?;
     assert_eq!(next(&one).await, Err(StatusCode::SERVICE_UNAVAILABLE));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_replica_that_stops_is_unavailable() -> anyhow::Result<()> {
+    let cluster = quorate::LocalCluster::open(1).await?;
+    let service = Service::open(cluster.store(0)?, "one").await?;
+    let lock = service.store.lock("customer/7");
+    let _guard = lock.acquire().await?;
+    let stop = async {
+        while lock.contenders().await?.waiters.is_empty() {
+            tokio::task::yield_now().await;
+        }
+        cluster.stop(0).await
+    };
+    let (waited, stopped) = tokio::join!(next_invoice(State(service.clone()), Path(7)), stop);
+    stopped?;
+    for result in [waited, greeting(State(service)).await] {
+        assert_eq!(result.map_err(|error| error.0), Err(StatusCode::SERVICE_UNAVAILABLE));
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_lock_covers_a_statement_although_the_caller_hangs_up() -> anyhow::Result<()> {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::sync::{mpsc, oneshot};
+
+    let cluster = quorate::LocalCluster::open(1).await?;
+    let store = cluster.store(0)?;
+    // This test acts as the database: it receives each statement, and decides when that ends.
+    let (database, mut statements) = mpsc::unbounded_channel();
+    let deposit = post(async move |State(store): State<Store>| {
+        let _guard = store.lock("account").acquire().await.expect("the node runs");
+        let (statement, result) = oneshot::channel::<()>();
+        database.send(statement).expect("the test runs");
+        result.await.expect("the statement ends");
+    });
+    let app = Router::new()
+        .route("/safe", deposit.clone().layer(middleware::from_fn(run_to_end)))
+        .route("/plain", deposit)
+        .with_state(store.clone());
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+    let address = listener.local_addr()?;
+    tokio::spawn(axum::serve(listener, app).into_future());
+
+    let lock = store.lock("account");
+    for path in ["/plain", "/safe"] {
+        let mut caller = tokio::net::TcpStream::connect(address).await?;
+        caller.write_all(format!("POST {path} HTTP/1.1\r\nHost: a\r\n\r\n").as_bytes()).await?;
+        let statement = statements.recv().await.expect("the server runs");
+        caller.shutdown().await?;
+        assert_eq!(caller.read(&mut [0]).await?, 0, "the server gives up the request");
+
+        // The plain handler has released the lock while its statement still runs.
+        if path == "/safe" {
+            assert!(lock.try_acquire().await?.is_none(), "the lock is free during the statement");
+            statement.send(()).expect("the handler waits for the statement");
+        }
+        lock.acquire().timeout(TIMEOUT * 30).await?.release().await?;
+    }
     Ok(())
 }

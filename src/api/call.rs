@@ -213,8 +213,7 @@ impl<T> Call<T> {
         let mut steps = steps(CallContext {
             store: self.store.clone(),
             timeout: self.timeout.filter(|_| self.goal.is_none()),
-            // No single request gives up while the caller is willing to wait.
-            min_timeout: self.timeout.unwrap_or_default(),
+            min_timeout: Duration::ZERO,
             // A call with a timeout must not write the log, because the disk could block its thread
             // beyond the timeout.
             runs_log_io: is_blocking && self.timeout.is_none(),
@@ -289,13 +288,18 @@ impl CallContext {
 
     /// Returns the context for requests that are repeated after a timeout, as all loops do.
     pub(crate) fn for_retries(self) -> Self {
-        Self { min_timeout: self.min_timeout.max(self.store.limits().retry_timeout()), ..self }
+        Self { min_timeout: self.store.limits().retry_timeout(), ..self }
     }
 
     /// Returns the timeout of each request.
     pub(crate) fn request_timeout(&self) -> Duration {
         let timeout = self.timeout.unwrap_or_else(|| self.store.backend().default_timeout());
-        timeout.max(self.min_timeout)
+        let timeout = timeout.max(self.min_timeout);
+        if self.limit.is_none() {
+            return timeout;
+        }
+        // No single request gives up before the call, whose error says more.
+        timeout.max(self.remaining().saturating_add(MAX_RESPONSE_DELAY))
     }
 
     /// Returns the time that is left of the timeout of the whole call.
@@ -336,7 +340,7 @@ impl CallContext {
         if self.runs_log_io {
             return request.block();
         }
-        if self.timeout.is_none() && self.min_timeout.is_zero() {
+        if self.timeout.is_none() && self.limit.is_none() && self.min_timeout.is_zero() {
             return request.await;
         }
         request.with_timeout(self.request_timeout()).await

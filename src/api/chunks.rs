@@ -215,7 +215,12 @@ impl ReadQuery for ChunksQuery {
         Lookup::Chunk { query: self.first.clone(), freshness }
     }
 
-    fn convert(&mut self, store: &Store, response: Response) -> Result<Steps<RangeChunks>> {
+    fn convert(
+        &mut self,
+        store: &Store,
+        response: Response,
+        _: Option<Instant>,
+    ) -> Result<Steps<RangeChunks>> {
         let page = ChunkPage::from_response(response)?;
         Ok(Steps::Done(self.stream(store, page.revision, ChunksState::Received(page))))
     }

@@ -45,7 +45,7 @@ impl<Q: ReadQuery> Method for Read<Q> {
 
     fn finish(&mut self, store: &Store, response: Response) -> Result<Steps<Q::Response>> {
         let Some(local) = store.backend().local() else {
-            return self.query.convert(store, response);
+            return self.query.convert(store, response, self.deadline);
         };
         let reader = check_reached(local.response_reader()?, &self.freshness)?;
         self.query.run(store, reader, self.deadline)

@@ -146,7 +146,12 @@ impl ReadQuery for GetQuery {
         Query { at: self.at, ..Query::new(KeyRange::key(&self.key)) }.to_lookup(freshness)
     }
 
-    fn convert(&mut self, store: &Store, response: Response) -> Result<Steps<GetResponse>> {
+    fn convert(
+        &mut self,
+        store: &Store,
+        response: Response,
+        _: Option<Instant>,
+    ) -> Result<Steps<GetResponse>> {
         let RangeResponse { header, mut kvs, .. } = convert_range(store, response)?;
         Ok(Steps::Done(GetResponse { header, kv: kvs.pop() }))
     }
@@ -348,7 +353,12 @@ impl ReadQuery for Query {
         Lookup::Keys { txn, freshness }
     }
 
-    fn convert(&mut self, store: &Store, response: Response) -> Result<Steps<RangeResponse>> {
+    fn convert(
+        &mut self,
+        store: &Store,
+        response: Response,
+        _: Option<Instant>,
+    ) -> Result<Steps<RangeResponse>> {
         convert_range(store, response).map(Steps::Done)
     }
 
@@ -394,7 +404,12 @@ impl ReadQuery for TxnCommand {
         Lookup::Keys { txn: self.clone(), freshness }
     }
 
-    fn convert(&mut self, _: &Store, response: Response) -> Result<Steps<TxnCommandResponse>> {
+    fn convert(
+        &mut self,
+        _: &Store,
+        response: Response,
+        _: Option<Instant>,
+    ) -> Result<Steps<TxnCommandResponse>> {
         TxnCommandResponse::from_response(response).map(Steps::Done)
     }
 }

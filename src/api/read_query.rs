@@ -41,7 +41,14 @@ pub(crate) trait ReadQuery: Unpin {
     fn to_lookup(&self, freshness: Freshness) -> Lookup;
 
     /// Converts the response that a client receives for its [`to_lookup`](Self::to_lookup) request.
-    fn convert(&mut self, store: &Store, response: Response) -> Result<Steps<Self::Response>>;
+    ///
+    /// `deadline` is the deadline of the call. No further request times out before it.
+    fn convert(
+        &mut self,
+        store: &Store,
+        response: Response,
+        deadline: Option<Instant>,
+    ) -> Result<Steps<Self::Response>>;
 }
 
 /// Runs the first step of a read, and returns the remaining steps. `convert` receives the result.

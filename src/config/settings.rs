@@ -182,7 +182,7 @@ define_config! {
     election_timeout(Duration): Duration = ms(1_000), range (ms(0), ms(50_000));
 
     /// Sets the timeout of requests that do not set their own.
-    /// The requests that locks, campaigns and loops repeat have at least ten election timeouts.
+    /// Locks, campaigns and loops wait at least ten election timeouts before they repeat a request.
     /// Default: 5 s plus two election timeouts, to survive an election. Minimum: 1 ms.
     /// While the disk hangs, a blocking call without its own timeout can take longer than this.
     request_timeout(Duration): Option<Duration> = None,

@@ -123,7 +123,12 @@ impl ReadQuery for ListQuery {
     /// On a client, takes the first chunk and returns the steps that request the remaining chunks.
     ///
     /// A client reads in chunks, because the size of one response is limited.
-    fn convert(&mut self, store: &Store, response: Response) -> Result<Steps<Listing>> {
+    fn convert(
+        &mut self,
+        store: &Store,
+        response: Response,
+        deadline: Option<Instant>,
+    ) -> Result<Steps<Listing>> {
         let mut watcher = self.watcher.take().expect("`prepare` has started the watcher");
         let ChunkPage { revision, mut kvs, mut more } = ChunkPage::from_response(response)?;
         // Position the watcher now, so that the member keeps the changes after `revision` while
@@ -139,7 +144,9 @@ impl ReadQuery for ListQuery {
                 let query = ChunkQuery { at: Some(revision), after, ..first.clone() };
                 let freshness = Freshness { serializable: true, ..Freshness::default() };
                 let request = Request::lookup(Lookup::Chunk { query, freshness });
-                let response = store.start(request, store.limits().request_timeout)?.await?;
+                let default_timeout = store.limits().request_timeout;
+                let timeout = deadline.map_or(default_timeout, |at| at.since(store.now()));
+                let response = store.start(request, timeout.max(default_timeout))?.await?;
                 let page = ChunkPage::from_response(response)?;
                 more = page.more && !page.kvs.is_empty();
                 kvs.extend(page.kvs);

@@ -8,8 +8,9 @@ use parking_lot::Mutex;
 use super::Scenario;
 use super::locks::TTL;
 use super::roles::{HOSTS, builder, with_defaults};
+use crate::Faults;
 use quorate::internals::sample;
-use quorate::{Config, Error, Op};
+use quorate::{Config, Error, KeyRange, Op};
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -104,6 +105,19 @@ fn a_request_enters_once_if_writes_take_longer_than_the_request_timeout() {
         }
         assert_eq!(*attempts.lock(), [1, 1], "{host:?}");
     }
+}
+
+/// SEL-12: The listing needs several chunks.
+#[test]
+fn the_timeout_of_a_listing_applies_to_all_its_chunks() {
+    let hasty = |config: Config| with_defaults(config).request_timeout(MS * 300);
+    let scenario = Scenario::of(builder(7).config(hasty));
+    let client = scenario.client("app", &scenario.leader);
+    for number in 0..5 {
+        scenario.wait(client.put(format!("k{number}"), vec![0; 1 << 20]).timeout(TTL)).unwrap();
+    }
+    scenario.cluster.inject_faults(Faults::none().delay(MS * 200..MS * 201));
+    drop(scenario.wait(client.cache(KeyRange::prefix("k")).timeout(TTL * 10)).unwrap());
 }
 
 /// REC-6, REC-12, REC-86

@@ -56,7 +56,7 @@ pub struct LockGuard {
     /// `None` unless the loop of the work has a timeout for progress.
     progress: Option<ProgressReporter>,
     /// Deletes the key after the loss of an outer fence, even if the holder hangs.
-    _cleanup: Option<BackgroundTask>,
+    cleanup: Option<BackgroundTask>,
 }
 
 impl LockGuard {
@@ -64,7 +64,7 @@ impl LockGuard {
         let entry = Arc::new(entry);
         let cleanup = entry.outer().map(|outer| {
             let entry = Arc::clone(&entry);
-            outer.release_after_loss(entry.session_ref.clone(), move || entry.leave_in_background())
+            outer.release_after_loss(entry.session_ref.clone(), move || entry.leave_again())
         });
         Self {
             store: entry.fenced_store(),
@@ -73,7 +73,7 @@ impl LockGuard {
             granted_at: None,
             is_owned_by_loop: false,
             progress: None,
-            _cleanup: cleanup,
+            cleanup,
         }
     }
 
@@ -122,7 +122,7 @@ impl LockGuard {
             granted_at: None,
             is_owned_by_loop: true,
             progress: None,
-            _cleanup: None,
+            cleanup: None,
         }
     }
 
@@ -310,6 +310,7 @@ impl LockGuard {
     pub(super) async fn leave(mut self, context: &CallContext) -> Result<bool> {
         self.before_leaving();
         let leave = self.entry.leave(context);
+        let _cleanup = self.cleanup.take();
         // Drop the guard now. After a failed request, dropping it would start a second deletion.
         drop(self);
         leave.await

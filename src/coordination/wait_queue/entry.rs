@@ -144,6 +144,14 @@ impl WaitQueueEntry {
         }
     }
 
+    /// Deletes the key in the background, even if the holder has requested that already.
+    ///
+    /// That request may have failed, and a holder that hangs never repeats it.
+    pub(in crate::coordination) fn leave_again(&self) {
+        self.deletion_requested.store(false, Ordering::SeqCst);
+        self.leave_in_background();
+    }
+
     /// Deletes the key. Returns whether it still existed.
     ///
     /// The caller must poll the result. If the request then fails or is dropped, the key is deleted

@@ -12,7 +12,7 @@ use super::dropped_calls::poll_once;
 use super::locks::{TTL, for_each_case};
 use super::roles::{HOSTS, builder};
 use quorate::internals::sample;
-use quorate::{ErrorKind, Result, Store};
+use quorate::{ErrorKind, LeaseId, Op, Result, Store};
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -183,5 +183,18 @@ fn the_holder_of_a_guard_that_has_lost_its_fence_can_release_it_early() {
         drop(dropped);
         assert!(scenario.wait(released.release()).unwrap());
         assert_eq!(scenario.entries(), [], "{host:?} {kind:?}");
+    });
+}
+
+/// REC-94: The holder never sees that the cluster has rejected its release.
+#[test]
+fn a_lock_comes_free_if_its_holder_hangs_in_a_failed_release() {
+    for_each_case(|scenario, _, kind, store, other| {
+        let outer = scenario.wait(kind.acquire(&store, "outer")).unwrap();
+        let guard = scenario.wait(kind.acquire(outer.store(), "l")).unwrap();
+        let mut release = guard.release().then(Op::put("k", "").lease(LeaseId::new(1)));
+        poll_for_a_while(scenario, &mut release, 1);
+        drop(outer);
+        drop(scenario.wait(kind.acquire(&other, "l").timeout(TTL)).unwrap());
     });
 }

@@ -7,11 +7,17 @@
 //! After a slow write, a linearizable read decides. That read needs no sync, so it is fast if the
 //! cause was an election or the disks of the whole cluster.
 
+use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
+
 use super::Store;
-use super::call::CallContext;
+use super::call::{BackgroundTask, CallContext};
 use super::fence::run_fenced;
+use super::retry::pause;
+use crate::base::application_code::log_event;
+use crate::base::sync::oneshot;
 use crate::base::time::{Instant, timeouts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::Request;
@@ -38,14 +44,42 @@ pub(crate) async fn check_not_lagging(context: &CallContext) -> Result<()> {
             return Err(Error::new(ErrorKind::Timeout, text));
         }
         let started_at = store.now();
-        let read = Box::pin(run_fenced(store, store.submit::<()>(Request::Read, timeout))).await;
-        record_round_trip(store, started_at, read.is_ok());
+        let read = Box::pin(run_fenced(store, measure_read(store, timeout))).await;
         waited += store.now().since(started_at);
         match read {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::Timeout => waited = Duration::MAX,
             Err(error) => return Err(error),
         }
+    }
+    Ok(())
+}
+
+/// Records the duration of a linearizable read, and warns if it shows a lag.
+async fn measure_read(store: &Store, timeout: Duration) -> Result<()> {
+    let started_at = store.now();
+    let read = store.start(Request::Read, timeout)?;
+    let (sender, receiver) = oneshot::channel();
+    let handle = store.unfenced();
+    // The backend notes the time, because a caller that is rarely polled would never seem fast.
+    let _task = BackgroundTask::spawn(store, async move {
+        let result = read.await.map(drop);
+        record_round_trip(&handle, started_at, result.is_ok());
+        // The caller may have given up.
+        let _ = sender.send(result);
+    });
+    // A backend that has ended runs no task, but it ends all pauses.
+    let backend_end = pin!(pause(store, Duration::MAX));
+    match select(receiver.into_future(), backend_end).await {
+        Either::Left((Ok(result), _)) => result?,
+        Either::Left((Err(_), _)) | Either::Right(_) => return Err(store.shutdown_error()),
+    }
+
+    if let Some(cause) = describe_lag(store, Duration::MAX)
+        && store.backend().lease_releases().lag_log.allows(store.now())
+    {
+        let cluster = store.info().cluster;
+        log_event(move || tracing::warn!(%cluster, %cause, "requests for locks have to wait"));
     }
     Ok(())
 }

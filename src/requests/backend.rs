@@ -313,7 +313,7 @@ pub struct Limits {
 impl Limits {
     /// Returns the timeout of a request that the library repeats after a timeout.
     ///
-    /// If the cluster is slower than a short `request_timeout`, no repetition could succeed with it.
+    /// If the cluster is slower than a short `request_timeout`, every repetition would fail too.
     pub fn retry_timeout(&self) -> Duration {
         self.request_timeout.max(timeouts::GIVE_UP.of(self.election_timeout))
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::Scenario;
+use super::dropped_calls::poll_once;
 use super::locks::TTL;
 use super::roles::{HOSTS, builder, with_defaults};
 use crate::Faults;
@@ -68,6 +69,22 @@ fn a_free_lock_costs_one_round_trip() {
     for timeout in [SECOND, MS * 300, MS * 300] {
         let guard = scenario.wait(lock.acquire().timeout(timeout)).unwrap();
         assert!(scenario.wait(guard.release()).unwrap());
+    }
+}
+
+/// REC-95: The first request makes its member seem slow to the second one.
+#[test]
+fn a_caller_that_is_rarely_polled_acquires_its_locks() {
+    let scenario = Scenario::of(builder(7));
+    let lock = scenario.store(&scenario.others[0]).lock("l");
+    for _ in 0..2 {
+        let mut request = Box::pin(async { drop(lock.acquire().await.unwrap()) });
+        let mut polls = 0;
+        while poll_once(&mut request).is_pending() {
+            scenario.run(SECOND * 3);
+            polls += 1;
+            assert!(polls < 10, "the request never enters");
+        }
     }
 }
 

@@ -45,13 +45,7 @@ impl Mvcc {
         revision: Revision,
         records: impl Iterator<Item = Result<Record>>,
     ) -> Result<Self> {
-        let valid = INITIAL_REVISION..Revision::new(COUNTER_LIMIT);
-        if !valid.contains(&revision) || compacted > Some(revision) || collected > compacted {
-            let compacted = compacted.unwrap_or_default();
-            let message =
-                format!("invalid store revisions: current {revision}, compacted {compacted}");
-            return Err(Error::corrupt(message));
-        }
+        Self::check_revisions(collected, compacted, revision)?;
 
         let mut sorter = KeySorter::default();
         let sizes = RecordSizes::default();
@@ -103,6 +97,24 @@ impl Mvcc {
         mvcc.index.pins.set_gc_bound(compacted);
         mvcc.publish();
         Ok(mvcc)
+    }
+
+    /// Fails with a corruption error if no store can have these revisions.
+    pub fn check_revisions(
+        collected: Option<Revision>,
+        compacted: Option<Revision>,
+        revision: Revision,
+    ) -> Result<()> {
+        let valid = INITIAL_REVISION..Revision::new(COUNTER_LIMIT);
+        if valid.contains(&revision) && compacted <= Some(revision) && collected <= compacted {
+            return Ok(());
+        }
+        let show = |at: Option<Revision>| at.map_or("none".to_owned(), |at| at.to_string());
+        Err(Error::corrupt(format!(
+            "invalid store revisions: current {revision}, compacted {}, collected {}",
+            show(compacted),
+            show(collected)
+        )))
     }
 }
 

@@ -138,7 +138,7 @@ impl Backup {
             cluster: ClusterId::default(),
             metadata,
             revision: head.revision,
-            compacted: head.compacted,
+            compacted: head.compacted.unwrap_or_default(),
         };
 
         let mut pages = RecordPages::default();
@@ -175,7 +175,8 @@ impl Backup {
 
     fn verify(vfs: &dyn Vfs, path: &Path) -> Result<Self> {
         let VerifiedBackup { header, file, machine } = read_backup(vfs, path)?;
-        Ok(Self::new(&header, machine.mvcc().stats().keys, file.file_bytes, file.hash))
+        let mvcc = machine.mvcc();
+        Ok(Self::new(&header, mvcc.compacted(), mvcc.stats().keys, file.file_bytes, file.hash))
     }
 
     /// Writes `snapshot` to a temporary file, and renames the complete file to `path`.
@@ -193,7 +194,7 @@ impl Backup {
         let head = snapshot_head(snapshot);
         let sections = snapshot.sections().inspect(|_| pause());
         let info = storage::save(vfs, &temp_path, path, &head, sections)?;
-        Ok(Self::new(&head, snapshot.keys(), info.file_bytes, info.hash))
+        Ok(Self::new(&head, snapshot.compacted(), snapshot.keys(), info.file_bytes, info.hash))
     }
 
     /// Writes a state snapshot to `writer`, and flushes it. `pause` is called before each section.
@@ -203,29 +204,41 @@ impl Backup {
         pause: impl Fn(),
     ) -> Result<Self> {
         let sections = snapshot.sections().inspect(|_| pause());
-        Self::stream_sections(writer, &snapshot_head(snapshot), snapshot.keys(), sections)
+        Self::stream_sections(writer, snapshot, snapshot.compacted(), snapshot.keys(), sections)
     }
 
-    /// Writes the sections of a state with `keys` live keys to `writer`, and flushes it.
+    /// Writes `sections` to `writer`, and flushes it. They have the state of `snapshot`, but with
+    /// this compacted revision and this number of live keys.
     pub(crate) fn stream_sections(
         mut writer: impl Write,
-        head: &storage::SnapshotHeader,
+        snapshot: &StateSnapshot,
+        compacted: Option<Revision>,
         keys: usize,
         sections: impl Iterator<Item = Result<Section>>,
     ) -> Result<Self> {
+        let head = &storage::SnapshotHeader {
+            compacted: compacted.unwrap_or_default(),
+            ..snapshot_head(snapshot)
+        };
         let failed = |error| Error::io("cannot write the backup", error);
         let sink = |bytes: &[u8]| writer.write_all(bytes).map_err(failed);
         let digest = storage::encode_snapshot(head, sections, sink)?;
         writer.flush().map_err(failed)?;
-        Ok(Self::new(head, keys, digest.file_bytes, digest.hash))
+        Ok(Self::new(head, compacted, keys, digest.file_bytes, digest.hash))
     }
 
-    fn new(head: &storage::SnapshotHeader, keys: usize, file_bytes: u64, hash: u64) -> Self {
+    fn new(
+        head: &storage::SnapshotHeader,
+        compacted: Option<Revision>,
+        keys: usize,
+        file_bytes: u64,
+        hash: u64,
+    ) -> Self {
         Self {
             cluster: head.cluster,
             applied: head.metadata.index,
             revision: head.revision,
-            compacted: head.compacted,
+            compacted,
             keys: keys as u64,
             file_bytes,
             hash,

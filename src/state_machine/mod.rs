@@ -121,7 +121,7 @@ pub use members::{
 pub use needed_values::StubSearch;
 pub use processes::LeaseProcess;
 pub use restriction::{ClientStamp, KeyIdentity, Restriction};
-pub use state_snapshot::{StateSnapshot, decode_sections, encode_sections};
+pub use state_snapshot::{SnapshotHead, StateSnapshot, decode_sections, encode_sections};
 pub use unfinished::{KEYS_PER_CHANGE, MAX_CHANGES};
 pub use wait_queues::{
     EntryChange, EntryRole, PRIORITY_MARKER, QueueSummary, Sharing, Turn, TurnQuery,
@@ -129,7 +129,7 @@ pub use wait_queues::{
 };
 
 use crate::base::codec::impl_encode;
-use crate::base::entry::{ConfState, Entry, EntryKind, Section, SnapshotMetadata};
+use crate::base::entry::{ConfState, Entry, EntryKind, SnapshotMetadata};
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{BootId, ClusterId, Index, NodeId, Term};
 use crate::error::{Error, Result};
@@ -139,7 +139,6 @@ use dedup::DedupWindows;
 use execute::ProposalEntry;
 use lease::LeaseTable;
 use queue::JobIndex;
-use state_snapshot::RecordSource;
 use txn::StubValues;
 use unfinished::{CommandProgress, UnfinishedCommand};
 
@@ -307,41 +306,6 @@ impl StateMachine {
     /// Nothing is skipped for the transactions of clients.
     pub fn respond_only_to(&mut self, node: NodeId, boot: BootId) {
         self.respond_to = Some((node, boot));
-    }
-
-    /// Restores a state machine from the sections of a backup that was taken at `metadata`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the sections violate a rule of `docs/internals/on-disk.md`, or were not taken at
-    /// `metadata`.
-    #[cfg(any(test, feature = "internals"))]
-    pub fn restore(
-        sections: impl Iterator<Item = Result<Section>>,
-        metadata: &SnapshotMetadata,
-    ) -> Result<Self> {
-        state_snapshot::restore(sections, metadata, RecordSource::Whole)
-    }
-
-    /// Like [`restore`](Self::restore), but replaces large values by stubs.
-    ///
-    /// The result can only be used to check the backup. For any other use, first give it [history
-    /// files](Self::set_files) that contain the same records.
-    pub fn restore_stubs(
-        sections: impl Iterator<Item = Result<Section>>,
-        metadata: &SnapshotMetadata,
-    ) -> Result<Self> {
-        state_snapshot::restore(sections, metadata, RecordSource::Stubs)
-    }
-
-    /// Like [`restore`](Self::restore), but builds the state from the [head
-    /// sections](StateSnapshot::head_sections) and the existing store `mvcc`.
-    pub fn restore_with(
-        mvcc: Mvcc,
-        sections: impl Iterator<Item = Result<Section>>,
-        metadata: &SnapshotMetadata,
-    ) -> Result<Self> {
-        state_snapshot::restore(sections, metadata, RecordSource::Store(Box::new(mvcc)))
     }
 
     /// Sets the history files, after a snapshot of this state has become durable.

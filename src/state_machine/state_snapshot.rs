@@ -47,14 +47,68 @@ const LENGTH_BYTES: usize = 4;
 const SECTION_KIND: u8 = 1;
 
 /// Everything in a state snapshot except the records.
-struct SnapshotHead {
+pub struct SnapshotHead {
     state: MachineState,
-    revision: Revision,
-    compacted: Option<Revision>,
+    pub revision: Revision,
+    pub compacted: Option<Revision>,
     unfinished: Option<CommandProgress>,
 }
 
 impl SnapshotHead {
+    /// Reads and checks the [head sections](StateSnapshot::head_sections) of a snapshot that was
+    /// taken at `metadata`.
+    pub fn read(
+        sections: impl Iterator<Item = Result<Section>>,
+        metadata: &SnapshotMetadata,
+    ) -> Result<Self> {
+        let (head, mut records) = Self::read_with_records(sections, metadata)?;
+        if records.next().transpose()?.is_some() {
+            return Err(corrupt("it has records outside its history files"));
+        }
+        Ok(head)
+    }
+
+    /// Reads and checks the head of a backup that was taken at `metadata`. The records follow.
+    pub fn read_with_records<I: Iterator<Item = Result<Section>>>(
+        sections: I,
+        metadata: &SnapshotMetadata,
+    ) -> Result<(Self, impl Iterator<Item = Result<Record>> + use<I>)> {
+        let (head, records) = RecordReader::open(sections)?;
+        let found = &head.state.metadata;
+        if found != metadata {
+            return Err(Error::corrupt(format!(
+                "the state snapshot does not match its metadata: it has index {} and term {} \
+                 instead of index {} and term {}, or another configuration",
+                found.index, found.term, metadata.index, metadata.term
+            )));
+        }
+        check_consistency(&head.state)?;
+        Ok((head, records))
+    }
+
+    /// Builds the state machine. `mvcc` must have been restored with the revisions of this head.
+    pub fn restore(self, mvcc: Mvcc) -> Result<StateMachine> {
+        let Self { mut state, revision, compacted, unfinished } = self;
+        if (mvcc.revision(), mvcc.compacted()) != (revision, compacted) {
+            return Err(corrupt("its head does not match its history"));
+        }
+        let jobs = derive_indexes(&mvcc, &mut state.leases)?;
+        let mut machine = StateMachine { jobs, ..StateMachine::from_parts(state, mvcc) };
+        if let Some(progress) = unfinished {
+            machine.resume(progress)?;
+        }
+        machine.publish_allowance();
+        Ok(machine)
+    }
+
+    pub fn format(&self) -> Format {
+        self.state.format
+    }
+
+    pub fn cluster(&self) -> ClusterId {
+        self.state.cluster
+    }
+
     fn into_backup_head(self) -> BackupHead {
         BackupHead::of_state(&self.state, self.revision, self.compacted)
     }
@@ -276,61 +330,6 @@ pub fn decode_sections(
 ) -> Result<(BackupHead, impl Iterator<Item = Result<Record>>)> {
     let (head, records) = RecordReader::open(sections)?;
     Ok((head.into_backup_head(), records))
-}
-
-/// The source of the records during a restore.
-pub(super) enum RecordSource {
-    /// The sections.
-    #[cfg(any(test, feature = "internals"))]
-    Whole,
-    /// Read the records from the sections, but replace each evictable value with a stub.
-    Stubs,
-    /// Use this store, which already contains the records.
-    Store(Box<Mvcc>),
-}
-
-/// Restores a state machine. See [`StateMachine::restore`].
-pub(super) fn restore(
-    sections: impl Iterator<Item = Result<Section>>,
-    metadata: &SnapshotMetadata,
-    source: RecordSource,
-) -> Result<StateMachine> {
-    let (SnapshotHead { mut state, revision, compacted, unfinished }, mut records) =
-        RecordReader::open(sections)?;
-    let found = &state.metadata;
-    if found != metadata {
-        return Err(Error::corrupt(format!(
-            "the state snapshot does not match its metadata: it has index {} and term {} instead \
-             of index {} and term {}, or another configuration",
-            found.index, found.term, metadata.index, metadata.term
-        )));
-    }
-    check_consistency(&state)?;
-
-    let mvcc = match source {
-        #[cfg(any(test, feature = "internals"))]
-        RecordSource::Whole => Mvcc::restore(compacted, revision, records)?,
-        RecordSource::Stubs => {
-            let mut pages = RecordPages::default();
-            let stubs = records.map(|record| Ok(pages.copy_as_stub(&record?)));
-            Mvcc::restore(compacted, revision, stubs)?
-        }
-        RecordSource::Store(mvcc) => {
-            let has_records = records.next().transpose()?.is_some();
-            if has_records || (mvcc.revision(), mvcc.compacted()) != (revision, compacted) {
-                return Err(corrupt("its head does not match its history"));
-            }
-            *mvcc
-        }
-    };
-
-    let jobs = derive_indexes(&mvcc, &mut state.leases)?;
-    let mut machine = StateMachine { jobs, ..StateMachine::from_parts(state, mvcc) };
-    if let Some(progress) = unfinished {
-        machine.resume(progress)?;
-    }
-    machine.publish_allowance();
-    Ok(machine)
 }
 
 /// Attaches the keys to their leases, and returns the index of the jobs.

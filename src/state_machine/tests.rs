@@ -18,11 +18,14 @@ use super::txn::{
     TxnCommand,
 };
 use super::*;
+use crate::base::entry::Section;
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{Incarnation, Index, LeaseId, Revision};
 use crate::mvcc::KeyRange;
 use crate::mvcc::tests::fixtures::assert_fixture;
+use crate::node::driver::{restore_backup, snapshot_head};
 use crate::testing::effort::proptest_cases;
+use crate::testing::reload::{empty_history, reload};
 
 /// Returns the initial state of a cluster with members 1, 2 and 3.
 pub(super) fn genesis() -> Genesis {
@@ -74,7 +77,7 @@ fn apply(machine: &mut StateMachine, proposal: &Proposal) -> CommandResponse {
 }
 
 fn restored(snapshot: &StateSnapshot) -> StateMachine {
-    StateMachine::restore(snapshot.sections(), snapshot.metadata()).unwrap()
+    reload(snapshot).unwrap()
 }
 
 fn key() -> impl Strategy<Value = Bytes> {
@@ -327,13 +330,16 @@ proptest! {
         let good = to_bytes(&machine);
         let restore = |parts: &[&[u8]]| {
             let bytes = parts.iter().map(|part| Bytes::copy_from_slice(part));
-            let sections = bytes.map(|bytes| Ok(Section { kind: 1, bytes }));
-            StateMachine::restore(sections, machine.snapshot().metadata())
+            let mut sections = bytes.map(|bytes| Ok(Section { kind: 1, bytes }));
+            restore_backup(&snapshot_head(&machine.snapshot()), &mut sections)
         };
         let at = bit.index(good.len() * 8);
         let mut flipped = good.to_vec();
         flipped[at / 8] ^= 1 << (at % 8);
-        if let Ok(restored) = restore(&[&flipped]) {
+        if let Ok(mut restored) = restore(&[&flipped]) {
+            let section = Section { kind: 1, bytes: flipped.clone().into() };
+            let (head, records) = decode_sections([Ok(section)].into_iter()).unwrap();
+            restored.set_files(Arc::new(empty_history().import(records, head.revision).unwrap()));
             prop_assert_eq!(to_bytes(&restored), flipped);
         }
         let (start, end) = good.split_at(at / 8);
@@ -351,7 +357,8 @@ proptest! {
         head[0] = 1;
         let len = u32::try_from(head.len()).unwrap().to_le_bytes();
         let section = Section { kind: 1, bytes: [&len[..], &head, &rest].concat().into() };
-        let restored = StateMachine::restore([Ok(section)].into_iter(), &genesis().metadata);
+        let header = snapshot_head(&StateMachine::new(genesis()).snapshot());
+        let restored = restore_backup(&header, &mut [Ok(section)].into_iter());
         prop_assert!(restored.is_err());
     }
 }
@@ -528,7 +535,7 @@ fn a_snapshot_at_an_index_that_no_log_reaches_is_rejected() {
     let mut machine = full_state();
     machine.set_applied(Index::new(u64::MAX), Term::new(8));
     let snapshot = machine.snapshot();
-    let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata());
+    let restored = reload(&snapshot);
     assert!(restored.is_err_and(|error| error.is_corrupt()));
 }
 
@@ -562,24 +569,27 @@ fn sections_are_bounded_for_values_of_any_size() {
     assert!(sizes.iter().all(|size| *size <= MAX_SECTION_BYTES), "{sizes:?}");
     let (_, full) = sizes.split_last().unwrap();
     assert!(full.iter().all(|size| *size == MAX_SECTION_BYTES), "{sizes:?}");
-    assert_eq!(restored(&snapshot).hash(), machine.hash());
+    let restored = restore_backup(&snapshot_head(&snapshot), &mut snapshot.sections()).unwrap();
+    assert_eq!(restored.hash(), machine.hash());
 }
 
 #[test]
 fn a_wrong_position_and_a_newer_version_are_reported() {
     let snapshot = full_state().snapshot();
-    let elsewhere = SnapshotMetadata { index: Index::new(1), ..snapshot.metadata().clone() };
-    let error = StateMachine::restore(snapshot.sections(), &elsewhere).err().unwrap();
+    let header = snapshot_head(&snapshot);
+    let mut elsewhere = header.clone();
+    elsewhere.metadata.index = Index::new(1);
+    let error = restore_backup(&elsewhere, &mut snapshot.sections()).err().unwrap();
     assert!(error.is_corrupt() && error.to_string().contains("index 1"), "{error}");
-    let newer = snapshot.sections().map(Result::unwrap).map(|section| {
+    let mut newer = snapshot.sections().map(Result::unwrap).map(|section| {
         let mut bytes = section.bytes.to_vec();
         bytes[4] = 99;
         Ok(Section { bytes: bytes.into(), ..section })
     });
-    let error = StateMachine::restore(newer, snapshot.metadata()).err().unwrap();
+    let error = restore_backup(&header, &mut newer).err().unwrap();
     assert!(error.is_unsupported_format(), "BST-12: {error}");
     let unread = || Err(Error::corrupt("bad sector"));
-    let error = StateMachine::restore([unread()].into_iter(), snapshot.metadata()).err().unwrap();
+    let error = restore_backup(&header, &mut [unread()].into_iter()).err().unwrap();
     assert_eq!(error.to_string(), "bad sector", "read errors are passed on");
 }
 

@@ -40,6 +40,17 @@ pub struct Identity {
     pub boot: u64,
 }
 
+impl Identity {
+    /// Returns the count of the next boot, which must fit the 32 bits that a boot id has for it.
+    pub(super) fn next_boot(&self, path: &Path) -> Result<u64> {
+        if self.boot < u32::MAX.into() {
+            return Ok(self.boot + 1);
+        }
+        let cause = format!("the boot count is too high: {} (limit {})", self.boot, u32::MAX - 1);
+        Err(corrupt_error(path, 0, cause))
+    }
+}
+
 /// The contents of the identity file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IdentityFile {

@@ -77,7 +77,9 @@ use crate::base::vfs::disk::UnsyncedDir;
 use crate::error::{Error, ErrorKind, Result};
 pub use file_header::DirFormat;
 pub use healing::UnmergedFlag;
-pub use history::{CatchUp, HistoryStore, LoadError, RecordList, encode_records, skip_lists};
+pub use history::{
+    CatchUp, HistoryLists, HistoryStore, ListedHistory, LoadError, RecordList, encode_records,
+};
 pub use identity::{Identity, IdentityFile};
 pub use lock::DirLock;
 #[cfg(any(test, feature = "internals"))]
@@ -156,21 +158,6 @@ pub struct TruncatedTail {
     /// Everything from this offset on was discarded.
     pub offset: u64,
     pub cause: &'static str,
-}
-
-/// Returns whether the directories contain data, for a test.
-#[cfg(any(test, feature = "internals"))]
-pub fn has_data(vfs: &dyn Vfs, options: &StorageOptions) -> Result<bool> {
-    let is_not_a_directory = |error: &io::Error| error.kind() == io::ErrorKind::NotADirectory;
-    match identity::read(vfs, &options.data_dir) {
-        Ok(Some(found)) => Ok(found.owner.boot > 0),
-        Ok(None) => Ok(first_data_file(vfs, options)?.is_some()),
-        // The path is a file. Treat it as empty here, and let `open` report the mistake.
-        Err(error) if error.io_error().is_some_and(is_not_a_directory) => Ok(false),
-        Err(error) if error.kind() == ErrorKind::Io => Err(error),
-        // Data exists but cannot be used. `open` returns an error with the reason.
-        Err(_) => Ok(true),
-    }
 }
 
 /// Returns the path of a log segment, snapshot or history file, if there is any.
@@ -486,9 +473,7 @@ impl LockedDirs {
         }
         log.entries = entries.unwrap_or(log.entries);
 
-        let boot = owner.boot.checked_add(1);
-        owner.boot =
-            boot.ok_or_else(|| corrupt_error(&identity_path, 0, "boot count out of range"))?;
+        owner.boot = owner.next_boot(&identity_path)?;
         self.write_identity(owner, name)?;
         let wal = Wal::resume(self.wal_config(owner), &mut log, spares)?;
         Ok(OpenedStorage {

@@ -66,7 +66,7 @@ pub(super) fn test_header(index: u64, term: u64) -> SnapshotHeader {
         cluster: ClusterId::new(0xc1),
         metadata: test_metadata(index, term),
         revision: Revision::new(index),
-        compacted: None,
+        compacted: Revision::default(),
     }
 }
 
@@ -86,7 +86,6 @@ fn real_disk(dir: &Path) -> (Arc<dyn Vfs>, StorageOptions) {
 fn a_log_and_its_snapshots_come_back_from_a_real_disk() {
     let dir = tempfile::tempdir().unwrap();
     let (vfs, options) = real_disk(dir.path());
-    assert!(!has_data(&*vfs, &options).unwrap());
     let mut opened = open(Arc::clone(&vfs), options.clone(), test_initial_contents()).unwrap();
     assert_eq!((opened.identity.boot, &opened.metadata), (1, &genesis_metadata()));
     let entries: Vec<Entry> = (2..200).map(|index| entry(index, 1, 300)).collect();
@@ -98,7 +97,6 @@ fn a_log_and_its_snapshots_come_back_from_a_real_disk() {
     opened.snapshots.write(&test_header(40, 1), sections(40)).unwrap();
     opened.wal.release(Index::new(40)).unwrap();
     drop(opened);
-    assert!(has_data(&*vfs, &options).unwrap());
     let opened = open(Arc::clone(&vfs), options, test_initial_contents()).unwrap();
     assert_eq!(opened.identity.boot, 2);
     assert_eq!(opened.metadata, test_metadata(40, 1));

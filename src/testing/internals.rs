@@ -54,7 +54,7 @@ pub use crate::mvcc::{
 };
 pub use crate::node::driver::{
     Driver, LogStorage, MAX_SNAPSHOT_JOBS, Mailbox, OpenedMember, SnapshotWorker, create,
-    stuck_worker_error,
+    restore_backup, restore_snapshot, snapshot_head, stuck_worker_error,
 };
 pub use crate::requests::{
     Backend, BackendInfo, ChunkQuery, Freshness, Limits, LocalData, Lookup, Request, Response,
@@ -78,15 +78,15 @@ pub use crate::state_machine::{
 };
 pub use crate::state_machine::{
     CLIENT_WINDOW, COMMAND_HEADER_BYTES, ClientStamp, KeyIdentity, MAX_ORIGINS, MachineLimits,
-    Rejection, Restriction, decode_proposal, decode_request,
+    Rejection, Restriction, decode_proposal, decode_request, decode_sections,
 };
 pub use crate::state_machine::{EntryRole, QueueSummary, TurnQuery};
 pub use crate::storage::{
     DirLock, InitialContents, InitialSnapshot, LogRoom, OpenedStorage, SnapshotFileId,
-    SnapshotHeader, SnapshotInfo, StorageOptions, WalStats, has_data,
-    open_with_entries as open_storage,
+    SnapshotHeader, SnapshotInfo, StorageOptions, WalStats, open_with_entries as open_storage,
 };
 pub use crate::testing::effort::{is_full_effort, repetitions, sample};
+pub use crate::testing::reload::{empty_history, reload, save_records};
 pub use crate::testing::{rng, simulated_disk as disk};
 
 use std::path::{Path, PathBuf};
@@ -285,6 +285,7 @@ pub struct Settings {
     pub address: Option<String>,
     pub seeds: Vec<String>,
     pub voters: usize,
+    pub may_vote: bool,
     pub autopilot: bool,
     pub bootstrap_if_all_empty: bool,
     pub formats: crate::FormatRange,
@@ -308,6 +309,7 @@ impl Settings {
             address: config.address.clone(),
             seeds: config.seeds.clone(),
             voters: config.effective_voters(),
+            may_vote: config.may_vote,
             autopilot: config.autopilot,
             bootstrap_if_all_empty: config.bootstrap_if_all_empty,
             formats: config.formats,

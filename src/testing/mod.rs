@@ -10,6 +10,8 @@ pub mod internals;
 #[cfg(feature = "test-util")]
 mod local_cluster;
 #[cfg(any(test, feature = "internals"))]
+pub mod reload;
+#[cfg(any(test, feature = "internals"))]
 pub mod rng;
 #[cfg(any(test, feature = "internals"))]
 pub mod simulated_disk;

@@ -1,9 +1,10 @@
 //! Compaction and hashes with real members.
 
+use quorate::inspect::InspectOptions;
 use quorate::watch::WatchEnd;
-use quorate::{ErrorKind, KeyRange, LocalCluster, Revision, Store, WriteOutcome};
+use quorate::{Backup, ErrorKind, KeyRange, LocalCluster, Revision, Store, WriteOutcome};
 
-use super::cluster::{ClusterChecks, open_with};
+use super::cluster::{ClusterChecks, open_restored, open_with, value};
 use super::via::{Via, test_both};
 
 test_both! {
@@ -141,4 +142,76 @@ fn hashes_do_not_depend_on_garbage_collection(via: Via) {
     assert!(below.is_compacted(), "HSH-2: {below}");
     let above = store.hash().at(Revision::new(u64::MAX)).wait().unwrap_err();
     assert!(above.is_future_revision(), "HSH-2: {above}");
+}
+
+/// The header of a snapshot file cannot tell this compacted revision from none.
+const ZERO: Revision = Revision::new(0);
+
+/// Returns a cluster whose snapshots are all from after a compaction at revision 0.
+fn compacted_at_zero(members: usize) -> LocalCluster {
+    let cluster =
+        open_with(members, |_, config| config.snapshot_count(10).snapshot_catchup_entries(0));
+    cluster.store_at(0).compact(ZERO).wait().unwrap();
+    replace_snapshots(&cluster);
+    cluster
+}
+
+/// Writes until each running member has taken two more snapshots.
+fn replace_snapshots(cluster: &LocalCluster) {
+    let nodes = Vec::from_iter(cluster.running().into_iter().map(|member| cluster.at(member)));
+    for _ in 0..2 {
+        let applied = nodes.iter().map(|node| node.status().raft.applied).max().unwrap();
+        cluster.wait_until("a snapshot", || {
+            nodes[0].store().put("key", "value").wait().unwrap();
+            nodes.iter().all(|node| node.status().disk.snapshot_index > applied)
+        });
+    }
+}
+
+/// CMP-1
+#[test]
+fn all_members_restart_after_a_compaction_at_zero() {
+    let cluster = compacted_at_zero(3);
+    for member in 0..3 {
+        cluster.crash(member).wait().unwrap();
+    }
+    for member in 0..3 {
+        cluster.start(member).wait().unwrap();
+        assert_eq!(cluster.at(member).status().store.compacted, Some(ZERO));
+    }
+    assert!(cluster.store_at(0).compact(ZERO).wait().unwrap_err().is_compacted());
+    cluster.assert_equal_hashes();
+}
+
+/// CMP-1, BST-32
+#[test]
+fn members_catch_up_and_join_after_a_compaction_at_zero() {
+    let cluster = open_with(3, |_, config| config.snapshot_count(10).snapshot_catchup_entries(0));
+    replace_snapshots(&cluster);
+    let [leader, lagging, _] = cluster.roles();
+    let id = cluster.id(lagging);
+    cluster.crash(lagging).wait().unwrap();
+    cluster.store_at(leader).compact(ZERO).wait().unwrap();
+    replace_snapshots(&cluster);
+
+    cluster.start(lagging).wait().unwrap();
+    cluster.catch_up(lagging);
+    assert_eq!(cluster.id(lagging), id, "the member has healed");
+    cluster.add().wait().unwrap();
+    cluster.assert_equal_hashes();
+}
+
+/// CMP-1
+#[test]
+fn a_member_is_verified_and_rescued_after_a_compaction_at_zero() {
+    let cluster = compacted_at_zero(1);
+    cluster.stop(0).wait().unwrap();
+    let inspector = InspectOptions::new().salvage(true).open(cluster.dir(0)).unwrap();
+    inspector.verify(|corruption| panic!("{corruption}")).unwrap();
+    let path = cluster.path("backup");
+    let file = std::fs::File::create_new(&path).unwrap();
+    let written = inspector.state().unwrap().write_backup(file).unwrap().backup;
+    assert_eq!(written.compacted, Some(ZERO));
+    assert_eq!(Backup::read(&path).wait().unwrap(), written);
+    assert!(value(&open_restored(1, &path).store_at(0), "key").is_some());
 }

@@ -8,9 +8,7 @@ use super::{StoredKey, StoredState};
 use crate::error::{Error, Result};
 use crate::mvcc::{KeyValue, Record};
 use crate::node::Backup;
-use crate::node::driver::snapshot_head;
 use crate::state_machine::StateSnapshot;
-use crate::storage::SnapshotHeader;
 use crate::storage::stopped::is_corruption;
 
 /// The result of [`StoredState::write_backup`] and of [`salvage`](crate::admin::Admin::salvage).
@@ -96,9 +94,8 @@ pub(in crate::admin) fn salvage(snapshot: &StateSnapshot, writer: impl Write) ->
         }
     }
     let compacted = Some(snapshot.revision());
-    let head = SnapshotHeader { compacted, ..snapshot_head(snapshot) };
     let keys = kept.len();
     let sections = snapshot.compacted_sections(history.whole(kept.into_iter()))?;
-    let backup = Backup::stream_sections(writer, &head, keys, sections)?;
+    let backup = Backup::stream_sections(writer, snapshot, compacted, keys, sections)?;
     Ok(Rescue { backup, lost_keys, is_history_lost: true })
 }

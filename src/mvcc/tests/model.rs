@@ -273,7 +273,9 @@ impl MvccHarness {
                 assert_eq!(write.finish().get(), main - u64::from(found.is_empty()), "KV-52");
             }
             MvccOp::Compact(tenths) => {
-                let at = self.readable(tenths);
+                // Only the first compaction can be at 0, which is not a readable revision.
+                let is_at_zero = tenths == 0 && self.mvcc.compacted().is_none();
+                let at = if is_at_zero { 0 } else { self.readable(tenths) };
                 let is_repeated =
                     self.mvcc.compacted().is_some_and(|compacted| compacted.get() == at);
                 assert_eq!(self.mvcc.compact(Revision::new(at)).is_err(), is_repeated, "CMP-1");
@@ -312,7 +314,7 @@ impl MvccHarness {
     }
 
     fn readable(&self, tenths: u64) -> u64 {
-        let oldest = self.mvcc.compacted().map_or(1, Revision::get);
+        let oldest = self.mvcc.compacted().unwrap_or_default().get().max(1);
         oldest + (self.mvcc.revision().get() - oldest) * tenths / 10
     }
 

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::disk_io::{snapshot_file, snapshot_head, snapshot_sections};
 use super::recovery::StateRecovery;
+use super::restore::restore_backup;
 use crate::base::entry::{HardState, Section};
 use crate::base::vfs::Vfs;
 use crate::cluster::members::{CreatedMember, MemberPlan, OldFiles};
@@ -112,7 +113,7 @@ pub struct VerifiedBackup {
 /// Reads and verifies a backup.
 pub fn read_backup(vfs: &dyn Vfs, path: &Path) -> Result<VerifiedBackup> {
     let (header, mut sections) = storage::read(vfs, path)?;
-    let machine = StateMachine::restore_stubs(sections.by_ref(), &header.metadata)?;
+    let machine = restore_backup(&header, &mut sections)?;
     let digest = sections.verify()?;
     let file = SnapshotFileId {
         index: header.metadata.index,

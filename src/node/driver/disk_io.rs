@@ -261,12 +261,12 @@ pub fn snapshot_head(snapshot: &StateSnapshot) -> SnapshotHeader {
         cluster: snapshot.cluster(),
         metadata: snapshot.metadata().clone(),
         revision: snapshot.revision(),
-        compacted: snapshot.compacted(),
+        compacted: snapshot.compacted().unwrap_or_default(),
     }
 }
 
 /// Returns the sections of the snapshot file for a state whose records are all in `files`.
-pub(super) fn snapshot_sections(
+pub fn snapshot_sections(
     files: &dyn ValueFiles,
     snapshot: &StateSnapshot,
 ) -> impl Iterator<Item = Result<Section>> + use<> {

@@ -35,6 +35,7 @@ mod open;
 #[cfg(feature = "metrics")]
 pub(super) mod queue_samples;
 mod recovery;
+mod restore;
 mod slow_requests;
 mod waiters;
 mod worker;
@@ -50,3 +51,8 @@ pub use self::open::open;
 pub use self::open::{OpenedMember, create};
 pub(crate) use self::recovery::StateRecovery;
 pub use self::worker::SnapshotWorker;
+#[cfg(any(test, feature = "internals"))]
+pub use self::{
+    disk_io::snapshot_sections,
+    restore::{restore_backup, restore_snapshot},
+};

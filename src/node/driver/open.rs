@@ -14,7 +14,7 @@ use crate::cluster::replication::{
     MemberIdentity, ReplicationSettings, RetentionPolicy, StoredLog,
 };
 use crate::config::Config;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::requests::Limits;
 use crate::state_machine::{Genesis, MachineLimits, StateMachine};
 use crate::storage::{
@@ -101,7 +101,7 @@ pub fn open(
     let cluster = storage.as_ref().map_or(cluster, |storage| storage.identity.cluster);
     let empty = || StateMachine::new(Genesis { cluster, ..Genesis::default() });
     let (identity, machine, log) = match &mut storage {
-        Some(storage) => recovered_member(seed, recovery, storage)?,
+        Some(storage) => recovered_member(seed, recovery, storage),
         None => (seed.identity(0), empty(), None),
     };
     let directory = DirectoryState {
@@ -198,12 +198,10 @@ fn recovered_member(
     seed: SecretSeed,
     recovery: StateRecovery,
     storage: &mut OpenedStorage,
-) -> Result<(MemberIdentity, StateMachine, Option<StoredLog>)> {
+) -> (MemberIdentity, StateMachine, Option<StoredLog>) {
     let StateRecovery { machine, newest, applied_bytes, .. } = recovery;
     let owner = storage.identity;
-    let count = u32::try_from(owner.boot).map_err(|_| {
-        Error::corrupt(format!("the boot count is too high: {} (limit {})", owner.boot, u32::MAX))
-    })?;
+    let count = u32::try_from(owner.boot).expect("the storage limits the boot count");
     let identity =
         MemberIdentity { node: owner.node, incarnation: owner.incarnation, boot: seed.boot(count) };
     let (index, term) = machine.applied();
@@ -214,7 +212,7 @@ fn recovered_member(
         snapshot: storage.snapshot.take().map(snapshot_file),
         applied_bytes,
     };
-    Ok((identity, machine, Some(log)))
+    (identity, machine, Some(log))
 }
 
 fn report_open(config: &Config, core: &Core, storage: Option<&OpenedStorage>) {

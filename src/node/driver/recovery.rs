@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 
+use super::restore::restore_snapshot;
 use crate::base::entry::{ConfState, Entry, EntryKind};
 use crate::base::ids::{BootId, ClusterId, NodeId};
 use crate::error::{Error, Result};
@@ -98,8 +99,7 @@ impl StateReceiver for StateRecovery {
         *self = Self::new(self.cluster, limits, max_newest_bytes, &self.history, value_budget);
         if let Some((header, sections)) = snapshot {
             limits.formats.check(header.format, "the data of this member")?;
-            let mvcc = self.history.load(header, sections, value_budget)?;
-            self.machine = StateMachine::restore_with(mvcc, sections, &header.metadata)?;
+            self.machine = restore_snapshot(&self.history, header, sections, value_budget)?;
         }
         self.machine.set_limits(limits);
         Ok(())

@@ -6,6 +6,7 @@ use super::directory::{create_member, first_state};
 use super::disk_io::{
     AMPLE_MARGINS, SharedWal, Staging, snapshot_file, snapshot_head, snapshot_sections,
 };
+use super::restore::read_snapshot;
 use crate::base::ids::NodeId;
 use crate::cluster::envelope::FetchedRecords;
 use crate::cluster::envelope::MAX_FETCHED_RECORDS;
@@ -14,10 +15,10 @@ use crate::cluster::members::{MemberInput, MemberPlan, OldFiles};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::PinnedHistory;
-use crate::state_machine::{StateMachine, StateSnapshot};
+use crate::state_machine::StateSnapshot;
 use crate::storage::{
     CatchUp, IncomingSnapshot, LoadError, LockedDirs, RecordList, SnapshotFileId, SnapshotStore,
-    encode_records, skip_lists,
+    encode_records,
 };
 
 /// The minimum of `max_old_bytes`. Freeing less than this is not worth removing a snapshot early.
@@ -329,9 +330,10 @@ impl SnapshotWorker {
         self.replaced = base;
         self.continue_stage(hash, |worker, stage| {
             let (header, mut sections) = stage.finish()?;
+            let (listed, _) = read_snapshot(&header, &mut sections)?;
             let earlier = worker.catch_up.take();
             let base = worker.replaced.as_deref().filter(|_| !worker.distrusts_own_records);
-            worker.snapshots.history().catch_up(header, &mut sections, earlier, base)
+            worker.snapshots.history().catch_up(header, listed, earlier, base)
         })
     }
 
@@ -445,8 +447,9 @@ impl SnapshotWorker {
             loaded => loaded.map_err(Error::from),
         };
         let restored = loaded.and_then(|mvcc| {
-            let (header, sections) = stage.open_sections()?;
-            StateMachine::restore_with(mvcc, skip_lists(sections)?, &header.metadata)
+            let (header, mut sections) = stage.open_sections()?;
+            let (_, head) = read_snapshot(&header, &mut sections)?;
+            head.restore(mvcc)
         });
         self.distrusts_own_records = restored.as_ref().is_err_and(|error| !error.is_exhausted());
         let machine = Box::new(restored?);

@@ -17,6 +17,7 @@ use crate::state_machine::{
     Command, CommandResponse, MAX_CHANGES, MachineLimits, Origin, StateMachine, set_origin,
 };
 use crate::testing::effort::proptest_cases;
+use crate::testing::reload::reload;
 
 /// A state machine that applies each command as a new proposal.
 struct LeaseTester {
@@ -45,7 +46,7 @@ impl LeaseTester {
 
     fn restore(&mut self) {
         let snapshot = self.machine.snapshot();
-        let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata()).unwrap();
+        let restored = reload(&snapshot).unwrap();
         assert_eq!(restored.leases(), self.machine.leases(), "LSE-24: keys are attached again");
         self.machine = restored;
     }
@@ -461,7 +462,7 @@ fn a_snapshot_with_leases_from_the_future_is_rejected() {
             [(LeaseId::new(7), lease)],
         );
         let snapshot = tester.machine.snapshot();
-        StateMachine::restore(snapshot.sections(), snapshot.metadata()).is_ok()
+        reload(&snapshot).is_ok()
     };
     let later = Term::new(term.get() + 1);
     assert!(restored(MAX_CLOCK_MS, term, index));

@@ -15,6 +15,7 @@ use crate::state_machine::{
     AppliedEntry, Command, CommandResponse, Origin, StateMachine, set_origin,
 };
 use crate::testing::effort::proptest_cases;
+use crate::testing::reload::reload;
 
 type ChangeResult = Result<NodeId, MemberRejection>;
 
@@ -137,7 +138,7 @@ impl TestLog {
 
     fn restored(&self) -> StateMachine {
         let snapshot = self.machine.snapshot();
-        StateMachine::restore(snapshot.sections(), snapshot.metadata()).unwrap()
+        reload(&snapshot).unwrap()
     }
 }
 

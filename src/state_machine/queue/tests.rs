@@ -19,6 +19,7 @@ use crate::state_machine::{
     Command, CommandResponse, MachineLimits, Origin, StateMachine, decode_command, set_origin,
 };
 use crate::testing::effort::proptest_cases;
+use crate::testing::reload::reload;
 
 const LEASE: LeaseId = LeaseId::new(7);
 
@@ -123,7 +124,7 @@ impl QueueTester {
 
     fn restored(&self) -> Self {
         let snapshot = self.0.snapshot();
-        let mut machine = StateMachine::restore(snapshot.sections(), snapshot.metadata()).unwrap();
+        let mut machine = reload(&snapshot).unwrap();
         machine.set_limits(self.0.limits);
         Self(machine)
     }

@@ -59,6 +59,7 @@ use crate::state_machine::queue::{JobKey, JobPart, JobRecord, JobResponse};
 use crate::state_machine::response_codec::tests::check_encoding;
 use crate::state_machine::txn::{DeleteCommand, OpCommandResponse, PutCommand, TxnCommandResponse};
 use crate::state_machine::*;
+use crate::testing::reload::reload;
 
 /// The default of [`Config::max_txn_ops`](crate::Config::max_txn_ops).
 const MAX_TXN_OPS: usize = 128;
@@ -260,7 +261,7 @@ impl MachineScriptRunner {
 
     fn install(&mut self) -> MachineScriptResult {
         let snapshot = self.snapshot.as_ref().ok_or("there is no snapshot: run pin first")?;
-        let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata())?;
+        let restored = reload(snapshot)?;
         assert_eq!(restored.hash(), snapshot.hash(), "invariant 6 of the state machine");
         drop(self.machine.replace(restored));
         assert_eq!(self.reader.revision(), self.machine.mvcc().revision());

@@ -268,7 +268,7 @@ fn a_snapshot_with_a_command_that_no_member_could_have_started_is_rejected() {
         progress.steps = steps;
         progress.max_changes = max_changes;
         let snapshot = machine.snapshot();
-        let error = StateMachine::restore(snapshot.sections(), snapshot.metadata());
+        let error = reload(&snapshot);
         let text = error.unwrap_err().to_string();
         assert!(text.contains("invalid unfinished command") && text.contains(cause), "{text}");
     }

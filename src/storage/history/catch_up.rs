@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::directory::HistoryDir;
 use super::file::HistoryFile;
-use super::list::RecordList;
+use super::list::ListedHistory;
 use super::writer::HistoryWriter;
 use super::{HistoryFiles, LoadError, SnapshotHeader, load, save};
 use crate::base::codec::byte_strings;
@@ -32,8 +32,8 @@ pub struct CatchUp {
     own_bytes: Option<u64>,
     dir: Arc<HistoryDir>,
     header: SnapshotHeader,
-    list: RecordList,
-    /// The positions that are still missing: those in `list` from `next` on.
+    listed: ListedHistory,
+    /// The positions that are still missing: those in `listed` from `next` on.
     wanted: PositionCursor,
     /// The position at which the catch-up continues. All earlier records are in `files` or
     /// `writer`.
@@ -62,7 +62,7 @@ impl CatchUp {
     pub(super) fn start(
         dir: &Arc<HistoryDir>,
         header: SnapshotHeader,
-        list: RecordList,
+        listed: ListedHistory,
         earlier: Option<Self>,
         base: Option<&PinnedHistory>,
     ) -> Result<Self> {
@@ -71,24 +71,26 @@ impl CatchUp {
         let earlier = earlier.filter(|earlier| {
             earlier.header.metadata.index <= header.metadata.index && earlier.next >= base_end
         });
-        let mut wanted = list.positions.iter();
+        let sender_bytes =
+            listed.files.iter().map(|entry| entry.record_bytes).fold(0, u64::saturating_add);
+        let mut wanted = listed.records.positions.iter();
         if let Some(earlier) = earlier {
             wanted.seek(earlier.next);
-            return Ok(Self { header, list, wanted, is_resumed: true, ..earlier });
+            return Ok(Self { sender_bytes, header, listed, wanted, is_resumed: true, ..earlier });
         }
         wanted.seek(base_end);
         let saved =
             base.and_then(PinnedHistory::files).map(|files| &HistoryFiles::of(&**files).files);
         let appended = match base {
-            Some(base) => Some(save::append_listed(dir, base, list.positions.iter())?),
+            Some(base) => Some(save::append_listed(dir, base, listed.records.positions.iter())?),
             None => None,
         };
         Ok(Self {
-            sender_bytes: 0,
+            sender_bytes,
             own_bytes: base.and_then(PinnedHistory::files).map(|files| files.record_bytes()),
             dir: Arc::clone(dir),
             header,
-            list,
+            listed,
             wanted,
             next: base_end,
             own_positions: base.map(PinnedHistory::positions).unwrap_or_default(),
@@ -147,12 +149,18 @@ impl CatchUp {
         let files = [self.files, self.writer.finish().map_err(LoadError::Failed)?].concat();
         self.dir.sync().map_err(LoadError::Failed)?;
         let entries = files.iter().map(|file| file.entry.clone()).collect();
+        let listed = ListedHistory { files: entries, ..self.listed };
         let mut own = self.own_positions.iter();
         let own_end = self.own_end;
         let is_kept = &mut |position| position >= own_end || own.seek(position);
-        let mvcc = match load::load(&self.dir, &self.header, entries, &self.list, is_kept, budget) {
+        let mvcc = match load::load(&self.dir, &listed, is_kept, budget) {
             Err(error) if self.is_resumed || self.own_positions.is_empty() => {
                 return Err(LoadError::Failed(error.into()));
+            }
+            Err(LoadError::Mismatch(error)) => {
+                // A fault within the received records says nothing about those of this member.
+                load::check_from(&self.dir, listed, own_end).map_err(LoadError::Failed)?;
+                return Err(LoadError::Mismatch(error));
             }
             loaded => loaded?,
         };

@@ -8,7 +8,7 @@ use crate::base::codec::{ByteReader, Encode, decode_all, impl_encode};
 use crate::base::entry::Section;
 use crate::base::ids::Revision;
 use crate::error::{Error, Result};
-use crate::mvcc::{PinnedHistory, PositionList, ValueFiles};
+use crate::mvcc::{Mvcc, PinnedHistory, PositionList, ValueFiles};
 
 /// The kind of the sections that list the files. They come first in a snapshot.
 const FILES_KIND: u8 = 2;
@@ -18,6 +18,39 @@ const RECORDS_KIND: u8 = 3;
 
 /// Each list is split into sections of this length. A shorter section marks the end of the list.
 const LIST_SECTION_BYTES: usize = 256 << 10;
+
+/// The two lists, as they were read from a snapshot file.
+pub struct HistoryLists {
+    files: Vec<HistoryFileEntry>,
+    records: RecordList,
+}
+
+impl HistoryLists {
+    /// Reads the first sections of a snapshot. The sections of the state follow them.
+    pub fn read(sections: &mut dyn Iterator<Item = Result<Section>>) -> Result<Self> {
+        let files = read_entries(sections)?;
+        Ok(Self { files, records: from_sections(RECORDS_KIND, sections)? })
+    }
+
+    /// Adds the revisions of the state. Fails if they contradict each other or the lists.
+    pub fn with_revisions(
+        self,
+        revision: Revision,
+        compacted: Option<Revision>,
+    ) -> Result<ListedHistory> {
+        let Self { files, records } = self;
+        Mvcc::check_revisions(records.collected, compacted, revision)?;
+        Ok(ListedHistory { files, records, revision, compacted })
+    }
+}
+
+/// All that a snapshot says about the history of its store.
+pub struct ListedHistory {
+    pub(super) files: Vec<HistoryFileEntry>,
+    pub(super) records: RecordList,
+    pub(super) revision: Revision,
+    pub(super) compacted: Option<Revision>,
+}
 
 /// The records that exist in a snapshot. A record in a file counts only if it is listed here.
 #[derive(Clone, Debug)]
@@ -72,20 +105,6 @@ pub(super) fn read_entries(
         return Err(Error::corrupt("the history files of the snapshot are out of order"));
     }
     Ok(entries)
-}
-
-/// Reads the list of records, which follows the files.
-pub(super) fn read_records(
-    sections: &mut dyn Iterator<Item = Result<Section>>,
-) -> Result<RecordList> {
-    from_sections(RECORDS_KIND, sections)
-}
-
-/// Skips a snapshot's lists of history files and records, and returns the remaining sections.
-pub fn skip_lists<I: Iterator<Item = Result<Section>>>(mut sections: I) -> Result<I> {
-    read_entries(&mut sections)?;
-    read_records(&mut sections)?;
-    Ok(sections)
 }
 
 fn from_sections<T: Encode>(

@@ -8,11 +8,11 @@
 use std::sync::Arc;
 
 use super::super::{corrupt_error, io_context};
+use super::HistoryFiles;
 use super::directory::{FileClaim, HistoryDir};
 use super::file::{BlockStart, HistoryFile};
 use super::format::{GroupSpan, HistoryFileEntry, block_length, frame_items, intact_frame};
-use super::list::RecordList;
-use super::{HistoryFiles, SnapshotHeader};
+use super::list::ListedHistory;
 use crate::base::vfs::VfsFile;
 use crate::error::{Error, Result};
 use crate::mvcc::{Mvcc, Position, PositionCursor, Record, RecordPages};
@@ -34,20 +34,47 @@ impl From<LoadError> for Error {
 
 /// Restores the store of a snapshot, with at most `budget` bytes of values in memory.
 ///
-/// Some records in `list` may be garbage, and the files may lack those. `is_kept` is called with
+/// Some listed records may be garbage, and the files may lack those. `is_kept` is called with
 /// ascending positions, and may return `false` to skip further garbage records. The hash of the
 /// live keys is checked, which proves that no live key is missing.
 pub(super) fn load(
     dir: &Arc<HistoryDir>,
-    header: &SnapshotHeader,
-    entries: Vec<HistoryFileEntry>,
-    list: &RecordList,
+    listed: &ListedHistory,
     is_kept: &mut dyn FnMut(Position) -> bool,
     budget: u64,
 ) -> Result<Mvcc, LoadError> {
+    let mut mvcc = load_records(dir, listed, is_kept, budget)?;
+    if mvcc.live_hash() != listed.records.live_hash {
+        let dir = dir.dir.display();
+        let text = format!("the history files in {dir} do not match the snapshot");
+        return Err(LoadError::Mismatch(Error::corrupt(text)));
+    }
+    mvcc.load_schedule_cursors();
+    Ok(mvcc)
+}
+
+/// Fails if the listed records from `start` on contradict each other, whatever precedes them.
+pub(super) fn check_from(
+    dir: &Arc<HistoryDir>,
+    listed: ListedHistory,
+    start: Position,
+) -> Result<()> {
+    // Up to the compacted revision, the first record of a key can be any version.
+    let listed = ListedHistory { compacted: Some(listed.revision), ..listed };
+    load_records(dir, &listed, &mut |position| position >= start, 0)?;
+    Ok(())
+}
+
+fn load_records(
+    dir: &Arc<HistoryDir>,
+    listed: &ListedHistory,
+    is_kept: &mut dyn FnMut(Position) -> bool,
+    budget: u64,
+) -> Result<Mvcc, LoadError> {
+    let list = &listed.records;
     let mut loader = HistoryLoader {
         dir,
-        entries: entries.into_iter(),
+        entries: listed.files.iter(),
         complete: Vec::new(),
         current: None,
         records: RecordSink {
@@ -69,23 +96,17 @@ pub(super) fn load(
         records.into_iter().map(Ok).chain(error.map(Err))
     });
 
-    let SnapshotHeader { revision, compacted, .. } = *header;
+    let ListedHistory { revision, compacted, .. } = *listed;
     let restored = Mvcc::restore_with_garbage(list.collected, compacted, revision, records);
     let mut mvcc =
         restored.map_err(if is_readable { LoadError::Mismatch } else { LoadError::Failed })?;
-    if mvcc.live_hash() != list.live_hash {
-        let dir = dir.dir.display();
-        let text = format!("the history files in {dir} do not match the snapshot");
-        return Err(LoadError::Mismatch(Error::corrupt(text)));
-    }
     mvcc.set_files(Arc::new(HistoryFiles::new(dir, loader.complete, revision)));
-    mvcc.load_schedule_cursors();
     Ok(mvcc)
 }
 
 struct HistoryLoader<'a> {
     dir: &'a Arc<HistoryDir>,
-    entries: std::vec::IntoIter<HistoryFileEntry>,
+    entries: std::slice::Iter<'a, HistoryFileEntry>,
     complete: Vec<Arc<HistoryFile>>,
     current: Option<FileLoader>,
     records: RecordSink<'a>,
@@ -128,7 +149,7 @@ impl HistoryLoader<'_> {
                 self.complete.push(file.finish());
             }
             let Some(entry) = self.entries.next() else { return Ok(None) };
-            self.current = Some(FileLoader::open(self.dir.claim(entry.id), entry)?);
+            self.current = Some(FileLoader::open(self.dir.claim(entry.id), entry.clone())?);
         }
     }
 }

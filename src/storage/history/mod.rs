@@ -42,12 +42,11 @@ pub use self::catch_up::CatchUp;
 use self::directory::HistoryDir;
 pub(super) use self::directory::parse_name;
 pub use self::files::{HistoryFiles, encode_records};
-pub use self::list::{RecordList, skip_lists};
+pub use self::list::{HistoryLists, ListedHistory, RecordList};
 pub use self::load::LoadError;
 pub use self::save::Pause;
 pub(super) use self::verify::ListedFiles;
 use super::{DirFormat, SnapshotHeader, SnapshotStore, corrupt_error, io_context};
-use crate::base::entry::Section;
 use crate::base::ids::Revision;
 use crate::base::vec_map::VecMap;
 use crate::base::vfs::Vfs;
@@ -61,7 +60,7 @@ pub struct HistoryStore {
 }
 
 impl HistoryStore {
-    pub(super) fn new(vfs: Arc<dyn Vfs>, dir: PathBuf) -> Self {
+    pub(crate) fn new(vfs: Arc<dyn Vfs>, dir: PathBuf) -> Self {
         Self { dir: Arc::new(HistoryDir::new(vfs, dir)) }
     }
 
@@ -90,20 +89,17 @@ impl HistoryStore {
 
     /// Restores the store from one of this member's snapshots and its history files.
     ///
-    /// The first items of `sections` list those files. Loads the newest values into memory, up to
-    /// `budget` bytes.
+    /// Loads the newest values into memory, up to `budget` bytes.
     pub fn load(
         &self,
         header: &SnapshotHeader,
-        sections: &mut dyn Iterator<Item = Result<Section>>,
+        listed: &ListedHistory,
         budget: u64,
     ) -> Result<Mvcc> {
         self.format().raise(header.format);
-        let entries = list::read_entries(sections)?;
-        let list = list::read_records(sections)?;
-        let mvcc = load::load(&self.dir, header, entries, &list, &mut |_| true, budget)?;
+        let mvcc = load::load(&self.dir, listed, &mut |_| true, budget)?;
         let found = mvcc.stats().versions as u64;
-        let listed = list.positions.len();
+        let listed = listed.records.positions.len();
         if found != listed {
             let dir = self.dir.dir.display();
             let text = format!("the history files in {dir} have {found} of {listed} records");
@@ -112,26 +108,19 @@ impl HistoryStore {
         Ok(mvcc)
     }
 
-    /// Reads the first sections of another member's snapshot, and starts to collect its records.
+    /// Starts to collect the records of another member's snapshot.
     ///
     /// `earlier` is an interrupted catch-up that may be continued. `base` is this member's current
     /// history, whose records need not be fetched.
     pub fn catch_up(
         &self,
         header: SnapshotHeader,
-        sections: &mut dyn Iterator<Item = Result<Section>>,
+        listed: ListedHistory,
         earlier: Option<CatchUp>,
         base: Option<&PinnedHistory>,
     ) -> Result<CatchUp> {
         self.format().raise(header.format);
-        let sender_bytes = list::read_entries(sections)?
-            .iter()
-            .map(|entry| entry.record_bytes)
-            .fold(0, u64::saturating_add);
-        let list = list::read_records(sections)?;
-        let mut catch_up = CatchUp::start(&self.dir, header, list, earlier, base)?;
-        catch_up.sender_bytes = sender_bytes;
-        Ok(catch_up)
+        CatchUp::start(&self.dir, header, listed, earlier, base)
     }
 
     /// Returns the free space of the disk, or `u64::MAX` if it is unknown.

@@ -11,6 +11,7 @@ use crate::base::ids::LeaseId;
 use crate::error::Error;
 use crate::mvcc::tests::fixtures::assert_fixture;
 use crate::mvcc::{GcLimits, KeyRange, Position, ReadPattern};
+use crate::storage::SnapshotReader;
 use crate::testing::effort::proptest_cases;
 use crate::testing::rng::{Seed, SimRng};
 use crate::testing::simulated_disk::{MemoryDisk, Plan};
@@ -55,7 +56,13 @@ fn history_bytes(disk: &MemoryDisk) -> usize {
 fn restore(disk: &MemoryDisk, budget: u64) -> Result<Mvcc> {
     let snapshots = snapshots_in(disk);
     let (header, mut sections) = snapshots.open_file(snapshots.file_keys()?.pop().unwrap())?;
-    snapshots.history().load(&header, &mut sections, budget)
+    snapshots.history().load(&header, &listed(&header, &mut sections)?, budget)
+}
+
+/// Reads the lists of a snapshot. It has no state, so the revisions come from its header.
+fn listed(header: &SnapshotHeader, sections: &mut SnapshotReader) -> Result<ListedHistory> {
+    let compacted = Some(header.compacted).filter(|at| at.get() > 0);
+    HistoryLists::read(sections)?.with_revisions(header.revision, compacted)
 }
 
 impl SavedStore {
@@ -96,7 +103,7 @@ impl SavedStore {
     fn header(&self) -> SnapshotHeader {
         SnapshotHeader {
             revision: self.mvcc.revision(),
-            compacted: self.mvcc.compacted(),
+            compacted: self.mvcc.compacted().unwrap_or_default(),
             ..test_header(self.index, 1)
         }
     }
@@ -126,7 +133,8 @@ impl SavedStore {
     fn start_catch_up(&self, leader: &Self, earlier: Option<CatchUp>) -> CatchUp {
         let (header, mut sections) = leader.snapshots.open(leader.header().metadata.index).unwrap();
         let base = self.mvcc.pin_history();
-        self.snapshots.history().catch_up(header, &mut sections, earlier, Some(&base)).unwrap()
+        let listed = listed(&header, &mut sections).unwrap();
+        self.snapshots.history().catch_up(header, listed, earlier, Some(&base)).unwrap()
     }
 
     /// Sends up to `responses` responses to a follower. Returns the number of their records.
@@ -313,6 +321,26 @@ fn a_follower_with_other_records_is_noticed() {
     let mut catch_up = follower.start_catch_up(&leader, None);
     leader.serve(&mut catch_up, usize::MAX);
     assert!(matches!(catch_up.finish(None, 0), Err(super::LoadError::Mismatch(_))));
+}
+
+/// BST-32
+#[test]
+fn received_records_that_contradict_each_other_are_no_evidence_against_the_follower() {
+    let [leader, other, follower] = [&[0, 1, 2][..], &[0, 2], &[0]].map(|keys| {
+        let mut store = SavedStore::new();
+        store.put(keys.iter().copied(), 200);
+        store.snapshot().unwrap();
+        store
+    });
+    // The follower receives two records that both create key 2.
+    let mut catch_up = follower.start_catch_up(&leader, None);
+    for sender in [other, leader] {
+        let wanted = Vec::from_iter(catch_up.wanted(1).iter());
+        let records = encode_records(Some(&*sender.files()), &sender.mvcc.reader(), &wanted, 2000);
+        catch_up.add(&records.unwrap().0).unwrap();
+    }
+    let error = catch_up.finish(Some(&follower.mvcc.pin_history()), 0).err().unwrap();
+    assert!(matches!(&error, LoadError::Failed(cause) if cause.is_corrupt()), "{error:?}");
 }
 
 /// Returns a store whose next snapshot appends a file, rewrites one, and drops one.

@@ -49,7 +49,9 @@ pub struct SnapshotHeader {
     pub cluster: ClusterId,
     pub metadata: SnapshotMetadata,
     pub revision: Revision,
-    pub compacted: Option<Revision>,
+    /// The compacted revision, or 0 if there is none. A store can also be compacted at 0, so a
+    /// reader takes the value from the state, and only compares it with this one.
+    pub compacted: Revision,
 }
 
 /// The size and the hash of a snapshot file.
@@ -137,7 +139,7 @@ fn put_header(out: &mut BytesMut, header: &SnapshotHeader) -> u32 {
     body.put_u64_le(header.cluster.get());
     put_metadata(&mut body, &header.metadata);
     body.put_u64_le(header.revision.get());
-    body.put_u64_le(header.compacted.map_or(0, Revision::get));
+    body.put_u64_le(header.compacted.get());
     let crc = checksum(0, &body);
     let mut prologue = file_header::encode(MAGIC, header.format);
     put_len(&mut prologue, body.len());
@@ -242,10 +244,7 @@ fn decode_header(format: Format, body: Bytes) -> Result<SnapshotHeader, Malforme
     let cluster = ClusterId::new(reader.u64("cluster")?);
     let metadata = read_metadata(&mut reader)?;
     let revision = Revision::new(reader.u64("revision")?);
-    let compacted = match reader.u64("compacted revision")? {
-        0 => None,
-        revision => Some(Revision::new(revision)),
-    };
+    let compacted = Revision::new(reader.u64("compacted revision")?);
     reader.expect_end("snapshot header")?;
     Ok(SnapshotHeader { format, cluster, metadata, revision, compacted })
 }

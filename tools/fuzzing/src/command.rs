@@ -19,7 +19,7 @@ use quorate::internals::{
     ConfState, Entry, EntryKind, ExtendedPutCommand, Incarnation, InviteCommand, JobAck, JobChange,
     JobCommand, KeyCondition, KeyTerms, MAX_CHANGES, MAX_TTL_MS, MachineLimits, MemberChange,
     MemberRejection, NewJob, OpCommand, Origin, PutCommand, RangeSet, Restriction, RetryPolicy,
-    StateMachine, WorkerRecord, decode_proposal, decode_request, set_origin,
+    StateMachine, WorkerRecord, decode_proposal, decode_request, reload, set_origin,
 };
 use quorate::{FormatRange, Index, LeaseId, NodeId, Revision};
 
@@ -185,7 +185,7 @@ impl MachinePair {
 
     fn restore(&mut self) {
         let snapshot = self.machine.snapshot();
-        let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata()).unwrap();
+        let restored = reload(&snapshot).unwrap();
         assert_eq!(restored.snapshot().hash(), snapshot.hash());
         assert_eq!(restored.jobs(), self.never_restored.jobs());
         self.machine = restored;

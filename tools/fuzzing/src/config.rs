@@ -46,7 +46,7 @@ fn from_values(input: &mut CaseReader<'_>) -> Config {
             break;
         }
         let setting = input.byte();
-        config = change_setting(config, setting % 28, input);
+        config = change_setting(config, setting % 41, input);
     }
     config
 }
@@ -80,7 +80,20 @@ fn change_setting(config: Config, setting: u8, input: &mut CaseReader<'_>) -> Co
         24 => config.voters(count(input)),
         25 => config.autopilot(input.flag()),
         26 => config.remove_after(read_duration(input)),
-        _ => config.address(text(input)),
+        27 => config.address(text(input)),
+        28 => config.zone(text(input)),
+        29 => config.may_vote(input.flag()),
+        30 => config.max_txn_ops(count(input)),
+        31 => config.memory_bytes(input.number()),
+        32 => config.value_memory_bytes(input.number()),
+        33 => config.max_watch_history_bytes(input.number()),
+        34 => config.retain_all(input.flag()),
+        35 => config.max_format(input.byte()),
+        36 => config.scrub_interval(read_duration(input)),
+        37 => config.state_check_interval(read_duration(input)),
+        38 => config.promotion_delay(read_duration(input)),
+        39 => config.invitation_ttl(read_duration(input)),
+        _ => config.slow_call_threshold(read_duration(input)),
     }
 }
 
@@ -147,13 +160,14 @@ fn check_limits(config: &Config) {
 fn check_opens(config: &Config) {
     let disk = MemoryDisk::new();
     let settings = Settings::new(config);
-    let config = config.clone().vfs(Arc::new(disk.clone()));
+    // The files of a simulated disk cannot be mapped.
+    let config = config.clone().map_history_files(false).vfs(Arc::new(disk.clone()));
     let [first, second] = [1, 2].map(|seed| {
         open(&config, Instant::default(), MAX_CHANGES, SecretSeed(seed)).unwrap().address
     });
     let own = settings.address.as_ref().unwrap_or(&settings.name);
     let is_alone = settings.voters == 1 && settings.seeds.iter().all(|seed| seed == own);
-    if settings.bootstrap_if_all_empty && is_alone {
+    if settings.bootstrap_if_all_empty && settings.may_vote && is_alone {
         assert!(first.cluster.get() != 0 && first.node.get() != 0);
         assert_eq!((first.cluster, first.node), (second.cluster, second.node));
     } else {

@@ -8,6 +8,9 @@ use quorate::Result;
 use quorate::internals::{HardState, InitialContents, OpenedStorage, StorageOptions};
 use quorate_sim::MemoryDisk;
 
+/// The name of the first voter.
+pub(super) const NAME: &str = "n1";
+
 /// Opens the storage of the first voter in the directory `data` of this disk.
 pub(super) fn open(
     disk: &MemoryDisk,
@@ -28,7 +31,7 @@ pub(super) fn initial_contents() -> InitialContents<'static> {
     InitialContents {
         cluster: CLUSTER,
         node,
-        name: String::new(),
+        name: NAME.to_owned(),
         incarnation: incarnation(node),
         hard_state,
         metadata,
@@ -49,4 +52,11 @@ pub(super) fn list(disk: &MemoryDisk, dir: &str) -> Vec<PathBuf> {
 /// Returns the paths of the files of the log.
 pub(super) fn segments(disk: &MemoryDisk) -> Vec<PathBuf> {
     list(disk, "data/wal")
+}
+
+/// Returns the paths of the snapshot files, the oldest first.
+pub(super) fn snapshots(disk: &MemoryDisk) -> Vec<PathBuf> {
+    let mut paths = list(disk, "data/snap");
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == "snapshot"));
+    paths
 }

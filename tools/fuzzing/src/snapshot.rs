@@ -2,31 +2,36 @@
 //!
 //! Guarantees:
 //! - Received bytes are rejected if they are not an intact snapshot file. Otherwise the bytes
-//!   restore a state machine, and a snapshot of that machine restores the same state again.
+//!   restore the state of the sender.
 //! - A snapshot file that has changed on the disk is never used. The node starts from an older
 //!   snapshot or from the initial state (genesis), with all later entries. If the log does not
 //!   reach back that far, the directory is rejected (`DUR-18`).
-//! - A snapshot with changed sections is rejected, or restores a state machine that writes the same
+//! - A backup with changed sections is rejected, or restores a state machine that writes the same
 //!   bytes again. That machine applies further entries, or rejects them with an error.
+//! - A member's snapshot with changed sections is rejected, or restores a state that can be saved.
+
+use std::sync::Arc;
 
 use super::corruption::{add, corrupt};
 use super::input::CaseReader;
-use super::members::{CLUSTER, genesis};
+use super::members::genesis;
 use super::{command, disk};
 use quorate::internals::{
-    ErrorKind, OpenedStorage, Section, SnapshotFileId, SnapshotHeader, SnapshotInfo,
-    SnapshotMetadata, StateMachine, StateSnapshot,
+    ErrorKind, OpenedStorage, Section, SnapshotFileId, SnapshotMetadata, StateMachine,
+    StateSnapshot, decode_sections, empty_history, reload, restore_backup, restore_snapshot,
+    save_records, snapshot_head,
 };
-use quorate::{Error, Format, Index, Result, Term};
+use quorate::{Error, Index, Result, Term};
 use quorate_sim::MemoryDisk;
 
 /// Runs a case.
 pub fn snapshot_read(data: &[u8]) {
     let mut input = CaseReader::new(data);
-    match input.byte() % 3 {
+    match input.byte() % 4 {
         0 => check_received_file(&mut input),
         1 => check_corruption_on_disk(&mut input),
-        _ => check_changed_sections(&mut input),
+        2 => check_changed_backup(&mut input),
+        _ => check_changed_snapshot(&mut input),
     }
 }
 
@@ -34,17 +39,15 @@ fn opened(disk: &MemoryDisk) -> Result<OpenedStorage> {
     disk::open(disk, 4 << 10, 2)
 }
 
-fn write(opened: &OpenedStorage, snapshot: &StateSnapshot) -> SnapshotInfo {
-    let revision = snapshot.revision();
-    let compacted = snapshot.compacted();
-    let head = SnapshotHeader {
-        format: Format::FIRST,
-        cluster: CLUSTER,
-        metadata: snapshot.metadata().clone(),
-        revision,
-        compacted,
-    };
-    opened.snapshots.write(&head, snapshot.sections()).unwrap()
+fn write(node: &OpenedStorage, snapshot: &StateSnapshot) {
+    let sections = save_records(node.snapshots.history(), snapshot).unwrap();
+    node.snapshots.write(&snapshot_head(snapshot), sections).unwrap();
+}
+
+/// Restores the snapshot of `node` at `index`, from the history files of its `writer`.
+fn restore(node: &OpenedStorage, index: Index, writer: &OpenedStorage) -> Result<StateMachine> {
+    let (header, mut sections) = node.snapshots.open(index)?;
+    restore_snapshot(writer.snapshots.history(), &header, &mut sections, u64::MAX)
 }
 
 /// Checks the error for an invalid file.
@@ -64,13 +67,14 @@ fn read_u64(file: &[u8], at: usize) -> u64 {
 
 /// Receives a corrupt snapshot file whose announced size and hash match the corrupt bytes.
 fn check_received_file(input: &mut CaseReader<'_>) {
-    let sender = MemoryDisk::new();
+    let sender_disk = MemoryDisk::new();
     let machine = command::machine(&mut CaseReader::new(input.bytes()));
     if machine.applied().0 == genesis().metadata.index {
         return; // no member sends a snapshot of the initial state
     }
-    write(&opened(&sender).unwrap(), &machine.snapshot());
-    let mut file = disk::read(&sender, disk::list(&sender, "data/snap").first().unwrap());
+    let sender = opened(&sender_disk).unwrap();
+    write(&sender, &machine.snapshot());
+    let mut file = disk::read(&sender_disk, &disk::snapshots(&sender_disk)[0]);
     for _ in 0..input.below(4) {
         corrupt(input, &mut file);
     }
@@ -87,17 +91,11 @@ fn check_received_file(input: &mut CaseReader<'_>) {
     }
     match stage.finish() {
         Err(error) => check_rejection(&error),
-        Ok((head, sections)) => match StateMachine::restore(sections, &head.metadata) {
-            Err(error) => check_rejection(&error),
-            Ok(machine) => {
-                check_round_trip(&machine);
-                let info = node.snapshots.adopt(&mut stage).unwrap();
-                assert_eq!((info.hash, info.metadata), (hash, head.metadata));
-                let (_, sections) = node.snapshots.open(index).unwrap();
-                let found = StateMachine::restore(sections, machine.snapshot().metadata()).unwrap();
-                assert_eq!(found.snapshot().hash(), machine.snapshot().hash());
-            }
-        },
+        Ok((header, _)) => {
+            let info = node.snapshots.adopt(&mut stage).unwrap();
+            assert_eq!((info.hash, info.metadata), (hash, header.metadata));
+            assert_eq!(restore(&node, index, &sender).unwrap().hash(), machine.hash());
+        }
     }
     drop(node);
     // The log does not refer to the received snapshot yet, so the next open does not use it.
@@ -106,10 +104,11 @@ fn check_received_file(input: &mut CaseReader<'_>) {
 }
 
 /// Checks that taking a snapshot of `machine` and restoring it yields the same state.
-fn check_round_trip(machine: &StateMachine) {
+fn check_round_trip(machine: &StateMachine) -> StateMachine {
     let snapshot = machine.snapshot();
-    let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata()).unwrap();
+    let restored = reload(&snapshot).unwrap();
     assert_eq!(restored.snapshot().hash(), snapshot.hash());
+    restored
 }
 
 // ---- on disk
@@ -138,7 +137,7 @@ fn check_corruption_on_disk(input: &mut CaseReader<'_>) {
         node.wal.release(oldest.metadata().index).unwrap();
     }
     drop(node);
-    let files = disk::list(&disk, "data/snap");
+    let files = disk::snapshots(&disk);
     for (path, changes) in files.iter().rev().zip([true, input.flag()]) {
         let intact = disk::read(&disk, path);
         let mut bytes = disk::read(&disk, path);
@@ -182,8 +181,7 @@ fn check_reopen(disk: &MemoryDisk, intact: &[StateSnapshot], last: Index, releas
     let indexes: Vec<u64> = node.entries.iter().map(|entry| entry.index.get()).collect();
     assert_eq!(indexes, (start.index.next().get()..=last.get()).collect::<Vec<_>>());
     if let Some(info) = &node.snapshot {
-        let (head, sections) = node.snapshots.open(info.metadata.index).unwrap();
-        let machine = StateMachine::restore(sections, &head.metadata).unwrap();
+        let machine = restore(&node, info.metadata.index, &node).unwrap();
         let snapshot =
             intact.iter().find(|snapshot| *snapshot.metadata() == info.metadata).unwrap();
         assert_eq!(machine.snapshot().hash(), snapshot.hash());
@@ -192,11 +190,51 @@ fn check_reopen(disk: &MemoryDisk, intact: &[StateSnapshot], last: Index, releas
 
 // ---- sections
 
-/// Changes the sections of a state snapshot.
-fn check_changed_sections(input: &mut CaseReader<'_>) {
+fn check_changed_backup(input: &mut CaseReader<'_>) {
     let snapshot = command::machine(&mut CaseReader::new(input.bytes())).snapshot();
-    let mut sections: Vec<(u8, Vec<u8>)> = snapshot
-        .sections()
+    let sections = change_sections(input, snapshot.sections());
+    let given = || sections.iter().cloned().map(Ok);
+    let mut machine = match restore_backup(&snapshot_head(&snapshot), &mut given()) {
+        Ok(machine) => machine,
+        Err(error) => return check_rejection(&error),
+    };
+    // A bootstrap also copies the records to history files, and then loads its first snapshot.
+    let (head, records) = decode_sections(given()).unwrap();
+    machine.set_files(Arc::new(empty_history().import(records, head.revision).unwrap()));
+    let mut machine = check_round_trip(&machine);
+
+    let bytes = |section: Result<Section>| section.unwrap().bytes;
+    let is_same = machine.snapshot().sections().flat_map(bytes).eq(given().flat_map(bytes));
+    assert!(is_same, "the restored state writes other bytes");
+    command::apply(&mut machine, &mut CaseReader::new(input.bytes()), &mut Vec::new());
+}
+
+/// Writes a directory whose snapshot has changed sections with the right checksums.
+fn check_changed_snapshot(input: &mut CaseReader<'_>) {
+    let disk = MemoryDisk::new();
+    let mut node = opened(&disk).unwrap();
+    let mut machine = StateMachine::new(genesis());
+    let mut entries = Vec::new();
+    command::apply(&mut machine, &mut CaseReader::new(input.bytes()), &mut entries);
+    node.wal.append(&entries, None).unwrap();
+    node.wal.sync().unwrap();
+
+    let snapshot = machine.snapshot();
+    let sections = save_records(node.snapshots.history(), &snapshot).unwrap();
+    let sections = change_sections(input, sections).into_iter().map(Ok);
+    node.snapshots.write(&snapshot_head(&snapshot), sections).unwrap();
+    match restore(&node, snapshot.metadata().index, &node) {
+        Ok(machine) => drop(check_round_trip(&machine)),
+        Err(error) => check_rejection(&error),
+    }
+    super::inspect::inspect_all(&disk);
+}
+
+fn change_sections(
+    input: &mut CaseReader<'_>,
+    sections: impl Iterator<Item = Result<Section>>,
+) -> Vec<Section> {
+    let mut sections: Vec<(u8, Vec<u8>)> = sections
         .map(Result::unwrap)
         .map(|section| (section.kind, section.bytes.to_vec()))
         .collect();
@@ -218,20 +256,5 @@ fn check_changed_sections(input: &mut CaseReader<'_>) {
             _ => corrupt(input, bytes),
         }
     }
-    let sections: Vec<Section> =
-        sections.into_iter().map(|(kind, bytes)| Section { kind, bytes: bytes.into() }).collect();
-    let given: Vec<_> = sections.iter().cloned().map(Ok).collect();
-    match StateMachine::restore(given.into_iter(), snapshot.metadata()) {
-        Err(error) => check_rejection(&error),
-        Ok(mut machine) => {
-            let written: Vec<Section> = machine.snapshot().sections().map(Result::unwrap).collect();
-            let bytes = |sections: Vec<Section>| -> Vec<u8> {
-                sections.into_iter().flat_map(|section| section.bytes).collect()
-            };
-            assert_eq!(bytes(written), bytes(sections), "the restored state writes other bytes");
-            check_round_trip(&machine);
-            let mut case = CaseReader::new(input.bytes());
-            command::apply(&mut machine, &mut case, &mut Vec::new());
-        }
-    }
+    sections.into_iter().map(|(kind, bytes)| Section { kind, bytes: bytes.into() }).collect()
 }

@@ -5,7 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use futures_util::{StreamExt, stream};
-use quorate_etcd::proto::etcdserverpb::{self as pb, watch_client::WatchClient};
+use quorate_etcd::proto::etcdserverpb::{
+    self as pb, kv_client::KvClient, watch_client::WatchClient,
+};
 use quorate_tcp::internals::{ProcessSignal, reserve_address};
 
 use super::harness::{
@@ -50,6 +52,25 @@ async fn three_settings_start_a_member_that_stops_despite_a_watch_and_keeps_its_
     program.wait_for(READY);
     assert_eq!(keys(&connect(&address)).await, ["a"]);
     program.stop_with(ProcessSignal::Interrupt);
+}
+
+/// CMP-1
+#[tokio::test]
+async fn a_member_restarts_after_a_compaction_at_zero() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = MemberAddresses::standalone("http");
+    let flags = "--snapshot-count 1 --max-snapshots 1 --max-txn-ops 1";
+    let (program, channel) = member.start_ready(dir.path(), flags);
+    KvClient::new(channel.clone()).compact(pb::CompactionRequest::default()).await.unwrap();
+    // Each put is larger than a snapshot file, so each makes a snapshot due.
+    let key = "k".repeat(2000);
+    for _ in 0..20 {
+        put(&channel, &key, 0).await;
+    }
+    program.stop_with(ProcessSignal::Terminate);
+
+    let (_program, channel) = member.start_ready(dir.path(), flags);
+    assert_eq!(keys(&channel).await, [key]);
 }
 
 #[tokio::test]

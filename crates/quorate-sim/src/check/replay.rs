@@ -40,7 +40,7 @@ use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
 use crate::history::{CallError, CallResponse, Operation, StateVersion};
 use quorate::internals::{
     BootId, Command, CommandResponse, ConfState, Core, Entry, EntryKind, Incarnation,
-    MachineLimits, Origin, Record, Rejection, StateMachine, decode_proposal,
+    MachineLimits, Origin, Record, Rejection, StateMachine, decode_proposal, reload,
 };
 use quorate::{ClusterId, Index, LeaseId, NodeId, Revision, Term};
 
@@ -209,7 +209,7 @@ impl Replay {
     /// The store is empty unless the cluster was restored from a backup.
     fn initialize(&mut self, core: &Core) -> CheckOutcome {
         let snapshot = core.machine().snapshot();
-        let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata());
+        let restored = reload(&snapshot);
         let mut machine = restored.map_err(|error| error.to_string())?;
         machine.set_limits(self.limits);
         self.model = Model::of_state(&machine);

@@ -43,7 +43,7 @@ use super::members::{VOTERS, genesis};
 use quorate::internals::{
     BootId, Command, CommandResponse, Entry, EntryKind, GcLimits, Incarnation, Lease, LongRead,
     MvccReader, Origin, Query, Record, RevisionPin, StateMachine, TxnCommandResponse, checksum,
-    set_origin,
+    reload, set_origin,
 };
 use quorate::{Error, ErrorKind, Index, KeyRange, KeyValue, LeaseId, Result, Revision};
 use quorate_sim::check::model::{Change, Model};
@@ -399,7 +399,7 @@ fn gc_limits(work: usize) -> GcLimits {
 
 fn restored(machine: &StateMachine) -> StateMachine {
     let snapshot = machine.snapshot();
-    StateMachine::restore(snapshot.sections(), snapshot.metadata()).unwrap()
+    reload(&snapshot).unwrap()
 }
 
 /// Returns the part of a response that is recorded for repeated proposals. It contains no records.

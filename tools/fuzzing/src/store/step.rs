@@ -225,10 +225,11 @@ impl StepDecoder<'_, '_> {
         }
     }
 
-    /// Returns a value of one byte, or a large one whose record fills a whole memory page.
+    /// Returns a value of at most one byte, or a large one whose record fills a whole memory page.
     pub(crate) fn value(&mut self) -> Bytes {
         match self.input.byte() {
             0xff => vec![b'x'; 5_000].into(),
+            0xfe => Bytes::new(),
             byte => vec![byte % 8].into(),
         }
     }

@@ -9,7 +9,7 @@ use super::history::{LogHistory, header, operation, sections};
 use super::*;
 use quorate::internals::repetitions;
 use quorate::internals::{
-    InitialContents, InitialSnapshot, SnapshotHeader, StorageOptions, has_data, open_storage,
+    InitialContents, InitialSnapshot, SnapshotHeader, StorageOptions, open_storage,
 };
 use quorate::{ClusterId, ErrorKind};
 use quorate_sim::rng::SimRng;
@@ -161,8 +161,8 @@ fn an_interrupted_creation_never_loses_the_initial_snapshot() {
             assert_eq!(create(&disk).is_ok(), stop == complete_disk.counters().operations);
             disk.crash(&mut SimRng::new(Seed::new(seed << 32 | stop)));
             disk.plan(Plan::Nothing);
-            let has_data = has_data(&disk, &options()).unwrap();
-            let node = if has_data { open(&disk) } else { create(&disk) }.unwrap();
+            // This opens a complete directory, and creates any other one again.
+            let node = create(&disk).unwrap();
             assert_eq!((node.metadata.index, node.identity.cluster), (index, cluster));
             check_accepts_appends(&disk, node);
             let (_, read) = open(&disk).unwrap().snapshots.open(index).unwrap();

@@ -388,7 +388,13 @@ pub(super) fn header(index: Index, term: Term) -> SnapshotHeader {
     let metadata = SnapshotMetadata { index, term, conf: genesis().metadata.conf };
     let cluster = genesis().cluster;
     let revision = Revision::new(1);
-    SnapshotHeader { format: Format::FIRST, cluster, metadata, revision, compacted: None }
+    SnapshotHeader {
+        format: Format::FIRST,
+        cluster,
+        metadata,
+        revision,
+        compacted: Revision::default(),
+    }
 }
 
 /// Returns the content of the snapshot at this index.

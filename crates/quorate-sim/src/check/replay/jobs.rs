@@ -14,6 +14,7 @@ use crate::history::{CallResponse, Operation};
 use quorate::internals::{
     ClaimCommand, ClaimResponse, Command, CommandResponse, JobChange, JobCommand, JobResponse,
     OpCommand, OpCommandResponse, Record, Rejection, StateMachine, TxnCommand, TxnCommandResponse,
+    reload,
 };
 use quorate::{LeaseId, Revision, Term};
 
@@ -316,7 +317,7 @@ impl Replay {
             return Ok(());
         }
         let snapshot = machine.snapshot();
-        let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata());
+        let restored = reload(&snapshot);
         self.check_job_index(&restored.map_err(|error| error.to_string())?, "a restored state")
     }
 }

@@ -11,8 +11,8 @@ use crate::node::{HISTORY, RunningProcess, SimNode};
 use crate::rng::{Seed, SimRng};
 use quorate::Config;
 use quorate::internals::{
-    Instant, MachineLimits, Mvcc, Output, Record, SecretSeed, StateMachine, StateSnapshot,
-    open_with_limits,
+    Instant, MachineLimits, Mvcc, Output, Record, SecretSeed, StateSnapshot, open_with_limits,
+    restore_backup, snapshot_head,
 };
 
 /// The time that members get after a run to repair and clean up their history files, in election
@@ -216,7 +216,9 @@ fn check_sizes(mvcc: &Mvcc, budget: u64) -> Result<(), String> {
 async fn take_backups(cluster: Cluster, interval: Duration) {
     let mut rng = SimRng::for_component(cluster.seed(), "backups");
     for _ in 0..BACKUPS {
-        let pin = |node: &mut SimNode| Some((node.generation, node.core()?.machine().snapshot()));
+        let pin = |node: &mut SimNode| {
+            Some((node.generation, StateSnapshot::for_backup(node.core()?.machine())))
+        };
         let name = rng.pick(&cluster.names()).cloned().unwrap_or_default();
         let pinned = cluster.with_machine(&name, pin).ok().flatten();
         cluster.clock().sleep(interval).await;
@@ -242,6 +244,6 @@ async fn take_backups(cluster: Cluster, interval: Duration) {
 
 /// Returns whether restoring from `snapshot` yields a state with the same hash.
 fn is_restored(snapshot: &StateSnapshot) -> quorate::Result<bool> {
-    let restored = StateMachine::restore(snapshot.sections(), snapshot.metadata())?;
+    let restored = restore_backup(&snapshot_head(snapshot), &mut snapshot.sections())?;
     Ok(restored.hash() == snapshot.hash())
 }

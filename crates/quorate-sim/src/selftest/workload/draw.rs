@@ -15,7 +15,7 @@ impl KvClient {
         let mix = self.workload.mix;
         if self.rng.chance(mix.compactions) {
             let back = self.rng.below(100);
-            let revision = Revision::new(self.newest.get().saturating_sub(back).max(1));
+            let revision = Revision::new(self.newest.get().saturating_sub(back));
             return Operation::Compact { revision };
         }
         if self.rng.chance(mix.writes) {
@@ -183,10 +183,11 @@ impl KvClient {
         query
     }
 
-    /// Draws a revision near the newest that the client has seen. It may be a future revision.
+    /// Draws a revision near the newest that the client has seen. It may be a future revision,
+    /// or 0, which stands for the newest one.
     fn draw_revision(&mut self) -> Revision {
         let back = self.rng.below(50);
-        Revision::new((self.newest.get() + 3).saturating_sub(back).max(1))
+        Revision::new((self.newest.get() + 3).saturating_sub(back))
     }
 
     fn draw_key_number(&mut self) -> u64 {

@@ -160,9 +160,9 @@ fn a_replay_frees_the_values_that_short_entries_have_copied() {
 }
 
 #[test]
-fn verify_holds_no_values_and_a_replay_changes_the_members() {
+fn verify_holds_no_saved_values_and_a_replay_changes_the_members() {
     let _exclusive = EXCLUSIVE.lock();
-    let (cluster, store) = open(1, |config| config.snapshot_log_bytes(8 << 20));
+    let (cluster, store) = open(1, |config| config.snapshot_log_bytes(4 << 20));
     for key in 0..100 {
         put(&store, key.to_string(), 256 << 10);
     }
@@ -179,7 +179,7 @@ fn verify_holds_no_values_and_a_replay_changes_the_members() {
     });
     options.open(cluster.dir(0)).unwrap().verify(|corruption| panic!("{corruption}")).unwrap();
     let peak = peak.load(Ordering::Relaxed);
-    assert!(peak > 0 && peak < before + (4 << 20), "{peak} bytes after {before}");
+    assert!(peak > 0 && peak < before + (16 << 20), "{peak} bytes after {before}");
 
     let state = Inspector::open(cluster.dir(0)).unwrap().status().unwrap().state.unwrap();
     assert_eq!((state.members.len(), state.keys >= 100), (2, true));

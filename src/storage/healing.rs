@@ -56,12 +56,12 @@ impl LockedDirs {
 
     /// Records durably that the committed entries of the member `id` differ from its cluster's.
     pub fn mark_forked(&self, id: NodeId) -> Result<()> {
-        self.create_mark(&format!("{FORKED_PREFIX}{id}"))
+        self.create_mark(&forked_name(id))
     }
 
     /// Returns the path of the mark that [`mark_forked`](Self::mark_forked) has created, if any.
     pub fn forked_mark(&self, id: NodeId) -> Result<Option<PathBuf>> {
-        let name = format!("{FORKED_PREFIX}{id}");
+        let name = forked_name(id);
         Ok(self.has_mark(&name)?.then(|| self.options.data_dir.join(name)))
     }
 
@@ -259,6 +259,10 @@ pub(super) fn aside_cluster(name: &str) -> Option<ClusterId> {
 
 pub(super) fn aside_suffix(cluster: &str) -> String {
     format!(".aside-{cluster}")
+}
+
+pub(super) fn forked_name(id: NodeId) -> String {
+    format!("{FORKED_PREFIX}{id}")
 }
 
 fn is_member_mark(name: &str) -> bool {

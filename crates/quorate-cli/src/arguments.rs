@@ -81,7 +81,7 @@ fn reading_commands() -> [Command; 7] {
 
 fn file_commands() -> [Command; 3] {
     [
-        reads_files("verify", "Checks every checksum of PATH, and lists the corrupt places"),
+        reads_files("verify", "Checks the files and the state of PATH, and lists the faults"),
         reads_files("log", "Lists the entries of the log of PATH")
             .args([number("from", "The first index"), number("to", "The last index")]),
         reads_state("diff", "Lists the keys that differ between PATH and OTHER")

@@ -8,6 +8,7 @@ mod state;
 mod status;
 mod words;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -61,12 +62,11 @@ impl Inspector {
         InspectOptions::new().open(path)
     }
 
-    /// Checks every checksum of every file, and calls `found` with each corrupt place.
+    /// Checks every checksum, loads the state, and calls `found` with each corrupt place.
     ///
-    /// It does not report a torn write at the end of the log, because a node discards that write.
-    /// The call builds no index of the keys, and needs a few MiB and room for the largest write,
-    /// or for one segment if the log is corrupt. Only [`state`](Self::state) checks that the
-    /// records are consistent with each other.
+    /// It reports each fault in the files for which a node would refuse them. It does not report a
+    /// torn write at the end of the log, because a node discards that write. The call needs the
+    /// memory of [`state`](Self::state).
     ///
     /// Returns the history files that it cannot check, because no readable snapshot lists them.
     ///
@@ -74,17 +74,40 @@ impl Inspector {
     ///
     /// Fails if a file belongs to another member, has an unsupported format, or may not be read.
     pub fn verify(&self, mut found: impl FnMut(Corruption)) -> Result<Vec<PathBuf>> {
+        let mut paths = BTreeSet::new();
+        let mut causes = BTreeSet::new();
+        let unlisted = self.check_files(&mut |corruption| {
+            paths.insert(corruption.path.clone());
+            causes.insert(corruption.cause.clone());
+            found(corruption);
+        })?;
+
+        // Bytes with the right checksums can still contradict each other. The load finds that, but
+        // also meets some of the places above again.
+        for corruption in self.load()?.status.corruption {
+            let is_reported = match corruption.offset {
+                Some(_) => paths.contains(&corruption.path),
+                None => causes.contains(&corruption.cause),
+            };
+            if !is_reported {
+                found(corruption);
+            }
+        }
+        Ok(unlisted)
+    }
+
+    /// Checks each file alone. Returns the history files that no readable snapshot lists.
+    fn check_files(&self, found: &mut dyn FnMut(Corruption)) -> Result<Vec<PathBuf>> {
         match &self.files {
             InspectedFiles::Directory(dirs) => {
                 let sizes = dirs.sizes()?;
-                // Count the log and the snapshots twice in the progress total, because the log and
-                // the snapshots' lists are read twice.
-                self.meter.begin(Some(2 * (sizes.log + sizes.snapshots) + sizes.history));
-                dirs.verify(&mut CorruptionSink { vfs: &dirs.vfs, found: &mut found })
+                // The total includes the load, which reads only a small part of the history files.
+                self.meter.begin(Some(4 * sizes.log + 3 * sizes.snapshots + sizes.history));
+                dirs.verify(&mut CorruptionSink { vfs: &dirs.vfs, found })
             }
             InspectedFiles::Backup(vfs, path) => {
-                self.meter.begin(Some(file_bytes(&**vfs, path)?));
-                let mut sink = CorruptionSink { vfs, found: &mut found };
+                self.meter.begin(Some(2 * file_bytes(&**vfs, path)?));
+                let mut sink = CorruptionSink { vfs, found };
                 let checked = storage::read(&**vfs, path).and_then(|(_, file)| {
                     file.find_corruption(&mut |error| sink.report(path, error))
                 });

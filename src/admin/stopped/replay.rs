@@ -2,10 +2,10 @@
 
 use crate::base::entry::{ConfState, Entry, EntryKind, LogPosition, SnapshotMetadata};
 use crate::base::ids::Index;
-use crate::cluster::consensus::stopped::{conf_after, own_commit};
+use crate::cluster::consensus::stopped::{check_log, conf_after, own_commit};
 use crate::error::{Error, Result};
 use crate::node::driver::StateRecovery;
-use crate::state_machine::{Genesis, MachineLimits, StateMachine};
+use crate::state_machine::{MachineLimits, StateMachine};
 use crate::storage::stopped::{CorruptionSink, LogRun, StoppedDirs, missing_snapshot_error};
 
 /// A callback that receives an entry, the cluster configuration after that entry, and whether the
@@ -80,6 +80,10 @@ pub(super) fn replay(
         }
 
         let base = SnapshotMetadata { index, term, conf: recovery.machine.conf().clone() };
+        let id = dirs.owner.expect("a run has an owner").node;
+        if let Err(error) = check_log(id, &base, run.last_position(), run.hard_state()) {
+            sink.report(&dirs.wal_dir, error)?;
+        }
         let mut result = Ok(());
         read_entries(dirs, run, base, index, &mut |entry, conf, is_committed| {
             if is_committed {
@@ -125,8 +129,7 @@ fn restore_newest_snapshot(
             Err(error) => sink.report(&path, error)?,
         }
     }
-    let metadata = runs.first().and_then(LogRun::genesis).ok_or_else(missing_snapshot_error)?;
-    let genesis = Genesis { cluster, metadata: metadata.clone(), ..Genesis::default() };
-    recovery.machine = StateMachine::new(genesis);
+    runs.first().and_then(LogRun::genesis).ok_or_else(missing_snapshot_error)?;
+    dirs.snapshots.restore(None, &mut recovery)?;
     Ok(recovery)
 }

@@ -109,11 +109,11 @@ pub struct StoredMember {
 }
 
 /// The result of reading a directory or a backup.
-struct LoadedState {
+pub(super) struct LoadedState {
     /// The state, unless corruption prevents loading it.
     machine: Option<StateMachine>,
     /// The status. Its field `state` is not set yet.
-    status: StoredStatus,
+    pub(super) status: StoredStatus,
     /// The corruption that may have kept log entries from being applied to the state, if any.
     gap: Option<Corruption>,
 }
@@ -127,6 +127,7 @@ impl Inspector {
     ///
     /// The errors of [`verify`](Self::verify). Corruption is a part of the result.
     pub fn status(&self) -> Result<StoredStatus> {
+        self.begin_load()?;
         let LoadedState { machine, status, .. } = self.load()?;
         Ok(StoredStatus { state: machine.as_ref().map(StateStatus::new), ..status })
     }
@@ -148,6 +149,7 @@ impl Inspector {
     /// [`is_corrupt`](Error::is_corrupt) if no snapshot is usable, or if the log is corrupt and the
     /// options do not [salvage](super::InspectOptions::salvage). Also the errors of `verify`.
     pub fn state(&self) -> Result<StoredState> {
+        self.begin_load()?;
         let LoadedState { machine, status, gap } = self.load()?;
         let Some(machine) = machine else {
             let causes: Vec<_> =
@@ -175,13 +177,21 @@ impl Inspector {
         })
     }
 
-    fn load(&self) -> Result<LoadedState> {
+    /// Starts to report the progress of a call that only loads the state.
+    fn begin_load(&self) -> Result<()> {
+        self.meter.begin(match &self.files {
+            InspectedFiles::Directory(_) => None,
+            InspectedFiles::Backup(vfs, path) => Some(file_bytes(&**vfs, path)?),
+        });
+        Ok(())
+    }
+
+    pub(super) fn load(&self) -> Result<LoadedState> {
         let (vfs, path) = match &self.files {
             InspectedFiles::Directory(dirs) => return self.load_directory(dirs),
             InspectedFiles::Backup(vfs, path) => (&**vfs, path),
         };
         let mut status = StoredStatus { file_bytes: file_bytes(vfs, path)?, ..Default::default() };
-        self.meter.begin(Some(status.file_bytes));
         match read_backup(vfs, path) {
             Ok(VerifiedBackup { header, machine, .. }) => {
                 status.cluster = header.cluster;
@@ -196,7 +206,6 @@ impl Inspector {
     }
 
     fn load_directory(&self, dirs: &StoppedDirs) -> Result<LoadedState> {
-        self.meter.begin(None);
         let vfs = self.files.vfs();
         let sizes = dirs.sizes()?;
         let mut corruption = Vec::new();

@@ -3,10 +3,11 @@
 use bytes::Bytes;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType};
 
-use super::start::proven_commit;
+use super::start::{check_start, proven_commit};
 use super::{Consensus, ConsensusInit, conf};
-use crate::base::entry::{ConfState, ConfStep, Entry, HardState, SnapshotMetadata};
+use crate::base::entry::{ConfState, ConfStep, Entry, HardState, LogPosition, SnapshotMetadata};
 use crate::base::ids::{Index, NodeId, Term};
+use crate::error::Result;
 
 /// Returns the configuration after the change in `data`. An invalid change has no effect.
 pub fn conf_after(id: NodeId, conf: &ConfState, data: Bytes) -> ConfState {
@@ -24,6 +25,22 @@ pub fn conf_after(id: NodeId, conf: &ConfState, data: Bytes) -> ConfState {
 /// is the only voter.
 pub fn own_commit(id: NodeId, committed: SnapshotMetadata, entries: Vec<Entry>) -> Index {
     proven_commit(&init(id, committed, entries))
+}
+
+/// Fails if consensus would refuse to start from a log that leads from `base` to `last`.
+///
+/// The storage has checked the order of the entries, so only the two ends of the log matter.
+pub fn check_log(
+    id: NodeId,
+    base: &SnapshotMetadata,
+    last: LogPosition,
+    hard_state: HardState,
+) -> Result<()> {
+    for LogPosition { index, term } in [base.position(), last] {
+        let metadata = SnapshotMetadata { index, term, conf: base.conf.clone() };
+        check_start(&ConsensusInit { hard_state, ..init(id, metadata, Vec::new()) })?;
+    }
+    Ok(())
 }
 
 /// Returns the steps of a change, or `None` if it is malformed.

@@ -98,6 +98,7 @@ impl StoppedDirs {
                 let offset = SECTOR_BYTES as u64;
                 let error = || corrupt_error(&path, offset, "checksum mismatch in the name");
                 let error = found.name.is_none().then(error);
+                let error = found.owner.next_boot(&path).err().or(error);
                 (Some(found), error)
             }
             Ok(None) => {
@@ -224,6 +225,7 @@ impl StoppedDirs {
     /// Checks all files. Returns the history files that no readable snapshot lists.
     pub fn verify(&self, sink: &mut CorruptionSink<'_>) -> Result<Vec<PathBuf>> {
         self.check_identity(sink)?;
+        self.check_not_forked(sink)?;
         let mut listed = ListedFiles::default();
         let files = self.snapshot_files()?;
         if let Some(run) = self.verify_log(sink)? {
@@ -274,6 +276,19 @@ impl StoppedDirs {
         sink.report(&self.wal_dir, Error::corrupt(text))
     }
 
+    fn check_not_forked(&self, sink: &mut CorruptionSink<'_>) -> Result<()> {
+        let Some(owner) = self.owner else { return Ok(()) };
+        let mark = healing::forked_name(owner.node);
+        if !list(&*self.vfs, &self.data_dir)?.contains(&mark) {
+            return Ok(());
+        }
+        let text = format!(
+            "the mark {mark} says that its log has diverged: keep this directory, and follow \
+             \"Two histories\" in the guide to operations"
+        );
+        sink.report(&self.data_dir, Error::corrupt(text))
+    }
+
     /// Checks the sectors, and then the records. Returns the log if it is intact.
     fn verify_log(&self, sink: &mut CorruptionSink<'_>) -> Result<Option<LogRun>> {
         // Both checks can find the same corrupt sector. Report it only once.
@@ -314,6 +329,10 @@ impl LogRun {
 
     pub fn last(&self) -> Index {
         self.log.terms.last().index
+    }
+
+    pub fn last_position(&self) -> LogPosition {
+        self.log.terms.last()
     }
 
     pub fn hard_state(&self) -> HardState {

@@ -1,11 +1,14 @@
 //! Runs all calls of an inspection on corrupt files. None may panic or change a file.
+//!
+//! If `verify` reports nothing, a node must not refuse the directory as corrupt (`DUR-40`).
 
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate::KeyRange;
 use quorate::inspect::{InspectOptions, StateQuery};
+use quorate::internals::{Instant, MAX_CHANGES, SecretSeed, open};
+use quorate::{Config, KeyRange};
 use quorate_sim::MemoryDisk;
 
 use super::disk;
@@ -19,11 +22,14 @@ pub(super) fn inspect_all(original: &MemoryDisk) {
         copy.put(&root.join(&path), &disk::read(original, &path));
     }
     copy.record();
-    for path in disk::list(original, "data/snap").into_iter().chain(["data".into()]) {
+    let mut is_verified = false;
+    for path in disk::snapshots(original).into_iter().chain(["data".into()]) {
         let options = InspectOptions::new().vfs(Arc::new(copy.clone())).salvage(true);
-        let Ok(inspector) = options.uncommitted(true).open(path) else { continue };
+        let Ok(inspector) = options.uncommitted(true).open(&path) else { continue };
+        let mut places = 0;
+        let verified = inspector.verify(|_| places += 1);
+        is_verified |= path == Path::new("data") && verified.is_ok() && places == 0;
         // The files are corrupt, so any result is acceptable.
-        let _ = inspector.verify(drop);
         let _ = inspector.status();
         let _ = inspector.log(.., |_| ControlFlow::Continue(()));
         let Ok(state) = inspector.state() else { continue };
@@ -38,4 +44,12 @@ pub(super) fn inspect_all(original: &MemoryDisk) {
         assert_eq!(state.diff(&state, .., None).unwrap().count(), 0);
     }
     assert_eq!(copy.take_log(), Vec::<String>::new(), "an inspection has changed a file");
+
+    if is_verified {
+        let config =
+            Config::new(disk::NAME, root.join("data")).segment_bytes(64 << 10).vfs(Arc::new(copy));
+        if let Err(error) = open(&config, Instant::default(), MAX_CHANGES, SecretSeed(1)) {
+            assert!(!error.is_corrupt(), "verify has missed that {error}");
+        }
+    }
 }

@@ -145,6 +145,12 @@ impl Store {
         self.is_client()
     }
 
+    /// Returns how many reads one call may run together. A node refuses the requests beyond its
+    /// limit, whereas a link makes them wait.
+    pub(crate) fn max_concurrent_reads(&self) -> usize {
+        if self.is_client() { usize::MAX } else { self.limits().max_pending_requests / 2 }
+    }
+
     /// Starts a watcher and reads its range. Returns `None` if that needs the network or the disk.
     pub(super) fn list_now(&self, watch: &Watch) -> Result<Option<(Watcher, RangePage)>> {
         let Some(local) = self.backend().local() else { return Ok(None) };

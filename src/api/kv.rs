@@ -27,10 +27,6 @@ use crate::state_machine::{Command, CommandResponse, Restriction};
 /// towards `max_request_bytes`.
 const MAX_STAMP_BYTES: usize = 320;
 
-/// A member accepts a client's transaction with up to this many operations, even if `max_txn_ops`
-/// is lower.
-pub(crate) const MIN_RELAYED_TXN_OPS: usize = 8;
-
 /// Writes a value under a key. Created by [`Store::put`].
 ///
 /// Every put creates a new revision, even if the value does not change. The request completes when
@@ -410,9 +406,7 @@ pub(crate) fn encode_relayed(
         store.scope().check_read_key(&fence.key)?;
     }
     if let Command::Txn(txn) = command {
-        // Allow at least `MIN_RELAYED_TXN_OPS` operations. Locks use transactions with several
-        // operations, and must work however low `max_txn_ops` is.
-        txn.check(limits.max_txn_ops.max(MIN_RELAYED_TXN_OPS), 0)?;
+        txn.check(limits.max_txn_ops, 0)?;
     }
     store.backend().check_quota(command)?;
 

@@ -404,8 +404,10 @@ define_config! {
     max_request_bytes(usize): usize = 960 << 10, range (1 << 10, MAX_REQUEST_BYTES);
 
     /// Sets the maximum number of conditions in a transaction, and of operations in each branch.
-    /// Default: 128. Minimum: 1. Maximum: 10,000.
-    max_txn_ops(usize): usize = 128, range (1, 10_000);
+    ///
+    /// Default: 128. Minimum: 8, because the limit also applies to the transactions of locks and
+    /// queues. Maximum: 10,000.
+    max_txn_ops(usize): usize = 128, range (8, 10_000);
 
     /// Sets the size of the largest envelope that the transport of this member can carry.
     ///
@@ -417,9 +419,9 @@ define_config! {
     /// Sets the maximum number of pending requests.
     ///
     /// Further requests fail with [`Overloaded`](crate::ErrorKind::Overloaded), as backpressure.
-    /// Default: 16,384. Minimum: 1. Maximum: 65,536, which is the number of responses that the
-    /// state machine records for each member.
-    max_pending_requests(usize): usize = 16_384, range (1, 65_536);
+    /// Default: 16,384. Minimum: 16, because one call can make several requests. Maximum: 65,536,
+    /// which is the number of responses that the state machine records for each member.
+    max_pending_requests(usize): usize = 16_384, range (16, 65_536);
 
     /// Sets the maximum total size of the pending requests.
     ///

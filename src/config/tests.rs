@@ -169,7 +169,7 @@ fn snapshot_and_segment_settings_are_validated() {
     );
     // CFG-16
     assert_valid(|config| config.max_txn_ops(10_000));
-    assert_invalid(|config| config.max_txn_ops(0), "max_txn_ops is 0: it must be at least 1");
+    assert_invalid(|config| config.max_txn_ops(7), "max_txn_ops is 7: it must be at least 8");
     assert_invalid(|config| config.max_snapshots(0), "max_snapshots is 0: it must be at least 1");
     assert_invalid(
         |config| config.max_snapshots(101),
@@ -237,10 +237,10 @@ fn sizes_are_validated() {
 
 #[test]
 fn pending_limits_are_validated() {
-    assert_valid(|config| config.max_pending_requests(1).max_inflight_appends(1));
+    assert_valid(|config| config.max_pending_requests(16).max_inflight_appends(1));
     assert_invalid(
-        |config| config.max_pending_requests(0),
-        "max_pending_requests is 0: it must be at least 1",
+        |config| config.max_pending_requests(15),
+        "max_pending_requests is 15: it must be at least 16",
     );
     assert_valid(|config| config.max_pending_requests(65_536));
     assert_invalid(

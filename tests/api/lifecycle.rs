@@ -158,9 +158,9 @@ fn the_status_counts_writes_that_time_out_and_not_those_that_the_store_rejects()
 /// `SEL-11`, `ERR-12`
 #[test]
 fn a_full_mailbox_rejects_new_requests() {
-    let cluster = open_without_quorum(|_, config| config.max_pending_requests(8));
+    let cluster = open_without_quorum(|_, config| config.max_pending_requests(16));
     let store = cluster.store_at(0);
-    let mut puts: Vec<_> = (0..8).map(|call| store.put(format!("k/{call}"), "v")).collect();
+    let mut puts: Vec<_> = (0..16).map(|call| store.put(format!("k/{call}"), "v")).collect();
     assert!(puts.iter_mut().all(|put| poll(put).is_pending()));
     let error = store.put("one more", "v").wait().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Overloaded, "{error:?}");
@@ -175,7 +175,7 @@ fn a_full_mailbox_rejects_new_requests() {
     }
     assert_eq!(value(&store, "one more"), None);
     store.put("one more", "v").timeout(TIMEOUT).wait().unwrap();
-    assert_eq!(store.range(..).count_only().wait().unwrap().count, 9);
+    assert_eq!(store.range(..).count_only().wait().unwrap().count, 17);
 }
 
 /// A transport that records the order of its calls.

@@ -328,7 +328,7 @@ async fn list_separately(context: &CallContext, watch: Watch) -> Result<WatchedR
         let mut keys = chunk?;
         keys.retain(|kv| !watch.spec.filter.skips_key(full_range, kv.record().key()));
         let reads = stream::iter(keys).map(|kv| read_value(context, kv, revision));
-        let mut values = reads.buffered(CONCURRENT_READS);
+        let mut values = reads.buffered(CONCURRENT_READS.min(context.store.max_concurrent_reads()));
         while let Some(value) = values.try_next().await? {
             match value {
                 ListedKey::Readable(kv) => contents.kvs.push(kv),

@@ -6,7 +6,6 @@ use bytes::Bytes;
 
 use super::ServedClient;
 use crate::api::call::FromResponse;
-use crate::api::kv::MIN_RELAYED_TXN_OPS;
 use crate::base::ids::LeaseId;
 use crate::base::time::{Instant, timeouts};
 use crate::error::{Error, ErrorKind, Result};
@@ -158,7 +157,7 @@ impl ServedClient {
         if !txn.is_read_only() {
             return Err(Error::invalid("the transaction of a lookup is not read-only"));
         }
-        txn.check(limits.max_txn_ops.max(MIN_RELAYED_TXN_OPS), 0)?;
+        txn.check(limits.max_txn_ops, 0)?;
         store.scope().check_txn(&txn)?;
 
         let max_keys = limit_pages(&mut txn);

@@ -22,7 +22,7 @@ fn every_field_is_read() {
         "heartbeat_interval": "50ms", "election_timeout": "2s", "request_timeout": "1 m",
         "snapshot_count": 7, "snapshot_log_bytes": "1GiB", "snapshot_catchup_entries": 8,
         "max_snapshots": 3, "segment_bytes": 65536, "max_request_bytes": "64KiB",
-        "max_txn_ops": 9, "max_message_bytes": "2 MiB", "max_pending_requests": 9,
+        "max_txn_ops": 9, "max_message_bytes": "2 MiB", "max_pending_requests": 99,
         "max_pending_bytes": "32MiB", "max_inflight_appends": 10,
         "state_check_interval": "9s", "max_format": 3,
         "retain_revisions": 11, "retain_time": "1h", "retain_bytes": "256MiB",
@@ -54,7 +54,7 @@ fn every_field_is_read() {
         .max_request_bytes(64 << 10)
         .max_txn_ops(9)
         .max_message_bytes(2 << 20)
-        .max_pending_requests(9)
+        .max_pending_requests(99)
         .max_pending_bytes(32 << 20)
         .max_inflight_appends(10)
         .retain_revisions(11)

@@ -217,7 +217,7 @@ impl<T: ?Sized> Job<T> {
     /// Counts a failed attempt. The job is tried again after its backoff, or is dead.
     ///
     /// The queue keeps the first 1,024 bytes of the last `reason`, or the first 128 bytes if the
-    /// store is full.
+    /// store is full or the request would be too large.
     ///
     /// # Errors
     ///
@@ -421,7 +421,9 @@ impl HeldClaim {
             let shortened = with_short_reason(&change);
             let mut result = change_jobs(&context, claim.queue.clone(), change).await;
             if let Some(change) = shortened
-                && result.as_ref().is_err_and(|error| error.kind() == ErrorKind::NoSpace)
+                && result.as_ref().is_err_and(|error| {
+                    matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::TooLarge)
+                })
             {
                 result = change_jobs(&context, claim.queue.clone(), change).await;
             }

@@ -341,8 +341,11 @@ impl QueueReader {
         revision: Revision,
     ) -> Result<Vec<JobInfo>> {
         let now: u64 = self.context.submit(Request::lookup(Lookup::Clock)).await?;
-        let jobs = records.iter().map(|kv| self.describe_one(kv, revision, now));
-        let mut jobs = try_join_all(jobs).await?;
+        let mut jobs = Vec::with_capacity(records.len());
+        for batch in records.chunks(self.context.store.max_concurrent_reads()) {
+            let described = batch.iter().map(|kv| self.describe_one(kv, revision, now));
+            jobs.extend(try_join_all(described).await?);
+        }
         let names = client_names(&self.context, &records).await?;
         for job in &mut jobs {
             job.client = job.lease.and_then(|lease| names.get(&lease).cloned());

@@ -37,6 +37,10 @@ use crate::server::access::BrowserAccess;
 const EXTRA_REQUEST_BYTES: usize = 4 << 10;
 const EXTRA_TXN_OPS: usize = 2;
 
+/// The node accepts transactions of this size however low `max-txn-ops` is. That flag limits the
+/// transactions of clients, not those that this program builds for locks and for the API v2.
+const OWN_TXN_OPS: usize = 128;
+
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 /// The smallest value that a node accepts for its quota or its request size limit.
@@ -287,7 +291,7 @@ fn with_limits(config: Config, values: &SettingValues, api: &ServiceSettings) ->
         .invitation_ttl(INVITATION_TTL)
         .quota_bytes(quota_bytes)
         .max_request_bytes(request_bytes)
-        .max_txn_ops(api.max_txn_ops.saturating_add(EXTRA_TXN_OPS))
+        .max_txn_ops(api.max_txn_ops.max(OWN_TXN_OPS) + EXTRA_TXN_OPS)
         .value_memory_bytes(values.number("value-memory-bytes")?)
         .scrub_interval(values.duration("scrub-interval")?)
         .max_format(values.number("max-format")?)

@@ -13,7 +13,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// REC-93
 #[test]
 fn a_loop_pauses_stops_and_releases_while_its_member_refuses_requests() {
-    let builder = Builder::new(Seed::new(7)).config(|config| config.max_pending_requests(8));
+    let builder = Builder::new(Seed::new(7)).config(|config| config.max_pending_requests(16));
     let scenario = Scenario::of(builder);
     let store = scenario.store(&scenario.others[0]);
     let hold = || store.lock("l").hold(async |_| pending::<Result<()>>().await).ttl(SECOND * 600);
@@ -22,8 +22,11 @@ fn a_loop_pauses_stops_and_releases_while_its_member_refuses_requests() {
     let first = scenario.start(first);
 
     scenario.cluster.isolate(&scenario.others[0]).unwrap();
-    let mut reads = Vec::from_iter((0..8).map(|_| store.get("k").timeout(SECOND * 60)));
+    let mut reads = Vec::from_iter((0..16).map(|_| store.get("k").timeout(SECOND * 60)));
     assert!(reads.iter_mut().all(|read| poll_once(read).is_pending()));
+    // This request takes the reserve, which the release could use otherwise.
+    let mut renewal = store.keep_alive(quorate::LeaseId::new(7)).timeout(SECOND * 60);
+    assert!(poll_once(&mut renewal).is_pending());
     let second = hold();
     let second_handle = second.handle();
     let second = scenario.start(second);

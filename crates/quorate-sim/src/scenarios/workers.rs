@@ -370,6 +370,28 @@ fn the_acks_of_a_worker_fit_into_the_smallest_requests() {
     }
 }
 
+/// SEL-11: the read of a reason is a request if it must wait for the disk.
+#[test]
+fn a_list_of_jobs_stays_within_the_pending_requests() {
+    let config =
+        |config: Config| config.max_pending_requests(16).value_memory_bytes(0).snapshot_count(10);
+    let scenario = Scenario::of(Builder::new(Seed::new(7)).config(config));
+    let store = scenario.store("a");
+    let queue = store.queue("q");
+    let session = scenario.wait(store.session(HOUR)).unwrap();
+    for _ in 0..40 {
+        scenario.wait(queue.enqueue("")).unwrap();
+        let job = scenario.wait(queue.claim(&session)).unwrap();
+        scenario.wait(job.reject("x".repeat(1000))).unwrap();
+    }
+    scenario.run(SECOND);
+    scenario.cluster.with_machine("a", |node| node.disk.set_cached_reads(0)).unwrap();
+    for client in [None, Some("reader")] {
+        let list = scenario.endpoint("a", client).queue("q").list(JobState::Dead);
+        assert_eq!(scenario.wait(list).unwrap().len(), 40, "{client:?}");
+    }
+}
+
 /// JOB-24: the jobs take 12 s at 1 Mbit/s.
 #[test]
 fn the_batches_of_a_worker_fit_its_link() {

@@ -26,8 +26,7 @@
 //! - Every byte string is a valid case. Reads past the end of a case return zeros (`input.rs`).
 //! - The cost of a case is bounded, whatever it contains.
 //!
-//! The targets do not check how much memory a case uses. The fuzzer limits it (`-malloc_limit_mb`,
-//! `-rss_limit_mb`).
+//! The targets do not check how much memory a case uses. The fuzzer limits it (`-rss_limit_mb`).
 //!
 //! This crate is not published. Only tests and the fuzzer use it.
 #![allow(

@@ -202,7 +202,7 @@ impl Command {
     ///
     /// Returns `None` if the response contains data that is not recorded: previous key-value pairs,
     /// read results, claimed jobs, and the number of keys that a transaction deleted. The release
-    /// of a lock is an exception, because a condition or one of `fences` proves that its key existed.
+    /// of a lock is an exception, because a condition or one of `fences` proves its key existed.
     pub fn rebuild_response(
         &self,
         fences: &[KeyIdentity],

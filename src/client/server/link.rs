@@ -641,7 +641,9 @@ impl LinkEnd for MemberLink {
     }
 
     fn wants_input(&self) -> bool {
-        self.stream.unread_bytes() < self.max_frame_bytes() + INPUT_BYTES
+        // The stream discards all that follows invalid bytes, so its buffer would never fill.
+        self.stream.check().is_ok()
+            && self.stream.unread_bytes() < self.max_frame_bytes() + INPUT_BYTES
     }
 
     fn poll_output(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {

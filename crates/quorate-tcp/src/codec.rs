@@ -37,7 +37,7 @@ use std::io;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate::{ClusterId, Format, FormatRange, Lane, NodeId};
 
-const MAGIC: &[u8; 7] = b"quorate";
+pub(crate) const MAGIC: &[u8; 7] = b"quorate";
 
 /// The oldest and the newest format that this release supports, as sent in a hello. The layout of a
 /// hello is the same in all formats.

@@ -4,7 +4,7 @@
 //! - The frames do not depend on how the network splits the byte stream into reads.
 //! - The frames contain exactly the received data, up to an incomplete or invalid frame.
 //! - No frame is larger than the limit.
-//! - A decoded hello of either kind encodes to the same bytes again.
+//! - A decoded hello of either kind encodes to the same bytes again, except for its formats.
 
 use bytes::BytesMut;
 
@@ -14,7 +14,7 @@ use super::input::CaseReader;
 #[path = "../../../crates/quorate-tcp/src/codec.rs"]
 mod codec;
 
-use codec::{DecodedFrame, Hello, SearchHello, decode_frame, encode_length};
+use codec::{DecodedFrame, Hello, MAGIC, SEARCH_MAGIC, SearchHello, decode_frame, encode_length};
 
 /// Runs a case, which consists of a read size, a frame size limit, and the received bytes.
 pub fn frames(data: &[u8]) {
@@ -30,14 +30,20 @@ pub fn frames(data: &[u8]) {
         encoded.extend(encode_length(frame).unwrap());
         encoded.extend(frame);
         if let Ok(hello) = Hello::decode(frame) {
-            assert_eq!(hello.encode(), frame);
+            check_same_hello(&hello.encode(), frame, MAGIC);
         }
         if let Ok(hello) = SearchHello::decode(frame) {
-            assert_eq!(hello.encode(), frame);
+            check_same_hello(&hello.encode(), frame, SEARCH_MAGIC);
         }
     }
     encoded.extend(rest);
     assert_eq!(encoded, data);
+}
+
+/// Compares two hellos without the two formats after `magic`, in which releases may differ.
+fn check_same_hello(encoded: &[u8], received: &[u8], magic: &[u8]) {
+    assert!(encoded.starts_with(magic) && received.starts_with(magic));
+    assert_eq!(encoded[magic.len() + 2..], received[magic.len() + 2..]);
 }
 
 /// Returns the frames, and the data that remains when the next frame is incomplete or invalid.

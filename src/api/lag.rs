@@ -2,6 +2,7 @@
 //!
 //! If only the way back is slow, an entry commits immediately, but its caller learns of its turn
 //! seconds later. The lock is unused for that time, and a few such callers deny it to all others.
+//! So a *slow* backend leaves gaps between its entries, and a *lagging* one does not enter at all.
 //!
 //! The writes of wait queues measure their round trips, so a healthy backend sends nothing extra.
 //! After a slow write, a linearizable read decides. That read needs no sync, so it is fast if the
@@ -10,6 +11,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::{Either, select};
 
 use super::Store;
@@ -23,9 +25,16 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::requests::Request;
 
 /// Waits until the backend is fast enough to enter a wait queue within the timeout of the call.
-pub(crate) async fn wait_while_lagging(context: &CallContext) -> Result<()> {
+///
+/// `permits` is the number of holders that the queue in `directory` allows. It is `None` if such
+/// entries never wait for each other.
+pub(crate) async fn wait_while_lagging(
+    context: &CallContext,
+    directory: &Bytes,
+    permits: Option<usize>,
+) -> Result<()> {
     loop {
-        match check_not_lagging(context).await {
+        match check_not_lagging(context, directory, permits).await {
             Err(error) if error.kind() == ErrorKind::Timeout => {}
             result => return result,
         }
@@ -33,10 +42,14 @@ pub(crate) async fn wait_while_lagging(context: &CallContext) -> Result<()> {
 }
 
 /// Like [`wait_while_lagging`], but fails after the timeout of one request.
-pub(crate) async fn check_not_lagging(context: &CallContext) -> Result<()> {
+pub(crate) async fn check_not_lagging(
+    context: &CallContext,
+    directory: &Bytes,
+    permits: Option<usize>,
+) -> Result<()> {
     let store = &context.store;
     let mut waited = Duration::ZERO;
-    while let Some(lag) = describe_lag(store, context.remaining()) {
+    while let Err(lag) = admit(context, directory, permits) {
         let timeout = context.request_timeout().saturating_sub(waited);
         if timeout.is_zero() {
             let text =
@@ -53,6 +66,30 @@ pub(crate) async fn check_not_lagging(context: &CallContext) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Lets a request enter its queue now, or returns why it must wait.
+fn admit(context: &CallContext, directory: &Bytes, permits: Option<usize>) -> Result<(), String> {
+    let store = &context.store;
+    let state = &store.backend().lease_releases().lag;
+    let round_trip = state.lock().round_trip;
+    if round_trip <= timeouts::SLOW_ROUND_TRIP.of(store.limits().election_timeout) {
+        return Ok(());
+    }
+    if let Some(lag) = describe_lag(store, context.remaining()) {
+        return Err(lag);
+    }
+    let Some(permits) = permits else { return Ok(()) };
+
+    // Each entry wastes a permit for one round trip, so this gap leaves half of the time to others.
+    let gap = round_trip * 2 / u32::try_from(permits).unwrap_or(u32::MAX);
+    let directory = store.scope().add_prefix(directory.clone());
+    let now = store.now();
+    let is_admitted = state.lock().admit(now, directory, gap);
+    if is_admitted {
+        return Ok(());
+    }
+    Err(format!("this node or client is slow, so it enters a queue only once in {gap:.1?}"))
 }
 
 /// Records the duration of a linearizable read, and warns if it shows a lag.
@@ -75,9 +112,10 @@ async fn measure_read(store: &Store, timeout: Duration) -> Result<()> {
         Either::Left((Err(_), _)) | Either::Right(_) => return Err(store.shutdown_error()),
     }
 
-    if let Some(cause) = describe_lag(store, Duration::MAX)
-        && store.backend().lease_releases().lag_log.allows(store.now())
-    {
+    let Some(cause) = describe_lag(store, Duration::MAX) else { return Ok(()) };
+    let now = store.now();
+    let may_log = store.backend().lease_releases().lag.lock().log.allows(now);
+    if may_log {
         let cluster = store.info().cluster;
         log_event(move || tracing::warn!(%cluster, %cause, "requests for locks have to wait"));
     }
@@ -86,10 +124,9 @@ async fn measure_read(store: &Store, timeout: Duration) -> Result<()> {
 
 /// Describes the lag, if the backend is too slow for a call that has the time `available`.
 pub(super) fn describe_lag(store: &Store, available: Duration) -> Option<String> {
-    let round_trip = *store.backend().lease_releases().round_trip.lock();
+    let round_trip = store.backend().lease_releases().lag.lock().round_trip;
     let election = store.limits().election_timeout;
-    let limit =
-        available.clamp(timeouts::MIN_LOCK_LAG.of(election), timeouts::LOCK_LAG.of(election));
+    let limit = available.clamp(timeouts::SLOW_ROUND_TRIP.of(election), election);
     (round_trip > limit).then(|| {
         format!(
             "this node or client lags: its last request took {round_trip:.1?} (limit \
@@ -101,6 +138,6 @@ pub(super) fn describe_lag(store: &Store, available: Duration) -> Option<String>
 /// Records the duration of a request. Without a response, that duration is only a lower bound.
 pub(super) fn record_round_trip(store: &Store, started_at: Instant, has_response: bool) {
     let took = store.now().since(started_at);
-    let mut round_trip = store.backend().lease_releases().round_trip.lock();
-    *round_trip = if has_response { took } else { took.max(*round_trip) };
+    let mut lag = store.backend().lease_releases().lag.lock();
+    lag.round_trip = if has_response { took } else { took.max(lag.round_trip) };
 }

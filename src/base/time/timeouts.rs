@@ -185,10 +185,8 @@ pub const IDLE_LINK: Factor = ONE.times(10);
 
 // ---- callers
 
-/// A node or a client whose round trips take longer than this enters no wait queue.
-pub const LOCK_LAG: Factor = ONE.times(2);
-/// A call with less time left lowers [`LOCK_LAG`] to that time, but not below this.
-pub const MIN_LOCK_LAG: Factor = ratio(1, 10);
+/// A node or a client whose round trips take longer than this limits its entries into wait queues.
+pub const SLOW_ROUND_TRIP: Factor = ratio(1, 4);
 /// A caller that waits for the members reads their list at this interval.
 pub const MEMBER_POLL: Factor = ratio(1, 10);
 /// The observer of an election ignores a loss of contact for this time after a listing.

@@ -375,7 +375,7 @@ impl Election {
             priority_suffix(if is_delayed { DELAYED_MARKER } else { PRIORITY_MARKER }, priority);
         let mut options = EnterOptions { value, suffix, ..EnterOptions::default() };
         queue.check_not_own(&options)?;
-        wait_while_lagging(context).await?;
+        wait_while_lagging(context, &queue.directory, Some(1)).await?;
         let mut guard = queue.enter(session_ref, &options, context).await?;
         loop {
             let entry = guard.entry();

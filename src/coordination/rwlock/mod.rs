@@ -92,7 +92,7 @@ impl RwLock {
     }
 
     fn read_rule(&self) -> Result<LockRule> {
-        Ok(LockRule::new(&self.store, self.name.key("read/")?))
+        Ok(LockRule::new(&self.store, self.name.key("read/")?).for_readers())
     }
 
     fn write_rule(&self) -> Result<LockRule> {

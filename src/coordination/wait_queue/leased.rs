@@ -107,7 +107,7 @@ impl LeasedEntry {
         let key = Bytes::from([&queue.directory[..], lease.to_string().as_bytes()].concat());
         queue.store.check_pending_deletions()?;
         check_not_own_lock(&queue.store, || key.clone())?;
-        check_not_lagging(context).await?;
+        check_not_lagging(context, &queue.directory, Some(1)).await?;
 
         let create = Op::put(key.clone(), value.clone().unwrap_or_default()).lease(lease);
         // Update an existing key only if it is already attached to `lease`. Otherwise the update

@@ -16,6 +16,8 @@ use crate::error::{Error, Result};
 pub(in crate::coordination) struct LockRule {
     queue: WaitQueue,
     options: EnterOptions,
+    /// How many such callers can hold the lock together. `None` for any number.
+    permits: Option<usize>,
 }
 
 impl LockRule {
@@ -23,13 +25,20 @@ impl LockRule {
         Self {
             queue: WaitQueue { store: store.clone(), directory },
             options: EnterOptions { counts_entries: true, ..EnterOptions::default() },
+            permits: Some(1),
         }
     }
 
     /// Returns the rule of a semaphore with this number of permits.
     pub(in crate::coordination) fn with_permits(mut self, permits: usize) -> Self {
         self.options.suffix = format!("-{permits}");
+        self.permits = Some(permits);
         self
+    }
+
+    /// Returns the rule of readers, which do not wait for each other.
+    pub(in crate::coordination) fn for_readers(self) -> Self {
+        Self { permits: None, ..self }
     }
 
     /// Enters the queue, and waits for the turn. The caller must wrap this in [`SessionRef::run`].
@@ -39,7 +48,7 @@ impl LockRule {
         context: &CallContext,
     ) -> Result<LockGuard> {
         self.queue.check_not_own(&self.options)?;
-        wait_while_lagging(context).await?;
+        wait_while_lagging(context, &self.queue.directory, self.permits).await?;
         let guard = self.queue.enter(session_ref, &self.options, context).await?;
         if guard.entry().is_holder() {
             return Ok(guard);
@@ -70,7 +79,7 @@ impl LockRule {
         session_ref: &SessionRef,
         context: &CallContext,
     ) -> Result<Option<LockGuard>> {
-        check_not_lagging(context).await?;
+        check_not_lagging(context, &self.queue.directory, None).await?;
         let options = EnterOptions { is_single_attempt: true, ..self.options.clone() };
         let guard = self.queue.enter(session_ref, &options, context).await?;
         if guard.entry().is_holder() {

@@ -28,12 +28,12 @@ use super::leaving::LeavingKeys;
 use super::shared::SharedSessions;
 use crate::base::codec::impl_encode;
 use crate::base::ids::{Index, LeaseId, Revision};
-use crate::base::log_limit::LogLimit;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::base::time::Instant;
 use crate::base::waker_set::WakerSet;
 use crate::error::{Error, ErrorKind, Result};
+use crate::requests::lag::LagState;
 use crate::state_machine::{Command, CommandResponse, LeaseKeys, Restriction};
 
 #[cfg(test)]
@@ -155,9 +155,7 @@ pub struct LeaseReleases {
     pub guards: LiveGuards,
     pub leaving: LeavingKeys,
     pub leaderships: Leaderships,
-    /// The duration of the last request that has measured the lag of the backend (`api/lag.rs`).
-    pub round_trip: Mutex<Duration>,
-    pub(crate) lag_log: LogLimit,
+    pub lag: Mutex<LagState>,
     /// Whether the backend is closing, and has ended all managed leases.
     is_closed: AtomicBool,
     /// Whether `releases` has entries. Can be read without locking `releases`.

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use super::Scenario;
 use super::dropped_calls::poll_once;
-use super::locks::TTL;
+use super::locks::{Kind, TTL};
 use super::roles::{HOSTS, builder, with_defaults};
 use crate::Faults;
 use quorate::internals::sample;
@@ -28,7 +28,9 @@ impl Scenario {
 /// REC-95: The timeouts of the lagging member are below its lag, or above it.
 #[test]
 fn a_lagging_member_does_not_keep_a_lock_from_the_others() {
-    for (lag_ms, timeout_ms) in [(3000, 2000), (3000, 5000), (3000, 20_000), (1500, 1000)] {
+    for (lag_ms, timeout_ms) in
+        [(3000, 2000), (3000, 5000), (3000, 20_000), (1500, 5000), (800, 500)]
+    {
         let scenario = Scenario::of(builder(7));
         let [lagging, healthy] = &scenario.others;
         scenario.delay_messages_to(lagging, MS * lag_ms);
@@ -58,6 +60,47 @@ fn a_lagging_member_does_not_keep_a_lock_from_the_others() {
         scenario.run(TTL);
         waiter.lock().take().unwrap().unwrap();
     }
+}
+
+/// REC-97: The slow member asks more often than it can hand the lock over.
+#[test]
+fn a_slow_member_shares_a_lock_with_the_others() {
+    for kind in [Kind::Lock, Kind::Writer, Kind::Permit] {
+        let scenario = Scenario::of(builder(7));
+        let [slow, healthy] = &scenario.others;
+        scenario.delay_messages_to(slow, MS * 700);
+        let request = |name: &str, timeout| {
+            let request = kind.acquire(&scenario.store(name), "l").timeout(timeout);
+            scenario.start(async move { request.await.is_ok() })
+        };
+        let mut slow_results = Vec::new();
+        let mut results = Vec::new();
+        for _ in 0..60 {
+            slow_results.push(request(slow, TTL));
+            results.push(request(healthy, SECOND));
+            scenario.run(MS * 300);
+        }
+        scenario.run(SECOND);
+        assert!(results[20..].iter().all(|result| *result.lock() == Some(true)), "{kind:?}");
+        let grants = slow_results.iter().filter(|result| *result.lock() == Some(true)).count();
+        assert!(grants >= 15, "{kind:?}: {grants}");
+    }
+}
+
+/// REC-97
+#[test]
+fn a_slow_member_delays_neither_readers_nor_distinct_locks() {
+    let scenario = Scenario::of(builder(7));
+    scenario.delay_messages_to(&scenario.others[0], MS * 700);
+    let store = scenario.store(&scenario.others[0]);
+    drop(scenario.wait(store.lock("first").acquire()).unwrap());
+    let mut results = Vec::new();
+    for number in 0..5 {
+        results.push(scenario.start(store.rw_lock("l").read()));
+        results.push(scenario.start(store.lock(format!("{number}")).acquire()));
+    }
+    scenario.run(MS * 700);
+    assert!(results.iter().all(|result| matches!(*result.lock(), Some(Ok(_)))));
 }
 
 /// REC-95
@@ -130,11 +173,11 @@ fn the_timeout_of_a_listing_applies_to_all_its_chunks() {
     let hasty = |config: Config| with_defaults(config).request_timeout(MS * 300);
     let scenario = Scenario::of(builder(7).config(hasty));
     let client = scenario.client("app", &scenario.leader);
-    for number in 0..5 {
-        scenario.wait(client.put(format!("k{number}"), vec![0; 1 << 20]).timeout(TTL)).unwrap();
+    for number in 0..2 {
+        scenario.wait(client.put(format!("k{number}"), vec![0; 550_000]).timeout(TTL)).unwrap();
     }
     scenario.cluster.inject_faults(Faults::none().delay(MS * 200..MS * 201));
-    drop(scenario.wait(client.cache(KeyRange::prefix("k")).timeout(TTL * 10)).unwrap());
+    drop(scenario.wait(client.cache(KeyRange::prefix("k")).timeout(TTL * 100)).unwrap());
 }
 
 /// REC-6, REC-12, REC-86

@@ -52,7 +52,7 @@ pub enum ErrorKind {
     LeaseNotFound,
     /// A lease with this id already exists.
     LeaseExists,
-    /// A put with `ignore_value` or `ignore_lease` names a key that does not exist, or a queue does
+    /// A put that keeps the value or the lease names a key that does not exist, or a queue does
     /// not have the requested outcome.
     KeyNotFound,
     /// A transaction writes the same key twice.

@@ -12,7 +12,7 @@ use crate::api::Store;
 use crate::api::call::BuiltRequest;
 use crate::api::txn::{Op, TxnRequest, mismatch_error};
 use crate::base::ids::{LeaseId, Revision};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::{IntoBytes, KeyRange, KeyValue, Query, RESERVED_MARKER};
 use crate::requests::Freshness;
 use crate::state_machine::txn::{
@@ -225,11 +225,13 @@ impl Transaction {
 
     /// Like [`put`](Self::put), but the key keeps its [lease](Self::lease), if it has one.
     ///
-    /// The key counts as read.
+    /// The key must exist, because a key that has just expired would otherwise return without a
+    /// lease. The key counts as read.
     ///
     /// # Errors
     ///
-    /// The errors of [`Get`](crate::kv::Get). The commit can fail like a put with
+    /// [`KeyNotFound`](ErrorKind::KeyNotFound) if the key does not exist, and the errors of
+    /// [`Get`](crate::kv::Get). The commit can fail like a put with
     /// [`ignore_lease`](crate::kv::Put::ignore_lease).
     ///
     /// ```no_run
@@ -245,11 +247,15 @@ impl Transaction {
     ) -> Result<()> {
         let key = key.into_bytes();
         let value = value.into_bytes();
-        let lease = self.lease(key.clone()).await?;
+        if self.get(key.clone()).await?.is_none() {
+            let key = key.escape_ascii();
+            let text = format!("cannot keep the lease of \"{key}\": the key does not exist");
+            return Err(Error::new(ErrorKind::KeyNotFound, text));
+        }
         let key = self.store.scope().full_key(key)?;
-        let write = match (self.writes.get(&key), lease) {
-            (Some(BufferedWrite::Update(_)) | None, Some(_)) => BufferedWrite::Update(value),
-            (_, lease) => BufferedWrite::Put(value, lease.unwrap_or_default()),
+        let write = match self.writes.get(&key) {
+            Some(BufferedWrite::Put(_, lease)) => BufferedWrite::Put(value, *lease),
+            _ => BufferedWrite::Update(value),
         };
         self.writes.insert(key, write);
         Ok(())

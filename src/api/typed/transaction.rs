@@ -93,7 +93,7 @@ impl<T, C: Codec<T>> TypedTransaction<'_, T, C> {
         self.tx.put_leased(key, encode::<T, C>(value.borrow())?, lease)
     }
 
-    /// Like [`put`](Self::put), but the key keeps its lease.
+    /// Like [`put`](Self::put), but the key must exist, and keeps its lease.
     ///
     /// # Errors
     ///

@@ -70,7 +70,7 @@ async fn a_typed_cache_decodes_reads_and_changes(via: Via) -> anyhow::Result<()>
     via.wait_for_cache(&cache, written).await;
     assert_eq!(cache.get("web")?.unwrap().value, 80);
     assert_eq!(cache.get("ssh").unwrap_err().kind(), ErrorKind::Undecodable);
-    via.wait_for_cache(&cache, ports.delete("ssh").await?.header.revision).await;
+    cache.wait_for(ports.delete("ssh").await?.header.revision).timeout(TIMEOUT).await?;
     assert_eq!((cache.range(..)?.len(), cache.len()?), (1, 1));
     assert_eq!(changes.try_iter().collect::<Vec<_>>(), [Some(Some(80)), None, Some(None)]);
     Ok(())

@@ -1,6 +1,6 @@
 //! The callbacks of a cache, and the queue of changes that they have not received yet.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::{fmt, mem};
 
@@ -8,6 +8,9 @@ use super::{Cache, CacheShared};
 use crate::base::ids::Revision;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::mvcc::KeyValue;
+
+/// The size of the changes that may wait for the callbacks before further changes are merged.
+const MAX_QUEUED_BYTES: usize = 4 << 20;
 
 /// A change in a [`Cache`], as its [callbacks](Cache::on_change) receive it.
 ///
@@ -47,6 +50,18 @@ impl CacheChange {
         match self {
             Self::Put { kv, .. } => kv.key(),
             Self::Delete { prev, .. } => prev.key(),
+        }
+    }
+
+    /// Combines this change with the next one of its key. Returns `None` if they cancel out.
+    fn merge(self, next: Self) -> Option<Self> {
+        let prev = match self {
+            Self::Put { prev, .. } => prev,
+            Self::Delete { prev, .. } => Some(prev),
+        };
+        match next {
+            Self::Put { kv, .. } => Some(Self::Put { kv, prev }),
+            Self::Delete { revision, .. } => prev.map(|prev| Self::Delete { prev, revision }),
         }
     }
 }
@@ -133,9 +148,14 @@ pub(super) struct CallbackQueue {
     is_running: bool,
     /// The size of the changes in `notifications`.
     bytes: usize,
+    /// The changes after those in `notifications`, merged by key. They take at most the memory of
+    /// two states of the range.
+    differences: BTreeMap<Vec<u8>, CacheChange>,
+    /// Whether the cache has warned about `differences` since the callbacks last caught up.
+    has_warned: bool,
 }
 
-pub(super) enum CacheNotification {
+enum CacheNotification {
     Change(CacheChange),
     /// A new callback, and the keys that existed when it was added.
     NewCallback(CacheCallback, Vec<KeyValue>),
@@ -148,27 +168,71 @@ impl CallbackQueue {
     }
 
     /// Returns whether notifications are queued that no thread is delivering.
-    pub(super) fn is_due(&self) -> bool {
-        !self.is_running && !self.notifications.is_empty()
+    fn is_due(&self) -> bool {
+        let is_empty = self.notifications.is_empty() && self.differences.is_empty();
+        !self.is_running && !is_empty
     }
 
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
+    pub(super) fn push_change(&mut self, change: CacheChange) {
+        if self.bytes < MAX_QUEUED_BYTES && self.differences.is_empty() {
+            self.push(CacheNotification::Change(change));
+            return;
+        }
+        let merged = match self.differences.remove(change.key()) {
+            Some(earlier) => earlier.merge(change),
+            None => Some(change),
+        };
+        if let Some(merged) = merged {
+            self.differences.insert(merged.key().to_vec(), merged);
+        }
     }
 
-    pub(super) fn push(&mut self, notification: CacheNotification) {
+    /// Queues a new callback, which first receives `kvs`, the current keys.
+    pub(super) fn push_callback(&mut self, callback: CacheCallback, kvs: Vec<KeyValue>) {
+        // `kvs` already includes the differences, so only the older callbacks may receive them.
+        self.queue_differences();
+        self.push(CacheNotification::NewCallback(callback, kvs));
+    }
+
+    /// Returns whether the caller must warn that changes are being merged.
+    pub(super) fn take_warning(&mut self) -> bool {
+        let must_warn = !self.has_warned && !self.differences.is_empty();
+        self.has_warned |= must_warn;
+        must_warn
+    }
+
+    fn queue_differences(&mut self) {
+        for change in mem::take(&mut self.differences).into_values() {
+            self.push(CacheNotification::Change(change));
+        }
+    }
+
+    fn push(&mut self, notification: CacheNotification) {
         self.bytes += notification.bytes();
         self.notifications.push_back(notification);
     }
 
     fn pop(&mut self) -> Option<CacheNotification> {
-        let notification = self.notifications.pop_front()?;
+        if self.notifications.is_empty() {
+            self.queue_differences();
+        }
+        let Some(notification) = self.notifications.pop_front() else {
+            self.has_warned = false;
+            return None;
+        };
         self.bytes -= notification.bytes();
         Some(notification)
     }
 
+    /// Returns the removed callbacks. If no other callback remains, discards the queued changes.
     fn take_removed(&mut self) -> Vec<CacheCallback> {
-        self.callbacks.extract_if(.., |callback| callback.is_removed()).collect()
+        let removed = self.callbacks.extract_if(.., |callback| callback.is_removed()).collect();
+        let is_change = |queued: &CacheNotification| matches!(queued, CacheNotification::Change(_));
+        if self.callbacks.is_empty() && !self.is_running && self.notifications.iter().all(is_change)
+        {
+            *self = Self::default();
+        }
+        removed
     }
 }
 
@@ -231,7 +295,7 @@ impl CallbackRunner<'_> {
     ///
     /// The lock is held from finding the queue empty until the callbacks are back. So a thread that
     /// queues a notification later finds the callbacks in the queue, and delivers the notification
-    /// itself.
+    /// itself or wakes the task that does.
     fn next_notification(&mut self) -> Option<CacheNotification> {
         let mut state = self.cache.shared.state.lock();
         let notification = state.callback_queue.pop();

@@ -5,8 +5,8 @@
 //! thread applies the pages as they arrive.
 //!
 //! That thread also renews the sessions. It therefore runs no callbacks, and does not replace the
-//! whole content after a new listing. It leaves both to the next call, and if that call does not
-//! come, it stops following. The cache then reports that it is stale.
+//! whole content after a new listing. It leaves the listing to the next call, and stops following
+//! until then. The cache then reports that it is stale.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -18,9 +18,6 @@ use crate::api::call::BackgroundTask;
 use crate::api::retry::pause;
 use crate::base::sync::MutexGuard;
 use crate::base::waker_set::WakerSlot;
-
-/// The size of the changes that may wait for the callbacks before the client stops following.
-const MAX_QUEUED_BYTES: usize = 4 << 20;
 
 /// The pause after a call has held the lock of the cache, which a large read does for long.
 const LOCK_PAUSE: Duration = Duration::from_millis(5);
@@ -50,7 +47,7 @@ pub(super) fn follow(shared: &Arc<CacheShared>) -> BackgroundTask {
 
 impl CacheShared {
     fn apply_arrived(&self, mut state: MutexGuard<'_, CacheState>) {
-        if state.is_relisting() || state.callback_queue.bytes() >= MAX_QUEUED_BYTES {
+        if state.is_relisting() {
             state.is_unfollowed = true;
             return;
         }
@@ -58,10 +55,6 @@ impl CacheShared {
         let read = state.read_watcher(&Waker::from(Arc::clone(&self.wakers)), self.store.now());
         // After an error, the next call lists the range again, or meets the same error.
         state.is_unfollowed |= read.is_err() || state.is_relisting();
-        let has_changed = state.last_change() > previous;
-        drop(state);
-        if has_changed {
-            self.wakers.wake();
-        }
+        self.finish_update(state, previous);
     }
 }

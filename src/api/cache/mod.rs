@@ -10,6 +10,9 @@
 //! thread is running them, a call leaves its notifications to that thread. A new callback is queued
 //! like a change. The new callback first receives the keys that existed when it was added.
 //!
+//! Reads never run callbacks, because a reader may hold a lock that a callback needs. They do not
+//! wait for callbacks either, so a full queue merges the further changes of each key.
+//!
 //! A watcher has one waker, but many tasks can wait for a cache. The waker of the watcher therefore
 //! wakes all waiting tasks (`wait.rs`). Each task polls the watcher before it continues to wait,
 //! which registers the waker again. A call that has applied changes also wakes all waiting tasks.
@@ -18,7 +21,7 @@
 //!
 //! - The cache contains exactly the keys and values that its range had at `revision`, apart from
 //!   the values that cannot be read.
-//! - Every callback has received every change once, except for the changes that are still queued.
+//! - Every callback has received every change once, except for queued and merged changes.
 //! - No lock is held while a waker or a callback runs.
 
 mod callbacks;
@@ -39,8 +42,9 @@ use self::state::{CacheState, key_bounds};
 use super::call::{BackgroundTask, Call, impl_call};
 use super::read_query::impl_freshness_options;
 use crate::api::Store;
+use crate::base::application_code::log_event;
 use crate::base::ids::Revision;
-use crate::base::sync::Mutex;
+use crate::base::sync::{Mutex, MutexGuard};
 use crate::base::waker_set::WakerSet;
 use crate::error::{Error, Result};
 use crate::mvcc::{KeyRange, KeyValue};
@@ -81,11 +85,11 @@ impl_freshness_options!(CacheBuilder);
 /// A cache that lags any further [says so](Self::stale_since). This happens without contact to the
 /// cluster, and for a short time after a long pause between two calls: on a node if the changed
 /// values have [left the memory](crate::Config::value_memory_bytes), and on a client after a
-/// compaction or if 4 MiB of changes wait for the callbacks.
+/// compaction.
 ///
-/// Callbacks run only during a call. If there may be long pauses between calls, start a task or a
-/// thread that [runs](Self::run) the cache. If the cache falls behind a compaction, it reads the
-/// range again, and callbacks receive the differences.
+/// Reads never run callbacks. If you add a callback, start a task or a thread that
+/// [runs](Self::run) the cache. If the cache falls behind a compaction, it reads the range again,
+/// and callbacks receive the differences.
 ///
 /// A cache is cheap to clone, and all clones share their state. It can be used from any thread.
 ///
@@ -122,6 +126,8 @@ impl_freshness_options!(CacheBuilder);
 ///     CacheChange::Put { kv, .. } => println!("{kv:?}"),
 ///     CacheChange::Delete { prev, .. } => println!("{:?} was deleted", prev.key()),
 /// })?;
+/// let run = config.run();
+/// std::thread::spawn(move || run.wait());
 /// let color = config.get("config/color")?;
 /// let some = config.range("config/a".."config/d")?;
 /// if !config.is_empty()? {
@@ -265,10 +271,9 @@ impl Cache {
 
     /// Updates the cache and runs its callbacks until the node shuts down.
     ///
-    /// The call completes only with an error, which says why it ended. Use this method if there may
-    /// be long pauses between calls to the cache. Without it, callbacks do not run during the
-    /// pauses, and the cache falls behind. Await the call in its own task, or call `wait` on its
-    /// own thread. The cache remains usable after the future is dropped.
+    /// The call completes only with an error, which says why it ended. Use this method if the cache
+    /// has callbacks, or if there may be long pauses between reads. Await the call in its own task,
+    /// or call `wait` on its own thread. The cache remains usable after the future is dropped.
     pub fn run(&self) -> Call<Revision> {
         wait::changed(self, Revision::new(u64::MAX))
     }
@@ -281,10 +286,12 @@ impl Cache {
     /// - The function receives each change once, ordered by revision, and within a revision in the
     ///   order of the transaction. If the cache has fallen behind a compaction, the function
     ///   receives only the differences between the old and the new state, ordered by key.
-    /// - It runs on the thread that updates the cache. This is any thread that calls a method of
-    ///   the cache, or a task that [runs](Self::run) it. That call waits until the function
-    ///   returns, so the function should be fast. No lock is held meanwhile, and the callbacks of a
-    ///   cache never run at the same time.
+    /// - Only [`run`](Self::run), [`changed`](Self::changed), [`wait_for`](Self::wait_for) and
+    ///   `on_change` run callbacks. A reader of the cache may therefore hold a lock that the
+    ///   function takes. The function blocks the call that runs it, so it should be fast. The cache
+    ///   holds no lock meanwhile, and its callbacks never run at the same time.
+    /// - If 4 MiB of changes wait for the callbacks, the cache logs a warning. In place of the
+    ///   further changes, the function receives their differences, as after a compaction.
     /// - It may call any function, including the methods of the cache, which it receives as an
     ///   argument. The cache may already be newer than the reported change. If such a call applies
     ///   further changes, they are reported after the function has returned.
@@ -305,7 +312,7 @@ impl Cache {
         callback: impl FnMut(&Self, &CacheChange) + Send + 'static,
     ) -> Result<CacheSubscription> {
         let (callback, subscription) = CacheCallback::new(self, Box::new(callback));
-        self.update(|state| state.add_callback(callback))?;
+        self.update_and_notify(|state| state.add_callback(callback))?;
         Ok(subscription)
     }
 
@@ -317,8 +324,7 @@ impl Cache {
         let published = watches.catch_up();
         if !watches.is_interrupted() {
             let state = shared.state.lock();
-            let has_work = state.is_unfollowed || state.callback_queue.is_due();
-            if state.revision() >= published && state.is_complete() && !has_work {
+            if state.revision() >= published && state.is_complete() && !state.is_unfollowed {
                 return read(&state);
             }
         }
@@ -329,6 +335,13 @@ impl Cache {
     }
 
     /// Updates the cache, calls `read`, and then runs the callbacks.
+    fn update_and_notify<T>(&self, read: impl FnOnce(&mut CacheState) -> T) -> Result<T> {
+        let result = self.update(read);
+        self.run_callbacks();
+        result
+    }
+
+    /// Updates the cache, and then calls `read`.
     ///
     /// This polls the watcher even if the cache is up to date, because the poll registers the waker
     /// that reports the next change.
@@ -351,16 +364,28 @@ impl Cache {
             Ok(()) => Ok(read(&mut state)),
             Err(error) => Err(error),
         };
+        shared.finish_update(state, previous);
+        result
+    }
+}
+
+impl CacheShared {
+    /// Releases the lock, and reports an update. `previous` is the last change before that update.
+    fn finish_update(&self, mut state: MutexGuard<'_, CacheState>, previous: Revision) {
         let has_changed = state.last_change() > previous;
+        let must_warn = state.callback_queue.take_warning();
         drop(state);
 
-        if has_changed {
-            // Wake the other tasks, which may be waiting for the changes that this call has just
-            // applied.
-            shared.wakers.wake();
+        if must_warn {
+            let range = self.range.clone();
+            log_event(move || {
+                tracing::warn!(?range, "the callbacks of a cache lag: merging their changes");
+            });
         }
-        self.run_callbacks();
-        result
+        if has_changed {
+            // Other tasks may wait for these changes, or must pass them to the callbacks.
+            self.wakers.wake();
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use std::mem;
 use std::ops::Bound;
 use std::task::Waker;
 
-use super::callbacks::{CacheCallback, CacheChange, CacheNotification, CallbackQueue};
+use super::callbacks::{CacheCallback, CacheChange, CallbackQueue};
 use crate::api::call::yield_now;
 use crate::api::watch::{Pull, PullResult, RangeContents, RangeUpdate, Reflector, UnreadableKey};
 use crate::base::ids::Revision;
@@ -136,7 +136,7 @@ impl CacheState {
     /// Adds a callback, which first receives the current keys and then the later changes.
     pub(super) fn add_callback(&mut self, callback: CacheCallback) {
         let kvs = self.kvs.iter().map(|entry| entry.0.clone()).collect();
-        self.callback_queue.push(CacheNotification::NewCallback(callback, kvs));
+        self.callback_queue.push_callback(callback, kvs);
     }
 
     /// Makes the watcher report its current revision, even if the range has not changed.
@@ -194,7 +194,7 @@ impl CacheState {
     fn record_change(&mut self, change: CacheChange, revision: Revision) {
         self.last_change = revision;
         if self.callback_queue.has_callbacks() {
-            self.callback_queue.push(CacheNotification::Change(change));
+            self.callback_queue.push_change(change);
         }
     }
 

@@ -129,6 +129,7 @@ fn a_scoped_cache_has_its_own_keys_without_the_prefix() {
     let recorded = RecordedChanges::record(&cache);
     put(&store, "t0", "outside");
     put(&scoped, "k", "1");
+    run_callbacks(&cache);
     assert_eq!(
         (format_all(&cache), recorded.take()),
         (vec!["k=1".into()], vec!["k: 1 was nothing".into()])
@@ -149,7 +150,7 @@ fn callbacks_receive_existing_keys_and_then_each_change_once() {
     assert_eq!(early.take(), ["a: x was 1", "a: y was x"]);
     assert_eq!(late.take(), ["a: y was nothing", "b: 2 was nothing"]);
     store.delete("b").wait().unwrap();
-    cache.len().unwrap();
+    run_callbacks(&cache);
     for recorded in [early, late] {
         assert_eq!(recorded.take(), ["b: gone at 6 was 2"]);
     }
@@ -197,11 +198,16 @@ fn a_dropped_subscription_removes_and_frees_its_callback() {
         drop(subscribe());
     }
     assert_eq!(Arc::strong_count(&recorded.0), 1);
-    let _kept = subscribe();
+    let kept = subscribe();
     recorded.take();
     put(&store, "a", "x");
-    cache.get("a").unwrap();
+    run_callbacks(&cache);
     assert_eq!(recorded.take(), ["a: x was 1"]);
+
+    put(&store, "a", "y");
+    cache.get("a").unwrap();
+    drop(kept);
+    assert!(!cache.shared.state.lock().callback_queue.has_callbacks(), "no change stays queued");
 }
 
 #[test]
@@ -219,7 +225,7 @@ fn a_callback_can_remove_itself_between_two_changes() {
     *slot.lock() = Some(subscription.unwrap());
     put(&store, "c", "1");
     put(&store, "c", "2");
-    cache.get("c").unwrap();
+    run_callbacks(&cache);
     assert_eq!(recorded.take(), ["c: 1 was nothing"]);
     assert_eq!(Arc::strong_count(&recorded.0), 1);
 }
@@ -237,11 +243,11 @@ fn a_callback_that_panics_receives_later_changes() {
     let _subscription = cache.on_change(watch).unwrap();
     put(&store, "a", "x");
     put(&store, "a", "y");
-    let get = std::panic::AssertUnwindSafe(|| cache.get("a"));
-    std::panic::catch_unwind(get).unwrap_err();
+    let run = std::panic::AssertUnwindSafe(|| run_callbacks(&cache));
+    std::panic::catch_unwind(run).unwrap_err();
     assert_eq!(cache.get("a").unwrap().unwrap().value(), b"y");
     put(&store, "a", "z");
-    cache.get("a").unwrap();
+    run_callbacks(&cache);
     assert_eq!(recorded.take(), ["a: 1 was nothing", "a: x was 1", "a: y was x", "a: z was y"]);
 }
 
@@ -261,13 +267,16 @@ fn after_a_compaction_callbacks_receive_the_differences() {
     put(&store, "e", "2");
     compact_and_collect(&node, &store, 10);
     assert_eq!(format_all(&cache), ["b=x", "c=1", "e=2"]);
+    run_callbacks(&cache);
     let lines = ["a: gone at 10 was 1", "b: x was 2", "c: 1 was nothing", "e: 2 was nothing"];
     assert_eq!(recorded.take(), lines);
     put(&store, "c", "3");
+    run_callbacks(&cache);
     assert_eq!((format_all(&cache).len(), recorded.take()), (3, vec!["c: 3 was 1".to_owned()]));
     put(&store, "z", "1");
     store.delete("z").wait().unwrap();
     compact_and_collect(&node, &store, 13);
+    run_callbacks(&cache);
     assert_eq!((cache.revision().unwrap(), recorded.take()), (rev(13), vec![]), "no difference");
 }
 

@@ -14,7 +14,7 @@ pub(super) fn changed(cache: &Cache, since: Revision) -> Call<Revision> {
     let store = cache.shared.store.clone();
     let cache = cache.clone();
     let changed = async move |_| {
-        let check = || match cache.update(|state| state.last_change()) {
+        let check = || match cache.update_and_notify(|state| state.last_change()) {
             Ok(newest) if newest <= since => None,
             result => Some(result),
         };
@@ -34,7 +34,7 @@ pub(super) fn reached(cache: &Cache, revision: Revision) -> Call<Revision> {
             cache.shared.store.look_up(lookup, Duration::MAX).await?.complete().await?;
             cache.update(CacheState::request_progress)?;
         }
-        let check = || match cache.update(|state| state.revision()) {
+        let check = || match cache.update_and_notify(|state| state.revision()) {
             Ok(current) if current < revision => None,
             result => Some(result),
         };

@@ -20,6 +20,7 @@ use crate::mvcc::KeyRange;
 /// let ports = store.scoped("ports/").typed::<u16>().cache(..).await?;
 /// let web = ports.get("web")?.map_or(80, |port| port.value);
 /// let _subscription = ports.on_change(|key, port| println!("{}: {port:?}", key.escape_ascii()))?;
+/// ports.run().await?;
 /// # Ok(())
 /// # }
 /// ```

@@ -105,6 +105,7 @@ proptest! {
                     let expected = expected.map(|(key, value)| (key.clone(), value.clone()));
                     prop_assert_eq!(pairs.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
                     prop_assert_eq!(cache.revision().unwrap(), node.revision());
+                    run_callbacks(&cache);
                     for replay in &replays {
                         let replayed = replay.0.lock().values().cloned().collect::<Vec<_>>();
                         prop_assert_eq!(&replayed, &actual);

@@ -1,6 +1,8 @@
 //! The callbacks of a cache, and the queue of changes that they have not received yet.
 
+use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Weak};
 use std::{fmt, mem};
 
@@ -131,10 +133,12 @@ impl CacheCallback {
         self.is_removed.load(Ordering::SeqCst)
     }
 
-    fn call(&mut self, cache: &Cache, change: &CacheChange) {
-        if !self.is_removed() {
-            (self.function)(cache, change);
+    /// Calls the function, unless it was removed. Returns its panic as an error.
+    fn call(&mut self, cache: &Cache, change: &CacheChange) -> Result<(), Box<dyn Any + Send>> {
+        if self.is_removed() {
+            return Ok(());
         }
+        catch_unwind(AssertUnwindSafe(|| (self.function)(cache, change)))
     }
 }
 
@@ -251,16 +255,17 @@ impl CacheNotification {
     }
 }
 
-/// Holds the callbacks while a thread runs them, and puts them back even if a callback panics.
+/// Holds the callbacks while a thread runs them.
 struct CallbackRunner<'a> {
     cache: &'a Cache,
     callbacks: Vec<CacheCallback>,
-    /// Whether `put_back` has returned `callbacks` to the cache's `CallbackQueue`.
-    is_done: bool,
 }
 
 impl Cache {
     /// Delivers the queued notifications, unless another thread is delivering them.
+    ///
+    /// The first panic of a callback continues only afterwards, because it may end the only task
+    /// that runs the other callbacks.
     pub(super) fn run_callbacks(&self) {
         let mut runner = {
             let mut state = self.shared.state.lock();
@@ -270,22 +275,28 @@ impl Cache {
             }
             queue.is_running = true;
             let callbacks = mem::take(&mut queue.callbacks);
-            CallbackRunner { cache: self, callbacks, is_done: false }
+            CallbackRunner { cache: self, callbacks }
         };
+        let mut outcome = Ok(());
         while let Some(notification) = runner.next_notification() {
             match notification {
                 CacheNotification::Change(change) => {
                     for callback in &mut runner.callbacks {
-                        callback.call(self, &change);
+                        let called = callback.call(self, &change);
+                        outcome = outcome.and(called);
                     }
                 }
                 CacheNotification::NewCallback(mut callback, kvs) => {
                     for kv in kvs {
-                        callback.call(self, &CacheChange::Put { kv, prev: None });
+                        let called = callback.call(self, &CacheChange::Put { kv, prev: None });
+                        outcome = outcome.and(called);
                     }
                     runner.callbacks.push(callback);
                 }
             }
+        }
+        if let Err(panic) = outcome {
+            resume_unwind(panic);
         }
     }
 }
@@ -306,19 +317,9 @@ impl CallbackRunner<'_> {
     }
 
     fn put_back(&mut self, queue: &mut CallbackQueue) {
-        self.is_done = true;
         queue.callbacks = mem::take(&mut self.callbacks);
         queue.is_running = false;
         // The removed callbacks are dropped with this runner, when no lock is held.
         self.callbacks = queue.take_removed();
-    }
-}
-
-impl Drop for CallbackRunner<'_> {
-    fn drop(&mut self) {
-        if !self.is_done {
-            let cache = self.cache;
-            self.put_back(&mut cache.shared.state.lock().callback_queue);
-        }
     }
 }

@@ -297,8 +297,8 @@ impl Cache {
     ///   further changes, they are reported after the function has returned.
     /// - Calls on other threads do not wait for a function that is running. They may return a newer
     ///   state than the function has received. The changes that they apply are queued in memory.
-    /// - A panic of the function propagates to the call that has updated the cache. The change is
-    ///   not reported again.
+    /// - A panic of the function propagates to the call that runs it, after all callbacks have
+    ///   received all queued changes. The change is not reported again.
     ///
     /// The function is removed when the returned subscription is dropped. Until then, a function
     /// that owns a clone of the cache keeps the cache alive.

@@ -280,6 +280,7 @@ fn after_a_compaction_callbacks_receive_the_differences() {
     assert_eq!((cache.revision().unwrap(), recorded.take()), (rev(13), vec![]), "no difference");
 }
 
+/// WAT-43
 #[test]
 fn a_change_wakes_all_waiting_tasks() {
     let (_, store) = filled_node();

@@ -40,7 +40,7 @@ impl<Q: ReadQuery> Method for Read<Q> {
             let reader = check_reached(local.reader()?, &self.freshness)?;
             return self.query.run(store, reader, self.deadline).map(Submitted::Ready);
         }
-        context.submit(Request::Read)
+        context.submit(wait_request(&self.freshness))
     }
 
     fn finish(&mut self, store: &Store, response: Response) -> Result<Steps<Q::Response>> {
@@ -97,7 +97,7 @@ impl Store {
     /// Waits until the node's state satisfies `freshness`, and returns the node's reader.
     async fn fresh_reader(&self, freshness: Freshness, timeout: Duration) -> Result<&MvccReader> {
         if !is_fresh(self.local_data(), &freshness)? {
-            self.submit::<()>(Request::Read, timeout).await?;
+            self.submit::<()>(wait_request(&freshness), timeout).await?;
         }
         check_reached(self.reader()?, &freshness)
     }
@@ -163,9 +163,9 @@ impl Store {
 
     /// Runs a call that makes only serializable reads, by polling it until it is ready.
     ///
-    /// Returns `None` on a client, whose reads need the network.
+    /// Returns `None` if such reads would wait: on a client, and on a node that has not joined.
     pub(crate) fn read_now<T>(&self, mut call: Call<T>) -> Option<Result<T>> {
-        if self.is_client() {
+        if !self.backend().local()?.has_joined() {
             return None;
         }
         let mut context = Context::from_waker(Waker::noop());
@@ -220,11 +220,20 @@ fn is_fresh(local: &dyn LocalData, freshness: &Freshness) -> Result<bool> {
     if local.leads_alone() {
         return Ok(true);
     }
-    if freshness.at_least.get() == 0 && freshness.max_staleness.is_none() {
-        return Ok(freshness.serializable);
+    if !has_bound(freshness) {
+        return Ok(freshness.serializable && local.has_joined());
     }
     let has_reached = local.reader()?.revision() >= freshness.at_least;
     Ok(has_reached && freshness.max_staleness.is_none_or(|age| local.is_current_within(age)))
+}
+
+/// Returns the request that waits until a state that is not [fresh](is_fresh) can be read.
+fn wait_request(freshness: &Freshness) -> Request {
+    if freshness.serializable && !has_bound(freshness) { Request::AwaitJoin } else { Request::Read }
+}
+
+fn has_bound(freshness: &Freshness) -> bool {
+    freshness.at_least.get() > 0 || freshness.max_staleness.is_some()
 }
 
 /// Returns `reader`, or an error if it has not reached the revision that `freshness` requires.

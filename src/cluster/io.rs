@@ -68,6 +68,8 @@ pub enum RequestInput {
     Write { request_id: RequestId, payload: BytesMut, deadline: Instant },
     /// A request for a linearizable read.
     Read { request_id: RequestId, deadline: Instant },
+    /// A serializable read, which waits until the node has joined its cluster.
+    AwaitJoin { request_id: RequestId, deadline: Instant },
     /// A request to pin the current history, so that it stays readable.
     Pin { request_id: RequestId },
     /// A request for values that are not in memory.

@@ -183,6 +183,10 @@ impl LocalData for NodeShared {
         self.leads_alone.load(Ordering::Acquire)
     }
 
+    fn has_joined(&self) -> bool {
+        self.has_joined.load(Ordering::Acquire)
+    }
+
     fn is_current_within(&self, age: Duration) -> bool {
         // Load `current_as_of` before reading the clock: a delay in between makes the state seem
         // older, never newer.

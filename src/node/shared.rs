@@ -133,6 +133,8 @@ pub(super) struct NodeShared {
     pub(super) leads_alone: AtomicBool,
     /// See [`LocalData::is_in_full_minority`](crate::requests::LocalData::is_in_full_minority).
     pub(super) is_in_full_minority: AtomicBool,
+    /// See [`Core::has_joined`].
+    pub(super) has_joined: AtomicBool,
     /// See [`Core::is_connected`].
     pub(super) is_connected: AtomicBool,
     /// A time in nanoseconds. Readers on this node see every write that was acknowledged before
@@ -250,6 +252,7 @@ impl NodeShared {
             attributes_version: core.machine().attributes_version().clone(),
             watch_hub: Arc::clone(core.watch_hub()),
             lease_releases: core.lease_releases(),
+            has_joined: AtomicBool::new(core.has_joined()),
             term: AtomicU64::new(core.term().get()),
             format: AtomicU64::new(core.format().get().into()),
             driver: Mutex::new(opened.driver),
@@ -453,6 +456,7 @@ impl NodeShared {
         self.leads_alone.store(core.leads_alone(), Ordering::Release);
         self.is_in_full_minority.store(core.is_in_full_minority(), Ordering::Release);
         self.is_connected.store(core.is_connected(), Ordering::Release);
+        self.has_joined.store(core.has_joined(), Ordering::Release);
         self.current_as_of.store(core.current_as_of().nanos(), Ordering::Release);
         self.term.store(core.term().get(), Ordering::Release);
         self.format.store(core.format().get().into(), Ordering::Release);

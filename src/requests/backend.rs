@@ -182,6 +182,11 @@ pub trait LocalData {
     /// therefore the newest one, and a linearizable read needs no quorum round.
     fn leads_alone(&self) -> bool;
 
+    /// Returns whether the node has applied the bootstrap, or the entry that made it a member.
+    ///
+    /// Until then, its state may lack data that is older than the node. Once true, this stays true.
+    fn has_joined(&self) -> bool;
+
     /// Returns whether the published state contains all writes acknowledged more than `age` ago.
     ///
     /// This includes writes that other members acknowledged, because a quorum has confirmed how

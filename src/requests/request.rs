@@ -50,6 +50,8 @@ pub enum Request {
     // Only a node accepts the following requests.
     /// A `Read` that the library itself makes to check for a quorum. It is never logged as slow.
     Probe,
+    /// Waits until the node [has joined](super::LocalData::has_joined), for a serializable read.
+    AwaitJoin,
     /// Reads values from the disk. If `is_limited` is false, the node accepts the request even when
     /// it has too many pending requests.
     Values {

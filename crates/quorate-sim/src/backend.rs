@@ -74,6 +74,7 @@ pub(super) struct SimBackend {
     /// Whether this node is the leader and the only voter.
     leads_alone: AtomicBool,
     is_in_full_minority: AtomicBool,
+    has_joined: AtomicBool,
     /// `Core::current_as_of` in nanoseconds of the member's own clock; 0 if unknown.
     current_as_of: AtomicU64,
     term: AtomicU64,
@@ -127,6 +128,7 @@ impl SimBackend {
             reader: core.reader(),
             watches: Arc::clone(core.watch_hub()),
             lease_releases: core.lease_releases(),
+            has_joined: AtomicBool::new(core.has_joined()),
             roles: RoleRecords::default(),
             ended: OnceLock::new(),
             leads_alone: AtomicBool::new(false),
@@ -159,6 +161,7 @@ impl SimBackend {
     pub(super) fn publish(&self, core: &Core) {
         self.leads_alone.store(core.leads_alone(), Ordering::Relaxed);
         self.is_in_full_minority.store(core.is_in_full_minority(), Ordering::Relaxed);
+        self.has_joined.store(core.has_joined(), Ordering::Relaxed);
         self.current_as_of.store(core.current_as_of().nanos(), Ordering::Relaxed);
         self.cluster.store(core.address().cluster.get(), Ordering::Relaxed);
         self.member.store(core.address().node.get(), Ordering::Relaxed);
@@ -281,6 +284,10 @@ impl LocalData for SimBackend {
 
     fn leads_alone(&self) -> bool {
         self.leads_alone.load(Ordering::Relaxed)
+    }
+
+    fn has_joined(&self) -> bool {
+        self.has_joined.load(Ordering::Relaxed)
     }
 
     fn is_current_within(&self, age: Duration) -> bool {

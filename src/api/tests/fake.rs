@@ -389,9 +389,11 @@ impl FakeNodeState {
             Request::KeepAlive(lease) => Response::Applied(self.renew(lease)),
             Request::OpenLease(opening) => Response::Opened(self.open_lease(*opening)),
             Request::Lookup(lookup) => self.look_up(*lookup),
-            Request::Read | Request::Probe | Request::Transfer(_) | Request::EndSessions => {
-                Response::Done
-            }
+            Request::Read
+            | Request::Probe
+            | Request::AwaitJoin
+            | Request::Transfer(_)
+            | Request::EndSessions => Response::Done,
             other => panic!("`submit` does not accept {other:?}"),
         }
     }
@@ -528,7 +530,7 @@ fn describe(request: &Request) -> String {
         Request::Write(_) => "write".to_owned(),
         Request::Compact(_) => "physical compaction".to_owned(),
         Request::Values { .. } => panic!("a fake node has no files"),
-        Request::Read | Request::Probe => "read".to_owned(),
+        Request::Read | Request::Probe | Request::AwaitJoin => "read".to_owned(),
         Request::Transfer(to) => format!("transfer to {to}"),
         Request::KeepAlive(lease) => format!("keep {lease} alive"),
         Request::OpenLease(opening) => {
@@ -665,6 +667,10 @@ impl LocalData for FakeNode {
 
     fn leads_alone(&self) -> bool {
         self.state.lock().leads_alone
+    }
+
+    fn has_joined(&self) -> bool {
+        true
     }
 
     fn is_current_within(&self, age: Duration) -> bool {

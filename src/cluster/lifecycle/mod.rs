@@ -127,6 +127,7 @@ impl Core {
             }
             None => core.serving.on_members_changed(),
         }
+        core.serving.check_joined();
         if let Some(cause) = directory.cause {
             StageHandler::new(&mut core).search(cause)?;
         } else if let Stage::Member(replica) = &mut core.stage {
@@ -474,6 +475,11 @@ impl Core {
         self.stage.replica().is_some_and(|replica| replica.consensus.leads_alone())
             && self.serving.cx.is_open
             && is_current()
+    }
+
+    /// See [`LocalData::has_joined`](crate::requests::LocalData::has_joined).
+    pub fn has_joined(&self) -> bool {
+        self.serving.reads.has_joined
     }
 
     /// Returns how recent the published state is: it has every write acknowledged before this time.

@@ -15,6 +15,8 @@
 //! slightly stale data needs no new round if the last one started recently enough. If a follower
 //! repeats its request, the time of the first attempt counts, because the response may belong to
 //! that attempt.
+//!
+//! A serializable read needs no round. It waits here only until a new node has joined its cluster.
 
 use std::collections::BTreeMap;
 
@@ -74,7 +76,7 @@ pub struct ConfirmedReads {
 /// The counter is large enough for a hundred million requests per second during three hours.
 const REQUEST_BITS: u32 = 40;
 
-/// The pending linearizable reads. See the module documentation.
+/// The pending reads. See the module documentation.
 #[derive(Debug, Default)]
 pub struct PendingReads {
     /// Reads that wait for the next round.
@@ -86,6 +88,10 @@ pub struct PendingReads {
     /// This member has applied every write that was acknowledged before this time. It is zero if no
     /// such time is known, and it never decreases.
     pub current_as_of: Instant,
+    /// See [`LocalData::has_joined`](crate::requests::LocalData::has_joined).
+    pub has_joined: bool,
+    /// The serializable reads of local callers that wait for `has_joined`.
+    before_join: Vec<ReadWaiter>,
     /// The number of the last request to a leader.
     last_request: u64,
 }
@@ -107,6 +113,26 @@ impl PendingReads {
             ReadWaiter::Peer { id, .. } => self.waiting.retain(|other| !other.is_of_peer(id)),
         }
         self.waiting.push(waiter);
+    }
+
+    /// Completes a serializable read as soon as the node has joined.
+    pub fn await_join(&mut self, cx: &mut Context, request_id: RequestId, deadline: Instant) {
+        if self.has_joined {
+            cx.respond(request_id, Response::Done);
+        } else {
+            cx.add_deadline(deadline);
+            self.before_join.push(ReadWaiter::Local { request_id, deadline });
+        }
+    }
+
+    /// Records that the node has joined, and completes the serializable reads.
+    pub fn on_joined(&mut self, cx: &mut Context) {
+        self.has_joined = true;
+        for waiter in std::mem::take(&mut self.before_join) {
+            if let ReadWaiter::Local { request_id, .. } = waiter {
+                cx.respond(request_id, Response::Done);
+            }
+        }
     }
 
     /// Starts a round for the waiting reads, unless one is running. A follower asks the leader.
@@ -211,6 +237,9 @@ impl PendingReads {
         let unconfirmed = cx
             .unavailability()
             .unwrap_or_else(|| "before a quorum confirmed the Raft leader".into());
+        let unjoined = cx
+            .unavailability()
+            .unwrap_or_else(|| "before this new member had received the data".into());
         let unapplied =
             "before this member had applied the entries that the Raft leader has committed";
         let mut keep = |waiter: &ReadWaiter, reason: &str| match *waiter {
@@ -220,6 +249,7 @@ impl PendingReads {
             }
             _ => true,
         };
+        self.before_join.retain(|waiter| keep(waiter, &unjoined));
         self.waiting.retain(|waiter| keep(waiter, &unconfirmed));
         if let Some(round) = &mut self.round {
             round.waiters.retain(|waiter| keep(waiter, &unconfirmed));

@@ -67,6 +67,9 @@ impl ServingState {
             RequestInput::Read { request_id, deadline } => {
                 self.reads.push(cx, ReadWaiter::Local { request_id, deadline });
             }
+            RequestInput::AwaitJoin { request_id, deadline } => {
+                self.reads.await_join(cx, request_id, deadline);
+            }
             RequestInput::Pin { request_id } => {
                 let history = Box::new(self.machine.mvcc().pin_history());
                 cx.respond(request_id, Response::Pinned(history));
@@ -165,6 +168,21 @@ impl ServingState {
             self.watch_hub.set_leader(cx.role.leader.is_some() && cx.is_open, is_leaderless);
         }
         self.values.start(cx);
+        self.check_joined();
+    }
+
+    /// Lets serializable reads proceed once the state, which must be published, knows this member.
+    ///
+    /// A new member catches up from an older snapshot, which may list it only as invited.
+    pub fn check_joined(&mut self) {
+        if self.reads.has_joined {
+            return;
+        }
+        let members = self.machine.members();
+        let id = self.cx.identity.node;
+        if members.get(id).is_some_and(|own| own.incarnation.is_some()) || members.is_removed(id) {
+            self.reads.on_joined(&mut self.cx);
+        }
     }
 
     /// Copies the cluster format and the member list from the state machine into the context.

@@ -350,6 +350,7 @@ impl Driver {
             Request::Read | Request::Probe => {
                 Input::Request(RequestInput::Read { request_id, deadline })
             }
+            Request::AwaitJoin => Input::Request(RequestInput::AwaitJoin { request_id, deadline }),
             Request::ListMembers => Input::Request(RequestInput::Inspect { request_id }),
             Request::Values { missing, .. } => {
                 let files = Arc::clone(&missing.files);

@@ -115,7 +115,10 @@ impl PendingRequest {
 pub(super) fn needs_quorum(request: &Request) -> bool {
     match request {
         Request::Lookup(lookup) => matches!(**lookup, Lookup::Lease { .. }),
-        _ => request.is_write() || matches!(request, Request::Read | Request::Probe),
+        _ => {
+            request.is_write()
+                || matches!(request, Request::Read | Request::Probe | Request::AwaitJoin)
+        }
     }
 }
 

@@ -136,6 +136,7 @@ async fn a_transaction_reads_and_keeps_the_lease_of_a_key(via: Via) -> anyhow::R
     let session = store.session(TIMEOUT).await?;
     let lease = session.lease();
     store.put("leased", "0").lease(lease).await?;
+    store.put("plain", "0").await?;
     let update = store.transact(async move |tx| {
         tx.put_leased("new", "0", lease)?;
         let mut leases = Vec::new();
@@ -148,6 +149,8 @@ async fn a_transaction_reads_and_keeps_the_lease_of_a_key(via: Via) -> anyhow::R
     assert_eq!(update.await?.value, [Some(lease), Some(lease), None]);
     assert_eq!(store.get("leased").await?.kv.unwrap().value(), b"1");
     session.close().await?;
+    let late = store.transact(async |tx| tx.put_keeping_lease("leased", "2").await);
+    assert_eq!(late.await.unwrap_err().kind(), ErrorKind::KeyNotFound);
     assert_eq!(store.range(..).await?.count, 1);
     Ok(())
 }

@@ -35,6 +35,10 @@ fn format_all(cache: &Cache) -> Vec<String> {
     format_pairs(&cache.range(..).unwrap())
 }
 
+fn run_callbacks(cache: &Cache) {
+    cache.wait_for(rev(1)).wait().unwrap();
+}
+
 /// Records the changes that a callback receives.
 #[derive(Clone, Default)]
 struct RecordedChanges(Arc<Mutex<Vec<String>>>);
@@ -154,6 +158,59 @@ fn callbacks_receive_existing_keys_and_then_each_change_once() {
     for recorded in [early, late] {
         assert_eq!(recorded.take(), ["b: gone at 6 was 2"]);
     }
+}
+
+/// WAT-42: a reader may hold a lock that a callback needs.
+#[test]
+fn reads_run_no_callbacks() {
+    let (_, store) = filled_node();
+    let cache = store.cache("c").wait().unwrap();
+    let recorded = RecordedChanges::record(&cache);
+    let runner = WakeSignal::new();
+    let mut run = cache.run();
+    assert!(runner.poll(&mut run).is_none());
+    put(&store, "c", "1");
+    assert_eq!(cache.get("c").unwrap().unwrap().value(), b"1");
+    assert_eq!(format_all(&cache), ["c=1"]);
+    assert_eq!((cache.len().unwrap(), cache.revision().unwrap()), (1, rev(4)));
+    assert_eq!(cache.stale_since(), None);
+    assert_eq!(recorded.take(), [""; 0]);
+    assert!(runner.take_count() > 0 && runner.poll(&mut run).is_none());
+    assert_eq!(recorded.take(), ["c: 1 was nothing"]);
+}
+
+/// WAT-42
+#[test]
+fn callbacks_that_lag_too_far_receive_the_differences() {
+    let (_, store) = filled_node();
+    let cache = store.cache(..).wait().unwrap();
+    put(&store, "c", "3");
+    let recorded = RecordedChanges::record(&cache);
+    // Each change keeps two values alive, so these changes exceed the limit.
+    for _ in 0..5_000 {
+        store.put("large", vec![b'x'; 440]).wait().unwrap();
+    }
+    for key in ["e", "d", "b", "a"] {
+        put(&store, key, "x");
+    }
+    let deleted = store.delete("b".."e").wait().unwrap().header.revision;
+    for key in ["e", "c", "a"] {
+        put(&store, key, "y");
+    }
+    assert_eq!(format_pairs(&cache.range("a".."f").unwrap()), ["a=y", "c=y", "e=y"]);
+    assert_eq!(recorded.take().len(), 3, "only the keys that existed at first");
+
+    let late = RecordedChanges::record(&cache);
+    let mut lines = recorded.take();
+    lines.retain(|line| !line.starts_with("large"));
+    let gone = format!("b: gone at {deleted} was 2");
+    assert_eq!(lines, ["a: y was 1", gone.as_str(), "c: y was 3", "e: y was nothing"]);
+    assert_eq!(late.take().len(), 4);
+
+    put(&store, "a", "1");
+    put(&store, "a", "2");
+    run_callbacks(&cache);
+    assert_eq!(recorded.take(), ["a: 1 was y", "a: 2 was 1"]);
 }
 
 /// Changes that a callback causes are reported after it has returned.
@@ -281,6 +338,19 @@ fn after_a_compaction_callbacks_receive_the_differences() {
 }
 
 /// WAT-43
+#[test]
+fn a_callback_that_panics_hides_no_change_from_another() {
+    let (_, store) = filled_node();
+    let cache = store.cache("c").wait().unwrap();
+    let _subscription = cache.on_change(|_, _| panic!("injected panic")).unwrap();
+    let recorded = RecordedChanges::record(&cache);
+    put(&store, "c", "1");
+    put(&store, "c", "2");
+    let run = std::panic::AssertUnwindSafe(|| run_callbacks(&cache));
+    std::panic::catch_unwind(run).unwrap_err();
+    assert_eq!(recorded.take(), ["c: 1 was nothing", "c: 2 was 1"]);
+}
+
 #[test]
 fn a_change_wakes_all_waiting_tasks() {
     let (_, store) = filled_node();

@@ -49,6 +49,32 @@ fn reads_and_writes_are_one_transaction() {
     assert_eq!((value(&store, "c"), value(&store, "b")), (Some(b"1".to_vec()), None));
 }
 
+/// REC-28: a key that has expired must not return without its lease.
+#[test]
+fn a_put_that_keeps_the_lease_creates_no_key() {
+    let (_, store) = filled_node();
+    let missing = store.transact(async |tx| tx.put_keeping_lease("c", "1").await);
+    assert_eq!(missing.wait().unwrap_err().kind(), ErrorKind::KeyNotFound);
+
+    let deleted = store.transact(async |tx| -> Result<()> {
+        tx.delete("a")?;
+        tx.put_keeping_lease("a", "1").await
+    });
+    assert_eq!(deleted.wait().unwrap_err().kind(), ErrorKind::KeyNotFound);
+
+    for (key, isolation) in
+        [("a", Isolation::SerializableSnapshot), ("b", Isolation::ReadCommitted)]
+    {
+        let deleted_meanwhile = store.transact(async |tx| -> Result<()> {
+            tx.put_keeping_lease(key, "1").await?;
+            store.delete(key).wait()?;
+            Ok(())
+        });
+        let error = deleted_meanwhile.isolation(isolation).wait().unwrap_err();
+        assert_eq!((error.kind(), value(&store, key)), (ErrorKind::KeyNotFound, None));
+    }
+}
+
 /// REC-28
 #[test]
 fn a_body_sees_its_own_writes() {

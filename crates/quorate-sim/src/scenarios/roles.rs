@@ -378,7 +378,7 @@ fn a_transfer_of_the_raft_leadership_does_not_disturb_an_observer() {
     assert_eq!(observers.map(|seen| seen()), ["Vacant"; 3]);
 }
 
-/// WAT-41
+/// WAT-41, WAT-42
 #[test]
 fn the_cache_of_a_client_is_current_without_calls_or_says_that_it_is_not() {
     let scenario = Scenario::of(builder(7).config(|config| config.max_pinned_revisions(0)));
@@ -394,39 +394,41 @@ fn the_cache_of_a_client_is_current_without_calls_or_says_that_it_is_not() {
     }
     assert_eq!((color(), cache.stale_since()), (b"blue".to_vec(), None));
 
-    // Without a call, the changes wait for the callback, until their size stops the client.
-    let calls = Arc::<Mutex<u8>>::default();
-    let counted = Arc::clone(&calls);
-    let _subscription = cache.on_change(move |_, _| *counted.lock() += 1).unwrap();
+    // The changes wait for the callback. Beyond their limit, they are merged.
+    let received = Arc::<Mutex<Vec<u8>>>::default();
+    let recorder = Arc::clone(&received);
+    let subscribed = cache.on_change(move |_, change| {
+        if let quorate::watch::CacheChange::Put { kv, .. } = change {
+            recorder.lock().push(kv.value()[0]);
+        }
+    });
+    let _subscription = subscribed.unwrap();
     for number in 1..=20 {
         put(&vec![number; 500_000]);
     }
-    // The next pong tells the client how far it lags.
     scenario.run(SECOND);
-    assert_eq!(*calls.lock(), 1);
-    assert!(color()[0] < 20 && cache.stale_since().is_some());
-    let catch_up = || {
-        let is_current = (0..100).any(|_| {
-            scenario.run(MS * 100);
-            cache.stale_since().is_none()
-        });
-        assert!(is_current);
-    };
-    catch_up();
-    assert_eq!((color()[0], *calls.lock()), (20, 21));
+    assert_eq!((color()[0], cache.stale_since()), (20, None));
+    assert_eq!(*received.lock(), b"b");
+    scenario.wait(cache.wait_for(cache.revision().unwrap())).unwrap();
+    assert_eq!(*received.lock(), [b'b', 1, 2, 3, 4, 5, 20]);
 
-    // A compaction removes the changes while the client has stopped again, so it must list anew.
-    for number in 21..=40 {
-        put(&vec![number; 500_000]);
-    }
+    // A compaction removes changes while the client is frozen, so it must list anew.
+    scenario.cluster.pause_client("app", SECOND * 3).unwrap();
+    put(&[39]);
+    put(&[40]);
     let newest = scenario.wait(member.put("other", "")).unwrap().header.revision;
     scenario.wait(member.compact(newest).physical()).unwrap();
+    scenario.run(SECOND * 3);
     for _ in 0..3 {
         scenario.run(SECOND * 2);
         let is_stale = cache.stale_since().is_some();
         assert!(is_stale || color()[0] == 40);
     }
-    catch_up();
+    let is_current = (0..100).any(|_| {
+        scenario.run(MS * 100);
+        cache.stale_since().is_none()
+    });
+    assert!(is_current);
     assert_eq!(color()[0], 40);
 }
 

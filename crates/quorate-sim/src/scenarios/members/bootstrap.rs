@@ -265,6 +265,49 @@ fn a_wiped_majority_bootstraps_no_second_cluster_and_reports_the_remedy() {
     }
 }
 
+/// KV-16
+#[test]
+fn a_serializable_read_waits_until_an_empty_node_has_joined() {
+    let scenario = MemberScenario::new(3);
+    scenario.put("a", 1);
+    scenario.join("d", "d").unwrap();
+    scenario.wait_until(|| scenario.is_up("d").unwrap());
+    let cache = scenario.block_on(scenario.store("d").unwrap().cache("key").serializable());
+    assert_eq!(cache.unwrap().unwrap().len().unwrap(), 1);
+
+    scenario.await_ready("d");
+    scenario.put("d", 2);
+    scenario.advance(ELECTION);
+    for name in ["a", "b", "c"] {
+        scenario.crash(name).unwrap();
+    }
+    scenario.restart("d");
+    let read = scenario.block_on(scenario.store("d").unwrap().get("key").serializable());
+    assert!(read.unwrap().unwrap().kv.is_some());
+}
+
+/// KV-16
+#[test]
+fn a_serializable_read_waits_for_the_bootstrap_but_not_for_a_quorum() {
+    let scenario = MemberScenario::unbootstrapped(3, |config| config);
+    let store = scenario.store("a").unwrap();
+    let early = scenario.block_on(store.get("key").serializable().timeout(ELECTION));
+    assert_eq!(early.unwrap().unwrap_err().kind(), ErrorKind::Timeout);
+
+    let (sender, results) = std::sync::mpsc::channel();
+    let read = store.get("key").serializable().timeout(ELECTION * 60);
+    scenario.spawn(async move {
+        let is_read = read.await.is_ok();
+        sender.send(is_read).unwrap();
+    });
+    scenario.advance(ELECTION);
+    assert!(results.try_recv().is_err());
+    scenario.bootstrap_at("a").unwrap();
+    scenario.isolate("a").unwrap();
+    scenario.advance(ELECTION);
+    assert_eq!(results.try_recv(), Ok(true));
+}
+
 /// After the power loss, the bootstrap node's directory is either empty or complete.
 #[test]
 fn a_bootstrap_node_loses_power_at_each_disk_operation() {

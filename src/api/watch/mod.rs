@@ -108,7 +108,7 @@ impl Watch {
     ///
     /// With a past revision, the watcher delivers the history since then. With a future revision,
     /// it waits for that revision and leaves out all changes before it. By default, and with 0, it
-    /// delivers every change after the current revision of this member.
+    /// delivers every change after the highest revision that this member or client has seen.
     ///
     /// To receive exactly the changes after a write, pass the revision of the write + 1. This works
     /// on any member. The option has no effect on [`list`](Self::list).
@@ -187,6 +187,10 @@ impl Watch {
     /// This does not wait: the watcher shows the state of this member. On a client, it begins after
     /// the highest revision that the client has seen, and ends with [`WatchEnd::Failed`] if the
     /// member refuses it.
+    ///
+    /// The watcher misses no later write, but it may begin with earlier writes of other processes,
+    /// which may even be compacted. To exclude them, use [`list`](Self::list), or make a
+    /// linearizable read first.
     ///
     /// # Errors
     ///

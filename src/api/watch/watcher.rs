@@ -99,7 +99,7 @@ impl Watcher {
         self.id
     }
 
-    /// Returns the revision that was current when the watcher was started.
+    /// Returns the highest revision that the member or client had seen when the watcher started.
     ///
     /// The watcher delivers all later changes, unless [`Watch::from_revision`] was set.
     pub fn created_revision(&self) -> Revision {

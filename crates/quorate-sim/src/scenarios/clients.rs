@@ -235,6 +235,25 @@ fn the_progress_of_a_set_covers_a_watcher_that_was_added_after_the_request() {
     assert!(matches!(update, Ok(WatchUpdate::Progress(at)) if at >= created), "{update:?}");
 }
 
+/// WAT-1, WAT-39
+#[test]
+fn a_watcher_starts_after_the_revision_that_its_client_has_seen() {
+    let scenario = Scenario::for_clients();
+    let store = scenario.client("worker", &scenario.leader);
+    let member = scenario.store(&scenario.leader);
+    let put = || scenario.wait(member.put("k", "v")).unwrap().header.revision;
+    let earlier = put();
+    let lagging = store.watch("k").start().unwrap();
+    scenario.wait(store.get("other")).unwrap();
+    let current = store.watch("k").start().unwrap();
+    let later = put();
+    for (mut watcher, first) in [(lagging, earlier), (current, later)] {
+        assert_eq!(watcher.created_revision().next(), first);
+        let batch = scenario.wait(async move { watcher.next().await }).unwrap().unwrap();
+        assert_eq!(batch.events()[0].revision(), first);
+    }
+}
+
 /// The next member lags and does not know the holder, so it would wrongly grant the lock.
 #[test]
 fn a_member_that_lags_does_not_serve_a_client() {

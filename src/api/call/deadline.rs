@@ -43,7 +43,7 @@ impl CallTimeout {
             ConnectionState::Connected if token.is_some() => {
                 return Error::contended(format!("{text}: {obstacle}"));
             }
-            ConnectionState::Connected => describe_lag(&self.store, self.timeout)
+            ConnectionState::Connected => describe_lag(&self.store, Duration::ZERO)
                 .unwrap_or_else(|| format!("the cluster has not responded in time; {obstacle}")),
             ConnectionState::Reconnecting { reason, .. }
             | ConnectionState::Refused { reason, .. } => {

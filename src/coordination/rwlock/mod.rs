@@ -22,7 +22,7 @@ use crate::error::Result;
 /// Created by [`Store::rw_lock`](crate::Store::rw_lock). An `RwLock` is cheap to clone, and does
 /// not hold the lock itself.
 ///
-/// Readers and writers acquire the lock in the order of their requests. Consecutive readers hold it
+/// Readers and writers acquire the lock in the order of its wait queue. Consecutive readers hold it
 /// together. The lock is not re-entrant, not even for readers: a reader that acquires it a second
 /// time deadlocks if a writer has requested it in between.
 ///

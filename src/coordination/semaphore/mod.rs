@@ -27,7 +27,7 @@ use crate::error::{Error, Result};
 /// Created by [`Store::semaphore`](crate::Store::semaphore). A `Semaphore` is cheap to clone, and
 /// does not hold a permit itself.
 ///
-/// Callers receive permits in the order of their requests. All callers must specify the same number
+/// Callers receive permits in the order of the wait queue. All callers must specify the same number
 /// of permits. A caller fails with [`is_invalid`](crate::Error::is_invalid) if an earlier caller
 /// that holds a permit or waits for one has specified a different number. To change the number,
 /// wait until no caller holds a permit or waits for one. While a call fails, others that are made

@@ -87,6 +87,31 @@ fn a_slow_member_shares_a_lock_with_the_others() {
     }
 }
 
+/// REC-97: Together, the gaps are longer than the timeout of a request.
+#[test]
+fn only_its_own_timeout_ends_the_wait_of_a_call_for_a_gap() {
+    let scenario = Scenario::of(builder(7));
+    scenario.delay_messages_to(&scenario.others[0], MS * 700);
+    let store = scenario.store(&scenario.others[0]);
+    drop(scenario.wait(store.lock("l").acquire()).unwrap());
+    let _first = scenario.start(store.lock("timed").acquire());
+    let error = scenario.wait(store.lock("timed").acquire().timeout(SECOND)).unwrap_err();
+    assert!(error.to_string().contains("lags"), "{error}");
+
+    let results = [(); 10].map(|()| {
+        let store = store.clone();
+        scenario.start(async move {
+            let lease = store.grant(TTL * 10).await?.id;
+            store.lock("l").acquire_with_lease(lease).await?;
+            store.revoke(lease).await
+        })
+    });
+    scenario.run(TTL * 3);
+    for result in results {
+        result.lock().take().unwrap().unwrap();
+    }
+}
+
 /// REC-97
 #[test]
 fn a_slow_member_delays_neither_readers_nor_distinct_locks() {

@@ -86,8 +86,8 @@ impl Get {
     /// The state may be old, but it is consistent. This also works if there is no Raft leader.
     ///
     /// A node that starts with an empty directory has no state to show. There, the read waits
-    /// within its timeout until the node has bootstrapped a cluster, or has the data up to its
-    /// join.
+    /// within its timeout until the node has bootstrapped a cluster, or has joined one and received
+    /// its data.
     pub fn serializable(mut self) -> Self {
         self.call.method_mut().freshness.serializable = true;
         self

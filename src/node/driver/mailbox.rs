@@ -115,10 +115,7 @@ impl PendingRequest {
 pub(super) fn needs_quorum(request: &Request) -> bool {
     match request {
         Request::Lookup(lookup) => matches!(**lookup, Lookup::Lease { .. }),
-        _ => {
-            request.is_write()
-                || matches!(request, Request::Read | Request::Probe | Request::AwaitJoin)
-        }
+        _ => request.is_write() || matches!(request, Request::Read | Request::Probe),
     }
 }
 
@@ -178,7 +175,8 @@ impl Mailbox {
         let MailboxLimits { max_requests, max_request_bytes, .. } = self.limits;
 
         let mut queues = self.queues.lock();
-        let is_late = self.is_draining.load(Ordering::Relaxed) && needs_quorum(&request);
+        let is_late = self.is_draining.load(Ordering::Relaxed)
+            && (needs_quorum(&request) || matches!(request, Request::AwaitJoin));
         if is_late || self.closed.load(Ordering::Relaxed) {
             return Err(Error::closed());
         }

@@ -29,7 +29,7 @@ impl Scenario {
 #[test]
 fn a_lagging_member_does_not_keep_a_lock_from_the_others() {
     for (lag_ms, timeout_ms) in
-        [(3000, 2000), (3000, 5000), (3000, 20_000), (1500, 5000), (800, 500)]
+        [(3000, 2000), (3000, 5000), (3000, 20_000), (1500, 5000), (900, 700)]
     {
         let scenario = Scenario::of(builder(7));
         let [lagging, healthy] = &scenario.others;

@@ -2,12 +2,19 @@
 //!
 //! A query runs on any thread, concurrently with the writer. For a single key, it reads the
 //! versions in the index, and its cost depends on how often that key has changed. For a range, it
-//! reads the history in chunks and skips the changes of other keys.
+//! reads the history in chunks and skips the changes of other keys. If it has skipped most records,
+//! and many more follow, it continues in the index, unless the range has too many keys
+//! (`changes/merge.rs`). Both ways return the same records in the same order.
 //!
 //! If garbage collection has freed some of the requested changes, a query fails (`pins.rs`).
 
+mod merge;
+#[cfg(test)]
+mod tests;
+
 use std::fmt;
 
+use self::merge::VersionMerge;
 use super::history::HistoryChunk;
 use super::index::KeyIndex;
 use super::record::{Position, Record};
@@ -18,6 +25,13 @@ use crate::mvcc::KeyRange;
 
 /// The number of records to fetch from the history at a time.
 const CHUNK_RECORDS: usize = 256;
+
+/// A query of a range first considers the index after `max_records` divided by this number, and
+/// again whenever the number of scanned records has doubled.
+const FIRST_CHOICE_DIVISOR: usize = 16;
+
+/// A cautious estimate of the cost of merging a record, counted in skipped records of the history.
+const MERGE_COST: usize = 8;
 
 /// The kind of change that an [`Event`] reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -240,8 +254,7 @@ impl MvccReader {
     ///
     /// Fails with the compacted revision if some of the changes are no longer available.
     pub fn changes(&self, query: &ChangesQuery<'_>) -> Result<ChangesPage, Revision> {
-        let mut collector =
-            ChangeCollector { query, index: &self.index, events: Vec::new(), bytes: 0 };
+        let mut collector = ChangeCollector::new(query, &self.index);
         let next = match query.range.single() {
             Some(key) => self.collect_key_changes(key, &mut collector)?,
             None => self.collect_range_changes(&mut collector)?,
@@ -307,19 +320,57 @@ impl MvccReader {
         &self,
         collector: &mut ChangeCollector<'_>,
     ) -> Result<Position, Revision> {
-        let ChangesQuery { mut from, mut max_records, .. } = *collector.query;
+        let ChangesQuery { mut from, max_records, .. } = *collector.query;
+        let mut scanned = 0;
+        let mut next_choice = max_records.div_ceil(FIRST_CHOICE_DIVISOR);
         loop {
-            let (chunk, published) = self.history_chunk(from, max_records.min(CHUNK_RECORDS))?;
+            let step = (next_choice - scanned).min(CHUNK_RECORDS);
+            let (chunk, published) = self.history_chunk(from, step)?;
             let Some(last) = chunk.records().next_back() else { return Ok((published.next(), 0)) };
-            if let Some(next) = collector.collect(chunk.records()) {
+            let records = chunk.records();
+            #[cfg(test)]
+            let records = records.inspect(|_| self.index.count_examined(1));
+            if let Some(next) = collector.collect(records) {
                 return Ok(next);
             }
             from = last.next_position();
-            max_records -= chunk.records().count();
-            if max_records == 0 {
+            scanned += chunk.records().count();
+            if scanned == max_records {
                 return Ok(from);
             }
+            if scanned == next_choice {
+                if let Some(merge) = self.merge_if_cheaper(collector, from, scanned) {
+                    return collector.collect_merged(merge, from, max_records - scanned);
+                }
+                next_choice = max_records.min(scanned * 2);
+            }
         }
+    }
+
+    /// Begins a merge at `from`, if that promises less work than the rest of the history.
+    ///
+    /// The query has `scanned` records so far. The merge may visit half as many keys, so even a
+    /// query that ends with its next event wastes only a share of the work that it has done.
+    fn merge_if_cheaper(
+        &self,
+        collector: &ChangeCollector<'_>,
+        from: Position,
+        scanned: usize,
+    ) -> Option<VersionMerge<'_>> {
+        if collector.in_range * MERGE_COST > scanned {
+            return None;
+        }
+        let unread = from..(self.revision().next(), 0);
+        if !self.index.history.read().has_at_least(&unread, scanned * 2) {
+            return None;
+        }
+        VersionMerge::begin(self, collector.query.range, from, scanned / 2)
+    }
+
+    /// Returns the work of the queries of ranges since the last call: records, keys and leaves.
+    #[cfg(test)]
+    pub(crate) fn take_examined(&self) -> usize {
+        self.index.take_examined()
     }
 
     /// Checks that all changes at or after revision `from` are still available.
@@ -371,9 +422,32 @@ struct ChangeCollector<'a> {
     index: &'a KeyIndex,
     events: Vec<Event>,
     bytes: usize,
+    /// The number of examined records in the range, including those that the filter omits.
+    in_range: usize,
 }
 
-impl ChangeCollector<'_> {
+impl<'a> ChangeCollector<'a> {
+    fn new(query: &'a ChangesQuery<'a>, index: &'a KeyIndex) -> Self {
+        Self { query, index, events: Vec::new(), bytes: 0, in_range: 0 }
+    }
+
+    /// Collects up to `max_records` of a merge that begins at `from`. Returns where to continue.
+    fn collect_merged(
+        &mut self,
+        mut merge: VersionMerge<'_>,
+        mut from: Position,
+        max_records: usize,
+    ) -> Result<Position, Revision> {
+        for _ in 0..max_records {
+            let Some(record) = merge.pop()? else { return Ok(merge.end()) };
+            if let Some(next) = self.collect([&record]) {
+                return Ok(next);
+            }
+            from = record.next_position();
+        }
+        Ok(from)
+    }
+
     /// Adds an event for each of the records that the query requests.
     ///
     /// Returns the position to continue at if the size limit was reached, otherwise `None`.
@@ -381,7 +455,11 @@ impl ChangeCollector<'_> {
         for record in records {
             let ChangesQuery { range, filter, .. } = self.query;
             let key = record.key();
-            if range.contains(key) && filter.matches(record) && !filter.skips_key(range, key) {
+            if !range.contains(key) {
+                continue;
+            }
+            self.in_range += 1;
+            if filter.matches(record) && !filter.skips_key(range, key) {
                 let event = self.build_event(record);
                 self.bytes += event.bytes();
                 self.events.push(event);

@@ -143,6 +143,18 @@ impl MvccHistory {
         }
     }
 
+    /// Returns whether a range has at least `count` records. Removed records may still count.
+    pub(super) fn has_at_least(&self, range: &Range<Position>, count: usize) -> bool {
+        let mut found = 0;
+        for block in self.blocks_from(range.start).map(Arc::as_ref).chain([&self.tail]) {
+            found += block.slots_in(range).len();
+            if found >= count || block.last_position() >= Some(range.end) {
+                break;
+            }
+        }
+        found >= count
+    }
+
     /// Returns the records from position `first` on.
     pub(super) fn iter_from(&self, first: Position) -> impl Iterator<Item = &Record> {
         let blocks = self.blocks_from(first).map(Arc::as_ref).chain([&self.tail]);

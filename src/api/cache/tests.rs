@@ -12,6 +12,7 @@ use crate::api::Store;
 use crate::api::tests::fake::{FakeMode, FakeNode, fake_node, filled_node};
 use crate::base::sync::wake_signal::WakeSignal;
 use crate::mvcc::KeyRange;
+use crate::requests::LocalData;
 use crate::{ErrorKind, KeyValue, Revision};
 
 fn rev(revision: u64) -> Revision {
@@ -111,6 +112,21 @@ fn an_acknowledged_write_is_visible_at_once() {
         put(&store, "b", value);
         assert_eq!(cache.revision().unwrap(), node.revision(), "includes writes to other keys");
     }
+}
+
+/// WAT-44
+#[test]
+fn a_read_of_a_small_cache_examines_few_changes_of_other_keys() {
+    let (node, store) = filled_node();
+    let cache = store.cache(KeyRange::prefix("own/")).wait().unwrap();
+    for nth in 0..50_000 {
+        let prefix = if nth % 100 == 0 { "own" } else { "other" };
+        store.put(format!("{prefix}/{}", nth / 100 % 10), "").wait().unwrap();
+    }
+    let versions: Vec<_> = cache.range(..).unwrap().iter().map(KeyValue::version).collect();
+    assert_eq!(versions, [50; 10]);
+    let examined = node.reader().unwrap().take_examined();
+    assert!((500..800).contains(&examined), "{examined}");
 }
 
 #[test]

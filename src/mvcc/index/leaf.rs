@@ -335,6 +335,15 @@ impl Leaf {
         self.slots(span).filter_map(move |slot| slot.live_at_point(at))
     }
 
+    /// Returns the keys in `span` that have a version at or after `first`. Reads no record.
+    pub(in crate::mvcc) fn changed_since(
+        &self,
+        span: Range<usize>,
+        first: Revision,
+    ) -> impl Iterator<Item = KeyVersions<'_>> {
+        self.slots(span).filter(move |key| key.slot.tag.main() >= first.get())
+    }
+
     /// Counts the slots in `span` that are live at `at`. Reads as few records as possible.
     pub(in crate::mvcc) fn count_live(&self, span: Range<usize>, at: ReadPoint) -> usize {
         self.slots(span).filter(|slot| slot.is_live_at(at)).count()
@@ -471,8 +480,9 @@ impl Leaf {
                 // Use the create revision: the first put of the key may be compacted already.
                 let at = match (live, record.is_tombstone()) {
                     (false, false) => record.create_revision().get(),
-                    (true, true) => record.main().get(),
-                    _ => 0,
+                    // A watcher needs a deletion even if the deleted version is compacted.
+                    (_, true) => record.main().get(),
+                    (true, false) => 0,
                 };
                 live = !record.is_tombstone();
                 last_change = at.max(last_change);

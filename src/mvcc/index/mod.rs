@@ -66,6 +66,9 @@ pub(super) struct KeyIndex {
     /// Whether the tree may contain stubs (records whose value is only on disk). The writer sets it
     /// before it adds the first stub, and never clears it.
     has_stubs: AtomicBool,
+    /// The number of records, keys and leaves that queries for the changes of ranges have examined.
+    #[cfg(test)]
+    examined: std::sync::atomic::AtomicUsize,
 }
 
 /// The error that a walk over the leaves returns if the whole tree was replaced meanwhile.
@@ -177,7 +180,7 @@ impl KeyIndex {
         versions.take_while(|record| record.main() <= last).take(max).cloned().collect()
     }
 
-    /// Visits the leaves of `span` in order, and may skip those without live keys at revision `at`.
+    /// Visits the leaves of `span` in order. May skip those without live keys from `at` on.
     ///
     /// The walk releases the tree lock from time to time, always at a fence key (the lower bound of
     /// a leaf). It then looks up which leaf now covers that key, and continues there. Splits and
@@ -428,6 +431,14 @@ impl KeyIndex {
 
 #[cfg(test)]
 impl KeyIndex {
+    pub(super) fn count_examined(&self, count: usize) {
+        self.examined.fetch_add(count, Ordering::Relaxed);
+    }
+
+    pub(super) fn take_examined(&self) -> usize {
+        self.examined.swap(0, Ordering::Relaxed)
+    }
+
     /// Asserts the invariants of the tree. Returns the number of leaves.
     pub(super) fn verify(&self) -> usize {
         self.tree.read().verify()

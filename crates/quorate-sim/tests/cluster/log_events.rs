@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use quorate::Access;
 use quorate::election::Leadership;
 use quorate::internals::{NEXT_RELEASE, with_formats};
 use quorate::schedule::Schedule;
@@ -309,4 +310,33 @@ fn a_session_is_reported_as_lost_only_if_its_caller_has_received_it() {
     });
     let losses = events.iter().filter(|event| event.contains("a session was lost"));
     assert_eq!(losses.count(), 1, "{events:#?}");
+}
+
+/// WAT-42
+#[test]
+fn a_cache_warns_once_each_time_that_its_callbacks_lag_too_far() {
+    // Each change keeps two values alive, so five changes reach the limit.
+    for (is_client, puts, warnings) in [(false, 4, 0), (false, 8, 2), (true, 8, 2)] {
+        let mut events = events_of(Builder::new(Seed::new(1)).members(1), |cluster| {
+            let leader = cluster.wait_for_leader().unwrap();
+            let store = if is_client {
+                cluster.block_on(cluster.connect("app", Access::all())).unwrap().unwrap()
+            } else {
+                cluster.store(&leader).unwrap()
+            };
+            let cache = cluster.block_on(store.cache("k0")).unwrap().unwrap();
+            let _subscription = cache.on_change(|_, _| {}).unwrap();
+            for _ in 0..2 {
+                for _ in 0..puts {
+                    put(cluster, &leader, 1, 500_000);
+                    cluster.run_for(Duration::from_millis(100)).unwrap();
+                    cache.get("k0").unwrap();
+                }
+                cluster.block_on(cache.wait_for(cache.revision().unwrap())).unwrap().unwrap();
+            }
+        });
+        events.retain(|event| event.starts_with("WARN"));
+        let warning = "the callbacks of a cache lag: merging their changes range=\"k0\"";
+        assert_counts(&events, &[(warning, warnings)]);
+    }
 }

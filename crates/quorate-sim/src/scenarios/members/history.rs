@@ -7,7 +7,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate::internals::{Core, Output, Record};
 use quorate::members::MemberState;
-use quorate::{Compare, Config, ErrorKind, Op, Result, WriteOutcome};
+use quorate::{
+    Access, Compare, Config, ErrorKind, Event, KeyRange, KeyValue, Op, Result, Revision,
+    WriteOutcome,
+};
 
 use super::{ELECTION, HEARTBEAT, MemberScenario, with_snapshots};
 use crate::coverage::RarePath;
@@ -523,4 +526,35 @@ fn a_member_heals_if_the_leader_has_freed_the_value_of_its_next_entry() {
 
 fn is_k(record: &Record) -> bool {
     record.key() == b"k"
+}
+
+/// WAT-19, WAT-44
+#[test]
+fn a_late_watcher_of_few_keys_receives_its_values_from_disk_in_one_batch() {
+    let cluster = MemberScenario::with(3, on_disk);
+    let member = cluster.store("a").unwrap();
+    let write = |ops: Vec<Op>| cluster.block_on(member.txn().then(ops)).unwrap().unwrap();
+    let own = || KeyRange::prefix("own/");
+    write(vec![Op::put("own/1", value(b'a'))]);
+    for _ in 0..45 {
+        write((0..100).map(|number| Op::put(format!("other/{number}"), "")).collect());
+    }
+    write(vec![Op::put("own/2", value(b'b')), Op::put("own/1", value(b'c'))]);
+    write(vec![Op::delete(own())]);
+    cluster.evict_all();
+
+    let client = cluster.block_on(cluster.connect("app", Access::all())).unwrap().unwrap();
+    for store in [&member, &client] {
+        let watch = store.watch(own()).from_revision(Revision::new(1)).prev_values();
+        let mut watcher = watch.start().unwrap();
+        let next = async move { watcher.next().await };
+        let batch = cluster.block_on(next).unwrap().unwrap().unwrap();
+        let letter = |kv: &KeyValue| kv.value().last().map_or('-', |byte| char::from(*byte));
+        let describe = |event: &Event| {
+            let prev = event.prev().map_or('-', letter);
+            format!("{} {prev}{}", event.key().escape_ascii(), letter(event.kv()))
+        };
+        let events: Vec<_> = batch.events().iter().map(describe).collect();
+        assert_eq!(events, ["own/1 -a", "own/2 -b", "own/1 ac", "own/1 c-", "own/2 b-"]);
+    }
 }

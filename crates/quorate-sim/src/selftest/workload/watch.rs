@@ -51,7 +51,7 @@ pub(crate) struct WatchWorkload {
 impl WatchWorkload {
     pub(crate) fn draw(seed: Seed, duration: Duration) -> Self {
         let mut rng = SimRng::for_component(seed, "watchers");
-        let max_records = [1, 3, 20, 4_096].get(rng.position(4)).copied().unwrap_or(20);
+        let max_records = [1, 3, 20, 100, 4_096].get(rng.position(5)).copied().unwrap_or(20);
         let max_bytes = [1, 200, 1 << 20].get(rng.position(3)).copied().unwrap_or(200);
         let notify_budget = [1, 5, usize::MAX].get(rng.position(3)).copied().unwrap_or(5);
         let max_pinned = [0, 5, 50, 1_000_000, 1_000_000].get(rng.position(5)).copied();

@@ -8,8 +8,9 @@
 //!
 //! After a conflict, the handle learns a revision that includes the conflicting write, so the next
 //! attempt sees that write. If several transactions conflict, one of them commits, so there is
-//! always progress.
+//! always progress. `pacing.rs` keeps the number of lost attempts low.
 
+mod pacing;
 #[cfg(test)]
 mod tests;
 mod transaction;
@@ -21,6 +22,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use self::pacing::{Clearance, Pacing};
 pub use self::transaction::Transaction;
 use super::call::polled_after_completion;
 use super::response::Header;
@@ -82,7 +84,12 @@ pub enum Isolation {
 /// The compiler cannot infer it from `?` alone. Name it once, for example with `anyhow::Ok` or
 /// `Ok::<_, quorate::Error>`.
 ///
-/// The timeout applies to each read and each commit separately. If the request is dropped, the
+/// After a conflict, the calls of one node or client that write the same key take turns, and a call
+/// that keeps losing pauses for a random time. This is not fair: a process far from the Raft leader
+/// commits less often, and can run out of attempts. A [lock](crate::Store::lock) is fair.
+///
+/// The timeout applies to each read and each commit separately. It also limits each wait for a turn
+/// and the sum of the random pauses, after which the call continues. If the request is dropped, the
 /// function does not run again. An attempt that was submitted may still commit.
 ///
 /// # Errors
@@ -178,16 +185,27 @@ where
 {
     let TransactOptions { isolation, max_attempts, timeout, .. } = *options.lock();
     let max_attempts = max_attempts.max(1);
+    let mut pacing = Pacing::new(&store, timeout);
     for attempts in 1..=max_attempts {
-        let mut tx = Transaction::new(&store, timeout)?;
+        let mut tx = pacing.begin().await?;
         let attempt = body.clone();
         let result = attempt(&mut tx).await;
         if result.is_err() {
             tx.rollback();
         }
 
+        let revision = tx.revision();
+        pacing.set_keys(&tx, isolation);
         let Some(txn) = tx.into_txn(isolation).await? else { continue };
+        // The last attempt cannot run again, so waiting would only make its reads older.
+        if attempts < max_attempts {
+            match pacing.before_commit(revision).await? {
+                Clearance::Submit => {}
+                Clearance::RunAgain => continue,
+            }
+        }
         let response = commit(&store, txn, &options).await?;
+        pacing.after_commit(&response);
         if response.succeeded {
             let header = Header::new(&store, response.revision);
             return result.map(|value| TransactResponse { header, value, attempts });

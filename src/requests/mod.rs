@@ -18,6 +18,7 @@
 //! | `writes.rs` | the writes whose outcome is not known yet |
 //! | `timers.rs` | the timers of callers, and the deadlines of requests |
 //! | `lag.rs` | how late the responses arrive, which limits the entries into wait queues |
+//! | `hot_keys.rs` | the keys for which transactions take turns |
 //! | `turns.rs` | the callers that wait for their turn in a wait queue |
 //! | `leases/mod.rs` | the writes that the agent makes for leases |
 //! | `leases/managed.rs` | what the holder of a lease shares with the agent that renews it |
@@ -29,6 +30,7 @@
 //! | `slow_calls.rs` | the warning that explains a slow call |
 
 mod backend;
+pub mod hot_keys;
 mod lag;
 pub mod leases;
 pub mod quota;

@@ -104,8 +104,9 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
             "src/cluster/replication/peers.rs",
             "src/coordination/shards/mod.rs",
             "src/state_machine/queue/record.rs",
+            "src/api/transact/pacing.rs",
         ],
-        "only to identify a record, a snapshot, a message, a shard or a job; use CRCs as checksums",
+        "only to identify a record, snapshot, message, shard, job or key; use CRCs as checksums",
     ),
     (
         &["croner::", "jiff::"],
@@ -121,7 +122,7 @@ const RESTRICTED_ITEMS: &[(&[&str], &[&str], &str)] = &[
             // Certificates contain dates.
             "crates/quorate-tcp/src/tls/authorities.rs",
         ],
-        "the wall clock can jump, so only schedules and `Enqueue::at` use it",
+        "the wall clock can jump, so only schedules and `Enqueue::at` rely on it",
     ),
     (
         &["Instant::now"],

@@ -10,6 +10,7 @@ mod crashes;
 mod dropped_calls;
 mod failover;
 mod full_disks;
+mod hot_keys;
 mod job_clock;
 mod jobs;
 mod large_requests;

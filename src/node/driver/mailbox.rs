@@ -183,7 +183,7 @@ impl Mailbox {
 
         let pending = usize::try_from(self.pending.load(Ordering::Relaxed)).unwrap_or(usize::MAX);
         // The requests listed here may exceed the limits, because they are rare: the node submits
-        // them only once when it closes, or once per watcher or loop.
+        // them only once when it closes, or one at a time per watcher, loop or waiting `transact`.
         let is_limited = !matches!(
             request,
             Request::BeginStop

@@ -33,6 +33,7 @@ use crate::base::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::base::time::Instant;
 use crate::base::waker_set::WakerSet;
 use crate::error::{Error, ErrorKind, Result};
+use crate::requests::hot_keys::HotKeys;
 use crate::requests::lag::LagState;
 use crate::state_machine::{Command, CommandResponse, LeaseKeys, Restriction};
 
@@ -155,6 +156,7 @@ pub struct LeaseReleases {
     pub guards: LiveGuards,
     pub leaving: LeavingKeys,
     pub leaderships: Leaderships,
+    pub(crate) hot_keys: Mutex<HotKeys>,
     pub lag: Mutex<LagState>,
     /// Whether the backend is closing, and has ended all managed leases.
     is_closed: AtomicBool,

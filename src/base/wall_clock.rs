@@ -31,6 +31,11 @@ pub(crate) fn wall_time() -> SystemTime {
     SystemTime::now()
 }
 
+/// Returns the time of the system's wall clock, or zero if it is before the Unix epoch.
+pub(crate) fn since_epoch() -> Duration {
+    wall_time().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
+}
+
 pub(crate) fn to_system_time(time: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_millis(time.min(MAX_TIME))
 }

@@ -9,6 +9,7 @@ use crate::base::deferred_tasks::DeferredTasks;
 use crate::base::random::random_number;
 use crate::base::sync::{Parker, Unparker, thread};
 use crate::base::time::Instant;
+use crate::base::wall_clock::since_epoch;
 use crate::client::{Client, ClientHost, Connector};
 use crate::error::Error;
 use crate::requests::Scheduler;
@@ -64,7 +65,7 @@ impl ClientThread {
         let mut metrics = super::metrics_publisher::ClientMetrics::default();
         loop {
             self.deferred_tasks.run();
-            let tick = client.tick();
+            let tick = client.tick(since_epoch);
             if let Some(link) = tick.link {
                 contain_panic(CONNECTOR, || connector.open(link));
             }

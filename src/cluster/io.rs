@@ -17,6 +17,7 @@ use crate::base::entry::{Entry, HardState, SnapshotMetadata};
 use crate::base::format::Format;
 use crate::base::ids::{Index, LeaseId, NodeId};
 use crate::base::time::Instant;
+use crate::base::time::phase::Phase;
 use crate::error::Result;
 use crate::mvcc::{
     KeyValues, MissingValues, MvccReader, PinnedHistory, Position, PositionList, ValueFiles,
@@ -43,6 +44,8 @@ pub struct SnapshotFile {
 pub enum Input {
     /// Time has passed.
     Time,
+    /// The wall clock has moved against the monotonic clock.
+    Phase(Phase),
     Request(RequestInput),
     Disk(DiskInput),
     Replica(ReplicaInput),

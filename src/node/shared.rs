@@ -32,7 +32,7 @@ use crate::base::sync::{Mutex, MutexGuard, OnceLock, Parker, Unparker};
 use crate::base::time::Instant;
 use crate::base::vfs::absolute;
 use crate::base::waker_set::WakerSet;
-use crate::base::wall_clock::WallClock;
+use crate::base::wall_clock::{WallClock, since_epoch};
 use crate::cluster::io::Output;
 use crate::cluster::lifecycle::Core;
 use crate::cluster::members::SecretSeed;
@@ -385,7 +385,8 @@ impl NodeShared {
             // because the node then halts and never uses the core again.
             let result = catch_unwind(AssertUnwindSafe(|| {
                 let execute = |output| self.execute(output, &mut outbox);
-                let responses = driver.run_once(|| self.clock.now(), &self.mailbox, execute)?;
+                let responses =
+                    driver.run_once(|| self.clock.now(), since_epoch, &self.mailbox, execute)?;
                 self.publish(&driver.core);
                 Ok(responses)
             }));

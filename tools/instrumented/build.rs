@@ -44,6 +44,8 @@ const THREAD_TEST_SOURCES: &[Folder] = &[
             WITHOUT_INTERNALS,
             ("\npub mod sync;", "\npub(crate) use crate::sync;"),
             ("\npub mod clock;", "\npub(crate) use crate::clock;"),
+            // A schedule of threads must not depend on the real time.
+            ("wall_time().duration_since(", "SystemTime::UNIX_EPOCH.duration_since("),
         ],
     ),
     // Copy this folder again with wider visibility, overwriting the first copy. The scenarios need

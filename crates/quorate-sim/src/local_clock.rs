@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use quorate::internals::Instant;
+use quorate::internals::{Instant, nanos};
 
 /// The clock of a member. It never goes back, has its own rate, and can jump forward.
 #[derive(Clone, Copy, Debug, Default)]
@@ -14,11 +14,23 @@ pub(super) struct LocalClock {
     local: u64,
     /// The drift in parts per million: positive for a fast clock, negative for a slow clock.
     rate: i64,
+    /// How far the wall clock of the process is ahead of the true time. It does not drift.
+    pub(super) wall_lead: Duration,
 }
 
 const MILLION: i128 = 1_000_000;
 
 impl LocalClock {
+    /// Creates a clock that is ahead by `lead`, for a process whose wall clock is right.
+    pub(super) fn ahead_by(lead: Duration) -> Self {
+        Self { local: nanos(lead), ..Self::default() }
+    }
+
+    /// Returns the reading of the wall clock, as the time since the Unix epoch.
+    pub(super) fn wall_time(&self, true_time: u64) -> Duration {
+        Duration::from_nanos(true_time).saturating_add(self.wall_lead)
+    }
+
     /// Converts a time on the simulation's clock to the reading of this clock.
     pub(super) fn at(&self, true_time: u64) -> Instant {
         let passed = i128::from(true_time.saturating_sub(self.true_time));
@@ -43,9 +55,10 @@ impl LocalClock {
         self.rate = rate;
     }
 
-    /// Moves the clock forward by `duration`.
+    /// Moves the clock and the wall clock forward by `duration`.
     pub(super) fn jump(&mut self, true_time: u64, duration: Duration) {
         self.local = self.at(true_time).after(duration).nanos();
+        self.wall_lead = self.wall_lead.saturating_add(duration);
         self.true_time = true_time;
     }
 }

@@ -11,6 +11,7 @@ mod dropped_calls;
 mod failover;
 mod full_disks;
 mod hot_keys;
+mod idle_clients;
 mod job_clock;
 mod jobs;
 mod large_requests;

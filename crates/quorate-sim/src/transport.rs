@@ -50,9 +50,10 @@ fn poll_host(
         alarm.set(&mut world, paused_until, waker);
         return Poll::Pending;
     }
+    let wall_time = clock.wall_time(world.cx.now);
     drop(world);
 
-    let tick = client.tick();
+    let tick = client.tick(|| wall_time);
     if let Some(link) = tick.link {
         open_link(shared, position, link);
     }

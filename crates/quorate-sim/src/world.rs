@@ -211,11 +211,13 @@ impl World {
         let node = &mut self.machines[position];
         let clock = node.clock;
         let now = clock.at(self.cx.now);
+        let wall_time = clock.wall_time(self.cx.now);
         let Some(running) = node.running_mut() else { return };
         let RunningProcess { driver, backend, queues, .. } = running;
         let backend = Arc::clone(backend);
         backend.set_iteration_time(now);
-        let result = driver.run_once(|| now, &backend.mailbox, |output| queues.execute(output));
+        let execute = |output| queues.execute(output);
+        let result = driver.run_once(|| now, || wall_time, &backend.mailbox, execute);
         let responses = match result {
             Ok(responses) => responses,
             Err(error) => {

@@ -1,5 +1,6 @@
 //! Time as the core sees it: a number that the node or the simulator passes in.
 
+pub mod phase;
 pub mod timeouts;
 
 use std::time::Duration;

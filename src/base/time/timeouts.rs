@@ -144,6 +144,8 @@ pub const PONG_WAIT: Factor = ONE.times(1);
 /// A client waits this long for the first answer on a new link.
 pub const WELCOME_WAIT: Factor = ONE.times(2);
 /// [`WELCOME_WAIT`] grows to this time while one new link after another exceeds it.
+pub const LONG_WELCOME_WAIT: Factor = ONE.times(4);
+/// [`LONG_WELCOME_WAIT`] grows to this time for a client that has never been connected.
 pub const MAX_WELCOME_WAIT: Factor = ONE.times(8);
 /// A client loses contact after this time without a confirmation by a quorum.
 pub const CLIENT_CONTACT: Factor = ONE.times(2);

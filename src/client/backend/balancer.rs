@@ -82,6 +82,8 @@ impl ClientBalancer {
     pub(super) fn on_pong(&mut self, cx: &mut ClientContext, clients: u64) {
         if clients == NO_ROOM && !self.is_member_full() {
             self.restart(cx, clients);
+            // All clients of the member receive this pong together, but must not probe together.
+            self.plan_probe(cx);
         }
         self.clients = clients;
     }
@@ -127,6 +129,12 @@ impl ClientBalancer {
         self.probe = Some(OpenProbe { deadline, waker: None });
         self.last_number += 1;
         Some(self.last_number)
+    }
+
+    /// Returns the random time of the next probe. If the probe waited for another tick, the
+    /// handshakes of many clients would fall on the instant of their pings.
+    pub(super) fn wake_at(&self, now: Instant) -> Option<Instant> {
+        (self.probe_at > now).then_some(self.probe_at)
     }
 
     fn plan_probe(&mut self, cx: &ClientContext) {

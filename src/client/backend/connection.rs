@@ -18,6 +18,7 @@ use std::time::Duration;
 use super::outage::{ClientOutage, UNCONFIRMED};
 use super::state::ClientContext;
 use crate::base::format::FormatRange;
+use crate::base::time::phase::Phase;
 use crate::base::time::{Instant, timeouts};
 use crate::client::frame::{ClientFrame, LinkIdentity};
 use crate::client::link::LinkFailure;
@@ -35,6 +36,8 @@ pub(super) struct ClientConnection {
     attempts: u32,
     /// The number of handshakes that have timed out since the last welcome.
     late_handshakes: u32,
+    /// Whether any member has welcomed the client.
+    has_connected: bool,
     /// When the next link is opened.
     open_at: Instant,
     /// When the client last learned that its member is current, that is, confirmed by a quorum.
@@ -73,6 +76,8 @@ struct CurrentLink {
     heard_at: Instant,
     /// When the member welcomed the client, or last reported that a quorum has confirmed its state.
     trusted_at: Instant,
+    /// Whether the last pong has reported a confirmation by a quorum.
+    is_confirmed: bool,
     has_leader: bool,
     /// The number of the last ping, or 0 before the first ping.
     last_ping: u64,
@@ -92,6 +97,7 @@ impl ClientConnection {
             position,
             attempts: 0,
             late_handshakes: 0,
+            has_connected: false,
             open_at: now,
             confirmed_at: now,
             contact_at: now,
@@ -128,6 +134,7 @@ impl ClientConnection {
             has_greeted: false,
             heard_at: cx.now,
             trusted_at: cx.now,
+            is_confirmed: false,
             has_leader: false,
             last_ping: 0,
             pinged_at: cx.now,
@@ -152,8 +159,9 @@ impl ClientConnection {
             _ if cx.route.is_some() => timeouts::PONG_WAIT,
             // Two members can be frozen, and the sessions need the third one soon.
             0 | 1 => timeouts::WELCOME_WAIT,
-            2 => timeouts::WELCOME_WAIT.times(2),
-            _ => timeouts::MAX_WELCOME_WAIT,
+            3.. if !self.has_connected => timeouts::MAX_WELCOME_WAIT,
+            // A member can stay silent after an outage, and must not take the whole grace.
+            _ => timeouts::LONG_WELCOME_WAIT,
         };
         link.heard_at.after(wait.of(cx.limits.election_timeout))
     }
@@ -224,6 +232,7 @@ impl ClientConnection {
         cx.obstacle = None;
         self.failures.0.clear();
         self.late_handshakes = 0;
+        self.has_connected = true;
         if let Some(outage) = &mut self.outage {
             outage.on_welcome();
         }
@@ -241,6 +250,7 @@ impl ClientConnection {
     ) {
         let link = self.link.as_mut().expect("the frame has arrived on a link");
         link.is_ping_answered |= number == link.last_ping;
+        link.is_confirmed = is_current;
         link.has_leader = has_leader;
         cx.obstacle = (!has_leader).then(|| "the member has no Raft leader".to_owned());
         if is_current {
@@ -299,9 +309,22 @@ impl ClientConnection {
     /// Returns when the next ping is due.
     ///
     /// Returns `None` until the member has welcomed the client, and while a ping is unanswered.
-    pub(super) fn ping_at(&self, cx: &ClientContext, interval: Duration) -> Option<Instant> {
+    pub(super) fn ping_at(
+        &self,
+        cx: &ClientContext,
+        phase: Phase,
+        interval: Duration,
+    ) -> Option<Instant> {
         let link = self.link.as_ref().filter(|link| link.is_ping_answered && cx.route.is_some())?;
-        Some(if link.last_ping == 0 { link.pinged_at } else { link.pinged_at.after(interval) })
+        Some(if link.last_ping == 0 {
+            link.pinged_at
+        } else if link.is_confirmed {
+            phase.next_due(link.pinged_at, interval, interval)
+        } else {
+            // The client leaves an unconfirmed member only at a pong, after a whole number of
+            // intervals. An earlier ping would postpone that decision to the following one.
+            link.pinged_at.after(interval)
+        })
     }
 
     pub(super) fn next_ping(&mut self, now: Instant) -> u64 {

@@ -118,8 +118,10 @@ impl Client {
     }
 
     /// Runs the time-driven work that is due, such as expiring deadlines and opening links.
-    pub fn tick(self: &Arc<Self>) -> ClientTick {
-        let Some((link, wake_at)) = self.update(ClientState::tick) else {
+    ///
+    /// `read_wall_clock` returns the time since the Unix epoch.
+    pub fn tick(self: &Arc<Self>, read_wall_clock: impl FnOnce() -> Duration) -> ClientTick {
+        let Some((link, wake_at)) = self.update(|state| state.tick(read_wall_clock)) else {
             return ClientTick { link: None, wake_at: None };
         };
         let link = link.map(|NewLink { number, position, is_probe }| {

@@ -15,6 +15,7 @@ use super::writes::ClientWrites;
 use crate::base::application_code::{contain_panics, log_event};
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{BootId, ClusterId, Incarnation, NodeId};
+use crate::base::time::phase::PhaseTracker;
 use crate::base::time::{Instant, timeouts};
 use crate::client::frame::{
     ClientFrame, FRAME_OVERHEAD_BYTES, MAX_WAIT_BYTES, MemberFrame, MemberMessage,
@@ -62,6 +63,7 @@ pub(super) struct ClientState {
     contact_watchers: Timers<()>,
     slow_calls: SlowCallLog,
     closing: Option<ClientClosing>,
+    phase_tracker: PhaseTracker,
     /// The time of the next periodic maintenance.
     upkeep_at: Instant,
     /// When the host will next call `tick` if it is not woken earlier.
@@ -148,6 +150,7 @@ impl ClientState {
             contact_watchers: Timers::default(),
             slow_calls: SlowCallLog::default(),
             closing: None,
+            phase_tracker: PhaseTracker::default(),
             upkeep_at: now,
             planned_tick: now,
             cx,
@@ -259,7 +262,13 @@ impl ClientState {
     }
 
     /// Does the work that is due. Returns a link to open, and when to call again.
-    pub(super) fn tick(&mut self) -> (Option<NewLink>, Instant) {
+    pub(super) fn tick(
+        &mut self,
+        read_wall_clock: impl FnOnce() -> Duration,
+    ) -> (Option<NewLink>, Instant) {
+        if let Some(phase) = self.phase_tracker.update(self.cx.now, read_wall_clock) {
+            self.writes.leases.managed.set_phase(phase);
+        }
         let link = self.next_link();
 
         let cx = &mut self.cx;
@@ -279,7 +288,9 @@ impl ClientState {
         }
         self.lookups.start_monitors(cx);
         if self.upkeep_at <= cx.now {
-            self.upkeep_at = cx.now.after(timeouts::PING.of(cx.limits.election_timeout));
+            // The upkeep shares its wake-up with the ping.
+            let interval = timeouts::PING.of(cx.limits.election_timeout);
+            self.upkeep_at = self.phase_tracker.phase().next_due(cx.now, interval, interval);
             self.lookups.cancel_dropped(cx);
             if self.connection.is_leaderless(cx) {
                 self.watchers.end_where(cx, &RemoteEnd::NoLeader, |spec| spec.needs_leader);
@@ -331,6 +342,7 @@ impl ClientState {
             self.timers.next_due(),
             self.pauses.next_due(),
             self.lookups.next_monitor_at(),
+            self.balancer.wake_at(cx.now),
             self.contact_watchers.next_due().map(|()| self.connection.contact_ends_at(cx)),
             self.writes.leases.managed.next_due(),
             self.closing.as_ref().map(|closing| closing.deadline),
@@ -344,7 +356,7 @@ impl ClientState {
     fn ping_at(&self) -> Option<Instant> {
         let interval =
             self.watchers.ping_interval(timeouts::PING.of(self.cx.limits.election_timeout));
-        self.connection.ping_at(&self.cx, interval)
+        self.connection.ping_at(&self.cx, self.phase_tracker.phase(), interval)
     }
 
     /// Returns whether work is due before the host's next tick. The caller then wakes the host.

@@ -150,9 +150,13 @@ impl Core {
         cx.now = cx.now.max(now);
 
         match input {
-            // `Time` and `Request` do not reach the replica, so they return early, without the
+            // These three inputs do not reach the replica, so they return early, without the
             // check for an ended replica below.
             Input::Time => return Ok(()),
+            Input::Phase(phase) => {
+                self.serving.leases.managed.set_phase(phase);
+                return Ok(());
+            }
             Input::Request(request) => {
                 self.serving.handle_request(request);
                 return Ok(());

@@ -5,11 +5,13 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::base::application_code::contain_panics;
 use crate::base::ids::Revision;
 use crate::base::status::Status;
 use crate::base::time::Instant;
+use crate::base::time::phase::PhaseTracker;
 use crate::cluster::io::{Input, Output, ReplicaInput, RequestId, RequestInput, Response};
 use crate::cluster::lifecycle::Core;
 use crate::cluster::members::{BootstrapRequest, MemberInput};
@@ -61,6 +63,7 @@ pub struct Driver {
     waiters: Waiters,
     job_reports: JobReports,
     slow: SlowRequests,
+    phase_tracker: PhaseTracker,
     /// The responses of the current iteration. They are sent after the driver lock is released,
     /// because waking a caller can run the caller's code.
     responses: Responses,
@@ -98,6 +101,7 @@ impl Driver {
             waiters: Waiters::new(limits.election_timeout),
             job_reports: JobReports::default(),
             slow: SlowRequests::new(limits.slow_call_threshold),
+            phase_tracker: PhaseTracker::default(),
             responses: Responses::default(),
         }
     }
@@ -105,6 +109,7 @@ impl Driver {
     /// Runs one iteration of the event loop. An error halts the node.
     ///
     /// `execute` is called with the outputs of the core, in order. It must not block.
+    /// `read_wall_clock` returns the time since the Unix epoch.
     ///
     /// The caller must publish the new state to local readers before it sends the output envelopes.
     /// The reason is that an envelope can cause another member to acknowledge a write. From then
@@ -112,6 +117,7 @@ impl Driver {
     pub fn run_once(
         &mut self,
         read_clock: impl FnOnce() -> Instant,
+        read_wall_clock: impl FnOnce() -> Duration,
         mailbox: &Mailbox,
         mut execute: impl FnMut(Output) -> Result<()>,
     ) -> Result<Responses> {
@@ -122,6 +128,9 @@ impl Driver {
         // Read the clock after taking the input: `now` must not be earlier than any input (see
         // `Core::handle`).
         let now = read_clock();
+        if let Some(phase) = self.phase_tracker.update(now, read_wall_clock) {
+            self.core.handle(now, Input::Phase(phase))?;
+        }
         self.slow.clock.advance(now);
 
         // Process reports of durable writes first, then messages from peers, then new requests.

@@ -2,11 +2,12 @@
 //!
 //! Each managed lease has one timer. The timer expires when the next renewal is due, at most a
 //! third of the TTL after the previous renewal was requested. While a renewal is in flight, the
-//! timer expires at the lease's deadline. Renewal times are rounded down to multiples of a common
-//! interval, so that leases that are due at about the same time are renewed by one log entry.
+//! timer expires at the lease's deadline. Renewal times are rounded down to instants that all
+//! agents have in common ([`Phase`]). So the leases of one agent that are due at about the same
+//! time share a log entry, and the entries of all agents share a few syncs.
 //!
 //! ```text
-//!   intervals  |   |   |   |   |   |   |   |   |   |   |
+//!   instants   |   |   |   |   |   |   |   |   |   |   |
 //!   lease 4    requested ──────► renew 4, 9
 //!   lease 9          requested ► ┘
 //! ```
@@ -23,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::ids::LeaseId;
+use crate::base::time::phase::Phase;
 use crate::base::time::{Instant, nanos};
 use crate::requests::{LeaseReleases, ManagedLease, ManagedLeaseId, deadline};
 use crate::state_machine::lease::LeaseTerms;
@@ -32,6 +34,16 @@ pub const MAX_MANAGED_LEASES: usize = 1 << 17;
 
 /// The number of renewals per TTL.
 const RENEWALS_PER_TTL: u32 = 3;
+
+/// The distances between the instants to which renewals are rounded, the preferred one first.
+const COARSE_STEPS: [Duration; 2] = [Duration::from_secs(1), Duration::from_millis(500)];
+
+/// A coarse step may permanently shorten the interval of a lease by the interval divided by this.
+const MAX_LOSS_DIVISOR: u32 = 8;
+
+/// An agent with more leases uses no coarse step. Its renewals already share entries, and larger
+/// batches would delay other requests.
+pub(super) const MAX_COARSE_LEASES: usize = 4_096;
 
 /// How often per TTL the agent checks whether a stalled holder has recovered.
 const STALL_CHECKS_PER_TTL: u32 = 12;
@@ -43,8 +55,9 @@ type HolderKey = (LeaseId, u64);
 /// The managed leases of one agent. See the module documentation.
 #[derive(Debug)]
 pub struct ManagedLeases {
-    /// Renewal times are multiples of this interval.
-    batch_interval: Duration,
+    /// The step to which renewals are rounded if none of [`COARSE_STEPS`] fits.
+    fine_step: Duration,
+    phase: Phase,
     leases: BTreeMap<HolderKey, ScheduledLease>,
     /// One timer per lease: the time of its next renewal, or its deadline during a renewal.
     due: BTreeSet<(Instant, HolderKey)>,
@@ -75,14 +88,20 @@ pub enum DueLease {
 }
 
 impl ManagedLeases {
-    pub fn new(batch_interval: Duration) -> Self {
+    pub fn new(fine_step: Duration) -> Self {
         Self {
-            batch_interval,
+            fine_step,
+            phase: Phase::default(),
             leases: BTreeMap::new(),
             due: BTreeSet::new(),
             last_number: 0,
             reserved: 0,
         }
+    }
+
+    /// Sets the phase for the renewals that are scheduled from now on.
+    pub fn set_phase(&mut self, phase: Phase) {
+        self.phase = phase;
     }
 
     /// Returns the number of slots in use.
@@ -137,21 +156,26 @@ impl ManagedLeases {
         managed
     }
 
-    /// Returns the time of the next renewal, `interval` after `requested_at`.
-    ///
-    /// The time is rounded down to a multiple of `batch_interval`, if the rounded time is still
-    /// after `requested_at`.
+    /// Returns the time of the next renewal, at most `interval` after `requested_at`.
     fn next_renewal(
         &self,
         lease: &ManagedLease,
         requested_at: Instant,
         interval: Duration,
     ) -> Instant {
-        let at = requested_at.after(interval);
-        let step = nanos(self.batch_interval).max(1);
-        let rounded = Instant::from_nanos(at.nanos() / step * step);
-        let at = if rounded > requested_at { rounded } else { at };
-        at.min(lease.deadline())
+        self.phase.next_due(requested_at, interval, self.step(interval)).min(lease.deadline())
+    }
+
+    /// Returns the largest step that does not make renewals much more frequent.
+    fn step(&self, interval: Duration) -> Duration {
+        if self.leases.len() > MAX_COARSE_LEASES {
+            return self.fine_step;
+        }
+        let fits = |step: &Duration| {
+            let loss = Duration::from_nanos(nanos(interval) % nanos(*step));
+            *step <= interval / 2 && loss <= interval / MAX_LOSS_DIVISOR
+        };
+        COARSE_STEPS.into_iter().find(fits).unwrap_or(self.fine_step)
     }
 
     /// Returns the action for the next lease that is due at `now`.

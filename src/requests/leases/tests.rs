@@ -9,6 +9,7 @@ use crate::mvcc::KeyRange;
 use crate::requests::PendingDeletion;
 use crate::requests::leases::managed::MAX_PENDING_DELETION_BYTES;
 use crate::requests::leases::pending_deletions::MAX_PROPOSED;
+use crate::requests::leases::renewals::MAX_COARSE_LEASES;
 use crate::requests::tests::{AgentTestContext, context};
 use crate::requests::{MAX_PENDING_DELETIONS, ManagedLeaseId};
 use crate::state_machine::txn::{
@@ -53,6 +54,37 @@ fn managed_leases_are_limited_and_a_release_frees_a_slot() {
     holder.revoke_later();
     leases.maintain(&mut cx, &mut writes);
     assert_eq!(writes.len(), 1, "the lease is revoked");
+}
+
+/// LSE-39
+#[test]
+fn no_ttl_is_renewed_late_or_much_more_often() {
+    for ttl in (300..40_000).step_by(30) {
+        let LeaseAgent { mut managed, releases, .. } = new_leases();
+        let terms = LeaseTerms { ttl, ..terms() };
+        let id = managed.add(LeaseId::new(7), terms, at(ttl), Duration::ZERO, &releases).id();
+        let [_, second, third] = [(); 3].map(|()| {
+            let due = managed.next_due().unwrap();
+            managed.on_renewed(id.lease, id.number, due, due);
+            due
+        });
+        let longest = Duration::from_millis(ttl / 3);
+        let max_loss = (longest / 8).max(Duration::from_millis(100));
+        let interval = third.since(second);
+        assert!(interval <= longest && longest <= interval + max_loss, "{ttl}: {interval:?}");
+    }
+}
+
+/// LSE-39
+#[test]
+fn an_agent_with_very_many_leases_spreads_their_renewals() {
+    let mut leases = new_leases();
+    for _ in 0..=MAX_COARSE_LEASES {
+        manage(&mut leases, at(1_750));
+    }
+    assert_eq!(leases.managed.next_due(), Some(at(4_000)));
+    manage(&mut leases, at(750));
+    assert_eq!(leases.managed.next_due(), Some(at(3_700)));
 }
 
 /// Queues keep-alives. The request of lease `n` has the id `n`, and expires after `n` × 10 ms.

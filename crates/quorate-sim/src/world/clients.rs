@@ -32,8 +32,7 @@ impl Clients {
         access: Access,
     ) -> usize {
         let position = MAX_MACHINES + self.0.len();
-        let mut clock = LocalClock::default();
-        clock.jump(cx.now, cx.rng.duration(Duration::ZERO, MAX_CLOCK_OFFSET));
+        let clock = LocalClock::ahead_by(cx.rng.duration(Duration::ZERO, MAX_CLOCK_OFFSET));
         self.0.push(SimClient {
             id: NodeId::new(position as u64),
             name: name.to_owned(),

@@ -120,7 +120,8 @@ impl SingleMember {
             }
             Ok(())
         };
-        let responses = driver.run_once(clock, mailbox, execute).unwrap();
+        let wall_clock = || Duration::from_nanos(now.get().nanos());
+        let responses = driver.run_once(clock, wall_clock, mailbox, execute).unwrap();
         responses.send(mailbox);
         for ticket in written.drain(..) {
             mailbox.push_report(Input::Disk(DiskInput::Persisted(ticket)));

@@ -175,7 +175,7 @@ impl DeceivedClient {
         for task in self.deferred.try_iter().take(MAX_CALLS) {
             task();
         }
-        if let Some(link) = self.client.tick().link {
+        if let Some(link) = self.client.tick(|| Duration::ZERO).link {
             let of_member = self.member.server.accept("client", Access::all());
             self.links = Some(LinkEnds { of_client: link, of_member });
             self.in_flight.clear();

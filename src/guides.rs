@@ -56,6 +56,7 @@ guides! {
         "when-a-crash-ends-a-session";
     data_model "guides/" "data-model";
     differences_from_etcd "reference/" "differences-from-etcd";
+    discovery "guides/" "discovery" "settings-that-reload";
     formats "reference/" "formats" "a-release-that-does-not-fit";
     groups_and_shards "guides/" "groups-and-shards";
     guarantees "reference/" "guarantees" "corrupt-values" "divergence" "bootstrap" "full-disks"

@@ -365,7 +365,7 @@ pub mod election {
     pub use crate::coordination::{Election, Leader, Leadership, Observed, Observer};
 }
 
-/// Groups, in which the processes of an application register and find each other.
+/// Groups, in which processes register and find each other: see the [guide](guides::discovery).
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store, shutdown: impl Future) -> quorate::Result<()> {
@@ -373,7 +373,9 @@ pub mod election {
 /// # }
 /// ```
 pub mod group {
-    pub use crate::coordination::{Group, GroupMember, GroupWatcher};
+    pub use crate::coordination::{
+        Group, GroupMember, GroupMembers, GroupMembersIter, GroupValue, GroupWatcher,
+    };
 }
 
 /// Reads the directory of a stopped member, or a backup file, and changes neither.

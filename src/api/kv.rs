@@ -107,6 +107,10 @@ impl Put {
     /// The TTL has the limits of a grant. [`PutResponse::lease`] is the id of the lease. A put that
     /// writes nothing grants no lease.
     ///
+    /// The key never expires early, but an outage of the cluster extends its TTL, by up to the
+    /// length of the outage. A change of the Raft leader can extend it too. If the key must not be
+    /// used after a certain time, store that time in its value.
+    ///
     /// The lease ends with its key: when the key is deleted, or a later put detaches it. Once a
     /// call has [renewed](Store::keep_alive) the lease, or a write has named it, the lease remains
     /// until it expires, like any other lease.

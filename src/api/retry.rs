@@ -202,8 +202,13 @@ impl Retry {
 
     /// Records a success, after which the pauses are short again.
     pub(crate) fn reset(&mut self) {
-        self.last_pause = Duration::ZERO;
+        self.reset_pause();
         self.clear_obstacle();
+    }
+
+    /// Makes the pauses short again. The error of this part stays in the status.
+    pub(crate) fn reset_pause(&mut self) {
+        self.last_pause = Duration::ZERO;
     }
 
     /// Returns the pause before the next attempt. `ran_for` is how long the last attempt ran.

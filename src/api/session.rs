@@ -336,7 +336,7 @@ impl Session {
     /// If the session is still valid, the keys that are attached to its lease are deleted when the
     /// call completes. If the session is already lost, the call completes immediately and contacts
     /// no other member. Its keys may then exist until the cluster ends the lease, which happens
-    /// shortly after the deadline.
+    /// shortly after the deadline, or up to a TTL after an outage.
     ///
     /// Dropping the call before it is polled only drops this clone. If it is dropped later, the
     /// session is closed nevertheless.

@@ -59,6 +59,11 @@ impl Directory {
         !self.unreadable.contains(kv.key())
     }
 
+    /// Returns the keys whose values cannot be read.
+    pub(super) fn unreadable_keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.unreadable.iter().map(Vec::as_slice)
+    }
+
     /// Returns the keys with a prefix, in order.
     pub(super) fn below<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = &'a KeyValue> {
         let later = self.kvs.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
@@ -73,6 +78,22 @@ pub(super) enum DirectoryChange {
     Listed,
     /// These keys were put or deleted. They are copies, because events would keep old values.
     Keys(Vec<Vec<u8>>),
+}
+
+/// Computes the state that a watcher shows of a [`Directory`].
+pub(super) trait DirectoryView {
+    type State: Clone + PartialEq;
+
+    /// Computes the state from all keys.
+    fn derive(&self, directory: &Directory) -> Result<Self::State>;
+
+    /// Updates `state` after `keys` were put or deleted. Returns whether it has changed.
+    fn patch<'a>(
+        &self,
+        directory: &Directory,
+        state: &mut Self::State,
+        keys: impl Iterator<Item = &'a [u8]>,
+    ) -> Result<bool>;
 }
 
 /// A [`Directory`] that follows the store.
@@ -101,18 +122,18 @@ impl DirectoryMirror {
         Ok(Self { reflector, directory, change, end_state: WatchEndState::default() })
     }
 
-    /// Yields the result of `derive` whenever it differs from `last`.
-    pub(super) fn pull_state<T: Clone + PartialEq>(
+    /// Yields the state of `view` whenever it differs from `last`.
+    pub(super) fn pull_state<V: DirectoryView>(
         &mut self,
         waker: Option<&Waker>,
-        last: &mut Option<T>,
-        derive: impl Fn(&Directory) -> Result<T>,
-    ) -> PullResult<T> {
+        last: &mut Option<V::State>,
+        view: &V,
+    ) -> PullResult<V::State> {
         loop {
             match self.try_pull(waker) {
-                PullResult::Item(_) => match derive(&self.directory) {
-                    Ok(state) if last.as_ref() == Some(&state) => {}
-                    Ok(state) => return PullResult::Item(last.insert(state).clone()),
+                PullResult::Item(change) => match self.update_state(&change, last, view) {
+                    Ok(None) => {}
+                    Ok(Some(state)) => return PullResult::Item(state),
                     Err(error) => return PullResult::End(WatchEnd::Failed(error)),
                 },
                 PullResult::Pending => return PullResult::Pending,
@@ -120,6 +141,26 @@ impl DirectoryMirror {
                 PullResult::End(end) => return PullResult::End(end),
             }
         }
+    }
+
+    /// Applies `change` to `last`. Returns the new state if it differs.
+    fn update_state<V: DirectoryView>(
+        &self,
+        change: &DirectoryChange,
+        last: &mut Option<V::State>,
+        view: &V,
+    ) -> Result<Option<V::State>> {
+        if let DirectoryChange::Keys(keys) = change
+            && let Some(state) = last
+        {
+            let has_changed = view.patch(&self.directory, state, keys.iter().map(Vec::as_slice))?;
+            return Ok(has_changed.then(|| state.clone()));
+        }
+        let state = view.derive(&self.directory)?;
+        if last.as_ref() == Some(&state) {
+            return Ok(None);
+        }
+        Ok(Some(last.insert(state).clone()))
     }
 }
 

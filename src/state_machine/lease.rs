@@ -270,7 +270,6 @@ impl LeaseTable {
     }
 
     /// Returns the ids in order of expiry. Leases whose TTL has not started yet are last.
-    #[cfg(any(test, feature = "internals"))]
     pub fn ids_by_expiry(&self) -> impl Iterator<Item = LeaseId> {
         self.by_expiry.iter().map(|(_, id)| *id)
     }

@@ -74,6 +74,7 @@ mod cost;
 mod dedup;
 mod execute;
 mod fingerprint;
+mod grace;
 mod holder_keys;
 pub mod lease;
 mod lease_keys;
@@ -485,11 +486,6 @@ impl StateMachine {
             is_running: !leases.is_empty() || deadline.is_some() || self.jobs.has_jobs(),
             next_due: leases.next_expiry().into_iter().chain(job_due).min(),
         }
-    }
-
-    /// Returns the last millisecond of the lease that expires first, among those that hold a job.
-    pub fn first_worker_expiry(&self) -> Option<u64> {
-        self.jobs.claim_leases().filter_map(|lease| self.state.leases.get(lease)?.until).min()
     }
 
     pub fn attributes(&self) -> &AttributeTable {

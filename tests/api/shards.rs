@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::group::GroupWatcher;
+use quorate::group::{GroupValue, GroupWatcher};
 use quorate::shards::{OwnerWatcher, Shard, ShardOwner};
 use quorate::{Access, ErrorKind, KeyRange, Result, Store};
 use tokio::sync::oneshot;
@@ -13,6 +13,7 @@ use super::via::{Via, test_both};
 test_both! {
     async:
     a_member_registers_again_and_the_newest_of_a_name_counts,
+    a_new_value_changes_only_its_own_member,
     two_workers_share_the_shards_and_hand_them_over,
     another_count_is_refused_until_a_reset,
 }
@@ -40,13 +41,13 @@ async fn a_member_registers_again_and_the_newest_of_a_name_counts(via: Via) -> a
     let (_cluster, store) = via.open_single();
     let group = store.scoped("t/").restricted(Access::none().group("g")).group("g");
     let mut watcher = group.watch().await?;
-    assert_eq!(watcher.next().await.unwrap()?, []);
+    assert!(watcher.next().await.unwrap()?.is_empty());
     let join = group.join("a/1", "old").ttl(TTL);
     let handle = join.handle();
     let old = tokio::spawn(join);
     wait_for_members(&mut watcher, &["a/1=old"]).await?;
 
-    let first = group.members().await?.remove(0);
+    let first = group.members().await?[0].clone();
     let key = store.range(..).await?.kvs[0].key().to_vec();
     store.delete(key).await?;
     while handle.status().gains < 2 {
@@ -63,8 +64,35 @@ async fn a_member_registers_again_and_the_newest_of_a_name_counts(via: Via) -> a
     wait_for_members(&mut watcher, &["a/1=old"]).await?;
     handle.stop();
     old.await??;
-    assert_eq!(group.members().await?, []);
+    assert!(group.members().await?.is_empty());
     assert!(group.join("", "").await.unwrap_err().is_invalid());
+    Ok(())
+}
+
+/// REC-99, REC-100
+async fn a_new_value_changes_only_its_own_member(via: Via) -> anyhow::Result<()> {
+    let (_cluster, store) = via.open_single();
+    let group = store.scoped("t/").restricted(Access::none().group("g")).group("g");
+    let value = GroupValue::new("ready");
+    let join = tokio::spawn(group.join("a", value.clone()).ttl(TTL));
+    tokio::spawn(group.join("b", "fixed").ttl(TTL));
+    wait_for_members(&mut group.watch().await?, &["a=ready", "b=fixed"]).await?;
+
+    let mut watcher = group.watch().await?;
+    let first = watcher.next().await.unwrap()?;
+    for text in ["draining", "ready", ""] {
+        value.set(text);
+        let members = tokio::time::timeout(TIMEOUT, watcher.next()).await?.unwrap()?;
+        assert_eq!(members[0].value, text);
+        assert_eq!(members[0].joined_at, first[0].joined_at);
+        assert!(std::ptr::eq(&members[1], &first[1]), "the other member was copied");
+        assert_eq!(members, group.members().await?);
+    }
+    assert_eq!(first[0].value, "ready");
+
+    value.set(vec![0; 16 << 20]);
+    assert_eq!(join.await?.unwrap_err().kind(), ErrorKind::TooLarge);
+    assert_eq!(group.members().await?.len(), 1);
     Ok(())
 }
 

@@ -132,8 +132,8 @@ pub(crate) fn revoke(cluster: &Cluster, arguments: &ArgMatches, out: &mut Output
     let locks = first_names(&locks);
     let keys = first_names(&keys);
     out.confirm(format_args!(
-        "end the session {lease} with its claims, release the locks {locks}, and delete the keys \
-         {keys}"
+        "end the session {lease} with its claims and registrations, release the locks {locks}, \
+         and delete the keys {keys}"
     ))?;
     store.revoke(lease).timeout(cluster.timeout).wait()?;
     Ok(true)

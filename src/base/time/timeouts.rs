@@ -125,8 +125,12 @@ pub const CLIENT_SESSION: Factor = ONE.times(6);
 pub const LEASE_TICK: Factor = ONE.times(10);
 /// The most that one log entry may advance the lease clock.
 pub const MAX_LEASE_ADVANCE: Factor = ONE.times(20);
-/// A worker has this time to return after an outage.
-pub const WORKER_GRACE: Factor = ONE.times(2);
+/// This time without evidence of a working quorum is an outage.
+pub const OUTAGE: Factor = ratio(5, 2);
+/// An election belongs to the outage before it, unless a quorum has worked this long in between.
+pub const STABLE_QUORUM: Factor = ratio(1, 2);
+/// The holder of a registration, a job or a key has this time to return after an outage.
+pub const OUTAGE_GRACE: Factor = ONE.times(6);
 /// The interval between the checks of the queues for which consumers wait.
 pub const JOB_CHECK: Factor = ratio(1, 10);
 /// After a job has stayed first for a whole check, no worker of its queue yields for this time. The
@@ -197,6 +201,8 @@ pub const SLOW_KEY_TURN: Factor = ONE.times(2);
 pub const MEMBER_POLL: Factor = ratio(1, 10);
 /// The observer of an election ignores a loss of contact for this time after a listing.
 pub const OBSERVER_PAUSE: Factor = ratio(1, 2);
+/// The interval between the attempts of a member of a group to open a session.
+pub const REJOIN: Factor = ratio(1, 2);
 /// The summary for administrators waits this long for a quorum.
 pub const SUMMARY_PROBE: Factor = ratio(1, 2);
 
@@ -238,6 +244,11 @@ const _: () = {
     assert!(
         LATEST_CAMPAIGN.is_below(MEMBER_SESSION) && UNCONFIRMED.times(2).is_below(CLIENT_SESSION)
     );
+    // An ordinary election is no outage, even if the last report of the leader was old.
+    assert!(LATEST_CAMPAIGN.plus(PROGRESS_REPORT).is_below(OUTAGE));
+    // Within the grace, a client can try a member without a quorum, and one that does not answer.
+    assert!(UNCONFIRMED.plus(PING).plus(WELCOME_WAIT).is_below(OUTAGE_GRACE));
+    assert!(LONG_WELCOME_WAIT.plus(REJOIN).is_below(OUTAGE_GRACE));
     // Both ends of a working link hear from each other in time.
     assert!(PING.is_below(PONG_WAIT) && EXTRA_PONG.plus(LINK_POLL).is_below(PONG_WAIT));
     assert!(PING.is_below(STANDING_CLAIM));
@@ -248,7 +259,7 @@ const _: () = {
     // A member notices each freeze of its process that could make a client leave.
     assert!(LINK_POLL.is_below(PONG_WAIT));
     // The client decides to leave before the transport closes the link.
-    assert!(WELCOME_WAIT.is_below(MAX_WELCOME_WAIT) && MAX_WELCOME_WAIT.is_below(IDLE_LINK));
+    assert!(LONG_WELCOME_WAIT.is_below(MAX_WELCOME_WAIT) && MAX_WELCOME_WAIT.is_below(IDLE_LINK));
 };
 
 /// A duration in election timeouts.

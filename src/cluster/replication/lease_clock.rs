@@ -20,13 +20,13 @@
 //! - The part of a period without ticks that exceeds the maximum of one tick
 //!   ([`timeouts::MAX_LEASE_ADVANCE`]). Without this maximum, a leader that continues after an
 //!   hour's stop would end all leases at once.
-//! - The part of an outage that would leave a worker with running jobs less than
-//!   [`timeouts::WORKER_GRACE`]. The worker has lost its session, but can then release its jobs
-//!   before they lose an attempt.
+//! - The part of an outage (`outage.rs`) that would leave a lease with a registration, a job or a
+//!   key of the application less than [`timeouts::OUTAGE_GRACE`]. Its holder could not renew it,
+//!   and needs that time to return. A leader that outlasts the outage omits this part too.
 //!
-//! Time is left out at most once for each change of the leader. An orderly change leaves out almost
-//! nothing, because a leader proposes a tick before it hands over, and a member requests a tick
-//! before it closes.
+//! Omitted time is never counted later, because that would shorten the leases that were renewed
+//! meanwhile. An orderly change of the leader omits almost nothing, because a leader proposes a
+//! tick before it hands over, and a member requests a tick before it closes.
 //!
 //! Invariants:
 //! * A leader proposes ticks only after it has applied all entries from before its term. Otherwise
@@ -38,7 +38,8 @@
 
 use std::time::Duration;
 
-use crate::base::ids::Term;
+use super::outage::OutageDetector;
+use crate::base::ids::{Index, Term};
 use crate::base::time::{Instant, timeouts, whole_millis};
 use crate::state_machine::TickDemand;
 
@@ -53,6 +54,7 @@ pub struct LeaseTicker {
     leader_clock: Option<LeaderClock>,
     /// When periodic ticks may be proposed again, after the log has rejected a proposal.
     retry_at: Instant,
+    pub(super) outages: OutageDetector,
 }
 
 /// The lease clock of a leader, as it will be when all proposed ticks are applied.
@@ -64,16 +66,34 @@ struct LeaderClock {
     at: Instant,
     /// The number of ticks of this term that are not applied yet.
     in_flight: u32,
+    /// The time up to which this leader has decided how much of an outage counts.
+    decided_until: Instant,
+    graced_expiry: Option<GracedExpiry>,
+}
+
+/// The result of a scan of the leases, which a leader would otherwise repeat in an outage.
+#[derive(Clone, Copy, Debug)]
+struct GracedExpiry {
+    /// The applied index of the scanned state.
+    applied: Index,
+    first: Option<u64>,
 }
 
 impl LeaseTicker {
     pub fn new(now: Instant, election: Duration) -> Self {
-        Self { election, applied_at: now, leader_clock: None, retry_at: Instant::default() }
+        Self {
+            election,
+            applied_at: now,
+            leader_clock: None,
+            retry_at: Instant::default(),
+            outages: OutageDetector::new(now, election),
+        }
     }
 
     /// Records that this member has applied a tick entry that was proposed in `term`.
     pub fn on_applied(&mut self, now: Instant, term: Term) {
         self.applied_at = now;
+        self.outages.on_tick_applied(now);
         if let Some(leader_clock) = self.leader_clock.as_mut().filter(|clock| clock.term == term) {
             leader_clock.in_flight =
                 leader_clock.in_flight.checked_sub(1).expect("this leader proposed the tick");
@@ -91,25 +111,49 @@ impl LeaseTicker {
     }
 
     /// Starts the ticks of a leader that has applied everything from before its term.
-    ///
-    /// `first_worker_expiry` returns the last millisecond of the first lease that holds a job.
-    pub fn start(
-        &mut self,
-        now: Instant,
-        term: Term,
-        demand: &TickDemand,
-        first_worker_expiry: impl FnOnce() -> Option<u64>,
-    ) {
+    pub fn start(&mut self, now: Instant, term: Term, demand: &TickDemand) {
         if self.leader_clock.is_some() {
             return;
         }
-        let clock = demand.clock.now;
-        let countable = first_worker_expiry().map_or(Duration::MAX, |until| {
-            let remaining = Duration::from_millis(until.saturating_sub(clock));
-            remaining.saturating_sub(timeouts::WORKER_GRACE.of(self.election))
+        self.outages.on_elected(now);
+        self.leader_clock = Some(LeaderClock {
+            term,
+            clock: demand.clock.now,
+            at: self.applied_at,
+            in_flight: 0,
+            decided_until: self.applied_at,
+            graced_expiry: None,
         });
-        let at = self.applied_at.after(now.since(self.applied_at).saturating_sub(countable));
-        self.leader_clock = Some(LeaderClock { term, clock, at, in_flight: 0 });
+    }
+
+    /// Omits as much of the latest outage as the grace needs. Call this before each proposal: a
+    /// tick that is proposed during an outage can commit after it.
+    ///
+    /// `first_graced_expiry` returns the last millisecond of the first lease that has a grace, in
+    /// the state at the index `applied`.
+    pub fn omit_outage(
+        &mut self,
+        now: Instant,
+        applied: Index,
+        first_graced_expiry: impl FnOnce() -> Option<u64>,
+    ) {
+        let Some(leader_clock) = &mut self.leader_clock else { return };
+        self.outages.check(now);
+        let outage = self.outages.latest();
+        let undecided = outage.until.since(outage.since.max(leader_clock.decided_until));
+        if undecided.is_zero() {
+            return;
+        }
+        leader_clock.decided_until = outage.until;
+
+        let known = leader_clock.graced_expiry.filter(|known| known.applied == applied);
+        let first = known.map_or_else(first_graced_expiry, |known| known.first);
+        leader_clock.graced_expiry = Some(GracedExpiry { applied, first });
+        let Some(until) = first else { return };
+        let remaining = Duration::from_millis(until.saturating_sub(leader_clock.clock));
+        let countable = remaining.saturating_sub(timeouts::OUTAGE_GRACE.of(self.election));
+        let excess = outage.until.since(leader_clock.at).saturating_sub(countable);
+        leader_clock.at = leader_clock.at.after(excess.min(undecided));
     }
 
     /// Returns how many milliseconds to advance the lease clock before the next batch of entries.
@@ -134,7 +178,10 @@ impl LeaseTicker {
         let leader_clock = self
             .leader_clock
             .filter(|leader_clock| leader_clock.in_flight == 0 && demand.is_running)?;
-        let at = if demand.clock.is_current(leader_clock.term) {
+        // Without a grace, an early tick would only stay in flight in place of the expiring one.
+        let has_grace = leader_clock.graced_expiry.is_some_and(|expiry| expiry.first.is_some());
+        let announces_grace = has_grace && self.outages.awaits_tick();
+        let at = if demand.clock.is_current(leader_clock.term) && !announces_grace {
             let periodic = leader_clock.at.after(timeouts::LEASE_TICK.of(self.election));
             demand.next_due.map_or(periodic, |due| {
                 let remaining = Duration::from_millis(due.saturating_sub(leader_clock.clock));
@@ -142,7 +189,8 @@ impl LeaseTicker {
             })
         } else {
             // The first tick of a term is due at once. Leases may already have been granted or
-            // renewed in this term, and this tick starts their TTL.
+            // renewed in this term, and this tick starts their TTL. So is the first tick after an
+            // outage, which tells the other members how much of the outage counts.
             leader_clock.at
         };
         Some(at.max(self.retry_at))

@@ -17,6 +17,7 @@
 use std::time::Duration;
 
 use super::{Context, ReplicationSettings};
+use crate::base::entry::ConfState;
 use crate::base::ids::NodeId;
 use crate::base::time::Instant;
 
@@ -128,6 +129,17 @@ impl Context {
     /// Returns the [absence](Liveness::absence) of the member, or `None` if it is unknown.
     pub fn absence(&self, id: NodeId) -> Option<Duration> {
         self.peers.by_id.get(&id).map(|peer| peer.liveness.absence)
+    }
+
+    /// Returns how long ago a leader was in contact with both this member and a quorum.
+    pub fn quorum_contact_age(&self, conf: &ConfState) -> Option<Duration> {
+        let report_age = self.leader_report_age()?;
+        let absence =
+            |id| if id == self.identity.node { Some(Duration::ZERO) } else { self.absence(id) };
+        let covers_quorum =
+            |age: &Duration| conf.is_quorum(|id| absence(id).is_some_and(|span| span <= *age));
+        let voters = conf.voters.iter().chain(&conf.voters_outgoing).copied();
+        Some(voters.filter_map(absence).filter(covers_quorum).min()?.max(report_age))
     }
 
     /// Returns the age of the last progress report. A leader's own report is always current.

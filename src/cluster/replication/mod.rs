@@ -12,6 +12,7 @@
 //! | `apply` | applies committed entries |
 //! | `client_responses` | keeps the whole responses to the latest writes of clients |
 //! | `lease_clock` | advances the replicated clock of the leases |
+//! | `outage` | notices the periods in which no lease can be renewed |
 //! | `snapshots` | takes snapshots, and transfers them between members |
 //! | `value_reads` | reads values that are not in memory |
 //! | `repair` | scrubs the history files, and repairs them |
@@ -53,6 +54,7 @@ mod lease_clock;
 mod liveness;
 mod log_cache;
 mod loss_timer;
+mod outage;
 pub(super) mod peers;
 mod reads;
 mod repair;

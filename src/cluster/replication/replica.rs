@@ -450,6 +450,8 @@ impl RaftReplica {
         ChangeHandler::new(serving, self).advance();
         CrashHandler::new(serving, self).end_tied_leases();
         WriteHandler::new(serving, self).start_lease_clock();
+        let last_index = self.consensus.last_index();
+        self.lease_clock.outages.observe(serving, last_index, self.health.stalled_at);
     }
 
     /// Takes a snapshot of the published state if one is due.

@@ -174,7 +174,7 @@ impl<'a> WriteHandler<'a> {
         let Self { cx, machine, .. } = self;
         if cx.is_leader() && cx.is_open && machine.applied().1 == cx.role.term {
             let demand = machine.tick_demand();
-            self.lease_clock.start(cx.now, cx.role.term, &demand, || machine.first_worker_expiry());
+            self.lease_clock.start(cx.now, cx.role.term, &demand);
         }
     }
 
@@ -309,6 +309,8 @@ impl<'a> WriteHandler<'a> {
 
     /// Proposes `batch`, after a tick if one is due or if the batch reads the lease clock.
     fn propose(&mut self, mut batch: Vec<Bytes>, reads_clock: bool) -> Proposal {
+        let applied = self.machine.applied().0;
+        self.lease_clock.omit_outage(self.cx.now, applied, || self.machine.first_graced_expiry());
         let demand = &self.machine.tick_demand();
         let advance = self.lease_clock.advance_for_batch(self.cx.now, demand, reads_clock);
         if let Some(advance) = advance {

@@ -14,6 +14,7 @@ use crate::api::watch::{
     WatchIter, impl_stream,
 };
 use crate::api::{KeyValue, Store};
+use crate::base::ids::Revision;
 use crate::base::time::timeouts;
 use crate::coordination::wait_queue::is_wait_queue_entry;
 
@@ -68,8 +69,10 @@ pub struct Observer {
     reflector: Reflector,
     /// Completes when the backend loses contact. `None` from then until the next listing.
     contact_lost: Option<StepsLeft<()>>,
-    /// The candidates by key. The one with the lowest create revision leads.
+    /// The candidates by key.
     candidates: BTreeMap<Vec<u8>, KeyValue>,
+    /// The create revisions and the keys of `candidates`. The first candidate leads.
+    order: BTreeSet<(Revision, Vec<u8>)>,
     /// The keys whose values cannot be read. In `candidates`, these keys have empty values.
     unreadable: BTreeSet<Vec<u8>>,
     /// The last item that was added to `pending`.
@@ -87,6 +90,7 @@ impl Observer {
             reflector,
             contact_lost: None,
             candidates: BTreeMap::new(),
+            order: BTreeSet::new(),
             unreadable: BTreeSet::new(),
             last_observed: None,
             pending: VecDeque::new(),
@@ -115,6 +119,7 @@ impl Observer {
             Ok(())
         }));
         self.candidates.clear();
+        self.order.clear();
         let unreadable = contents.unreadable.iter().map(|key| &key.kv);
         for kv in contents.kvs.iter().chain(unreadable.clone()) {
             self.update(kv);
@@ -127,16 +132,18 @@ impl Observer {
     /// candidate.
     fn update(&mut self, kv: &KeyValue) {
         self.unreadable.remove(kv.key());
+        if let Some((key, previous)) = self.candidates.remove_entry(kv.key()) {
+            self.order.remove(&(previous.create_revision(), key));
+        }
         if is_wait_queue_entry(&self.directory, kv) {
             self.candidates.insert(kv.key().to_vec(), kv.detached());
-        } else {
-            self.candidates.remove(kv.key());
+            self.order.insert((kv.create_revision(), kv.key().to_vec()));
         }
     }
 
     /// Adds the current state to `pending` if it has changed.
     fn report_change(&mut self) {
-        let first = self.candidates.values().min_by_key(|kv| kv.create_revision());
+        let first = self.order.first().map(|(_, key)| &self.candidates[key]);
         let current = match first {
             None => Observed::Vacant,
             Some(kv) if self.unreadable.contains(kv.key()) => Observed::Unknown,

@@ -152,6 +152,8 @@ struct RoleOptions {
     stall_timeout: Option<Duration>,
     progress_timeout: Option<Duration>,
     ends_on_crash: bool,
+    /// See [`RoleLoop::bridge_losses`].
+    bridges_losses: bool,
     on_failure: FailurePolicy,
     overdue: OverdueAction,
 }
@@ -190,6 +192,7 @@ impl Default for RoleOptions {
             stall_timeout: None,
             progress_timeout: None,
             ends_on_crash: false,
+            bridges_losses: false,
             on_failure: FailurePolicy::Return,
             overdue: OverdueAction::DropTenure,
         }
@@ -232,6 +235,15 @@ where
 {
     pub(super) fn when_overdue(self, action: OverdueAction) -> Self {
         self.control.change_options(|options| options.overdue = action);
+        self
+    }
+
+    /// Makes the loop try to regain a lost role before the key of that role expires.
+    ///
+    /// The loop leaves the lease of a lost role to expire, and does not back off while it has no
+    /// session. This suits only a role whose old key blocks no other process.
+    pub(super) fn bridge_losses(self) -> Self {
+        self.control.change_options(|options| options.bridges_losses = true);
         self
     }
 

@@ -20,6 +20,7 @@ use super::{
 use crate::api::call::{BackgroundTask, CallContext};
 use crate::api::retry::{LoopMonitor, Retry, contact_lost, is_fatal, pause};
 use crate::api::{Session, Store};
+use crate::base::time::timeouts;
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -150,6 +151,7 @@ where
     let context = CallContext::new(store.clone()).for_retries();
 
     while let Some(stop) = control.start_tenure() {
+        let started_at = store.now();
         let open = store.session(options.ttl).timeout(context.request_timeout());
         let open = if options.ends_on_crash { open.end_on_crash() } else { open };
         let Ok(opened) = run_unless(stop.raised(), open).await else { break };
@@ -169,12 +171,18 @@ where
                 supervise(tenure, &mut serve).await
             }
         };
+        let has_session = opened.as_ref().is_ok_and(|session| !session.is_lost());
+        let has_lost_role = control.has_gained() && matches!(end, TenureEnd::Failed(_));
         let held_for = control.end_role(&end.reason());
 
         // Decide first, so that the status shows an error while the session is still closing.
         let next = decide_after(end, control, &log, &mut retry);
         if let Ok(session) = opened {
-            release(&store, session).await;
+            if options.bridges_losses && has_lost_role && next.is_continue() {
+                session.orphan();
+            } else {
+                release(&store, session).await;
+            }
         }
         match next {
             ControlFlow::Continue(()) => {}
@@ -183,8 +191,16 @@ where
             ControlFlow::Break(Err(WorkFailure::Panic(panic))) => resume_unwind(panic),
         }
 
-        let pause = pause(&store, retry.next_pause(held_for));
-        run_unless(control.loop_stop.raised(), pause).await.unwrap_or(Ok(()))?;
+        let span = if options.bridges_losses && !has_session {
+            // The interval counts from the start of the attempt. So during an outage, a request is
+            // always waiting for the quorum, and only immediate errors cause a pause.
+            retry.reset_pause();
+            let interval = timeouts::REJOIN.of(store.limits().election_timeout);
+            started_at.after(interval).since(store.now())
+        } else {
+            retry.next_pause(held_for)
+        };
+        run_unless(control.loop_stop.raised(), pause(&store, span)).await.unwrap_or(Ok(()))?;
     }
     Ok(T::default())
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   count                     the number of shards, on which all workers must agree
-//!   workers/<name>/<entry>    a registration (`group.rs`); its name ends with the number
+//!   workers/<name>/<entry>    a registration (`group/`); its name ends with the number
 //!   owners/<index>            on the lease of the owner; the create revision is the token
 //! ```
 //!
@@ -32,7 +32,7 @@ use twox_hash::XxHash3_64;
 
 use super::group::registered_name;
 use super::guard::LockGuard;
-use super::mirror::{Directory, DirectoryMirror};
+use super::mirror::{Directory, DirectoryMirror, DirectoryView};
 use super::name::ObjectName;
 use super::role::{RoleLoop, TenureError, keep_role};
 use crate::api::call::Call;
@@ -315,7 +315,7 @@ impl ShardKeys {
         }
         let registration =
             directory.below(&self.workers).find(|worker| worker.lease() == kv.lease())?;
-        let worker = String::from_utf8_lossy(&registered_name(registration)).into_owned();
+        let worker = String::from_utf8_lossy(&registered_name(registration.key())).into_owned();
         Some(ShardOwner { worker, token: kv.create_revision() })
     }
 
@@ -330,6 +330,35 @@ impl ShardKeys {
                 self.count
             ))),
         }
+    }
+}
+
+impl DirectoryView for ShardKeys {
+    type State = Vec<Option<ShardOwner>>;
+
+    fn derive(&self, directory: &Directory) -> Result<Self::State> {
+        let mut owners = vec![None; self.count];
+        self.patch(directory, &mut owners, directory.below(&self.owners).map(KeyValue::key))?;
+        Ok(owners)
+    }
+
+    fn patch<'a>(
+        &self,
+        directory: &Directory,
+        owners: &mut Self::State,
+        keys: impl Iterator<Item = &'a [u8]>,
+    ) -> Result<bool> {
+        self.check_count(directory.get(&self.count_key))?;
+        // An owner with a corrupt value also depends on the registrations.
+        let corrupt = directory.unreadable_keys().filter_map(|key| self.index_of(key));
+        let mut has_changed = false;
+        for index in keys.filter_map(|key| self.index_of(key)).chain(corrupt) {
+            let kv = directory.get(&self.owner(index));
+            let owner = kv.and_then(|kv| self.identify_owner(directory, kv));
+            has_changed |= owners[index] != owner;
+            owners[index] = owner;
+        }
+        Ok(has_changed)
     }
 }
 
@@ -371,12 +400,7 @@ impl Pull for OwnerWatcher {
     type Item = Vec<Option<ShardOwner>>;
 
     fn try_pull(&mut self, waker: Option<&Waker>) -> PullResult<Self::Item> {
-        let keys = &self.keys;
-        self.mirror.pull_state(waker, &mut self.last, |directory| {
-            keys.check_count(directory.get(&keys.count_key))?;
-            let owners = keys.read_owners(directory).into_iter();
-            Ok(owners.map(|kv| keys.identify_owner(directory, kv?)).collect())
-        })
+        self.mirror.pull_state(waker, &mut self.last, &self.keys)
     }
 
     fn store(&self) -> &Store {

@@ -8,12 +8,12 @@ use bytes::Bytes;
 
 use super::{AnyCall, any};
 use crate::api::tests::fake::stepping::{all_keys, notify_and_poll, open_session, responding_node};
-use crate::api::tests::fake::{FakeNode, FakeResponse};
+use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse};
 use crate::base::alarm::AlarmKind;
 use crate::base::codec::{ByteReader, Encode};
-use crate::coordination::{HolderOptions, Observed, RoleHandle, RoleLoop, WorkError};
+use crate::coordination::{GroupValue, HolderOptions, Observed, RoleHandle, RoleLoop, WorkError};
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Backend, Scheduler};
+use crate::requests::{Backend, Request, Scheduler};
 use crate::{KeyRange, Store};
 
 /// The kinds that end a loop, by name.
@@ -408,4 +408,74 @@ fn a_worker_that_must_end_gives_its_running_work_the_grace_period() {
         settle(&node, &mut shards).unwrap().unwrap_err().kind(),
         ErrorKind::PermissionDenied
     );
+}
+
+/// REC-99
+#[test]
+fn a_delayed_write_does_not_replace_the_latest_value_of_a_member() {
+    for (latest, commits_first) in [("new", false), ("new", true), ("old", false), ("old", true)] {
+        let (node, store) = responding_node();
+        let value = GroupValue::new("old");
+        let mut join = any(store.group("g").join("one", value.clone()));
+        assert!(settle(&node, &mut join).is_none());
+
+        node.set_mode(FakeMode::Hold);
+        value.set("delayed");
+        assert!(settle(&node, &mut join).is_none());
+        let held = node.take_held();
+        let Request::Write(payload) = &held[0].request else { panic!("not a write") };
+        let payload = payload.clone();
+        let commit = || drop(store.start(Request::Write(payload.clone()), PAUSE).unwrap());
+        node.hold(held);
+        node.set_response(FakeResponse::Fail(ErrorKind::Timeout));
+        node.respond();
+        node.set_response(FakeResponse::Normal);
+        node.set_mode(FakeMode::RespondAtOnce);
+        assert!(settle(&node, &mut join).is_none());
+
+        if commits_first {
+            commit();
+        }
+        value.set(latest);
+        node.advance_clock(PAUSE);
+        assert!(settle(&node, &mut join).is_none());
+        commit();
+        assert_eq!(store.group("g").members().wait().unwrap()[0].value, latest);
+    }
+}
+
+/// REC-98: The requests of the application can overload a node during an outage.
+#[test]
+fn a_member_keeps_its_old_key_until_it_has_a_new_one_or_ends() {
+    for end in ["returns", "stops", "is dropped"] {
+        let (node, store) = responding_node();
+        let RunningLoop { mut future, handle } = role(store.group("g").join("one", ""));
+        assert!(settle(&node, &mut future).is_none());
+        let old_keys = all_keys(&store);
+
+        node.set_response(FakeResponse::Fail(ErrorKind::Overloaded));
+        for _ in 0..10 {
+            node.advance_clock(PAUSE * 10);
+            assert!(settle(&node, &mut future).is_none());
+        }
+        assert!(handle.status().errors <= 11, "the loop must pause between its attempts");
+        node.set_response(FakeResponse::Normal);
+        node.clean_up();
+        assert_eq!(all_keys(&store), old_keys);
+        assert!(!handle.status().is_held);
+
+        match end {
+            "returns" => {
+                node.advance_clock(store.limits().election_timeout / 2);
+                assert!(settle(&node, &mut future).is_none());
+            }
+            "stops" => {
+                handle.stop();
+                settle(&node, &mut future).unwrap().unwrap();
+            }
+            _ => drop(future),
+        }
+        let keys = all_keys(&store);
+        assert!(keys != old_keys && keys.len() == usize::from(end == "returns"), "{end}: {keys:?}");
+    }
 }

@@ -468,11 +468,11 @@ impl Cluster {
         leader.machine().leases().ids_by_expiry().filter_map(left).collect()
     }
 
-    /// Returns the least remaining TTL of the leases that hold a job, according to the leader.
-    pub(crate) fn least_worker_ttl(&self) -> Option<Duration> {
+    /// Returns the least remaining TTL of the leases that have a grace, according to the leader.
+    pub(crate) fn least_graced_ttl(&self) -> Option<Duration> {
         let world = self.shared.world.lock();
         let leader = world.machines.newest_leader().and_then(SimNode::core)?;
-        let expiry = leader.machine().first_worker_expiry()?;
+        let expiry = leader.machine().first_graced_expiry()?;
         Some(Duration::from_millis(expiry.saturating_sub(leader.estimate_clock())))
     }
 

@@ -7,6 +7,7 @@ pub(crate) mod hostile;
 pub(crate) mod jobs;
 pub(crate) mod loops;
 mod perform;
+pub(crate) mod registry;
 mod schedules;
 mod shards;
 mod waker;

@@ -10,6 +10,8 @@
 //! | `stalled at the quota` | In a full store, locks, elections, groups and shards get owners. |
 //! | `loop stalled` | After the faults, every loop makes progress. |
 //! | `no working leader` | Broken candidates delay a healthy one only for a bounded time. |
+//! | `member missed` | A process that returns soon after an outage stays in all lists of a group. |
+//! | `wrong members` | About a TTL after an outage, the lists have exactly the living processes. |
 //! | `view stale` | Watchers, observers and caches show the final state. |
 //! | `stop ignored` | A loop returns after it was stopped. |
 //! | `log not quiet` | Without loops, the log receives only the upkeep of the cluster. |
@@ -25,7 +27,9 @@ use crate::check::model::Model;
 use crate::checker::CheckOutcome;
 use crate::cluster::Cluster;
 use crate::failure::Failure;
+use crate::rng::SimRng;
 use crate::selftest::workload::loops::{Duty, LoopInstance, LoopKind, LoopPlan, LoopWorkload};
+use crate::selftest::workload::registry::Registry;
 use crate::selftest::workload::{Endpoint, Endpoints};
 
 /// The time limit of each check. It allows for the longest pause of a loop, the timeouts of
@@ -68,11 +72,14 @@ impl LoopChecks {
         self.check_progress("loop stalled", LoopInstance::is_outranked)
     }
 
-    /// Stops the loops, tries a further election, and checks that nothing writes afterwards.
+    /// Stops the loops, tries a further election and a group, and checks that the writes end.
     pub(super) fn check_quiescence(&self, election_timeout: Duration) -> Result<(), Failure> {
         self.workload.stop_traffic();
         self.stop(|instance| !instance.kind.is_view())?;
         self.check_working_leader(election_timeout)?;
+        let registry = Registry::new(self.cluster(), election_timeout);
+        self.check_registry(&registry, election_timeout)?;
+        registry.stop();
         self.wait_for_quiet_log()?;
         let is_view = |instance: &LoopInstance| instance.kind.is_view();
         self.wait_for_each("view stale", is_view, LoopInstance::check_view)?;
@@ -108,6 +115,61 @@ impl LoopChecks {
             }
             (!is_done()).then(|| "the healthy candidate gets no turn".to_owned())
         })
+    }
+
+    /// Takes a group of all processes through an outage, in which one further client dies.
+    fn check_registry(
+        &self,
+        registry: &Arc<Registry>,
+        election_timeout: Duration,
+    ) -> Result<(), Failure> {
+        let cluster = self.cluster();
+        let mut endpoints = self.endpoints().members();
+        endpoints.extend(self.endpoints().clients().into_iter().flatten());
+        // Corruption from the time of the faults can still end a member.
+        let is_intact = || {
+            cluster.has_quorum()
+                && endpoints.iter().all(|endpoint| cluster.is_serving(endpoint.process))
+        };
+        let (mortal, connect) = self.endpoints().start_extra_client();
+        let Ok(store) = cluster.block_on(connect)? else { return Ok(()) };
+        registry.add(&mortal, store);
+        for endpoint in &endpoints {
+            registry.add(&endpoint.name, endpoint.store.clone());
+        }
+        self.wait_for("wrong members", || registry.find_wrong_list().filter(|_| is_intact()))?;
+
+        let mut rng = SimRng::for_component(cluster.seed(), "registry");
+        cluster.run_for(rng.duration(Duration::ZERO, registry.ttl() / 3))?;
+        cluster.crash_client(&mortal).expect("the client is running");
+        registry.mark_dead(&mortal);
+        let outage = rng.duration(Duration::ZERO, registry.ttl() * 3);
+        let freezes = rng.chance(500_000);
+        cluster.note(format!("an outage of {outage:?} begins for the registry"));
+        for Endpoint { name, .. } in self.endpoints().members() {
+            let begun = if freezes { cluster.pause(&name, outage) } else { cluster.isolate(&name) };
+            begun.expect("the member exists");
+        }
+        registry.begin_outage();
+        // A single voter keeps its quorum in a partition.
+        cluster.run_until(outage, |_| registry.quorum_returned_at().is_some())?;
+        cluster.heal();
+
+        self.wait_for("store unusable", || {
+            let is_waiting = registry.quorum_returned_at().is_none() && is_intact();
+            is_waiting.then(|| "no write succeeds after the outage".to_owned())
+        })?;
+        cluster.run_for(registry.ttl() + election_timeout * 2)?;
+        if !is_intact() {
+            return Ok(());
+        }
+        // The rest of the grace is for the writes of the registration.
+        if let Some(name) = registry.find_missed(election_timeout * 4) {
+            cluster.fail(format!("member missed: {name}, after an outage of {outage:?}"));
+        } else if let Some(problem) = registry.find_wrong_list() {
+            cluster.fail(format!("wrong members: {problem}, after an outage of {outage:?}"));
+        }
+        cluster.failure().map_or(Ok(()), Err)
     }
 
     pub(super) fn check_disconnects(&self) -> Result<(), Failure> {

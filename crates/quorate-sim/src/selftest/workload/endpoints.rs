@@ -77,7 +77,7 @@ impl Endpoints {
     }
 
     /// Starts a client with full access that is never drawn or replaced.
-    pub(super) fn start_extra_client(&self) -> (String, Call<Store>) {
+    pub(crate) fn start_extra_client(&self) -> (String, Call<Store>) {
         let (name, _, connect) = self.start_client("extra", Access::all());
         (name, connect)
     }

@@ -1,4 +1,4 @@
-//! Checks that leases expire on time after the leader changes or all members restart.
+//! Checks that leases expire on time after a leader change, a restart or an outage.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,8 +20,8 @@ use quorate::internals::deadline;
 /// A tick is a log entry that replicates the lease clock.
 const CHECKPOINT_ELECTIONS: u32 = 10;
 
-/// The TTL that a new leader leaves to a lease that holds a job, in election timeouts.
-const WORKER_GRACE_ELECTIONS: u32 = 2;
+/// The time that an outage leaves to a lease with a grace, in election timeouts.
+const GRACE_ELECTIONS: u32 = 6;
 
 /// The age and the remaining TTL of the test lease at the moment when all members restart.
 ///
@@ -51,6 +51,8 @@ enum LeaderChange {
     Restart,
     /// The leadership moves to a member that was down and caught up from a snapshot or the log.
     ReturningMember,
+    /// All members freeze or lose their links. The leader can be the same afterwards.
+    Outage,
 }
 
 impl LeaderChange {
@@ -78,6 +80,7 @@ pub(super) fn check_expiry(
         0 if can_restart => LeaderChange::Restart,
         1 => LeaderChange::ReturningMember,
         2 => LeaderChange::Election,
+        3 if rng.chance(600_000) => LeaderChange::Outage,
         _ => LeaderChange::Transfer,
     };
     let absent =
@@ -89,7 +92,11 @@ pub(super) fn check_expiry(
 
     let requested_at = cluster.clock().now();
     let timing = change.lease_timing();
-    grant(cluster, settings.election * (timing.age + timing.remaining), checks)?;
+    let lease = grant(cluster, settings.election * (timing.age + timing.remaining), checks)?;
+    let graced = match lease {
+        Some(lease) if rng.chance(700_000) => attach_key(cluster, lease)?.then_some(lease),
+        _ => None,
+    };
     if let Some(absent) = &absent {
         write_until_snapshot(cluster, settings)?;
         let _ = cluster.start(absent);
@@ -110,6 +117,10 @@ pub(super) fn check_expiry(
         cluster.record_rare_path(RarePath::LeasesSurviveRestart);
     }
 
+    if change == LeaderChange::Outage {
+        interrupt_quorum(cluster, settings, &mut rng)?;
+    }
+
     let begun = cluster.clock().now();
     let mut allowed_delay =
         settings.election + if change == LeaderChange::Restart { checkpoint } else { lag };
@@ -122,6 +133,16 @@ pub(super) fn check_expiry(
         }
         LeaderChange::Election => allowed_delay += force_election(cluster, settings)?,
         LeaderChange::Restart => {}
+        LeaderChange::Outage => {
+            cluster.run_until(settings.election * RECOVERY_ELECTIONS, Cluster::is_settled)?;
+            allowed_delay += cluster.clock().now().saturating_sub(begun);
+            if let Some((lease, left)) = left.iter().find(|(lease, _)| Some(*lease) == graced) {
+                // The ticks of a leader that has not noticed the outage yet can commit after it.
+                let left = left.saturating_sub(settings.election * 5 / 2);
+                let grace = left.min(settings.election * GRACE_ELECTIONS);
+                check_grace(cluster, *lease, begun, grace * 9 / 10)?;
+            }
+        }
     }
     let changed_at = cluster.clock().now();
 
@@ -138,6 +159,42 @@ pub(super) fn check_expiry(
         }
     }
     check_idle_sessions(cluster, settings, &renewed)
+}
+
+/// Freezes or isolates all members for up to 40 election timeouts.
+fn interrupt_quorum(
+    cluster: &Cluster,
+    settings: &RunSettings,
+    rng: &mut SimRng,
+) -> Result<(), Failure> {
+    let length = rng.duration(Duration::ZERO, settings.election * 40);
+    // A partition does not stop the only voter.
+    let has_sole_voter = |name: &String| {
+        cluster.shared.world.lock().machines.has_quorum_of(|node| node.name == *name)
+    };
+    let is_freeze = rng.chance(500_000) || cluster.names().iter().any(has_sole_voter);
+    for name in cluster.names() {
+        let result = if is_freeze { cluster.pause(&name, length) } else { cluster.isolate(&name) };
+        result.expect("the name is that of a member");
+    }
+    cluster.run_for(length)?;
+    cluster.heal();
+    Ok(())
+}
+
+/// Checks that `lease` lasts for `grace` after an outage that has ended at `ended_at` (`LSE-35`).
+fn check_grace(
+    cluster: &Cluster,
+    lease: LeaseId,
+    ended_at: Duration,
+    grace: Duration,
+) -> Result<(), Failure> {
+    let Some(rest) = (ended_at + grace).checked_sub(cluster.clock().now()) else { return Ok(()) };
+    cluster.run_for(rest)?;
+    if !grace.is_zero() && cluster.member_with_lease(lease).is_none() {
+        cluster.fail(format!("LSE-35: lease {lease} has ended within {grace:?} after an outage"));
+    }
+    Ok(())
 }
 
 /// Checks that the sessions end that the library has still renewed after the last holder.
@@ -160,12 +217,12 @@ fn check_idle_sessions(
 /// Pauses the leader until the others can have replaced it, and waits until the cluster settles.
 ///
 /// Returns by how much the election may delay the expiry of a lease. There is a delay only if a
-/// tick may have been in flight, or if a lease holds a job.
+/// tick may have been in flight, or if the election is slow enough to be an outage.
 fn force_election(cluster: &Cluster, settings: &RunSettings) -> Result<Duration, Failure> {
     let Some(leader) = cluster.leader() else { return Ok(Duration::ZERO) };
     let old_term = cluster.leader_term();
     let was_settled = cluster.is_settled();
-    let worker_ttl = cluster.least_worker_ttl();
+    let graced_ttl = cluster.least_graced_ttl();
 
     let paused_at = cluster.clock().now();
     cluster.pause(&leader, settings.election * 3).expect("the leader is a member");
@@ -181,26 +238,39 @@ fn force_election(cluster: &Cluster, settings: &RunSettings) -> Result<Duration,
 
     // The new leader applies a tick that was in flight only after the election.
     let for_late_tick = if was_settled { Duration::ZERO } else { outage };
-    // The new leader also holds the lease clock back, so that each worker keeps its grace period.
-    let needed_ttl = outage + settings.election * WORKER_GRACE_ELECTIONS;
-    let for_worker = worker_ttl.map_or(Duration::ZERO, |ttl| needed_ttl.saturating_sub(ttl));
-    Ok(for_late_tick.max(for_worker))
+    // An outage is 2.5 election timeouts without evidence of a quorum. One of them is allowed here
+    // for the age of the last evidence, and for the first commit of the new leader.
+    let graced_ttl = graced_ttl.filter(|_| outage > settings.election * 3 / 2);
+    let needed_ttl = outage + settings.election * GRACE_ELECTIONS;
+    let for_grace = graced_ttl.map_or(Duration::ZERO, |ttl| needed_ttl.saturating_sub(ttl));
+    Ok(for_late_tick.max(for_grace.min(outage + settings.election)))
 }
 
 /// Grants a lease that is never renewed, and records that it must last for its full TTL.
 ///
 /// A tick precedes the grant in the log, so all members have that tick once they have settled.
-fn grant(cluster: &Cluster, ttl: Duration, checks: &HolderChecks) -> Result<(), Failure> {
-    let Some(leader) = cluster.leader() else { return Ok(()) };
+fn grant(
+    cluster: &Cluster,
+    ttl: Duration,
+    checks: &HolderChecks,
+) -> Result<Option<LeaseId>, Failure> {
+    let Some(leader) = cluster.leader() else { return Ok(None) };
     let (Some(process), Ok(store)) = (cluster.process_of(&leader), cluster.store(&leader)) else {
-        return Ok(());
+        return Ok(None);
     };
     let requested_at = cluster.local_time(process);
-    if let Ok(granted) = cluster.block_on(store.grant(ttl))? {
-        let until = Reliance::Until(deadline(requested_at, granted.ttl));
-        checks.record_grant(process, granted.id, granted.ttl, until);
-    }
-    Ok(())
+    let Ok(granted) = cluster.block_on(store.grant(ttl))? else { return Ok(None) };
+    let until = Reliance::Until(deadline(requested_at, granted.ttl));
+    checks.record_grant(process, granted.id, granted.ttl, until);
+    Ok(Some(granted.id))
+}
+
+/// Gives `lease` a key, and so a grace. Returns whether the put has succeeded.
+fn attach_key(cluster: &Cluster, lease: LeaseId) -> Result<bool, Failure> {
+    let Some(store) = cluster.leader().and_then(|leader| cluster.store(&leader).ok()) else {
+        return Ok(false);
+    };
+    Ok(cluster.block_on(store.put("graced", "").lease(lease))?.is_ok())
 }
 
 /// Returns whether the check can stop a member, and make it need a snapshot with only a few writes.

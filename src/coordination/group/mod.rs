@@ -4,26 +4,33 @@
 //! (`wait_queue/`) in it. A process that restarts therefore neither waits for its old key nor
 //! overwrites it. If a name has several keys, the newest key counts.
 
-use std::collections::BTreeMap;
+mod join;
+mod list;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
+use std::sync::Arc;
 use std::task::Waker;
 
 use bytes::Bytes;
 use futures_util::TryFutureExt;
 
+pub use self::join::GroupValue;
+use self::join::JoinLoop;
+pub use self::list::{GroupMembers, GroupMembersIter};
 use super::guard::LockGuard;
-use super::mirror::{Directory, DirectoryMirror};
+use super::mirror::{Directory, DirectoryMirror, DirectoryView};
 use super::name::ObjectName;
-use super::role::{RoleLoop, Tenure, TenureError, keep_role};
-use super::wait_queue::{EnterOptions, WaitQueue, is_entry_of_any_wait_queue};
+use super::role::{RoleLoop, TenureError, keep_role};
+use super::wait_queue::{EnterOptions, WaitQueue, is_entry_of_any_wait_queue, is_wait_queue_entry};
 use crate::api::call::Call;
 use crate::api::retry::LoopMonitor;
 use crate::api::watch::{
     Next, Pull, PullResult, RangeContents, WatchEnd, WatchEndState, WatchIter, impl_stream,
 };
 use crate::api::{
-    IntoBytes, KeyRange, KeyValue, ReservedKind, Session, SessionRef, Store, decode_text,
-    escape_name, unescape_name,
+    KeyRange, KeyValue, ReservedKind, Session, SessionRef, Store, decode_text, escape_name,
+    unescape_name,
 };
 use crate::base::ids::Revision;
 use crate::error::{Error, Result};
@@ -37,7 +44,7 @@ use crate::error::{Error, Result};
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
 /// let workers = store.group("workers");
 /// tokio::spawn(workers.join("worker-7", "10.0.0.7:8000"));
-/// for member in workers.members().await? {
+/// for member in &workers.members().await? {
 ///     println!("{} is at {}", member.name, member.value_str()?);
 /// }
 /// # Ok(())
@@ -57,7 +64,7 @@ pub struct Group {
 pub struct GroupMember {
     /// The name with which the member has joined.
     pub name: String,
-    /// The value with which the member has joined.
+    /// The latest value that the member has published.
     #[cfg_attr(feature = "serde", serde(with = "crate::base::text_or_bytes"))]
     pub value: Bytes,
     /// The revision of the registration. It increases whenever the member registers again.
@@ -86,26 +93,24 @@ impl Group {
     /// a crash, it stays for one [TTL](RoleLoop::ttl). If several processes join with one name, the
     /// group shows the newest registration. So a process that restarts replaces itself immediately.
     ///
+    /// The member stays in the list through an outage of the cluster, if it has contact again
+    /// within a few seconds after the quorum has returned. The loop keeps its old registration
+    /// until the new one exists, and its pauses do not grow while it cannot open a session. A TTL
+    /// below the default can be too short for this, because the start of an outage may count.
+    ///
+    /// `value` is text or bytes. To change the value later, pass a [`GroupValue`].
+    ///
     /// The loop has the errors of a [`RoleLoop`]. An empty `name` is invalid.
-    pub fn join<V: IntoBytes>(
+    pub fn join<V: Into<GroupValue>>(
         &self,
         name: &str,
         value: V,
     ) -> RoleLoop<impl Future<Output = Result<()>> + use<V>> {
-        let group = self.clone();
-        let name = name.to_owned();
-        let value = value.into_bytes();
-        keep_role(&self.store, "group", &self.name, (), move |tenure| {
-            group.clone().join_once(name.clone(), value.clone(), tenure).map_err(TenureError::Role)
-        })
-    }
-
-    async fn join_once(self, name: String, value: Bytes, tenure: Tenure) -> Result<()> {
-        let options = EnterOptions { value, ..EnterOptions::default() };
-        let directory = self.name.directory()?;
-        let guard = register(&self.store, &tenure.session, &directory, &name, options)?.await?;
-        tenure.begin(Some(&guard));
-        guard.run_while_held(tenure.stop.raised()).await
+        let join = JoinLoop::new(self.clone(), name.to_owned(), value.into());
+        let role = keep_role(&self.store, "group", &self.name, (), move |tenure| {
+            Arc::clone(&join).serve(tenure).map_err(TenureError::Role)
+        });
+        role.bridge_losses()
     }
 
     /// Returns the members in the order of their names. The read is linearizable.
@@ -116,11 +121,12 @@ impl Group {
     ///
     /// [`is_invalid`](crate::Error::is_invalid) if the name of the group is empty. Otherwise the
     /// errors of [`ListAndWatch`](crate::watch::ListAndWatch).
-    pub fn members(&self) -> Call<Vec<GroupMember>> {
+    pub fn members(&self) -> Call<GroupMembers> {
         let directory = self.name.directory();
         Call::new(&self.store, async move |context| {
-            let watch = context.store.watch(KeyRange::prefix(directory?));
-            Ok(list_members(&Directory::new(&RangeContents::read(&context, watch).await?)))
+            let view = GroupView { prefix: directory? };
+            let watch = context.store.watch(KeyRange::prefix(view.prefix.clone()));
+            view.derive(&Directory::new(&RangeContents::read(&context, watch).await?))
         })
     }
 
@@ -134,8 +140,9 @@ impl Group {
         let monitor = LoopMonitor::of_reader(&self.store, label);
         let directory = self.name.directory();
         Call::new(&self.store, async move |context| {
-            let mirror = DirectoryMirror::open(&context, directory?, &monitor).await?;
-            Ok(GroupWatcher { mirror, last: None, end_state: WatchEndState::default() })
+            let view = GroupView { prefix: directory? };
+            let mirror = DirectoryMirror::open(&context, view.prefix.clone(), &monitor).await?;
+            Ok(GroupWatcher { view, mirror, last: None, end_state: WatchEndState::default() })
         })
     }
 }
@@ -151,12 +158,17 @@ pub(super) fn register(
     if name.is_empty() {
         return Err(Error::invalid("the name of the process is empty: give each one its own name"));
     }
-    let directory = [directory, &escape_name(name.as_bytes()), b"/"].concat().into();
+    let directory = subdirectory(directory, name);
     let queue = WaitQueue { store: store.clone(), directory };
     let session_ref = SessionRef::new(store, session)?;
     Ok(Call::new(store, async move |context| {
         queue.enter(&session_ref, &options, &context.for_retries()).await
     }))
+}
+
+/// Returns the common prefix of the registrations of `name`.
+fn subdirectory(directory: &[u8], name: &str) -> Bytes {
+    [directory, &escape_name(name.as_bytes()), b"/"].concat().into()
 }
 
 /// Returns the newest registration of each name.
@@ -165,7 +177,7 @@ pub(super) fn newest_by_name<'a>(
 ) -> BTreeMap<Bytes, &'a KeyValue> {
     let mut newest = BTreeMap::new();
     for kv in kvs.filter(|kv| is_entry_of_any_wait_queue(kv)) {
-        let known = newest.entry(registered_name(kv)).or_insert(kv);
+        let known = newest.entry(registered_name(kv.key())).or_insert(kv);
         if known.create_revision() < kv.create_revision() {
             *known = kv;
         }
@@ -174,18 +186,51 @@ pub(super) fn newest_by_name<'a>(
 }
 
 /// Returns the name of the process to which a registration belongs.
-pub(super) fn registered_name(kv: &KeyValue) -> Bytes {
-    unescape_name(kv.key().rsplit(|byte| *byte == b'/').nth(1).unwrap_or_default())
+pub(super) fn registered_name(key: &[u8]) -> Bytes {
+    unescape_name(key.rsplit(|byte| *byte == b'/').nth(1).unwrap_or_default())
 }
 
-fn list_members(directory: &Directory) -> Vec<GroupMember> {
-    let to_member = |(name, kv): (Bytes, &KeyValue)| GroupMember {
-        name: String::from_utf8_lossy(&name).into_owned(),
-        value: Bytes::copy_from_slice(kv.value()),
-        joined_at: kv.create_revision(),
-    };
-    let newest = newest_by_name(directory.below(b"")).into_iter();
-    newest.filter(|(_, kv)| directory.is_readable(kv)).map(to_member).collect()
+/// Reads the members of a group from its keys.
+#[derive(Debug)]
+struct GroupView {
+    prefix: Bytes,
+}
+
+impl GroupView {
+    fn find_member(&self, directory: &Directory, name: &str) -> Option<GroupMember> {
+        let prefix = subdirectory(&self.prefix, name);
+        let registrations = directory.below(&prefix).filter(|kv| is_wait_queue_entry(&prefix, kv));
+        let newest = registrations.max_by_key(|kv| kv.create_revision())?;
+        directory.is_readable(newest).then(|| GroupMember {
+            name: name.to_owned(),
+            value: Bytes::copy_from_slice(newest.value()),
+            joined_at: newest.create_revision(),
+        })
+    }
+}
+
+impl DirectoryView for GroupView {
+    type State = GroupMembers;
+
+    fn derive(&self, directory: &Directory) -> Result<GroupMembers> {
+        let mut members = GroupMembers::default();
+        self.patch(directory, &mut members, directory.below(&self.prefix).map(KeyValue::key))?;
+        Ok(members)
+    }
+
+    fn patch<'a>(
+        &self,
+        directory: &Directory,
+        members: &mut GroupMembers,
+        keys: impl Iterator<Item = &'a [u8]>,
+    ) -> Result<bool> {
+        let names: BTreeSet<Bytes> = keys.map(registered_name).collect();
+        let mut has_changed = false;
+        for name in names.iter().filter_map(|name| str::from_utf8(name).ok()) {
+            has_changed |= members.set(name, self.find_member(directory, name));
+        }
+        Ok(has_changed)
+    }
 }
 
 /// A stream of the members of a group, returned by [`Group::watch`].
@@ -205,8 +250,9 @@ fn list_members(directory: &Directory) -> Vec<GroupMember> {
 #[derive(Debug)]
 #[must_use = "a watcher ends when it is dropped"]
 pub struct GroupWatcher {
+    view: GroupView,
     mirror: DirectoryMirror,
-    last: Option<Vec<GroupMember>>,
+    last: Option<GroupMembers>,
     end_state: WatchEndState,
 }
 
@@ -221,10 +267,10 @@ impl GroupWatcher {
 }
 
 impl Pull for GroupWatcher {
-    type Item = Vec<GroupMember>;
+    type Item = GroupMembers;
 
     fn try_pull(&mut self, waker: Option<&Waker>) -> PullResult<Self::Item> {
-        self.mirror.pull_state(waker, &mut self.last, |directory| Ok(list_members(directory)))
+        self.mirror.pull_state(waker, &mut self.last, &self.view)
     }
 
     fn store(&self) -> &Store {
@@ -236,4 +282,4 @@ impl Pull for GroupWatcher {
     }
 }
 
-impl_stream!(GroupWatcher, Vec<GroupMember>);
+impl_stream!(GroupWatcher, GroupMembers);

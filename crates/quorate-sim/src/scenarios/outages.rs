@@ -1,0 +1,278 @@
+//! Scenarios with the grace that leases have after an outage. The election timeout is one second.
+
+use std::time::Duration;
+
+use super::Scenario;
+use crate::{Builder, Cluster, Seed};
+use quorate::internals::sample;
+use quorate::{LeaseId, Store};
+
+const SECOND: Duration = Duration::from_secs(1);
+const TTL: Duration = Duration::from_secs(10);
+const GRACE: Duration = Duration::from_secs(6);
+
+/// The time by which a test can see the return of the quorum, or the end of a lease, too late.
+const MARGIN: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Copy, Debug)]
+enum OutageKind {
+    Crash,
+    Partition,
+    Freeze,
+    StalledDisks,
+}
+
+/// The majority that fails.
+#[derive(Clone, Copy, Debug)]
+enum Victims {
+    Followers,
+    LeaderAndFollower,
+    All,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct OutagePlan {
+    kind: OutageKind,
+    victims: Victims,
+    length: Duration,
+}
+
+/// Returns an outage of each kind, for each majority and each length in `seconds`.
+fn plans(seconds: &[u32]) -> Vec<OutagePlan> {
+    use OutageKind::{Crash, Freeze, Partition, StalledDisks};
+    let mut plans = Vec::new();
+    for kind in [Crash, Partition, Freeze, StalledDisks] {
+        for victims in [Victims::Followers, Victims::LeaderAndFollower, Victims::All] {
+            let plan = |count: &u32| OutagePlan { kind, victims, length: SECOND * *count };
+            plans.extend(seconds.iter().map(plan));
+        }
+    }
+    plans
+}
+
+/// Returns a new cluster for a sample of the [`plans`].
+fn cases(stride: usize, seconds: &[u32]) -> impl Iterator<Item = (Scenario, OutagePlan)> {
+    let seeded = sample(stride, plans(seconds).into_iter().zip(0..));
+    seeded.map(|(plan, seed)| (Scenario::of(Builder::new(Seed::new(seed))), plan))
+}
+
+impl Scenario {
+    /// Runs through an outage, until the cluster commits again.
+    fn run_outage(&self, plan: OutagePlan) {
+        let cluster = &self.cluster;
+        let leader = cluster.wait_for_leader().unwrap();
+        let store = self.store(&leader);
+        let mut names = cluster.names();
+        names.sort_by_key(|name| *name != leader);
+        let victims = match plan.victims {
+            Victims::Followers => &names[1..],
+            Victims::LeaderAndFollower => &names[..2],
+            Victims::All => &names[..],
+        };
+        for name in victims {
+            match plan.kind {
+                OutageKind::Crash => cluster.crash(name).unwrap(),
+                OutageKind::Partition => cluster.isolate(name).unwrap(),
+                OutageKind::Freeze => cluster.pause(name, plan.length).unwrap(),
+                OutageKind::StalledDisks => cluster.stall_disk(name, plan.length).unwrap(),
+            }
+        }
+        // A disk stalls only when it has something to write.
+        cluster.spawn(async move { drop(store.put("during", "").await) });
+        self.run(plan.length);
+
+        cluster.heal();
+        for name in victims.iter().filter(|name| !cluster.is_up(name).unwrap()) {
+            cluster.start(name).unwrap();
+        }
+        self.wait(self.leader_store().put("after", "")).unwrap();
+    }
+
+    fn leader_store(&self) -> Store {
+        self.store(&self.cluster.wait_for_leader().unwrap())
+    }
+
+    /// Grants a lease, and attaches a key to it. The id replaces "LEASE" in the key.
+    fn lease_with_key(&self, ttl: Duration, key: &str, value: &'static str) -> LeaseId {
+        let store = self.leader_store();
+        let lease = self.wait(store.grant(ttl)).unwrap().id;
+        let key = key.replace("LEASE", &format!("{:x}", lease.get()));
+        self.wait(store.put(key, value).lease(lease)).unwrap();
+        self.run(SECOND);
+        lease
+    }
+
+    /// Runs until the leader has no lease left. Returns how long that has taken.
+    fn time_until_leases_end(&self) -> Duration {
+        let began = self.cluster.clock().now();
+        let have_ended =
+            |cluster: &Cluster| cluster.leader().is_some() && cluster.remaining_ttls().is_empty();
+        assert!(self.cluster.run_until(TTL * 2, have_ended).unwrap(), "a lease does not end");
+        self.cluster.clock().now() - began
+    }
+}
+
+/// LSE-35, LSE-36
+#[test]
+fn an_abandoned_key_ends_after_the_grace_and_within_its_ttl() {
+    for (scenario, plan) in cases(5, &[1, 3, 5, 9, 15, 60]) {
+        scenario.lease_with_key(TTL, "k", "");
+        scenario.run_outage(plan);
+        let left = scenario.time_until_leases_end();
+        assert!((GRACE - MARGIN..TTL + MARGIN).contains(&left), "{plan:?}: {left:?}");
+    }
+}
+
+/// LSE-35, LSE-36: The client renews its lease as a client of etcd does. Other writes make the
+/// leader propose ticks during the outage.
+#[test]
+fn a_client_that_keeps_renewing_keeps_its_key() {
+    for (scenario, plan) in cases(5, &[7, 15, 60]) {
+        let store = scenario.client("holder", &scenario.others[0]);
+        let lease = scenario.wait(store.grant(TTL)).unwrap().id;
+        scenario.wait(store.put("k", "").lease(lease)).unwrap();
+        let clock = scenario.cluster.clock();
+        scenario.cluster.spawn(async move {
+            loop {
+                let is_renewed = store.keep_alive(lease).await.is_ok();
+                clock.sleep(if is_renewed { TTL / 3 } else { SECOND / 2 }).await;
+            }
+        });
+        let other = scenario.leader_store();
+        let clock = scenario.cluster.clock();
+        scenario.cluster.spawn(async move {
+            loop {
+                // Only the tick before the grant matters.
+                let _ = other.grant(TTL).timeout(SECOND / 4).await;
+                clock.sleep(SECOND / 4).await;
+            }
+        });
+        scenario.run(SECOND * 3);
+        scenario.run_outage(plan);
+        scenario.run(TTL + SECOND);
+        assert!(scenario.cluster.member_with_lease(lease).is_some(), "{plan:?}");
+    }
+}
+
+/// LSE-36: The followers receive heartbeats, and do not see that an entry waits.
+#[test]
+fn a_leader_whose_entries_are_lost_causes_an_outage() {
+    let scenario = Scenario::new();
+    scenario.lease_with_key(TTL, "k", "");
+    scenario.cluster.limit_envelope_size(&scenario.leader, 1000).unwrap();
+    scenario.start(scenario.leader_store().put("large", vec![0; 2000]));
+    let is_replaced =
+        |cluster: &Cluster| cluster.leader().is_some_and(|leader| leader != scenario.leader);
+    assert!(scenario.cluster.run_until(TTL * 2, is_replaced).unwrap());
+    scenario.cluster.heal();
+    let left = scenario.time_until_leases_end();
+    assert!(left.abs_diff(GRACE) < MARGIN, "{left:?}");
+}
+
+/// LSE-35: A further outage neither takes the rest of the grace, nor starts it again.
+#[test]
+fn the_time_between_outages_counts() {
+    // A member that starts does not know the time since the last tick (LSE-16).
+    let keeps_running = |plan: &OutagePlan| !matches!(plan.kind, OutageKind::Crash);
+    for (scenario, plan) in cases(2, &[8]).filter(|(_, plan)| keeps_running(plan)) {
+        scenario.lease_with_key(TTL, "k", "");
+        scenario.run_outage(plan);
+        for _ in 0..2 {
+            scenario.run(SECOND * 2);
+            scenario.run_outage(plan);
+        }
+        let left = scenario.time_until_leases_end();
+        assert!((SECOND..SECOND * 3).contains(&left), "{plan:?}: {left:?}");
+    }
+}
+
+const FREEZE: OutagePlan =
+    OutagePlan { kind: OutageKind::Freeze, victims: Victims::All, length: Duration::from_secs(15) };
+
+/// LSE-37
+#[test]
+fn a_registration_has_a_grace_but_locks_elections_and_shards_have_none() {
+    for has_group in [false, true] {
+        let scenario = Scenario::new();
+        let store = scenario.client("holder", "a");
+        let session = scenario.wait(store.session(TTL)).unwrap();
+        let _guard = scenario.wait(store.lock("l").acquire().session(&session)).unwrap();
+        let _leadership = scenario.wait(store.election("e").campaign(&session, "v")).unwrap();
+        scenario.start(store.shards("s", 2).run("holder", async |_| Ok::<_, String>(())));
+        if has_group {
+            scenario.start(store.group("g").join("holder", ""));
+        }
+        scenario.run(SECOND);
+        scenario.cluster.crash_client("holder").unwrap();
+        scenario.run_outage(FREEZE);
+        let left = scenario.time_until_leases_end();
+        let expected = if has_group { GRACE } else { Duration::ZERO };
+        assert!(left.abs_diff(expected) < MARGIN, "{has_group}: {left:?}");
+    }
+}
+
+/// LSE-35, LSE-37
+#[test]
+fn a_key_keeps_the_grace_or_what_it_had_left_unless_it_is_a_lock_of_etcd() {
+    for (ttl, key, value, expected) in [
+        (SECOND * 3, "k", "", SECOND * 2),
+        (SECOND * 30, "k", "", SECOND * 14),
+        (TTL, "service/LEASE", "address", GRACE),
+        (TTL, "lock/LEASE", "", Duration::ZERO),
+    ] {
+        let scenario = Scenario::new();
+        let lease = scenario.lease_with_key(ttl, key, value);
+        scenario.run_outage(FREEZE);
+        let info = scenario.wait(scenario.store(&scenario.others[0]).time_to_live(lease)).unwrap();
+        let reported = info.remaining.unwrap_or_default();
+        assert!(reported.abs_diff(expected) < MARGIN, "{key}, {ttl:?}: {reported:?}");
+        let left = scenario.time_until_leases_end();
+        assert!(left.abs_diff(expected) < MARGIN, "{key}, {ttl:?}: {left:?}");
+    }
+}
+
+/// LSE-36: The last tick is six seconds old when the leader fails.
+#[test]
+fn an_ordinary_leader_change_gives_no_grace() {
+    for seed in sample(5, 0..20) {
+        let scenario = Scenario::of(Builder::new(Seed::new(seed)));
+        scenario.lease_with_key(TTL, "k", "");
+        scenario.run(SECOND * 5);
+        if seed % 2 == 0 {
+            scenario.cluster.crash(&scenario.leader).unwrap();
+        } else {
+            scenario.cluster.isolate(&scenario.leader).unwrap();
+        }
+        let left = scenario.time_until_leases_end();
+        assert!(left.abs_diff(SECOND * 4) < MARGIN, "seed {seed}: {left:?}");
+    }
+}
+
+/// LSE-38
+#[test]
+fn the_lock_of_a_dead_holder_is_free_within_its_ttl_after_an_outage() {
+    for has_key in [false, true] {
+        for (scenario, plan) in cases(5, &[15]) {
+            let store = scenario.client("holder", "a");
+            let session = scenario.wait(store.session(TTL)).unwrap();
+            let _guard = scenario.wait(store.lock("l").acquire().session(&session)).unwrap();
+            if has_key {
+                scenario.lease_with_key(TTL, "k", "");
+            } else {
+                scenario.run(SECOND);
+            }
+            scenario.cluster.crash_client("holder").unwrap();
+            scenario.run_outage(plan);
+
+            let began = scenario.cluster.clock().now();
+            let _next = scenario.wait(scenario.leader_store().lock("l").acquire()).unwrap();
+            let waited = scenario.cluster.clock().now() - began;
+            let limit = match plan.kind {
+                OutageKind::Crash | OutageKind::StalledDisks => TTL,
+                OutageKind::Partition | OutageKind::Freeze if has_key => GRACE,
+                OutageKind::Partition | OutageKind::Freeze => Duration::ZERO,
+            };
+            assert!(waited < limit + MARGIN, "{plan:?}, {has_key}: {waited:?}");
+        }
+    }
+}

@@ -13,8 +13,9 @@ use crate::rest::snapshot_log_bytes;
 
 const WORKLOADS: &str = "\
 Workloads:
-  put get-lin get-ser get-under-writes range count txn-cas delete load disk
+  put get-lin get-ser get-under-writes range count txn-cas transact delete load disk
   watch-same watch-distinct watch-same-paced watch-distinct-paced watch-idle
+  watch-late cache-read group-join group-join-kept hot-counter hot-counter-burst
   lease lease-expiry idle-sessions mutex jobs idle-jobs failover
   lock-cycle lock-try lock-write lock-release-write one-lock-write one-lock-release-write
   lock-burst lock-timeouts lock-hand-over semaphore-hand-over election-hand-over
@@ -22,8 +23,8 @@ Workloads:
   join member-changes (with --members 3) resize (with --members 1)
   rest soak (not together with others)
   noisy (with --features tcp)
-  with --via clients: put get-lin mutex jobs idle-clients failover soak,
-    and lock-cycle to one-lock-release-write";
+  with --via clients: put get-lin mutex jobs idle-clients idle-sessions failover soak
+    hot-counter hot-counter-burst, and lock-cycle to one-lock-release-write";
 
 /// Measures clusters under load, and prints a line of JSON for each measurement.
 #[derive(Clone, Debug, Parser)]
@@ -48,7 +49,7 @@ pub(crate) struct LoadOptions {
     /// The numbers of concurrent callers [default: depends on the workload]
     #[arg(long, value_delimiter = ',')]
     concurrency: Option<Vec<usize>>,
-    /// The numbers of watchers [default: 1,100,1000, and 10000 for watch-idle]
+    /// The numbers of watchers [default: depends on the workload]
     #[arg(long, value_delimiter = ',')]
     watchers: Option<Vec<usize>>,
     /// The numbers of watch sets, each read by one task. With 0, each watcher has its own task
@@ -148,10 +149,14 @@ pub(crate) struct LoadOptions {
     #[arg(long, value_delimiter = ',', default_value = "3,64")]
     #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub(crate) connections: Vec<usize>,
-    /// The number of clients in the workload `idle-clients`
+    /// The number of clients in `idle-clients`, and in `idle-sessions` with --via clients
     #[arg(long, default_value_t = 1000)]
     #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub(crate) idle_clients: usize,
+    /// The number of processes that run the clients of `idle-sessions`
+    #[arg(long, default_value_t = 1)]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
+    pub(crate) client_processes: usize,
     /// The program of etcd, against which the workloads also run. Requires --via clients
     #[arg(long, requires = "etcd_client")]
     pub(crate) etcd: Option<PathBuf>,

@@ -13,7 +13,7 @@ use crate::args::{Compaction, LoadOptions};
 use crate::callers::{CallerResults, Callers, FILLERS, LoadCaller, LoadWorkload, Window};
 use crate::callers::{create_callers, fill, merge_results};
 use crate::cluster::LoadCluster;
-use crate::compare_and_set::{ContendedKey, ContendedTransact, OwnKeys};
+use crate::compare_and_set::{ContendedKey, ContendedTransact, OwnKeys, OwnKeysTransact};
 use crate::histogram::LatencyHistogram;
 use crate::locks::cycles::CycleLoad;
 use crate::pacer::Pacer;
@@ -78,6 +78,8 @@ impl Bench {
             "range" => self.ranges(),
             "count" => self.counts(),
             "txn-cas" => self.compare_and_sets(),
+            "transact" => self.transacts(),
+            "hot-counter" | "hot-counter-burst" => self.hot_counter(workload),
             "delete" => self.deletes(),
             "load" => self.load(),
             "watch-same" => self.watches("watch-same", true, None),
@@ -87,6 +89,9 @@ impl Bench {
                 self.watches("watch-distinct-paced", false, Some(self.options.rate))
             }
             "watch-idle" => self.puts_with_idle_watchers(),
+            "watch-late" => self.late_watchers(),
+            "cache-read" => self.cache_reads(),
+            "group-join" | "group-join-kept" => self.group_joins(workload),
             "lease" => self.leases(),
             "lease-expiry" => self.expiry(),
             "idle-sessions" => self.idle_sessions(),
@@ -210,6 +215,14 @@ impl Bench {
             self.measure("transact-contended", CONTENDING_CALLERS, &workload, || {
                 Ok(attempts_record(&workload.0))
             })?;
+        }
+        Ok(())
+    }
+
+    fn transacts(&mut self) -> BoxResult<()> {
+        self.fill_once()?;
+        for concurrency in self.options.concurrency(&CAS_CALLERS) {
+            self.repeat("transact", concurrency, &Arc::new(OwnKeysTransact))?;
         }
         Ok(())
     }
@@ -418,7 +431,11 @@ impl Bench {
         Ok(())
     }
 
-    fn fill(&self, count: u64, name: fn(u64) -> Vec<u8>) -> BoxResult<(CallerResults, Duration)> {
+    pub(crate) fn fill(
+        &self,
+        count: u64,
+        name: fn(u64) -> Vec<u8>,
+    ) -> BoxResult<(CallerResults, Duration)> {
         fill(&self.callers, self.create_callers(FILLERS)?, count, name)
     }
 

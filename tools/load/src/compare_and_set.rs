@@ -213,3 +213,24 @@ impl LoadWorkload for ContendedTransact {
         response.attempts > 0
     }
 }
+
+/// Like [`OwnKeys`], but with `Store::transact`. The transactions have no conflicts.
+pub(crate) struct OwnKeysTransact;
+
+impl LoadWorkload for OwnKeysTransact {
+    type LoadCall = BoxedTransact;
+
+    fn begin(&self, caller: &mut LoadCaller) -> Option<BoxedTransact> {
+        let key = Bytes::from(key(caller.number));
+        let value = caller.value.clone();
+        let call = caller.store.transact(async move |tx| {
+            tx.get(key.clone()).await?;
+            tx.put(key, value)
+        });
+        Some(Box::new(call))
+    }
+
+    fn is_correct(&self, _caller: &mut LoadCaller, response: &TransactResponse<()>) -> bool {
+        response.attempts == 1
+    }
+}

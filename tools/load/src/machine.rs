@@ -28,14 +28,7 @@ pub(crate) struct CpuTimes {
 impl CpuTimes {
     /// Reads the CPU times. The `process` time includes the processes with the ids in `others`.
     pub(crate) fn read(others: &[u32]) -> Self {
-        let time_of = |id: &u32| {
-            let stat = read(&format!("/proc/{id}/stat"));
-            // The name of the process is in parentheses and may contain spaces.
-            let fields: Vec<&str> =
-                stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-            (number(&fields, 11) + number(&fields, 12)) / TICKS
-        };
-        let process = others.iter().chain(&[std::process::id()]).map(time_of).sum();
+        let process = others.iter().copied().chain([std::process::id()]).map(cpu_seconds).sum();
 
         let stat = read("/proc/stat");
         let fields: Vec<&str> =
@@ -44,6 +37,32 @@ impl CpuTimes {
         let busy: f64 = [1, 2, 3, 6, 7, 8].iter().map(|&at| number(&fields, at)).sum();
         Self { process, busy: busy / TICKS, steal: number(&fields, 8) / TICKS }
     }
+}
+
+/// Returns the CPU time of a process, or 0 if the process does not exist.
+///
+/// The ticks in `/proc` are too coarse for idle members and for short measurements.
+#[cfg(target_os = "linux")]
+pub(crate) fn cpu_seconds(process: u32) -> f64 {
+    let mut clock = 0;
+    let mut time = std::mem::MaybeUninit::uninit();
+    #[expect(unsafe_code, reason = "rustix cannot read the clock of another process")]
+    // SAFETY: each function writes only to the local variable that it receives. A successful
+    // `clock_gettime` initializes `time`.
+    let time: libc::timespec = unsafe {
+        if libc::clock_getcpuclockid(process.cast_signed(), &raw mut clock) != 0
+            || libc::clock_gettime(clock, time.as_mut_ptr()) != 0
+        {
+            return 0.0;
+        }
+        time.assume_init()
+    };
+    time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn cpu_seconds(_: u32) -> f64 {
+    0.0
 }
 
 /// Returns the load average of the last minute.

@@ -41,7 +41,8 @@
 //! `--via clients` has its own workloads, which `clients/mod.rs` describes. `rest.rs` and `soak.rs`
 //! describe the workloads that measure memory and disk use. `clients/noisy.rs` describes `noisy`,
 //! and `jobs.rs` describes `jobs` and `idle-jobs`. `waiting.rs` describes the workloads in which
-//! many callers, schedules or jobs wait, and `locks/cycles.rs` the cycles of locks.
+//! many callers, schedules or jobs wait, and `locks/cycles.rs` the cycles of locks. `counter.rs`
+//! describes the hot counter, and `views.rs` the workloads of groups, late watchers and caches.
 
 #![expect(
     clippy::disallowed_methods,
@@ -59,6 +60,7 @@ mod callers;
 mod clients;
 mod cluster;
 mod compare_and_set;
+mod counter;
 mod disk;
 mod failover;
 #[cfg(feature = "tcp")]
@@ -78,6 +80,7 @@ mod soak;
 mod steals;
 #[cfg(feature = "tcp")]
 mod tcp;
+mod views;
 mod waiting;
 mod watching;
 mod workloads;

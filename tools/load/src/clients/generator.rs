@@ -92,6 +92,7 @@ pub(crate) fn run<C: LoadClient>() -> ClientResult<()> {
             "get-lin" => task.gets().await,
             "mutex" => task.hand_overs().await,
             "idle-clients" => task.idle_clients().await,
+            "idle-sessions" => task.idle_sessions().await,
             "failover-put" => task.put_after_failure().await,
             "failover-lock" => task.hold_lock().await,
             other => Err(format!("unknown workload {other}").into()),
@@ -207,6 +208,31 @@ impl<C: LoadClient> ClientTask<C> {
             }
         }
         Ok(json!({}))
+    }
+
+    /// Connects clients with a session each, and prints an empty result. After the next line,
+    /// returns the number of lost sessions.
+    async fn idle_sessions(&self) -> ClientResult<Value> {
+        let members = read_members::<C>(&self.input)?;
+        let mut connecting = JoinSet::<ClientResult<_>>::new();
+        for _ in 0..number(&self.input, "connections")? {
+            let (addresses, tls) = members.clone();
+            connecting.spawn(async move {
+                // Real clients do not start together, so spread them over one renewal interval.
+                sleep((IDLE_TTL / 3).mul_f64(fastrand::f64())).await;
+                let client = C::connect(&addresses, tls).await?;
+                Ok((client.session(IDLE_TTL).await?, client))
+            });
+        }
+        let clients = connecting.join_all().await.into_iter().collect::<ClientResult<Vec<_>>>()?;
+        println!("{}", json!({}));
+        read_line()?;
+
+        let mut lost = 0;
+        for (session, client) in &clients {
+            lost += u64::from(!client.is_alive(session).await?);
+        }
+        Ok(json!(lost))
     }
 
     /// Connects idle clients, and prints an empty result. The next line says that the member is

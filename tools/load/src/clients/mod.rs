@@ -7,13 +7,17 @@
 //! - `mutex`: 16 callers hand one lock over. Each has its own connection.
 //! - `jobs`: `jobs.rs` describes it. etcd has no job queue.
 //! - `lock-cycle` and the other cycles of locks: `locks.rs` describes them. Only quorate runs them.
+//! - `hot-counter` and `hot-counter-burst`: `counter.rs` describes them. Only quorate runs them.
+//! - `idle-sessions`: `idle.rs` describes it. Only quorate runs it.
 //! - `failover`: a member or a client fails. `failover.rs` describes it.
 //! - `soak`: clients come and go for a long time. `soak.rs` describes it.
 //! - `idle-clients`: one member has all clients, each with a session and a watcher. This measures
 //!   the memory of that member, and the time until all clients work again after it is killed.
 
+mod counter;
 mod failover;
 pub(crate) mod generator;
+mod idle;
 mod jobs;
 mod locks;
 mod noisy;
@@ -68,6 +72,13 @@ pub(crate) fn measure(workload: &str, options: &LoadOptions) -> BoxResult<()> {
     }
     if let Some(load) = CycleLoad::named(workload) {
         return locks::measure(workload, load, options);
+    }
+    if matches!(workload, "hot-counter" | "hot-counter-burst") {
+        return counter::measure(workload, options);
+    }
+    if workload == "idle-sessions" {
+        let bench = ClientBench { options, etcd: None };
+        return (0..options.repeat).try_for_each(|_| bench.idle_sessions());
     }
     if workload == "soak" {
         return ClientBench { options, etcd: None }.soak();

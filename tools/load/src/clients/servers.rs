@@ -125,6 +125,11 @@ impl ServerCluster {
         Ok(())
     }
 
+    /// Returns the counter `syncs` or `last_index` of a member of quorate.
+    pub(super) fn counter(&mut self, at: usize, name: &str) -> BoxResult<u64> {
+        Ok(self.member(at)?.request(&json!("counters"))?[name].as_u64().ok_or("unknown counter")?)
+    }
+
     pub(super) fn process_ids(&self) -> Vec<u32> {
         self.members.iter().flatten().map(|member| member.child.id()).collect()
     }
@@ -235,6 +240,12 @@ pub(crate) fn run_member(options: &LoadOptions) -> BoxResult<()> {
         if line == "put" {
             node.store().put("probe", "x").wait()?;
             print_time();
+            continue;
+        }
+        if line == "counters" {
+            let status = node.status();
+            let last_index = status.raft.last_index.get();
+            println!("{}", json!({ "syncs": status.disk.syncs, "last_index": last_index }));
             continue;
         }
         if line == "heap" {

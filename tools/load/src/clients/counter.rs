@@ -1,0 +1,19 @@
+//! The hot counter with `--via clients`: the callers share `--connections` clients in this process.
+
+use super::servers::ServerCluster;
+use crate::args::LoadOptions;
+use crate::{BoxResult, counter};
+
+pub(super) fn measure(name: &str, options: &LoadOptions) -> BoxResult<()> {
+    let mut cluster = ServerCluster::start(options, None)?;
+    let leader = cluster.leader()?;
+    for at in 0..options.members {
+        cluster.serve(at)?;
+    }
+    for connections in &options.connections {
+        let connect = |number| cluster.connect(options, (leader + number) % options.members);
+        let stores = (0..*connections).map(connect).collect::<BoxResult<Vec<_>>>()?;
+        counter::measure(name, options, &stores, || cluster.counter(leader, "last_index"))?;
+    }
+    Ok(())
+}

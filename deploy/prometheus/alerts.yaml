@@ -127,7 +127,7 @@ groups:
       - alert: QuorateRoleStalled
         expr: quorate_alarm{kind="role_stalled"} > 0
         labels: {severity: warning}
-        annotations: {summary: The work of a role has stalled}
+        annotations: {summary: The work of a role has stalled or is not polled}
       - alert: QuorateRoleFailing
         expr: quorate_alarm{kind="role_failing"} > 0
         for: 10m

@@ -128,6 +128,8 @@ alarm_kinds! {
     /// A file with certificates has become unusable, so the member could not start again.
     CertificateUnusable = "certificate_unusable",
     /// The work of a role on this node has stalled, now or within the last five minutes.
+    ///
+    /// Also raised while a loop [is not polled](crate::role::RoleLoop#work-that-blocks).
     RoleStalled = "role_stalled",
     /// The work of a role on this node has failed three times within the last five minutes.
     RoleFailing = "role_failing",

@@ -18,6 +18,7 @@ pub mod lock_record;
 pub mod log_limit;
 pub mod members;
 mod park;
+pub mod poll_records;
 pub mod random;
 #[cfg(feature = "metrics")]
 pub mod role_metrics;

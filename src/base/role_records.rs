@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::alarm::{Alarm, AlarmKind};
 use super::lock_record::LockRecord;
+use super::poll_records::PollRecords;
 use super::sync::Mutex;
 use super::time::Instant;
 
@@ -34,6 +35,8 @@ pub struct RoleRecords {
     loops: Mutex<BTreeMap<&'static str, BTreeMap<String, Arc<RoleRecord>>>>,
     /// The locks that callers acquire without a loop.
     pub locks: LockRecord,
+    /// The polls of each running loop.
+    pub polls: PollRecords,
 }
 
 /// The record of one role.
@@ -69,9 +72,8 @@ pub struct RoleCounts {
 impl RoleRecords {
     /// Returns the record of a role, and creates it if needed.
     pub fn get(&self, kind: &'static str, name: &[u8], directory: &[u8]) -> Arc<RoleRecord> {
-        let shorten = |bytes: &[u8]| bytes[..bytes.len().min(MAX_NAME_BYTES)].to_vec();
         let mut name = shorten(name).escape_ascii().to_string();
-        let mut directory = shorten(directory);
+        let mut directory = shorten(directory).to_vec();
         let mut kinds = self.loops.lock();
         let records = kinds.entry(kind).or_default();
         if records.len() >= MAX_NAMES && !records.contains_key(&name) {
@@ -94,8 +96,14 @@ impl RoleRecords {
         records.retain(|record| is_readable(&record.directory));
         let failing = records.iter().filter_map(|record| record.failure_alarm(now));
         let stalled = records.iter().filter_map(|record| record.stall_alarm(now));
+        let stalled = stalled.chain(self.polls.alarms(now, is_readable, MAX_ALARMS));
         failing.take(MAX_ALARMS).chain(stalled.take(MAX_ALARMS)).collect()
     }
+}
+
+/// Returns the part of a name or a directory that a record keeps.
+pub(super) fn shorten(bytes: &[u8]) -> &[u8] {
+    &bytes[..bytes.len().min(MAX_NAME_BYTES)]
 }
 
 impl RoleRecord {

@@ -75,10 +75,11 @@ impl ClientMetrics {
         }
         let labels = [Label::new("cluster", cluster.to_string()), Label::new("member", "")];
         self.roles.publish(roles, &labels, &mut gauges);
-        if gauges.is_empty() {
+        let alarms = roles.alarms(now, |_| true);
+        // A runner of schedules has no gauge, but can have an alarm.
+        if gauges.is_empty() && alarms.is_empty() {
             return gauges;
         }
-        let alarms = roles.alarms(now, |_| true);
         for kind in [AlarmKind::RoleStalled, AlarmKind::RoleFailing] {
             let labels = [&labels[..], &[Label::new("kind", kind.name())]].concat();
             let is_raised = alarms.iter().any(|alarm| alarm.kind == kind);

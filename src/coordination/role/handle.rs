@@ -8,7 +8,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use super::{RoleLog, RoleOptions, StopCause, StopSignal};
-use crate::api::call::Notice;
+use crate::api::call::{Notice, PollMonitor};
 use crate::api::retry::{LoopErrors, LoopMonitor};
 use crate::api::{Fence, Session, Store};
 use crate::base::ids::Revision;
@@ -137,6 +137,8 @@ impl fmt::Debug for RoleHandle {
 pub(in crate::coordination) struct RoleControl {
     pub(super) store: Store,
     pub(in crate::coordination) monitor: Arc<LoopMonitor>,
+    /// Every poll of the loop goes through this monitor.
+    pub(in crate::coordination) polls: Arc<PollMonitor>,
     /// Raised when the whole loop must stop.
     pub(in crate::coordination) loop_stop: StopSignal,
     state: Mutex<RoleState>,
@@ -180,10 +182,15 @@ impl HeldRole {
 }
 
 impl RoleControl {
-    pub(in crate::coordination) fn new(store: &Store, label: String) -> Self {
+    pub(in crate::coordination) fn new(
+        store: &Store,
+        label: String,
+        polls: Arc<PollMonitor>,
+    ) -> Self {
         Self {
             store: store.clone(),
             monitor: LoopMonitor::new(store, label),
+            polls,
             loop_stop: StopSignal::default(),
             state: Mutex::default(),
         }
@@ -264,6 +271,7 @@ pub(in crate::coordination) struct EndOnDrop(pub(in crate::coordination) Arc<Rol
 impl Drop for EndOnDrop {
     fn drop(&mut self) {
         self.0.state.lock().has_ended = true;
+        self.0.polls.end();
         self.0.end_role("the loop was dropped");
     }
 }

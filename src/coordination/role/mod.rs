@@ -51,7 +51,7 @@ pub(super) use self::watchdog::{ProgressPromise, ProgressReporter};
 pub(super) use self::work::{Contained, WorkFailure, panic_failure};
 pub use self::work_error::WorkError;
 use crate::api::Store;
-use crate::api::call::polled_after_completion;
+use crate::api::call::{PollMonitor, polled_after_completion};
 use crate::coordination::name::ObjectName;
 use crate::error::Error;
 
@@ -121,6 +121,13 @@ pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 /// The work owns the guard that it receives, and can pass it to other tasks. That guard does not
 /// keep the role, and dropping it does not release the role. Work that releases it, or resigns,
 /// continues without the role, and its result counts as usual.
+///
+/// # Work that blocks
+///
+/// Work may block the thread of its own loop. But other loops in the same task cannot run
+/// meanwhile, although they keep their roles and can win new ones. A loop that was woken, and is
+/// not polled for 10 s, raises an [alarm](crate::admin::AlarmKind::RoleStalled). So if loops share
+/// a task, move blocking work to its own thread, and await the result.
 ///
 /// # Errors
 ///
@@ -223,7 +230,9 @@ where
     E: WorkError<K>,
 {
     let log = RoleLog::new(store, kind, name);
-    let control = Arc::new(RoleControl::new(store, log.name.to_string()));
+    // A loop with an invalid name fails in its first poll.
+    let polls = PollMonitor::new(store, kind, name, &name.directory().unwrap_or_default());
+    let control = Arc::new(RoleControl::new(store, log.name.to_string(), polls));
     let tenures = run_tenures(EndOnDrop(Arc::clone(&control)), log, serve);
     RoleLoop { control, tenures: Some(Box::pin(tenures)), own_options }
 }
@@ -430,10 +439,10 @@ where
     type Output = Result<T, E>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Some(tenures) = &mut self.tenures else {
+        let Self { control, tenures: Some(tenures), .. } = &mut *self else {
             return Poll::Ready(Err(polled_after_completion().into()));
         };
-        let result = ready!(tenures.as_mut().poll(context));
+        let result = ready!(control.polls.poll(context, |context| tenures.as_mut().poll(context)));
         self.tenures = None;
         Poll::Ready(result)
     }

@@ -20,10 +20,10 @@ use super::record::{RunWrite, ScheduleDefinition, ScheduleRecord, job_id};
 use super::steady_clock::without_jumps;
 use super::timetable::Timetable;
 use super::{Schedules, StoredRecord, UndecodableRecord, all_records, declare, name_of};
-use crate::api::call::{CallContext, polled_after_completion};
+use crate::api::call::{CallContext, PollMonitor, polled_after_completion};
 use crate::api::retry::{LoopMonitor, Retry, pause};
 use crate::api::watch::{Pull, RangeUpdate, Reflector};
-use crate::api::{KeyValue, Store, run_fenced};
+use crate::api::{KeyValue, ReservedKind, Store, run_fenced};
 use crate::base::codec::checksum;
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::log_limit::{LOG_PAUSE, LogLimit};
@@ -32,6 +32,9 @@ use crate::base::wall_clock::WallClock;
 use crate::coordination::queue::KeyCondition;
 use crate::coordination::role::{EndOnDrop, RoleControl, RoleHandle, run_unless};
 use crate::error::{Error, Result};
+
+/// The name of a runner in the log and in alarms.
+const RUNNER_LABEL: &str = "runner of schedules";
 
 /// The longest time for which a runner sleeps. The runner therefore notices a jump of the wall
 /// clock within this time.
@@ -74,7 +77,7 @@ const MAX_CONCURRENT_RUNS: usize = 32;
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct ScheduleRunner<S = Pending<()>> {
     store: Store,
-    handle: RoleHandle,
+    control: Arc<RoleControl>,
     /// `None` after the runner has completed.
     steps: Option<Pin<Box<dyn Future<Output = Result<()>> + Send>>>,
     stop: Pin<Box<S>>,
@@ -87,9 +90,9 @@ impl ScheduleRunner {
     ) -> Self {
         let Schedules { store, clock } = schedules.clone();
         let context = CallContext::new(store.clone()).for_retries();
-        let control = Arc::new(RoleControl::new(&store, "runner of schedules".to_owned()));
-        let handle = RoleHandle::new(Arc::clone(&control));
-        let running = EndOnDrop(control);
+        let polls = PollMonitor::new(&store, RUNNER_LABEL, b"", &ReservedKind::Schedule.prefix());
+        let control = Arc::new(RoleControl::new(&store, RUNNER_LABEL.to_owned(), polls));
+        let running = EndOnDrop(Arc::clone(&control));
         let steps = async move {
             let RoleControl { monitor, loop_stop, .. } = &*running.0;
             let clock = without_jumps(&context.store, clock);
@@ -104,13 +107,13 @@ impl ScheduleRunner {
             };
             run_unless(loop_stop.raised(), Box::pin(run)).await.unwrap_or(Ok(()))
         };
-        Self { store, handle, steps: Some(Box::pin(steps)), stop: Box::pin(pending()) }
+        Self { store, control, steps: Some(Box::pin(steps)), stop: Box::pin(pending()) }
     }
 
     /// Makes the runner return `Ok` as soon as `stop` completes. The output of `stop` is ignored.
     pub fn until<S: Future>(self, stop: S) -> ScheduleRunner<S> {
-        let Self { store, handle, steps, .. } = self;
-        ScheduleRunner { store, handle, steps, stop: Box::pin(stop) }
+        let Self { store, control, steps, .. } = self;
+        ScheduleRunner { store, control, steps, stop: Box::pin(stop) }
     }
 }
 
@@ -119,7 +122,7 @@ impl<S: Future> ScheduleRunner<S> {
     ///
     /// A runner needs no role. So its status never shows a role as held, and it cannot resign.
     pub fn handle(&self) -> RoleHandle {
-        self.handle.clone()
+        RoleHandle::new(Arc::clone(&self.control))
     }
 
     /// Runs the schedules on this thread, and blocks until the runner ends.
@@ -142,10 +145,11 @@ impl<S: Future> Future for ScheduleRunner<S> {
         let Some(steps) = &mut this.steps else {
             return Poll::Ready(Err(polled_after_completion()));
         };
-        let result = match this.stop.as_mut().poll(context) {
-            Poll::Ready(_) => Poll::Ready(Ok(())),
-            Poll::Pending => steps.as_mut().poll(context),
-        };
+        let result =
+            this.control.polls.poll(context, |context| match this.stop.as_mut().poll(context) {
+                Poll::Ready(_) => Poll::Ready(Ok(())),
+                Poll::Pending => steps.as_mut().poll(context),
+            });
         if result.is_ready() {
             this.steps = None;
         }

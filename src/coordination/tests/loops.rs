@@ -1,16 +1,21 @@
 //! Every kind of error against every loop.
 
 use std::cell::Cell;
-use std::future::pending;
+use std::future::{pending, poll_fn};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join;
 
 use super::{AnyCall, any};
-use crate::api::tests::fake::stepping::{all_keys, notify_and_poll, open_session, responding_node};
+use crate::api::tests::fake::stepping::{
+    all_keys, notify_and_poll, open_session, poll_once, responding_node,
+};
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse};
-use crate::base::alarm::AlarmKind;
+use crate::base::alarm::{Alarm, AlarmKind};
 use crate::base::codec::{ByteReader, Encode};
+use crate::base::time::Instant;
 use crate::coordination::{GroupValue, HolderOptions, Observed, RoleHandle, RoleLoop, WorkError};
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{Backend, Request, Scheduler};
@@ -347,6 +352,95 @@ fn failing_shards_are_an_alarm() {
     let mut shards = store.shards("s", 3).run("one", async |_| Err("broken"));
     assert!(settle(&node, &mut shards).is_none());
     assert_eq!(alarm_kinds(&node), [AlarmKind::RoleFailing]);
+}
+
+/// How long a woken loop can wait for its poll.
+const POLL_DELAY: Duration = Duration::from_secs(10);
+
+/// A TTL with which no session expires during a test.
+const LONG_TTL: Duration = Duration::from_secs(3600);
+
+/// Returns the loops that the alarms name as not polled.
+fn unpolled_loops(node: &FakeNode) -> Vec<String> {
+    let alarms = node.roles().alarms(node.now(), |_| true);
+    let name = |alarm: &Alarm| {
+        assert!(alarm.kind == AlarmKind::RoleStalled && alarm.remedy.contains("spawn_blocking"));
+        alarm.problem.split_once(" is not polled").unwrap().0.to_owned()
+    };
+    alarms.iter().map(name).collect()
+}
+
+/// ALM-17: The second leader is granted its role while the work of the first blocks their task.
+#[test]
+fn of_two_leaders_in_one_task_the_alarm_names_the_one_that_cannot_run() {
+    let (node, store) = responding_node();
+    let previous = store.session(LONG_TTL).wait().unwrap();
+    let previous = Cell::new(Some(store.election("b").campaign(&previous, "").wait().unwrap()));
+    let second = store.election("b").lead("", async |_| pending::<Result<()>>().await);
+    let handle = second.handle();
+    let seen = Cell::new(None);
+    let first = store.election("a").lead("", async |_| {
+        previous.take().unwrap().resign().wait()?;
+        node.notify_watchers(Instant::default());
+        // An event for a loop whose own work blocks is no alarm.
+        poll_fn(|context| Poll::Ready(context.waker().clone())).await.wake();
+        node.advance_clock(POLL_DELAY - PAUSE);
+        let early = unpolled_loops(&node);
+        node.advance_clock(PAUSE);
+        seen.set(Some([early, unpolled_loops(&node)]));
+        pending::<Result<()>>().await
+    });
+    let mut both = join(second.ttl(LONG_TTL), first.ttl(LONG_TTL));
+    assert!(poll_once(&mut both).is_none());
+    assert_eq!(seen.take().unwrap(), [vec![], vec!["the election \"b\""]]);
+    assert_eq!(handle.status().gains, 0);
+    // The wait of the first leader has only begun with the end of its poll.
+    assert_eq!(unpolled_loops(&node), ["the election \"b\""]);
+    assert_eq!(node.roles().alarms(node.now(), |directory| !directory.ends_with(b"/b/")), []);
+    node.advance_clock(POLL_DELAY);
+    assert_eq!(unpolled_loops(&node).len(), 2);
+
+    assert!(settle(&node, &mut both).is_none());
+    assert_eq!((handle.status().gains, unpolled_loops(&node).len()), (1, 0));
+}
+
+/// ALM-17
+#[test]
+fn every_loop_is_an_alarm_while_it_is_woken_and_not_polled() {
+    let names = [
+        "the election \"eu/e\"",
+        "the lock \"eu/l\"",
+        "the group \"eu/g\"",
+        "the worker \"eu/q\"",
+        "the shards \"eu/s\"",
+        "the runner of schedules \"eu/\"",
+    ];
+    for ((_, start), name) in LOOPS.into_iter().zip(names) {
+        let (node, store) = responding_node();
+        let mut running = start(&store.scoped("eu/"));
+        assert!(settle(&node, &mut running.future).is_none());
+        running.handle.stop();
+        node.advance_clock(POLL_DELAY);
+        assert_eq!(unpolled_loops(&node), [name]);
+        drop(running);
+        assert_eq!(alarm_kinds(&node), [], "{name}");
+    }
+}
+
+/// ALM-17
+#[test]
+fn a_loop_that_is_idle_or_waits_or_has_not_started_is_no_alarm() {
+    let (node, store) = responding_node();
+    let hold = || store.lock("l").hold(async |_| pending::<Result<()>>().await).ttl(LONG_TTL);
+    let mut holder = hold();
+    let mut waiter = hold();
+    let _unstarted = hold();
+    for _ in 0..2 {
+        assert!(settle(&node, &mut holder).is_none() && settle(&node, &mut waiter).is_none());
+    }
+    node.advance_clock(POLL_DELAY * 6);
+    assert_eq!(alarm_kinds(&node), []);
+    assert!(holder.handle().status().is_held && !waiter.handle().status().is_held);
 }
 
 fn alarm_kinds(node: &FakeNode) -> Vec<AlarmKind> {

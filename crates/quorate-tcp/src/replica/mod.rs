@@ -176,6 +176,9 @@ impl Replica {
     /// The replica shares its process with a voter, so it keeps running when work fails. The work
     /// of `lead` and of `hold` then runs again. Work that returns `Ok` ends only its own role.
     ///
+    /// All roles share the task of this call, so work that blocks its thread holds up the other
+    /// roles. That raises an [alarm](quorate::role::RoleLoop#work-that-blocks).
+    ///
     /// The replica stops for these causes:
     ///
     /// - SIGTERM or Ctrl-C arrives, or the application calls [`stop`](Self::stop).

@@ -101,7 +101,8 @@ impl Replica {
     /// `run`, and while the replica waits for its cluster, that closes the node after the
     /// [`stop_delay`](ReplicaSettings::stop_delay), and its calls fail with [`ErrorKind::Closed`].
     /// A second signal ends the process with the code 130 or 143, unless it follows within a
-    /// second. That also holds if the log blocks, and after the replica is dropped.
+    /// second. That also holds if the log blocks, and after the replica is dropped. To leave the
+    /// signals to the host, turn [`handle_signals`](ReplicaSettings::handle_signals) off.
     ///
     /// # Errors
     ///
@@ -118,7 +119,10 @@ impl Replica {
         // Linux discards the signals that the first process of a container does not handle, so
         // install the handlers before anything that can take long.
         let supervisor = Arc::<Supervisor>::default();
-        stop_on_signal(&name, &supervisor).map_err(|error| failed("receive signals", &error))?;
+        if settings.handle_signals {
+            stop_on_signal(&name, &supervisor)
+                .map_err(|error| failed("receive signals", &error))?;
+        }
         let (metrics, metrics_task) = serve_metrics(&settings, &runtime)?.unzip();
         let mode = match &settings.dev {
             Some(folder) => ReplicaMode::Dev(folder),

@@ -79,6 +79,33 @@ pub struct ReplicaSettings {
     #[serde(default, deserialize_with = "quorate::deserialize_duration")]
     #[doc(alias("shutdown_delay", "drain", "lame_duck", "preStop"))]
     pub stop_delay: Duration,
+    /// Whether SIGTERM and Ctrl-C stop the replica (`QUORATE_HANDLE_SIGNALS`). The default is true.
+    ///
+    /// Set it to false if the host has its own signal handling. The replica then installs no
+    /// handler, starts no thread for signals, and never ends the process. The host calls
+    /// [`Replica::stop`], and keeps polling [`Replica::run`] until it returns.
+    ///
+    /// ```no_run
+    /// # async fn example(shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
+    /// let mut settings = quorate_tcp::ReplicaSettings::from_env()?;
+    /// settings.handle_signals = false;
+    /// let replica = quorate_tcp::Replica::open(settings).await?;
+    /// let stop = quorate_tcp::Task::new(async {
+    ///     shutdown.await;
+    ///     replica.stop();
+    ///     anyhow::Ok(())
+    /// });
+    /// replica.run(stop.grace(std::time::Duration::ZERO)).await
+    /// # }
+    /// ```
+    ///
+    /// If the work of a role can block its thread, call `stop` from another task or thread.
+    ///
+    /// [`Replica::stop`]: crate::Replica::stop
+    /// [`Replica::run`]: crate::Replica::run
+    #[serde(default = "handles_signals_by_default")]
+    #[doc(alias("SIGTERM", "SIGINT", "ctrl_c", "disable_signals"))]
+    pub handle_signals: bool,
     #[serde(skip, default = "only_operator")]
     pub(super) access: BTreeMap<String, Access>,
     /// Set in dev mode.
@@ -102,6 +129,7 @@ impl ReplicaSettings {
             listen_page: None,
             metrics: false,
             stop_delay: Duration::ZERO,
+            handle_signals: handles_signals_by_default(),
             access: only_operator(),
             dev: None,
         }
@@ -250,6 +278,10 @@ impl ReplicaSettings {
             }
         }
     }
+}
+
+fn handles_signals_by_default() -> bool {
+    true
 }
 
 fn only_operator() -> BTreeMap<String, Access> {

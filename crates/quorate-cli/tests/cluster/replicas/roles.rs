@@ -39,6 +39,14 @@ pub(super) async fn scheduler() -> anyhow::Result<()> {
             store.get("config").await?;
         }
         assert!(!has_option("task-panics"), "a bug in the task");
+        #[cfg(unix)]
+        if has_option("own-signals") {
+            use tokio::signal::unix::{SignalKind, signal};
+            let mut interrupt = signal(SignalKind::interrupt())?;
+            eprintln!("the host handles SIGINT");
+            interrupt.recv().await;
+            replica.stop();
+        }
         replica.stopping().await;
         anyhow::Ok(())
     });
@@ -185,6 +193,52 @@ fn failing_work_stops_no_replica_and_runs_again() {
         service.next("lead works");
         service.next("hold works");
         assert!(NAMES.iter().all(|name| service.is_ready(name)));
+    }
+}
+
+/// REC-101: The host handles only SIGINT, so SIGTERM has its default action.
+#[test]
+fn a_replica_can_leave_the_signals_to_its_host() {
+    for signal in [ProcessSignal::Terminate, ProcessSignal::Interrupt] {
+        let mut service = Service::new();
+        let mut command = service.scheduler(0, 1, "own-signals");
+        command.env("QUORATE_HANDLE_SIGNALS", "false");
+        service.processes.start("a", command).wait_for("the host handles SIGINT");
+        service.check("bootstrap --node a", 0, "has bootstrapped");
+        service.next("lead works");
+        service.processes.process("a").signal(signal);
+        let (code, log) = service.processes.take("a").wait();
+        let is_orderly = signal == ProcessSignal::Interrupt;
+        assert_eq!(code, is_orderly.then_some(0), "{log}");
+        assert_eq!(log.contains("closed the member"), is_orderly, "{log}");
+        assert!(!log.contains("stopping after a signal"), "{log}");
+    }
+}
+
+/// ALM-17: The role that works first blocks the task of `run`.
+#[test]
+#[ignore = "measures real time"]
+fn timed_the_status_names_the_role_that_blocking_work_holds_up() {
+    let mut service = Service::new();
+    service.start_scheduler(0, 1, "blocks");
+    service.check("bootstrap --node a", 0, "has bootstrapped");
+    let deadline = Instant::now() + SECOND * 30;
+    let status = loop {
+        let status = service.program("status --node a").output().unwrap().stdout;
+        let status = String::from_utf8(status).unwrap();
+        if status.contains("is not polled") {
+            break status;
+        }
+        assert!(Instant::now() < deadline, "there is no alarm: {status}");
+        thread::sleep(SECOND);
+    };
+    let lines = Vec::from_iter(
+        std::iter::from_fn(|| service.processes.next_output(Duration::ZERO))
+            .filter_map(|output| output.line),
+    );
+    for (line, role) in [("lead works", "\"scheduler\""), ("hold works", "\"export\"")] {
+        let blocks = lines.iter().any(|printed| printed == line);
+        assert_eq!(status.contains(&format!("{role} is not polled")), !blocks, "{status}");
     }
 }
 

@@ -43,7 +43,7 @@ pub(super) async fn scheduler() -> anyhow::Result<()> {
         if has_option("own-signals") {
             use tokio::signal::unix::{SignalKind, signal};
             let mut interrupt = signal(SignalKind::interrupt())?;
-            eprintln!("the host handles SIGINT");
+            writeln!(std::io::stderr(), "the host handles SIGINT")?;
             interrupt.recv().await;
             replica.stop();
         }

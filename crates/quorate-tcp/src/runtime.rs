@@ -6,6 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate::{ErrorKind, Node};
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -90,12 +91,15 @@ pub fn run_blocking<T: Send + 'static>(
 /// # Errors
 ///
 /// The errors of [`Node::close`].
-pub async fn close_node(node: &Node, timeout: Duration) -> quorate::Result<()> {
-    match node.close(timeout).await {
-        // Blocking the runtime does less harm than an exit that hands nothing over.
-        Err(error) if error.kind() == ErrorKind::Io => node.close(timeout).wait(),
-        closed => closed,
-    }
+pub fn close_node(node: &Node, timeout: Duration) -> BoxFuture<'_, quorate::Result<()>> {
+    // The box keeps the code out of the host's crate.
+    Box::pin(async move {
+        match node.close(timeout).await {
+            // Blocking the runtime does less harm than an exit that hands nothing over.
+            Err(error) if error.kind() == ErrorKind::Io => node.close(timeout).wait(),
+            closed => closed,
+        }
+    })
 }
 
 /// Calls a function of tokio that panics if the operating system refuses a thread.

@@ -5,15 +5,19 @@ use std::marker::PhantomData;
 use std::pin::pin;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 
 use super::{Election, Leadership};
-use crate::api::IntoBytes;
 use crate::api::call::{BackgroundTask, CallContext};
 use crate::api::retry::pause;
+use crate::api::{IntoBytes, SessionRef};
+use crate::coordination::guard::LockGuard;
 use crate::coordination::role::{
     DEFAULT_GRACE, HolderOptions, RoleLoop, StopCause, Tenure, TenureError, WorkError, keep_role,
     run_unless,
 };
+use crate::coordination::wait_queue::WaitQueue;
 use crate::error::{Error, ErrorKind, Result};
 
 impl Election {
@@ -82,14 +86,24 @@ impl Election {
         work: impl AsyncFnOnce(Leadership) -> Result<(), E>,
     ) -> Result<(), TenureError<E>> {
         let (queue, session) = self.prepare(&tenure.session)?;
-        let context = CallContext::new(self.store.clone()).for_retries();
-        let mut guard = Box::pin(self.win(&queue, &session, value, &context)).await?;
+        let mut guard = self.win_tenure(&queue, &session, value).await?;
         guard.set_stop(&tenure.stop);
         let leadership = Leadership::new(guard, queue.clone(), self.priority);
         let _task = leadership.stop_when_outranked();
         tenure
             .run_work(&leadership, |guard| work(Leadership::new(guard, queue, self.priority)))
             .await
+    }
+
+    /// Waits until this candidate leads. The box keeps the code out of the host's crate.
+    fn win_tenure<'a>(
+        &'a self,
+        queue: &'a WaitQueue,
+        session_ref: &'a SessionRef,
+        value: Bytes,
+    ) -> BoxFuture<'a, Result<LockGuard>> {
+        let context = CallContext::new(self.store.clone()).for_retries();
+        async move { self.win(queue, session_ref, value, &context).await }.boxed()
     }
 }
 

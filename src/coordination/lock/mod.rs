@@ -7,6 +7,8 @@ use std::future::Future;
 use std::marker::PhantomData;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 
 use super::acquire::Acquire;
 use super::guard::LockGuard;
@@ -121,9 +123,17 @@ impl Lock {
         work: impl AsyncFnOnce(LockGuard) -> Result<T, E>,
     ) -> Result<Option<T>, TenureError<E>> {
         let session_ref = SessionRef::new(&self.store, &tenure.session)?;
-        let context = CallContext::new(self.store.clone()).for_retries();
-        let guard = Box::pin(self.rule()?.acquire(&session_ref, &context)).await?;
+        let guard = self.acquire_tenure(&session_ref).await?;
         tenure.run_work(&guard, |guard| work(guard)).await.map(Some)
+    }
+
+    /// Waits for the lock. The box keeps the code out of the host's crate.
+    fn acquire_tenure<'a>(
+        &'a self,
+        session_ref: &'a SessionRef,
+    ) -> BoxFuture<'a, Result<LockGuard>> {
+        let context = CallContext::new(self.store.clone()).for_retries();
+        async move { self.rule()?.acquire(session_ref, &context).await }.boxed()
     }
 
     /// Acquires the lock after all earlier callers have released it.

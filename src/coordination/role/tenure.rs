@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{Either, select};
+use futures_util::future::{BoxFuture, Either, select};
 
 use super::handle::{EndOnDrop, HeldRole, RoleControl};
-use super::watchdog::{ProgressPromise, Watchdog, suspend_renewals};
+use super::watchdog::{ProgressPromise, Watchdog, suspend_after_loss};
 use super::work_error::{describe_error, store_error_kind};
 use super::{
     Contained, FailurePolicy, OverdueAction, RoleLog, RoleOptions, StopCause, StopSignal,
@@ -200,9 +200,16 @@ where
         } else {
             retry.next_pause(held_for)
         };
-        run_unless(control.loop_stop.raised(), pause(&store, span)).await.unwrap_or(Ok(()))?;
+        pause_unless_stopped(control, span).await?;
     }
     Ok(T::default())
+}
+
+/// Waits between two tenures, unless the loop is asked to stop.
+fn pause_unless_stopped(control: &RoleControl, span: Duration) -> BoxFuture<'_, Result<()>> {
+    let paused = run_unless(control.loop_stop.raised(), pause(&control.store, span));
+    // The box keeps the code out of the host's crate.
+    Box::pin(async { paused.await.unwrap_or(Ok(())) })
 }
 
 /// Runs a tenure until it returns, is overdue or loses its session.
@@ -221,8 +228,7 @@ where
     let is_watched = options.stall_timeout.or(options.progress_timeout).is_some();
     let _watchdog = is_watched.then(|| watchdog.start(&session_ref, &log));
     // A loop that has lost its fence ends at its next poll. If it hangs, its session must expire.
-    let _expiry =
-        store.scope().fence().map(|fence| fence.after_loss(suspend_renewals(session_ref.clone())));
+    let _expiry = suspend_after_loss(store, &session_ref);
     let overdue = tenure.overdue();
     let cutoff = async {
         overdue.await;
@@ -325,18 +331,21 @@ fn must_end_after<E: WorkError<K>, K>(failure: &WorkFailure<E>, policy: FailureP
 }
 
 /// Releases the role by closing its session. Waits only while the cluster can respond.
-async fn release(store: &Store, session: Session) {
-    let session_ref = session.session_ref().clone();
-    if session_ref.is_relied_on() {
-        // Dropped work may still run. The session closes when its deadline has passed, and the
-        // guards that it has acquired with this session are gone.
-        return;
-    }
-    // `select` polls the close first, which ends the session. If closing fails, the backend revokes
-    // the lease later.
-    if let Either::Right(_) = select(session.close(), pin!(contact_lost(store))).await {
-        session_ref.revoke_if_lost();
-    }
+fn release(store: &Store, session: Session) -> BoxFuture<'_, ()> {
+    // The box keeps the code out of the host's crate.
+    Box::pin(async move {
+        let session_ref = session.session_ref().clone();
+        if session_ref.is_relied_on() {
+            // Dropped work may still run. The session closes when its deadline has passed, and the
+            // guards that it has acquired with this session are gone.
+            return;
+        }
+        // `select` polls the close first, which ends the session. If closing fails, the backend
+        // revokes the lease later.
+        if let Either::Right(_) = select(session.close(), pin!(contact_lost(store))).await {
+            session_ref.revoke_if_lost();
+        }
+    })
 }
 
 fn check_options(options: &RoleOptions) -> Result<()> {
@@ -352,16 +361,23 @@ fn check_options(options: &RoleOptions) -> Result<()> {
 }
 
 /// Tells the watchdog that the loop is being polled. Completes only with an error.
-async fn report_polls(store: &Store, watchdog: &Arc<Watchdog>, timeout: Option<Duration>) -> Error {
-    let Some(timeout) = timeout else { return pending().await };
-    // Allow one interval more than the timeout, because a stall can begin just before the next
-    // report is due.
-    let interval = timeout / 4;
-    let promise = watchdog.promise(timeout.saturating_add(interval), "the loop is not polled");
-    loop {
-        if let Err(error) = pause(store, interval).await {
-            return error;
+fn report_polls<'a>(
+    store: &'a Store,
+    watchdog: &'a Arc<Watchdog>,
+    timeout: Option<Duration>,
+) -> BoxFuture<'a, Error> {
+    // The box keeps the code out of the host's crate.
+    Box::pin(async move {
+        let Some(timeout) = timeout else { return pending().await };
+        // Allow one interval more than the timeout, because a stall can begin just before the next
+        // report is due.
+        let interval = timeout / 4;
+        let promise = watchdog.promise(timeout.saturating_add(interval), "the loop is not polled");
+        loop {
+            if let Err(error) = pause(store, interval).await {
+                return error;
+            }
+            promise.reporter().report();
         }
-        promise.reporter().report();
-    }
+    })
 }

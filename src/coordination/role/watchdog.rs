@@ -147,8 +147,16 @@ impl ProgressReporter {
     }
 }
 
+/// Suspends the renewals of a session once the fence of `store` is lost, while the task exists.
+pub(super) fn suspend_after_loss(
+    store: &Store,
+    session_ref: &SessionRef,
+) -> Option<BackgroundTask> {
+    Some(store.scope().fence()?.after_loss(suspend_renewals(session_ref.clone())))
+}
+
 /// Suspends the renewals of a session until the future is dropped.
-pub(super) async fn suspend_renewals(session_ref: SessionRef) {
+async fn suspend_renewals(session_ref: SessionRef) {
     struct Suspension(SessionRef);
 
     impl Drop for Suspension {

@@ -8,7 +8,8 @@ export CARGO_TERM_COLOR="${CARGO_TERM_COLOR:-auto}"
 export PROTOC=/bin/false
 
 # All features but those that take minutes to compile: `jemalloc` and the instrumented tests.
-features=quorate-examples/metrics,quorate-examples/serde,quorate-examples/tokio,quorate-load/tcp
+features=quorate-examples/grpc,quorate-examples/metrics,quorate-examples/serde
+features+=,quorate-examples/tokio,quorate-load/tcp
 interop=crates/quorate-etcd/interop
 
 step_names=()

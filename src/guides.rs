@@ -44,7 +44,7 @@ macro_rules! guides {
 // page's anchors that other guides link to.
 guides! {
     administration "guides/" "administration" "alarms" "find-a-fault" "slow-calls"
-        "the-dashboard-and-the-probes" "the-right-to-administer" "check-the-cluster";
+        "the-dashboard-and-the-probes" "the-right-to-administer" "check-the-cluster" "free-a-lock";
     alarms "reference/" "alarms" "slow-calls";
     backup_files "reference/" "backup-files" "after-a-restore" "copies-of-directories"
         "restoring-twice" "salvage" "the-file";
@@ -57,6 +57,7 @@ guides! {
     data_model "guides/" "data-model";
     differences_from_etcd "reference/" "differences-from-etcd";
     discovery "guides/" "discovery" "settings-that-reload";
+    embedding "guides/" "embedding" "stop";
     formats "reference/" "formats" "a-release-that-does-not-fit";
     groups_and_shards "guides/" "groups-and-shards";
     guarantees "reference/" "guarantees" "corrupt-values" "divergence" "bootstrap" "full-disks"

@@ -62,8 +62,13 @@ impl Peer {
 /// receiving transport passes it to the [`Inbox`] of its node. Delivery is best effort: envelopes
 /// may be lost, duplicated, delayed or reordered, and the cluster stays correct.
 ///
-/// When the node is [closed](crate::Node::close), it drops the transport after the last `send`.
-/// Implement `Drop` to close connections and ports.
+/// **A transport receives from [`Node::open`](crate::Node::open) until
+/// [`Node::close`](crate::Node::close) returns.** The node needs its peers to become ready, to hand
+/// over and to end its sessions. So if the envelopes arrive through a server of yours, start that
+/// server before you wait for the node, and [stop it last](crate::guides::embedding#stop).
+///
+/// The close drops the transport after the last `send`. Implement `Drop` to close connections and
+/// ports.
 ///
 /// ```no_run
 /// # use quorate::{Config, Result, Transport};
@@ -78,7 +83,8 @@ impl Peer {
 /// The node trusts the sender that its transport names, so envelopes must not be forged.
 ///
 /// - Accept an id from the list of peers only from a node that has proved the name or the address
-///   of that peer. Accept no id before the first list.
+///   of that peer. Accept no id before the first list. A credential that all members share, and
+///   no other program has, proves every name and needs no list.
 /// - When the list changes, check the open connections again, and do not queue envelopes that were
 ///   accepted with the previous list.
 /// - A node that looks for its cluster knows no ids, and uses [`send_to`](Self::send_to). **Every

@@ -20,6 +20,7 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 fn start(config: Config, transport: impl Transport) -> Result<Node> {
     let node = Node::open(config, transport).wait()?;
+    // If the transport receives through a server of yours, start that server here.
     node.wait_ready(TIMEOUT).wait()?;
     Ok(node)
 }
@@ -27,6 +28,8 @@ fn start(config: Config, transport: impl Transport) -> Result<Node> {
 fn try_stop(node: &Node) -> Result<bool> {
     let may_stop = node.members().may_stop(node.id()).wait()?;
     if may_stop {
+        node.begin_stop();
+        // Finish your requests here. Stop the server of the transport only after the close.
         node.close(TIMEOUT).wait()?;
     }
     Ok(may_stop)

@@ -161,7 +161,9 @@ impl ClientConnection {
             0 | 1 => timeouts::WELCOME_WAIT,
             3.. if !self.has_connected => timeouts::MAX_WELCOME_WAIT,
             // A member can stay silent after an outage, and must not take the whole grace.
-            _ => timeouts::LONG_WELCOME_WAIT,
+            2..8 => timeouts::LONG_WELCOME_WAIT,
+            // The members may be so overloaded that every handshake is slow.
+            8.. => timeouts::MAX_WELCOME_WAIT,
         };
         link.heard_at.after(wait.of(cx.limits.election_timeout))
     }

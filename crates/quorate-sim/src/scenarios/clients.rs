@@ -199,6 +199,20 @@ fn a_client_connects_although_each_handshake_is_slow() {
         assert!(cluster.run_until(SECOND, has_moved).unwrap());
         cluster.hold_connection("worker", SECOND * 60).unwrap();
         scenario.wait(store.get("k").timeout(SECOND * 3)).unwrap();
+
+        // A client that has been connected gets through slow handshakes too.
+        cluster.reset_connection("worker").unwrap();
+        let mut delayed = None;
+        let mut links = 0;
+        while cluster.run_until(timeout, |_| cluster.member_of("worker") != delayed).unwrap() {
+            delayed = cluster.member_of("worker");
+            if delayed.is_some() {
+                cluster.hold_connection("worker", delay).unwrap();
+                links += 1;
+            }
+            assert!(links <= 10, "no handshake of {delay:?} completes");
+        }
+        scenario.wait(store.get("k")).unwrap();
     }
 }
 

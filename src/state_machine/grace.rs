@@ -4,7 +4,7 @@
 //! a job an attempt. A lock, a leadership or a shard is different: its holder has given it up at
 //! its own deadline, so a grace would only delay the next holder.
 //!
-//! Only the leader asks, in order to choose its ticks. No effect of an entry depends on the answer.
+//! Only the leader uses this module, to choose its ticks. No effect of an entry depends on it.
 
 use super::StateMachine;
 use super::holder_keys::is_holder_key;

@@ -178,7 +178,8 @@ impl LeaseTicker {
         let leader_clock = self
             .leader_clock
             .filter(|leader_clock| leader_clock.in_flight == 0 && demand.is_running)?;
-        // Without a grace, an early tick would only stay in flight in place of the expiring one.
+        // An outage needs its own tick only if a lease has a grace. Only one tick is in flight,
+        // so a needless one would delay the tick that ends the leases.
         let has_grace = leader_clock.graced_expiry.is_some_and(|expiry| expiry.first.is_some());
         let announces_grace = has_grace && self.outages.awaits_tick();
         let at = if demand.clock.is_current(leader_clock.term) && !announces_grace {
@@ -189,8 +190,8 @@ impl LeaseTicker {
             })
         } else {
             // The first tick of a term is due at once. Leases may already have been granted or
-            // renewed in this term, and this tick starts their TTL. So is the first tick after an
-            // outage, which tells the other members how much of the outage counts.
+            // renewed in this term, and this tick starts their TTL. The first tick after an outage
+            // is due too, because it tells the other members how much of the outage counts.
             leader_clock.at
         };
         Some(at.max(self.retry_at))

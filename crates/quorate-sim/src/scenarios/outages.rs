@@ -154,6 +154,25 @@ fn a_client_that_keeps_renewing_keeps_its_key() {
     }
 }
 
+/// LSE-35
+#[test]
+fn a_new_session_takes_over_the_key_of_a_lost_one_within_the_grace() {
+    for (scenario, plan) in cases(3, &[15]) {
+        let store = scenario.client("holder", &scenario.others[0]);
+        let lost = scenario.wait(store.session(TTL)).unwrap();
+        let created =
+            scenario.wait(store.put("k", "").lease(lost.lease())).unwrap().header.revision;
+        scenario.run_outage(plan);
+        assert!(lost.is_lost(), "{plan:?}");
+
+        let session = scenario.wait(store.session(TTL)).unwrap();
+        scenario.wait(store.put("k", "").lease(session.lease())).unwrap();
+        scenario.run(TTL * 2);
+        let kv = scenario.wait(store.get("k")).unwrap().kv.unwrap();
+        assert_eq!(kv.create_revision(), created, "{plan:?}");
+    }
+}
+
 /// LSE-36: The followers receive heartbeats, and do not see that an entry waits.
 #[test]
 fn a_leader_whose_entries_are_lost_causes_an_outage() {

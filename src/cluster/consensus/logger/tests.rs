@@ -40,6 +40,9 @@ impl tracing::Subscriber for EventCollector {
 
 #[test]
 fn records_become_events_one_level_lower() {
+    // While a process has one subscriber, `tracing` asks only the current thread's subscriber about
+    // a new call site. Another test would then disable the call site for this test too.
+    let _second = tracing::Dispatch::new(EventCollector::default());
     let collector = EventCollector::default();
     tracing::subscriber::with_default(collector.clone(), || {
         let logger = logger().new(slog::o!("raft_id" => 7));

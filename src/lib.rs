@@ -216,8 +216,7 @@
 //! - [`admin`] with [`Node::monitor`], except for [`Alarm`](admin::Alarm),
 //!   [`AlarmKind`](admin::AlarmKind) and [`AlarmSource`](admin::AlarmSource)
 //! - [`inspect`]
-//! - [`Node::suspend_timeouts`] with [`TimeoutSuspension`], [`Node::stop_guards`], and
-//!   [`Config::end_sessions_with_boot`]
+//! - [`Node::suspend_timeouts`] with [`TimeoutSuspension`], and [`Config::end_sessions_with_boot`]
 //! - [`backup`] with [`Backup::write`] and [`Node::backup_reader`]
 //! - [`Attributes`](kv::Attributes), and the functions that return, compare or await them
 //! - in `quorate-tcp`, `administer` and the JSON of the dashboard

@@ -37,6 +37,13 @@ pub(crate) fn wait_ready(store: &Store, timeout: Duration) -> Call<()> {
     wait.timeout(timeout)
 }
 
+/// Implements [`Node::begin_stop`](crate::Node::begin_stop).
+pub(crate) fn begin_stop(store: &Store) {
+    store.backend().lease_releases().stopping.set();
+    // This fails only if the node has ended, and then nothing is left to announce.
+    let _ = store.start(Request::BeginStop, Duration::MAX);
+}
+
 fn check_not_stopping(store: &Store) -> Result<()> {
     store.check_open()?;
     if store.backend().is_stopping() { Err(stopping_error()) } else { Ok(()) }

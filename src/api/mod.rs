@@ -73,7 +73,7 @@ pub use call::{Call, Notice};
 use chunks::ChunksQuery;
 pub use chunks::{ChunkIter, ChunkedRead, NextChunk, RangeChunks};
 pub(crate) use cleanup::{KeyDeletion, ReleaseTxn, run_tracked};
-pub(crate) use cluster::{bootstrap, transfer_leader, wait_ready};
+pub(crate) use cluster::{begin_stop, bootstrap, transfer_leader, wait_ready};
 pub(crate) use direct_reads::{client_names, member_names};
 pub(crate) use fence::{Fence, FenceChanged, run_fenced};
 pub use kv::{Delete, ExpiringPut, Put};
@@ -97,7 +97,7 @@ pub(crate) use scope::Scope;
 use session::OpenMethod;
 pub use session::{OpenSession, Session};
 pub(crate) use session::{SessionRef, map_missing_lease, session_lease};
-pub(crate) use session_hold::{SessionHold, check_guards_allowed, guards_stopping, stop_guards};
+pub(crate) use session_hold::{SessionHold, check_guards_allowed, finish_guards, guards_stopping};
 pub use store::Store;
 pub use transact::{Isolation, Transact, TransactResponse, Transaction};
 pub(crate) use turns::{

@@ -4,13 +4,12 @@
 
 use std::ops::Deref;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::select;
 
-use super::call::{Call, CallContext};
+use super::call::CallContext;
 use super::retry::pause;
 use super::{Session, SessionRef, Store};
 use crate::base::latch::Latch;
@@ -113,12 +112,9 @@ pub(crate) fn check_guards_allowed(store: &Store) -> Result<()> {
     if is_refused { Err(stopping_error()) } else { Ok(()) }
 }
 
-/// Implements [`Node::stop_guards`](crate::Node::stop_guards).
-pub(crate) fn stop_guards(store: &Store, grace: Duration) -> Call<()> {
-    Call::new(store, async move |context| {
-        let releases = Arc::clone(context.store.backend().lease_releases());
-        // The pause fails only if the backend has ended, and all guards are lost then.
-        select(pin!(releases.guards.stop_all()), pin!(pause(&context.store, grace))).await;
-        Ok(())
-    })
+/// Asks the guards of a stopping node to finish, and waits up to `grace` until none is left.
+pub(crate) async fn finish_guards(store: &Store, grace: Duration) {
+    let guards = &store.backend().lease_releases().guards;
+    // The pause fails only if the backend has ended, and all guards are lost then.
+    select(pin!(guards.stop_all()), pin!(pause(store, grace))).await;
 }

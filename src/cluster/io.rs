@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 pub use super::consensus::EntryBlocks;
 use super::consensus::Ticket;
 use super::envelope::{Envelope, FetchedRecords};
-use super::members::{MemberInput, MemberPlan};
+use super::members::{MemberInput, MemberPlan, SearchInput};
 use crate::base::entry::{Entry, HardState, SnapshotMetadata};
 use crate::base::format::Format;
 use crate::base::ids::{Index, LeaseId, NodeId};
@@ -53,6 +53,15 @@ pub enum Input {
 }
 
 impl Input {
+    /// Returns whether the input is a message that the transport has delivered.
+    pub fn is_message(&self) -> bool {
+        match self {
+            Self::Replica(input) => matches!(input, ReplicaInput::Deliver(_)),
+            Self::Member(input) => matches!(**input, MemberInput::Search(SearchInput::Message(..))),
+            Self::Time | Self::Phase(_) | Self::Request(_) | Self::Disk(_) => false,
+        }
+    }
+
     /// Returns whether the input only advances a write, a read or the time.
     pub fn serves_requests(&self) -> bool {
         matches!(

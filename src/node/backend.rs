@@ -84,10 +84,6 @@ impl Backend for NodeShared {
         if is_suspended { Duration::MAX } else { self.limits.request_timeout }
     }
 
-    fn is_stopping(&self) -> bool {
-        self.is_stopping.load(Ordering::Acquire)
-    }
-
     fn check_open(&self) -> Result<()> {
         if self.has_ended() { Err(self.shutdown_error()) } else { Ok(()) }
     }

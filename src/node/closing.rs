@@ -1,10 +1,12 @@
 //! How a node ends: it drains its requests, and then stops its threads.
 
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::shared::NodeShared;
 use crate::api::call::FromResponse;
-use crate::api::changed_member;
+use crate::api::{Store, changed_member, finish_guards};
 use crate::base::ids::NodeId;
 use crate::base::members::MemberState;
 use crate::base::sync::atomic::Ordering;
@@ -15,7 +17,8 @@ use crate::requests::{Backend, Request, Submission, SubmitMode};
 
 impl NodeShared {
     /// Implements [`Node::close`](super::Node::close).
-    pub(super) fn close(&self, timeout: Duration) -> Result<()> {
+    pub(super) fn close(self: &Arc<Self>, timeout: Duration) -> Result<()> {
+        let timeout = self.wait_for_guards(timeout);
         let until = self.clock.now().after(timeout);
         self.drain(timeout);
         let handed_over = self.check_handed_over();
@@ -23,6 +26,16 @@ impl NodeShared {
             (Err(error), Err(kept_vote)) => Err(error.because(kept_vote)),
             (closed, handed_over) => closed.and(handed_over),
         }
+    }
+
+    /// Lets the guards of a stopping node finish. Returns the part of `timeout` for the next steps.
+    fn wait_for_guards(self: &Arc<Self>, timeout: Duration) -> Duration {
+        let Some(grace) = guard_grace(&**self, timeout) else { return timeout };
+        let store = Store::new(Arc::clone(self) as Arc<dyn Backend>);
+        let mut finished = pin!(finish_guards(&store, grace));
+        // A blocking transport can delay the timers of the node, so limit the wait here as well.
+        store.block_on(Some(grace), |context| finished.as_mut().poll(context));
+        timeout - grace
     }
 
     /// Fails if this call closes the node, and the quorum may still need its member.
@@ -38,7 +51,8 @@ impl NodeShared {
     }
 
     /// Implements [`Node::leave`](super::Node::leave).
-    pub(super) fn leave(&self, timeout: Duration) -> Result<()> {
+    pub(super) fn leave(self: &Arc<Self>, timeout: Duration) -> Result<()> {
+        let timeout = self.wait_for_guards(timeout);
         let until = self.clock.now().after(timeout);
         self.drain(timeout / 2);
         let removed = self.remove_own_member(timeout / 2);
@@ -74,6 +88,13 @@ impl NodeShared {
         self.mailbox.start_drain();
         for (request, deadline) in drain_steps(self, self.with_core(Core::successor), timeout) {
             self.request(request, deadline.since(self.clock.now()));
+        }
+        if !self.has_ended()
+            && let Some(reason) = self.with_core(Core::unended_sessions)
+        {
+            let cluster = self.ids.cluster();
+            let member = &*self.name;
+            tracing::warn!(%cluster, member, reason, "closing before the sessions have ended");
         }
     }
 
@@ -137,6 +158,13 @@ impl NodeShared {
         let _ = self.snapshot_jobs.try_send(None);
         self.node_thread.unpark();
     }
+}
+
+/// Returns how long a close within `timeout` waits for guards, or `None` if it does not wait.
+///
+/// A host that has not announced its stop may hold a guard in the very function that closes.
+pub(crate) fn guard_grace(backend: &dyn Backend, timeout: Duration) -> Option<Duration> {
+    backend.is_stopping().then(|| timeout / 3)
 }
 
 /// Returns the requests of a node that closes within `timeout`, in order, with their deadlines.

@@ -3,11 +3,15 @@
 use std::io::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::select;
+
 use crate::api::{
-    Call, Members, Store, attributes_changed, bootstrap, transfer_leader, wait_ready,
+    Call, Members, Store, attributes_changed, begin_stop, bootstrap, transfer_leader, wait_ready,
 };
 use crate::base::alarm::{Alarm, AlarmSource};
 use crate::base::application_code::panic_text;
@@ -17,7 +21,7 @@ use crate::base::sync::atomic::Ordering;
 use crate::base::vfs::absolute;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{Backend, Request};
+use crate::requests::Backend;
 use crate::state_machine::StateSnapshot;
 use crate::transport::Transport;
 
@@ -427,13 +431,15 @@ impl Node {
 
     /// Announces that this process is finishing its work, and will then close the node.
     ///
-    /// Call this when the process is asked to stop, before its roles make their last writes. The
-    /// node serves all calls as before, but it is no longer [ready](Self::wait_ready).
+    /// Call this when the process is asked to stop. The node serves all calls as before, but it is
+    /// no longer [ready](Self::wait_ready), and [`stopping`](Self::stopping) completes. Then finish
+    /// the running requests, and call [`close`](Self::close). The transport must keep receiving
+    /// until that call returns. A [guide](crate::guides::embedding) shows the whole stop.
     ///
     /// If several replicas stop together, the first ones must not take the quorum away from the
-    /// others. So after this call, [`close`](Self::close) keeps a voter running if the quorum needs
-    /// it: until no other member is finishing its work, and for half a second after the last
-    /// announcement. A voter that the quorum does not need closes without this wait.
+    /// others. So after this call, `close` keeps a voter running if the quorum needs it: until no
+    /// other member is finishing its work, and for half a second after the last announcement. A
+    /// voter that the quorum does not need closes without this wait.
     ///
     /// The call does not block, and cannot be undone.
     ///
@@ -441,28 +447,47 @@ impl Node {
     /// # async fn example(node: quorate::Node) -> quorate::Result<()> {
     /// node.begin_stop();
     /// node.store().put("checkpoint", "7").await?;
-    /// node.close(std::time::Duration::from_secs(10)).await
+    /// node.close(std::time::Duration::from_secs(15)).await
     /// # }
     /// ```
     pub fn begin_stop(&self) {
-        self.shared.is_stopping.store(true, Ordering::Release);
-        // This fails only if the node has ended, and then nothing is left to announce.
-        let _ = self.store().start(Request::BeginStop, Duration::MAX);
+        begin_stop(&self.store());
     }
 
-    /// Asks the holders of guards to finish, and waits up to `grace` until no guard is left.
+    /// Returns a future that completes when the node [begins to stop](Self::begin_stop), or ends.
     ///
-    /// This function is [unstable](crate#stability).
+    /// Pass it to [`until`](crate::role::RoleLoop::until), so that a loop hands its role over while
+    /// the node still accepts its last writes. The future also completes if the node halts, so a
+    /// service can have one stop for both causes: [`close`](Self::close) returns the reason of a
+    /// halt. The future does not keep the node open.
     ///
-    /// Call it just before [`close`](Self::close). It concerns the guards, leaderships and jobs of
-    /// direct calls, which then see [`stopping`](crate::lock::LockGuard::stopping). From now on, a
-    /// call that would return another one fails with [`Closed`](ErrorKind::Closed), unless it is
-    /// made through the store of a guard. The call itself never fails.
-    pub fn stop_guards(&self, grace: Duration) -> Call<()> {
-        crate::api::stop_guards(&self.store(), grace)
+    /// ```no_run
+    /// # async fn example(node: quorate::Node) -> quorate::Result<()> {
+    /// let member = node.store().group("web").join("a", "10.0.0.7:80").until(node.stopping());
+    /// let member = tokio::spawn(member);
+    /// node.begin_stop();
+    /// member.await.expect("the loop has not panicked")?;
+    /// node.close(std::time::Duration::from_secs(15)).await
+    /// # }
+    /// ```
+    pub fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
+        let releases = Arc::clone(&self.shared.lease_releases);
+        let halted = self.halted();
+        // The box keeps the host from compiling the body of this future.
+        async move {
+            select(pin!(releases.stopping.wait()), halted).await;
+        }
+        .boxed()
     }
 
     /// Closes the member and releases its data directory, which can be opened again immediately.
+    ///
+    /// After [`begin_stop`](Self::begin_stop), the first third of the timeout is for the guards,
+    /// leaderships and jobs of direct calls. They see
+    /// [`stopping`](crate::lock::LockGuard::stopping), and the close waits until none is left. A
+    /// call that would return another one fails with [`Closed`](ErrorKind::Closed), unless it is
+    /// made through the store of a guard. The following steps have the other two thirds as their
+    /// timeout.
     ///
     /// 1. New writes and linearizable reads fail with [`Closed`](ErrorKind::Closed), and have no
     ///    effect. This includes the next request of a call with several, such as a transaction
@@ -481,6 +506,10 @@ impl Node {
     ///    between a tenth and a half of the timeout.
     /// 4. All remaining calls fail, the log records what this member has applied, all threads are
     ///    joined, all files are closed, and the transport is dropped.
+    ///
+    /// These steps need the other members, so **the transport must receive until the call
+    /// returns**. If the node cannot end its sessions, it logs a warning with the likely cause, and
+    /// their locks stay held until their leases expire.
     ///
     /// Dropping the last clone fails the pending requests immediately, and does not transfer
     /// Raft leadership. Its sessions last until their leases expire.
@@ -572,6 +601,7 @@ impl Drop for NodeOwner {
         // Do not wait for the threads again if a call to `close` has already timed out on them.
         let was_closed = threads.as_ref().is_none_or(Threads::are_joining);
         drop(threads);
+        self.shared.is_dropped.store(!was_closed, Ordering::Release);
         let timeout = if was_closed { Duration::ZERO } else { DROP_TIMEOUT };
         if let Err(error) = self.shared.shut_down(self.shared.clock.now().after(timeout)) {
             let cluster = self.shared.ids.cluster();

@@ -114,8 +114,8 @@ pub(super) struct NodeShared {
     pub(super) lease_releases: Arc<LeaseReleases>,
     /// The reason why the node has halted. It is set at most once.
     pub(super) halted: OnceLock<Arc<Error>>,
-    /// Whether the host has [begun to stop](super::Node::begin_stop) the node.
-    pub(super) is_stopping: AtomicBool,
+    /// Whether the host has dropped the node without closing it.
+    pub(super) is_dropped: AtomicBool,
     pub(super) is_closing: AtomicBool,
     /// The number of [`TimeoutSuspension`](super::TimeoutSuspension)s that exist.
     pub(super) timeout_suspensions: AtomicU64,
@@ -265,7 +265,7 @@ impl NodeShared {
             unmerged: opened.unmerged,
             backup_lock: Mutex::new(()),
             halted: OnceLock::new(),
-            is_stopping: AtomicBool::new(false),
+            is_dropped: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
             timeout_suspensions: AtomicU64::new(0),
             has_ended: AtomicBool::new(false),
@@ -476,9 +476,16 @@ impl NodeShared {
         self.has_ended.load(Ordering::Acquire)
     }
 
-    /// Returns the error for requests to a node that is closed or halted.
+    /// Returns the error for requests to a node that is closed, dropped or halted.
     pub(super) fn shutdown_error(&self) -> Error {
-        self.halted.get().map_or_else(Error::closed, Error::halted)
+        match self.halted.get() {
+            Some(cause) => Error::halted(cause),
+            None if self.is_dropped.load(Ordering::Acquire) => Error::new(
+                ErrorKind::Closed,
+                "the node was dropped: keep its `Node` or `Replica` while you use its store",
+            ),
+            None => Error::closed(),
+        }
     }
 
     /// Stops the node permanently after a failure, and responds to all waiting callers.

@@ -76,7 +76,7 @@ pub trait Backend: Scheduler {
 
     /// Returns whether the host has [begun to stop](crate::Node::begin_stop) the node.
     fn is_stopping(&self) -> bool {
-        false
+        self.lease_releases().stopping.is_set()
     }
 
     /// Returns whether a handle may close the backend with [`Request::EndSessions`].

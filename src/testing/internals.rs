@@ -27,8 +27,8 @@ pub use crate::client::frame::{
 pub use crate::client::stream::{ACKNOWLEDGE_ALL, LinkStream, MAX_WINDOW_BYTES, whole_frame};
 pub use crate::cluster::consensus::{Consensus, ConsensusInit, ConsensusRole, Ticket};
 pub use crate::cluster::envelope::{
-    Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, TransferStage, decode_if_rare,
-    is_about_members,
+    Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, TransferStage, decode_if_entries,
+    decode_if_rare, is_about_members,
 };
 pub use crate::cluster::io::{
     DiskInput, Input, LogWrite, Output, ReplicaInput, RequestId, SnapshotFile, SnapshotInput,
@@ -235,14 +235,21 @@ pub fn members(backend: &Arc<dyn Backend>) -> crate::members::Members {
 }
 
 /// Announces a stop, as [`Node::begin_stop`](crate::Node::begin_stop) does.
-pub fn begin_stop(backend: &Arc<dyn Backend>) -> Result<()> {
-    Store::new(Arc::clone(backend)).start(Request::BeginStop, Duration::MAX)?;
-    Ok(())
+pub fn begin_stop(backend: &Arc<dyn Backend>) {
+    crate::api::begin_stop(&Store::new(Arc::clone(backend)));
 }
 
-/// Asks the guards of a node to finish, as [`Node::stop_guards`](crate::Node::stop_guards) does.
+/// Returns how long [`Node::close`](crate::Node::close) waits for guards, or `None` if it does not.
+pub fn guard_grace(backend: &Arc<dyn Backend>, timeout: Duration) -> Option<Duration> {
+    crate::node::closing::guard_grace(&**backend, timeout)
+}
+
+/// Asks the guards of a node to finish, as the close of a stopping node does.
 pub fn stop_guards(backend: &Arc<dyn Backend>, grace: Duration) -> Call<()> {
-    crate::api::stop_guards(&Store::new(Arc::clone(backend)), grace)
+    Call::new(&Store::new(Arc::clone(backend)), async move |context| {
+        crate::api::finish_guards(&context.store, grace).await;
+        Ok(())
+    })
 }
 
 /// Ends the sessions of a node, as [`Node::close`](crate::Node::close) does, without waiting.

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use futures_executor::block_on;
-use quorate::{ErrorKind, LocalCluster, Node, Outage, WriteOutcome};
+use quorate::{Config, ErrorKind, LocalCluster, LocalNetwork, Node, Outage, WriteOutcome};
 
 use super::cluster::{ClusterChecks, TIMEOUT, hasty, open, open_with, value};
+use super::log_events;
 use super::replicas::{address, bootstrap_with};
 
 /// Polls a call once, so that its node receives it.
@@ -91,4 +92,98 @@ fn all_voters_close_together_and_the_standbys_continue() {
         }
     });
     cluster.store_at(standby).put("k", "v").lease(session.lease()).wait().unwrap();
+}
+
+fn stop_receiving(cluster: &LocalCluster, member: usize) {
+    cluster.network().set_outage(&format!("m{member}"), Outage::Incoming);
+}
+
+/// LSE-28
+#[test]
+fn a_close_warns_if_its_transport_has_stopped_receiving() {
+    log_events::record();
+    for is_cut in [false, true] {
+        let cluster = open(3);
+        let [_, _, follower] = cluster.roles();
+        let node = cluster.at(follower);
+        let _session = node.store().session(TIMEOUT).wait().unwrap();
+        if is_cut {
+            stop_receiving(&cluster, follower);
+        }
+        node.close(TIMEOUT).wait().unwrap();
+        let warning = "closing before the sessions have ended";
+        assert_eq!(log_events::has_warned(&node, &[warning]), is_cut);
+        let cause = "has received nothing from its transport";
+        assert_eq!(log_events::has_warned(&node, &[warning, cause]), is_cut);
+    }
+}
+
+/// BST-35
+#[test]
+fn a_node_that_has_received_nothing_names_its_transport() {
+    let cluster = open(3);
+    let names_transport = || {
+        let error = cluster.at(0).wait_ready(Duration::from_millis(50)).wait().err()?;
+        let text = error.to_string();
+        let blames_others = text.contains("are missing") || text.contains("have not answered");
+        blames_others.then(|| text.contains("this node has received nothing from its transport"))
+    };
+    stop_receiving(&cluster, 0);
+    assert_eq!((0..400).find_map(|_| names_transport()), Some(false));
+
+    for is_empty in [false, true] {
+        if is_empty { cluster.wipe(0) } else { cluster.crash(0) }.wait().unwrap();
+        cluster.start(0).wait().unwrap();
+        assert_eq!((0..400).find_map(|_| names_transport()), Some(true));
+    }
+}
+
+/// REC-82, BST-36: the timeout is hours.
+#[test]
+fn the_close_of_a_stopping_node_waits_for_the_last_write_of_a_guard() {
+    for leaves in [false, true] {
+        let cluster = open(3);
+        let node = cluster.at(0);
+        let guard = node.store().lock("l").acquire().wait().unwrap();
+        let stopping = begin(Box::pin(node.stopping()));
+        node.begin_stop();
+        block_on(stopping);
+        assert!(!guard.is_stopping(), "handlers continue during the stop delay");
+
+        let timeout = TIMEOUT * 1000;
+        let closed = begin(if leaves { node.leave(timeout) } else { node.close(timeout) });
+        block_on(guard.stopping());
+        guard.release().then(quorate::Op::put("k", "v")).wait().unwrap();
+        block_on(closed).unwrap();
+        assert_eq!(value(&cluster.store_at(1), "k").unwrap(), b"v");
+    }
+}
+
+/// ERR-33, BST-36
+#[test]
+fn the_store_of_a_dropped_node_says_that_it_was_dropped() {
+    for is_closed in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let config = Config::new("a", dir.path()).bootstrap_if_all_empty(true);
+        let node = Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap();
+        let store = node.store();
+        let stopping = begin(Box::pin(node.stopping()));
+        if is_closed {
+            node.close(TIMEOUT).wait().unwrap();
+        }
+        drop(node);
+        block_on(stopping);
+
+        let errors = [
+            store.put("k", "v").wait().unwrap_err(),
+            store.get("k").wait().unwrap_err(),
+            store.get("k").serializable().wait().unwrap_err(),
+            store.watch("k").start().unwrap_err(),
+            store.lock("l").acquire().wait().unwrap_err(),
+        ];
+        for error in errors {
+            assert_eq!(error.kind(), ErrorKind::Closed);
+            assert_eq!(error.to_string().contains("the node was dropped"), !is_closed, "{error}");
+        }
+    }
 }

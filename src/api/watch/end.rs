@@ -97,7 +97,7 @@ impl fmt::Display for WatchEnd {
                 write!(f, "revision {needed} is compacted (oldest available revision: {revision})")
             }
             Self::NoLeader => f.write_str("the member has had no Raft leader for too long"),
-            Self::Closed => f.write_str("the node is closed"),
+            Self::Closed => f.write_str("the node was closed or dropped"),
             Self::Halted(error) | Self::Failed(error) => write!(f, "{error}"),
         }
     }

@@ -97,6 +97,8 @@ pub const GIVE_UP: Factor = ONE.times(10);
 pub const LOG_CACHE_PERIOD: Factor = ONE.times(15);
 /// A disk is slow if a sync of the log takes this long.
 pub const SLOW_DISK: Factor = ratio(1, 2);
+/// A close that fails blames the transport if no message has arrived for this time.
+pub const SILENT_TRANSPORT: Factor = ratio(1, 2);
 /// A closing node reserves this time for its files and threads.
 pub const CLOSE_FILES: Factor = ratio(3, 2);
 /// The interval between two measurements of a disk that has little space.
@@ -149,7 +151,7 @@ pub const PONG_WAIT: Factor = ONE.times(1);
 pub const WELCOME_WAIT: Factor = ONE.times(2);
 /// [`WELCOME_WAIT`] grows to this time while one new link after another exceeds it.
 pub const LONG_WELCOME_WAIT: Factor = ONE.times(4);
-/// [`LONG_WELCOME_WAIT`] grows to this time for a client that has never been connected.
+/// [`LONG_WELCOME_WAIT`] grows to this time, sooner for a client that has never been connected.
 pub const MAX_WELCOME_WAIT: Factor = ONE.times(8);
 /// A client loses contact after this time without a confirmation by a quorum.
 pub const CLIENT_CONTACT: Factor = ONE.times(2);

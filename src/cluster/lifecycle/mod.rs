@@ -39,7 +39,7 @@ use std::time::Duration;
 
 use self::healing::Healing;
 pub use self::healing::{DirectoryState, SearchCause, forked_error};
-use self::obstacle::{ObstacleLog, obstacle};
+use self::obstacle::{ObstacleLog, close_obstacle, obstacle};
 use self::search::{Search, SearchHandler};
 use self::stage::{Stage, StageHandler};
 use self::timekeeper::Timekeeper;
@@ -148,6 +148,9 @@ impl Core {
         let cx = &mut self.serving.cx;
         cx.due = cx.due.max(if is_request { DueWork::Requests } else { DueWork::All });
         cx.now = cx.now.max(now);
+        if input.is_message() {
+            cx.received_at = Some(cx.now);
+        }
 
         match input {
             // These three inputs do not reach the replica, so they return early, without the
@@ -360,6 +363,11 @@ impl Core {
             Some(_) => !self.is_leaderless(),
             None => false,
         }
+    }
+
+    /// Returns why this closing node has not ended its sessions, or `None` if it has.
+    pub fn unended_sessions(&self) -> Option<String> {
+        self.serving.leases.is_deleting().then(|| close_obstacle(&self.view()))
     }
 
     /// Fails if this closing member has a vote that could move, or if a move has not ended.

@@ -131,7 +131,38 @@ fn quorum_advice(view: &LifecycleView<'_>) -> String {
     if missing.is_empty() {
         return "all voters have answered recently: if this lasts, read their logs".into();
     }
-    format!("the voters {missing:?} are missing: start them, or check the network")
+    blame_transport_first(
+        view,
+        format!("the voters {missing:?} are missing: start them, or check the network"),
+    )
+}
+
+/// Puts the own transport before `advice` about other nodes, if it has never delivered a message.
+fn blame_transport_first(view: &LifecycleView<'_>, advice: String) -> String {
+    if view.cx.received_at.is_some() {
+        return advice;
+    }
+    format!(
+        "this node has received nothing from its transport: let the transport receive before you \
+         wait for the node; if it does, {advice}"
+    )
+}
+
+/// Returns the likely reason why the writes of a closing node have not committed.
+pub(super) fn close_obstacle(view: &LifecycleView<'_>) -> String {
+    let silence = view.cx.received_at.map(|at| view.cx.now.since(at));
+    let limit = timeouts::SILENT_TRANSPORT.of(view.cx.settings.election);
+    match silence.filter(|silence| *silence >= limit && view.members.voter_count() > 1) {
+        Some(silence) => format!(
+            "this node has received nothing from its transport for {silence:.1?}: unless the other \
+             members are down, let the transport receive until close returns"
+        ),
+        None => obstacle(view).unwrap_or_else(|| {
+            "the last writes have not committed in time: check the alarms of the members, or give \
+             close a longer timeout"
+                .to_owned()
+        }),
+    }
 }
 
 /// Returns whether this member is waiting for its first snapshot. This is the case if the transfer
@@ -209,11 +240,12 @@ fn search_obstacle(view: &LifecycleView<'_>) -> String {
 
     let silent = view.silent_seeds();
     let replicas = view.known_replicas().len();
-    let silence = format!(
+    let advice = format!(
         "the seeds {silent:?} have not answered: check that they run, and that they can reach \
          this node at {:?}",
         view.cx.own_address()
     );
+    let silence = blame_transport_first(view, advice);
     let has_data = |(contact, report): &(&Contact, &NodeReport)| {
         !report.is_empty && contact.name != settings.name
     };

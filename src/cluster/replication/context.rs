@@ -122,6 +122,8 @@ pub struct Context {
     pub is_stopping: bool,
     /// Whether the node is closing, and so must not become a new member.
     pub is_closing: bool,
+    /// When the transport last delivered a message, or `None` if it has delivered none.
+    pub received_at: Option<Instant>,
     /// The work that the next iteration must do.
     pub due: DueWork,
     /// Whether the cluster accepts requests, according to the state of this member.
@@ -158,6 +160,7 @@ impl Context {
             is_open: true,
             is_stopping: false,
             is_closing: false,
+            received_at: None,
             due: DueWork::All,
             counters: CoreCounters::default(),
             obstacle: None,
@@ -172,6 +175,7 @@ impl Context {
         Self {
             is_stopping: self.is_stopping,
             is_closing: self.is_closing,
+            received_at: self.received_at,
             counters: self.counters,
             deadlines: std::mem::take(&mut self.deadlines),
             outputs: std::mem::take(&mut self.outputs),

@@ -28,6 +28,7 @@ use super::leaving::LeavingKeys;
 use super::shared::SharedSessions;
 use crate::base::codec::impl_encode;
 use crate::base::ids::{Index, LeaseId, Revision};
+use crate::base::latch::Latch;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::base::time::Instant;
@@ -154,6 +155,8 @@ pub struct ManagedLease {
 pub struct LeaseReleases {
     pub sessions: SharedSessions,
     pub guards: LiveGuards,
+    /// Set when the host has [begun to stop](crate::Node::begin_stop) the node.
+    pub stopping: Latch,
     pub leaving: LeavingKeys,
     pub leaderships: Leaderships,
     pub(crate) hot_keys: Mutex<HotKeys>,

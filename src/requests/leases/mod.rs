@@ -231,13 +231,16 @@ impl LeaseAgent {
     ///
     /// Without a leader, no deletion can commit, so the response is sent at once.
     pub fn respond_if_sessions_ended(&mut self, cx: &mut impl AgentContext, is_leaderless: bool) {
-        let is_deleting =
-            !self.deletions.is_empty() || (self.has_expiring_lease && self.releases.is_deleting());
-        if is_leaderless || !(is_deleting || self.awaits_last_tick) {
+        if is_leaderless || !(self.is_deleting() || self.awaits_last_tick) {
             for request_id in self.sessions_end.drain(..) {
                 cx.respond(request_id, Response::Done);
             }
         }
+    }
+
+    /// Returns whether the end of the sessions still has a lease to revoke or a key to delete.
+    pub fn is_deleting(&self) -> bool {
+        !self.deletions.is_empty() || (self.has_expiring_lease && self.releases.is_deleting())
     }
 
     /// Renews the tied leases now, to find out whether they still exist.

@@ -88,11 +88,13 @@ impl Cluster {
 
     /// Announces the stop of a member like [`Node::begin_stop`](quorate::Node::begin_stop).
     pub fn begin_stop(&self, member: &str) -> Result<()> {
-        quorate::internals::begin_stop(&self.backend(member)?)
+        quorate::internals::begin_stop(&self.backend(member)?);
+        Ok(())
     }
 
     /// Closes a member like [`Node::close`](quorate::Node::close), and switches its machine off.
     pub async fn close(self, member: impl AsRef<str>, timeout: Duration) -> Result<()> {
+        let timeout = self.wait_for_guards(member.as_ref(), timeout).await?;
         let successor = self.with_machine(member.as_ref(), |node| node.core()?.successor())?;
         self.mark_closing(member.as_ref())?;
         quorate::internals::drain(self.backend(member.as_ref())?, successor, timeout).await;
@@ -106,9 +108,20 @@ impl Cluster {
     ///
     /// The machine is switched off even if the removal fails.
     pub async fn leave(self, member: impl AsRef<str>, timeout: Duration) -> Result<()> {
+        let timeout = self.wait_for_guards(member.as_ref(), timeout).await?;
         self.mark_closing(member.as_ref())?;
         let left = quorate::internals::leave(self.backend(member.as_ref())?, timeout).await;
         self.switch_off(member.as_ref()).and(left)
+    }
+
+    /// Lets the guards of a stopping member finish. Returns the rest of `timeout`.
+    async fn wait_for_guards(&self, member: &str, timeout: Duration) -> Result<Duration> {
+        let backend = self.backend(member)?;
+        let Some(grace) = quorate::internals::guard_grace(&backend, timeout) else {
+            return Ok(timeout);
+        };
+        quorate::internals::stop_guards(&backend, grace).await?;
+        Ok(timeout - grace)
     }
 
     fn mark_closing(&self, member: &str) -> Result<()> {

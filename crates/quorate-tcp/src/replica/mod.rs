@@ -23,6 +23,7 @@ mod supervisor;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Borrow;
 use std::panic::resume_unwind;
 use std::path::Path;
 use std::sync::Arc;
@@ -38,12 +39,12 @@ pub use self::roles::{Roles, Task};
 pub use self::settings::ReplicaSettings;
 use self::settings::{ReplicaPorts, name_directory};
 use self::signals::stop_on_signal;
-use self::supervisor::{StopStage, Supervisor, close};
+use self::supervisor::{CLOSE_TIMEOUT, StopStage, Supervisor};
 use crate::clients::bind;
 use crate::dev_folder::DevFolder;
 use crate::http::HttpListener;
 use crate::logging::log_event;
-use crate::runtime::ChosenRuntime;
+use crate::runtime::{ChosenRuntime, close_node};
 use crate::scoped_task::ScopedTask;
 use crate::{ClientListener, ClientPortTls, TcpTransport, Tls, serve_clients};
 
@@ -71,7 +72,9 @@ use crate::{ClientListener, ClientPortTls, TcpTransport, Tls, serve_clients};
 #[doc(alias("server", "Manager"))]
 pub struct Replica {
     name: String,
-    clients: ClientListener,
+    /// A trait object keeps the types of the port and of TLS out of the debug information of each
+    /// future of the host that refers to the replica.
+    clients: Box<dyn Borrow<ClientListener> + Send + Sync>,
     http: HttpListener,
     node: Node,
     supervisor: Arc<Supervisor>,
@@ -112,7 +115,12 @@ impl Replica {
     /// - [`ErrorKind::Io`] if a port cannot be bound, or if the threads or the handlers of the
     ///   signals cannot be started.
     /// - The errors of [`Node::open`].
-    pub async fn open(settings: ReplicaSettings) -> Result<Self> {
+    pub fn open(settings: ReplicaSettings) -> impl Future<Output = Result<Self>> + Send {
+        // The box keeps the code out of the host's crate, which would compile it at each edit.
+        Self::start(settings).boxed()
+    }
+
+    async fn start(settings: ReplicaSettings) -> Result<Self> {
         let ports = settings.ports()?;
         let name = settings.node.get_name().to_owned();
         let runtime = ChosenRuntime::new().map_err(|error| failed("start threads", &error))?;
@@ -165,7 +173,7 @@ impl Replica {
         let task = supervise(&runtime, &node, &supervisor, stop_delay);
         Ok(Self {
             name,
-            clients,
+            clients: Box::new(clients),
             http,
             node,
             supervisor,
@@ -220,7 +228,7 @@ impl Replica {
         let worked = roles.run_in(self).await;
         self.stopping().await;
         let halt = self.node.halted().now_or_never();
-        let closed = close(&self.node).await;
+        let closed = close_node(&self.node, CLOSE_TIMEOUT).await;
         if let Some(panic) = self.supervisor.take_panic() {
             resume_unwind(panic);
         }
@@ -273,7 +281,7 @@ impl Replica {
 
     /// Returns the port for clients.
     pub fn client_listener(&self) -> &ClientListener {
-        &self.clients
+        (*self.clients).borrow()
     }
 
     /// Returns the ports of the probes and of the dashboard.

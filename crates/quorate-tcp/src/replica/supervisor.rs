@@ -5,23 +5,19 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate::role::RoleHandle;
-use quorate::{ErrorKind, Node, Result, TimeoutSuspension};
+use quorate::{ErrorKind, Node, TimeoutSuspension};
 use tokio::sync::watch;
 
 use super::roles::DEFAULT_GRACE;
 
 use crate::runtime::close_node;
 
-/// How long the guards that are left after the roles can continue, all together.
-const GUARD_GRACE: Duration = Duration::from_secs(5);
-
-/// The time for [`Node::close`]. After the default grace periods of the roles and the guards, and
-/// their last writes, a stop still fits into the 30 s that Kubernetes allows.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for [`Node::close`], of which the remaining guards get 5 s. After the default grace
+/// period of the roles and their last writes, a stop fits into the 30 s that Kubernetes allows.
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 // A role waits up to three default election timeouts for its release.
-const _: () =
-    assert!(DEFAULT_GRACE.as_secs() + 3 + GUARD_GRACE.as_secs() + CLOSE_TIMEOUT.as_secs() < 30);
+const _: () = assert!(DEFAULT_GRACE.as_secs() + 3 + CLOSE_TIMEOUT.as_secs() < 30);
 
 /// The timeout of each attempt to wait for readiness, and the pause after any other error.
 const READY_INTERVAL: Duration = Duration::from_secs(1);
@@ -126,15 +122,9 @@ impl Supervisor {
         // wait for a cluster. `Replica::run` reports any error of the node with its own close.
         let has_run = self.loops.lock().is_some();
         if !has_run || !(was_ready || holds_role) {
-            let _ = close(node).await;
+            let _ = close_node(node, CLOSE_TIMEOUT).await;
         }
     }
-}
-
-/// Lets the remaining guards finish, and closes the node.
-pub(super) async fn close(node: &Node) -> Result<()> {
-    node.stop_guards(GUARD_GRACE).await?;
-    close_node(node, CLOSE_TIMEOUT).await
 }
 
 async fn wait_ready(node: &Node) {

@@ -37,7 +37,12 @@ impl Entry {
 
     /// Returns the approximate size of the entry in the log.
     pub fn log_bytes(&self) -> u64 {
-        self.data.len() as u64 + 64
+        Self::log_bytes_of(&self.data)
+    }
+
+    /// Returns [`log_bytes`](Self::log_bytes) for an entry with this data.
+    pub fn log_bytes_of(data: &[u8]) -> u64 {
+        data.len() as u64 + 64
     }
 }
 

@@ -424,6 +424,15 @@ pub fn decode_if_rare(sealed: &Bytes) -> Option<EnvelopeBody> {
     if is_rare { EnvelopeBody::decode(kind, sealed.slice(HEADER_BYTES..)).ok() } else { None }
 }
 
+/// Decodes the body of an encoded envelope if it is an append, or a piece of any large message.
+#[cfg(any(test, feature = "internals"))]
+pub fn decode_if_entries(sealed: &Bytes) -> Option<EnvelopeBody> {
+    let kind = *sealed.get(1)?;
+    let is_append = kind == KIND_RAFT && Message::is_append_kind(*sealed.get(HEADER_BYTES)?);
+    let decode = || EnvelopeBody::decode(kind, sealed.slice(HEADER_BYTES..)).ok();
+    if is_append || kind == KIND_PIECE { decode() } else { None }
+}
+
 /// Returns whether an encoded envelope is a hello, or a report on progress or on links.
 #[cfg(any(test, feature = "internals"))]
 pub fn is_about_members(sealed: &[u8]) -> bool {

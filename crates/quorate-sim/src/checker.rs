@@ -1,10 +1,10 @@
 //! The interface between the simulation and its checkers.
 
+use bytes::Bytes;
+
 use crate::client::SimClient;
 use crate::node::SimNode;
-#[cfg(feature = "selftest")]
-use quorate::internals::Instant;
-use quorate::internals::{Core, Driver, LogWrite, Mailbox, MemberPlan};
+use quorate::internals::{Core, Driver, Instant, LogWrite, Mailbox, MemberPlan};
 use quorate::members::MemberState;
 use quorate::{Error, FormatRange, NodeId};
 
@@ -40,6 +40,14 @@ impl<'a> MemberEvent<'a> {
             Self::Creating { .. } | Self::Durable { .. } | Self::Ended { .. } => None,
         }
     }
+}
+
+/// An envelope that a member passes to its transport.
+pub(crate) struct SentEnvelope<'a> {
+    pub(super) sender: &'a SimNode,
+    /// The reading of the sender's clock.
+    pub(super) local_time: Instant,
+    pub(super) envelope: &'a Bytes,
 }
 
 /// The clocks of all members and clients at the time of an event.
@@ -97,7 +105,7 @@ pub(crate) trait Checker: Send {
     }
 
     /// Checks an envelope that a member sends.
-    fn on_sent(&mut self, _envelope: &[u8]) -> CheckOutcome {
+    fn on_sent(&mut self, _sent: &SentEnvelope<'_>) -> CheckOutcome {
         Ok(())
     }
 

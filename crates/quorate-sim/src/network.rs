@@ -9,7 +9,8 @@ use bytes::Bytes;
 
 use crate::faults::Faults;
 use crate::rng::SimRng;
-use quorate::{ClusterId, NodeId};
+use quorate::internals::nanos;
+use quorate::{ClusterId, Lane, NodeId};
 
 /// The byte offset of the cluster id in an envelope.
 const CLUSTER_OFFSET: usize = 8;
@@ -37,6 +38,18 @@ pub(super) struct Congestion {
     pub(super) bytes_per_second: u64,
     /// The end is known in advance, so that the bytes that still wait then leave at the usual rate.
     pub(super) until: u64,
+}
+
+/// Transports that keep their envelopes for a paused member, and afterwards deliver them in turn.
+///
+/// A transport with one HTTP request for each envelope behaves like this.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PauseQueues {
+    /// The number of envelopes that wait in each lane. Further envelopes are dropped.
+    pub(super) capacity: usize,
+    /// The time that each envelope takes after the pause.
+    pub(super) round_trip: Duration,
+    pub(super) paused_until: u64,
 }
 
 /// The bytes that a sender's transport holds, because the link to one receiver is busy.
@@ -85,6 +98,12 @@ pub(super) struct Network {
     queues: BTreeMap<(usize, usize), SendQueue>,
     /// The largest size that any of the `queues` has had.
     pub(super) peak_queue_bytes: u64,
+    /// The queues for the members that are or were paused, by their positions.
+    pause_queues: BTreeMap<usize, PauseQueues>,
+    /// When the envelopes in these queues leave, for each sender, receiver and lane.
+    turns: BTreeMap<(usize, usize, Lane), VecDeque<u64>>,
+    /// The size of the bulk envelopes that were passed to the transports for each member.
+    pub(super) bulk_bytes: BTreeMap<usize, u64>,
     /// The size of the largest envelope that a member's links pass, by the position of the member.
     size_limits: BTreeMap<usize, usize>,
     delay: Range<Duration>,
@@ -116,6 +135,9 @@ impl Network {
             congestions: BTreeMap::new(),
             queues: BTreeMap::new(),
             peak_queue_bytes: 0,
+            pause_queues: BTreeMap::new(),
+            turns: BTreeMap::new(),
+            bulk_bytes: BTreeMap::new(),
             size_limits: BTreeMap::new(),
             delay: Duration::ZERO..Duration::ZERO,
             loss: 0,
@@ -162,6 +184,26 @@ impl Network {
 
     pub(super) fn congest(&mut self, position: usize, congestion: Congestion) {
         self.congestions.insert(position, congestion);
+    }
+
+    pub(super) fn queue_during_pause(&mut self, position: usize, queues: PauseQueues) {
+        self.pause_queues.insert(position, queues);
+    }
+
+    /// Returns when an envelope has its turn, or `None` if the queue of a pause is full.
+    pub(super) fn turn(&mut self, from: usize, to: usize, lane: Lane, now: u64) -> Option<u64> {
+        let Some(queues) = self.pause_queues.get(&to) else { return Some(now) };
+        let turns = self.turns.entry((from, to, lane)).or_default();
+        turns.drain(..turns.partition_point(|turn| *turn <= now));
+        if turns.is_empty() && queues.paused_until <= now {
+            return Some(now);
+        }
+        if turns.len() >= queues.capacity {
+            return None;
+        }
+        let previous = turns.back().copied().unwrap_or_default().max(queues.paused_until);
+        turns.push_back(previous.saturating_add(nanos(queues.round_trip)));
+        turns.back().copied()
     }
 
     pub(super) fn limit_size(&mut self, position: usize, max_bytes: usize) {
@@ -259,6 +301,7 @@ impl Network {
         self.heal_count += 1;
         self.bandwidths.clear();
         self.congestions.clear();
+        self.pause_queues.clear();
         self.size_limits.clear();
         for link in &mut self.links {
             *link = Link { held: link.held, ..Link::default() };

@@ -1,18 +1,26 @@
-//! Limits the bytes of the appends that a leader has in flight.
+//! Decides which appends of a leader may carry entries.
 //!
-//! The `raft` crate limits only their number. A low number would delay small writes on a long link,
-//! and with a high one, a follower's whole backlog is copied into the queue of the transport. The
-//! crate also exceeds its limit by one append after each heartbeat, and so after each read round.
+//! The `raft` crate limits only the number of appends in flight, and exceeds that limit after each
+//! response to a heartbeat or a read round. After a loss, it repeats a whole append for each such
+//! response. A transport that delivers many delayed heartbeats would so multiply a backlog.
 //!
 //! So the crate gets a window of a single append, which [`AppendWindows::fill`] empties whenever
-//! the real window has room.
+//! the real window has room. [`AppendWindows::filter`] removes the entries from all other appends.
+//! An empty append is still sent, because its response shows where the follower's log ends.
+//!
+//! A leader repeats entries only after the follower has confirmed its position, and then as in the
+//! slow start of TCP: it sends one append, and then keeps about as many bytes in flight as the
+//! follower has acknowledged since the loss. Delayed rejections can report one loss many times, so
+//! the next start waits until the follower has acknowledged more, or until the next heartbeat.
 
 use std::collections::VecDeque;
 
 use raft::eraftpb::{Message, MessageType};
-use raft::{Progress, ProgressState, Raft, RawNode, StateRole};
+use raft::{Progress, ProgressState, Raft, StateRole};
+use smallvec::SmallVec;
 
 use super::log::LogView;
+use crate::base::entry::Entry;
 use crate::base::vec_map::VecMap;
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::BoundedSize;
@@ -23,52 +31,138 @@ pub(super) struct AppendWindows {
     max_appends: usize,
     /// The limit for all followers together.
     max_bytes: u64,
-    /// The window of each follower that is in the state `Replicate`, by its id.
+    /// The term to which `windows` belongs.
+    term: u64,
+    /// The window of each follower, by its id.
     windows: VecMap<u64, AppendWindow>,
+    /// The number of the crate's unsent messages that have passed the filter.
+    filtered: usize,
 }
 
-/// The unacknowledged appends to one follower, oldest first.
+/// The appends to one follower.
 #[derive(Default)]
-struct AppendWindow(VecDeque<SentAppend>);
+struct AppendWindow {
+    /// The unacknowledged appends, oldest first.
+    appends: VecDeque<SentAppend>,
+    /// The size of `appends`.
+    bytes: u64,
+    /// The highest index that was sent in this term.
+    last_sent: u64,
+    /// The size of the appends that were acknowledged since the last loss.
+    acknowledged: u64,
+    /// The index at which the latest repeat began. 0 after a heartbeat.
+    repeat_began_at: u64,
+}
 
 struct SentAppend {
     last_index: u64,
     bytes: u64,
 }
 
+/// The limits of one window.
+#[derive(Clone, Copy)]
+struct WindowLimits {
+    appends: usize,
+    bytes: u64,
+}
+
 impl AppendWindows {
-    pub(super) fn new(max_appends: usize, max_bytes: u64) -> Self {
-        Self { max_appends, max_bytes, windows: VecMap::new() }
+    pub(super) fn new(max_appends: usize, max_bytes: Option<u64>) -> Self {
+        let max_bytes = max_bytes.unwrap_or(u64::MAX);
+        Self { max_appends, max_bytes, term: 0, windows: VecMap::new(), filtered: 0 }
+    }
+
+    /// Allows a repeat to begin again for each follower. Call this once in each heartbeat interval.
+    pub(super) fn on_heartbeat(&mut self) {
+        for window in self.windows.values_mut() {
+            window.repeat_began_at = 0;
+        }
+    }
+
+    /// Records the new appends of the crate, and empties those for which their window has no room.
+    ///
+    /// Call this after each received message, so that the next one cannot continue an append that
+    /// is not sent.
+    pub(super) fn filter(&mut self, raft: &mut Raft<LogView>) {
+        let mut messages = std::mem::take(&mut raft.msgs);
+        for message in &mut messages[self.filtered..] {
+            // An append of an earlier term belongs to no window any more.
+            if message.msg_type == MessageType::MsgAppend
+                && !message.entries.is_empty()
+                && message.term == raft.term
+                && let Some((window, limits)) = self.window(raft, message.to)
+            {
+                let peer = raft.mut_prs().get_mut(message.to).expect("a window has a follower");
+                window.filter(message, peer, limits);
+            }
+        }
+        self.filtered = messages.len();
+        raft.msgs = messages;
+    }
+
+    /// Filters the messages that the next `Ready` takes. Call this immediately before it.
+    pub(super) fn before_ready(&mut self, raft: &mut Raft<LogView>) {
+        self.filter(raft);
+        self.filtered = 0;
     }
 
     /// Sends the appends for which the windows have room. No `Ready` may be pending.
     pub(super) fn fill(&mut self, raft: &mut Raft<LogView>) {
-        self.windows.retain(|id, _| replicating(raft, *id).is_some());
-        for (id, _) in raft.prs().iter().filter(|(id, _)| replicating(raft, **id).is_some()) {
-            self.windows.get_or_default(*id);
-        }
-
-        let max_bytes = self.max_bytes.div_ceil(raft.prs().iter().len().max(2) as u64 - 1);
-        for (&id, window) in self.windows.iter_mut() {
-            while let Some(peer) = replicating(raft, id) {
-                window.update(peer, raft.store());
-                let has_room = window.0.len() < self.max_appends && window.bytes() < max_bytes;
-                let has_unsent =
-                    (raft.store().first()..=raft.store().last()).contains(&peer.next_idx);
-                set_paused(raft.mut_prs().get_mut(id).expect("it is a follower"), !has_room);
-                if !has_room || !has_unsent {
-                    break;
-                }
+        self.windows.retain(|id, _| follower(raft, *id).is_some());
+        let ids: SmallVec<[u64; 8]> = raft.prs().iter().map(|(id, _)| *id).collect();
+        for id in ids {
+            while self.prepare_append(raft, id) {
                 raft.send_append(id);
+                self.filter(raft);
             }
         }
     }
 
-    /// Appends the size of each window, without its last append.
+    /// Opens or closes the crate's window for a follower. Returns whether entries can be sent now.
+    fn prepare_append(&mut self, raft: &mut Raft<LogView>, id: u64) -> bool {
+        let Some((window, limits)) = self.window(raft, id) else { return false };
+        let in_memory = raft.store().first()..=raft.store().last();
+        let peer = raft.mut_prs().get_mut(id).expect("a window has a follower");
+        window.update(peer, peer.next_idx);
+        if peer.state != ProgressState::Replicate {
+            return false;
+        }
+        let has_room = window.has_room(peer, peer.next_idx, limits);
+        set_paused(peer, !has_room);
+        has_room && in_memory.contains(&peer.next_idx)
+    }
+
+    /// Returns the window of a follower, or `None` unless this member leads that follower.
+    fn window(
+        &mut self,
+        raft: &Raft<LogView>,
+        id: u64,
+    ) -> Option<(&mut AppendWindow, WindowLimits)> {
+        follower(raft, id)?;
+        if std::mem::replace(&mut self.term, raft.term) != raft.term {
+            self.windows.clear();
+        }
+        let followers = raft.prs().iter().len().max(2) as u64 - 1;
+        let limits =
+            WindowLimits { appends: self.max_appends, bytes: self.max_bytes.div_ceil(followers) };
+        Some((self.windows.get_or_default(id), limits))
+    }
+
+    #[cfg(any(test, feature = "internals"))]
+    pub(super) fn max_appends(&self) -> usize {
+        self.max_appends
+    }
+
+    /// Appends the sizes of each window. The bytes do not include its last append.
     #[cfg(any(test, feature = "internals"))]
     pub(super) fn sizes(&self, raft: &Raft<LogView>, out: &mut Vec<BoundedSize>) {
-        for (id, AppendWindow(appends)) in self.windows.iter() {
-            let Some(peer) = replicating(raft, *id) else { continue };
+        for (id, AppendWindow { appends, .. }) in self.windows.iter() {
+            let Some(peer) = follower(raft, *id) else { continue };
+            if peer.state != ProgressState::Replicate {
+                continue;
+            }
+            let name = "appends in flight to one member";
+            out.push(BoundedSize::new(name, appends.len(), self.max_appends));
             let sent = raft.store().bytes_in(peer.matched + 1..peer.next_idx);
             let value = sent.saturating_sub(appends.back().map_or(0, |append| append.bytes));
             let name = "bytes in flight to one member";
@@ -78,47 +172,77 @@ impl AppendWindows {
 }
 
 impl AppendWindow {
-    /// Removes the appends that are acknowledged or will be repeated, and adds the newest one.
-    fn update(&mut self, peer: &Progress, log: &LogView) {
-        self.0.retain(|append| (peer.matched + 1..peer.next_idx).contains(&append.last_index));
-        let first = self.0.back().map_or(peer.matched, |append| append.last_index) + 1;
-        if first < peer.next_idx {
-            let bytes = log.bytes_in(first..peer.next_idx);
-            self.0.push_back(SentAppend { last_index: peer.next_idx - 1, bytes });
-        }
-    }
-
-    fn bytes(&self) -> u64 {
-        self.0.iter().map(|append| append.bytes).sum()
-    }
-}
-
-/// Passes a message to the crate, and keeps a heartbeat response from opening a full window.
-///
-/// The follower still receives an empty append. Its response shows whether the others are lost.
-pub(super) fn step(node: &mut RawNode<LogView>, message: Message) -> raft::Result<()> {
-    let from = message.from;
-    let is_heartbeat = message.msg_type == MessageType::MsgHeartbeatResponse;
-    let paused = replicating(&node.raft, from).filter(|peer| is_heartbeat && peer.ins.full());
-    let Some(next_index) = paused.map(|peer| peer.next_idx) else { return node.step(message) };
-
-    let earlier_messages = node.raft.msgs.len();
-    node.step(message)?;
-    if replicating(&node.raft, from).is_some() {
-        for append in &mut node.raft.msgs[earlier_messages..] {
+    /// Records an append with entries, or removes the entries if the window has no room for them.
+    fn filter(&mut self, append: &mut Message, peer: &mut Progress, limits: WindowLimits) {
+        let first_index = append.index + 1;
+        self.update(peer, first_index);
+        if !self.has_room(peer, first_index, limits) {
             append.clear_entries();
+            if peer.state == ProgressState::Replicate {
+                peer.next_idx = first_index.max(peer.matched + 1);
+                set_paused(peer, true);
+            }
+            return;
         }
-        let peer = node.raft.mut_prs().get_mut(from).expect("it is a follower");
-        peer.next_idx = next_index;
-        set_paused(peer, true);
+
+        let bytes = append.entries.iter().map(|entry| Entry::log_bytes_of(&entry.data)).sum();
+        let last_index = append.index + append.entries.len() as u64;
+        if first_index <= self.last_sent && self.appends.is_empty() {
+            self.repeat_began_at = first_index;
+        }
+        self.last_sent = self.last_sent.max(last_index);
+        self.bytes += bytes;
+        self.appends.push_back(SentAppend { last_index, bytes });
     }
-    Ok(())
+
+    /// Removes the acknowledged appends, and the lost ones if sending continues at `next_index`.
+    fn update(&mut self, peer: &Progress, next_index: u64) {
+        while let Some(oldest) = self.appends.front().filter(|old| old.last_index <= peer.matched) {
+            self.acknowledged = self.acknowledged.saturating_add(oldest.bytes);
+            self.bytes -= oldest.bytes;
+            self.appends.pop_front();
+        }
+        while let Some(newest) = self.appends.back().filter(|new| new.last_index >= next_index) {
+            self.acknowledged = 0;
+            self.bytes -= newest.bytes;
+            self.appends.pop_back();
+        }
+    }
+
+    /// Returns whether an append that begins at `first_index` may have entries.
+    fn has_room(&self, peer: &Progress, first_index: u64, limits: WindowLimits) -> bool {
+        let is_new = first_index > self.last_sent;
+        let has_earned_repeat = if self.appends.is_empty() {
+            peer.matched >= self.repeat_began_at
+        } else {
+            self.bytes <= self.acknowledged
+        };
+        let may_repeat = peer.state == ProgressState::Replicate && has_earned_repeat;
+        (is_new || may_repeat) && self.appends.len() < limits.appends && self.bytes < limits.bytes
+    }
 }
 
-/// Returns the progress of a follower to which this leader sends appends without waiting.
-fn replicating(raft: &Raft<LogView>, id: u64) -> Option<&Progress> {
+/// Ends the probing of a follower if `response` accepts an empty append at its known position.
+///
+/// The crate ends it only when the follower acknowledges new entries.
+pub(super) fn confirm_position(raft: &mut Raft<LogView>, response: &Message) {
+    let is_accepted = response.msg_type == MessageType::MsgAppendResponse
+        && !response.reject
+        && response.term == raft.term;
+    let is_confirmed = follower(raft, response.from).is_some_and(|peer| {
+        peer.state == ProgressState::Probe
+            && peer.matched == response.index
+            && peer.next_idx == response.index + 1
+    });
+    if is_accepted && is_confirmed {
+        raft.mut_prs().get_mut(response.from).expect("it is a follower").become_replicate();
+    }
+}
+
+/// Returns the progress of another member, if this member is the leader.
+fn follower(raft: &Raft<LogView>, id: u64) -> Option<&Progress> {
     let is_follower = raft.state == StateRole::Leader && id != raft.id;
-    raft.prs().get(id).filter(|peer| is_follower && peer.state == ProgressState::Replicate)
+    is_follower.then(|| raft.prs().get(id)).flatten()
 }
 
 /// Fills or empties the window of the crate. An acknowledgement of all appends empties it too.

@@ -209,7 +209,7 @@ pub struct Consensus {
     election_ticks: usize,
     #[cfg(any(test, feature = "internals"))]
     max_uncommitted_bytes: u64,
-    append_windows: Option<AppendWindows>,
+    append_windows: AppendWindows,
     campaigns: CampaignCounter,
     read_rounds: ReadRounds,
     durability: DurabilityTracker,
@@ -247,9 +247,7 @@ impl Consensus {
             election_ticks: start.election_ticks,
             #[cfg(any(test, feature = "internals"))]
             max_uncommitted_bytes: start.max_uncommitted_bytes,
-            append_windows: start
-                .max_inflight_bytes
-                .map(|max_bytes| AppendWindows::new(start.max_inflight, max_bytes)),
+            append_windows: AppendWindows::new(start.max_inflight, start.max_inflight_bytes),
             campaigns: CampaignCounter::default(),
             read_rounds: ReadRounds::new(start.id.get(), start.seed),
             durability: DurabilityTracker::default(),
@@ -298,6 +296,9 @@ impl Consensus {
             }
         }
         self.raw_node.tick();
+        if leads && self.raw_node.raft.heartbeat_elapsed() == 0 {
+            self.append_windows.on_heartbeat();
+        }
     }
 
     /// Starts an election at once if this member is the only voter, instead of after a timeout.
@@ -337,10 +338,9 @@ impl Consensus {
         };
         checks.check(&message)?;
         if !checks.is_outdated(&message) && !checks.is_forked_candidate(&message) {
-            let stepped = match self.append_windows {
-                Some(_) => append_windows::step(&mut self.raw_node, message),
-                None => self.raw_node.step(message),
-            };
+            append_windows::confirm_position(&mut self.raw_node.raft, &message);
+            let stepped = self.raw_node.step(message);
+            self.append_windows.filter(&mut self.raw_node.raft);
             // The `raft` crate rejects local message kinds and responses from unknown members.
             stepped.map_err(|_| StepError::Invalid("rejected by the raft crate"))?;
         }

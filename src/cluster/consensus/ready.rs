@@ -35,8 +35,8 @@ impl Consensus {
     /// After an error this member must stop: its state is inconsistent.
     pub fn drain(&mut self, out: &mut VecDeque<ConsensusEffect>) -> Result<(), Error> {
         self.process_readies()?;
-        if let Some(windows) = &mut self.append_windows {
-            windows.fill(&mut self.raw_node.raft);
+        if self.raw_node.raft.state == StateRole::Leader {
+            self.append_windows.fill(&mut self.raw_node.raft);
             self.process_readies()?;
         }
 
@@ -67,6 +67,7 @@ impl Consensus {
     }
 
     fn process_ready(&mut self) -> Result<(), Error> {
+        self.append_windows.before_ready(&mut self.raw_node.raft);
         let mut ready = self.raw_node.ready();
         let number = ready.number();
         let hard_state = ready.hs().map_or(self.hard_state, hard_state_from_raft);

@@ -99,7 +99,7 @@ pub(super) fn raft_config(start: &ConsensusInit) -> raft::Config {
         applied: start.applied.get(),
         max_size_per_msg: start.max_append_bytes,
         // `append_windows.rs` lets the crate send one append at a time, and has both limits itself.
-        max_inflight_msgs: if start.max_inflight_bytes.is_some() { 1 } else { start.max_inflight },
+        max_inflight_msgs: 1,
         // Both settings are needed: pre-votes alone do not prevent elections against a healthy
         // leader.
         check_quorum: true,

@@ -218,16 +218,7 @@ impl Consensus {
             most,
         ));
         if raft.state == StateRole::Leader {
-            let in_flight = raft.prs().iter().map(|(_, peer)| peer.ins.count()).max();
-            let in_flight = in_flight.expect("a leader is a member");
-            out.push(BoundedSize::new(
-                "appends in flight to one member",
-                in_flight,
-                raft.max_inflight,
-            ));
-            if let Some(windows) = &self.append_windows {
-                windows.sizes(raft, out);
-            }
+            self.append_windows.sizes(raft, out);
             // If nothing is uncommitted, the `raft` crate accepts a batch of any size. The largest
             // batch contains all pending writes of local callers, and all received writes of other
             // members. Each of these two groups has at most `max_uncommitted_bytes`.
@@ -258,7 +249,7 @@ impl Consensus {
     /// disk counts as overdue.
     fn max_undurable_bytes(&self) -> u64 {
         let raft = &self.raw_node.raft;
-        let appends = (raft.max_inflight as u64).saturating_add(64);
+        let appends = (self.append_windows.max_appends() as u64).saturating_add(64);
         let window = raft.max_msg_size.saturating_mul(2).saturating_mul(appends);
         window.max(self.max_uncommitted_bytes).saturating_mul(2)
     }

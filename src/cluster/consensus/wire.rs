@@ -157,6 +157,25 @@ impl Message {
         KINDS.iter().skip(4).any(|(code, _)| *code == first)
     }
 
+    /// Returns the term of the sender.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn term(&self) -> Term {
+        Term::new(self.0.term)
+    }
+
+    /// Returns the index and the size of each entry of an append.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn entry_sizes(&self) -> impl Iterator<Item = (u64, u64)> {
+        let size = |entry: &eraftpb::Entry| crate::base::entry::Entry::log_bytes_of(&entry.data);
+        self.0.entries.iter().map(move |entry| (entry.index, size(entry)))
+    }
+
+    /// Returns whether a message with this first byte is an append.
+    #[cfg(any(test, feature = "internals"))]
+    pub fn is_append_kind(first: u8) -> bool {
+        KINDS.contains(&(first, MessageType::MsgAppend))
+    }
+
     /// Returns whether this message rejects a pre-vote.
     #[cfg(any(test, feature = "internals"))]
     pub fn is_pre_vote_rejection(&self) -> bool {

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, is_open};
+use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, SentEnvelope, is_open};
 use crate::node::SimNode;
 use quorate::internals::{Core, EntryKind, TRIAL_FORMAT, encoded_format, encoded_raise};
 use quorate::{Format, FormatRange, Index, NodeId};
@@ -102,8 +102,8 @@ impl Checker for FormatChecker {
         }
     }
 
-    fn on_sent(&mut self, envelope: &[u8]) -> CheckOutcome {
-        let is_newer = envelope.first().is_some_and(|format| *format > self.newest.get());
+    fn on_sent(&mut self, sent: &SentEnvelope<'_>) -> CheckOutcome {
+        let is_newer = sent.envelope.first().is_some_and(|format| *format > self.newest.get());
         if is_newer { Err(self.too_early("an envelope")) } else { Ok(()) }
     }
 

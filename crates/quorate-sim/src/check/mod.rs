@@ -11,6 +11,7 @@
 //!   only_copies.rs  no member overwrites a write that its cluster has lost
 //!   formats.rs      when the format rises, and that nothing uses a format before that
 //!   bounds.rs       nothing grows without limit
+//!   repeats.rs      a leader sends few entries again
 //!   clusters.rs     gives each cluster its own checkers, because a run can have several
 //! ```
 //!
@@ -47,7 +48,8 @@
 //!
 //! # Not in this module
 //!
-//! Only the format of messages is checked. A member may wrongly send a message before the data that
+//! Only the format of messages, and their repeats, are checked.
+//! A member may wrongly send a message before the data that
 //! the message promises is synced. The checkers detect the effect: a commit or a vote that is not
 //! on the disks of a quorum. The run itself checks that the cluster makes progress.
 
@@ -72,6 +74,7 @@ mod members;
 #[cfg(feature = "selftest")]
 pub mod model;
 mod only_copies;
+mod repeats;
 #[cfg(feature = "selftest")]
 pub mod replay;
 #[cfg(feature = "selftest")]
@@ -92,6 +95,7 @@ use self::lifecycle::LifecycleChecker;
 use self::log::LogChecker;
 use self::members::MembersChecker;
 use self::only_copies::OnlyCopyChecker;
+use self::repeats::RepeatChecker;
 use self::state::StateChecker;
 use crate::checker::Checker;
 
@@ -104,6 +108,7 @@ pub(super) fn protocol_checkers() -> Vec<Box<dyn Checker>> {
         Box::new(PerCluster::<StateChecker>::default()),
         Box::new(PerCluster::<OnlyCopyChecker>::default()),
         Box::new(BoundsChecker::default()),
+        Box::new(RepeatChecker::default()),
         Box::new(FormatChecker::default()),
     ]
 }

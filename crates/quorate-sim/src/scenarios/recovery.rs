@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::Scenario;
-use crate::network::Congestion;
+use crate::network::{Congestion, PauseQueues};
 use crate::node::SimNode;
 use crate::rng::SimRng;
 use crate::{Builder, Faults, Seed};
@@ -183,6 +183,42 @@ fn a_backlog_is_not_copied_into_the_queue_of_a_slow_link() {
     store.put("largest", vec![7; 900_000]).wait().unwrap();
     let read = scenario.store(&scenario.others[0]).get("largest").timeout(SECOND * 22);
     assert!(read.wait().unwrap().kv.is_some());
+}
+
+/// LIN-41: The follower lacks 0.8 MB. Each queued heartbeat has a response, after which the `raft`
+/// crate would repeat a whole append.
+#[test]
+fn a_follower_is_sent_little_more_than_it_lacks_after_a_pause_with_queues() {
+    const PAUSE: Duration = Duration::from_secs(15);
+    for (has_budget, capacity) in [(false, 256), (false, 16), (true, 256), (true, 1)] {
+        let scenario = ordered(7, if has_budget { least_budget } else { default_timers });
+        let store = scenario.store(&scenario.leader);
+        let slowest = scenario.write_steadily(store.clone(), 1_024, 50 * 1_024);
+        let clock = scenario.cluster.clock();
+        scenario.cluster.spawn(async move {
+            loop {
+                clock.sleep(SECOND / 50).await;
+                store.get("other").await.unwrap();
+            }
+        });
+        scenario.run(SECOND);
+
+        let follower = &scenario.others[0];
+        let position = scenario.cluster.position(follower).unwrap();
+        let paused_until = nanos(scenario.cluster.clock().now() + PAUSE);
+        let queues = PauseQueues { capacity, round_trip: SECOND / 500, paused_until };
+        let world = &scenario.cluster.shared.world;
+        world.lock().network.queue_during_pause(position, queues);
+        world.lock().network.bulk_bytes.clear();
+        scenario.cluster.pause(follower, PAUSE).unwrap();
+        scenario.run(PAUSE);
+
+        let read = scenario.store(follower).get("other").timeout(SECOND * 3);
+        read.wait().unwrap();
+        let sent = world.lock().network.bulk_bytes[&position];
+        assert!(sent < 2_000_000, "{sent} bytes with queues of {capacity}");
+        assert!(slowest.lock().unwrap() < SECOND / 10);
+    }
 }
 
 /// CFG-63, CFG-64: The pool holds one frame, and each frame takes longer than a pong may.

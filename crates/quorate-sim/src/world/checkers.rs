@@ -1,9 +1,11 @@
 //! Passes events to the checkers, and fails the simulation if a checker finds a violation.
 
+use bytes::Bytes;
+
 use super::clients::Clients;
 use super::context::Context;
 use super::machines::Machines;
-use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent};
+use crate::checker::{CheckOutcome, Checker, Clocks, MemberEvent, SentEnvelope};
 use crate::node::SimNode;
 use crate::trace::TraceEvent;
 use quorate::internals::LogWrite;
@@ -62,8 +64,9 @@ impl Checkers {
     }
 
     /// Checks an envelope that a member sends.
-    pub(super) fn check_sent(&mut self, cx: &mut Context, node: &SimNode, envelope: &[u8]) {
-        self.check(cx, node, |checker| checker.on_sent(envelope));
+    pub(super) fn check_sent(&mut self, cx: &mut Context, node: &SimNode, envelope: &Bytes) {
+        let sent = SentEnvelope { sender: node, local_time: node.clock.at(cx.now), envelope };
+        self.check(cx, node, |checker| checker.on_sent(&sent));
     }
 
     /// Checks the reason that a member gives when it halts because it was removed or has lost its

@@ -164,7 +164,7 @@ impl FaultHandler<'_> {
             }
             Fault::Pause => {
                 self.pause(position, duration);
-                Some(name)
+                Some(self.links().queue_at_random(position).unwrap_or(name))
             }
             Fault::ClientCrash | Fault::ClientPause | Fault::ConnectionReset | Fault::BlackHole => {
                 self.inject_client_fault(fault, duration)

@@ -6,7 +6,7 @@ use super::context::Context;
 use super::events::{ActiveFault, ProcessEvent, SimEvent};
 use super::machines::Machines;
 use crate::faults::Fault;
-use crate::network::{Congestion, Network};
+use crate::network::{Congestion, Network, PauseQueues};
 use quorate::internals::nanos;
 
 /// The times at which a transport tries to reconnect, in milliseconds after its connection ended.
@@ -79,6 +79,19 @@ impl LinkFaultHandler<'_> {
         let until = self.cx.now.saturating_add(nanos(duration));
         self.network.congest(position, Congestion { bytes_per_second, until });
         format!("{} passes {bytes_per_second} bytes a second", self.machines.name(position))
+    }
+
+    /// Lets the transports keep queues for a paused machine, in half of the calls.
+    pub(super) fn queue_at_random(&mut self, position: usize) -> Option<String> {
+        if self.cx.rng.chance(500_000) {
+            return None;
+        }
+        let capacity = 1 << self.cx.rng.below(9);
+        let round_trip = self.cx.rng.duration(Duration::ZERO, Duration::from_millis(1));
+        let paused_until = self.machines[position].paused_until;
+        self.network
+            .queue_during_pause(position, PauseQueues { capacity, round_trip, paused_until });
+        Some(format!("{}, with queues of {capacity} envelopes", self.machines.name(position)))
     }
 
     /// Adds a random delay to the link from a machine to a random other machine.

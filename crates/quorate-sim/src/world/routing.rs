@@ -70,10 +70,16 @@ impl SendHandler<'_> {
             }
             delivery => delivery,
         };
-        let leaves_at = match lane {
+        let turn = self.network.turn(from, to, lane, self.cx.now);
+        let delivery = if turn.is_some() { delivery } else { Delivery::Lost };
+        let departure = match lane {
             Lane::Urgent => self.cx.now,
-            Lane::Bulk => self.network.departure(from, to, size, self.cx.now),
+            Lane::Bulk => {
+                *self.network.bulk_bytes.entry(to).or_default() += size as u64;
+                self.network.departure(from, to, size, self.cx.now)
+            }
         };
+        let leaves_at = departure.max(turn.unwrap_or_default());
         let arrival = || SimEvent::Arrive { from, to, envelope: envelope.clone() };
         let arrives = self.transmit(leaves_at, delivery, arrival);
         self.cx.record(TraceEvent::Sent { from, to, envelope, arrives });

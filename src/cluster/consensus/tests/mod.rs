@@ -6,6 +6,7 @@ mod conf_proposals;
 mod guards;
 mod harness;
 mod invalid_messages;
+mod repeats;
 mod rules;
 mod snapshots;
 

@@ -1,0 +1,65 @@
+//! Tests of the entries that a leader sends again (LIN-41).
+
+use super::harness::*;
+use super::*;
+
+/// Returns a leader whose eight appends to member 2 are lost, and the rejection of a later one.
+fn after_a_loss() -> (ConsensusCluster, ConsensusPacket) {
+    let mut cluster = ConsensusCluster::new(5, &conf_of(&[1], &[2]), &[]);
+    cluster.elect(1);
+    for _ in 0..8 {
+        cluster.propose(1, &[&"x".repeat(400)]).unwrap();
+    }
+    let last = cluster.packets(MessageType::MsgAppend, 2).pop().unwrap();
+    cluster.drop_network();
+    cluster.receive(&last);
+    let rejection = cluster.network.pop().unwrap();
+    (cluster, rejection)
+}
+
+/// Returns the number of entries that are on their way to member 2.
+fn entries_in_flight(cluster: &ConsensusCluster) -> usize {
+    let entries = |packet: ConsensusPacket| Message::decode(packet.bytes).unwrap().0.entries.len();
+    cluster.packets(MessageType::MsgAppend, 2).into_iter().map(entries).sum()
+}
+
+/// Delivers the packets that are in flight now, and then the responses of member 2.
+fn round_trip(cluster: &mut ConsensusCluster) {
+    for packet in std::mem::take(&mut cluster.network) {
+        cluster.receive(&packet);
+    }
+    cluster.sync(2, usize::MAX);
+    for packet in std::mem::take(&mut cluster.network) {
+        cluster.receive(&packet);
+    }
+}
+
+#[test]
+fn repeats_begin_with_an_empty_probe_and_double_in_each_round_trip() {
+    let (mut cluster, rejection) = after_a_loss();
+    cluster.receive(&rejection);
+    let repeated = [(); 6].map(|()| {
+        let entries = entries_in_flight(&cluster);
+        round_trip(&mut cluster);
+        entries
+    });
+    assert_eq!(repeated, [0, 1, 2, 4, 1, 0]);
+    assert_eq!(cluster.status(2).last_index, cluster.status(1).last_index);
+}
+
+#[test]
+fn copies_of_old_responses_cause_one_repeat_in_each_heartbeat_interval() {
+    let (mut cluster, rejection) = after_a_loss();
+    cluster.receive(&rejection);
+    cluster.deliver(0, true);
+    let confirmation = cluster.network.pop().unwrap();
+    for heartbeats in 0..3 {
+        for _ in 0..100 {
+            cluster.receive(&rejection);
+            cluster.receive(&confirmation);
+        }
+        assert_eq!(entries_in_flight(&cluster), heartbeats + 1);
+        cluster.tick(1);
+        cluster.tick(1);
+    }
+}

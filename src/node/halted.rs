@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use super::shared::NodeShared;
+use super::opaque::OpaqueShared;
 use crate::api::block_on;
 use crate::base::waker_set::WakerSlot;
 use crate::error::Error;
@@ -23,13 +23,13 @@ use crate::error::Error;
 /// ```
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct Halted {
-    shared: Arc<NodeShared>,
+    shared: OpaqueShared,
     waker: WakerSlot,
 }
 
 impl Halted {
-    pub(super) fn new(shared: &Arc<NodeShared>) -> Self {
-        Self { shared: Arc::clone(shared), waker: WakerSlot::new(&shared.end_wakers) }
+    pub(super) fn new(shared: &OpaqueShared) -> Self {
+        Self { shared: shared.clone(), waker: WakerSlot::new(&shared.end_wakers) }
     }
 
     /// Blocks the thread until the node stops.

@@ -30,6 +30,7 @@ use super::backup_reader::BackupReader;
 use super::blocking_call::BlockingCall;
 use super::halted::Halted;
 use super::node_ref::NodeRef;
+use super::opaque::OpaqueShared;
 use super::shared::NodeShared;
 use super::snapshot_pace::SnapshotPace;
 use super::status::StateHash;
@@ -76,7 +77,7 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 #[doc(alias("EtcdServer", "embed"))]
 pub struct Node {
-    pub(super) shared: Arc<NodeShared>,
+    pub(super) shared: OpaqueShared,
     _owner: Arc<NodeOwner>,
 }
 
@@ -106,13 +107,18 @@ impl Node {
     /// - [`Io`](ErrorKind::Io) if the operating system returns an error.
     #[doc(alias = "StartEtcd")]
     pub fn open(config: Config, transport: impl Transport) -> BlockingCall<Self> {
-        let transport = Box::new(transport);
+        Self::open_boxed(config, Box::new(transport))
+    }
+
+    /// Implements [`open`](Self::open). It is not generic, so the host's crate does not compile it.
+    fn open_boxed(config: Config, transport: Box<dyn Transport>) -> BlockingCall<Self> {
         BlockingCall::new(move || Self::start(NodeShared::open(config, transport)?))
     }
 
     /// Starts the threads of an opened member.
     pub(super) fn start(shared: Arc<NodeShared>) -> Result<Self> {
-        let node = Self { _owner: Arc::new(NodeOwner { shared: Arc::clone(&shared) }), shared };
+        let shared = OpaqueShared::new(shared);
+        let node = Self { _owner: Arc::new(NodeOwner { shared: shared.clone() }), shared };
         let mut threads = node.shared.threads.lock();
         let started = threads.as_mut().expect("a new node is not closed").start(&node.shared);
         drop(threads);
@@ -190,7 +196,7 @@ impl Node {
 
     /// Returns a handle to the data.
     pub fn store(&self) -> Store {
-        Store::new(Arc::clone(&self.shared) as Arc<dyn Backend>)
+        Store::new(Arc::clone(&*self.shared) as Arc<dyn Backend>)
     }
 
     /// Returns a number that increases when the [attributes](Store::attributes) change here.
@@ -426,7 +432,7 @@ impl Node {
     /// start minutes apart. A call that has started meanwhile keeps waiting after the drop.
     pub fn suspend_timeouts(&self) -> TimeoutSuspension {
         self.shared.timeout_suspensions.fetch_add(1, Ordering::AcqRel);
-        TimeoutSuspension(Arc::clone(&self.shared))
+        TimeoutSuspension(self.shared.clone())
     }
 
     /// Announces that this process is finishing its work, and will then close the node.
@@ -573,7 +579,7 @@ impl Node {
 /// # }
 /// ```
 #[must_use = "the suspension ends when it is dropped"]
-pub struct TimeoutSuspension(Arc<NodeShared>);
+pub struct TimeoutSuspension(OpaqueShared);
 
 impl Drop for TimeoutSuspension {
     fn drop(&mut self) {
@@ -590,7 +596,7 @@ impl std::fmt::Debug for TimeoutSuspension {
 /// Ends the member when the last clone of its [`Node`] is dropped. The count of `NodeShared` cannot
 /// tell that, because threads and stores refer to it too.
 struct NodeOwner {
-    shared: Arc<NodeShared>,
+    shared: OpaqueShared,
 }
 
 impl Drop for NodeOwner {

@@ -27,6 +27,7 @@ mod log_queue;
 #[cfg(feature = "metrics")]
 mod metrics_publisher;
 mod node_ref;
+mod opaque;
 mod receiver;
 mod shared;
 mod snapshot_pace;

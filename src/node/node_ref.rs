@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::backup::Backup;
 use super::handle::Node;
-use super::shared::NodeShared;
+use super::opaque::OpaqueShared;
 use super::snapshot_pace::SnapshotPace;
 use crate::api::Store;
 use crate::base::alarm::Alarm;
@@ -29,15 +29,15 @@ const UPLOAD_SPACE_FACTOR: u64 = 3;
 
 /// A reference to a node. Dropping it does not close the node.
 #[derive(Clone)]
-pub(crate) struct NodeRef(Arc<NodeShared>);
+pub(crate) struct NodeRef(OpaqueShared);
 
 impl NodeRef {
     pub(crate) fn new(node: &Node) -> Self {
-        Self(Arc::clone(&node.shared))
+        Self(node.shared.clone())
     }
 
     pub(crate) fn backend(&self) -> Arc<dyn Backend> {
-        Arc::clone(&self.0) as Arc<dyn Backend>
+        Arc::clone(&*self.0) as Arc<dyn Backend>
     }
 
     pub(crate) fn store(&self) -> Store {

@@ -33,6 +33,7 @@ use crate::transport::GrpcTransport;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
 const PORT_TIMEOUT: Duration = Duration::from_secs(1);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The server ends a connection whose other side has not answered a ping for this time.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -94,7 +95,7 @@ async fn serve(settings: Settings, bootstraps: bool) -> anyhow::Result<()> {
     let port = TcpIncoming::bind(settings.listen)?.with_nodelay(Some(true));
     let (close_port, port_closing) = oneshot::channel::<()>();
     let server = Server::builder()
-        .tls_config(ServerTlsConfig::new().identity(identity))?
+        .tls_config(ServerTlsConfig::new().identity(identity).timeout(HANDSHAKE_TIMEOUT))?
         .http2_keepalive_interval(Some(PING_INTERVAL))
         .add_routes(routes.into())
         .serve_with_incoming_shutdown(port, async { port_closing.await.unwrap_or_default() });

@@ -14,6 +14,7 @@ use tonic::Status;
 use tonic_prost::ProstCodec;
 
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 const READY_TIMEOUT: Duration = Duration::from_millis(500);
 const SCHEDULER_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -71,7 +72,9 @@ async fn admit(State(requests): State<Requests>, request: Request, next: Next) -
     if *is_draining.borrow() {
         return Status::unavailable("the replica is stopping").into_http();
     }
-    next.run(request).await
+    // Without a limit, a caller that never sends its body would hold up each stop.
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await;
+    response.unwrap_or_else(|_| Status::deadline_exceeded("the request took too long").into_http())
 }
 
 /// Turns a function into a gRPC method, as the code that tonic generates from a `.proto` file does.

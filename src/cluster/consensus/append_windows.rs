@@ -2,13 +2,13 @@
 //!
 //! The `raft` crate limits only the number of appends in flight, and exceeds that limit after each
 //! response to a heartbeat or a read round. After a loss, it repeats a whole append for each such
-//! response. A transport that delivers many delayed heartbeats would so multiply a backlog.
+//! response. A transport that delivers many delayed heartbeats would multiply a backlog.
 //!
 //! So the crate gets a window of a single append, which [`AppendWindows::fill`] empties whenever
 //! the real window has room. [`AppendWindows::filter`] removes the entries from all other appends.
-//! An empty append is still sent, because its response shows where the follower's log ends.
+//! An empty append is still sent, because its response shows whether the logs match.
 //!
-//! A leader repeats entries only after the follower has confirmed its position, and then as in the
+//! A leader repeats entries only after the follower has accepted an append, and then as in the
 //! slow start of TCP: it sends one append, and then keeps about as many bytes in flight as the
 //! follower has acknowledged since the loss. Delayed rejections can report one loss many times, so
 //! the next start waits until the follower has acknowledged more, or until the next heartbeat.
@@ -48,6 +48,8 @@ struct AppendWindow {
     bytes: u64,
     /// The highest index that was sent in this term.
     last_sent: u64,
+    /// The highest commit index that the follower can learn from the appends of this term.
+    commit_sent: u64,
     /// The size of the appends that were acknowledged since the last loss.
     acknowledged: u64,
     /// The index at which the latest repeat began. 0 after a heartbeat.
@@ -88,12 +90,15 @@ impl AppendWindows {
         for message in &mut messages[self.filtered..] {
             // An append of an earlier term belongs to no window any more.
             if message.msg_type == MessageType::MsgAppend
-                && !message.entries.is_empty()
                 && message.term == raft.term
                 && let Some((window, limits)) = self.window(raft, message.to)
             {
                 let peer = raft.mut_prs().get_mut(message.to).expect("a window has a follower");
-                window.filter(message, peer, limits);
+                if !message.entries.is_empty() {
+                    window.filter(message, peer, limits);
+                }
+                let last_index = message.index + message.entries.len() as u64;
+                window.commit_sent = window.commit_sent.max(message.commit.min(last_index));
             }
         }
         self.filtered = messages.len();
@@ -118,18 +123,21 @@ impl AppendWindows {
         }
     }
 
-    /// Opens or closes the crate's window for a follower. Returns whether entries can be sent now.
+    /// Opens or closes the crate's window for a follower. Returns whether an append is due.
     fn prepare_append(&mut self, raft: &mut Raft<LogView>, id: u64) -> bool {
         let Some((window, limits)) = self.window(raft, id) else { return false };
         let in_memory = raft.store().first()..=raft.store().last();
+        let commit = raft.raft_log.committed;
         let peer = raft.mut_prs().get_mut(id).expect("a window has a follower");
         window.update(peer, peer.next_idx);
         if peer.state != ProgressState::Replicate {
             return false;
         }
         let has_room = window.has_room(peer, peer.next_idx, limits);
-        set_paused(peer, !has_room);
-        has_room && in_memory.contains(&peer.next_idx)
+        // The crate announces no commit while its window is closed, and does not catch up on that.
+        let lacks_only_commit = peer.next_idx > *in_memory.end() && window.commit_sent < commit;
+        set_paused(peer, !has_room && !lacks_only_commit);
+        lacks_only_commit || (has_room && in_memory.contains(&peer.next_idx))
     }
 
     /// Returns the window of a follower, or `None` unless this member leads that follower.

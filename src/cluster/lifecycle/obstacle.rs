@@ -143,8 +143,8 @@ fn blame_transport_first(view: &LifecycleView<'_>, advice: String) -> String {
         return advice;
     }
     format!(
-        "this node has received nothing from its transport: let the transport receive before you \
-         wait for the node; if it does, {advice}"
+        "this node has received nothing from its transport, so {advice}; if they run, let the \
+         transport receive before you wait for the node"
     )
 }
 

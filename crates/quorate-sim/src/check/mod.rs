@@ -48,10 +48,10 @@
 //!
 //! # Not in this module
 //!
-//! Only the format of messages, and their repeats, are checked.
-//! A member may wrongly send a message before the data that
-//! the message promises is synced. The checkers detect the effect: a commit or a vote that is not
-//! on the disks of a quorum. The run itself checks that the cluster makes progress.
+//! Only the format of messages, and their repeats, are checked. A member may wrongly send a message
+//! before the data that the message promises is synced. The checkers detect the effect: a commit or
+//! a vote that is not on the disks of a quorum. The run itself checks that the cluster makes
+//! progress.
 
 #[cfg(feature = "selftest")]
 mod announcements;

@@ -1,4 +1,4 @@
-//! Tests of the entries that a leader sends again (LIN-41).
+//! Tests of the entries and the commits that a leader sends late or again (LIN-41).
 
 use super::harness::*;
 use super::*;
@@ -62,4 +62,16 @@ fn copies_of_old_responses_cause_one_repeat_in_each_heartbeat_interval() {
         cluster.tick(1);
         cluster.tick(1);
     }
+}
+
+#[test]
+fn a_follower_learns_a_commit_that_happened_while_its_window_was_full() {
+    let mut cluster = ConsensusCluster::new(5, &conf_of(&[1], &[2]), &[]);
+    cluster.elect(1);
+    for _ in 0..8 {
+        cluster.propose(1, &["a"]).unwrap();
+    }
+    cluster.sync(1, usize::MAX);
+    let last = cluster.packets(MessageType::MsgAppend, 2).pop().unwrap();
+    assert_eq!(Message::decode(last.bytes).unwrap().0.commit, cluster.status(1).last_index.get());
 }

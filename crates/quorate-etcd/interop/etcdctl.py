@@ -12,6 +12,7 @@ import re
 import shutil
 import signal
 import subprocess
+import time
 
 import packages
 from cluster import (ADDRESS, Cluster, Member, argument_parser, eventually, expect, expect_in,
@@ -282,6 +283,35 @@ class Life:
         self.cluster.wait_until_healthy()
         self.check("get restarted", "restarted 1", self.through(member))
 
+    def lease_outlives_an_outage(self):
+        """Kills the followers for longer than the TTL. Only a lease that is renewed may survive."""
+        leader = eventually(self.leader)
+        followers = [member for member in self.cluster.members if member is not leader]
+        kept, abandoned = [self.ctl("lease grant 10").split()[1] for _ in range(2)]
+        self.check(f"put outage/kept 1 --lease={kept}", "OK")
+        self.check(f"put outage/abandoned 1 --lease={abandoned}", "OK")
+        client, printed = self.background(f"lease keep-alive {kept}")
+        eventually(lambda: expect_in("keepalived", printed()))
+
+        def keep_alive(seconds):
+            # etcdctl exits after a TTL without an answer. Start it again, as a supervisor would.
+            nonlocal client
+            for _ in range(seconds):
+                time.sleep(1)
+                if client.poll() is not None:
+                    client, _ = self.background(f"lease keep-alive {kept}")
+
+        for member in followers:
+            member.kill()
+        keep_alive(15)
+        for member in followers:
+            self.start_with_variables(member)
+        self.cluster.wait_until_healthy()
+        keep_alive(13)  # The TTL, and some time for a slow machine.
+        self.check("get outage/ --prefix --keys-only", "outage/kept")
+        client.kill()
+        self.check(f"lease revoke {kept}", f"lease {kept} revoked")
+
     def snapshot_save_and_restore(self):
         cluster, file = self.cluster, self.cluster.folder / "snapshot.db"
         saved = self.ctl(f"snapshot save {file}", self.through(cluster.members[0]))
@@ -317,6 +347,7 @@ STEPS = [
     Life.fourth_member_is_added,
     Life.first_member_is_removed,
     Life.leader_stops_and_restarts,
+    Life.lease_outlives_an_outage,
     Life.snapshot_save_and_restore,
 ]
 NOT_IN_ETCD = [Life.member_loses_its_data_and_only_restarts]

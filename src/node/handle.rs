@@ -19,6 +19,7 @@ use crate::base::ids::NodeId;
 use crate::base::status::Status;
 use crate::base::sync::atomic::Ordering;
 use crate::base::vfs::absolute;
+use crate::cluster::lifecycle::Core;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::Backend;
@@ -609,9 +610,12 @@ impl Drop for NodeOwner {
         drop(threads);
         self.shared.is_dropped.store(!was_closed, Ordering::Release);
         let timeout = if was_closed { Duration::ZERO } else { DROP_TIMEOUT };
+        let cluster = self.shared.ids.cluster();
+        let member = &*self.shared.name;
+        if !self.shared.has_ended() && self.shared.with_core(Core::has_sessions) {
+            tracing::warn!(%cluster, member, "dropping a node with sessions: close it first");
+        }
         if let Err(error) = self.shared.shut_down(self.shared.clock.now().after(timeout)) {
-            let cluster = self.shared.ids.cluster();
-            let member = &*self.shared.name;
             tracing::warn!(%cluster, member, %error, "a dropped node did not shut down in time");
         }
     }

@@ -118,6 +118,21 @@ fn a_close_warns_if_its_transport_has_stopped_receiving() {
     }
 }
 
+/// LSE-28
+#[test]
+fn a_node_that_is_dropped_with_a_session_warns() {
+    log_events::record();
+    for (name, has_session) in [("dropped-idle", false), ("dropped-busy", true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let config = Config::new(name, dir.path()).bootstrap_if_all_empty(true);
+        let node = Node::open(config, LocalNetwork::new().endpoint()).wait().unwrap();
+        let _session = has_session.then(|| node.store().session(TIMEOUT).wait().unwrap());
+        drop(node);
+        let warnings = log_events::warnings_with("dropping a node with sessions");
+        assert_eq!(warnings.iter().any(|warning| warning.contains(name)), has_session);
+    }
+}
+
 /// BST-35
 #[test]
 fn a_node_that_has_received_nothing_names_its_transport() {

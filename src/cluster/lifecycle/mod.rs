@@ -365,6 +365,11 @@ impl Core {
         }
     }
 
+    /// Returns whether this node renews a lease, or has yet to revoke one.
+    pub fn has_sessions(&self) -> bool {
+        self.serving.leases.managed.len() > 0 || self.serving.leases.is_deleting()
+    }
+
     /// Returns why this closing node has not ended its sessions, or `None` if it has.
     pub fn unended_sessions(&self) -> Option<String> {
         self.serving.leases.is_deleting().then(|| close_obstacle(&self.view()))

@@ -6,7 +6,8 @@
 //!
 //! So the crate gets a window of a single append, which [`AppendWindows::fill`] empties whenever
 //! the real window has room. [`AppendWindows::filter`] removes the entries from all other appends.
-//! An empty append is still sent, because its response shows whether the logs match.
+//! An empty append is still sent if it announces a commit, and otherwise once in a heartbeat
+//! interval, because its response shows whether the logs match.
 //!
 //! A leader repeats entries only after the follower has accepted an append, and then as in the
 //! slow start of TCP: it sends one append, and then keeps about as many bytes in flight as the
@@ -24,6 +25,10 @@ use crate::base::entry::Entry;
 use crate::base::vec_map::VecMap;
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::BoundedSize;
+
+/// A follower with this many unacknowledged appends learns of commits from its next entries.
+/// Separate announcements would double the envelopes on a transport that is already slow.
+const BUSY_APPENDS: usize = 16;
 
 /// The unacknowledged appends to each follower.
 pub(super) struct AppendWindows {
@@ -50,6 +55,9 @@ struct AppendWindow {
     last_sent: u64,
     /// The highest commit index that the follower can learn from the appends of this term.
     commit_sent: u64,
+    /// The position of the latest probe, which is an empty append without a new commit. `None`
+    /// after a heartbeat.
+    probed_at: Option<u64>,
     /// The size of the appends that were acknowledged since the last loss.
     acknowledged: u64,
     /// The index at which the latest repeat began. 0 after a heartbeat.
@@ -74,33 +82,33 @@ impl AppendWindows {
         Self { max_appends, max_bytes, term: 0, windows: VecMap::new(), filtered: 0 }
     }
 
-    /// Allows a repeat to begin again for each follower. Call this once in each heartbeat interval.
+    /// Allows each follower another probe and repeat. Call this once in each heartbeat interval.
     pub(super) fn on_heartbeat(&mut self) {
         for window in self.windows.values_mut() {
+            window.probed_at = None;
             window.repeat_began_at = 0;
         }
     }
 
-    /// Records the new appends of the crate, and empties those for which their window has no room.
+    /// Records the new appends of the crate. Empties or drops those that may not be sent.
     ///
     /// Call this after each received message, so that the next one cannot continue an append that
     /// is not sent.
     pub(super) fn filter(&mut self, raft: &mut Raft<LogView>) {
         let mut messages = std::mem::take(&mut raft.msgs);
-        for message in &mut messages[self.filtered..] {
+        let mut position = 0;
+        messages.retain_mut(|message| {
+            position += 1;
             // An append of an earlier term belongs to no window any more.
-            if message.msg_type == MessageType::MsgAppend
-                && message.term == raft.term
-                && let Some((window, limits)) = self.window(raft, message.to)
-            {
+            let is_new_append = position > self.filtered
+                && message.msg_type == MessageType::MsgAppend
+                && message.term == raft.term;
+            if is_new_append && let Some((window, limits)) = self.window(raft, message.to) {
                 let peer = raft.mut_prs().get_mut(message.to).expect("a window has a follower");
-                if !message.entries.is_empty() {
-                    window.filter(message, peer, limits);
-                }
-                let last_index = message.index + message.entries.len() as u64;
-                window.commit_sent = window.commit_sent.max(message.commit.min(last_index));
+                return window.filter(message, peer, limits);
             }
-        }
+            true
+        });
         self.filtered = messages.len();
         raft.msgs = messages;
     }
@@ -135,7 +143,7 @@ impl AppendWindows {
         }
         let has_room = window.has_room(peer, peer.next_idx, limits);
         // The crate announces no commit while its window is closed, and does not catch up on that.
-        let lacks_only_commit = peer.next_idx > *in_memory.end() && window.commit_sent < commit;
+        let lacks_only_commit = peer.next_idx > *in_memory.end() && window.must_announce(commit);
         set_paused(peer, !has_room && !lacks_only_commit);
         lacks_only_commit || (has_room && in_memory.contains(&peer.next_idx))
     }
@@ -180,10 +188,33 @@ impl AppendWindows {
 }
 
 impl AppendWindow {
-    /// Records an append with entries, or removes the entries if the window has no room for them.
-    fn filter(&mut self, append: &mut Message, peer: &mut Progress, limits: WindowLimits) {
+    /// Records an append, which can lose its entries. Returns whether it is worth sending.
+    fn filter(&mut self, append: &mut Message, peer: &mut Progress, limits: WindowLimits) -> bool {
+        self.update(peer, append.index + 1);
+        if !append.entries.is_empty() {
+            self.filter_entries(append, peer, limits);
+        }
+        let commit = append.commit.min(append.index + append.entries.len() as u64);
+        if append.entries.is_empty() && !self.must_announce(commit) {
+            // While the leader searches for the end of the common log, each new position counts.
+            let is_searching = peer.state == ProgressState::Probe;
+            if self.probed_at.is_some_and(|index| !is_searching || index == append.index) {
+                return false;
+            }
+            self.probed_at = Some(append.index);
+        }
+        self.commit_sent = self.commit_sent.max(commit);
+        true
+    }
+
+    /// Returns whether this commit index deserves an append without entries.
+    fn must_announce(&self, commit: u64) -> bool {
+        commit > self.commit_sent && self.appends.len() < BUSY_APPENDS
+    }
+
+    /// Records the entries of an append, or removes them if the window has no room.
+    fn filter_entries(&mut self, append: &mut Message, peer: &mut Progress, limits: WindowLimits) {
         let first_index = append.index + 1;
-        self.update(peer, first_index);
         if !self.has_room(peer, first_index, limits) {
             append.clear_entries();
             if peer.state == ProgressState::Replicate {

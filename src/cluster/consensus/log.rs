@@ -34,7 +34,6 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use raft::eraftpb;
@@ -194,7 +193,8 @@ impl LogView {
     }
 
     /// Returns the size of the entries in a range, as far as they are in memory.
-    pub(super) fn bytes_in(&self, indexes: Range<u64>) -> u64 {
+    #[cfg(any(test, feature = "internals"))]
+    pub(super) fn bytes_in(&self, indexes: std::ops::Range<u64>) -> u64 {
         let entries = self.entries.iter_from(indexes.start);
         entries.take_while(|entry| entry.index.get() < indexes.end).map(Entry::log_bytes).sum()
     }

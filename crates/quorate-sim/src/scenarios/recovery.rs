@@ -74,6 +74,17 @@ impl Scenario {
         result
     }
 
+    /// Starts linearizable reads with a pause between them.
+    fn read_steadily(&self, store: Store, pause: Duration) {
+        let clock = self.cluster.clock();
+        self.cluster.spawn(async move {
+            loop {
+                clock.sleep(pause).await;
+                store.get("other").await.unwrap();
+            }
+        });
+    }
+
     fn with_core<T>(&self, name: &str, read: impl FnOnce(&Core) -> T) -> Option<T> {
         self.cluster.with_machine(name, |node: &mut SimNode| node.core().map(read)).unwrap()
     }
@@ -194,13 +205,7 @@ fn a_follower_is_sent_little_more_than_it_lacks_after_a_pause_with_queues() {
         let scenario = ordered(7, if has_budget { least_budget } else { default_timers });
         let store = scenario.store(&scenario.leader);
         let slowest = scenario.write_steadily(store.clone(), 1_024, 50 * 1_024);
-        let clock = scenario.cluster.clock();
-        scenario.cluster.spawn(async move {
-            loop {
-                clock.sleep(SECOND / 50).await;
-                store.get("other").await.unwrap();
-            }
-        });
+        scenario.read_steadily(store, SECOND / 50);
         scenario.run(SECOND);
 
         let follower = &scenario.others[0];
@@ -219,6 +224,22 @@ fn a_follower_is_sent_little_more_than_it_lacks_after_a_pause_with_queues() {
         assert!(sent < 2_000_000, "{sent} bytes with queues of {capacity}");
         assert!(slowest.lock().unwrap() < SECOND / 10);
     }
+}
+
+/// LIN-42: The transport passes 80 envelopes a second in each lane, for 50 puts and 20 gets.
+#[test]
+fn a_follower_keeps_up_on_a_transport_with_one_request_for_each_envelope() {
+    let scenario = ordered(7, default_timers);
+    let store = scenario.store(&scenario.leader);
+    scenario.write_steadily(store.clone(), 1_024, 50 * 1_024);
+    scenario.read_steadily(store, SECOND / 20);
+    let follower = &scenario.others[0];
+    let position = scenario.cluster.position(follower).unwrap();
+    let paused_until = nanos(scenario.cluster.clock().now() + SECOND / 2);
+    let queues = PauseQueues { capacity: 256, round_trip: SECOND / 80, paused_until };
+    scenario.cluster.shared.world.lock().network.queue_during_pause(position, queues);
+    scenario.run(SECOND * 20);
+    scenario.store(follower).get("other").timeout(SECOND * 3 / 4).wait().unwrap();
 }
 
 /// CFG-63, CFG-64: The pool holds one frame, and each frame takes longer than a pong may.

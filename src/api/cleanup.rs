@@ -72,12 +72,12 @@ impl KeyDeletion {
     pub(crate) fn run_later(&self) {
         let key_exists = !matches!(self.age, KeyAge::CreatedAfter(_));
         let pending = PendingDeletion::new(self.command(), key_exists);
-        self.store.backend().lease_releases().delete_later(pending);
+        self.store.backend().caller_state().delete_later(pending);
     }
 
     /// Submits the deletion without waiting. If it fails, the backend retries it.
     pub(crate) fn run_in_background(self) {
-        let leaving = LeavingKey::new(self.store.backend().lease_releases(), self.key.clone());
+        let leaving = LeavingKey::new(self.store.backend().caller_state(), self.key.clone());
         self.store.repeat_in_background(PendingDeletion::new(self.command(), true), Some(leaving));
     }
 }
@@ -142,14 +142,14 @@ impl Store {
         let (submission, receiver) = Submission::new(request, self.limits().request_timeout);
         let backend = Arc::clone(self.backend());
         if backend.submit(submission, SubmitMode::Async).is_err() {
-            backend.lease_releases().delete_later(pending);
+            backend.caller_state().delete_later(pending);
             return;
         }
         on_response(self, receiver.into_future(), move |result| {
             // Leave every error to the backend, which logs the errors that are final.
             let is_done = matches!(&result, Ok(Ok(response)) if !must_repeat_cleanup(response));
             if !is_done {
-                backend.lease_releases().delete_later(pending);
+                backend.caller_state().delete_later(pending);
             }
             drop(leaving);
         });
@@ -158,14 +158,14 @@ impl Store {
     /// Makes the backend submit `command` later, once no earlier write can still take effect.
     pub(crate) fn write_after_pending(&self, command: Command) {
         let pending = PendingDeletion::new(command, false);
-        self.backend().lease_releases().delete_later(pending);
+        self.backend().caller_state().delete_later(pending);
     }
 
     /// Fails if the backend has too many deletions to retry.
     ///
     /// Call this before creating a key that may have to be deleted later.
     pub(crate) fn check_pending_deletions(&self) -> Result<()> {
-        self.backend().lease_releases().check_pending_deletions()
+        self.backend().caller_state().check_pending_deletions()
     }
 }
 
@@ -227,8 +227,8 @@ impl<F: FnOnce(Result<TxnCommandResponse>) + Send + 'static> Drop for TrackedTxn
         let Some(receiver) = self.call.take_receiver() else { return };
         let Some(cleanup) = self.cleanup.take() else { return };
         let store = self.call.store();
-        let releases = store.backend().lease_releases();
-        let leaving = self.deleted_key.take().map(|key| LeavingKey::new(releases, key));
+        let caller_state = store.backend().caller_state();
+        let leaving = self.deleted_key.take().map(|key| LeavingKey::new(caller_state, key));
         let handle = store.unfenced();
         let started_at = self.started_at;
         on_response(store, receiver, move |result| {

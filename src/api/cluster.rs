@@ -39,7 +39,7 @@ pub(crate) fn wait_ready(store: &Store, timeout: Duration) -> Call<()> {
 
 /// Implements [`Node::begin_stop`](crate::Node::begin_stop).
 pub(crate) fn begin_stop(store: &Store) {
-    store.backend().lease_releases().stopping.set();
+    store.backend().caller_state().stopping.set();
     // This fails only if the node has ended, and then nothing is left to announce.
     let _ = store.start(Request::BeginStop, Duration::MAX);
 }

@@ -71,7 +71,7 @@ pub(crate) async fn check_not_lagging(
 /// Lets a request enter its queue now, or returns why it must wait.
 fn admit(context: &CallContext, directory: &Bytes, permits: Option<usize>) -> Result<(), String> {
     let store = &context.store;
-    let state = &store.backend().lease_releases().lag;
+    let state = &store.backend().caller_state().lag;
     let round_trip = state.lock().round_trip;
     if round_trip <= timeouts::SLOW_ROUND_TRIP.of(store.limits().election_timeout) {
         return Ok(());
@@ -114,7 +114,7 @@ async fn measure_read(store: &Store, timeout: Duration) -> Result<()> {
 
     let Some(cause) = describe_lag(store, Duration::MAX) else { return Ok(()) };
     let now = store.now();
-    let may_log = store.backend().lease_releases().lag.lock().log.allows(now);
+    let may_log = store.backend().caller_state().lag.lock().log.allows(now);
     if may_log {
         let cluster = store.info().cluster;
         log_event(move || tracing::warn!(%cluster, %cause, "requests for locks have to wait"));
@@ -124,7 +124,7 @@ async fn measure_read(store: &Store, timeout: Duration) -> Result<()> {
 
 /// Describes the lag, if the backend is too slow for a call that has the time `available`.
 pub(super) fn describe_lag(store: &Store, available: Duration) -> Option<String> {
-    let round_trip = store.backend().lease_releases().lag.lock().round_trip;
+    let round_trip = store.backend().caller_state().lag.lock().round_trip;
     let election = store.limits().election_timeout;
     let limit = available.clamp(timeouts::SLOW_ROUND_TRIP.of(election), election);
     (round_trip > limit).then(|| {
@@ -138,6 +138,6 @@ pub(super) fn describe_lag(store: &Store, available: Duration) -> Option<String>
 /// Records the duration of a request. Without a response, that duration is only a lower bound.
 pub(super) fn record_round_trip(store: &Store, started_at: Instant, has_response: bool) {
     let took = store.now().since(started_at);
-    let mut lag = store.backend().lease_releases().lag.lock();
+    let mut lag = store.backend().caller_state().lag.lock();
     lag.round_trip = if has_response { took } else { took.max(lag.round_trip) };
 }

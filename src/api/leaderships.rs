@@ -11,13 +11,13 @@ use crate::requests::RegisteredLeadership;
 /// Makes [`is_leader`] true for the election in `directory`, until `fence` is lost.
 pub(crate) fn register_leadership(directory: Bytes, fence: Arc<Fence>) -> RegisteredLeadership {
     let directory = fence.store.scope().add_prefix(directory);
-    let releases = Arc::clone(fence.store.backend().lease_releases());
-    RegisteredLeadership::new(&releases, directory, Arc::new(move || !fence.is_lost()))
+    let caller_state = Arc::clone(fence.store.backend().caller_state());
+    RegisteredLeadership::new(&caller_state, directory, Arc::new(move || !fence.is_lost()))
 }
 
 /// Returns whether the backend of `store` leads the election in `directory`.
 pub(crate) fn is_leader(store: &Store, directory: Bytes) -> bool {
     let directory = store.scope().add_prefix(directory);
     store.scope().check_read(&KeyRange::prefix(directory.clone())).is_ok()
-        && store.backend().lease_releases().leaderships.is_held(directory)
+        && store.backend().caller_state().leaderships.is_held(directory)
 }

@@ -45,7 +45,7 @@ impl SessionHold {
         let scope = store.scope();
         let key =
             SessionKey { scope: scope.lease_scope(), access: scope.encoded_access(), ttl, is_tied };
-        let sessions = &store.backend().lease_releases().sessions;
+        let sessions = &store.backend().caller_state().sessions;
         loop {
             let open = || {
                 // Other callers wait for this request too, so a very long timeout does not apply.
@@ -68,7 +68,7 @@ async fn open_shared(store: Store, key: SessionKey, timeout: Duration) -> Result
     let open = store.session(key.ttl).timeout(timeout);
     let opened = if key.is_tied { open.end_on_crash() } else { open }.await;
     let lease = opened.as_ref().ok().map(|session| &session.session_ref().managed_lease);
-    store.backend().lease_releases().sessions.insert(key, lease);
+    store.backend().caller_state().sessions.insert(key, lease);
     // A lease that is granted after the error has no key, and expires.
     opened.map(drop).map_err(Error::without_effect)
 }
@@ -100,7 +100,7 @@ impl Drop for SessionHold {
 
 /// Returns the flag that asks the guards of direct calls to finish.
 pub(crate) fn guards_stopping(store: &Store) -> &Latch {
-    &store.backend().lease_releases().guards.stop
+    &store.backend().caller_state().guards.stop
 }
 
 /// Fails if a call of `store` must not return a guard, because the guards were asked to finish.
@@ -114,7 +114,7 @@ pub(crate) fn check_guards_allowed(store: &Store) -> Result<()> {
 
 /// Asks the guards of a stopping node to finish, and waits up to `grace` until none is left.
 pub(crate) async fn finish_guards(store: &Store, grace: Duration) {
-    let guards = &store.backend().lease_releases().guards;
+    let guards = &store.backend().caller_state().guards;
     // The pause fails only if the backend has ended, and all guards are lost then.
     select(pin!(guards.stop_all()), pin!(pause(store, grace))).await;
 }

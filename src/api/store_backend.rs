@@ -140,7 +140,7 @@ impl Store {
 
     /// Returns a tag that is higher than all earlier tags of this backend.
     pub(crate) fn unique_tag(&self) -> u64 {
-        self.backend.lease_releases().unique_number(self.info().revision.get())
+        self.backend.caller_state().unique_number(self.info().revision.get())
     }
 
     /// Returns `directory`, followed by `<lease>-<member or client id>-<counter>` and `suffix`.
@@ -150,7 +150,7 @@ impl Store {
     /// that revision.
     pub(crate) fn unique_key(&self, directory: &[u8], lease: LeaseId, suffix: &str) -> Bytes {
         let info = self.info();
-        let number = self.backend.lease_releases().unique_number(info.revision.get());
+        let number = self.backend.caller_state().unique_number(info.revision.get());
         let mut key = BytesMut::with_capacity(directory.len() + MAX_NAME_BYTES + suffix.len());
         key.extend_from_slice(directory);
         let written = match info.client {

@@ -16,7 +16,7 @@ use crate::error::{ErrorKind, Result};
 use crate::mvcc::MvccReader;
 use crate::mvcc::watch::WatchSource;
 use crate::requests::{
-    Backend, BackendInfo, ConnectionState, LeaseReleases, Limits, LocalData, MAX_NAMED_LEASES,
+    Backend, BackendInfo, CallerState, ConnectionState, Limits, LocalData, MAX_NAMED_LEASES,
     Scheduler, Submission, SubmitMode,
 };
 use crate::state_machine::QueueSummary;
@@ -55,8 +55,8 @@ impl Backend for NodeShared {
         &self.watch_hub
     }
 
-    fn lease_releases(&self) -> &Arc<LeaseReleases> {
-        &self.lease_releases
+    fn caller_state(&self) -> &Arc<CallerState> {
+        &self.caller_state
     }
 
     fn roles(&self) -> &RoleRecords {

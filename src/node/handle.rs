@@ -478,11 +478,11 @@ impl Node {
     /// # }
     /// ```
     pub fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
-        let releases = Arc::clone(&self.shared.lease_releases);
+        let caller_state = Arc::clone(&self.shared.caller_state);
         let halted = self.halted();
         // The box keeps the host from compiling the body of this future.
         async move {
-            select(pin!(releases.stopping.wait()), halted).await;
+            select(pin!(caller_state.stopping.wait()), halted).await;
         }
         .boxed()
     }

@@ -41,7 +41,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::MvccReader;
 use crate::mvcc::watch::{NotifyBudget, WatchHub};
 use crate::node::driver::{self, Driver, MAX_SNAPSHOT_JOBS, Mailbox, stuck_worker_error};
-use crate::requests::{LeaseReleases, Limits};
+use crate::requests::{CallerState, Limits};
 use crate::state_machine::{AttributesVersion, MachineLimits};
 use crate::storage::{SnapshotStore, UnmergedFlag};
 use crate::transport::{EnvelopeReceiver, Inbox, Lane, Peer, SharedIds, Transport};
@@ -111,7 +111,7 @@ pub(super) struct NodeShared {
     pub(super) reader: MvccReader,
     pub(super) attributes_version: AttributesVersion,
     pub(super) watch_hub: Arc<WatchHub>,
-    pub(super) lease_releases: Arc<LeaseReleases>,
+    pub(super) caller_state: Arc<CallerState>,
     /// The reason why the node has halted. It is set at most once.
     pub(super) halted: OnceLock<Arc<Error>>,
     /// Whether the host has dropped the node without closing it.
@@ -251,7 +251,7 @@ impl NodeShared {
             reader: core.reader(),
             attributes_version: core.machine().attributes_version().clone(),
             watch_hub: Arc::clone(core.watch_hub()),
-            lease_releases: core.lease_releases(),
+            caller_state: core.caller_state(),
             has_joined: AtomicBool::new(core.has_joined()),
             term: AtomicU64::new(core.term().get()),
             format: AtomicU64::new(core.format().get().into()),

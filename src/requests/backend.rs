@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{LeaseReleases, Request, Response, quota};
+use super::{CallerState, Request, Response, quota};
 use crate::base::codec::impl_encode;
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
@@ -34,7 +34,7 @@ pub trait Backend: Scheduler {
     fn watches(&self) -> &dyn WatchSource;
 
     /// Returns the queue through which callers ask the backend to release leases and delete keys.
-    fn lease_releases(&self) -> &Arc<LeaseReleases>;
+    fn caller_state(&self) -> &Arc<CallerState>;
 
     /// Returns the records through which roles report to the alarms and the metrics.
     fn roles(&self) -> &RoleRecords;
@@ -76,7 +76,7 @@ pub trait Backend: Scheduler {
 
     /// Returns whether the host has [begun to stop](crate::Node::begin_stop) the node.
     fn is_stopping(&self) -> bool {
-        self.lease_releases().stopping.is_set()
+        self.caller_state().stopping.is_set()
     }
 
     /// Returns whether a handle may close the backend with [`Request::EndSessions`].

@@ -56,7 +56,7 @@ pub use self::leases::leaving::LeavingKey;
 #[cfg(any(test, feature = "internals"))]
 pub use self::leases::managed::MAX_PENDING_DELETIONS;
 pub use self::leases::managed::{
-    LeaseInfo, LeaseOpened, LeaseOpening, LeaseReleases, LeaseState, ManagedLease, ManagedLeaseId,
+    CallerState, LeaseInfo, LeaseOpened, LeaseOpening, LeaseState, ManagedLease, ManagedLeaseId,
     PendingDeletion, UnclaimedLease, closing_error, deadline, renewal_advance, warning_time,
 };
 pub use self::leases::pending_deletions::must_repeat_cleanup;

@@ -60,7 +60,7 @@ pub use crate::requests::{
     Backend, BackendInfo, ChunkQuery, Freshness, Limits, LocalData, Lookup, Request, Response,
     Scheduler, Submission, SubmitMode,
 };
-pub use crate::requests::{LeaseReleases, ManagedLease, ManagedLeaseId, PendingDeletion, deadline};
+pub use crate::requests::{CallerState, ManagedLease, ManagedLeaseId, PendingDeletion, deadline};
 pub use crate::state_machine::lease::{Lease, LeaseFilter, LeaseTerms, MAX_TTL_MS};
 pub use crate::state_machine::queue::{
     ClaimCommand, ClaimRef, ClaimResponse, ClaimedJob, JobAck, JobChange, JobCommand, JobEffect,

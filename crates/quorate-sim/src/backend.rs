@@ -10,9 +10,9 @@ use parking_lot::Mutex;
 use crate::failure::Failure;
 use crate::local_clock::system_time;
 use quorate::internals::{
-    Backend, BackendInfo, Core, ErrorInternals, ErrorKind, Instant, LeaseReleases, Limits,
-    LocalData, Mailbox, MvccReader, QueueSummary, RoleRecords, Scheduler, Submission, SubmitMode,
-    WatchHub, WatchSource,
+    Backend, BackendInfo, CallerState, Core, ErrorInternals, ErrorKind, Instant, Limits, LocalData,
+    Mailbox, MvccReader, QueueSummary, RoleRecords, Scheduler, Submission, SubmitMode, WatchHub,
+    WatchSource,
 };
 use quorate::{ClusterId, Error, Format, Index, LeaseId, NodeId, Result, Term};
 
@@ -67,7 +67,7 @@ pub(super) struct SimBackend {
     pub(super) mailbox: Mailbox,
     pub(super) reader: MvccReader,
     pub(super) watches: Arc<WatchHub>,
-    lease_releases: Arc<LeaseReleases>,
+    caller_state: Arc<CallerState>,
     roles: RoleRecords,
     /// Set when the process has ended. Contains the error if the member halted.
     ended: OnceLock<Option<Arc<Error>>>,
@@ -127,7 +127,7 @@ impl SimBackend {
             mailbox,
             reader: core.reader(),
             watches: Arc::clone(core.watch_hub()),
-            lease_releases: core.lease_releases(),
+            caller_state: core.caller_state(),
             has_joined: AtomicBool::new(core.has_joined()),
             roles: RoleRecords::default(),
             ended: OnceLock::new(),
@@ -218,8 +218,8 @@ impl Backend for SimBackend {
         &self.watches
     }
 
-    fn lease_releases(&self) -> &Arc<LeaseReleases> {
-        &self.lease_releases
+    fn caller_state(&self) -> &Arc<CallerState> {
+        &self.caller_state
     }
 
     fn roles(&self) -> &RoleRecords {

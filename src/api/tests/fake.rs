@@ -20,7 +20,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::{NotifyBudget, WatchHub, WatchSource};
 use crate::mvcc::{GcLimits, MvccReader};
 use crate::requests::{
-    Backend, BackendInfo, LeaseInfo, LeaseOpened, LeaseOpening, LeaseReleases, LeaseState, Limits,
+    Backend, BackendInfo, CallerState, LeaseInfo, LeaseOpened, LeaseOpening, LeaseState, Limits,
     LocalData, Lookup, ManagedLease, ManagedLeaseId, PendingDeletion, Request, Response,
     ResponseSender, Scheduler, Submission, SubmitMode, TurnWaiters, UnclaimedLease, deadline,
 };
@@ -67,7 +67,7 @@ pub(crate) enum FakeResponse {
 pub(crate) struct FakeNode {
     reader: MvccReader,
     watch_hub: Arc<WatchHub>,
-    lease_releases: Arc<LeaseReleases>,
+    caller_state: Arc<CallerState>,
     roles: RoleRecords,
     /// The time of the system's clock when the node's clock was at 0.
     pub(crate) clock_start: std::time::Instant,
@@ -90,7 +90,7 @@ struct FakeNodeState {
     /// The managed leases. They are never renewed.
     managed_leases: Vec<Arc<ManagedLease>>,
     /// The leases to revoke and the keys to delete, as reported by the owners of managed leases.
-    releases: Arc<LeaseReleases>,
+    caller_state: Arc<CallerState>,
     timers: Vec<(Instant, ResponseSender)>,
     /// The loops that wait for a loss of contact, which never happens.
     contact_watchers: Vec<ResponseSender>,
@@ -139,7 +139,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
         staleness: None,
         now: Instant::default(),
         managed_leases: Vec::new(),
-        releases: Arc::default(),
+        caller_state: Arc::default(),
         timers: Vec::new(),
         contact_watchers: Vec::new(),
         job_waiters: Vec::new(),
@@ -154,7 +154,7 @@ pub(crate) fn fake_node(mode: FakeMode) -> (Arc<FakeNode>, Store) {
     let fake = Arc::new(FakeNode {
         reader,
         watch_hub,
-        lease_releases: Arc::clone(&state.releases),
+        caller_state: Arc::clone(&state.caller_state),
         roles: RoleRecords::default(),
         clock_start: std::time::Instant::now(),
         read_failure: Mutex::default(),
@@ -246,7 +246,7 @@ impl FakeNode {
 
     /// Takes the keys that the node has to delete.
     pub(crate) fn take_keys_to_delete(&self) -> Vec<PendingDeletion> {
-        self.lease_releases.take_deletions()
+        self.caller_state.take_deletions()
     }
 
     /// Advances both the node's clock and the lease clock.
@@ -451,7 +451,7 @@ impl FakeNodeState {
         };
         let until = deadline(self.now, ttl);
         let managed =
-            Arc::new(ManagedLease::new(managed_id, scope.clone(), ttl, until, &self.releases));
+            Arc::new(ManagedLease::new(managed_id, scope.clone(), ttl, until, &self.caller_state));
         self.managed_leases.push(Arc::clone(&managed));
         LeaseOpened::Managed(UnclaimedLease::granted(managed))
     }
@@ -592,8 +592,8 @@ impl Backend for FakeNode {
         &self.watch_hub
     }
 
-    fn lease_releases(&self) -> &Arc<LeaseReleases> {
-        &self.lease_releases
+    fn caller_state(&self) -> &Arc<CallerState> {
+        &self.caller_state
     }
 
     fn roles(&self) -> &RoleRecords {

@@ -214,7 +214,7 @@ impl<'a> Pacing<'a> {
     }
 
     fn hot_keys(&self) -> &'a Mutex<HotKeys> {
-        &self.store.backend().lease_releases().hot_keys
+        &self.store.backend().caller_state().hot_keys
     }
 }
 

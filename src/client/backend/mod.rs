@@ -36,7 +36,7 @@ use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::WatchSource;
 use crate::requests::{
-    Backend, BackendInfo, ConnectionState, LeaseReleases, Limits, LocalData, Request, Scheduler,
+    Backend, BackendInfo, CallerState, ConnectionState, Limits, LocalData, Request, Scheduler,
     Submission, SubmitMode,
 };
 use crate::transport::Lane;
@@ -63,7 +63,7 @@ pub struct ClientTick {
 pub struct Client {
     host: Arc<dyn ClientHost>,
     state: Mutex<ClientState>,
-    lease_releases: Arc<LeaseReleases>,
+    caller_state: Arc<CallerState>,
     pub(super) roles: RoleRecords,
     /// Why the client has ended.
     end: OnceLock<Error>,
@@ -93,11 +93,11 @@ impl Client {
     /// `cluster_token` that its members must have.
     pub fn create(host: Arc<dyn ClientHost>, id: u64, token: &str) -> (Arc<Self>, Store) {
         let state = ClientState::new(host.now(), id, token);
-        let lease_releases = Arc::clone(&state.writes.leases.releases);
+        let caller_state = Arc::clone(&state.writes.leases.caller_state);
         let client = Arc::new(Self {
             host,
             state: Mutex::new(state),
-            lease_releases,
+            caller_state,
             roles: RoleRecords::default(),
             end: OnceLock::new(),
         });
@@ -234,8 +234,8 @@ impl Backend for ClientHandle {
         &self.0
     }
 
-    fn lease_releases(&self) -> &Arc<LeaseReleases> {
-        &self.0.lease_releases
+    fn caller_state(&self) -> &Arc<CallerState> {
+        &self.0.caller_state
     }
 
     fn roles(&self) -> &RoleRecords {

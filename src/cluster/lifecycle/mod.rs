@@ -63,7 +63,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::MvccReader;
 use crate::mvcc::watch::WatchHub;
 use crate::requests::WaitStage;
-use crate::requests::{LeaseInfo, LeaseReleases, ManagedLease};
+use crate::requests::{CallerState, LeaseInfo, ManagedLease};
 use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::queue::JobIndex;
 use crate::state_machine::{EntryChange, MachineLimits, StateMachine};
@@ -432,8 +432,8 @@ impl Core {
         &self.serving.watch_hub
     }
 
-    pub fn lease_releases(&self) -> Arc<LeaseReleases> {
-        Arc::clone(&self.serving.leases.releases)
+    pub fn caller_state(&self) -> Arc<CallerState> {
+        Arc::clone(&self.serving.leases.caller_state)
     }
 
     pub fn machine(&self) -> &StateMachine {
@@ -446,7 +446,7 @@ impl Core {
 
     /// Ends all managed leases when the node stops. The caller must wake the waiters of each one.
     pub fn end_managed_leases(&mut self) -> Vec<Arc<ManagedLease>> {
-        self.serving.leases.releases.close();
+        self.serving.leases.caller_state.close();
         self.serving.leases.managed.end_where(self.serving.cx.now, |_| true)
     }
 

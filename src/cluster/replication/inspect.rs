@@ -192,7 +192,7 @@ impl<'a> CoreInspector<'a> {
         };
         let round = reads.round.as_ref().map_or(0, |round| peer_reads(&round.waiters));
         let idle = reads.confirmed.values().filter(|reads| reads.waiters.is_empty()).count();
-        let (released, deletions) = leases.releases.sizes();
+        let (released, deletions) = leases.caller_state.sizes();
         let sizes = [
             ("pending writes", writes.len(), MAX_WINDOW),
             ("members waiting for a read round", peer_reads(&reads.waiting), members),

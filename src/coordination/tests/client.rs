@@ -18,7 +18,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::watch::WatchSource;
 use crate::mvcc::{KeyRange, LongRead};
 use crate::requests::{
-    Backend, BackendInfo, LeaseReleases, Limits, LocalData, Lookup, Request, Response, Scheduler,
+    Backend, BackendInfo, CallerState, Limits, LocalData, Lookup, Request, Response, Scheduler,
     Submission, SubmitMode,
 };
 
@@ -110,8 +110,8 @@ impl Backend for FakeClient {
         self.node.watches()
     }
 
-    fn lease_releases(&self) -> &Arc<LeaseReleases> {
-        self.node.lease_releases()
+    fn caller_state(&self) -> &Arc<CallerState> {
+        self.node.caller_state()
     }
 
     fn roles(&self) -> &RoleRecords {

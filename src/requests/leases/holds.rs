@@ -100,7 +100,7 @@ impl ManagedLease {
         }
         drop(holds);
         if kind == HoldKind::Guard {
-            self.releases.guards.count.fetch_add(1, Ordering::SeqCst);
+            self.caller_state.guards.count.fetch_add(1, Ordering::SeqCst);
         }
     }
 
@@ -113,7 +113,7 @@ impl ManagedLease {
         let must_close = holds.is_empty() && !holds.is_shared;
         drop(holds);
         if kind == HoldKind::Guard {
-            self.releases.guards.remove();
+            self.caller_state.guards.remove();
         }
         must_close
     }
@@ -166,7 +166,7 @@ impl ManagedLease {
         drop(holds);
         for (key, seen) in waiters.into_values() {
             let deletion = TxnCommand::release(key, self.lease(), KeyAge::CreatedAfter(seen));
-            self.releases.delete_later(PendingDeletion::new(Command::Txn(deletion), false));
+            self.caller_state.delete_later(PendingDeletion::new(Command::Txn(deletion), false));
         }
         true
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::managed::LeaseReleases;
+use super::managed::CallerState;
 use crate::base::sync::Mutex;
 
 /// Returns whether a leadership still lasts.
@@ -39,24 +39,24 @@ impl fmt::Debug for Leaderships {
 /// Registers a leadership in [`Leaderships`], until this value is dropped.
 #[derive(Debug)]
 pub struct RegisteredLeadership {
-    releases: Arc<LeaseReleases>,
+    caller_state: Arc<CallerState>,
     id: (Bytes, u64),
 }
 
 impl RegisteredLeadership {
     /// `directory` includes the prefix of its scope.
-    pub fn new(releases: &Arc<LeaseReleases>, directory: Bytes, is_held: HeldCheck) -> Self {
-        let mut all = releases.leaderships.0.lock();
+    pub fn new(caller_state: &Arc<CallerState>, directory: Bytes, is_held: HeldCheck) -> Self {
+        let mut all = caller_state.leaderships.0.lock();
         let last = all.range((directory.clone(), 0)..=(directory.clone(), u64::MAX)).next_back();
         let id = (directory, last.map_or(0, |((_, number), _)| number + 1));
         all.insert(id.clone(), is_held);
-        Self { releases: Arc::clone(releases), id }
+        Self { caller_state: Arc::clone(caller_state), id }
     }
 }
 
 impl Drop for RegisteredLeadership {
     fn drop(&mut self) {
-        let is_held = self.releases.leaderships.0.lock().remove(&self.id);
+        let is_held = self.caller_state.leaderships.0.lock().remove(&self.id);
         // The check can own the last reference to a session, so drop it without the lock.
         drop(is_held);
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::managed::LeaseReleases;
+use super::managed::CallerState;
 use crate::base::sync::Mutex;
 use crate::base::waker_set::WakerSet;
 
@@ -58,24 +58,24 @@ impl LeavingKeys {
 /// Records that a key is leaving, until this value is dropped.
 #[derive(Debug)]
 pub struct LeavingKey {
-    releases: Arc<LeaseReleases>,
+    caller_state: Arc<CallerState>,
     key: Bytes,
 }
 
 impl LeavingKey {
     /// `key` includes the prefix of its scope.
-    pub fn new(releases: &Arc<LeaseReleases>, key: Bytes) -> Self {
-        let mut state = releases.leaving.state.lock();
+    pub fn new(caller_state: &Arc<CallerState>, key: Bytes) -> Self {
+        let mut state = caller_state.leaving.state.lock();
         state.last_number += 1;
         let number = state.last_number;
         state.keys.entry(key.clone()).or_insert(Departure { number, writes: 0 }).writes += 1;
-        Self { releases: Arc::clone(releases), key }
+        Self { caller_state: Arc::clone(caller_state), key }
     }
 }
 
 impl Drop for LeavingKey {
     fn drop(&mut self) {
-        let leaving = &self.releases.leaving;
+        let leaving = &self.caller_state.leaving;
         let mut state = leaving.state.lock();
         let departure = state.keys.get_mut(&self.key).expect("`new` has added the key");
         departure.writes -= 1;

@@ -145,14 +145,14 @@ pub struct ManagedLease {
     pub(super) holds: Mutex<LeaseHolds>,
     /// The tasks that wait for the end of the lease.
     pub wakers: Arc<WakerSet>,
-    pub releases: Arc<LeaseReleases>,
+    pub caller_state: Arc<CallerState>,
 }
 
-/// What callers share with the agent, such as the queues of released leases and of keys to delete.
+/// The state that callers share with their node or client.
 ///
-/// A released lease may be reported twice.
+/// It includes the two queues that the agent processes: released leases, and keys to delete.
 #[derive(Debug, Default)]
-pub struct LeaseReleases {
+pub struct CallerState {
     pub sessions: SharedSessions,
     pub guards: LiveGuards,
     /// Set when the host has [begun to stop](crate::Node::begin_stop) the node.
@@ -163,9 +163,10 @@ pub struct LeaseReleases {
     pub lag: Mutex<LagState>,
     /// Whether the backend is closing, and has ended all managed leases.
     is_closed: AtomicBool,
-    /// Whether `releases` has entries. Can be read without locking `releases`.
+    /// Whether `released` has entries. Can be read without locking `released`.
     has_releases: AtomicBool,
-    releases: Mutex<Vec<ManagedLeaseId>>,
+    /// The leases to stop renewing. A lease may be reported twice.
+    released: Mutex<Vec<ManagedLeaseId>>,
     /// Whether `deletions` has entries. Can be read without locking `deletions`.
     has_deletions: AtomicBool,
     /// The reported deletions, keyed by their encoded commands, so that each deletion is stored
@@ -220,7 +221,7 @@ pub fn closing_error() -> Error {
     Error::new(ErrorKind::Closed, "the node or the client is closing")
 }
 
-impl LeaseReleases {
+impl CallerState {
     /// Records that the backend is closing. It manages no leases from now on.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
@@ -240,8 +241,8 @@ impl LeaseReleases {
         next(last.unwrap_or_else(|last| last))
     }
 
-    fn push(&self, lease: ManagedLeaseId) {
-        self.releases.lock().push(lease);
+    fn report_release(&self, lease: ManagedLeaseId) {
+        self.released.lock().push(lease);
         self.has_releases.store(true, Ordering::SeqCst);
     }
 
@@ -250,9 +251,9 @@ impl LeaseReleases {
         if !self.has_releases.load(Ordering::SeqCst) {
             return Vec::new();
         }
-        let mut releases = self.releases.lock();
+        let mut released = self.released.lock();
         self.has_releases.store(false, Ordering::SeqCst);
-        std::mem::take(&mut *releases)
+        std::mem::take(&mut *released)
     }
 
     /// Makes the agent delete a key, at its next tick or later.
@@ -316,7 +317,7 @@ impl LeaseReleases {
     /// deletions.
     #[cfg(any(test, feature = "internals"))]
     pub fn sizes(&self) -> (usize, usize) {
-        (self.releases.lock().len(), self.pending_count.load(Ordering::SeqCst))
+        (self.released.lock().len(), self.pending_count.load(Ordering::SeqCst))
     }
 }
 
@@ -373,7 +374,7 @@ impl ManagedLease {
         scope: Bytes,
         ttl: Duration,
         deadline: Instant,
-        releases: &Arc<LeaseReleases>,
+        caller_state: &Arc<CallerState>,
     ) -> Self {
         Self {
             id,
@@ -384,7 +385,7 @@ impl ManagedLease {
             stalls: AtomicUsize::new(0),
             holds: Mutex::default(),
             wakers: Arc::default(),
-            releases: Arc::clone(releases),
+            caller_state: Arc::clone(caller_state),
         }
     }
 
@@ -411,7 +412,7 @@ impl ManagedLease {
 
     /// Returns whether the lease has ended because its backend is closing.
     pub fn is_closed(&self) -> bool {
-        self.releases.is_closed()
+        self.caller_state.is_closed()
     }
 
     /// Suspends the renewals, until a matching call of [`end_stall`](Self::end_stall).
@@ -467,13 +468,13 @@ impl ManagedLease {
     /// Ends the lease for its holder, and tells the agent to stop renewing it.
     pub fn release(&self, now: Instant) {
         self.end(now);
-        self.releases.push(self.id);
+        self.caller_state.report_release(self.id);
     }
 
     /// Makes the agent revoke an [ended](ManagedLease::end) lease, and retry until that commits.
     pub fn revoke_later(&self) {
         let command = self.id.revocation();
-        self.releases.delete_later(PendingDeletion::new(command, true));
+        self.caller_state.delete_later(PendingDeletion::new(command, true));
     }
 }
 

@@ -60,7 +60,7 @@ class Replicas:
         self.command = command
         self.cli_program = cli_program
         self.variables_of = variables_of
-        kinds = ["members", "clients", "probes", "page", "http"]
+        kinds = ["members", "clients", "probes", "dashboard", "http"]
         self.ports = {name: {kind: free_port() for kind in kinds} for name in NAMES}
         self.cli("credentials")
         self.replicas = {}
@@ -83,7 +83,7 @@ class Replicas:
 
     def start(self, name):
         environment = {}
-        for kind in "clients", "probes", "page":
+        for kind in "clients", "probes", "dashboard":
             environment[f"QUORATE_LISTEN_{kind.upper()}"] = self.address(name, kind)
         environment.update(
             self.variables_of(name),

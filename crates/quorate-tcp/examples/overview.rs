@@ -1,4 +1,4 @@
-//! Serves the web page of a cluster with some work, whose three members run in this process.
+//! Serves the dashboard of a cluster with some work, whose three members run in this process.
 //!
 //! ```sh
 //! cargo run -p quorate-tcp --example overview [-- NAME]
@@ -28,7 +28,7 @@ async fn main() -> anyhow::Result<()> {
     let node = cluster.node(0)?;
     let client = cluster.client(&name, Access::all()).await?;
     let http = quorate_tcp::http::serve(&node, "127.0.0.1:0", "127.0.0.1:0")?;
-    println!("http://{}/", http.page_addr());
+    println!("http://{}/", http.dashboard_addr());
 
     let member = node.store();
     tokio::spawn(run_queues(member.clone(), client.clone()));

@@ -137,7 +137,7 @@ impl Service {
             ("QUORATE_SEEDS", &self.addresses.join(",")),
             ("QUORATE_LISTEN_CLIENTS", &self.endpoints[at]),
             ("QUORATE_LISTEN_PROBES", "127.0.0.1:0"),
-            ("QUORATE_LISTEN_PAGE", "127.0.0.1:0"),
+            ("QUORATE_LISTEN_DASHBOARD", "127.0.0.1:0"),
             ("QUORATE_PROMOTION_DELAY", "100ms"),
         ]);
         command

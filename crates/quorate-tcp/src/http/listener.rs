@@ -1,4 +1,4 @@
-//! Serves the routes on two ports: the probes for anyone, and the page for this machine.
+//! Serves the routes on two ports: the probes for anyone, and the dashboard for this machine.
 
 use std::fmt;
 use std::io;
@@ -57,7 +57,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 pub fn serve(
     node: &Node,
     probes_address: impl ToSocketAddrs,
-    page_address: impl ToSocketAddrs,
+    dashboard_address: impl ToSocketAddrs,
 ) -> io::Result<HttpListener> {
     let runtime = ChosenRuntime::new()?;
     let _context = runtime.handle.enter();
@@ -65,7 +65,7 @@ pub fn serve(
         io::Error::new(error.kind(), format!("cannot bind the address of the {what}: {error}"))
     };
     let public = bind(probes_address).map_err(|error| explain("probes", error))?;
-    let private = bind(page_address).map_err(|error| explain("dashboard", error))?;
+    let private = bind(dashboard_address).map_err(|error| explain("dashboard", error))?;
     HttpListener::new(node, &runtime, public, private, None, None)
 }
 
@@ -73,14 +73,14 @@ pub fn serve(
 #[must_use = "if unused, the ports are closed immediately"]
 pub struct HttpListener {
     probes_address: SocketAddr,
-    page_address: SocketAddr,
+    dashboard_address: SocketAddr,
     dashboard_url: String,
     _tasks: [ScopedTask; 2],
     _runtime: ChosenRuntime,
 }
 
 impl HttpListener {
-    /// Serves the probes on `public`, and the page on `private`. Both belong to `runtime`.
+    /// Serves the probes on `public`, and the dashboard on `private`. Both belong to `runtime`.
     ///
     /// With a `secret`, all paths of the dashboard begin with it.
     /// The port of the probes also serves `metrics`.
@@ -93,26 +93,26 @@ impl HttpListener {
         metrics: Option<Router>,
     ) -> io::Result<Self> {
         let probes_address = public.local_addr()?;
-        let page_address = private.local_addr()?;
-        let (mut page, dashboard_url) = match secret {
+        let dashboard_address = private.local_addr()?;
+        let (mut dashboard, dashboard_url) = match secret {
             None => (
                 overview(node).route("/", get(async || Redirect::temporary("overview"))),
-                format!("http://{page_address}/"),
+                format!("http://{dashboard_address}/"),
             ),
             Some(secret) => (
                 Router::new().nest(&format!("/{secret}"), overview(node)).fallback(ask_for_secret),
-                format!("http://{page_address}/{secret}/overview"),
+                format!("http://{dashboard_address}/{secret}/overview"),
             ),
         };
-        if page_address.ip().is_loopback() {
-            page = page.layer(from_fn(check_host));
+        if dashboard_address.ip().is_loopback() {
+            dashboard = dashboard.layer(from_fn(check_host));
         }
         let probes = probes(node).merge(metrics.unwrap_or_default());
-        let tasks = [(public, probes), (private, page)]
+        let tasks = [(public, probes), (private, dashboard)]
             .map(|(listener, routes)| ScopedTask::spawn(&runtime.handle, accept(listener, routes)));
         Ok(Self {
             probes_address,
-            page_address,
+            dashboard_address,
             dashboard_url,
             _tasks: tasks,
             _runtime: runtime.clone(),
@@ -125,8 +125,8 @@ impl HttpListener {
     }
 
     /// Returns the address of the dashboard and of its JSON.
-    pub fn page_addr(&self) -> SocketAddr {
-        self.page_address
+    pub fn dashboard_addr(&self) -> SocketAddr {
+        self.dashboard_address
     }
 
     /// Returns the URL of the dashboard. In dev mode, it contains a secret.
@@ -138,7 +138,7 @@ impl HttpListener {
 impl fmt::Debug for HttpListener {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut out = f.debug_struct("HttpListener");
-        out.field("probes", &self.probes_address).field("page", &self.page_address);
+        out.field("probes", &self.probes_address).field("dashboard", &self.dashboard_address);
         out.finish_non_exhaustive()
     }
 }

@@ -34,11 +34,11 @@ fn open() -> (tempfile::TempDir, Node, HttpListener) {
 }
 
 #[test]
-fn a_node_is_live_and_has_a_page_before_it_is_ready() {
+fn a_node_is_live_and_has_a_dashboard_before_it_is_ready() {
     let (_dir, node, http) = open();
     check(http.probes_addr(), "/live", 200);
     check(http.probes_addr(), "/ready", 503);
-    let json = check(http.page_addr(), "/overview.json", 200);
+    let json = check(http.dashboard_addr(), "/overview.json", 200);
     assert!(json.contains(r#""state":"searching""#) && json.contains("is not ready"), "{json}");
     node.bootstrap().wait().unwrap();
     node.wait_ready(TIMEOUT).wait().unwrap();
@@ -107,10 +107,10 @@ fn the_overview_has_no_values_and_only_its_own_port_serves_it() {
     let _leader = store.election("cron").campaign(&session, "SECRET").wait().unwrap();
     jobs.enqueue("SECRET").wait().unwrap();
     jobs.claim(&session).wait().unwrap().fail("SECRET").wait().unwrap();
-    let json = check(http.page_addr(), "/overview.json", 200);
+    let json = check(http.dashboard_addr(), "/overview.json", 200);
     assert!(json.contains("cron") && json.contains("mail") && !json.contains("SECRET"), "{json}");
-    assert!(check(http.page_addr(), "/overview", 200).contains("default-src 'none'"));
-    check(http.page_addr(), "/", 307);
+    assert!(check(http.dashboard_addr(), "/overview", 200).contains("default-src 'none'"));
+    check(http.dashboard_addr(), "/", 307);
     check(http.probes_addr(), "/overview.json", 404);
-    assert!(fetch_as(http.page_addr(), "example.com", "/overview.json").contains(" 421 "));
+    assert!(fetch_as(http.dashboard_addr(), "example.com", "/overview.json").contains(" 421 "));
 }

@@ -34,7 +34,7 @@ pub(super) fn check(settings: &ReplicaSettings) -> Result<()> {
     let ports = [
         ("listen_clients", settings.listen_clients),
         ("listen_probes", settings.listen_probes),
-        ("listen_page", settings.listen_page),
+        ("listen_dashboard", settings.listen_dashboard),
     ];
     for (setting, address) in ports {
         if address.is_some_and(|address| !address.ip().is_loopback()) {

@@ -141,9 +141,9 @@ impl Replica {
         let config = with_default_budget(settings.node.clone(), Path::new("/"));
 
         // A large node opens slowly, so first bind the three ports that do not need the node.
-        let (probes, page) = {
+        let (probes, dashboard) = {
             let _context = runtime.handle.enter();
-            (ports.probes.bind(bind)?, ports.page.bind(bind)?)
+            (ports.probes.bind(bind)?, ports.dashboard.bind(bind)?)
         };
         let (node, clients_tls) = tokio::select! {
             opened = open_node(mode, config, &settings, &ports) => opened?,
@@ -158,8 +158,9 @@ impl Replica {
             ports.clients.bind(|addresses| serve_clients(&node, addresses, clients_tls, access))?;
         let secret = dev.is_some().then(dev::new_secret).transpose();
         let secret = secret.map_err(|error| failed("get random numbers", &error))?;
-        let http = HttpListener::new(&node, &runtime, probes, page, secret.as_deref(), metrics)
-            .map_err(|error| failed("serve the probes", &error))?;
+        let http =
+            HttpListener::new(&node, &runtime, probes, dashboard, secret.as_deref(), metrics)
+                .map_err(|error| failed("serve the probes", &error))?;
         if let Some(folder) = &dev {
             let published = folder.publish(&clients.local_addr().to_string(), http.dashboard_url());
             published.map_err(|error| dev::unusable(folder, &error))?;

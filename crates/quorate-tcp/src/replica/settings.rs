@@ -61,7 +61,7 @@ pub struct ReplicaSettings {
     /// The local address of `/live` and `/ready`.
     pub listen_probes: Option<SocketAddr>,
     /// The local address of the dashboard, which has no login.
-    pub listen_page: Option<SocketAddr>,
+    pub listen_dashboard: Option<SocketAddr>,
     /// Whether to serve `/metrics` for Prometheus on the port of the probes, which has no login.
     ///
     /// This needs the feature `prometheus`. The replica installs the global recorder of the crate
@@ -126,7 +126,7 @@ impl ReplicaSettings {
             listen_members: None,
             listen_clients: None,
             listen_probes: None,
-            listen_page: None,
+            listen_dashboard: None,
             metrics: false,
             stop_delay: Duration::ZERO,
             handle_signals: handles_signals_by_default(),
@@ -224,7 +224,7 @@ impl ReplicaSettings {
             members: choose("listen_members", self.listen_members, &public, 0)?,
             clients: choose("listen_clients", self.listen_clients, &public, 1)?,
             probes: choose("listen_probes", self.listen_probes, &public, 2)?,
-            page: choose("listen_page", self.listen_page, &private, 3)?,
+            dashboard: choose("listen_dashboard", self.listen_dashboard, &private, 3)?,
         })
     }
 
@@ -320,7 +320,7 @@ pub(super) struct ReplicaPorts {
     pub(super) members: ReplicaPort,
     pub(super) clients: ReplicaPort,
     pub(super) probes: ReplicaPort,
-    pub(super) page: ReplicaPort,
+    pub(super) dashboard: ReplicaPort,
 }
 
 pub(super) struct ReplicaPort {
@@ -339,7 +339,7 @@ impl ReplicaPort {
         bind(&self.addresses).map_err(|error| {
             let remedy = if self.is_dev {
                 "for a second dev replica, set QUORATE_LISTEN_CLIENTS, QUORATE_LISTEN_PROBES and \
-                 QUORATE_LISTEN_PAGE to 127.0.0.1:0"
+                 QUORATE_LISTEN_DASHBOARD to 127.0.0.1:0"
                     .to_owned()
             } else {
                 format!(

@@ -17,7 +17,7 @@ use crate::tests::TIMEOUT;
 use crate::tests::clients::wait_until;
 
 const PORT_VARIABLES: [&str; 4] =
-    ["LISTEN_MEMBERS", "LISTEN_CLIENTS", "LISTEN_PROBES", "LISTEN_PAGE"];
+    ["LISTEN_MEMBERS", "LISTEN_CLIENTS", "LISTEN_PROBES", "LISTEN_DASHBOARD"];
 
 /// Reads valid variables, followed by `changes` in the form `NAME=VALUE;..`.
 fn read(changes: &str) -> quorate::Result<ReplicaSettings> {
@@ -36,22 +36,22 @@ async fn assert_fails(changes: &str, setting: &str, remedy: &str) {
 fn variables_set_every_type_of_setting() {
     let found = read(
         "VOTERS=5;MAY_VOTE=false;ELECTION_TIMEOUT=2s;QUOTA_BYTES=1GiB;SEGMENT_BYTES=131072;ZONE=;\
-         CREDENTIALS=m.pem;LISTEN_PAGE=[::1]:80;SERVICE_HOST=10.0.0.1;PORT=tcp://a:80;\
+         CREDENTIALS=m.pem;LISTEN_DASHBOARD=[::1]:80;SERVICE_HOST=10.0.0.1;PORT=tcp://a:80;\
          A_SERVICE_HOST=10.0.0.2;A_SERVICE_PORT=80;A_PORT_80_TCP=tcp://a:80",
     );
     let node = Config::new("1", "data").address("a:7000").seeds(["a:7000", "b:7000"]).voters(5);
     let node = node.may_vote(false).election_timeout(Duration::from_secs(2));
     let mut expected = ReplicaSettings::new(node.quota_bytes(1 << 30).segment_bytes(131_072));
     expected.credentials = Some("m.pem".into());
-    expected.listen_page = "[::1]:80".parse().ok();
+    expected.listen_dashboard = "[::1]:80".parse().ok();
     assert_eq!(format!("{:?}", found.unwrap()), format!("{expected:?}"));
 }
 
 #[test]
-fn the_ports_follow_the_address_and_the_page_stays_private() {
+fn the_ports_follow_the_address_and_the_dashboard_stays_private() {
     let ports = |changes| {
         let ports = read(changes).unwrap().ports().unwrap();
-        let all = [ports.members, ports.clients, ports.probes, ports.page];
+        let all = [ports.members, ports.clients, ports.probes, ports.dashboard];
         all.map(|port| port.addresses.last().unwrap().to_string()).join(" ")
     };
     assert_eq!(ports("ADDRESS=a:10"), "0.0.0.0:10 0.0.0.0:11 0.0.0.0:12 127.0.0.1:13");
@@ -84,8 +84,8 @@ async fn a_missing_or_malformed_setting_is_named_with_its_remedy() {
         ("MAY_VOTE=no", "use true or false"),
         ("ELECTION_TIMEOUT=500", "\"100ms\""),
         ("QUOTA_BYTES=1GB", "\"1GiB\""),
-        ("LISTEN_PAGE=8080", "use IP:PORT"),
-        ("LISTEN_PAGE=;ADDRESS=a:65533", "above 65535: set it"),
+        ("LISTEN_DASHBOARD=8080", "use IP:PORT"),
+        ("LISTEN_DASHBOARD=;ADDRESS=a:65533", "above 65535: set it"),
         ("CREDENTIALS=absent.pem", "check the path, or run `quorate credentials`"),
         ("CREDENTIALS=Cargo.toml", "use members.pem"),
         ("TLS_CA=a;CREDENTIALS=b", "remove one"),
@@ -396,7 +396,7 @@ async fn the_dev_mode_refuses_the_settings_of_a_cluster() {
         ("TLS_KEY=key", "runs alone"),
         ("LISTEN_MEMBERS=127.0.0.1:1", "runs alone"),
         ("LISTEN_CLIENTS=0.0.0.0:0", "loopback"),
-        ("LISTEN_PAGE=0.0.0.0:0", "loopback"),
+        ("LISTEN_DASHBOARD=0.0.0.0:0", "loopback"),
         ("WAL_DIR=wal", "in its folder"),
         ("DEV=1", "use true or false"),
     ] {

@@ -36,7 +36,7 @@ pub(crate) fn command(example: &str, name: &str, settings: &[String], tls: &Path
     command.env("QUORATE_TLS_CERT", tls.join(format!("{name}.pem")));
     command.env("QUORATE_TLS_KEY", tls.join(format!("{name}.key")));
     command.env("QUORATE_TLS_CLIENTS_CA", tls.join("operators.pem"));
-    for port in ["CLIENTS", "PROBES", "PAGE"] {
+    for port in ["CLIENTS", "PROBES", "DASHBOARD"] {
         command.env(format!("QUORATE_LISTEN_{port}"), "127.0.0.1:0");
     }
     for setting in settings {

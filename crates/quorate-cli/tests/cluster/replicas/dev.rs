@@ -44,7 +44,8 @@ fn one_variable_runs_a_private_replica_that_leads_again_after_a_kill() {
     let mut command = without_cluster(service.command("dev", ""));
     command.env("QUORATE_DEV", "true");
     command.envs(
-        ["CLIENTS", "PROBES", "PAGE"].map(|port| (format!("QUORATE_LISTEN_{port}"), "127.0.0.1:0")),
+        ["CLIENTS", "PROBES", "DASHBOARD"]
+            .map(|port| (format!("QUORATE_LISTEN_{port}"), "127.0.0.1:0")),
     );
     service.processes.start("dev", command).wait_for("the data has no second copy");
     service.next_leader();

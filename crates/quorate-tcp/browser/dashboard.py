@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""page.py EXAMPLE DIR: checks the web page in headless Chromium, and saves screenshots in DIR.
+"""dashboard.py EXAMPLE DIR: checks the dashboard in headless Chromium, with screenshots in DIR.
 
 EXAMPLE is the built example `overview`. Needs `chromium` on the PATH, and installs Playwright in DIR.
 The picture in the README is `healthy-wide-light.png`.

@@ -123,8 +123,8 @@ fn no_dropped_release_leaves_a_key() {
 #[test]
 fn a_dropped_call_without_a_guard_holds_nothing() {
     let holds: [RecipeCall; 4] = [
-        |store, _| any(store.barrier("b").hold()),
-        |store, session| any(store.barrier("b").hold_with(session)),
+        |store, _| any(store.barrier("b").set()),
+        |store, session| any(store.barrier("b").set_with(session)),
         |store, session| any(store.lock("l").acquire_with_lease(session.lease())),
         |store, session| any(store.election("e").campaign_with_lease(session.lease(), "")),
     ];
@@ -141,10 +141,10 @@ fn a_dropped_call_without_a_guard_holds_nothing() {
 
 /// REC-37
 #[test]
-fn a_dropped_hold_does_not_release_a_barrier_that_another_call_has_found() {
+fn a_dropped_set_does_not_release_a_barrier_that_another_call_has_found() {
     let (node, store) = responding_node();
     node.set_mode(FakeMode::Hold);
-    let [mut dropped, mut repeated] = [(); 2].map(|()| store.barrier("b").hold());
+    let [mut dropped, mut repeated] = [(); 2].map(|()| store.barrier("b").set());
     assert!(poll_once(&mut dropped).is_none() && poll_once(&mut repeated).is_none());
     drop(dropped);
     node.set_mode(FakeMode::RespondAtOnce);

@@ -146,8 +146,8 @@ fn writes(store: &Store, session: &Session) -> Attempts {
         store.transact(async |tx| tx.delete("k")),
         store.transact(async |tx| tx.enqueue(store.queue("q").enqueue(""))),
         store.queue("q").enqueue(""),
-        store.barrier("b").hold(),
-        store.barrier("b").hold_with(session),
+        store.barrier("b").set(),
+        store.barrier("b").set_with(session),
         store.barrier("b").release(),
     ];
     attempts.extend(reads_and_writes(store, session));

@@ -63,7 +63,7 @@ const KINDS: [(&str, GrantByName, KeepByName); 7] = [
         keep(store.election(name).campaign(session, ""))
     }),
     ("barrier", Access::barrier, |store, _, name| {
-        assert!(store.barrier(name).hold().wait()?, "the barrier was free");
+        assert!(store.barrier(name).set().wait()?, "the barrier was free");
         Ok(Box::new(()))
     }),
     ("double-barrier", Access::double_barrier, |store, session, name| {

@@ -169,7 +169,7 @@ async fn barriers_block_until_they_are_released_or_full(via: Via) -> anyhow::Res
     let b = stores[1].clone();
     let at_a = a.session(TTL).await?;
     let at_b = b.session(TTL).await?;
-    assert!(a.barrier("b").hold().await? && !b.barrier("b").hold_with(&at_b).await?);
+    assert!(a.barrier("b").set().await? && !b.barrier("b").set_with(&at_b).await?);
     let short = Duration::from_millis(20);
     assert_eq!(b.barrier("b").pass().timeout(short).await.unwrap_err().kind(), ErrorKind::Timeout);
     let passed = tokio::spawn(b.barrier("b").pass().timeout(TIMEOUT));

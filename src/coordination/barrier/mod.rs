@@ -9,7 +9,7 @@
 //! # Invariants
 //!
 //! - If a barrier is released while a caller waits for it, the caller passes, even if the barrier
-//!   is held again immediately.
+//!   is set again immediately.
 //! - A participant is rejected if the double barrier was already full at the revision at which it
 //!   entered. All members make the same decision, because the state at a revision never changes.
 //!   The transaction that opens the barrier commits only if all participants are still in the
@@ -25,7 +25,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 pub use self::double::{BarrierGuard, DoubleBarrier};
-use super::wait_queue::hold_key;
+use super::wait_queue::set_barrier_key;
 use crate::api::call::Call;
 use crate::api::watch::Watch;
 use crate::api::{Event, KeyValue, ReservedKind, Session, Store, map_missing_lease, session_lease};
@@ -33,7 +33,7 @@ use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;
 use crate::error::Result;
 
-/// A barrier that one client holds while others wait.
+/// A barrier that one client sets, and at which others wait until it is released.
 ///
 /// Created by [`Store::barrier`](crate::Store::barrier). A `Barrier` is cheap to clone.
 ///
@@ -43,7 +43,7 @@ use crate::error::Result;
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
 /// let migrated = store.barrier("migrated");
-/// migrated.hold().await?;
+/// migrated.set().await?;
 /// // On another member, meanwhile: store.barrier("migrated").pass().await?;
 /// migrated.release().await?;
 /// # Ok(())
@@ -77,40 +77,40 @@ impl Barrier {
         self.name.key("held")
     }
 
-    /// Holds the barrier, so that callers of [`pass`](Self::pass) wait.
+    /// Sets the barrier, so that callers of [`pass`](Self::pass) wait.
     ///
     /// Returns `false` if the barrier was already held. That is not an error. The barrier is held
-    /// until a client releases it, even if this process ends: see [`hold_with`](Self::hold_with).
+    /// until a client releases it, even if this process ends: see [`set_with`](Self::set_with).
     ///
-    /// If the call is dropped, its hold is undone in the background. However, the barrier stays
+    /// If the call is dropped, its effect is undone in the background. However, the barrier stays
     /// held if another call has found it held meanwhile, because that caller relies on it.
     ///
     /// # Errors
     ///
     /// The errors of [`Put`](crate::kv::Put). After an error that
     /// [`Unknown`](crate::WriteOutcome::Unknown), the barrier may be held. Another call then
-    /// returns `false`, even if this caller holds the barrier.
-    pub fn hold(&self) -> Call<bool> {
-        self.hold_with_lease(Ok(LeaseId::default()))
+    /// returns `false`, even if this caller has set the barrier.
+    pub fn set(&self) -> Call<bool> {
+        self.set_with_lease(Ok(LeaseId::default()))
     }
 
-    /// Like [`hold`](Self::hold), but the barrier is also released when the session ends.
+    /// Like [`set`](Self::set), but the barrier is also released when the session ends.
     ///
-    /// So it is released even if its holder crashes.
+    /// So it is released even if the caller crashes.
     ///
     /// # Errors
     ///
     /// [`Lost`](crate::ErrorKind::Lost) if the session has ended, and
     /// [`is_invalid`](crate::Error::is_invalid) if it belongs to another node or scope. Otherwise
-    /// the errors of [`hold`](Self::hold).
-    pub fn hold_with(&self, session: &Session) -> Call<bool> {
-        self.hold_with_lease(session_lease(&self.store, session))
+    /// the errors of [`set`](Self::set).
+    pub fn set_with(&self, session: &Session) -> Call<bool> {
+        self.set_with_lease(session_lease(&self.store, session))
     }
 
-    fn hold_with_lease(&self, lease: Result<LeaseId>) -> Call<bool> {
+    fn set_with_lease(&self, lease: Result<LeaseId>) -> Call<bool> {
         let key = self.key();
         Call::new(&self.store, async move |context| {
-            hold_key(&context, key?, lease?).await.map_err(map_missing_lease)
+            set_barrier_key(&context, key?, lease?).await.map_err(map_missing_lease)
         })
     }
 
@@ -129,7 +129,7 @@ impl Barrier {
 
     /// Waits until the barrier is not held.
     ///
-    /// The first check is linearizable. If the barrier is released and held again while the call
+    /// The first check is linearizable. If the barrier is released and set again while the call
     /// waits, the call completes. The call writes nothing, so dropping it has no effect.
     ///
     /// # Errors
@@ -145,7 +145,7 @@ impl Barrier {
 }
 
 async fn pass(store: Store, key: Bytes) -> Result<()> {
-    // Remember the create revision: if it changes, the barrier was released and held again. The
+    // Remember the create revision: if it changes, the barrier was released and set again. The
     // first read is linearizable, so the reads below see the same state or a newer one.
     let mut got = store.get(key.clone()).await?;
     let Some(held_at) = got.kv.as_ref().map(KeyValue::create_revision) else { return Ok(()) };

@@ -18,10 +18,10 @@ fn a_release_lets_all_waiting_callers_pass() {
     let (node, store) = responding_node();
     let barrier = store.barrier("b");
     block_on(barrier.pass()).unwrap();
-    assert!(block_on(barrier.hold()).unwrap());
-    assert!(!block_on(barrier.hold()).unwrap(), "REC-43: it is already held");
+    assert!(block_on(barrier.set()).unwrap());
+    assert!(!block_on(barrier.set()).unwrap(), "REC-43: it is already held");
     // A barrier with a longer name is independent.
-    block_on(store.barrier("b2").hold()).unwrap();
+    block_on(store.barrier("b2").set()).unwrap();
     let mut waiting = [(); 3].map(|()| barrier.pass());
     assert!(waiting.iter_mut().all(|call| notify_and_poll(&node, call).is_none()));
     assert!(block_on(barrier.release()).unwrap());
@@ -33,7 +33,7 @@ fn a_release_lets_all_waiting_callers_pass() {
     assert!(notify_and_poll(&node, &mut other).is_none());
     node.advance_clock(Duration::from_secs(1));
     assert_eq!(notify_and_poll(&node, &mut other).unwrap().unwrap_err().kind(), ErrorKind::Timeout);
-    assert!(block_on(store.barrier("").hold()).unwrap_err().is_invalid());
+    assert!(block_on(store.barrier("").set()).unwrap_err().is_invalid());
 }
 
 /// REC-37
@@ -41,18 +41,18 @@ fn a_release_lets_all_waiting_callers_pass() {
 fn callers_pass_even_if_the_barrier_is_held_again() {
     let (node, store) = responding_node();
     let barrier = store.scoped("s/").barrier("b");
-    block_on(barrier.hold()).unwrap();
+    block_on(barrier.set()).unwrap();
     let mut waiting = barrier.pass();
     assert!(notify_and_poll(&node, &mut waiting).is_none());
     block_on(barrier.release()).unwrap();
-    block_on(barrier.hold()).unwrap();
+    block_on(barrier.set()).unwrap();
     notify_and_poll(&node, &mut waiting).unwrap().unwrap();
 
     // Callers also pass if the release is compacted before they read it.
     let mut waiting = barrier.pass();
     assert!(notify_and_poll(&node, &mut waiting).is_none());
     block_on(barrier.release()).unwrap();
-    block_on(barrier.hold()).unwrap();
+    block_on(barrier.set()).unwrap();
     block_on(store.compact(node.revision())).unwrap();
     node.collect_garbage(0);
     notify_and_poll(&node, &mut waiting).unwrap().unwrap();
@@ -64,7 +64,7 @@ fn callers_pass_even_if_the_barrier_is_held_again() {
 fn a_barrier_is_released_with_its_session() {
     let (node, store) = responding_node();
     let session = open_session(&store);
-    assert!(block_on(store.barrier("b").hold_with(&session)).unwrap());
+    assert!(block_on(store.barrier("b").set_with(&session)).unwrap());
     let mut waiting = store.barrier("b").pass();
     assert!(notify_and_poll(&node, &mut waiting).is_none());
     block_on(session.close()).unwrap();
@@ -73,17 +73,17 @@ fn a_barrier_is_released_with_its_session() {
 
 /// REC-37
 #[test]
-fn a_hold_checks_its_session() {
+fn setting_a_barrier_checks_its_session() {
     let (node, store) = responding_node();
     let session = open_session(&store);
     let barrier = store.barrier("b");
     node.take_log();
-    let held = barrier.hold_with(&session).timeout(Duration::from_secs(1));
+    let held = barrier.set_with(&session).timeout(Duration::from_secs(1));
     assert!(block_on(held).unwrap());
     assert_eq!(node.take_log(), ["write, 1s, Async"], "the write has the timeout of the call");
     let (_other, elsewhere) = fake_node(FakeMode::RespondAtOnce);
     let foreign = open_session(&elsewhere);
-    assert!(block_on(barrier.hold_with(&foreign)).unwrap_err().is_invalid());
+    assert!(block_on(barrier.set_with(&foreign)).unwrap_err().is_invalid());
     assert!(block_on(store.queue("q").claim(&foreign)).unwrap_err().is_invalid());
     block_on(barrier.release()).unwrap();
 
@@ -93,18 +93,18 @@ fn a_hold_checks_its_session() {
     store.revoke(revoked.lease()).wait().unwrap();
     node.advance_clock(Duration::from_secs(5));
     for session in [&revoked, &session] {
-        let error = barrier.hold_with(session).wait().unwrap_err();
+        let error = barrier.set_with(session).wait().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
         node.advance_clock(Duration::from_secs(5));
     }
     assert!(all_keys(&store).is_empty());
 
     let late = open_session(&store);
-    // After an unknown outcome, the barrier may be held. A retry cannot tell which caller holds it.
+    // After an unknown outcome, the barrier may be held. A retry cannot tell which call set it.
     node.set_response(FakeResponse::UnknownOutcome);
-    assert_eq!(block_on(barrier.hold_with(&late)).unwrap_err().outcome(), WriteOutcome::Unknown);
+    assert_eq!(block_on(barrier.set_with(&late)).unwrap_err().outcome(), WriteOutcome::Unknown);
     node.set_response(FakeResponse::Normal);
-    assert!(!block_on(barrier.hold()).unwrap());
+    assert!(!block_on(barrier.set()).unwrap());
 }
 
 /// REC-38

@@ -214,7 +214,7 @@ fn waits(directory: &[u8], own: &KeyValue, others: &[KeyValue]) -> bool {
 ///
 /// If this call creates the key and is then dropped, the key is deleted. Another call that finds
 /// the key writes it again, which prevents that deletion.
-pub(in crate::coordination) async fn hold_key(
+pub(in crate::coordination) async fn set_barrier_key(
     context: &CallContext,
     key: Bytes,
     lease: LeaseId,

@@ -60,7 +60,7 @@ pub use self::contenders::{Contender, Contenders};
 pub(super) use self::enter::EnterOptions;
 pub(super) use self::entry::WaitQueueEntry;
 pub use self::leased::LeasedKey;
-pub(super) use self::leased::{hold_key, wait_with_lease};
+pub(super) use self::leased::{set_barrier_key, wait_with_lease};
 pub(super) use self::rule::LockRule;
 use self::view::WaitQueueReader;
 pub(super) use self::view::{ReadMode, Selection, key_range};

@@ -16,11 +16,11 @@ pub(super) fn poll_once<F: Future + Unpin>(call: &mut F) -> Poll<F::Output> {
 
 /// REC-37
 #[test]
-fn a_dropped_hold_is_undone() {
+fn a_dropped_set_is_undone() {
     let scenario = Scenario::new();
     let store = scenario.store(&scenario.others[0]);
     let before = scenario.wait(store.get("b")).unwrap().header.revision;
-    assert!(poll_once(&mut store.barrier("b").hold()).is_pending());
+    assert!(poll_once(&mut store.barrier("b").set()).is_pending());
     scenario.run(CLEANUP);
     let after = scenario.wait(store.get("b")).unwrap();
     assert!(after.kv.is_none(), "the barrier is held");

@@ -25,7 +25,7 @@ const WRITES: [FencedWrite; 13] = [
     |store, _| boxed(store.queue("q").clear()),
     |store, session| boxed(store.queue("q").claim(session)),
     |store, session| boxed(store.lock("m").acquire().session(session)),
-    |store, session| boxed(store.barrier("b").hold_with(session)),
+    |store, session| boxed(store.barrier("b").set_with(session)),
     |store, session| boxed(store.revoke(session.lease())),
     |store, _| boxed(store.compact(Revision::new(2))),
 ];

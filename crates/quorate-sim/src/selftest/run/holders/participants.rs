@@ -88,7 +88,7 @@ pub(super) fn check_barrier(
 ) -> Result<(), Failure> {
     const NAME: &str = "probe";
     let Some(Participant { store, .. }) = participants.first() else { return Ok(()) };
-    if !cluster.block_on(store.barrier(NAME).hold())?.is_ok_and(|is_created| is_created) {
+    if !cluster.block_on(store.barrier(NAME).set())?.is_ok_and(|is_created| is_created) {
         cluster.fail("REC-37: a new barrier could not be held without a fault");
     }
 

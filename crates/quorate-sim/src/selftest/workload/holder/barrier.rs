@@ -34,18 +34,18 @@ impl Holder {
         let name = QueueName::reserved("barrier", &self.rng.below(BARRIERS_PER_KIND).to_string());
         let name = [&name.directory()[..], b"held"].concat().into();
         match self.rng.below(6) {
-            0 | 1 => self.hold_barrier(held, &name).await,
+            0 | 1 => self.set_barrier(held, &name).await,
             2 => self.release_barrier(&held.member, &name).await,
             _ => self.pass(&held.member, &name).await,
         }
     }
 
-    async fn hold_barrier(&mut self, held: &HeldSession, name: &Bytes) {
+    async fn set_barrier(&mut self, held: &HeldSession, name: &Bytes) {
         let since = self.checks.newest();
         let barrier = barrier_handle(&held.member, name);
         let with_session = self.rng.chance(500_000);
-        let hold = if with_session { barrier.hold_with(&held.session) } else { barrier.hold() };
-        let Ok(is_created) = hold.timeout(self.workload.timeout).await else { return };
+        let set = if with_session { barrier.set_with(&held.session) } else { barrier.set() };
+        let Ok(is_created) = set.timeout(self.workload.timeout).await else { return };
         if is_created {
             // The call has created the barrier's key, so the key must have been absent at some
             // moment during the call.

@@ -173,6 +173,7 @@ fn a_file_in_place_of_the_directory_is_a_config_error() {
 
 #[cfg(unix)]
 #[test]
+#[ignore = "it fails as root"]
 fn a_missing_permission_is_an_io_error() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
@@ -180,10 +181,8 @@ fn a_missing_permission_is_an_io_error() {
     drop(open(Arc::clone(&vfs), options.clone(), test_initial_contents()).unwrap());
     let forbidden = std::fs::Permissions::from_mode(0o500);
     std::fs::set_permissions(&options.data_dir, forbidden).unwrap();
-    if std::fs::write(options.data_dir.join("probe"), b"").is_ok() {
-        return; // Permissions do not restrict root.
-    }
-    let error = open(vfs, options.clone(), test_initial_contents()).err().unwrap();
+    let opened = open(vfs, options.clone(), test_initial_contents());
+    let error = opened.err().expect("permissions do not restrict root: run `.ci/full permissions`");
     assert_eq!(error.kind(), ErrorKind::Io, "{error}");
     assert_eq!(error.io_error().unwrap().kind(), std::io::ErrorKind::PermissionDenied);
     std::fs::set_permissions(&options.data_dir, std::fs::Permissions::from_mode(0o700)).unwrap();

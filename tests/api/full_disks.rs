@@ -19,9 +19,8 @@ const SEGMENT_BYTES: u64 = 64 << 10;
 struct SmallDisks(Vec<PathBuf>);
 
 impl SmallDisks {
-    /// Mounts a file system at the directory of each member. Returns `None` without permission.
-    #[expect(clippy::print_stdout, reason = "shows that the test was skipped")]
-    fn mount(cluster: &LocalCluster, members: usize) -> Option<Self> {
+    /// Mounts a file system at the directory of each member.
+    fn mount(cluster: &LocalCluster, members: usize) -> Self {
         let mut disks = Self(Vec::new());
         for member in 0..members {
             let dir = cluster.dir(member);
@@ -29,14 +28,11 @@ impl SmallDisks {
             let mount = Command::new("mount")
                 .args(["-t", "tmpfs", "-o", "size=32m", "tmpfs"])
                 .arg(&dir)
-                .output();
-            if !mount.is_ok_and(|output| output.status.success()) {
-                println!("skipped: this process may not mount a file system");
-                return None;
-            }
+                .status();
+            assert!(mount.unwrap().success(), "cannot mount: run `.ci/full mounts`");
             disks.0.push(dir);
         }
-        Some(disks)
+        disks
     }
 
     /// Fills the disk of a member, as far as it has room now.
@@ -83,11 +79,12 @@ fn is_ok_or_full(result: &quorate::Result<()>) -> bool {
 
 /// `DUR-33`
 #[test]
+#[ignore = "it mounts file systems"]
 fn a_member_warns_once_that_its_disk_shortens_the_history() {
     log_events::record();
     // The default disk of these tests does not know its free space.
     let cluster = prepare(1, |_, config| config.vfs(Arc::new(Disk::new())).segment_bytes(1 << 20));
-    let Some(_disks) = SmallDisks::mount(&cluster, 1) else { return };
+    let _disks = SmallDisks::mount(&cluster, 1);
     cluster.start(0).wait().unwrap();
     wait_for_bootstrap(&cluster);
     for _ in 0..200 {
@@ -101,11 +98,12 @@ fn a_member_warns_once_that_its_disk_shortens_the_history() {
 /// `DUR-23`: members without room wait, and the cluster continues as long as a majority has room.
 /// Nothing halts, and everything resumes.
 #[test]
+#[ignore = "it mounts file systems"]
 fn a_full_disk_halts_nothing() {
     let cluster = prepare(3, |_, config| {
         config.segment_bytes(SEGMENT_BYTES).snapshot_count(20).retain_revisions(10)
     });
-    let Some(disks) = SmallDisks::mount(&cluster, 3) else { return };
+    let disks = SmallDisks::mount(&cluster, 3);
     for member in 0..3 {
         cluster.start(member).wait().unwrap();
     }
@@ -197,9 +195,10 @@ fn missing_file_descriptors_halt_nothing() {
 
 /// The directory of a member that is closed on a full disk can be opened when there is room.
 #[test]
+#[ignore = "it mounts file systems"]
 fn a_member_opens_again_after_its_disk_was_full() {
     let cluster = prepare(1, |_, config| config.segment_bytes(SEGMENT_BYTES));
-    let Some(disks) = SmallDisks::mount(&cluster, 1) else { return };
+    let disks = SmallDisks::mount(&cluster, 1);
     cluster.start(0).wait().unwrap();
     let store = cluster.store_at(0);
     store.put("l", "v").wait().unwrap();

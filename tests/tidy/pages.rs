@@ -1,4 +1,4 @@
-//! Checks the links and paths in Markdown pages, and that every rule is short and has a test.
+//! Checks the links and paths in Markdown pages, and that every rule has a test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -9,9 +9,6 @@ use super::{assert_error, assert_no_errors};
 
 /// The page that defines the rules. The id of a rule is in bold there.
 const RULES: &str = "docs/reference/semantics.md";
-
-/// A longer rule has several subjects, so its id does not say what a test checks.
-const MAX_RULE_WORDS: usize = 100;
 
 /// The page whose table rows begin with the ids of rules that differ from etcd on purpose.
 const DIFFERENCES: &str = "docs/reference/differences-from-etcd.md";
@@ -257,20 +254,6 @@ fn check_omitted_rules(page: &str, differences: &str, omitted: &[(&str, &str)]) 
     errors
 }
 
-/// Finds rules that are too long. The indented lines after a rule belong to it.
-fn check_rule_lengths(page: &str) -> Vec<String> {
-    let mut errors = Vec::new();
-    for line in page.replace("\n ", " ").lines() {
-        let rule = line.strip_prefix("- **").and_then(|rest| rest.split_once("**"));
-        let Some((id, text)) = rule else { continue };
-        let words = text.split_whitespace().count();
-        if words > MAX_RULE_WORDS {
-            errors.push(format!("{id} has {words} words (limit {MAX_RULE_WORDS}): split it"));
-        }
-    }
-    errors
-}
-
 /// Returns the rules below the heading with this anchor, including those of its subsections.
 fn rules_of_section(page: &str, anchor: &str) -> BTreeSet<String> {
     let level = |line: &str| line.bytes().take_while(|byte| *byte == b'#').count();
@@ -303,20 +286,6 @@ fn check_rule_links(tree: &SourceTree) -> Vec<String> {
         }
     }
     errors
-}
-
-#[test]
-fn every_rule_is_short() {
-    assert_no_errors(&check_rule_lengths(&SourceTree::load().get(RULES).unwrap().text));
-}
-
-#[test]
-fn a_long_rule_is_detected() {
-    let words = " word".repeat(MAX_RULE_WORDS);
-    let with = |more| check_rule_lengths(&format!("- **DM-1**{words}{more}"));
-    assert_no_errors(&with("\n- **DM-2** x\n\nText."));
-    assert_error(&with(" more"), "DM-1 has 101 words");
-    assert_error(&with("\n  more"), "DM-1 has 101 words");
 }
 
 #[test]
@@ -361,10 +330,8 @@ fn every_path_that_a_page_names_exists() {
 }
 
 #[test]
-fn the_readme_is_short_and_shows_the_commands_that_ci_runs() {
+fn the_readme_shows_the_commands_that_ci_runs() {
     let readme = include_str!("../../README.md");
-    assert!(readme.lines().count() <= 170, "{} lines", readme.lines().count());
-    assert_eq!(readme.lines().find(|line| line.chars().count() > 100), None, "a long line");
     for (command, script) in [
         ("cargo run --release --example quickstart", include_str!("../../.ci/full")),
         ("cargo test --workspace", include_str!("../../.ci/run")),

@@ -9,7 +9,7 @@ use crate::base::sync::Mutex;
 use crate::base::time::Instant;
 use crate::requests::Backend;
 
-/// Stands between a loop and the waker of its task.
+/// Records when a loop is woken and polled, and forwards each wake-up to its task.
 pub(crate) struct PollMonitor {
     /// The reference is weak, because the backend stores the wakers of the loop.
     backend: Weak<dyn Backend>,
@@ -58,7 +58,7 @@ impl PollMonitor {
         self.record.on_poll_ended(|| self.now());
     }
 
-    /// Removes the record of a loop that has ended, and lets go of its task.
+    /// Removes the record of a loop that has ended, and drops the waker of its task.
     pub(crate) fn end(&self) {
         if let Some(backend) = self.backend.upgrade() {
             backend.roles().polls.remove(&self.record);

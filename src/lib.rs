@@ -80,7 +80,7 @@
 //! - Check that members have the same data: [`Node::hash`], [`Store::hash`]
 //! - Transfer the Raft leadership to another member: [`Node::transfer_leader`]
 //! - Back up the data, and start a new cluster from a backup: [`Node::backup`], [`Backup::read`],
-//!   [`Node::bootstrap_from`]; convert a backup from or to another format: [`backup`]
+//!   [`Node::bootstrap_from`]
 //! - Use another file system: [`Config::vfs`], [`Vfs`], [`VfsFile`]; the default is [`Disk`]
 //! - Close a member: [`Node::close`]
 //!
@@ -93,7 +93,7 @@
 //! - Add, replace or remove a member by hand: [`Members::invite`](members::Members::invite),
 //!   [`Members::replace`](members::Members::replace), [`Members::remove`](members::Members::remove)
 //! - Restart members without losing the quorum: [`Members::may_stop`](members::Members::may_stop)
-//! - Find out what is wrong: [`Status::obstacle`], [`Node::alarms`], [`admin`]
+//! - Find out what is wrong: [`Status::obstacle`], [`Node::alarms`], [`alarm`]
 //!
 //! [Operations](guides::operations) has a recipe for each task.
 //!
@@ -210,19 +210,12 @@
 //!
 //! # Stability
 //!
-//! The API follows semantic versioning. The following items are *unstable*: they exist for the
-//! companion crates, and can change in any release. If you use them, require an exact version.
+//! All that this documentation shows follows semantic versioning, and the same holds for
+//! `quorate-tcp` and `quorate-sim`. Items with `#[doc(hidden)]`, and all that the feature
+//! `internals` adds, exist for the companion crates. They can change in any release.
 //!
-//! - [`admin`] with [`Node::monitor`], except for [`Alarm`](admin::Alarm),
-//!   [`AlarmKind`](admin::AlarmKind) and [`AlarmSource`](admin::AlarmSource)
-//! - [`inspect`]
-//! - [`Node::suspend_timeouts`] with [`TimeoutSuspension`], and [`Config::end_sessions_with_boot`]
-//! - [`backup`] with [`Backup::write`] and [`Node::backup_reader`]
-//! - [`Attributes`](kv::Attributes), and the functions that return, compare or await them
-//! - in `quorate-tcp`, `administer` and the JSON of the dashboard
-//! - everything that the feature `internals` adds
-//!
-//! The texts of errors, obstacles and alarms can change too, and serialized types can gain fields.
+//! The texts of errors, obstacles and alarms can change too, and so can the JSON of the dashboard.
+//! Serialized types can gain fields.
 //!
 //! # Building
 //!
@@ -270,6 +263,7 @@
     )
 )]
 
+#[doc(hidden)]
 pub mod admin;
 mod api;
 mod base;
@@ -301,9 +295,11 @@ pub use config::Config;
 pub use config::file::deserialize_duration;
 pub use error::{Error, ErrorKind, Result, WriteOutcome};
 pub use mvcc::{Event, EventKind, IntoBytes, KeyRange, KeyValue, Order, SortBy};
+#[doc(hidden)]
+pub use node::TimeoutSuspension;
 pub use node::{
     Backup, BlockingCall, Halted, LinkCounts, LinkFaults, LocalEndpoint, LocalNetwork, Node,
-    Outage, StateHash, TimeoutSuspension,
+    Outage, StateHash,
 };
 #[cfg(any(test, feature = "internals"))]
 #[doc(hidden)]
@@ -312,9 +308,20 @@ pub use testing::internals;
 pub use testing::{LocalCluster, check_transport};
 pub use transport::{Inbox, Lane, Peer, Transport};
 
-/// The content of a [`Backup`], for programs that convert it from or to another format.
+/// Alarms, which say what needs the attention of an operator: see the [list](guides::alarms).
 ///
-/// This module is [unstable](crate#stability).
+/// ```no_run
+/// # fn example(node: quorate::Node) {
+/// for alarm in node.alarms() {
+///     println!("{}: {}", alarm.problem, alarm.remedy);
+/// }
+/// # }
+/// ```
+pub mod alarm {
+    pub use crate::base::alarm::{Alarm, AlarmKind, AlarmSource};
+}
+
+/// The content of a [`Backup`], for programs that convert it from or to another format.
 ///
 /// ```no_run
 /// # fn example(node: quorate::Node) -> quorate::Result<()> {
@@ -326,6 +333,7 @@ pub use transport::{Inbox, Lane, Peer, Transport};
 /// # Ok(())
 /// # }
 /// ```
+#[doc(hidden)]
 pub mod backup {
     pub use crate::node::BackupReader;
     pub use crate::state_machine::{BackupHead, BackupLease, BackupVersion};
@@ -379,8 +387,6 @@ pub mod group {
 
 /// Reads the directory of a stopped member, or a backup file, and changes neither.
 ///
-/// This module is [unstable](crate#stability).
-///
 /// An [`Inspector`](inspect::Inspector) describes and verifies the files, and lists the log. Its
 /// [`StoredState`](inspect::StoredState) has the keys, and rescues them into a backup. All calls
 /// block. The CLI `quorate` of the crate `quorate-cli` has a command for each of them.
@@ -397,6 +403,7 @@ pub mod group {
 /// # Ok(())
 /// # }
 /// ```
+#[doc(hidden)]
 pub mod inspect {
     pub use crate::admin::stopped::{
         ContenderKind, Corruption, DirectoryStatus, HoldTime, InspectOptions, InspectProgress,
@@ -416,10 +423,12 @@ pub mod inspect {
 /// # }
 /// ```
 pub mod kv {
+    #[doc(hidden)]
+    pub use crate::api::Attributes;
     pub use crate::api::{
-        Attributes, ChunkIter, ChunkedRead, Compact, CompactResponse, Delete, DeleteResponse,
-        ExpiringPut, Get, GetResponse, HashRead, HashResponse, NextChunk, Put, PutResponse,
-        RangeChunks, RangeRead, RangeResponse,
+        ChunkIter, ChunkedRead, Compact, CompactResponse, Delete, DeleteResponse, ExpiringPut, Get,
+        GetResponse, HashRead, HashResponse, NextChunk, Put, PutResponse, RangeChunks, RangeRead,
+        RangeResponse,
     };
 }
 

@@ -1,7 +1,5 @@
 //! Shows and manages a running cluster, from its own process or over the port of its clients.
 //!
-//! This module is [unstable](crate#stability), except for the three types of alarms.
-//!
 //! A [`Monitor`] describes a node of this process. An [`Admin`] sends requests to one node of
 //! another process. Neither needs a quorum to read. The CLI `quorate` and the dashboard of
 //! `quorate-tcp` are built on them: see the [guide](crate::guides::administration).
@@ -25,4 +23,3 @@ pub use self::live::{
     Admin, ContenderSummary, LockSummary, MemberSummary, Monitor, NodeSummary, Overview,
     QueueSummary, ScheduleSummary, ShardsSummary, WorkerSummary,
 };
-pub use crate::base::alarm::{Alarm, AlarmKind, AlarmSource};

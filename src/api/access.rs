@@ -29,7 +29,7 @@ use crate::state_machine::{Command, Restriction};
 /// | a transaction | what all conditions and all operations of both branches need |
 /// | a lock, a queue and so on | its method, such as [`lock`](Self::lock), or its whole scope |
 /// | an enqueue | [`queue`](Self::queue), or only to write its whole scope |
-/// | a compaction, a hash, attributes | [`maintenance`](Self::maintenance) |
+/// | a compaction, a hash | [`maintenance`](Self::maintenance) |
 /// | a backup, a change of the members and so on | [`administration`](Self::administration) |
 ///
 /// The keys of locks and similar types are
@@ -186,18 +186,20 @@ impl Access {
         Self { writable: RangeSet::default(), ..self }
     }
 
-    /// Allows [compactions](crate::Store::compact), [hashes](crate::Store::hash) and
-    /// [attributes](crate::kv::Attributes).
+    /// Allows [compactions](crate::Store::compact) and [hashes](crate::Store::hash).
+    ///
+    /// It also allows access to the data that `quorate-etcd` keeps outside the keys, such as users.
     pub fn maintenance(mut self) -> Self {
         self.has_maintenance = true;
         self
     }
 
-    /// Allows a client to make backups, to bootstrap a cluster and to change the members: see
-    /// [`Admin`](crate::admin::Admin). A client that may write all keys can then also revoke the
-    /// sessions of others.
+    /// Allows a client to make backups, to bootstrap a cluster and to change the members.
     ///
-    /// A backup has all keys and attributes, whatever the client may read otherwise.
+    /// The CLI `quorate` makes these requests. A client that may write all keys can then also
+    /// revoke the sessions of others.
+    ///
+    /// A backup has all data, whatever the client may read otherwise.
     ///
     /// ```
     /// let operator = quorate::Access::all().administration();
@@ -209,8 +211,6 @@ impl Access {
 
     /// Applies writes only while an [attribute](crate::kv::Attributes) has `value`.
     ///
-    /// This function is [unstable](crate#stability).
-    ///
     /// `None` means that the attribute does not exist. The cluster checks the condition together
     /// with each write. If the condition is false, the write fails with
     /// [`Conflict`](crate::ErrorKind::Conflict). So if permissions are stored with a version, no
@@ -221,7 +221,11 @@ impl Access {
     /// - a client that gives up its own lease, lock or claim
     /// - a node's background writes for a session or a guard
     ///
+    /// On a handle that lacks [`maintenance`](Self::maintenance), an access with a condition allows
+    /// no keys.
+    ///
     /// When the attribute changes, end the links of the clients that have the old value.
+    #[doc(hidden)]
     pub fn only_while(mut self, key: impl IntoBytes, value: Option<Bytes>) -> Self {
         self.conditions.push((key.into_bytes(), value));
         self

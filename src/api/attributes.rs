@@ -14,8 +14,6 @@ use crate::state_machine::{AttributeChanges, Command, CommandResponse, check_att
 
 /// A handle to the attributes: replicated data of the application that is not part of the keys.
 ///
-/// This type is [unstable](crate#stability).
-///
 /// Created by [`Store::attributes`]. Use attributes for what a service must know about itself, such
 /// as its settings, while all keys belong to its users. An attribute is a key with a value, and has
 /// no revision, history or lease. Reads and watchers of keys never see it, and the quota does not

@@ -90,9 +90,8 @@ impl Store {
     /// Returns a handle that can make only the requests that `access` allows.
     ///
     /// The keys of `access` are relative to this handle, without the prefix of its scope.
-    /// Restricting a restricted handle never widens it. If that handle lacks
-    /// [`maintenance`](Access::maintenance), an access with a [condition](Access::only_while)
-    /// allows no keys. Locks, queues and all else that the new handle creates have its access.
+    /// Restricting a restricted handle never widens it. Locks, queues and all else that the new
+    /// handle creates have its access.
     ///
     /// ```no_run
     /// # fn example(store: quorate::Store) {
@@ -297,9 +296,8 @@ impl Store {
     }
 
     /// Returns a handle to the replicated data that is not part of the keys: see [`Attributes`].
-    ///
-    /// This function is [unstable](crate#stability).
     #[must_use]
+    #[doc(hidden)]
     pub fn attributes(&self) -> Attributes {
         Attributes::new(self)
     }

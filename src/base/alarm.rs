@@ -44,7 +44,7 @@ macro_rules! alarm_kinds {
         /// The kind of an [`Alarm`]. More urgent kinds sort first.
         ///
         /// ```
-        /// assert_eq!(quorate::admin::AlarmKind::DiskFull.name(), "disk_full");
+        /// assert_eq!(quorate::alarm::AlarmKind::DiskFull.name(), "disk_full");
         /// ```
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
@@ -171,7 +171,7 @@ impl Encode for AlarmKind {
 /// does not keep the node open. The default source belongs to no node, which is useful in tests.
 ///
 /// ```no_run
-/// use quorate::admin::{Alarm, AlarmKind};
+/// use quorate::alarm::{Alarm, AlarmKind};
 ///
 /// # fn example(inbox: quorate::Inbox) {
 /// let source = inbox.alarm_source();

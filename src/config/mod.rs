@@ -141,12 +141,11 @@ impl Config {
 
     /// Makes the next start of this member revoke the sessions that it has opened.
     ///
-    /// This function is [unstable](crate#stability).
-    ///
     /// **Use it only for a member that never has others.** They could end such a session before its
     /// [`valid_until`](crate::Session::valid_until), which, unlike with
     /// [`end_on_crash`](crate::lease::OpenSession::end_on_crash), stays in the future.
     #[must_use]
+    #[doc(hidden)]
     pub fn end_sessions_with_boot(mut self) -> Self {
         self.ends_sessions_with_boot = true;
         self

@@ -306,7 +306,7 @@ define_config! {
     /// can then take several snapshots, and clients take turns with large responses.
     ///
     /// The budget never limits the data. All keys stay in memory, and the node raises an
-    /// [alarm](crate::admin::AlarmKind::Memory) if they alone exceed the budget.
+    /// [alarm](crate::alarm::AlarmKind::Memory) if they alone exceed the budget.
     ///
     /// The Raft leader compacts the history of all members, so use the same budget on all of them.
     /// Default: none. In a container, a `Replica` of `quorate-tcp` takes a third of the memory

@@ -50,8 +50,7 @@ impl Backup {
     /// The file is not modified. Reading temporarily needs the memory for the keys of all
     /// versions, but not for their values.
     ///
-    /// The file must be in the file system of the operating system. For any other file system use
-    /// [`InspectOptions::vfs`](crate::inspect::InspectOptions::vfs).
+    /// The file must be in the file system of the operating system.
     ///
     /// ```
     /// use quorate::{Backup, Config, LocalNetwork, Node};
@@ -83,8 +82,6 @@ impl Backup {
     }
 
     /// Writes a backup file with the given content, for example with the data of another store.
-    ///
-    /// This function is [unstable](crate#stability).
     ///
     /// The versions must ascend by `mod_revision` and `sub_revision`, and be a history that a store
     /// can have: see [`BackupVersion`]. To write only live keys, set `head.compacted` to
@@ -123,6 +120,7 @@ impl Backup {
     /// - [`is_invalid`](Error::is_invalid) if no store can have this content.
     /// - [`TooLarge`](ErrorKind::TooLarge) if a version or the attributes exceed their limits.
     /// - [`Io`](ErrorKind::Io) if the operating system returns an error.
+    #[doc(hidden)]
     pub fn write(
         path: impl AsRef<Path>,
         head: &BackupHead,

@@ -17,8 +17,6 @@ const PAUSE_BYTES: usize = 256 << 10;
 
 /// Reads the content of a backup, one version at a time. Its calls block.
 ///
-/// This type is [unstable](crate#stability).
-///
 /// [`Node::backup_reader`](crate::Node::backup_reader) reads a node without creating a file.
 ///
 /// ```no_run

@@ -202,8 +202,6 @@ impl Node {
 
     /// Returns a number that increases when the [attributes](Store::attributes) change here.
     ///
-    /// This function is [unstable](crate#stability).
-    ///
     /// It increases before a read or a watcher sees a revision that follows the change, and costs
     /// one atomic load. So a copy of the attributes that was listed after this call is valid for
     /// all data that was read while the number stayed the same. The number can also increase
@@ -218,15 +216,15 @@ impl Node {
     /// }
     /// # }
     /// ```
+    #[doc(hidden)]
     pub fn attributes_version(&self) -> u64 {
         self.shared.attributes_version.get()
     }
 
     /// Waits until [`attributes_version`](Self::attributes_version) is higher than `version`.
     ///
-    /// This function is [unstable](crate#stability).
-    ///
     /// The call has no timeout unless you set one. It fails if the node stops or is overloaded.
+    #[doc(hidden)]
     pub fn attributes_changed(&self, version: u64) -> Call<()> {
         attributes_changed(&self.store(), version)
     }
@@ -270,6 +268,14 @@ impl Node {
         wait_ready(&self.store(), timeout)
     }
 
+    /// Returns whether this member refuses data for which a quorum is known to have room.
+    ///
+    /// Its [disk is full](crate::DiskStatus::is_full), so a readiness probe should fail. The member
+    /// can still be [ready](Self::wait_ready), because it keeps its vote.
+    pub fn has_room_only_elsewhere(&self) -> bool {
+        self.shared.has_room_only_elsewhere()
+    }
+
     /// Returns the current status of this member. It needs no quorum.
     #[doc(alias = "endpoint status")]
     pub fn status(&self) -> Status {
@@ -278,7 +284,7 @@ impl Node {
 
     /// Returns what needs the attention of an operator, the most urgent first. It needs no quorum.
     ///
-    /// The metrics, the overview and the CLI `quorate` show this list. It names at most five
+    /// The metrics, the dashboard and the CLI `quorate` show this list. It names at most five
     /// queues and five schedules. A node can be ready although it has alarms.
     #[doc(alias = "AlarmList")]
     pub fn alarms(&self) -> Vec<Alarm> {
@@ -411,8 +417,6 @@ impl Node {
 
     /// Returns a reader of the data that a [`backup`](Self::backup) would contain now.
     ///
-    /// This function is [unstable](crate#stability).
-    ///
     /// The node continues, but keeps these versions and their files until the reader is dropped.
     ///
     /// # Errors
@@ -420,6 +424,7 @@ impl Node {
     /// - [`Unavailable`](ErrorKind::Unavailable) if the node has no data yet.
     /// - [`Halted`](ErrorKind::Halted) if the node has halted, unless a disk failure is the
     ///   cause.
+    #[doc(hidden)]
     pub fn backup_reader(&self) -> BlockingCall<BackupReader> {
         let shared = Arc::clone(&self.shared);
         BlockingCall::new(move || BackupReader::of_node(shared))
@@ -427,10 +432,9 @@ impl Node {
 
     /// Makes calls without their own timeout wait as long as possible, until the result is dropped.
     ///
-    /// This function is [unstable](crate#stability).
-    ///
     /// Use it until the node is first [ready](Self::wait_ready), if the machines of a cluster can
     /// start minutes apart. A call that has started meanwhile keeps waiting after the drop.
+    #[doc(hidden)]
     pub fn suspend_timeouts(&self) -> TimeoutSuspension {
         self.shared.timeout_suspensions.fetch_add(1, Ordering::AcqRel);
         TimeoutSuspension(self.shared.clone())
@@ -568,8 +572,6 @@ impl Node {
 }
 
 /// Suspends the default timeout of a node until it is dropped: see [`Node::suspend_timeouts`].
-///
-/// This type is [unstable](crate#stability).
 ///
 /// ```no_run
 /// # async fn example(node: quorate::Node) -> quorate::Result<()> {

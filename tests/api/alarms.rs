@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
-use quorate::admin::{Admin, AlarmKind};
+use quorate::admin::Admin;
+use quorate::alarm::AlarmKind;
 use quorate::internals::corrupt_state;
 use quorate::schedule::Schedule;
 use quorate::{

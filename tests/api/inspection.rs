@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_executor::block_on;
-use quorate::admin::AlarmKind;
+use quorate::alarm::AlarmKind;
 use quorate::inspect::{Corruption, InspectOptions, Inspector, StoredState};
 use quorate::{ErrorKind, LocalCluster, Op, Store, WriteOutcome};
 

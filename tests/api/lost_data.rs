@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use futures_executor::block_on;
-use quorate::admin::AlarmKind;
+use quorate::alarm::AlarmKind;
 use quorate::members::MemberState;
 use quorate::{Config, ErrorKind, LocalCluster, Node, Outage, WriteOutcome};
 use tracing::Level;

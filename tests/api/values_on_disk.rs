@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_executor::block_on;
-use quorate::admin::AlarmKind;
+use quorate::alarm::AlarmKind;
 use quorate::inspect::{StateQuery, StateRow};
 use quorate::internals::repetitions;
 use quorate::{

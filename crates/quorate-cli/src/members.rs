@@ -6,7 +6,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ArgMatches;
-use quorate::admin::{Alarm, MemberSummary, NodeSummary};
+use quorate::admin::{MemberSummary, NodeSummary};
+use quorate::alarm::Alarm;
 use quorate::members::MemberRole;
 use quorate::{Error, ErrorKind, WriteOutcome};
 

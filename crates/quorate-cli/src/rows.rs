@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate::admin::{
-    Alarm, MemberSummary, NodeSummary, QueueSummary, ScheduleSummary, ShardsSummary, WorkerSummary,
+    MemberSummary, NodeSummary, QueueSummary, ScheduleSummary, ShardsSummary, WorkerSummary,
 };
+use quorate::alarm::Alarm;
 use quorate::backup::BackupVersion;
 use quorate::inspect::{
     ContenderKind, Corruption, KeyDifference, LockEntry, LogEntry, PrefixUsage, Rescue,

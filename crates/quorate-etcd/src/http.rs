@@ -49,7 +49,7 @@ async fn health(State(state): State<HttpState>, uri: Uri) -> impl IntoResponse {
         Some("ALARM NOSPACE".to_owned())
     } else if has_parameter(&uri, "serializable", Some("true")) {
         state.node.status().halted
-    } else if needs_space && state.node.monitor().has_room_only_elsewhere() {
+    } else if needs_space && state.node.has_room_only_elsewhere() {
         // Liveness probes are serializable. They must pass, because a restart frees no space.
         Some("ALARM NOSPACE".to_owned())
     } else {
@@ -175,7 +175,7 @@ impl HttpState {
                 grpc::is_learner(&self.node).await.then(|| "the member is a learner".to_owned())
             }
             HealthCheck::DiskSpace => {
-                let is_full = self.node.monitor().has_room_only_elsewhere();
+                let is_full = self.node.has_room_only_elsewhere();
                 is_full.then(|| "the disk of the member is full".to_owned())
             }
         }

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate::admin::AlarmSource;
+use quorate::alarm::AlarmSource;
 use quorate::{ClusterId, ErrorKind, Inbox, Lane, NodeId, Peer};
 use tokio::sync::{oneshot, watch};
 

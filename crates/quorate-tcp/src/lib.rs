@@ -122,9 +122,11 @@ mod tests;
 mod tls;
 mod transport;
 
+#[doc(hidden)]
+pub use clients::administer;
 pub use clients::{
-    ClientListener, Connect, administer, connect, connect_from_env, connect_without_tls,
-    serve_clients, serve_clients_without_tls,
+    ClientListener, Connect, connect, connect_from_env, connect_without_tls, serve_clients,
+    serve_clients_without_tls,
 };
 pub use quorate;
 #[cfg(feature = "replica")]

@@ -24,8 +24,6 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends the requests of an operator to one node, over its port for [clients](crate::client).
 ///
-/// This type is [unstable](crate#stability).
-///
 /// All calls block. Each has a link of its own, and is never repeated. A call that only reads
 /// needs no quorum, and shows only the keys that the client may read. The other calls need the
 /// right to [administer](crate::Access::administration), and the node logs them with the name of

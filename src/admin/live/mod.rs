@@ -38,8 +38,6 @@ const MAX_RESULT_BYTES: usize = 32 << 20;
 
 /// Describes a node of this process. Created by [`Node::monitor`].
 ///
-/// This type is [unstable](crate#stability).
-///
 /// It is cheap to clone. Unlike a clone of the node, it does not keep the member running.
 ///
 /// ```no_run
@@ -66,10 +64,7 @@ impl Monitor {
         wait_ready(&self.node.store(), timeout)
     }
 
-    /// Returns whether this member refuses data for which a quorum is known to have room.
-    ///
-    /// Its [disk is full](crate::DiskStatus::is_full), so a load balancer should use the other
-    /// members. The member can still be [ready](Self::wait_ready), because it keeps its vote.
+    /// Returns what [`Node::has_room_only_elsewhere`] returns.
     pub fn has_room_only_elsewhere(&self) -> bool {
         self.node.backend().has_room_only_elsewhere()
     }
@@ -116,13 +111,12 @@ impl fmt::Debug for Monitor {
 
 impl Node {
     /// Returns a handle that describes this node and its cluster to an operator.
-    ///
-    /// This function is [unstable](crate#stability).
+    #[doc(hidden)]
     pub fn monitor(&self) -> Monitor {
         Monitor { node: NodeRef::new(self) }
     }
 
-    /// Returns a server for [clients](crate::client) and for each [`Admin`].
+    /// Returns a server for [clients](crate::client) and for the CLI `quorate`.
     ///
     /// Create one server for a node, and clone it: its limits apply to all its clients together.
     pub fn client_server(&self) -> ClientServer {

@@ -30,8 +30,6 @@ const QUEUE_KEYS: usize = 25;
 
 /// What runs in a cluster: see [`Monitor::overview`].
 ///
-/// This type is [unstable](crate#stability).
-///
 /// It contains no values, and no error texts of jobs. Invalid UTF-8 in a name is replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]

@@ -29,8 +29,6 @@ use crate::storage::stopped::{CorruptionSink, ReadOnlyVfs, StoppedDirs, file_byt
 
 /// The directory of a stopped member, or a backup file, open for reading.
 ///
-/// This type is [unstable](crate#stability).
-///
 /// No node can open the directory until this value and its states are dropped.
 ///
 /// ```no_run

@@ -17,8 +17,6 @@ type ProgressCallback = Arc<dyn Fn(InspectProgress) + Send + Sync>;
 
 /// The options with which an [`Inspector`] reads. Only `vfs` and `progress` concern a backup.
 ///
-/// This type is [unstable](crate#stability).
-///
 /// ```no_run
 /// # fn example() -> quorate::Result<()> {
 /// use quorate::inspect::InspectOptions;

@@ -84,23 +84,21 @@ impl Compare {
 
     /// Checks that an [attribute](crate::kv::Attributes) exists and has this value.
     ///
-    /// This function is [unstable](crate#stability).
-    ///
     /// A transaction with a condition on attributes counts as a write, even if it only reads.
     ///
     /// ```
     /// let is_open = quorate::Compare::attribute("mode", "open");
     /// let no_alarms = quorate::Compare::no_attribute(quorate::KeyRange::prefix("alarms/"));
     /// ```
+    #[doc(hidden)]
     pub fn attribute(key: impl IntoBytes, value: impl IntoBytes) -> Self {
         Self::first_attribute(KeyRange::key(key), Some(value.into_bytes()))
     }
 
     /// Checks that an attribute does not exist, or that no attribute of a range exists.
     ///
-    /// This function is [unstable](crate#stability).
-    ///
     /// See [`attribute`](Self::attribute).
+    #[doc(hidden)]
     pub fn no_attribute(keys: impl Into<KeyRange>) -> Self {
         Self::first_attribute(keys.into(), None)
     }

@@ -39,8 +39,8 @@ use crate::state_machine::txn::TxnCommand;
 /// Each operation sees the changes of the operations before it. All changes have the same revision,
 /// so no reader sees only some of them.
 ///
-/// A transaction with only reads and no conditions on attributes is itself a read. It is
-/// linearizable, like a [`Get`](crate::kv::Get). Only such a transaction accepts the options
+/// A transaction with only reads is itself a read. It is linearizable, like a
+/// [`Get`](crate::kv::Get). Only such a transaction accepts the options
 /// [`serializable`](Self::serializable), [`at_least`](Self::at_least) and
 /// [`max_staleness`](Self::max_staleness). On a [fenced](crate::lock::LockGuard::store) handle,
 /// every transaction is a write, with the errors of a write.

@@ -235,7 +235,7 @@ pub trait Vfs: Send + Sync + 'static {
     /// this process, holds the lock.
     fn lock(&self, path: &Path) -> io::Result<VfsLock>;
 
-    /// Locks the file at `path` for an [inspection](crate::inspect), without blocking.
+    /// Locks the file at `path` for a reader of a stopped member, without blocking.
     ///
     /// The lock excludes [`lock`](Self::lock). An implementation should allow other shared locks,
     /// and should neither create the file nor need write access. By default, this calls `lock`.

@@ -167,7 +167,7 @@ impl ClientServer {
     /// Like [`accept`](Self::accept), for a transport that knows the address of the client.
     ///
     /// Each session that the client opens on this link keeps the first 64 bytes of the address.
-    /// Operators [see](crate::inspect::LockEntry::address) it beside the locks of the session.
+    /// The CLI `quorate` shows it beside the locks of the session.
     pub fn accept_from(&self, name: &str, address: &str, access: Access) -> Link {
         if !(1..=MAX_NAME_BYTES).contains(&name.len()) {
             let len = name.len();

@@ -126,7 +126,7 @@ pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 ///
 /// Work may block the thread of its own loop. But other loops in the same task cannot run
 /// meanwhile, although they keep their roles and can win new ones. A loop that was woken, and is
-/// not polled for 10 s, raises an [alarm](crate::admin::AlarmKind::RoleStalled). So if loops share
+/// not polled for 10 s, raises an [alarm](crate::alarm::AlarmKind::RoleStalled). So if loops share
 /// a task, move blocking work to its own thread, and await the result.
 ///
 /// # Errors
@@ -137,7 +137,7 @@ pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 ///
 /// The work can simply use `?`. If the work of a leader fails or panics, the loop resigns, logs a
 /// warning, pauses and campaigns again. Three failures within five minutes are an
-/// [alarm](crate::admin::AlarmKind::RoleFailing). `hold` returns the failure instead, unless you
+/// [alarm](crate::alarm::AlarmKind::RoleFailing). `hold` returns the failure instead, unless you
 /// call [`retry_on_failure`](Self::retry_on_failure). The [module](crate::role#errors) lists the
 /// errors that end a loop.
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
@@ -312,7 +312,7 @@ where
     /// the work is deadlocked. With this option, the node suspends the renewals after `timeout`.
     /// Unless the loop is polled again in time, the session expires at most one TTL later.
     ///
-    /// A stall is a log event and an [alarm](crate::admin::AlarmKind::RoleStalled).
+    /// A stall is a log event and an [alarm](crate::alarm::AlarmKind::RoleStalled).
     ///
     /// Work that blocks must yield at an `await` at least once per `timeout`. Work that is idle at
     /// an `await` keeps the role, because a timer wakes the loop. To detect a future that never

@@ -162,7 +162,7 @@ impl Shards {
     ///
     /// If the work of a shard fails or panics, the worker logs that and keeps the shard. It runs
     /// the work again after a pause that doubles from 100 ms to 5 s. Three failures within five
-    /// minutes are an [alarm](crate::admin::AlarmKind::RoleFailing). Work that returns `Ok` does
+    /// minutes are an [alarm](crate::alarm::AlarmKind::RoleFailing). Work that returns `Ok` does
     /// not run again while the worker keeps the shard. Neither case affects other shards.
     ///
     /// The work of all shards runs in the task of the loop, so it must not block. The work can pass

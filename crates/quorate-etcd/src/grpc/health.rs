@@ -78,7 +78,7 @@ fn status_changes(node: Node) -> BoxStream<'static, ServingStatus> {
 }
 
 async fn serving_status(node: &Node) -> ServingStatus {
-    let is_serving = check_ready(node).await.is_ok() && !node.monitor().has_room_only_elsewhere();
+    let is_serving = check_ready(node).await.is_ok() && !node.has_room_only_elsewhere();
     if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing }
 }
 

@@ -108,8 +108,6 @@ pub fn connect_without_tls(seeds: impl IntoIterator<Item: AsRef<str>>) -> Connec
 
 /// Returns an [`Admin`] for each address that the ports for clients in `endpoints` resolve to.
 ///
-/// This function is [unstable](quorate#stability).
-///
 /// The call blocks while it resolves the names, and connects to nothing. It skips a name that has
 /// no address, unless none has one. Without `tls`, the connections are neither private nor
 /// authenticated.

@@ -53,8 +53,8 @@ pub fn probes<S: Clone + Send + Sync + 'static>(node: &Node) -> Router<S> {
 
 /// Returns the routes of the dashboard and of its JSON, for a server of your own.
 ///
-/// Put them behind your login, or serve them only on a loopback address. The JSON is
-/// [unstable](quorate#stability).
+/// Put them behind your login, or serve them only on a loopback address. The JSON can change in any
+/// release.
 ///
 /// ```no_run
 /// # fn example(node: quorate::Node, behind_login: axum::Router) {

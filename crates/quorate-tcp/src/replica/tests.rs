@@ -6,7 +6,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use quorate::admin::AlarmKind;
+use quorate::alarm::AlarmKind;
 use quorate::{Config, LocalNetwork, Node};
 
 use super::environment::read_settings;

@@ -3,7 +3,7 @@
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use quorate::admin::{Alarm, AlarmKind};
+use quorate::alarm::{Alarm, AlarmKind};
 use quorate::{Access, ErrorKind};
 
 use super::clients::{ServingMember, seed, wait_until};

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate::admin::AlarmSource;
+use quorate::alarm::AlarmSource;
 use quorate::{ClusterId, Config, Lane, NodeId, Peer, Transport};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
 use quorate::Peer;
-use quorate::admin::AlarmSource;
+use quorate::alarm::AlarmSource;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio_rustls::rustls::client::Resumption;

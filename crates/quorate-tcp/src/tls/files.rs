@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate::admin::{Alarm, AlarmKind, AlarmSource};
+use quorate::alarm::{Alarm, AlarmKind, AlarmSource};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_rustls::rustls::crypto::CryptoProvider;

@@ -141,7 +141,7 @@ fn hashes_do_not_depend_on_garbage_collection(via: Via) {
     let below = store.hash().at(Revision::new(compacted.get() - 1)).wait().unwrap_err();
     assert!(below.is_compacted(), "HSH-2: {below}");
     let above = store.hash().at(Revision::new(u64::MAX)).wait().unwrap_err();
-    assert!(above.is_future_revision(), "HSH-2: {above}");
+    assert!(matches!(above.kind(), ErrorKind::FutureRevision(_)), "HSH-2: {above}");
 }
 
 /// The header of a snapshot file cannot tell this compacted revision from none.

@@ -48,7 +48,7 @@ fn a_wrong_request_changes_nothing(via: Via) {
         store.range(..).at(future).wait().unwrap_err(),
         store.compact(future).wait().unwrap_err(),
     ] {
-        assert!(error.is_future_revision(), "{error}");
+        assert!(matches!(error.kind(), ErrorKind::FutureRevision(_)), "{error}");
         assert_message(&error, &[&future.to_string(), &now.to_string()]);
     }
     assert_eq!(cluster.at(0).status().store.revision, now);

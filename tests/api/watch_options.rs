@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate::watch::{WatchBatch, WatchEnd, WatchSet, WatchUpdate, Watcher};
-use quorate::{Event, EventKind, KeyRange, KeyValue, Op, Revision, Store, WatchId};
+use quorate::{ErrorKind, Event, EventKind, KeyRange, KeyValue, Op, Revision, Store, WatchId};
 
 use super::cluster::{ClusterChecks, TIMEOUT, hasty};
 use super::via::{Via, test_both};
@@ -197,6 +197,9 @@ fn a_read_accepts_a_state_that_is_recent_enough(via: Via) {
     let store = stores[2].clone();
     assert!(store.get("k").max_staleness(Duration::ZERO).wait().unwrap().kv.is_some());
     assert!(store.txn().then(Op::get("k")).max_staleness(TIMEOUT).wait().unwrap().succeeded());
-    assert!(store.get("k").at_least(written.next()).wait().unwrap_err().is_future_revision());
+    assert!(matches!(
+        store.get("k").at_least(written.next()).wait().unwrap_err().kind(),
+        ErrorKind::FutureRevision(_)
+    ));
     assert_eq!(store.header().unwrap().revision, written);
 }

@@ -76,7 +76,10 @@ fn other_tasks_run_between_chunks_and_a_dropped_future_loses_none() {
 fn a_chunked_read_fails_like_other_reads() {
     let (node, store) = node_with_keys(FakeMode::RespondAtOnce, 20);
     let error = |read: ChunkedRead| read.wait().unwrap_err();
-    assert!(error(store.chunks(..).at(Revision::new(99))).is_future_revision());
+    assert!(matches!(
+        error(store.chunks(..).at(Revision::new(99))).kind(),
+        ErrorKind::FutureRevision(_)
+    ));
     assert!(error(store.chunks("")).is_invalid());
     node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
     assert_eq!(error(store.chunks(..)).kind(), ErrorKind::Overloaded);

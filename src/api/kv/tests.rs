@@ -197,13 +197,16 @@ fn revision_0_is_the_newest_and_others_must_be_readable() {
             let get = store.get("a").at(rev(at));
             if serializable { get.serializable().wait() } else { get.wait() }
         };
-        assert!(get(5).unwrap_err().is_future_revision(), "KV-17");
+        assert!(matches!(get(5).unwrap_err().kind(), ErrorKind::FutureRevision(_)), "KV-17");
         assert_eq!(get(2).unwrap_err().kind(), ErrorKind::Compacted(rev(3)));
         assert_eq!(get(3).unwrap().kv.unwrap().value(), b"1");
         assert_eq!(get(4).unwrap().kv.unwrap().value(), b"3");
     }
     assert!(store.range(..).at(rev(2)).wait().unwrap_err().is_compacted());
-    assert!(store.range(..).at(rev(9)).count_only().wait().unwrap_err().is_future_revision());
+    assert!(matches!(
+        store.range(..).at(rev(9)).count_only().wait().unwrap_err().kind(),
+        ErrorKind::FutureRevision(_)
+    ));
 }
 
 /// KV-50
@@ -333,7 +336,10 @@ fn a_write_rejected_by_the_state_machine_is_not_applied() {
         assert_ne!(error.outcome(), WriteOutcome::Unknown, "{error}");
     }
     let (_, store) = filled();
-    assert!(store.compact(rev(5)).wait().unwrap_err().is_future_revision(), "CMP-1");
+    assert!(
+        matches!(store.compact(rev(5)).wait().unwrap_err().kind(), ErrorKind::FutureRevision(_)),
+        "CMP-1"
+    );
     store.compact(rev(4)).wait().unwrap();
     assert!(store.compact(rev(4)).wait().unwrap_err().is_compacted(), "CMP-1");
 }
@@ -358,7 +364,10 @@ fn a_hash_covers_the_data_of_this_member() {
     let older = store.hash().at(rev(3)).wait().unwrap();
     assert_eq!((older.revision, older.header.revision), (rev(3), rev(4)));
     assert_ne!(older.hash, hash.hash);
-    assert!(store.hash().at(rev(5)).wait().unwrap_err().is_future_revision());
+    assert!(matches!(
+        store.hash().at(rev(5)).wait().unwrap_err().kind(),
+        ErrorKind::FutureRevision(_)
+    ));
     store.compact(rev(4)).wait().unwrap();
     assert!(store.hash().at(rev(3)).wait().unwrap_err().is_compacted());
     let (node, store) = fake_node(FakeMode::RespondAtOnce);

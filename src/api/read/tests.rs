@@ -91,11 +91,20 @@ fn an_at_least_read_waits_for_a_pending_revision() {
     assert!(matches!(result, Poll::Ready(Ok(result)) if result.kv.is_some()));
     // The leader confirms that this member has the newest state, so revision 3 does not exist.
     let error = read(3).wait().unwrap_err();
-    assert!(error.is_future_revision(), "{error}");
+    assert!(matches!(error.kind(), ErrorKind::FutureRevision(_)), "{error}");
     node.set_leads_alone(true);
-    assert!(read(3).wait().unwrap_err().is_future_revision(), "there is no other member");
-    assert!(store.range(..).at_least(rev(3)).wait().unwrap_err().is_future_revision());
-    assert!(store.chunks(..).at_least(rev(3)).wait().unwrap_err().is_future_revision());
+    assert!(
+        matches!(read(3).wait().unwrap_err().kind(), ErrorKind::FutureRevision(_)),
+        "there is no other member"
+    );
+    assert!(matches!(
+        store.range(..).at_least(rev(3)).wait().unwrap_err().kind(),
+        ErrorKind::FutureRevision(_)
+    ));
+    assert!(matches!(
+        store.chunks(..).at_least(rev(3)).wait().unwrap_err().kind(),
+        ErrorKind::FutureRevision(_)
+    ));
 }
 
 #[test]

@@ -187,7 +187,10 @@ fn a_read_only_transaction_is_submitted_as_a_read() {
     assert_eq!(node.take_log()[0], "read, 5s, Blocking");
     read().serializable().wait().unwrap();
     assert!(node.take_log().is_empty(), "KV-16");
-    assert!(read().at_least(rev(9)).wait().unwrap_err().is_future_revision());
+    assert!(matches!(
+        read().at_least(rev(9)).wait().unwrap_err().kind(),
+        ErrorKind::FutureRevision(_)
+    ));
     // A transaction without operations is also linearizable. In etcd it may be stale.
     node.set_mode(FakeMode::RespondAtOnce);
     store.txn().when(Compare::exists("a")).timeout(Duration::from_secs(1)).wait().unwrap();
@@ -206,7 +209,7 @@ fn a_read_only_transaction_reports_an_unreadable_revision() {
     store.compact(rev(3)).wait().unwrap();
     let at = |revision| store.txn().then((Op::get("b"), Op::get("a").at(rev(revision)))).wait();
     assert!(at(2).unwrap_err().is_compacted(), "TXN-8");
-    assert!(at(4).unwrap_err().is_future_revision(), "TXN-12");
+    assert!(matches!(at(4).unwrap_err().kind(), ErrorKind::FutureRevision(_)), "TXN-12");
     assert_eq!(value(&at(3).unwrap(), 1), b"1");
 }
 

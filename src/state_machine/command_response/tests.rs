@@ -11,7 +11,10 @@ fn a_rejection_reports_whether_the_write_may_still_happen() {
     assert_eq!(compacted.kind(), ErrorKind::Compacted(other));
     assert_ne!(compacted.outcome(), WriteOutcome::Unknown);
     let future = Error::from(Rejection::FutureRevision { requested: other, current: requested });
-    assert!(future.is_future_revision() && future.outcome() == WriteOutcome::NotApplied);
+    assert!(
+        matches!(future.kind(), ErrorKind::FutureRevision(_))
+            && future.outcome() == WriteOutcome::NotApplied
+    );
     assert_eq!(Error::from(Rejection::KeyNotFound).kind(), ErrorKind::KeyNotFound);
     assert_eq!(
         Error::from(Rejection::LeaseNotFound(LeaseId::new(5))).kind(),

@@ -95,7 +95,7 @@ fn the_freshness_of_the_listing_can_be_set() {
     assert_eq!(listed(store.watch("a").list().serializable()).unwrap(), (3, 0));
     assert_eq!(listed(store.watch("a").list().at_least(rev(3))).unwrap(), (3, 0));
     let error = listed(store.watch("a").list().at_least(rev(4))).unwrap_err();
-    assert!(error.is_future_revision(), "{error}");
+    assert!(matches!(error.kind(), ErrorKind::FutureRevision(_)), "{error}");
     node.set_staleness(Duration::from_secs(1));
     let second = Duration::from_secs(1);
     assert_eq!(listed(store.watch("a").list().max_staleness(second)).unwrap(), (3, 1));

@@ -21,16 +21,16 @@ use crate::state_machine::{AttributeChanges, Command, CommandResponse, check_att
 ///
 /// A transaction can depend on attributes: see [`Compare::attribute`](crate::Compare::attribute).
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use quorate::{Compare, Op};
 ///
 /// store.attributes().put("frozen", "for the migration").await?;
 ///
 /// let write = store.txn().when(Compare::no_attribute("frozen")).then(Op::put("color", "red"));
 /// assert!(!write.await?.succeeded());
-/// # Ok(())
-/// # }
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 ///
 /// # Errors
@@ -93,12 +93,16 @@ impl Attributes {
     /// 65,536 changes, within [`max_request_bytes`](crate::Config::max_request_bytes). With
     /// [`Access::only_while`](crate::Access::only_while), it is a compare-and-set.
     ///
-    /// ```no_run
-    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+    /// store.attributes().put("version", "1").await?;
+    ///
     /// let at_version_1 = quorate::Access::all().only_while("version", Some("1".into()));
     /// let changes = [("version", Some("2")), ("old setting", None)];
-    /// store.restricted(at_version_1).attributes().write(changes).await
-    /// # }
+    /// store.restricted(at_version_1).attributes().write(changes).await?;
+    /// assert_eq!(store.attributes().get("version").await?.unwrap(), "2");
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     pub fn write<K: IntoBytes, V: IntoBytes>(
         &self,

@@ -50,17 +50,21 @@ const FIRST_PART_KEYS: usize = 64;
 ///
 /// The errors of [`Get`](crate::kv::Get).
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use quorate::KeyRange;
+///
+/// store.put("jobs/1", "sweep").await?;
+/// store.put("jobs/2", "paint").await?;
 ///
 /// let mut bytes = 0;
 /// let mut chunks = store.chunks(KeyRange::prefix("jobs/")).chunk_bytes(64 << 10).await?;
 /// while let Some(chunk) = chunks.next().await {
 ///     bytes += chunk?.iter().map(|kv| kv.value().len()).sum::<usize>();
 /// }
-/// # Ok(())
-/// # }
+/// assert_eq!(bytes, 10);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
@@ -103,13 +107,18 @@ pub(crate) struct ChunksQuery {
 /// On a client, each chunk is a request with the `request_timeout` and the errors of
 /// [`Get`](crate::kv::Get). It fails with `is_compacted` as soon as the revision is compacted.
 ///
-/// ```no_run
-/// # fn example(store: quorate::Store, revision: quorate::Revision) -> quorate::Result<()> {
-/// for chunk in store.chunks(..).at(revision).keys_only().chunk_keys(100).wait()? {
-///     println!("{} keys", chunk?.len());
+/// ```
+/// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+/// for key in ["a", "b", "c"] {
+///     store.put(key, "value").wait()?;
 /// }
-/// # Ok(())
-/// # }
+///
+/// let mut sizes = Vec::new();
+/// for chunk in store.chunks(..).keys_only().chunk_keys(2).wait()? {
+///     sizes.push(chunk?.len());
+/// }
+/// assert_eq!(sizes, [2, 1]);
+/// # Ok::<(), quorate::Error>(())
 /// ```
 #[must_use = "streams do nothing unless they are polled"]
 pub struct RangeChunks {
@@ -400,12 +409,14 @@ impl fmt::Debug for RangeChunks {
 ///
 /// It returns `None` after the end. Dropping it loses no chunk.
 ///
-/// ```no_run
-/// # fn example(mut chunks: quorate::kv::RangeChunks) {
-/// while let Some(Ok(chunk)) = chunks.next().wait() {
-///     println!("{} keys", chunk.len());
-/// }
-/// # }
+/// ```
+/// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+/// store.put("color", "green").wait()?;
+///
+/// let mut chunks = store.chunks(..).wait()?;
+/// assert_eq!(chunks.next().wait().unwrap()?[0].key(), b"color");
+/// assert!(chunks.next().wait().is_none());
+/// # Ok::<(), quorate::Error>(())
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]

@@ -49,15 +49,19 @@ const MAX_STAMP_BYTES: usize = 320;
 ///
 /// [`Error::outcome`] returns whether the put may have taken effect.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store, lease: quorate::LeaseId) -> quorate::Result<()> {
-/// let response = store.put("color", "green").lease(lease).prev_value().await?;
-/// println!("written at revision {}", response.header.revision);
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// store.put("color", "green").await?;
+/// let response = store.put("color", "blue").prev_value().await?;
+/// assert_eq!(response.prev_kv.unwrap().value(), b"green");
 ///
 /// // Writes a new version with the same value and lease.
 /// store.put("color", "").ignore_value().ignore_lease().await?;
-/// # Ok(())
-/// # }
+/// let color = store.get("color").await?.kv.unwrap();
+/// assert_eq!(color.value(), b"blue");
+/// assert_eq!(color.version(), 3);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
@@ -119,14 +123,14 @@ impl Put {
     /// [`ignore_lease`](Self::ignore_lease) or [`ignore_value`](Self::ignore_value) is set too. It
     /// cannot be part of a transaction: see [`ExpiringPut`].
     ///
-    /// ```no_run
-    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+    /// // Only the first alert in an hour is written.
     /// let hour = std::time::Duration::from_secs(3600);
-    /// if store.put("alerts/disk", "sent").if_absent().ttl(hour).await?.written {
-    ///     println!("the first alert in this hour");
-    /// }
-    /// # Ok(())
-    /// # }
+    /// assert!(store.put("alerts/disk", "sent").if_absent().ttl(hour).await?.written);
+    /// assert!(!store.put("alerts/disk", "sent").if_absent().ttl(hour).await?.written);
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     pub fn ttl(mut self, ttl: Duration) -> ExpiringPut {
         self.call.method_mut().ttl = Some(ttl);
@@ -235,12 +239,13 @@ impl From<Put> for Op {
 ///
 /// Grant the lease first. For the result of a job, use an [outcome](crate::queue::Queue::outcome).
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store, ttl: std::time::Duration) -> quorate::Result<()> {
-/// let lease = store.grant(ttl).await?.id;
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// let lease = store.grant(std::time::Duration::from_secs(60)).await?.id;
 /// store.txn().then(store.put("color", "green").lease(lease)).await?;
-/// # Ok(())
-/// # }
+/// assert_eq!(store.get("color").await?.kv.unwrap().lease(), lease);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 ///
 /// # Errors
@@ -287,8 +292,11 @@ impl ExpiringPut {
 /// If the keys need not disappear at the same revision, delete them in parts. Other writes then
 /// wait only for one part:
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// store.put("jobs/7", "sweep").await?;
+///
 /// let mut next = b"jobs/".to_vec();
 /// loop {
 ///     let part = store.range(next..b"jobs0".to_vec()).limit(1000).keys_only().await?;
@@ -296,8 +304,8 @@ impl ExpiringPut {
 ///     next = [last.key(), b"\0"].concat();
 ///     store.delete(b"jobs/".to_vec()..next.clone()).await?;
 /// }
-/// # Ok(())
-/// # }
+/// assert_eq!(store.range("jobs/".."jobs0").await?.count, 0);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 ///
 /// # Errors

@@ -27,20 +27,18 @@ use crate::requests::{Backend, ConnectionState, Request};
 ///
 /// Keys and values are bytes. Text and bytes can be passed borrowed or owned: see [`IntoBytes`].
 ///
-/// ```no_run
+/// ```
+/// # let temporary = tempfile::tempdir().unwrap(); let dir = temporary.path();
 /// use quorate::{Config, LocalNetwork, Node};
 ///
-/// # fn main() -> quorate::Result<()> {
 /// // A cluster with one member. The members of a larger cluster set `seeds`.
-/// let config = Config::new("a", "/var/lib/app").bootstrap_if_all_empty(true);
+/// let config = Config::new("a", dir).bootstrap_if_all_empty(true);
 /// let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
 ///
 /// let store = node.store();
 /// store.put("color", "green").wait()?;
-/// let color = store.get("color").wait()?.kv;
-/// assert_eq!(color.as_ref().map(|kv| kv.value()), Some(b"green".as_slice()));
-/// # Ok(())
-/// # }
+/// assert_eq!(store.get("color").wait()?.kv.unwrap().value(), b"green");
+/// # Ok::<(), quorate::Error>(())
 /// ```
 #[derive(Clone)]
 #[doc(alias("KV", "KvClient"))]
@@ -68,18 +66,16 @@ impl Store {
     /// [`compact`](Self::compact), fail with [`is_invalid`](crate::Error::is_invalid). The prefix
     /// counts towards `max_request_bytes`.
     ///
-    /// ```no_run
-    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
     /// let tenant = store.scoped("tenant-a/");
-    /// tenant.put("color", "green").await?;
-    ///
     /// let jobs = tenant.scoped("jobs/");
     /// jobs.put("7", "sweep the yard").await?;
     ///
-    /// let keys = tenant.range(..).await?.kvs; // "color" and "jobs/7"
-    /// assert!(store.get("tenant-a/jobs/7").await?.kv.is_some());
-    /// # Ok(())
-    /// # }
+    /// assert_eq!(tenant.range(..).await?.kvs[0].key(), b"jobs/7");
+    /// assert_eq!(store.range(..).await?.kvs[0].key(), b"tenant-a/jobs/7");
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     #[must_use]
     #[doc(alias = "namespace")]
@@ -93,14 +89,14 @@ impl Store {
     /// Restricting a restricted handle never widens it. Locks, queues and all else that the new
     /// handle creates have its access.
     ///
-    /// ```no_run
-    /// # fn example(store: quorate::Store) {
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
     /// use quorate::{Access, KeyRange};
     ///
     /// let plugin = store.restricted(Access::none().read(KeyRange::prefix("config/")));
     /// let error = plugin.put("config/color", "red").wait().unwrap_err();
     /// assert_eq!(error.kind(), quorate::ErrorKind::PermissionDenied);
-    /// # }
+    /// # Ok::<(), quorate::Error>(())
     /// ```
     #[must_use]
     pub fn restricted(&self, access: Access) -> Self {
@@ -113,12 +109,15 @@ impl Store {
     /// together. Use this if one node serves several tenants. On a [client](crate::client), it has
     /// no effect: the member uses the name of the client.
     ///
-    /// ```no_run
-    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
     /// let import = store.with_share("import");
-    /// import.put("archive/1", vec![0; 900_000]).await?;
-    /// # Ok(())
-    /// # }
+    /// import.put("archive/1", "old orders").await?;
+    ///
+    /// // Both handles have the same keys.
+    /// assert_eq!(store.get("archive/1").await?.kv.unwrap().value(), b"old orders");
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     #[must_use]
     pub fn with_share(&self, name: impl IntoBytes) -> Self {
@@ -306,12 +305,11 @@ impl Store {
     ///
     /// This makes no request and does not block, so the revision may be old.
     ///
-    /// ```no_run
-    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
-    /// let header = store.header()?;
-    /// println!("member {} is at revision {}", header.member, header.revision);
-    /// # Ok(())
-    /// # }
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+    /// let written = store.put("color", "green").wait()?.header.revision;
+    /// assert_eq!(store.header()?.revision, written);
+    /// # Ok::<(), quorate::Error>(())
     /// ```
     ///
     /// # Errors
@@ -327,14 +325,12 @@ impl Store {
     /// A loss of contact shows after one or two election timeouts. The result of a closed handle
     /// has no meaning.
     ///
-    /// ```no_run
-    /// # fn example(store: quorate::Store) {
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
     /// use quorate::client::ConnectionState;
     ///
-    /// if let ConnectionState::Reconnecting { since, reason, .. } = store.connection_state() {
-    ///     println!("no contact for {:?}: {reason}", since.elapsed());
-    /// }
-    /// # }
+    /// assert_eq!(store.connection_state(), ConnectionState::Connected);
+    /// # Ok::<(), quorate::Error>(())
     /// ```
     pub fn connection_state(&self) -> ConnectionState {
         self.backend.connection_state()

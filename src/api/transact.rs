@@ -41,14 +41,20 @@ const MAX_ATTEMPTS: u32 = 256;
 /// At every level, all reads of an attempt see the same state. Therefore etcd's `RepeatableReads`
 /// does not exist here: it would be the same as `Serializable`.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use quorate::txn::Isolation;
 ///
-/// let seen = store.transact(async |tx| tx.put("last-seen", "now"));
-/// seen.isolation(Isolation::ReadCommitted).await?;
-/// # Ok(())
-/// # }
+/// let write = store.transact(async |tx| {
+///     tx.get("color").await?;
+///     // Another handle changes the key, which is no conflict at this level.
+///     store.put("color", "red").await?;
+///     tx.put("color", "green")
+/// });
+/// assert_eq!(write.isolation(Isolation::ReadCommitted).await?.attempts, 1);
+/// assert_eq!(store.get("color").await?.kv.unwrap().value(), b"green");
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -103,8 +109,11 @@ pub enum Isolation {
 /// check has the same requirements as a commit: the reads must be within `max_txn_ops`, and a
 /// majority of the members must be available.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> anyhow::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// store.put("visits", "41").await?;
+///
 /// let done = store
 ///     .transact(async |tx| {
 ///         let visits: u64 = match tx.get("visits").await? {
@@ -115,9 +124,9 @@ pub enum Isolation {
 ///         anyhow::Ok(visits + 1)
 ///     })
 ///     .await?;
-/// println!("visit {} at revision {}", done.value, done.header.revision);
-/// # Ok(())
-/// # }
+/// assert_eq!(done.value, 42);
+/// assert_eq!(store.get("visits").await?.kv.unwrap().value(), b"42");
+/// # anyhow::Ok(()) }).unwrap();
 /// ```
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct Transact<F> {

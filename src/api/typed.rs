@@ -41,6 +41,8 @@ pub type CodecError = Box<dyn std::error::Error + Send + Sync>;
 /// version of the program that reads them.
 ///
 /// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use quorate::typed::{Codec, CodecError};
 ///
 /// /// Encodes a number in eight bytes.
@@ -56,11 +58,9 @@ pub type CodecError = Box<dyn std::error::Error + Send + Sync>;
 ///     }
 /// }
 ///
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// let counters = store.typed_with::<u64, BigEndian>();
-/// counters.put("visits", 1).await?;
-/// # Ok(())
-/// # }
+/// store.typed_with::<u64, BigEndian>().put("visits", 1).await?;
+/// assert_eq!(store.get("visits").await?.kv.unwrap().value(), [0, 0, 0, 0, 0, 0, 0, 1]);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 pub trait Codec<T> {
     /// Encodes a value.
@@ -119,7 +119,9 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 /// [scoped](crate::Store::scoped). Its ranges, caches and watchers skip
 /// [reserved](KeyValue::is_reserved) keys, unless their range starts at such a key.
 ///
-/// ```no_run
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Serialize, Deserialize)]
@@ -128,21 +130,15 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 ///     tries: u32,
 /// }
 ///
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
 /// let jobs = store.scoped("jobs/").typed::<Job>();
 /// jobs.put("7", Job { command: "sweep the yard".into(), tries: 0 }).await?;
+/// assert_eq!(jobs.get("7").await?.unwrap().value.command, "sweep the yard");
 ///
-/// if let Some(job) = jobs.get("7").await? {
-///     println!("{} since revision {}", job.value.command, job.kv.create_revision());
-/// }
 /// let next = Job { command: "water the plants".into(), tries: 0 };
 /// store.txn().then((jobs.put("8", &next), jobs.queue("due").enqueue(&next))).await?;
-///
-/// let mut watcher = jobs.watch("7").start()?;
-/// jobs.delete("7").await?;
-/// let count = jobs.store().range(..).count_only().await?.count;
-/// # Ok(())
-/// # }
+/// let stored = store.get("jobs/8").await?.kv.unwrap();
+/// assert_eq!(stored.value_str()?, r#"{"command":"water the plants","tries":0}"#);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 pub struct TypedStore<T, C = Json> {
     store: Store,
@@ -164,16 +160,16 @@ pub struct Typed<T> {
 ///
 /// It converts into an [`Error`], so `?` ends a function at the first such key.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// for port in store.typed::<u16>().range(..).await? {
-///     match port {
-///         Ok(port) => println!("{}", port.value),
-///         Err(invalid) => println!("skipped {}", invalid.kv.key().escape_ascii()),
-///     }
-/// }
-/// # Ok(())
-/// # }
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// store.put("mail", "not a number").await?;
+/// store.put("web", "8080").await?;
+///
+/// let ports = store.typed::<u16>().range(..).await?.kvs;
+/// assert!(matches!(&ports[0], Err(invalid) if invalid.kv.key() == b"mail"));
+/// assert!(matches!(&ports[1], Ok(port) if port.value == 8080));
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Clone, Debug, serde::Serialize, thiserror::Error)]
 #[error("{error}")]
@@ -280,15 +276,17 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     /// Do not compare the bytes in a condition, because equal values can have different bytes, for
     /// example if they contain a `HashMap`. Compare the revision instead:
     ///
-    /// ```no_run
-    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
     /// let visits = store.typed::<u64>();
-    /// if let Some(old) = visits.get("visits").await? {
-    ///     let unchanged = quorate::Compare::mod_revision("visits").equals(old.kv.mod_revision());
-    ///     store.txn().when(unchanged).then(visits.put("visits", old.value + 1)).await?;
-    /// }
-    /// # Ok(())
-    /// # }
+    /// visits.put("visits", 41).await?;
+    ///
+    /// let old = visits.get("visits").await?.unwrap();
+    /// let unchanged = quorate::Compare::mod_revision("visits").equals(old.kv.mod_revision());
+    /// let done = store.txn().when(unchanged).then(visits.put("visits", old.value + 1)).await?;
+    /// assert!(done.succeeded());
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     ///
     /// # Errors
@@ -306,19 +304,14 @@ impl<T, C: Codec<T>> TypedStore<T, C> {
     /// error text contains the key and the revision of the value.
     /// [`codec_error`](crate::Error::codec_error) returns the error of the codec.
     ///
-    /// ```no_run
-    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
     /// let sizes = store.typed::<Vec<u32>>();
-    /// for chunk in store.chunks(..).wait()? {
-    ///     for kv in chunk? {
-    ///         match sizes.decode(kv) {
-    ///             Ok(typed) => println!("{:?}", typed.value),
-    ///             Err(error) => println!("skipped: {error}"),
-    ///         }
-    ///     }
-    /// }
-    /// # Ok(())
-    /// # }
+    /// sizes.put("shoes", vec![41, 42]).wait()?;
+    ///
+    /// let old = sizes.put("shoes", vec![43]).prev_value().wait()?.prev_kv.unwrap();
+    /// assert_eq!(sizes.decode(old)?.value, [41, 42]);
+    /// # Ok::<(), quorate::Error>(())
     /// ```
     pub fn decode(&self, kv: KeyValue) -> Result<Typed<T>> {
         decode::<T, C>(kv)

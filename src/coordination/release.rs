@@ -16,13 +16,15 @@ use crate::api::{IntoOps, Op, TxnResponse};
 ///
 /// The errors of [`Put`](crate::kv::Put) that do not concern keys.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// let guard = store.lock("stock").acquire().await?;
-/// let shoes = store.get("shoes").await?.kv.map_or(0, |kv| kv.value().len());
-/// guard.release().then(store.put("shoes", "|".repeat(shoes + 1))).await?;
-/// # Ok(())
-/// # }
+/// guard.release().then(store.put("shoes", "41")).await?;
+///
+/// assert_eq!(store.get("shoes").await?.kv.unwrap().value(), b"41");
+/// assert!(store.lock("stock").try_acquire().await?.is_some());
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]

@@ -47,16 +47,25 @@ pub enum EventKind {
 ///
 /// It is cheap to clone, because it refers to the store's memory.
 ///
-/// ```no_run
-/// # fn example(event: quorate::Event) {
+/// ```
+/// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
 /// use quorate::EventKind;
 ///
-/// match event.kind() {
-///     EventKind::Put if event.is_create() => println!("created: {:?}", event.kv()),
-///     EventKind::Put => println!("updated: {:?}, before: {:?}", event.kv(), event.prev()),
-///     EventKind::Delete => println!("deleted: {:?}", event.key()),
-/// }
-/// # }
+/// let mut watcher = store.watch("color").prev_values().start()?;
+/// let written = store.put("color", "green").wait()?.header.revision;
+/// let batch = watcher.next().wait().unwrap()?;
+/// let put = &batch.events()[0];
+/// assert!(put.is_create());
+/// assert_eq!(put.key(), b"color");
+/// assert_eq!(put.kv().value(), b"green");
+/// assert_eq!(put.revision(), written);
+///
+/// store.delete("color").wait()?;
+/// let batch = watcher.next().wait().unwrap()?;
+/// let delete = &batch.events()[0];
+/// assert_eq!(delete.kind(), EventKind::Delete);
+/// assert_eq!(delete.prev(), Some(put.kv()));
+/// # Ok::<(), quorate::Error>(())
 /// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Event {
@@ -66,34 +75,16 @@ pub struct Event {
 
 impl Event {
     /// Returns whether the key was put or deleted.
-    ///
-    /// ```no_run
-    /// # fn example(event: quorate::Event) {
-    /// let is_deleted = event.kind() == quorate::EventKind::Delete;
-    /// # }
-    /// ```
     pub fn kind(&self) -> EventKind {
         if self.kv.version() == 0 { EventKind::Delete } else { EventKind::Put }
     }
 
     /// Returns whether the change created the key: a put on a key that did not exist.
-    ///
-    /// ```no_run
-    /// # fn example(event: quorate::Event) {
-    /// let existed_before = !event.is_create();
-    /// # }
-    /// ```
     pub fn is_create(&self) -> bool {
         self.kv.version() == 1
     }
 
     /// Returns the key.
-    ///
-    /// ```no_run
-    /// # fn example(event: quorate::Event) {
-    /// println!("{} has changed", event.key().escape_ascii());
-    /// # }
-    /// ```
     pub fn key(&self) -> &[u8] {
         self.kv.key()
     }
@@ -102,12 +93,6 @@ impl Event {
     ///
     /// For a deletion, only [`key`](KeyValue::key) and [`mod_revision`](KeyValue::mod_revision) are
     /// set. Everything else is empty or 0.
-    ///
-    /// ```no_run
-    /// # fn example(event: quorate::Event) {
-    /// println!("{}", event.kv().value().escape_ascii());
-    /// # }
-    /// ```
     pub fn kv(&self) -> &KeyValue {
         &self.kv
     }
@@ -115,23 +100,11 @@ impl Event {
     /// Returns the key as it was before the transaction, if the watcher requested previous values.
     ///
     /// Returns `None` if the key did not exist then, or if that version is compacted.
-    ///
-    /// ```no_run
-    /// # fn example(event: quorate::Event) {
-    /// let before = event.prev().map(|kv| kv.value());
-    /// # }
-    /// ```
     pub fn prev(&self) -> Option<&KeyValue> {
         self.prev.as_ref()
     }
 
     /// Returns the revision of the transaction that made the change.
-    ///
-    /// ```no_run
-    /// # fn example(event: quorate::Event) {
-    /// println!("changed at revision {}", event.revision());
-    /// # }
-    /// ```
     pub fn revision(&self) -> Revision {
         self.kv.mod_revision()
     }

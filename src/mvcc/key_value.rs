@@ -85,12 +85,11 @@ impl KeyValue {
 
     /// Returns the key.
     ///
-    /// ```no_run
-    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
-    /// let Some(kv) = store.get("color").wait()?.kv else { return Ok(()) };
-    /// assert_eq!(kv.key(), b"color");
-    /// # Ok(())
-    /// # }
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+    /// store.put("color", "green").wait()?;
+    /// assert_eq!(store.get("color").wait()?.kv.unwrap().key(), b"color");
+    /// # Ok::<(), quorate::Error>(())
     /// ```
     pub fn key(&self) -> &[u8] {
         &self.record.key()[self.hidden_prefix_len as usize..]
@@ -98,12 +97,11 @@ impl KeyValue {
 
     /// Returns the value. Empty for a deletion, and if the read requested only keys.
     ///
-    /// ```no_run
-    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
-    /// let Some(kv) = store.get("color").wait()?.kv else { return Ok(()) };
-    /// let text = String::from_utf8_lossy(kv.value());
-    /// # Ok(())
-    /// # }
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+    /// store.put("color", "green").wait()?;
+    /// assert_eq!(store.get("color").wait()?.kv.unwrap().value(), b"green");
+    /// # Ok::<(), quorate::Error>(())
     /// ```
     pub fn value(&self) -> &[u8] {
         if self.hides_value { &[] } else { self.record.value() }
@@ -124,12 +122,12 @@ impl KeyValue {
     ///
     /// [`Undecodable`](ErrorKind::Undecodable) if the value is not valid UTF-8.
     ///
-    /// ```no_run
-    /// # fn example(store: quorate::Store) -> anyhow::Result<()> {
-    /// let Some(kv) = store.get("port").wait()?.kv else { return Ok(()) };
-    /// let port: u16 = kv.value_str()?.parse()?;
-    /// # Ok(())
-    /// # }
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+    /// store.put("port", "8080").wait()?;
+    /// let port: u16 = store.get("port").wait()?.kv.unwrap().value_str()?.parse()?;
+    /// assert_eq!(port, 8080);
+    /// # anyhow::Ok(())
     /// ```
     pub fn value_str(&self) -> Result<&str> {
         decode_text(self.value(), format_args!("the value of \"{}\"", self.key().escape_ascii()))
@@ -140,12 +138,12 @@ impl KeyValue {
     /// Like a [`KeyValue`], the `Bytes` keep up to 64 KiB of other data in memory. Copy the value
     /// if you keep it for a long time.
     ///
-    /// ```no_run
-    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
-    /// let Some(kv) = store.get("color").wait()?.kv else { return Ok(()) };
-    /// let kept: bytes::Bytes = kv.value_bytes();
-    /// # Ok(())
-    /// # }
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+    /// store.put("color", "green").wait()?;
+    /// let kept: quorate::Bytes = store.get("color").wait()?.kv.unwrap().value_bytes();
+    /// assert_eq!(kept, "green");
+    /// # Ok::<(), quorate::Error>(())
     /// ```
     pub fn value_bytes(&self) -> Bytes {
         if self.value().is_empty() {
@@ -158,12 +156,12 @@ impl KeyValue {
     ///
     /// A put on a deleted key creates the key again, with a new create revision.
     ///
-    /// ```no_run
-    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
-    /// let Some(kv) = store.get("color").wait()?.kv else { return Ok(()) };
-    /// assert!(kv.create_revision() <= kv.mod_revision());
-    /// # Ok(())
-    /// # }
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+    /// let created = store.put("color", "green").wait()?.header.revision;
+    /// store.put("color", "blue").wait()?;
+    /// assert_eq!(store.get("color").wait()?.kv.unwrap().create_revision(), created);
+    /// # Ok::<(), quorate::Error>(())
     /// ```
     pub fn create_revision(&self) -> Revision {
         self.record.create_revision()
@@ -171,12 +169,12 @@ impl KeyValue {
 
     /// Returns the revision of the put that wrote this version.
     ///
-    /// ```no_run
-    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
-    /// let Some(kv) = store.get("color").wait()?.kv else { return Ok(()) };
-    /// let then = store.get("color").at(kv.mod_revision()).wait()?;
-    /// # Ok(())
-    /// # }
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+    /// store.put("color", "green").wait()?;
+    /// let modified = store.put("color", "blue").wait()?.header.revision;
+    /// assert_eq!(store.get("color").wait()?.kv.unwrap().mod_revision(), modified);
+    /// # Ok::<(), quorate::Error>(())
     /// ```
     pub fn mod_revision(&self) -> Revision {
         self.record.main()
@@ -184,12 +182,12 @@ impl KeyValue {
 
     /// Returns the version: 1 for the put that created the key, and 1 more for each later put.
     ///
-    /// ```no_run
-    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
-    /// let Some(kv) = store.get("color").wait()?.kv else { return Ok(()) };
-    /// let is_new = kv.version() == 1;
-    /// # Ok(())
-    /// # }
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+    /// store.put("color", "green").wait()?;
+    /// store.put("color", "blue").wait()?;
+    /// assert_eq!(store.get("color").wait()?.kv.unwrap().version(), 2);
+    /// # Ok::<(), quorate::Error>(())
     /// ```
     pub fn version(&self) -> u64 {
         self.record.version()
@@ -199,12 +197,11 @@ impl KeyValue {
     ///
     /// The key is deleted when the lease ends.
     ///
-    /// ```no_run
-    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
-    /// let Some(kv) = store.get("color").wait()?.kv else { return Ok(()) };
-    /// let is_permanent = kv.lease().get() == 0;
-    /// # Ok(())
-    /// # }
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+    /// store.put("color", "green").wait()?;
+    /// assert_eq!(store.get("color").wait()?.kv.unwrap().lease().get(), 0);
+    /// # Ok::<(), quorate::Error>(())
     /// ```
     pub fn lease(&self) -> LeaseId {
         self.record.lease()
@@ -215,11 +212,11 @@ impl KeyValue {
     /// Such a key contains the bytes `\xffquorate/`. Untyped ranges and watchers return it like any
     /// other key, and typed ones skip it.
     ///
-    /// ```no_run
-    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
-    /// let data = store.range(..).wait()?.into_iter().filter(|kv| !kv.is_reserved());
-    /// # Ok(())
-    /// # }
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+    /// let guard = store.lock("stock").acquire().wait()?;
+    /// assert!(store.get(guard.key()).wait()?.kv.unwrap().is_reserved());
+    /// # Ok::<(), quorate::Error>(())
     /// ```
     pub fn is_reserved(&self) -> bool {
         super::reserved_prefix_len(self.record.key()).is_some()

@@ -16,16 +16,26 @@ const MAX_QUEUED_BYTES: usize = 4 << 20;
 
 /// A change in a [`Cache`], as its [callbacks](Cache::on_change) receive it.
 ///
-/// ```no_run
-/// # fn example(change: quorate::watch::CacheChange) {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use quorate::watch::CacheChange;
 ///
-/// match change {
-///     CacheChange::Put { kv, prev: None } => println!("new: {kv:?}"),
-///     CacheChange::Put { kv, prev: Some(prev) } => println!("{prev:?} was replaced by {kv:?}"),
-///     CacheChange::Delete { prev, revision } => println!("{prev:?} was deleted at {revision}"),
-/// }
-/// # }
+/// let cache = store.cache("color").await?;
+/// let (sender, changes) = std::sync::mpsc::channel();
+/// let _subscription = cache.on_change(move |_, change| {
+///     let _ = sender.send(match change {
+///         CacheChange::Put { prev: None, .. } => "created",
+///         CacheChange::Put { prev: Some(_), .. } => "replaced",
+///         CacheChange::Delete { .. } => "deleted",
+///     });
+/// })?;
+///
+/// store.put("color", "green").await?;
+/// store.put("color", "blue").await?;
+/// cache.wait_for(store.delete("color").await?.header.revision).await?;
+/// assert_eq!(Vec::from_iter(changes.try_iter()), ["created", "replaced", "deleted"]);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
@@ -73,14 +83,20 @@ impl CacheChange {
 /// After the drop, the callback receives no further change. If another thread is running the
 /// callback, the drop does not wait for that call. A subscription does not keep the cache alive.
 ///
-/// ```no_run
-/// # async fn example(cache: quorate::watch::Cache, leader: quorate::election::Leadership)
-/// # -> quorate::Result<()> {
-/// let subscription = cache.on_change(|_, change| println!("{change:?}"))?;
-/// leader.stopping().await;
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// let cache = store.cache(..).await?;
+/// let (sender, keys) = std::sync::mpsc::channel();
+/// let subscription = cache.on_change(move |_, change| {
+///     let _ = sender.send(change.key().to_vec());
+/// })?;
+/// cache.wait_for(store.put("color", "green").await?.header.revision).await?;
+///
 /// drop(subscription);
-/// # Ok(())
-/// # }
+/// cache.wait_for(store.put("size", "41").await?.header.revision).await?;
+/// assert_eq!(Vec::from_iter(keys.try_iter()), [b"color"]);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[must_use = "dropping the subscription removes the callback: keep it, or call `detach`"]
 pub struct CacheSubscription {

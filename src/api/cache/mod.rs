@@ -116,25 +116,23 @@ impl_freshness_options!(CacheBuilder);
 /// - If the state of the member has [diverged](crate::CheckStatus::divergence_alarm), all reads
 ///   fail with [`Unavailable`](crate::ErrorKind::Unavailable) until the member has healed.
 ///
-/// ```no_run
-/// # fn example(store: quorate::Store) -> quorate::Result<()> {
-/// use quorate::KeyRange;
-/// use quorate::watch::CacheChange;
+/// ```
+/// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+/// let config = store.cache(quorate::KeyRange::prefix("config/")).wait()?;
+/// store.put("config/color", "green").wait()?;
+/// assert_eq!(config.get("config/color")?.unwrap().value(), b"green");
 ///
-/// let config = store.cache(KeyRange::prefix("config/")).wait()?;
-/// let _subscription = config.on_change(|_, change| match change {
-///     CacheChange::Put { kv, .. } => println!("{kv:?}"),
-///     CacheChange::Delete { prev, .. } => println!("{:?} was deleted", prev.key()),
+/// // A callback receives the existing keys, and then the changes while the cache runs.
+/// let (sender, keys) = std::sync::mpsc::channel();
+/// let _subscription = config.on_change(move |_, change| {
+///     let _ = sender.send(change.key().to_vec());
 /// })?;
 /// let run = config.run();
 /// std::thread::spawn(move || run.wait());
-/// let color = config.get("config/color")?;
-/// let some = config.range("config/a".."config/d")?;
-/// if !config.is_empty()? {
-///     println!("{} keys at revision {}", config.len()?, config.revision()?);
-/// }
-/// # Ok(())
-/// # }
+/// store.put("config/size", "41").wait()?;
+/// assert_eq!(keys.recv().unwrap(), b"config/color");
+/// assert_eq!(keys.recv().unwrap(), b"config/size");
+/// # Ok::<(), quorate::Error>(())
 /// ```
 #[derive(Clone)]
 #[doc(alias("Informer", "SharedInformer", "Reflector", "Lister"))]
@@ -256,14 +254,17 @@ impl Cache {
     ///
     /// The errors of [`wait_for`](Self::wait_for).
     ///
-    /// ```no_run
-    /// # async fn example(cache: quorate::watch::Cache) -> quorate::Result<()> {
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+    /// let cache = store.cache(..).await?;
     /// let mut seen = cache.revision()?;
-    /// loop {
-    ///     println!("{} keys", cache.len()?);
+    /// for color in ["green", "blue"] {
+    ///     let written = store.put("color", color).await?.header.revision;
     ///     seen = cache.changed(seen).await?;
+    ///     assert_eq!(seen, written);
     /// }
-    /// # }
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     pub fn changed(&self, since: Revision) -> Call<Revision> {
         wait::changed(self, since)

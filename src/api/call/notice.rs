@@ -15,11 +15,16 @@ use crate::api::Store;
 /// [`Leadership::outranked`](crate::election::Leadership::outranked). Await it, or block with
 /// [`wait`](Self::wait). It can be polled again after completion.
 ///
-/// ```no_run
-/// # async fn example(guard: quorate::lock::LockGuard) {
-/// guard.lost().await;
-/// println!("stop everything");
-/// # }
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// let guard = store.lock("stock").acquire().await?;
+/// let lost = guard.lost();
+///
+/// store.delete(guard.key().clone()).await?;
+/// lost.await;
+/// assert!(guard.is_lost());
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct Notice {

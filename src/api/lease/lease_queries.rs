@@ -31,15 +31,19 @@ use crate::state_machine::lease::{LeaseFilter, LeasePage};
 ///
 /// The errors of [`Get`](crate::kv::Get).
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store, id: quorate::LeaseId) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// let id = store.grant(std::time::Duration::from_secs(60)).await?.id;
+/// store.put("workers/7", "here").lease(id).await?;
+///
 /// let lease = store.time_to_live(id).keys().await?;
-/// match lease.remaining {
-///     Some(left) => println!("{left:?} left for {} keys", lease.keys.len()),
-///     None => println!("the lease does not exist"),
-/// }
-/// # Ok(())
-/// # }
+/// assert!(lease.remaining.is_some());
+/// assert_eq!(lease.keys, ["workers/7"]);
+///
+/// store.revoke(id).await?;
+/// assert_eq!(store.time_to_live(id).await?.remaining, None);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]

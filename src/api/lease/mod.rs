@@ -53,14 +53,17 @@ use crate::state_machine::{Command, CommandResponse, Rejection};
 /// [`LeaseExists`](crate::ErrorKind::LeaseExists) if there is a lease with the given
 /// [`id`](Grant::id), and the errors of [`Put`](crate::kv::Put) that do not concern keys.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use std::time::Duration;
 ///
-/// let lease = store.grant(Duration::from_secs(10)).await?;
+/// let lease = store.grant(Duration::from_secs(60)).await?;
 /// store.put("workers/7", "here").lease(lease.id).await?;
-/// # Ok(())
-/// # }
+///
+/// store.revoke(lease.id).await?;
+/// assert_eq!(store.get("workers/7").await?.kv, None);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]

@@ -27,22 +27,22 @@ use crate::state_machine::txn::{
 /// the attempt never commits: the function runs again if the state was compacted, and otherwise the
 /// request fails with the error of the read.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store, lease: quorate::LeaseId) -> quorate::Result<()> {
-/// use quorate::KeyRange;
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// store.put("new/color", "green").await?;
 ///
-/// let transact = store.transact(async |tx| {
-///     if tx.get("closed").await?.is_some() || tx.mod_revision("color").await? == tx.revision() {
-///         tx.delete("color")?;
-///     }
-///     for (key, value) in tx.range(KeyRange::prefix("new/")).await? {
+/// let publish = store.transact(async |tx| {
+///     for (key, value) in tx.range(quorate::KeyRange::prefix("new/")).await? {
 ///         tx.put(key.slice(4..), value)?;
+///         tx.delete(key)?;
 ///     }
-///     tx.put_leased("members/me", "here", lease)
+///     // The function reads its own writes.
+///     tx.get("color").await
 /// });
-/// transact.await?;
-/// # Ok(())
-/// # }
+/// assert_eq!(publish.await?.value.unwrap(), "green");
+/// assert_eq!(store.get("new/color").await?.kv, None);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 pub struct Transaction {
     store: Store,
@@ -234,11 +234,15 @@ impl Transaction {
     /// [`Get`](crate::kv::Get). The commit can fail like a put with
     /// [`ignore_lease`](crate::kv::Put::ignore_lease).
     ///
-    /// ```no_run
-    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+    /// let lease = store.grant(std::time::Duration::from_secs(60)).await?.id;
+    /// store.put("members/me", "idle").lease(lease).await?;
+    ///
     /// store.transact(async |tx| tx.put_keeping_lease("members/me", "busy").await).await?;
-    /// # Ok(())
-    /// # }
+    /// assert_eq!(store.get("members/me").await?.kv.unwrap().lease(), lease);
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     pub async fn put_keeping_lease(
         &mut self,
@@ -279,20 +283,22 @@ impl Transaction {
 
     /// Discards all writes of this transaction. Its reads are still checked.
     ///
-    /// ```no_run
-    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-    /// let taken = store
-    ///     .transact(async |tx| {
-    ///         tx.put("lock", "me")?;
-    ///         if tx.get("closed").await?.is_some() {
-    ///             tx.rollback();
-    ///             return Ok(false);
-    ///         }
-    ///         Ok::<_, quorate::Error>(true)
-    ///     })
-    ///     .await?;
-    /// # Ok(())
-    /// # }
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+    /// store.put("closed", "for today").await?;
+    ///
+    /// let order = store.transact(async |tx| {
+    ///     tx.put("order", "shoes")?;
+    ///     if tx.get("closed").await?.is_some() {
+    ///         tx.rollback();
+    ///         return Ok(false);
+    ///     }
+    ///     Ok::<_, quorate::Error>(true)
+    /// });
+    /// assert!(!order.await?.value);
+    /// assert_eq!(store.get("order").await?.kv, None);
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     pub fn rollback(&mut self) {
         self.writes.clear();

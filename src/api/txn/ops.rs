@@ -28,16 +28,17 @@ use crate::state_machine::txn::{DeleteCommand, OpCommand, PutCommand, TxnCommand
 /// of its own handle, which must belong to the same node as the transaction. The timeout and the
 /// freshness come from the transaction.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store, lease: quorate::LeaseId) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use quorate::Op;
 ///
-/// let mut ops = vec![Op::put("owner", "me").lease(lease), Op::delete("draft")];
+/// let mut ops = vec![Op::put("owner", "me"), Op::delete("draft")];
 /// ops.push(store.scoped("colors/").put("door", "green").into());
 /// ops.push(store.queue("jobs").enqueue("paint the door").into());
-/// store.txn().then(ops).await?;
-/// # Ok(())
-/// # }
+/// assert_eq!(store.txn().then(ops).await?.responses.len(), 4);
+/// assert_eq!(store.get("colors/door").await?.kv.unwrap().value(), b"green");
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Clone, Debug)]
 #[must_use = "an operation does nothing unless it is part of a transaction"]
@@ -285,14 +286,16 @@ impl From<TxnOp> for Op {
 /// One operation is anything that converts to an [`Op`]. Several are a tuple of up to eight
 /// elements, an array, a `Vec` or an `Option`, which can be nested. A tuple can mix types.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store, old: Option<String>) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use quorate::Op;
 ///
 /// let job = store.queue("jobs").enqueue("paint the door");
-/// store.txn().then((Op::put("door", "green"), job, old.map(Op::delete))).await?;
-/// # Ok(())
-/// # }
+/// let old: Option<String> = None;
+/// let done = store.txn().then((Op::put("door", "green"), job, old.map(Op::delete))).await?;
+/// assert_eq!(done.responses.len(), 2);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an operation of a transaction",

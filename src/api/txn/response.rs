@@ -15,14 +15,17 @@ use crate::state_machine::txn::{OpCommandResponse, TxnCommandResponse};
 /// [`put`](Self::put), [`get`](Self::get) and the like return the response to the operation at an
 /// index of the branch that was taken. The first operation has the index 0.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use quorate::Op;
 ///
+/// store.put("a", "1").await?;
+///
 /// let done = store.txn().then([Op::delete("a"), Op::get("b")]).await?;
-/// println!("{} keys deleted, b is {:?}", done.delete(0)?.deleted, done.get(1)?.kv);
-/// # Ok(())
-/// # }
+/// assert_eq!(done.delete(0)?.deleted, 1);
+/// assert_eq!(done.get(1)?.kv, None);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]

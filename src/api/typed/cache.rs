@@ -15,14 +15,16 @@ use crate::mvcc::KeyRange;
 /// `Cache`. Each read decodes the values that it returns, so an invalid value affects only the
 /// reads of its key.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// let ports = store.scoped("ports/").typed::<u16>().cache(..).await?;
-/// let web = ports.get("web")?.map_or(80, |port| port.value);
-/// let _subscription = ports.on_change(|key, port| println!("{}: {port:?}", key.escape_ascii()))?;
-/// ports.run().await?;
-/// # Ok(())
-/// # }
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// let ports = store.scoped("ports/").typed::<u16>();
+/// let cache = ports.cache(..).await?;
+/// assert!(cache.get("web")?.is_none());
+///
+/// ports.put("web", 8080).await?;
+/// assert_eq!(cache.get("web")?.unwrap().value, 8080);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 pub struct TypedCache<T, C = Json> {
     cache: Cache,

@@ -25,15 +25,16 @@ use crate::mvcc::{Order, SortBy};
 /// The errors of the untyped read, and [`Undecodable`](crate::ErrorKind::Undecodable) if the
 /// value of a get cannot be decoded.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// use std::time::Duration;
-///
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// let sizes = store.typed::<Vec<u32>>();
-/// let shoes = sizes.get("shoes").serializable().await?;
-/// let some = sizes.range(..).limit(10).timeout(Duration::from_secs(1)).await?;
-/// # Ok(())
-/// # }
+/// sizes.put("hats", vec![58]).await?;
+/// sizes.put("shoes", vec![41, 42]).await?;
+///
+/// assert_eq!(sizes.get("shoes").serializable().await?.unwrap().value, [41, 42]);
+/// assert_eq!(sizes.range(..).limit(1).await?.kvs.len(), 1);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct TypedRead<R: Future, V> {

@@ -16,16 +16,17 @@ use crate::mvcc::{IntoBytes, KeyRange};
 ///
 /// Created by [`Transaction::typed`] and [`Transaction::typed_with`].
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// let counted = store.transact(async |tx| {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// let count = store.transact(async |tx| {
 ///     let mut counters = tx.typed::<u64>();
 ///     let visits = counters.get("visits").await?.unwrap_or(0);
 ///     counters.put("visits", visits + 1)
 /// });
-/// counted.await?;
-/// # Ok(())
-/// # }
+/// count.await?;
+/// assert_eq!(store.typed::<u64>().get("visits").await?.unwrap().value, 1);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 pub struct TypedTransaction<'t, T, C = Json> {
     tx: &'t mut Transaction,

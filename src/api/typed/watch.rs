@@ -21,20 +21,18 @@ type DecodeFn<T> = fn(&KeyValue) -> Result<T>;
 ///
 /// It has the options of [`Watch`].
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// let mut ports = store.scoped("ports/").typed::<u16>().watch(..).start()?;
-/// while let Some(batch) = ports.next().await {
-///     for event in batch? {
-///         match event.value() {
-///             Ok(Some(port)) => println!("{} is {port}", event.key().escape_ascii()),
-///             Ok(None) => println!("{} was deleted", event.key().escape_ascii()),
-///             Err(error) => println!("skipped: {error}"),
-///         }
-///     }
-/// }
-/// # Ok(())
-/// # }
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// let ports = store.scoped("ports/").typed::<u16>();
+/// let mut watcher = ports.watch(..).start()?;
+///
+/// ports.put("web", 8080).await?;
+/// assert_eq!(watcher.next().await.unwrap()?.events()[0].value()?, Some(8080));
+///
+/// ports.delete("web").await?;
+/// assert_eq!(watcher.next().await.unwrap()?.events()[0].value()?, None);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[must_use = "a watch does nothing unless it is started"]
 pub struct TypedWatch<T, C = Json> {

@@ -7,17 +7,22 @@ use crate::mvcc::Event;
 ///
 /// A batch without events is a progress notification.
 ///
-/// ```no_run
-/// # fn example(batch: quorate::watch::WatchBatch) {
-/// if batch.is_progress() || batch.is_fragment() {
-///     println!("no complete revision: {} events", batch.events().len());
-/// }
-/// for events in batch.revisions() {
-///     println!("{} changes in one revision", events.len());
-/// }
-/// // To resume here, in another process or after a restart of this one:
-/// let resume_from = batch.revision().next();
-/// # }
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// use quorate::Op;
+///
+/// let mut watcher = store.watch(..).start()?;
+/// store.txn().then([Op::put("color", "green"), Op::put("size", "41")]).await?;
+/// let batch = watcher.next().await.unwrap()?;
+/// assert_eq!(batch.events().len(), 2);
+/// assert_eq!(batch.revisions().count(), 1);
+///
+/// // Resume after the batch, for example in another process.
+/// store.put("weight", "7").await?;
+/// let mut resumed = store.watch(..).from_revision(batch.revision().next()).start()?;
+/// assert_eq!(resumed.next().await.unwrap()?.events()[0].key(), b"weight");
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]

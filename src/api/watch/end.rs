@@ -8,26 +8,25 @@ use crate::error::{Error, ErrorKind};
 
 /// The reason why a watcher has ended. The watcher returns it as its last item.
 ///
-/// ```no_run
-/// # fn example(store: quorate::Store) -> quorate::Result<()> {
-/// use quorate::KeyRange;
+/// ```
+/// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
 /// use quorate::watch::WatchEnd;
 ///
-/// let mut watcher = store.watch(KeyRange::prefix("jobs/")).start()?;
-/// loop {
-///     match watcher.next().wait() {
-///         Some(Ok(batch)) => println!("{} events", batch.events().len()),
-///         Some(Err(WatchEnd::Compacted(compacted))) => {
-///             println!("missed changes before revision {}", compacted.revision());
-///             let listing = compacted.relist().wait()?;
-///             println!("{} jobs now", listing.kvs.len());
-///             watcher = listing.watcher;
-///         }
-///         Some(Err(end)) => return Err(end.into()),
-///         None => return Ok(()),
-///     }
-/// }
-/// # }
+/// let old = store.put("color", "green").wait()?.header.revision;
+/// let new = store.put("color", "blue").wait()?.header.revision;
+/// store.compact(new).wait()?;
+///
+/// let mut watcher = store.watch("color").from_revision(old).start()?;
+/// let Some(Err(WatchEnd::Compacted(compacted))) = watcher.next().wait() else {
+///     panic!("the first revision of the watcher is compacted");
+/// };
+///
+/// // The listing has the current state, and a watcher for the later changes.
+/// let mut listing = compacted.relist().wait()?;
+/// assert_eq!(listing.kvs[0].value(), b"blue");
+/// store.put("color", "red").wait()?;
+/// assert_eq!(listing.watcher.next().wait().unwrap()?.events()[0].kv().value(), b"red");
+/// # Ok::<(), quorate::Error>(())
 /// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]

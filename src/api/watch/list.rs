@@ -29,24 +29,19 @@ use crate::requests::{ChunkPage, ChunkQuery, Freshness, Lookup, Request, Respons
 /// The errors of [`RangeRead`](crate::kv::RangeRead) and of
 /// [`Watch::start`](crate::watch::Watch::start).
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// use quorate::{EventKind, KeyRange};
-/// use std::collections::BTreeMap;
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// store.put("config/color", "green").await?;
+/// let mut listing = store.watch(quorate::KeyRange::prefix("config/")).list().await?;
+/// store.put("config/size", "41").await?;
 ///
-/// let mut listing = store.watch(KeyRange::prefix("config/")).list().await?;
-/// let mut config: BTreeMap<_, _> =
-///     listing.kvs.iter().map(|kv| (kv.key().to_vec(), kv.value().to_vec())).collect();
-/// while let Some(batch) = listing.watcher.next().await {
-///     for event in batch? {
-///         match event.kind() {
-///             EventKind::Put => config.insert(event.key().to_vec(), event.kv().value().to_vec()),
-///             EventKind::Delete => config.remove(event.key()),
-///         };
-///     }
-/// }
-/// # Ok(())
-/// # }
+/// // The first put is in the listing, and the second put is an event.
+/// assert_eq!(listing.kvs.len(), 1);
+/// assert_eq!(listing.kvs[0].key(), b"config/color");
+/// let batch = listing.watcher.next().await.unwrap()?;
+/// assert_eq!(batch.events()[0].key(), b"config/size");
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]

@@ -52,30 +52,31 @@ use crate::mvcc::watch::{EventCursor, Notifier, WatchSpec};
 ///
 /// It does nothing until [`start`](Self::start) or [`list`](Self::list) is called.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// use quorate::KeyRange;
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// store.put("config/color", "green").await?;
+/// let mut watcher = store.watch(quorate::KeyRange::prefix("config/")).prev_values().start()?;
+/// store.put("config/color", "blue").await?;
 ///
-/// let mut watcher = store.watch(KeyRange::prefix("config/")).prev_values().start()?;
-/// while let Some(batch) = watcher.next().await {
-///     for event in batch? {
-///         println!("{:?} was {:?}", event.kv(), event.prev());
-///     }
-/// }
-/// # Ok(())
-/// # }
+/// let batch = watcher.next().await.unwrap()?;
+/// let event = &batch.events()[0];
+/// assert_eq!(event.kv().value(), b"blue");
+/// assert_eq!(event.prev().unwrap().value(), b"green");
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 ///
-/// With the other options:
+/// With a first revision and a filter:
 ///
-/// ```no_run
-/// # fn example(store: quorate::Store) {
-/// use std::time::Duration;
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// let written = store.put("color", "green").await?.header.revision;
+/// let deleted = store.delete("color").await?.header.revision;
 ///
-/// let puts = store.watch("color").no_deletes().progress_every(Duration::from_secs(60));
-/// let deletes = store.watch("color").no_puts().require_leader();
-/// let large = store.watch(..).fragment_bytes(1 << 20).id(quorate::WatchId::new(7));
-/// # }
+/// let mut deletes = store.watch("color").from_revision(written).no_puts().start()?;
+/// assert_eq!(deletes.next().await.unwrap()?.events()[0].revision(), deleted);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Clone, Debug)]
 #[must_use = "a watch does nothing unless it is started"]

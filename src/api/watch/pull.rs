@@ -128,12 +128,14 @@ pub struct WatchEndState {
 ///
 /// It returns `None` after the end. Dropping it loses no item.
 ///
-/// ```no_run
-/// # fn example(mut watcher: quorate::watch::Watcher) {
-/// while let Some(Ok(batch)) = watcher.next().wait() {
-///     println!("{} events", batch.events().len());
-/// }
-/// # }
+/// ```
+/// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+/// let mut watcher = store.watch("color").start()?;
+/// store.put("color", "green").wait()?;
+///
+/// let batch = watcher.next().wait().unwrap()?;
+/// assert_eq!(batch.events()[0].kv().value(), b"green");
+/// # Ok::<(), quorate::Error>(())
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]

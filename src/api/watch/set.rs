@@ -30,30 +30,25 @@ const MAX_EMPTY_POLLS: usize = 256;
 /// returns a blocking iterator. An empty set returns no items, but it does not end: a set ends only
 /// when its node shuts down. Dropping the set ends all of its watchers.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use quorate::KeyRange;
 /// use quorate::watch::WatchUpdate;
 ///
 /// let mut set = store.watch_set();
-/// let colors = set.add(store.watch(KeyRange::prefix("colors/")))?;
-/// let sizes = set.add(store.watch(KeyRange::prefix("sizes/")).prev_values())?;
+/// set.add(store.watch(KeyRange::prefix("colors/")))?;
+/// let sizes = set.add(store.watch(KeyRange::prefix("sizes/")))?;
+///
+/// let written = store.put("sizes/shoes", "41").await?.header.revision;
+/// let update = set.next().await.unwrap()?;
+/// assert!(matches!(update, WatchUpdate::Batch(id, _) if id == sizes));
+///
+/// // One notification covers both watchers.
 /// set.request_progress();
-/// println!("{} watchers", set.len());
-/// while let Some(update) = set.next().await {
-///     match update? {
-///         WatchUpdate::Batch(id, batch) if id == colors => println!("{:?}", batch.events()),
-///         WatchUpdate::Batch(_, batch) => println!("a size: {:?}", batch.events()),
-///         WatchUpdate::Ended(id, end) => println!("{id} has ended: {end}"),
-///         WatchUpdate::Progress(revision) => println!("all are up to date with {revision}"),
-///         _ => {}
-///     }
-///     if set.is_empty() {
-///         break; // all watchers have ended
-///     }
-/// }
-/// # Ok(())
-/// # }
+/// let update = set.next().await.unwrap()?;
+/// assert!(matches!(update, WatchUpdate::Progress(revision) if revision == written));
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[must_use = "the watchers of a set end when it is dropped"]
 pub struct WatchSet {
@@ -211,13 +206,14 @@ impl WatchSet {
     ///
     /// A watcher without a start revision delivers exactly the changes after this revision.
     ///
-    /// ```no_run
-    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+    /// let written = store.put("color", "green").wait()?.header.revision;
+    ///
     /// let mut set = store.watch_set();
     /// let id = set.add(store.watch("color"))?;
-    /// println!("watching after revision {:?}", set.created_revision(id));
-    /// # Ok(())
-    /// # }
+    /// assert_eq!(set.created_revision(id), Some(written));
+    /// # Ok::<(), quorate::Error>(())
     /// ```
     pub fn created_revision(&self, id: WatchId) -> Option<Revision> {
         self.watchers.get(&id).map(|entry| entry.cursor.created_revision())

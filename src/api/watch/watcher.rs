@@ -32,22 +32,21 @@ use crate::mvcc::{Event, KeyValue, Query, RangePage};
 /// `max_pinned_revisions`. A watcher that lags further ends with [`WatchEnd::Compacted`].
 /// Dropping the watcher ends it.
 ///
-/// ```no_run
-/// # fn example(store: quorate::Store) -> quorate::Result<()> {
-/// let mut watcher = store.watch("color").start()?;
-/// println!("watcher {} starts after {}", watcher.id(), watcher.created_revision());
-/// while let Some(batch) = watcher.try_next()? {
-///     println!("available now: {:?}", batch.events());
-/// }
-/// watcher.request_progress();
-/// if let Some(batch) = watcher.next_timeout(std::time::Duration::from_secs(1))? {
-///     println!("received everything up to {}", batch.revision());
-/// }
+/// ```
+/// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+/// let watcher = store.watch("color").start()?;
+/// store.put("color", "green").wait()?;
+/// store.put("color", "blue").wait()?;
+///
+/// let mut colors = Vec::new();
 /// for batch in watcher {
-///     println!("{:?}", batch?.events());
+///     colors.extend(batch?.events().iter().map(|event| event.kv().value_bytes()));
+///     if colors.len() == 2 {
+///         break;
+///     }
 /// }
-/// # Ok(())
-/// # }
+/// assert_eq!(colors, ["green", "blue"]);
+/// # Ok::<(), quorate::Error>(())
 /// ```
 #[must_use = "a watcher ends when it is dropped"]
 #[doc(alias("WatchChan", "WatchStream"))]

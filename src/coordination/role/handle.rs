@@ -23,15 +23,24 @@ use crate::error::Error;
 /// [`ScheduleRunner::handle`](crate::schedule::ScheduleRunner::handle). A handle is cheap to clone,
 /// and does not keep the loop or the role.
 ///
-/// ```no_run
-/// # async fn example(handle: quorate::role::RoleHandle) {
+/// ```
+/// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+/// let lead = store.election("cron").lead("node 3", async |leadership| {
+///     leadership.stopping().await;
+///     Ok::<_, quorate::Error>(())
+/// });
+/// let handle = lead.handle();
+/// let thread = std::thread::spawn(move || lead.wait());
+///
 /// let mut status = handle.status();
-/// while !status.has_ended {
-///     println!("leading: {}, obstacle: {:?}", status.is_held, status.obstacle);
-///     handle.changed(status).await;
+/// while !status.is_held {
+///     handle.changed(status).wait();
 ///     status = handle.status();
 /// }
-/// # }
+/// handle.stop();
+/// thread.join().unwrap()?;
+/// assert!(handle.status().has_ended);
+/// # Ok::<(), quorate::Error>(())
 /// ```
 #[derive(Clone)]
 pub struct RoleHandle {

@@ -30,15 +30,20 @@ use crate::error::Result;
 /// send the token to the system that stores the data. [`Acquire`] describes the options and the
 /// errors of all four requests.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// let stock = store.rw_lock("stock");
-/// let read_guard = stock.read().await?;
-/// read_guard.release().await?;
-/// let write_guard = stock.write().await?;
-/// write_guard.store().put("shoes", "41").await?;
-/// # Ok(())
-/// # }
+/// let first_reader = stock.read().await?;
+/// let second_reader = stock.read().await?;
+/// assert!(stock.try_write().await?.is_none());
+///
+/// first_reader.release().await?;
+/// second_reader.release().await?;
+/// let writer = stock.write().await?;
+/// writer.store().put("shoes", "41").await?;
+/// assert!(stock.try_read().await?.is_none());
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Clone, Debug)]
 #[doc(alias = "RWMutex")]

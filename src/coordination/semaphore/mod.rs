@@ -33,14 +33,17 @@ use crate::error::{Error, Result};
 /// wait until no caller holds a permit or waits for one. While a call fails, others that are made
 /// at the same time may fail too, and can retry.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// let uploads = store.semaphore("uploads", 3);
-/// let permit = uploads.acquire().await?;
-/// println!("holds one of three permits, with token {}", permit.token());
-/// permit.release().await?;
-/// # Ok(())
-/// # }
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// let uploads = store.semaphore("uploads", 2);
+/// let first = uploads.acquire().await?;
+/// let _second = uploads.acquire().await?;
+/// assert!(uploads.try_acquire().await?.is_none());
+///
+/// first.release().await?;
+/// assert!(uploads.try_acquire().await?.is_some());
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Clone, Debug)]
 pub struct Semaphore {

@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use quorate::queue::Job;
+use quorate::role::OnFailure;
 use quorate::{Config, LocalNetwork, Node, Result, Store};
 
 /// Enqueues a sync for every object, and then for every change.
@@ -74,7 +75,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let watcher = store.lock("watcher").hold(async |guard| follow(guard.store()).await);
     let worker = store.queue("sync").work(sync).concurrency(4).time_limit(Duration::from_secs(30));
     tokio::select! {
-        ended = watcher => ended?.unwrap_or_default(),
+        ended = watcher.on_failure(OnFailure::Retry) => ended?.unwrap_or_default(),
         ended = worker => ended?,
         done = scale_up(&store) => done?,
     }

@@ -6,8 +6,6 @@
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::BytesMut;
-
 use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, impl_encode};
 use crate::base::ids::Revision;
 
@@ -46,7 +44,7 @@ pub enum ErrorKind {
     Config,
     /// The requested revision has been compacted. Holds the oldest readable revision.
     Compacted(Revision),
-    /// The requested revision does not exist yet. Holds the current revision.
+    /// The revision does not exist yet, or has not reached this member. Holds the current revision.
     FutureRevision(Revision),
     /// The lease does not exist, or is outside this [scope](crate::Store::scoped).
     LeaseNotFound,
@@ -381,11 +379,6 @@ impl Error {
         matches!(self.0.kind, ErrorKind::Compacted(_))
     }
 
-    /// Returns whether the requested revision does not exist yet, or has not reached this member.
-    pub fn is_future_revision(&self) -> bool {
-        matches!(self.0.kind, ErrorKind::FutureRevision(_))
-    }
-
     /// Returns whether the node has halted because its member was removed from the cluster.
     ///
     /// Delete its data directory. With an empty one, the replica joins as a new member.
@@ -467,48 +460,14 @@ impl Error {
     }
 }
 
-/// The fill character with which [`Error::kind_of`] asks an error for its kind. It is a Unicode
-/// noncharacter, so no other program pads text with it.
-const KIND_PROBE: char = '\u{fdd0}';
-
-impl Error {
-    /// Returns the kind of `error` if it is an [`Error`], or of the `Error` that it wraps.
-    ///
-    /// A transparent wrapper, such as a variant with `#[error(transparent)]`, cannot be downcast,
-    /// and does not list the wrapped error as its source. It only passes its formatter on. So this
-    /// function formats the wrapper with [`KIND_PROBE`], to which an `Error` answers with its kind.
-    /// The alternative is to give every `Error` a source, which all error reports would print.
-    pub(crate) fn kind_of(error: &(dyn std::error::Error + 'static)) -> Option<ErrorKind> {
-        // `anyhow::Error` passes its formatter on only for the alternate form of `Debug`.
-        let text = format!("{error:\u{fdd0}<}{error:\u{fdd0}<#?}");
-        let numbers = text.split(KIND_PROBE).nth(1)?.split_whitespace();
-        let encoded = numbers.map(|number| number.parse::<u8>().ok()).collect::<Option<_>>()?;
-        ErrorKind::decode_from(&mut ByteReader::new(encoded), "kind").ok()
-    }
-
-    /// Writes the bytes of the encoded kind as numbers, between two [`KIND_PROBE`] characters.
-    fn answer_probe(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut encoded = BytesMut::new();
-        self.0.kind.encode_to(&mut encoded);
-        let numbers = Vec::from_iter(encoded.iter().map(u8::to_string));
-        write!(f, "{KIND_PROBE}{}{KIND_PROBE}", numbers.join(" "))
-    }
-}
-
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if f.fill() == KIND_PROBE {
-            return self.answer_probe(f);
-        }
         f.write_str(&self.0.message)
     }
 }
 
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if f.fill() == KIND_PROBE {
-            return self.answer_probe(f);
-        }
         f.debug_struct("Error")
             .field("kind", &self.0.kind)
             .field("message", &self.0.message)

@@ -42,25 +42,19 @@
 //! that the lock protects, because its transactions commit only while the lock is held.
 //!
 //! ```
-//! # use quorate::{Config, LocalNetwork, Node};
+//! # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
 //! use std::time::Duration;
 //!
-//! # fn main() -> quorate::Result<()> {
-//! # let temporary = tempfile::tempdir().unwrap();
-//! # let dir = temporary.path().join("solo");
-//! # let config = Config::new("solo", dir).bootstrap_if_all_empty(true);
-//! # let node = Node::open(config, LocalNetwork::new().endpoint()).wait()?;
-//! # let store = node.store();
-//! let guard = store.lock("stock").acquire().timeout(Duration::from_secs(2)).wait()?;
+//! let guard = store.lock("stock").acquire().timeout(Duration::from_secs(10)).wait()?;
 //! guard.store().put("shoes", "41").wait()?;
-//! guard.release().wait()?;
+//! assert!(guard.release().wait()?);
 //!
 //! let lead = store.election("cron").lead("solo", async |leadership| {
 //!     leadership.store().put("cron/last", "backup").await.map(drop)
 //! });
 //! lead.wait()?;
-//! # node.close(Duration::from_secs(5)).wait()
-//! # }
+//! assert_eq!(store.get("cron/last").wait()?.kv.unwrap().value(), b"backup");
+//! # Ok::<(), quorate::Error>(())
 //! ```
 //!
 //! # API by task
@@ -343,10 +337,7 @@ pub mod backup {
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// use std::time::Duration;
-///
-/// let session = store.session(Duration::from_secs(10)).await?;
-/// let guard = store.double_barrier("import", 3).enter(&session).await?;
+/// let guard = store.double_barrier("import", 3).enter().await?;
 /// println!("three processes have entered");
 /// guard.leave().await?;
 /// # Ok(())
@@ -358,15 +349,15 @@ pub mod barrier {
 
 /// Leader elections among the processes of an application.
 ///
-/// ```no_run
-/// # fn example(store: quorate::Store) -> quorate::Result<()> {
-/// use std::time::Duration;
+/// ```
+/// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+/// let election = store.election("scheduler");
+/// let leadership = election.campaign("host-1").wait()?;
 ///
-/// let session = store.session(Duration::from_secs(10)).wait()?;
-/// let leadership = store.election("scheduler").campaign(&session, "host-1").wait()?;
-/// println!("leading with the token {}", leadership.token());
-/// # Ok(())
-/// # }
+/// let leader = election.leader().wait()?.unwrap();
+/// assert_eq!(leader.value, "host-1");
+/// assert_eq!(leader.token, leadership.token());
+/// # Ok::<(), quorate::Error>(())
 /// ```
 pub mod election {
     pub use crate::coordination::{Election, Leader, Leadership, Observed, Observer};
@@ -414,13 +405,16 @@ pub mod inspect {
 
 /// Requests that read and write keys, and their responses. [`Store`] creates them.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// store.put("color", "green").await?;
 /// let response = store.put("color", "blue").prev_value().await?;
-/// println!("revision {}, before: {:?}", response.header.revision, response.prev_kv);
+/// assert_eq!(response.prev_kv.unwrap().value(), b"green");
+///
 /// let kvs = store.range("a".."d").limit(10).await?.kvs;
-/// # Ok(())
-/// # }
+/// assert_eq!(kvs[0].value(), b"blue");
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 pub mod kv {
     #[doc(hidden)]
@@ -434,15 +428,17 @@ pub mod kv {
 
 /// Leases, and the sessions that renew them. Keys with a lease are deleted when it ends.
 ///
-/// ```no_run
-/// # fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
 /// use std::time::Duration;
 ///
 /// let session = store.session(Duration::from_secs(10)).wait()?;
-/// // The key is deleted when this process ends.
 /// store.put("members/a", "here").lease(session.lease()).wait()?;
-/// # Ok(())
-/// # }
+///
+/// // The key is deleted when the session is closed, or when this process ends.
+/// session.close().wait()?;
+/// assert_eq!(store.get("members/a").wait()?.kv, None);
+/// # Ok::<(), quorate::Error>(())
 /// ```
 pub mod lease {
     pub use crate::api::OpenSession;
@@ -454,13 +450,16 @@ pub mod lease {
 
 /// Locks, read-write locks and semaphores, whose holders have fencing tokens.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// let guard = store.lock("report").acquire().await?;
-/// println!("holding the lock with the token {}", guard.token());
-/// guard.release().await?;
-/// # Ok(())
-/// # }
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// let first = store.lock("report").acquire().await?;
+/// let token = first.token();
+/// first.release().await?;
+///
+/// let second = store.lock("report").acquire().await?;
+/// assert!(second.token() > token);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 pub mod lock {
     pub use crate::coordination::{
@@ -505,14 +504,15 @@ pub mod queue {
 
 /// The loop that keeps a role, such as a leadership or a lock.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store, shutdown: impl Future) -> quorate::Result<()> {
-/// let lead = store.election("scheduler").lead("host-1", async |leadership| {
-///     leadership.stopping().await;
-///     Ok(())
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// let hold = store.lock("report").hold(async |guard| {
+///     guard.store().put("report", "done").await?;
+///     anyhow::Ok("sent")
 /// });
-/// lead.until(shutdown).await
-/// # }
+/// assert_eq!(hold.await?, Some("sent"));
+/// # anyhow::Ok(()) }).unwrap();
 /// ```
 ///
 /// # Errors
@@ -530,9 +530,9 @@ pub mod queue {
 /// | A right is missing. | [`ErrorKind::PermissionDenied`] |
 /// | An argument is wrong. | [`ErrorKind::Invalid`], `TooLarge`, `Config`, `DuplicateKey` |
 /// | The work of `lead` or `hold` returns `Ok`. | that result |
-/// | Work fails in a loop that [ends on a failure](role::RoleLoop::end_on_failure). | its error |
+/// | Work fails in a loop that [ends on a failure](role::OnFailure::End). | its error |
 ///
-/// After any other error of this crate, the loop pauses and tries again. The pause doubles from
+/// After any other error of its requests, the loop pauses and tries again. The pause doubles from
 /// 100 ms to 5 s. The loop logs the error at the level `warn`, at most once a minute, and a
 /// [`RoleHandle`](role::RoleHandle) shows it as the [obstacle](role::RoleStatus::obstacle).
 /// Pausing, stopping and releasing also work on a node or a client that is overloaded.
@@ -541,7 +541,7 @@ pub mod queue {
 /// of a cache continue. Likewise, an error of the work of a leader, a job or a shard, or of a
 /// single schedule, ends no loop by default, even if its kind is in the table.
 pub mod role {
-    pub use crate::coordination::{HolderOptions, RoleHandle, RoleLoop, RoleStatus, WorkError};
+    pub use crate::coordination::{HolderOptions, OnFailure, RoleHandle, RoleLoop, RoleStatus};
 }
 
 /// Schedules, which enqueue a job at each multiple of an interval or by a cron pattern.
@@ -574,14 +574,15 @@ pub mod shards {
 
 /// Transactions: operations that take effect together, and only if all conditions hold.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use quorate::{Compare, Op};
 ///
-/// let taken = store.txn().when(Compare::absent("name")).then(Op::put("name", "me")).await?;
-/// println!("{}", if taken.succeeded() { "it was free" } else { "it is in use" });
-/// # Ok(())
-/// # }
+/// let take = || store.txn().when(Compare::absent("name")).then(Op::put("name", "me"));
+/// assert!(take().await?.succeeded());
+/// assert!(!take().await?.succeeded());
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 pub mod txn {
     pub use crate::api::{
@@ -592,13 +593,12 @@ pub mod txn {
 
 /// Values that are Rust types. [`Store::typed`] creates the handles.
 ///
-/// ```no_run
-/// # fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
 /// let ports = store.typed::<u16>();
 /// ports.put("ports/web", 8080).wait()?;
-/// println!("{:?}", ports.get("ports/web").wait()?.map(|port| port.value));
-/// # Ok(())
-/// # }
+/// assert_eq!(ports.get("ports/web").wait()?.unwrap().value, 8080);
+/// # Ok::<(), quorate::Error>(())
 /// ```
 #[cfg(feature = "serde")]
 pub mod typed {
@@ -611,16 +611,15 @@ pub mod typed {
 
 /// Watchers, which receive every change of a range, and caches, which keep a copy of it.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// let mut watcher = store.watch(quorate::KeyRange::prefix("jobs/")).start()?;
-/// while let Some(batch) = watcher.next().await {
-///     for event in batch?.events() {
-///         println!("{event:?}");
-///     }
-/// }
-/// # Ok(())
-/// # }
+/// store.put("jobs/7", "sweep the yard").await?;
+///
+/// let batch = watcher.next().await.unwrap()?;
+/// assert_eq!(batch.events()[0].key(), b"jobs/7");
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 pub mod watch {
     pub use crate::api::{

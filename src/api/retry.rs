@@ -13,6 +13,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+
 use super::Store;
 use super::read_completion::submit_deferred;
 use crate::base::log_limit::LogLimit;
@@ -85,6 +87,16 @@ pub(crate) async fn contact_lost(store: &Store) {
     if let Ok(lost) = submit_deferred(&**store.backend(), Request::ContactLoss, Duration::MAX) {
         let _ = lost.await;
     }
+}
+
+/// Returns whether the backend has lost contact with its cluster. False if it has ended.
+pub(crate) fn has_lost_contact(store: &Store) -> BoxFuture<'_, bool> {
+    // The box keeps the code out of the host's crate.
+    Box::pin(async move {
+        let check = submit_deferred(&**store.backend(), Request::ContactCheck, Duration::MAX);
+        let Ok(check) = check else { return false };
+        check.await.is_err_and(|error| error.kind() == ErrorKind::Unavailable)
+    })
 }
 
 /// Collects the errors of one loop, for its status and for the log.

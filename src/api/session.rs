@@ -57,14 +57,15 @@ const RENEWAL_CHECK_PAUSE: Duration = Duration::from_millis(20);
 /// lease. Also [`Overloaded`](ErrorKind::Overloaded) if this node already keeps 131,072
 /// leases alive.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use std::time::Duration;
 ///
 /// let session = store.session(Duration::from_secs(10)).await?;
-/// store.put("workers/7", "here").lease(session.lease()).await?;
-/// # Ok(())
-/// # }
+/// assert_eq!(session.ttl(), Duration::from_secs(10));
+/// assert_eq!(store.leases().await?.leases, [session.lease()]);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
@@ -104,10 +105,8 @@ impl OpenSession {
     /// cluster cannot distinguish them.
     ///
     /// The session also keeps alive the keys that the old process left in wait queues. So if the
-    /// old process held or waited for a lock, a new request for that lock never completes. To
-    /// continue as the leader of an election, use
-    /// [`Election::resume`](crate::election::Election::resume). For all other types with a wait
-    /// queue, delete the old key first, or revoke the lease instead of adopting it.
+    /// old process held or waited for a lock, a new request for that lock never completes. Delete
+    /// the old key first, or revoke the lease instead of adopting it.
     ///
     /// The request fails with [`is_invalid`](crate::Error::is_invalid) if the lease [ends on a
     /// crash](Self::end_on_crash).
@@ -136,13 +135,16 @@ impl OpenSession {
     ///
     /// The option is part of the lease, which cannot be [adopted](Self::lease).
     ///
-    /// ```no_run
-    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
     /// let session = store.session(std::time::Duration::from_secs(10)).end_on_crash().await?;
     /// let guard = store.lock("stock").acquire().session(&session).await?;
+    ///
+    /// // Fenced writes work, but the guard promises no time.
     /// guard.store().put("shoes", "41").await?;
-    /// # Ok(())
-    /// # }
+    /// assert!(guard.valid_until() <= std::time::Instant::now());
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     pub fn end_on_crash(mut self) -> Self {
         self.call.method_mut().is_tied = true;
@@ -233,19 +235,19 @@ impl Method for OpenMethod {
 /// [`close`](Self::close) and [`orphan`](Self::orphan) end the session for all of them. An
 /// unexpected loss is a [log event](crate::guides::metrics).
 ///
-/// A [lock](crate::lock::Lock) needs no session of your own.
+/// Locks, elections, double barriers and queues need no session of your own.
 ///
-/// ```no_run
-/// # fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
 /// use std::time::Duration;
 ///
 /// let session = store.session(Duration::from_secs(10)).wait()?;
 /// store.put("workers/7", "here").lease(session.lease()).wait()?;
-/// while !session.is_lost() {
-///     // a short step of the work
-/// }
-/// # Ok(())
-/// # }
+/// assert!(!session.is_lost());
+///
+/// session.close().wait()?;
+/// assert_eq!(store.get("workers/7").wait()?.kv, None);
+/// # Ok::<(), quorate::Error>(())
 /// ```
 #[derive(Clone)]
 #[must_use = "if unused, the session is closed immediately"]
@@ -353,21 +355,13 @@ impl Session {
             if !self.session_ref.end() {
                 return Ok(());
             }
-            let result = self.revoke(&context).await;
+            let result = self.session_ref.revoke(&context).await;
             if result.is_err() {
                 // Leave the revocation to the backend, as for a dropped session.
                 self.session_ref.managed_lease.revoke_later();
             }
             result
         })
-    }
-
-    async fn revoke(&self, context: &CallContext) -> Result<()> {
-        match context.write(&self.session_ref.managed_lease.id().revocation()).await? {
-            CommandResponse::Revoked { .. }
-            | CommandResponse::Rejected(Rejection::LeaseNotFound(_)) => Ok(()),
-            other => Err(write_error("request to close a session", other)),
-        }
     }
 
     /// Returns the lease's state, which this session shares with the node.
@@ -409,18 +403,22 @@ pub(crate) struct SessionRef {
 }
 
 impl SessionRef {
-    /// Returns a reference to `session`, after checking that `store` can attach keys to its lease.
-    ///
-    /// Fails if the session belongs to another backend, or if its lease belongs to another scope.
+    /// Returns a reference to `session`, if it is [usable](Self::check_usable_by) by `store`.
     pub(crate) fn new(store: &Store, session: &Session) -> Result<Self> {
-        if !store.shares_backend_with(&session.session_ref.store) {
+        session.session_ref.check_usable_by(store)?;
+        Ok(session.session_ref.clone())
+    }
+
+    /// Fails if `store` cannot attach keys to the lease, because it has another backend or scope.
+    pub(crate) fn check_usable_by(&self, store: &Store) -> Result<()> {
+        if !store.shares_backend_with(&self.store) {
             return Err(Error::invalid("the session belongs to a different node than the store"));
         }
-        if !store.scope().can_use_lease_of(session.session_ref.managed_lease.scope()) {
+        if !store.scope().can_use_lease_of(self.managed_lease.scope()) {
             let text = "the session belongs to another scope: open it through this store handle";
             return Err(Error::invalid(text));
         }
-        Ok(session.session_ref.clone())
+        Ok(())
     }
 
     pub(crate) fn lease(&self) -> LeaseId {
@@ -460,6 +458,15 @@ impl SessionRef {
 
     pub(super) fn waiter_key(&self, full_key: Bytes, seen: Revision) -> WaiterKey {
         WaiterKey::new(&self.managed_lease, full_key, seen)
+    }
+
+    /// Revokes the lease of a session that has ended. Succeeds also if the lease is already gone.
+    pub(crate) async fn revoke(&self, context: &CallContext) -> Result<()> {
+        match context.write(&self.managed_lease.id().revocation()).await? {
+            CommandResponse::Revoked { .. }
+            | CommandResponse::Rejected(Rejection::LeaseNotFound(_)) => Ok(()),
+            other => Err(write_error("request to close a session", other)),
+        }
     }
 
     /// Revokes the lease in the background if the session is lost. The lease may still exist then.

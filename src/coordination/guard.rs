@@ -33,14 +33,17 @@ use crate::error::Result;
 /// lost when the session ends. Dropping the guard releases the lock in the background. If the node
 /// or the client closes while the guard is held, the lock stays until its session expires.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// let guard = store.lock("stock").acquire().await?;
-/// while !guard.is_lost() {
-///     guard.store().put("shoes", "41").await?;
-/// }
-/// # Ok(())
-/// # }
+/// guard.store().put("shoes", "41").await?;
+///
+/// // After the loss of the lock, the writes of the guard fail.
+/// store.delete(guard.key()).await?;
+/// let error = guard.store().put("shoes", "40").await.unwrap_err();
+/// assert_eq!(error.kind(), quorate::ErrorKind::Lost);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[must_use = "if unused, the lock is released immediately"]
 pub struct LockGuard {
@@ -77,19 +80,12 @@ impl LockGuard {
         }
     }
 
-    /// Like [`for_caller_now`](Self::for_caller_now), but first waits for a renewal if the session
-    /// is about to expire.
-    ///
-    /// After an outage, the turn can come before the renewal. The caller could then lose the guard
-    /// during its first steps.
-    pub(super) async fn for_caller(self) -> Result<Self> {
-        self.entry.session_ref.wait_for_renewal().await?;
-        self.for_caller_now()
-    }
-
     /// Prepares the guard to be returned by a direct call. It then keeps its session open, and the
     /// stop of its node waits for it. If this fails, the key is deleted.
-    pub(super) fn for_caller_now(mut self) -> Result<Self> {
+    pub(super) async fn for_caller(mut self) -> Result<Self> {
+        // After an outage, the turn can come before the renewal. The caller could then lose the
+        // guard during its first steps.
+        self.entry.session_ref.wait_for_renewal().await?;
         self.entry.mark_holder();
         self.entry.hold_for_caller()?;
         self.stop.is_direct = true;
@@ -134,11 +130,6 @@ impl LockGuard {
         guard
     }
 
-    /// Returns the signal that [`is_stopping`](Self::is_stopping) shows, and creates it if needed.
-    pub(super) fn stop_signal(&mut self) -> StopSignal {
-        self.stop.signal.get_or_insert_default().clone()
-    }
-
     /// Returns the signal that [`is_stopping`](Self::is_stopping) shows, if the guard has one.
     pub(super) fn stop(&self) -> Option<&StopSignal> {
         self.stop.signal.as_ref()
@@ -155,8 +146,7 @@ impl LockGuard {
     ///
     /// If `work` is dropped, the key stays until the latest time that `valid_until` has returned.
     pub(super) async fn run_while_held<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        // A loop detects dropped work through its own guard, so the work's guard need not.
-        let mut running = RunningWork((!self.is_owned_by_loop).then_some(&self.entry));
+        let mut running = RunningWork(Some(&self.entry));
         let work = async {
             let output = work.await;
             running.0 = None;
@@ -211,7 +201,7 @@ impl LockGuard {
     ///
     /// | fenced | not fenced |
     /// |---|---|
-    /// | every write of keys or attributes, and `compact` | `get`, `range`, watches, other reads |
+    /// | every write of keys, and `compact` | `get`, `range`, watches, other reads |
     /// | `txn` and `transact`, even if they only read | granting and renewing a lease |
     /// | acquiring a lock, claiming a job, and `revoke` | releasing a guard, closing a session |
     ///
@@ -223,16 +213,17 @@ impl LockGuard {
     /// [`is_invalid`](crate::Error::is_invalid) if it is `serializable`. So does a transaction that
     /// lacks the fence of one of its operations.
     ///
-    /// ```no_run
-    /// # async fn example(guard: quorate::lock::LockGuard) -> quorate::Result<()> {
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+    /// let guard = store.lock("stock").acquire().await?;
     /// guard.store().put("shoes", "41").await?;
     ///
     /// let orders = guard.store().queue("orders");
     /// guard.release().await?;
     /// let error = orders.enqueue("more shoes").await.unwrap_err();
     /// assert_eq!(error.kind(), quorate::ErrorKind::Lost);
-    /// # Ok(())
-    /// # }
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     pub fn store(&self) -> &Store {
         &self.store
@@ -278,9 +269,9 @@ impl LockGuard {
     /// [`grace`](crate::role::RoleLoop::grace) period, so it can save its state. Any other guard is
     /// asked to stop when its replica stops, after the roles and tasks have ended.
     ///
-    /// The work of a loop or of [`Leadership::run`](crate::election::Leadership::run) is also asked
-    /// to stop if its session cannot be renewed, when an eighth of the TTL is
-    /// left. It can then clean up elsewhere, but its writes to the store will probably fail.
+    /// The work of a loop is also asked to stop if its session cannot be renewed, when an eighth of
+    /// the TTL is left. It can then clean up elsewhere, but its writes to the store will probably
+    /// fail.
     pub fn is_stopping(&self) -> bool {
         self.stop.is_raised(&self.store) || self.is_lost()
     }

@@ -31,6 +31,7 @@ mod role;
 mod rwlock;
 mod schedule;
 mod semaphore;
+mod session_source;
 mod shards;
 #[cfg(test)]
 mod tests;
@@ -46,7 +47,7 @@ pub use queue::{
     Ack, Claim, Enqueue, Job, JobCounts, JobInfo, ListJobs, Outcome, Queue, Receipt, WorkerOptions,
 };
 pub use release::Release;
-pub use role::{HolderOptions, RoleHandle, RoleLoop, RoleStatus, WorkError};
+pub use role::{HolderOptions, OnFailure, RoleHandle, RoleLoop, RoleStatus};
 pub use rwlock::RwLock;
 #[cfg(any(test, feature = "internals"))]
 pub(crate) use schedule::without_jumps;
@@ -78,12 +79,15 @@ impl Store {
 
     /// Returns a lock that has one holder at a time: see [`Lock`].
     ///
-    /// ```no_run
-    /// # async fn run(store: quorate::Store) -> quorate::Result<()> {
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
     /// let guard = store.lock("report").acquire().await?;
+    /// assert!(store.lock("report").try_acquire().await?.is_none());
+    ///
     /// guard.release().await?;
-    /// # Ok(())
-    /// # }
+    /// assert!(store.lock("report").try_acquire().await?.is_some());
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     pub fn lock(&self, name: impl IntoBytes) -> Lock {
         Lock::new(self, name.into_bytes())

@@ -47,7 +47,7 @@ fn drop_after(node: &FakeNode, steps: usize, mut call: AnyCall) -> bool {
     has_completed
 }
 
-const ACQUISITIONS: [(&str, RecipeCall); 13] = [
+const ACQUISITIONS: [(&str, RecipeCall); 15] = [
     ("acquire", |store, session| any(store.lock("l").acquire().session(session))),
     ("try_acquire", |store, session| any(store.lock("l").try_acquire().session(session))),
     ("read", |store, session| any(store.rw_lock("rw").read().session(session))),
@@ -56,10 +56,12 @@ const ACQUISITIONS: [(&str, RecipeCall); 13] = [
     ("try_write", |store, session| any(store.rw_lock("rw").try_write().session(session))),
     ("permit", |store, session| any(store.semaphore("s", 1).acquire().session(session))),
     ("try permit", |store, session| any(store.semaphore("s", 1).try_acquire().session(session))),
-    ("campaign", |store, session| any(store.election("l").campaign(session, ""))),
+    ("campaign", |store, session| any(store.election("l").campaign("").session(session))),
     ("lead", |store, _| any(store.election("l").lead("", async |_| Ok::<_, Error>(())))),
-    ("enter alone", |store, session| any(store.double_barrier("d", 1).enter(session))),
-    ("enter first", |store, session| any(store.double_barrier("d", 2).enter(session))),
+    ("enter alone", |store, session| any(store.double_barrier("d", 1).enter().session(session))),
+    ("enter first", |store, session| any(store.double_barrier("d", 2).enter().session(session))),
+    ("private campaign", |store, _| any(store.election("l").campaign(""))),
+    ("private enter", |store, _| any(store.double_barrier("d", 2).enter())),
     ("session", |store, _| any(store.session(TTL))),
 ];
 
@@ -84,7 +86,8 @@ fn no_dropped_acquisition_leaves_a_key_or_a_lease() {
                 rw_lock.write().session(&other),
                 permits.acquire().session(&other),
             ];
-            let _leader = is_held.then(|| store.election("l").campaign(&other, "").wait().unwrap());
+            let _leader =
+                is_held.then(|| store.election("l").campaign("").session(&other).wait().unwrap());
             let _guards = is_held.then(|| held.map(|call| call.wait().unwrap()));
             let before = all_keys(&store);
             drop_after(&node, steps, call(&store, &session));
@@ -98,15 +101,14 @@ fn no_dropped_acquisition_leaves_a_key_or_a_lease() {
 /// REC-12
 #[test]
 fn no_dropped_release_leaves_a_key() {
-    let releases: [RecipeCall; 4] = [
+    let releases: [RecipeCall; 3] = [
         |store, session| any(store.lock("l").acquire().session(session).wait().unwrap().release()),
-        |store, session| any(store.double_barrier("d", 1).enter(session).wait().unwrap().leave()),
         |store, session| {
-            let leadership = store.election("e").campaign(session, "").wait().unwrap();
-            any(async move { leadership.resign().await })
+            any(store.double_barrier("d", 1).enter().session(session).wait().unwrap().leave())
         },
         |store, session| {
-            any(store.election("e").campaign(session, "").wait().unwrap().run(async |_| ()))
+            let leadership = store.election("e").campaign("").session(session).wait().unwrap();
+            any(async move { leadership.resign().await })
         },
     ];
     for (number, release) in releases.iter().enumerate() {
@@ -173,8 +175,8 @@ fn two_dropped_calls_of_one_lease_leave_the_queue() {
 #[test]
 fn no_dropped_claim_costs_an_attempt_or_changes_the_position_of_a_job() {
     let claims: [RecipeCall; 2] = [
-        |store, session| any(store.queue("q").claim(session)),
-        |store, session| any(store.queue("q").try_claim(session)),
+        |store, session| any(store.queue("q").claim().session(session)),
+        |store, session| any(store.queue("q").try_claim().session(session)),
     ];
     for (number, claim) in claims.iter().enumerate() {
         for steps in 0..MAX_STEPS {
@@ -184,7 +186,7 @@ fn no_dropped_claim_costs_an_attempt_or_changes_the_position_of_a_job() {
             store.txn().then([queue.enqueue("a"), queue.enqueue("b")]).wait().unwrap();
             // A job that was received and then dropped has failed, and waits for its backoff.
             let has_failed = drop_after(&node, steps, claim(&store, &session));
-            let job = queue.claim(&session).wait().unwrap();
+            let job = queue.claim().session(&session).wait().unwrap();
             let expected = if has_failed { ("b", 1) } else { ("a", 1) };
             assert_eq!((job.value_str().unwrap(), job.attempt()), expected, "{number}, {steps}");
         }

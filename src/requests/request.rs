@@ -9,7 +9,7 @@ use crate::base::codec::{Encode, impl_encode};
 use crate::base::ids::{Index, LeaseId, NodeId, Revision};
 use crate::base::members::MemberList;
 use crate::base::vec_map::VecMap;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::mvcc::{KeyRange, KeyValue, KeyValues, MissingValues, PinnedHistory};
 use crate::requests::{LeaseOpened, LeaseOpening, LeaseState};
 use crate::state_machine::lease::{LeaseFilter, LeasePage};
@@ -42,6 +42,9 @@ pub enum Request {
     /// election takes. This is at most three election timeouts after the backend was cut off. As
     /// for a pause, no limit applies.
     ContactLoss,
+    /// Fails with `Unavailable` if a `ContactLoss` would complete now, and succeeds otherwise. No
+    /// limit applies.
+    ContactCheck,
     /// Ends the sessions of the backend before it closes. The response waits until the sessions'
     /// leases are revoked. It also waits until each other request has its response or has waited
     /// too long.
@@ -93,7 +96,7 @@ impl Request {
     /// Returns whether a loop waits with this request. Such a request does not count toward
     /// `max_pending_requests`, so idle loops cannot cause `Overloaded` for other callers.
     pub fn is_wait_of_loop(&self) -> bool {
-        matches!(self, Self::Pause | Self::ContactLoss)
+        matches!(self, Self::Pause | Self::ContactLoss | Self::ContactCheck)
     }
 
     pub fn lookup(lookup: Lookup) -> Self {
@@ -268,6 +271,14 @@ pub enum Response {
 }
 
 impl Response {
+    /// Returns the response to [`Request::ContactCheck`].
+    pub fn of_contact_check(has_lost_contact: bool) -> Self {
+        if !has_lost_contact {
+            return Self::Done;
+        }
+        Self::Failed(Error::new(ErrorKind::Unavailable, "there is no contact with a quorum"))
+    }
+
     pub fn into_result(self) -> Result<Self, Error> {
         if let Self::Failed(error) = self { Err(error) } else { Ok(self) }
     }

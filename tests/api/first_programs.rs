@@ -1,11 +1,11 @@
 //! Programs as an application writes them: with its own errors, `select!` and spawned tasks.
 
-use std::cell::Cell;
 use std::error::Error as StdError;
 use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::Context;
+use quorate::role::OnFailure;
 use quorate::schedule::Schedule;
 use quorate::{Compare, ErrorKind, Op};
 use tokio::sync::{Mutex, mpsc, oneshot};
@@ -18,7 +18,8 @@ test_both! {
     async:
     the_scheduler_of_the_readme_stores_each_result_once,
     lead_returns_the_error_type_of_its_work,
-    a_transient_error_inside_another_type_counts_as_a_loss,
+    hold_returns_an_error_of_the_store,
+    an_error_of_the_store_ends_a_leader_in_every_type,
     lead_is_a_temporary_in_select_and_changes_state_behind_a_mutex,
     lead_runs_in_a_spawned_task,
     transact_returns_the_error_type_of_its_function,
@@ -82,47 +83,42 @@ async fn lead_returns_the_error_type_of_its_work(via: Via) {
         lead.store().txn().then(Op::put("k", fs::read(&missing)?)).await?;
         anyhow::Ok(())
     });
-    let error = read.end_on_failure().await.unwrap_err();
+    let error = read.on_failure(OnFailure::End).await.unwrap_err();
     assert_eq!(error.downcast_ref::<io::Error>().unwrap().kind(), io::ErrorKind::NotFound);
 
     let parse = election.lead("a", async |_| Ok(serde_json::from_str::<()>("{")?));
-    assert!(matches!(parse.end_on_failure().await, Err(AppError::Json(_))));
+    assert!(matches!(parse.on_failure(OnFailure::End).await, Err(AppError::Json(_))));
     let nameless = store.election("").lead("a", async |_| Ok(()));
     assert!(matches!(nameless.await, Err(AppError::Store(error)) if error.is_invalid()));
     assert_eq!(election.leader().await.unwrap(), None);
 }
 
 /// REC-92
-async fn a_transient_error_inside_another_type_counts_as_a_loss(via: Via) {
+async fn hold_returns_an_error_of_the_store(via: Via) -> anyhow::Result<()> {
     let (_cluster, store) = via.open_single();
-    let session = store.session(TTL).await.unwrap();
-    let time_out = || store.queue("empty").claim(&session).timeout(Duration::ZERO);
-    let terms = Cell::new(0);
-    let with_context = store.election("e").lead("a", async |_| {
-        terms.set(terms.get() + 1);
-        if terms.get() == 1 {
-            let _job = time_out().await.context("cannot read a job")?;
-        }
-        anyhow::Ok(())
-    });
-    with_context.end_on_failure().await.unwrap();
-    let with_enum = store.election("e").lead("a", async |_| -> Result<(), AppError> {
-        terms.set(terms.get() + 1);
-        if terms.get() == 3 {
-            let _job = time_out().await?;
-        }
-        Ok(())
-    });
-    with_enum.end_on_failure().await.unwrap();
-    let boxed = store.election("e").lead("a", async |_| -> Result<(), Box<dyn StdError>> {
-        terms.set(terms.get() + 1);
-        if terms.get() == 5 {
-            let _job = time_out().await?;
-        }
-        Ok(())
-    });
-    boxed.end_on_failure().await.unwrap();
-    assert_eq!(terms.get(), 6);
+    store.put("n", "x").await?;
+    let hold =
+        store.lock("m").hold(async |guard| guard.store().typed::<u64>().get("n").await.map(drop));
+    let error = tokio::time::timeout(TIMEOUT, hold).await?.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Undecodable);
+    Ok(())
+}
+
+/// REC-92
+async fn an_error_of_the_store_ends_a_leader_in_every_type(via: Via) {
+    let (_cluster, store) = via.open_single();
+    let election = store.election("e");
+    let time_out = || Err::<(), _>(quorate::Error::new(ErrorKind::Timeout, "too slow"));
+
+    let with_context = election.lead("a", async |_| time_out().context("cannot read"));
+    let error = with_context.on_failure(OnFailure::End).await.unwrap_err();
+    assert_eq!(format!("{error:#}"), "cannot read: too slow");
+
+    let with_enum = election.lead("a", async |_| Ok(time_out()?));
+    assert!(matches!(with_enum.on_failure(OnFailure::End).await, Err(AppError::Store(_))));
+
+    let boxed = election.lead("a", async |_| Ok::<_, Box<dyn StdError>>(time_out()?));
+    assert!(boxed.on_failure(OnFailure::End).await.unwrap_err().is::<quorate::Error>());
 }
 
 async fn lead_is_a_temporary_in_select_and_changes_state_behind_a_mutex(
@@ -151,7 +147,7 @@ async fn lead_is_a_temporary_in_select_and_changes_state_behind_a_mutex(
     assert_eq!(state.into_inner().1, [1, 2, 3]);
     // The dropped leader resigns long before its session would expire.
     let session = store.session(TTL).await?;
-    drop(store.election("e").campaign(&session, "b").timeout(TTL / 2).await?);
+    drop(store.election("e").campaign("b").session(&session).timeout(TTL / 2).await?);
     Ok(())
 }
 
@@ -227,7 +223,7 @@ async fn a_scheduler_enqueues_only_while_it_leads(via: Via) -> anyhow::Result<()
     let store = stores[0].clone();
     let queue = stores[0].queue("jobs");
     let session = store.session(TTL).await?;
-    let leadership = store.election("e").campaign(&session, "a").await?;
+    let leadership = store.election("e").campaign("a").session(&session).await?;
     assert!(queue.counts().await?.is_empty());
 
     leadership.store().txn().then(queue.enqueue("a")).await?;

@@ -138,7 +138,7 @@ fn a_corrupt_member_or_candidate_affects_only_itself(via: Via) {
     let members = ["corrupt", "intact"].map(|name| Running::start(group.join(name, long(name))));
     cluster.wait_until("the members", || group.members().wait().unwrap().len() == 2);
     let session = store.session(TIMEOUT).wait().unwrap();
-    let leadership = store.election("e").campaign(&session, long("leader")).wait().unwrap();
+    let leadership = store.election("e").campaign(long("leader")).session(&session).wait().unwrap();
     evict(&cluster, &[0]);
     corrupt(&cluster, "corrupt");
     corrupt(&cluster, "leader");
@@ -260,8 +260,12 @@ fn blocking_work_hands_over_when_it_is_outranked(via: Via) {
     starts.recv_timeout(TIMEOUT).unwrap();
 
     let session = store.session(TIMEOUT * 2).wait().unwrap();
-    let campaign =
-        store.election("e").priority(1).preempt_delay(Duration::ZERO).campaign(&session, "high");
+    let campaign = store
+        .election("e")
+        .priority(1)
+        .preempt_delay(Duration::ZERO)
+        .campaign("high")
+        .session(&session);
     let high = campaign.timeout(TIMEOUT).wait().unwrap();
     assert_eq!(store.get("state").wait().unwrap().kv.unwrap().value(), b"saved");
 
@@ -271,7 +275,7 @@ fn blocking_work_hands_over_when_it_is_outranked(via: Via) {
         .preempt_delay(Duration::ZERO)
         .lead("highest", async |_| Ok::<_, Error>(()));
     let highest = Running::start(highest);
-    assert!(high.run_blocking(|leadership| leadership.stopping().wait_timeout(TIMEOUT)).unwrap());
+    assert!(high.outranked().wait_timeout(TIMEOUT) && high.resign().wait().unwrap());
     starts.recv_timeout(TIMEOUT).expect("the first candidate leads again");
     highest.stop();
     low.stop();
@@ -332,7 +336,7 @@ fn the_errors_of_jobs_leave_the_reserve_to_locks(via: Via) {
     let count = queue.counts().wait().unwrap().ready;
 
     let session = store.session(TIMEOUT).wait().unwrap();
-    queue.claim(&session).wait().unwrap().reject("x".repeat(1000)).wait().unwrap();
+    queue.claim().session(&session).wait().unwrap().reject("x".repeat(1000)).wait().unwrap();
     let worker = queue.work(async |_| Err("x".repeat(1000)));
     let worker = Running::start(worker.concurrency(32).backoff(DAY, DAY));
     cluster.wait_until("the failures", || queue.counts().wait().unwrap().delayed == count - 1);

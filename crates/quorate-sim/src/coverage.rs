@@ -210,7 +210,6 @@ coverage! {
         AbandonedEntryDeleted = "a member deletes an abandoned queue entry";
         PermitsDiffer = "a semaphore is requested with a different number of permits";
         LeaderOutranked = "a leader stops its work for a preferred candidate";
-        LeadershipResumed = "a leadership is resumed";
         ObserverSkips = "an observer of an election skips changes";
         JobDuplicate = "the id of a new job is in use";
         QueueFull = "a job is refused at the maximum length";

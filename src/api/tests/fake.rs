@@ -548,7 +548,9 @@ fn describe(request: &Request) -> String {
             Lookup::Hash(_) => "pin".to_owned(),
             other => panic!("`submit` does not accept {other:?}"),
         },
-        Request::Timer | Request::Pause | Request::ContactLoss => "sleep".to_owned(),
+        Request::Timer | Request::Pause | Request::ContactLoss | Request::ContactCheck => {
+            "sleep".to_owned()
+        }
         Request::EndSessions => "end sessions".to_owned(),
         Request::ListMembers
         | Request::MembersChanged(_)
@@ -566,6 +568,11 @@ impl Backend for FakeNode {
         let mut state = self.state.lock();
         if matches!(submission.request, Request::ContactLoss) {
             state.contact_watchers.push(submission.response);
+            return Ok(());
+        }
+        if matches!(submission.request, Request::ContactCheck) {
+            drop(state);
+            submission.response.send(Ok(Response::Done));
             return Ok(());
         }
         let Submission { request, timeout, .. } = &submission;

@@ -177,6 +177,10 @@ impl ClientState {
             }
             Request::Pause => self.pauses.add_unlimited(deadline, response),
             Request::ContactLoss => self.contact_watchers.add_unlimited((), response),
+            Request::ContactCheck => {
+                let has_lost_contact = self.connection.contact_ends_at(cx) <= cx.now;
+                cx.wakeups.responses.push((response, Response::of_contact_check(has_lost_contact)));
+            }
             Request::EndSessions => self.begin_close(timeout).responses.push(response),
             Request::Read => self.lookups.add(cx, None, LookupKind::Read(deadline), response),
             Request::Lookup(lookup) => {
@@ -195,7 +199,11 @@ impl ClientState {
     /// Checks that the client can accept a request. Returns the encoded request if it is a lookup.
     fn admit(&mut self, request: &Request) -> Result<Option<Bytes>> {
         let lookup = match request {
-            Request::Timer | Request::Pause | Request::ContactLoss | Request::EndSessions => {
+            Request::Timer
+            | Request::Pause
+            | Request::ContactLoss
+            | Request::ContactCheck
+            | Request::EndSessions => {
                 return Ok(None);
             }
             _ if self.closing.is_some() => return Err(disconnected_error()),

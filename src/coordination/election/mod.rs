@@ -38,11 +38,13 @@ use bytes::Bytes;
 
 pub use self::leadership::Leadership;
 pub use self::observe::{Observed, Observer};
+use super::acquire::Acquire;
 use super::guard::LockGuard;
 use super::role::run_unless;
+use super::session_source::{SessionKind, SessionOptions, SessionSource};
 use super::wait_queue::{
     ContenderQuery, Contenders, EnterOptions, LeasedKey, ReadMode, Sharing, WaitQueue,
-    WaitQueueEntry, entry_suffix, wait_with_lease,
+    wait_with_lease,
 };
 use crate::api::call::{Call, CallContext};
 use crate::api::retry::{LoopMonitor, pause};
@@ -53,7 +55,7 @@ use crate::api::{
 };
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;
-use crate::error::{Error, ErrorKind, Result, WriteOutcome};
+use crate::error::{ErrorKind, Result, WriteOutcome};
 
 /// The default of [`Election::preempt_delay`], as a multiple of the TTL of the session.
 const PREEMPT_DELAY_TTLS: u32 = 10;
@@ -66,14 +68,18 @@ const DELAYED_MARKER: char = 'w';
 /// Created by [`Store::election`](crate::Store::election). An `Election` is cheap to clone, and is
 /// not itself a candidate.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// let lead = store.election("cron").lead("node 3", async |leadership| {
 ///     leadership.store().put("last-job", "backup").await.map(drop)
 /// });
 /// lead.await?;
-/// # Ok(())
-/// # }
+///
+/// // The work is done, and the leader has resigned.
+/// assert_eq!(store.get("last-job").await?.kv.unwrap().value(), b"backup");
+/// assert_eq!(store.election("cron").leader().await?, None);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Clone, Debug)]
 #[doc(alias("LeaderElector", "leaderelection", "LeaseLock"))]
@@ -136,8 +142,7 @@ impl Election {
     ///
     /// The default is 0. A candidate displaces others only after it has waited for its
     /// [`preempt_delay`](Self::preempt_delay). It does not depose the leader: the leader
-    /// [detects](Leadership::outranked) such a candidate, and [`lead`](Self::lead) and
-    /// [`run`](Leadership::run) then resign.
+    /// [detects](Leadership::outranked) such a candidate, and [`lead`](Self::lead) then resigns.
     ///
     /// Waiting candidates let a higher priority pass. Dead candidates do not, and neither do those
     /// of etcd's clients and of [`campaign_with_lease`](Self::campaign_with_lease). While such a
@@ -150,8 +155,8 @@ impl Election {
 
     /// Sets how long a campaign must have lasted before its priority displaces other candidates.
     ///
-    /// The default is ten TTLs of the session, or 100 s for [`lead`](Self::lead) with its default
-    /// TTL. Until then, the candidate waits in the order of arrival, and leads if its turn comes.
+    /// The default is ten TTLs of the session, so 100 s with the default TTL. Until then, the
+    /// candidate waits in the order of arrival, and leads if its turn comes.
     ///
     /// Without a delay, a preferred replica that keeps crashing would take over after each start,
     /// and each crash would leave the election without a working leader for one TTL. With the
@@ -174,28 +179,26 @@ impl Election {
 
     /// Campaigns, and waits until this caller leads.
     ///
-    /// The candidate enters the wait queue when the call is first polled. That costs one write. If
-    /// the call is dropped or times out, the candidate withdraws in the background. It is safe to
-    /// campaign again after any error. Each campaign is a separate candidate, even with the same
-    /// session. The call and the leadership keep the session open.
+    /// The campaign opens a private session, which ends with the leadership. If that session is
+    /// lost while the candidate waits, the candidate campaigns again with a new one. If the call is
+    /// dropped or times out, the candidate withdraws in the background. It is safe to campaign
+    /// again after any error. Each campaign is a separate candidate, even with the same
+    /// [session](Acquire::session).
     ///
     /// # Errors
     ///
-    /// The errors of [`Acquire`](crate::lock::Acquire) with a session of your own.
+    /// The errors of [`Acquire`].
     #[doc(alias = "elect")]
-    pub fn campaign(&self, session: &Session, value: impl IntoBytes) -> Call<Leadership> {
-        let prepared = self.prepare(session);
-        let value = value.into_bytes();
+    pub fn campaign(&self, value: impl IntoBytes) -> Acquire<Leadership> {
         let election = self.clone();
-        let campaign = async move |context: CallContext| {
-            let context = context.for_retries();
-            let (queue, session) = prepared?;
-            let elected = election.win(&queue, &session, value, &context);
-            let guard = session.run(elected).await?.for_caller().await?;
-            Ok(Leadership::new(guard, queue, election.priority))
-        };
-        let call = Call::new(&self.store, campaign).waits_until("this caller was elected");
-        self.contender_query().explain(call, session.lease())
+        let value = value.into_bytes();
+        Acquire::new(move |options| {
+            let own_lease = options.own_lease();
+            let contenders = election.contender_query();
+            let campaign = async move |context| election.elect(value, options, context).await;
+            let call = Call::new(contenders.store(), campaign);
+            contenders.explain(call.waits_until("this caller was elected"), own_lease)
+        })
     }
 
     /// Campaigns for a lease that the caller renews itself, and waits until it is elected.
@@ -205,13 +208,17 @@ impl Election {
     /// leader resigns by deleting its key. The [`priority`](Self::priority) does not apply: the
     /// candidate has the priority 0, and keeps its position in the queue.
     ///
-    /// ```no_run
-    /// # async fn example(store: quorate::Store, lease: quorate::LeaseId) -> quorate::Result<()> {
-    /// let leader = store.election("scheduler").campaign_with_lease(lease, "host-1").await?;
-    /// println!("leading with the token {}", leader.create_revision);
-    /// store.delete(leader.key).await?;
-    /// # Ok(())
-    /// # }
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+    /// let lease = store.grant(std::time::Duration::from_secs(60)).await?.id;
+    /// let election = store.election("scheduler");
+    /// let won = election.campaign_with_lease(lease, "host-1").await?;
+    /// assert_eq!(election.leader().await?.unwrap().token, won.create_revision);
+    ///
+    /// store.delete(won.key).await?;
+    /// assert_eq!(election.leader().await?, None);
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     pub fn campaign_with_lease(&self, lease: LeaseId, value: impl IntoBytes) -> Call<LeasedKey> {
         wait_with_lease(&self.store, &self.name, lease, Some(value.into_bytes()))
@@ -228,10 +235,14 @@ impl Election {
     /// Use it to route requests. It does not make a write safe, because the leadership can end just
     /// after the call: write through [`store`](LockGuard::store) instead.
     ///
-    /// ```no_run
-    /// # fn example(store: quorate::Store) {
-    /// let status = if store.election("scheduler").is_leader() { 200 } else { 503 };
-    /// # }
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+    /// let election = store.election("scheduler");
+    /// assert!(!election.is_leader());
+    ///
+    /// let _leadership = election.campaign("host-1").wait()?;
+    /// assert!(election.is_leader());
+    /// # Ok::<(), quorate::Error>(())
     /// ```
     #[doc(alias("IsLeader", "hasLeadership", "is_leading"))]
     pub fn is_leader(&self) -> bool {
@@ -253,7 +264,8 @@ impl Election {
     pub fn leader(&self) -> Call<Option<Leader>> {
         let queue = WaitQueue::new(&self.store, &self.name);
         Call::new(&self.store, async move |context| {
-            Ok(first(&queue?, &context).await?.as_ref().map(Leader::from_key_value))
+            let (_, first) = queue?.first(ReadMode::Linearizable(&context)).await?;
+            Ok(first.as_ref().map(Leader::from_key_value))
         })
     }
 
@@ -272,65 +284,6 @@ impl Election {
             let watch = queue.store.watch(queue.range());
             let (reflector, contents) = Reflector::open(&context, watch, &monitor).await?;
             Ok(Observer::new(queue.directory, reflector, &contents))
-        })
-    }
-
-    /// Continues a leadership after a restart.
-    ///
-    /// It is for a process that has stored the lease id, the key and the token of its leadership.
-    /// Before the lease expires, the process must open a session that
-    /// [adopts](crate::lease::OpenSession::lease) it. The candidate keeps the priority with which
-    /// it campaigned. The call writes nothing, so dropping it leaves the key unchanged.
-    ///
-    /// **Use this only if the old process has certainly ended.** If it was only suspended or
-    /// disconnected, there are two leaders with the same lease, key and token. Neither detects the
-    /// other, and neither [`store`](LockGuard::store) nor the token distinguishes them. If the old
-    /// process may still be running, campaign again instead. The old leadership then ends with its
-    /// lease.
-    ///
-    /// # Errors
-    ///
-    /// [`Lost`](ErrorKind::Lost) if the key no longer leads, or if it has another lease or
-    /// create revision. The key is then left unchanged. Otherwise the errors of
-    /// [`Get`](crate::kv::Get).
-    ///
-    /// ```no_run
-    /// # async fn example(
-    /// #     store: quorate::Store, lease: quorate::LeaseId,
-    /// #     key: Vec<u8>, token: quorate::Revision,
-    /// # ) -> quorate::Result<()> {
-    /// use std::time::Duration;
-    ///
-    /// let session = store.session(Duration::ZERO).lease(lease).await?;
-    /// let leadership = store.election("cron").resume(&session, key, token).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn resume(
-        &self,
-        session: &Session,
-        key: impl IntoBytes,
-        token: Revision,
-    ) -> Call<Leadership> {
-        let prepared = self.prepare(session);
-        let key = key.into_bytes();
-        Call::new(&self.store, async move |context| {
-            let (queue, session) = prepared?;
-            let lease = session.lease();
-            let is_leader = first(&queue, &context).await?.is_some_and(|kv| {
-                kv.key() == key && kv.create_revision() == token && kv.lease() == lease
-            });
-            if !is_leader {
-                let text = "the key does not belong to the leader: it is gone, has another create \
-                            revision or lease, or is not the first";
-                return Err(Error::new(ErrorKind::Lost, text));
-            }
-            // Take the priority from the candidate's key, because this handle may have a different
-            // priority.
-            let priority = own_priority(&key);
-            let entry = WaitQueueEntry::new(&queue.store, SessionRef::clone(&session), key, token)?;
-            // Do not await anything once the guard exists: dropping the call would delete the key.
-            Ok(Leadership::new(LockGuard::new(entry).for_caller_now()?, queue, priority))
         })
     }
 
@@ -354,6 +307,25 @@ impl Election {
     fn prepare(&self, session: &Session) -> Result<(WaitQueue, SessionHold)> {
         let queue = WaitQueue::new(&self.store, &self.name)?;
         Ok((queue, SessionHold::new(&self.store, session)?))
+    }
+
+    /// Runs the steps of [`campaign`](Self::campaign).
+    async fn elect(
+        &self,
+        value: Bytes,
+        options: SessionOptions,
+        context: CallContext,
+    ) -> Result<Leadership> {
+        let queue = WaitQueue::new(&self.store, &self.name)?;
+        let sessions = SessionSource::new(&self.store, SessionKind::Private, options)?;
+        let context = &context.for_retries();
+        let attempt = |session_ref: SessionRef| {
+            let queue = &queue;
+            let value = value.clone();
+            async move { self.win(queue, &session_ref, value, context).await?.for_caller().await }
+        };
+        let guard = sessions.wait(context, attempt).await?;
+        Ok(Leadership::new(guard, queue, self.priority))
     }
 
     /// Enters `queue`, and waits until this candidate leads. The caller must wrap this in
@@ -420,19 +392,6 @@ impl Election {
     }
 }
 
-/// Returns the first candidate, with a linearizable read.
-async fn first(queue: &WaitQueue, context: &CallContext) -> Result<Option<KeyValue>> {
-    let (_, first) = queue.first(ReadMode::Linearizable(context)).await?;
-    Ok(first)
-}
-
 fn priority_suffix(marker: char, priority: u32) -> String {
     if priority == 0 { String::new() } else { format!("-{marker}{priority}") }
-}
-
-/// Returns the priority in the key of a candidate, even if its delay has not passed.
-fn own_priority(key: &[u8]) -> u32 {
-    let number =
-        entry_suffix(key).and_then(|text| text.strip_prefix([PRIORITY_MARKER, DELAYED_MARKER]));
-    number.and_then(|number| number.parse().ok()).unwrap_or_default()
 }

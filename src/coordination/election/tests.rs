@@ -7,7 +7,6 @@ use std::time::Duration;
 use futures_core::stream::Stream;
 use futures_executor::block_on;
 
-use super::own_priority;
 use crate::api::Session;
 use crate::api::tests::fake::stepping::{
     notify_and_poll, open_session, poll_once, reserved, responding_node,
@@ -30,7 +29,7 @@ fn secs(seconds: u64) -> Duration {
 }
 
 fn elect(store: &Store, session: &Session, value: &'static str) -> Leadership {
-    store.election("e").campaign(session, value).wait().unwrap()
+    store.election("e").campaign(value).session(session).wait().unwrap()
 }
 
 fn count_candidates(store: &Store) -> u64 {
@@ -69,7 +68,7 @@ fn a_candidate_leads_when_all_before_it_have_gone() {
         kv.key().starts_with(&reserved(&format!("#election/e/{:x}-7-", sessions[0].lease().get())))
     );
     assert_eq!(kv.lease(), sessions[0].lease());
-    let mut waiting = ["two", "three"].map(|value| election.campaign(&sessions[1], value));
+    let mut waiting = ["two", "three"].map(|value| election.campaign(value).session(&sessions[1]));
     assert!(waiting.iter_mut().all(|call| poll_once(call).is_none()), "REC-19");
     let [second, mut third] = waiting;
     drop(second);
@@ -78,7 +77,8 @@ fn a_candidate_leads_when_all_before_it_have_gone() {
     store.revoke(sessions[0].lease()).wait().unwrap();
     let third = notify_and_poll(&node, &mut third).unwrap().unwrap();
     assert!(first.is_lost() && !third.is_lost() && third.token() > first.token(), "REC-25");
-    let other = store.election("ee").campaign(&sessions[1], "").timeout(Duration::ZERO).wait();
+    let other =
+        store.election("ee").campaign("").session(&sessions[1]).timeout(Duration::ZERO).wait();
     assert!(!other.unwrap().is_lost(), "REC-26");
 }
 
@@ -135,7 +135,7 @@ fn an_observer_returns_every_change_in_order() {
     let mut observer = store.election("e").observe().wait().unwrap();
     assert_eq!(observed_values(&node, &mut observer), ["-"]);
     let first = elect(&store, &sessions[0], "one");
-    let mut second = store.election("e").campaign(&sessions[1], "two");
+    let mut second = store.election("e").campaign("two").session(&sessions[1]);
     assert!(poll_once(&mut second).is_none());
     assert_eq!(
         observed_values(&node, &mut observer),
@@ -188,41 +188,6 @@ fn a_slow_observer_reports_the_gap() {
     assert_eq!(observed_values(&node, &mut observer), ["-"]);
 }
 
-/// REC-24
-#[test]
-#[expect(clippy::mem_forget, reason = "simulates a process that ends without resigning")]
-fn a_leadership_is_resumed_with_its_lease() {
-    let (_, store) = responding_node();
-    let session = open_session(&store);
-    let lead = elect(&store, &session, "one");
-    let key = lead.key().clone();
-    let token = lead.token();
-    let lease = session.lease();
-    session.orphan();
-    std::mem::forget(lead);
-    let new_session = store.session(secs(1)).lease(lease).wait().unwrap();
-    let election = store.election("e");
-    let resumed = election.resume(&new_session, key.clone(), token).wait().unwrap();
-    resumed.proclaim("two").wait().unwrap();
-    resumed.store().txn().then(Op::put("k", "1")).wait().unwrap();
-
-    // `resume` fails with another revision, another key or another lease.
-    let other = open_session(&store);
-    for refused in [
-        election.resume(&new_session, key.clone(), token.next()),
-        election.resume(&new_session, "e/x", token),
-        election.resume(&other, key.clone(), token),
-    ] {
-        assert_eq!(refused.wait().unwrap_err().kind(), ErrorKind::Lost);
-    }
-    assert_eq!(count_candidates(&store), 1, "a failed attempt to resume leaves the key unchanged");
-    assert!(resumed.resign().wait().unwrap());
-    assert_eq!(
-        election.resume(&new_session, key, token).wait().unwrap_err().kind(),
-        ErrorKind::Lost
-    );
-}
-
 /// REC-16: Keys that are not attached to the lease in their name are not candidates.
 #[test]
 fn data_in_the_directory_is_no_candidate() {
@@ -235,12 +200,11 @@ fn data_in_the_directory_is_no_candidate() {
     assert_eq!(election.leader().wait().unwrap(), None);
     let mut observer = election.observe().wait().unwrap();
     for round in 0..2_u8 {
-        let lead = election.campaign(&session, "one").timeout(Duration::ZERO).wait().unwrap();
+        let lead =
+            election.campaign("one").session(&session).timeout(Duration::ZERO).wait().unwrap();
         lead.store().txn().then(Op::put("e/last", vec![round])).wait().unwrap();
         assert_eq!(election.leader().wait().unwrap().unwrap().token, lead.token());
         assert!(!lead.outranked().wait_timeout(Duration::ZERO));
-        let resumed = election.resume(&session, lead.key().clone(), lead.token());
-        drop(resumed.wait().unwrap());
     }
     assert_eq!(observed_values(&node, &mut observer), ["-", "one", "-", "one", "-"]);
     // A key with a lease is not a candidate either, if its name does not contain the lease.
@@ -255,7 +219,7 @@ fn an_outranked_leader_is_notified_and_waiting_candidates_move_back() {
     let first = elect(&store, &sessions[0], "one");
     let mut outranked = first.outranked();
     assert!(poll_once(&mut outranked).is_none());
-    let mut second = store.election("e").campaign(&sessions[1], "two");
+    let mut second = store.election("e").campaign("two").session(&sessions[1]);
     assert!(poll_once(&mut second).is_none());
     node.notify_watchers(Instant::default());
     assert!(poll_once(&mut outranked).is_none(), "the second has the same priority");
@@ -263,7 +227,8 @@ fn an_outranked_leader_is_notified_and_waiting_candidates_move_back() {
         .election("e")
         .priority(5)
         .preempt_delay(Duration::ZERO)
-        .campaign(&sessions[2], "three");
+        .campaign("three")
+        .session(&sessions[2]);
     assert!(poll_once(&mut third).is_none());
     assert!(notify_and_poll(&node, &mut outranked).is_none(), "the second would lead next");
 
@@ -302,7 +267,7 @@ fn a_candidate_without_its_key_cannot_move_back() {
     let (node, store) = responding_node();
     let sessions = [(); 3].map(|()| open_session(&store));
     let _first = elect(&store, &sessions[0], "one");
-    let mut second = store.election("e").campaign(&sessions[1], "two");
+    let mut second = store.election("e").campaign("two").session(&sessions[1]);
     assert!(poll_once(&mut second).is_none());
     let all = store.range(KeyRange::prefix(reserved("#election/e/"))).wait().unwrap();
     let prefix = reserved(&format!("#election/e/{:x}-", sessions[1].lease().get()));
@@ -311,7 +276,8 @@ fn a_candidate_without_its_key_cannot_move_back() {
         .election("e")
         .priority(5)
         .preempt_delay(Duration::ZERO)
-        .campaign(&sessions[2], "three");
+        .campaign("three")
+        .session(&sessions[2]);
     assert!(poll_once(&mut third).is_none());
     node.set_mode(FakeMode::Hold);
     node.notify_watchers(Instant::default());
@@ -324,125 +290,16 @@ fn a_candidate_without_its_key_cannot_move_back() {
     assert_eq!(count_candidates(&store), 2);
 }
 
+/// REC-17
 #[test]
-fn the_priority_is_parsed_from_the_end_of_the_key() {
-    for (key, priority) in [
-        ("e/1f-a-7", 0),
-        ("e/1f-a-7-p5", 5),
-        ("e/1f-a-7-p4294967295", u32::MAX),
-        ("e/1f-a-7-p99999999999", 0),
-        ("e/1f-a-7-p", 0),
-        ("e/1f-a-7-w5", 5),
-        ("7", 0),
-        ("", 0),
-    ] {
-        assert_eq!(own_priority(key.as_bytes()), priority, "{key}");
-    }
-}
-
-#[test]
-fn the_work_of_a_leader_is_dropped_with_the_leadership() {
+fn only_a_higher_priority_outranks_a_leader() {
     let (node, store) = responding_node();
     let session = open_session(&store);
-    let done = elect(&store, &session, "one").run(async |lead| lead.token());
-    assert!(block_on(done).unwrap() > Revision::new(0));
-    assert_eq!(count_candidates(&store), 0, "it has resigned");
-
-    let dropped = Arc::new(());
-    let held = Arc::clone(&dropped);
-    let lead = elect(&store, &session, "one");
-    let key = lead.key().clone();
-    let mut run = pin!(lead.run(async move |_: &Leadership| {
-        let _held = held;
-        pending::<()>().await;
-    }));
-    assert!(poll_once(&mut run).is_none());
-    assert_eq!(Arc::strong_count(&dropped), 2);
-    store.delete(key).wait().unwrap();
-    assert_eq!(notify_and_poll(&node, &mut run).unwrap().unwrap_err().kind(), ErrorKind::Lost);
-    assert_eq!(Arc::strong_count(&dropped), 1);
-
-    // An outranked leader resigns.
-    let mut run = pin!(elect(&store, &session, "one").run(async |_: &Leadership| {
-        pending::<()>().await;
-    }));
-    assert!(poll_once(&mut run).is_none());
-    let mut better =
-        store.election("e").priority(1).preempt_delay(Duration::ZERO).campaign(&session, "better");
-    assert!(poll_once(&mut better).is_none());
-    assert!(notify_and_poll(&node, &mut run).is_none(), "the work has a grace period");
-    node.advance_clock(secs(5));
-    assert_eq!(notify_and_poll(&node, &mut run).unwrap().unwrap_err().kind(), ErrorKind::Lost);
-    let better = notify_and_poll(&node, &mut better).unwrap().unwrap();
-
-    let lost = better.run_blocking(|lead| store.delete(lead.key().clone()).wait());
-    assert_eq!(lost.unwrap_err().kind(), ErrorKind::Lost);
-    assert_eq!(elect(&store, &session, "x").run_blocking(|lead| !lead.is_lost()).ok(), Some(true));
-}
-
-/// The cluster is unreachable. `run` must return when the session ends, and not wait until the
-/// resignation has failed.
-#[test]
-fn a_disconnected_leader_stops_its_work_at_the_deadline() {
-    let (node, store) = responding_node();
-    let session = open_session(&store);
-    let lead = elect(&store, &session, "one");
-    let mut run = pin!(lead.run(async |_: &Leadership| pending::<()>().await));
-    assert!(poll_once(&mut run).is_none());
-    node.set_mode(FakeMode::Hold);
-    node.advance_clock(secs(10));
-    assert_eq!(notify_and_poll(&node, &mut run).unwrap().unwrap_err().kind(), ErrorKind::Lost);
-    assert_eq!(node.take_held().len(), 1, "the deletion of the key, in the background");
-
-    node.set_mode(FakeMode::RespondAtOnce);
-    let session = open_session(&store);
-    let lead = store.election("f").campaign(&session, "one").wait().unwrap();
-    node.take_log();
-    let lost = lead.run_blocking(|_| {
-        node.advance_clock(secs(10));
-        node.set_mode(FakeMode::Hold);
-    });
-    assert_eq!(lost.unwrap_err().kind(), ErrorKind::Lost);
-    let log = node.take_log();
-    let waited = log.iter().any(|line| line.starts_with("write") && !line.contains("Async"));
-    assert!(!waited, "{log:?}");
-}
-
-/// A transaction of `work` detects the loss first. `run` must still return the loss, and not the
-/// result of `work`, so that the caller knows to campaign again.
-#[test]
-fn run_reports_a_loss_that_the_work_detects_first() {
-    let (_, store) = responding_node();
-    let session = open_session(&store);
-    let run = elect(&store, &session, "one").run(async |lead: &Leadership| {
-        store.delete(lead.key().clone()).await.unwrap();
-        lead.store().txn().then(Op::put("k", "1")).await
-    });
-    assert_eq!(block_on(run).unwrap_err().kind(), ErrorKind::Lost);
-}
-
-/// REC-24: The priority of the handle through which the leadership is resumed does not matter.
-#[test]
-fn a_leadership_is_resumed_with_its_own_priority() {
-    let (node, store) = responding_node();
-    let session = open_session(&store);
-    let lead = store
-        .election("e")
-        .priority(5)
-        .preempt_delay(Duration::ZERO)
-        .campaign(&session, "one")
-        .wait()
-        .unwrap();
-    let key = lead.key().clone();
-    let token = lead.token();
-    let resumed = store.election("e").resume(&session, key, token).wait().unwrap();
-    let mut outranked = resumed.outranked();
+    let election = |priority| store.election("e").priority(priority).preempt_delay(Duration::ZERO);
+    let leadership = election(5).campaign("one").session(&session).wait().unwrap();
+    let mut outranked = leadership.outranked();
     for (priority, is_higher) in [(1, false), (5, false), (6, true)] {
-        let mut next = store
-            .election("e")
-            .priority(priority)
-            .preempt_delay(Duration::ZERO)
-            .campaign(&session, "two");
+        let mut next = election(priority).campaign("two").session(&session);
         assert!(poll_once(&mut next).is_none());
         node.notify_watchers(Instant::default());
         assert_eq!(poll_once(&mut outranked).is_some(), is_higher, "{priority}");
@@ -480,7 +337,8 @@ fn a_scoped_election_is_within_its_prefix() {
         .election("e")
         .priority(2)
         .preempt_delay(Duration::ZERO)
-        .campaign(&session, "in")
+        .campaign("in")
+        .session(&session)
         .wait()
         .unwrap();
     assert_eq!(scoped.election("e").leader().wait().unwrap().unwrap().key, lead.key());

@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::fmt::Display;
 use std::future::Future;
 use std::marker::PhantomData;
 
@@ -12,7 +13,7 @@ use futures_util::future::BoxFuture;
 
 use super::acquire::Acquire;
 use super::guard::LockGuard;
-use super::role::{HolderOptions, RoleLoop, Tenure, TenureError, WorkError, keep_role};
+use super::role::{HolderOptions, RoleLoop, Tenure, TenureError, keep_role};
 use super::wait_queue::{
     ContenderQuery, Contenders, LeasedKey, LockRule, Sharing, wait_with_lease,
 };
@@ -20,7 +21,7 @@ use crate::api::call::{Call, CallContext};
 use crate::api::{ReservedKind, SessionRef, Store};
 use crate::base::ids::LeaseId;
 use crate::coordination::name::ObjectName;
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// A distributed lock that has one holder at a time.
 ///
@@ -44,15 +45,17 @@ use crate::error::Result;
 /// because a process can lose the lock without noticing it, for example while it is suspended. The
 /// [guide](crate::guides::locks_and_elections) explains this with examples.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// use std::time::Duration;
-///
-/// let guard = store.lock("stock").acquire().timeout(Duration::from_secs(2)).await?;
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// let stock = store.lock("stock");
+/// let guard = stock.acquire().await?;
 /// guard.store().put("shoes", "41").await?;
+/// assert!(stock.try_acquire().await?.is_none());
+///
 /// guard.release().await?;
-/// # Ok(())
-/// # }
+/// assert!(stock.try_acquire().await?.is_some());
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Clone, Debug)]
 #[doc(alias = "Mutex")]
@@ -81,9 +84,10 @@ impl Lock {
     /// Acquires the lock with a session of its own, and runs `work` while the lock is held.
     ///
     /// If the lock is lost, the future of `work` is dropped, and the loop acquires the lock again.
-    /// When `work` returns or panics, the lock is released, and the loop ends with that result. To
-    /// run failed work again, use [`retry_on_failure`](RoleLoop::retry_on_failure). [`RoleLoop`]
-    /// describes the options, the closure and the errors.
+    /// When `work` returns or panics, the lock is released, and the loop ends with that result. An
+    /// error during an outage is the exception: see [`OnFailure`](crate::role::OnFailure). To run
+    /// all failed work again, use [`on_failure`](RoleLoop::on_failure). [`RoleLoop`] describes the
+    /// options, the closure and the errors.
     ///
     /// The loop returns `Some` with the value of `work`, even if `work` returns within the grace
     /// period of a [stop](RoleLoop::until). The loop returns `None` if it stops while it waits for
@@ -91,24 +95,23 @@ impl Lock {
     /// [resignation](crate::role::RoleHandle::resign), or after `work` was asked to stop because
     /// its session was about to expire, the value is discarded, and `work` runs again.
     ///
-    /// ```no_run
-    /// # async fn example(store: quorate::Store) -> anyhow::Result<()> {
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
     /// let migrate = store.lock("migration").hold(async |guard| {
     ///     let written = guard.store().put("schema", "7").await?;
     ///     anyhow::Ok(written.header.revision)
     /// });
-    /// if let Some(revision) = migrate.await? {
-    ///     println!("migrated at revision {revision}");
-    /// }
-    /// # Ok(())
-    /// # }
+    /// let revision = migrate.await?;
+    /// assert_eq!(revision, store.get("schema").await?.kv.map(|kv| kv.mod_revision()));
+    /// # anyhow::Ok(()) }).unwrap();
     /// ```
-    pub fn hold<T, E, K, F>(
+    pub fn hold<T, E, F>(
         &self,
         work: F,
-    ) -> RoleLoop<impl Future<Output = Result<Option<T>, E>> + use<T, E, K, F>, HolderOptions<T>>
+    ) -> RoleLoop<impl Future<Output = Result<Option<T>, E>> + use<T, E, F>, HolderOptions<T>>
     where
-        E: WorkError<K>,
+        E: From<Error> + Display,
         F: AsyncFn(LockGuard) -> Result<T, E> + Clone,
     {
         let lock = self.clone();

@@ -300,7 +300,7 @@ fn a_transaction_commits_only_while_the_lock_is_held() {
 fn a_failed_request_to_leave_can_be_repeated() {
     let (node, store) = responding_node();
     let session = open_session(&store);
-    let leadership = store.election("e").campaign(&session, "").wait().unwrap();
+    let leadership = store.election("e").campaign("").session(&session).wait().unwrap();
     node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
     assert_eq!(leadership.resign().wait().unwrap_err().kind(), ErrorKind::Overloaded);
     node.set_mode(FakeMode::RespondAtOnce);
@@ -535,9 +535,9 @@ fn calls_and_guards_can_move_to_other_threads() {
     let guard = acquired(&store, &session);
     shared(&guard);
     movable(&guard.store().txn().then(Op::put("a", "1")));
-    let lead = election.campaign(&session, "x").wait().unwrap();
+    let lead = election.campaign("x").session(&session).wait().unwrap();
     shared(&lead);
     movable(&election.observe().wait().unwrap());
     assert!(format!("{lock:?} {election:?} {guard:?} {lead:?}").contains("is_lost: false"));
-    sendable(lead.run(async |lead: &Leadership| drop(lead.proclaim("y").await)));
+    sendable(election.lead("x", async |lead: Leadership| lead.proclaim("y").await.map(drop)));
 }

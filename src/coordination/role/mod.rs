@@ -18,7 +18,7 @@
 //! | `handle.rs` | what the loop shares with other tasks |
 //! | `stop.rs` | the signal that asks work to stop |
 //! | `watchdog.rs` | gives up the role of work that has stalled |
-//! | `work.rs`, `work_error.rs` | the panics and the errors of the work |
+//! | `work.rs` | the panics and the errors of the work |
 //! | `log.rs` | the events, and the numbers for the alarms and the metrics |
 
 mod handle;
@@ -29,7 +29,6 @@ mod tenure;
 mod tests;
 mod watchdog;
 mod work;
-mod work_error;
 
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -49,7 +48,6 @@ use self::tenure::run_tenures;
 pub(super) use self::tenure::{Tenure, TenureError};
 pub(super) use self::watchdog::{ProgressPromise, ProgressReporter};
 pub(super) use self::work::{Contained, WorkFailure, panic_failure};
-pub use self::work_error::WorkError;
 use crate::api::Store;
 use crate::api::call::{PollMonitor, polled_after_completion};
 use crate::coordination::name::ObjectName;
@@ -59,7 +57,7 @@ use crate::error::Error;
 pub(super) const DEFAULT_TTL: Duration = Duration::from_secs(10);
 
 /// How long work can continue after it was asked to stop, unless the caller chooses otherwise.
-pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(5);
+const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 
 /// A future that keeps a role: it acquires the role, runs work, and begins again after a loss.
 ///
@@ -87,18 +85,22 @@ pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 ///
 /// Each gain and each end of the role is a [log event](crate::guides::metrics).
 ///
-/// ```no_run
-/// # async fn example(
-/// #     store: quorate::Store, shutdown: tokio::sync::oneshot::Receiver<()>,
-/// # ) -> anyhow::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// let (shut_down, mut shutdown) = tokio::sync::mpsc::unbounded_channel();
 /// let lead = store.election("cron").lead("node 3", async |leadership| {
-///     while !leadership.is_stopping() {
-///         leadership.store().put("last-job", "backup").await?;
-///     }
+///     // A signal handler would send this.
+///     shut_down.send(())?;
+///     leadership.stopping().await;
+///     leadership.store().put("checkpoint", "7").await?;
 ///     anyhow::Ok(())
 /// });
-/// lead.ttl(std::time::Duration::from_secs(5)).until(shutdown).await
-/// # }
+/// lead.until(shutdown.recv()).await?;
+///
+/// // The work could still write after it was asked to stop.
+/// assert_eq!(store.get("checkpoint").await?.kv.unwrap().value(), b"7");
+/// # anyhow::Ok(()) }).unwrap();
 /// ```
 ///
 /// # The work
@@ -131,15 +133,13 @@ pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 ///
-/// The error type of `lead` and `hold` is the error type of the work, such as `anyhow::Error`: see
-/// [`WorkError`]. The compiler infers it if the caller returns the result of the loop. Otherwise
-/// name it once, for example by ending the closure with `anyhow::Ok(())`.
+/// The error type of `lead` and `hold` is the error type of the work. It must implement `Display`
+/// and `From<quorate::Error>`, as `anyhow::Error` and `Box<dyn std::error::Error>` do. The compiler
+/// infers it if the caller returns the result of the loop. Otherwise name it once, for example by
+/// ending the closure with `anyhow::Ok(())`.
 ///
-/// The work can simply use `?`. If the work of a leader fails or panics, the loop resigns, logs a
-/// warning, pauses and campaigns again. Three failures within five minutes are an
-/// [alarm](crate::alarm::AlarmKind::RoleFailing). `hold` returns the failure instead, unless you
-/// call [`retry_on_failure`](Self::retry_on_failure). The [module](crate::role#errors) lists the
-/// errors that end a loop.
+/// The work can simply use `?`. By default, `lead` runs failed work again, and `hold` returns the
+/// error: see [`OnFailure`]. The [module](crate::role#errors) lists the errors that end a loop.
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct RoleLoop<F, O = ()> {
     /// The options and the status. They are shared with the future in `tenures`, because the caller
@@ -161,16 +161,44 @@ struct RoleOptions {
     ends_on_crash: bool,
     /// See [`RoleLoop::bridge_losses`].
     bridges_losses: bool,
-    on_failure: FailurePolicy,
+    /// The choice of the caller, which overrides `default_on_failure`.
+    on_failure: Option<OnFailure>,
+    default_on_failure: OnFailure,
     overdue: OverdueAction,
 }
 
-/// What a loop does after its work has failed. An option only ever selects a later variant.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum FailurePolicy {
-    /// The caller has not chosen, and the loop returns the failure.
-    Return,
+/// What a [`RoleLoop`] does after its work has returned an error or has panicked.
+///
+/// In both cases, the loop first releases its role. Choose [`Retry`](Self::Retry) for lasting work,
+/// which must survive a timeout or a full store.
+///
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// use quorate::role::OnFailure;
+///
+/// let export = store.lock("export").hold(async |guard| {
+///     let is_first = guard.store().put("started", "yes").if_absent().await?.written;
+///     anyhow::ensure!(!is_first, "the first run fails");
+///     Ok("exported")
+/// });
+/// assert_eq!(export.on_failure(OnFailure::Retry).await?, Some("exported"));
+/// # anyhow::Ok(()) }).unwrap();
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OnFailure {
+    /// The loop logs a warning, pauses, and acquires the role again.
+    ///
+    /// The log shows the error as `{:#}` formats it, which includes the causes of an
+    /// `anyhow::Error`. Three failures within five minutes are an
+    /// [alarm](crate::alarm::AlarmKind::RoleFailing).
     Retry,
+    /// The loop returns the error, whatever its kind is, or continues the panic.
+    ///
+    /// An outage still does not end the loop. The work runs again if its guard was lost, other than
+    /// by its own release. It also runs again after an error while the node or the client has lost
+    /// contact with a quorum, which they notice within three election timeouts.
     End,
 }
 
@@ -200,7 +228,8 @@ impl Default for RoleOptions {
             progress_timeout: None,
             ends_on_crash: false,
             bridges_losses: false,
-            on_failure: FailurePolicy::Return,
+            on_failure: None,
+            default_on_failure: OnFailure::End,
             overdue: OverdueAction::DropTenure,
         }
     }
@@ -216,18 +245,18 @@ impl Default for RoleOptions {
 /// Pass a plain closure that calls an `async fn` with owned arguments, and call a clone of the
 /// user's work through the bound `AsyncFnOnce`. With a borrowing call, the compiler cannot prove
 /// that the loop is `Send` if the work captures a reference.
-pub(super) fn keep_role<S, F, T, E, K, O>(
+pub(super) fn keep_role<S, F, T, E, O>(
     store: &Store,
     kind: &'static str,
     name: &ObjectName,
     own_options: O,
     serve: S,
-) -> RoleLoop<impl Future<Output = Result<T, E>> + use<S, F, T, E, K, O>, O>
+) -> RoleLoop<impl Future<Output = Result<T, E>> + use<S, F, T, E, O>, O>
 where
     S: FnMut(Tenure) -> F,
     F: Future<Output = Result<T, TenureError<E>>>,
     T: Default,
-    E: WorkError<K>,
+    E: From<Error> + fmt::Display,
 {
     let log = RoleLog::new(store, kind, name);
     // A loop with an invalid name fails in its first poll.
@@ -338,16 +367,20 @@ where
     ///
     /// The errors that are listed in the documentation of this type.
     ///
-    /// ```no_run
-    /// # fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// ```
+    /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
     /// let lead = store.election("cron").lead("node 3", async |leadership| {
-    ///     while !leadership.is_stopping() {
-    ///         leadership.store().put("last-job", "backup").wait()?;
+    ///     for job in ["backup", "report"] {
+    ///         if leadership.is_stopping() {
+    ///             break;
+    ///         }
+    ///         leadership.store().put("last-job", job).wait()?;
     ///     }
-    ///     Ok(())
+    ///     Ok::<_, quorate::Error>(())
     /// });
-    /// lead.wait()
-    /// # }
+    /// lead.wait()?;
+    /// assert_eq!(store.get("last-job").wait()?.kv.unwrap().value(), b"report");
+    /// # Ok::<(), quorate::Error>(())
     /// ```
     pub fn wait(mut self) -> Result<T, E> {
         self.control.store.clone().block_until_done(Pin::new(&mut self))
@@ -356,25 +389,21 @@ where
 
 /// The options of [`lead`](crate::election::Election::lead) and [`hold`](crate::lock::Lock::hold).
 impl<F, T> RoleLoop<F, HolderOptions<T>> {
-    /// Ends the loop if the work fails, instead of running the work again.
+    /// Sets whether failed work runs again or ends the loop.
     ///
-    /// The loop releases the role, and then returns the error or continues the panic. It still
-    /// [survives](crate::role#errors) the passing errors of this crate that the work returns, such
-    /// as a timeout.
-    pub fn end_on_failure(self) -> Self {
-        self.set_failure_policy(FailurePolicy::End)
+    /// The default is [`End`](OnFailure::End) for `hold`. It is [`Retry`](OnFailure::Retry) for
+    /// `lead`, and for every role that a `Replica` of `quorate-tcp` runs.
+    pub fn on_failure(self, action: OnFailure) -> Self {
+        self.control.change_options(|options| options.on_failure = Some(action));
+        self
     }
 
-    /// Runs the work again after every error and panic, as `lead` does by default.
+    /// Runs failed work again, unless the caller chooses otherwise before or after this call.
     ///
-    /// The loop first releases the role, logs a warning and pauses. This option has no effect
-    /// together with [`end_on_failure`](Self::end_on_failure).
-    pub fn retry_on_failure(self) -> Self {
-        self.set_failure_policy(FailurePolicy::Retry)
-    }
-
-    fn set_failure_policy(self, policy: FailurePolicy) -> Self {
-        self.control.change_options(|options| options.on_failure = options.on_failure.max(policy));
+    /// This is unstable: it exists for `quorate-tcp`.
+    #[doc(hidden)]
+    pub fn retry_by_default(self) -> Self {
+        self.control.change_options(|options| options.default_on_failure = OnFailure::Retry);
         self
     }
 
@@ -387,17 +416,19 @@ impl<F, T> RoleLoop<F, HolderOptions<T>> {
     /// [`stall_timeout`](Self::stall_timeout). It is not revoked, so
     /// [`valid_until`](crate::lock::LockGuard::valid_until) stays true.
     ///
-    /// ```no_run
-    /// # async fn import_next_batch() -> anyhow::Result<()> { Ok(()) }
-    /// # async fn example(store: quorate::Store) -> anyhow::Result<()> {
-    /// let lead = store.election("import").lead("node 3", async |leader| {
-    ///     loop {
-    ///         import_next_batch().await?;
-    ///         leader.report_progress();
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+    /// let lead = store.election("import").lead("node 3", async |leadership| {
+    ///     for batch in ["1", "2", "3"] {
+    ///         leadership.store().put("imported", batch).await?;
+    ///         leadership.report_progress();
     ///     }
+    ///     anyhow::Ok(())
     /// });
-    /// lead.progress_timeout(std::time::Duration::from_secs(60)).await
-    /// # }
+    /// lead.progress_timeout(std::time::Duration::from_secs(60)).await?;
+    /// assert_eq!(store.get("imported").await?.kv.unwrap().value(), b"3");
+    /// # anyhow::Ok(()) }).unwrap();
     /// ```
     pub fn progress_timeout(self, timeout: Duration) -> Self {
         self.set_progress_timeout(timeout)

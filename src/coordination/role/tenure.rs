@@ -1,5 +1,6 @@
 //! The tenures of a role (the passes of its loop), and the pauses between them.
 
+use std::fmt::Display;
 use std::future::{Future, pending};
 use std::ops::ControlFlow;
 use std::panic::resume_unwind;
@@ -12,13 +13,12 @@ use futures_util::future::{BoxFuture, Either, select};
 
 use super::handle::{EndOnDrop, HeldRole, RoleControl};
 use super::watchdog::{ProgressPromise, Watchdog, suspend_after_loss};
-use super::work_error::{describe_error, store_error_kind};
 use super::{
-    Contained, FailurePolicy, OverdueAction, RoleLog, RoleOptions, StopCause, StopSignal,
-    WorkError, WorkFailure, run_unless,
+    Contained, OnFailure, OverdueAction, RoleLog, RoleOptions, StopCause, StopSignal, WorkFailure,
+    run_unless,
 };
 use crate::api::call::{BackgroundTask, CallContext};
-use crate::api::retry::{LoopMonitor, Retry, contact_lost, is_fatal, pause};
+use crate::api::retry::{LoopMonitor, Retry, contact_lost, has_lost_contact, is_fatal, pause};
 use crate::api::{Session, Store};
 use crate::base::time::timeouts;
 use crate::coordination::guard::LockGuard;
@@ -132,7 +132,7 @@ enum TenureEnd<T, E> {
 }
 
 /// Runs one tenure after the other.
-pub(super) async fn run_tenures<S, F, T, E, K>(
+pub(super) async fn run_tenures<S, F, T, E>(
     running: EndOnDrop,
     log: RoleLog,
     mut serve: S,
@@ -141,7 +141,7 @@ where
     S: FnMut(Tenure) -> F,
     F: Future<Output = Result<T, TenureError<E>>>,
     T: Default,
-    E: WorkError<K>,
+    E: From<Error> + Display,
 {
     let control = &running.0;
     let mut retry = control.monitor.retry();
@@ -175,8 +175,14 @@ where
         let has_lost_role = control.has_gained() && matches!(end, TenureEnd::Failed(_));
         let held_for = control.end_role(&end.reason());
 
+        let mut on_failure = options.on_failure.unwrap_or(options.default_on_failure);
+        let has_error = matches!(end, TenureEnd::Failed(TenureError::Work(WorkFailure::Error(_))));
+        // The requests of the work fail during an outage, which must not end all loops.
+        if has_error && on_failure == OnFailure::End && has_lost_contact(&store).await {
+            on_failure = OnFailure::Retry;
+        }
         // Decide first, so that the status shows an error while the session is still closing.
-        let next = decide_after(end, control, &log, &mut retry);
+        let next = decide_after(end, on_failure, control, &log, &mut retry);
         if let Ok(session) = opened {
             if options.bridges_losses && has_lost_role && next.is_continue() {
                 session.orphan();
@@ -258,9 +264,9 @@ impl<T, E> TenureEnd<T, E> {
     }
 
     /// Returns why the role has ended, for the log.
-    fn reason<K>(&self) -> String
+    fn reason(&self) -> String
     where
-        E: WorkError<K>,
+        E: Display,
     {
         match self {
             Self::Finished(_) => "the work has returned".to_owned(),
@@ -273,13 +279,15 @@ impl<T, E> TenureEnd<T, E> {
     }
 }
 
-fn describe_failure<E: WorkError<K>, K>(failure: &WorkFailure<E>) -> String {
-    failure.text(|error| describe_error(error.as_error()))
+fn describe_failure<E: Display>(failure: &WorkFailure<E>) -> String {
+    // The alternate form of an `anyhow::Error` includes its causes.
+    failure.text(|error| format!("{error:#}"))
 }
 
 /// Returns the result of the loop if it must end after this tenure. Otherwise reports any error.
-fn decide_after<T: Default, E: WorkError<K>, K>(
+fn decide_after<T: Default, E: From<Error> + Display>(
     end: TenureEnd<T, E>,
+    on_failure: OnFailure,
     control: &RoleControl,
     log: &RoleLog,
     retry: &mut Retry,
@@ -295,7 +303,7 @@ fn decide_after<T: Default, E: WorkError<K>, K>(
         }
         TenureEnd::Failed(TenureError::Role(error)) => Some(error),
         TenureEnd::Failed(TenureError::Work(failure)) => {
-            if must_end_after(&failure, control.options().on_failure) {
+            if on_failure == OnFailure::End {
                 return ControlFlow::Break(Err(failure));
             }
             let text = describe_failure(&failure);
@@ -318,16 +326,6 @@ fn decide_after<T: Default, E: WorkError<K>, K>(
     }
     let Some(error) = error else { return ControlFlow::Continue(()) };
     retry.check(error).map_or_else(fail, ControlFlow::Continue)
-}
-
-/// Returns whether a failure of the work ends its loop. An error that the loop would survive in its
-/// own requests never does, because an outage of the cluster would otherwise end all loops.
-fn must_end_after<E: WorkError<K>, K>(failure: &WorkFailure<E>, policy: FailurePolicy) -> bool {
-    match failure {
-        _ if policy == FailurePolicy::Retry => false,
-        WorkFailure::Error(error) => store_error_kind(error.as_error()).is_none_or(is_fatal),
-        WorkFailure::Panic(_) => true,
-    }
 }
 
 /// Releases the role by closing its session. Waits only while the cluster can respond.

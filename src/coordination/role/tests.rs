@@ -9,6 +9,9 @@ use crate::api::tests::fake::stepping::{all_keys, notify_and_poll, poll_once, re
 use crate::api::tests::fake::{FakeMode, FakeNode};
 use crate::coordination::LockGuard;
 use crate::error::{ErrorKind, Result};
+use crate::mvcc::KeyRange;
+use crate::state_machine::Command;
+use crate::state_machine::txn::DeleteCommand;
 
 const MS: Duration = Duration::from_millis(1);
 const GRACE: Duration = Duration::from_secs(2);
@@ -33,11 +36,12 @@ fn the_pause_grows_to_a_bound_and_is_short_again_after_a_success() {
     let (node, store) = responding_node();
     let runs = Cell::new(0);
     let run_time = Cell::new(Duration::ZERO);
-    let mut role = store.lock("l").hold(async |_| {
+    let role = store.lock("l").hold(async |_| {
         runs.set(runs.get() + 1);
         node.advance_clock(run_time.take());
         Err::<(), _>(Error::new(ErrorKind::Timeout, "no majority"))
     });
+    let mut role = role.on_failure(OnFailure::Retry);
     assert!(poll_once(&mut role).is_none());
     for (run, pause) in (1..).zip([100, 200, 400, 800, 1600, 3200, 5000, 5000, 100, 200]) {
         assert!(advance(&node, MS * (pause - 1), &mut role).is_none());
@@ -91,13 +95,14 @@ fn only_a_holder_has_a_grace_period() {
 
 /// REC-60
 #[test]
-fn a_stop_reports_only_errors_that_are_not_transient() {
+fn a_stop_returns_an_error_of_the_work_only_if_failures_end_the_loop() {
     let (_, store) = responding_node();
-    for (kind, is_ok) in [(ErrorKind::Timeout, true), (ErrorKind::Invalid, false)] {
-        let mut role = store.lock("l").hold(async |guard| {
+    for (on_failure, is_ok) in [(OnFailure::Retry, true), (OnFailure::End, false)] {
+        let role = store.lock("l").hold(async |guard| {
             guard.stopping().await;
-            Err::<(), _>(Error::new(kind, "an error of the work"))
+            Err::<(), _>(Error::new(ErrorKind::Timeout, "an error of the work"))
         });
+        let mut role = role.on_failure(on_failure);
         assert!(poll_once(&mut role).is_none());
         role.handle().stop();
         assert_eq!(poll_once(&mut role).unwrap().is_ok(), is_ok);
@@ -212,6 +217,43 @@ fn work_that_releases_the_role_is_not_repeated() {
     assert_eq!(*ends.borrow(), 2);
 }
 
+/// REC-92: The work finds out about the loss before its loop, in a write or in its release.
+#[test]
+fn an_error_after_the_loss_of_the_guard_does_not_end_the_loop() {
+    for releases in [false, true] {
+        let (node, store) = responding_node();
+        let runs = Cell::new(0);
+        let mut role = store.lock("l").hold(async |guard| -> Result<u32> {
+            runs.set(runs.get() + 1);
+            if runs.get() == 1 {
+                let range = KeyRange::key(guard.key().clone());
+                node.apply_write(&Command::Delete(DeleteCommand { range, prev: false }));
+            }
+            if releases {
+                guard.release().then(store.put("k", "")).await?;
+            } else {
+                guard.store().put("k", "").await?;
+            }
+            Ok(runs.get())
+        });
+        assert!(poll_once(&mut role).is_none(), "releases: {releases}");
+        assert_eq!(advance(&node, MS * 100, &mut role).unwrap().unwrap(), Some(2));
+    }
+}
+
+/// REC-92
+#[test]
+fn an_error_after_the_release_by_the_work_ends_the_loop() {
+    let (_, store) = responding_node();
+    let mut role = store.lock("l").hold(async |guard| {
+        let fenced = guard.store().clone();
+        guard.release().await?;
+        fenced.put("k", "").await
+    });
+    assert_eq!(poll_once(&mut role).unwrap().unwrap_err().kind(), ErrorKind::Lost);
+    assert!(is_released(&store));
+}
+
 /// REC-92
 #[test]
 fn a_panic_releases_the_role() {
@@ -238,10 +280,11 @@ fn a_stall_timeout_has_a_minimum() {
 #[test]
 fn the_status_shows_an_error_while_the_session_is_closing() {
     let (node, store) = responding_node();
-    let mut role = store.lock("l").hold(async |_| {
+    let role = store.lock("l").hold(async |_| {
         node.set_mode(FakeMode::Hold);
         Err::<(), _>(Error::new(ErrorKind::Timeout, "no majority"))
     });
+    let mut role = role.on_failure(OnFailure::Retry);
     assert!(poll_once(&mut role).is_none());
     assert_eq!(role.handle().status().obstacle.as_deref(), Some("no majority"));
 }

@@ -1,6 +1,7 @@
 //! Every kind of error against every loop.
 
 use std::cell::Cell;
+use std::fmt::Display;
 use std::future::{pending, poll_fn};
 use std::task::Poll;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse};
 use crate::base::alarm::{Alarm, AlarmKind};
 use crate::base::codec::{ByteReader, Encode};
 use crate::base::time::Instant;
-use crate::coordination::{GroupValue, HolderOptions, Observed, RoleHandle, RoleLoop, WorkError};
+use crate::coordination::{GroupValue, HolderOptions, Observed, OnFailure, RoleHandle, RoleLoop};
 use crate::error::{Error, ErrorKind, Result};
 use crate::requests::{Backend, Request, Scheduler};
 use crate::{KeyRange, Store};
@@ -218,20 +219,18 @@ fn only_the_listed_kinds_end_a_loop_that_reads() {
 #[derive(Debug, thiserror::Error)]
 enum ServiceError {
     #[error(transparent)]
-    Transparent(#[from] Error),
-    #[error("the store has failed")]
-    Sourced(#[source] Error),
-    #[error(transparent)]
-    Other(anyhow::Error),
-    #[error("{0}")]
-    Own(String),
+    Store(#[from] Error),
+    #[error("broken")]
+    Own,
 }
 
 /// Returns whether `lead` and `hold` end if their work returns the result of `fail`.
-fn ends_roles<E: WorkError<K>, K>(fail: impl Fn() -> E) -> bool {
+fn ends_roles<E: From<Error> + Display>(fail: impl Fn() -> E) -> bool {
     let (node, store) = responding_node();
-    let lead =
-        settle(&node, &mut store.election("e").lead("", async |_| Err(fail())).end_on_failure());
+    let lead = settle(
+        &node,
+        &mut store.election("e").lead("", async |_| Err(fail())).on_failure(OnFailure::End),
+    );
     let hold = settle(&node, &mut store.lock("l").hold(async |_| Err::<(), _>(fail())));
     assert_eq!(lead.is_some(), hold.is_some());
     lead.is_some()
@@ -239,20 +238,28 @@ fn ends_roles<E: WorkError<K>, K>(fail: impl Fn() -> E) -> bool {
 
 /// REC-92
 #[test]
-fn an_error_of_the_store_counts_alike_in_every_wrapper() {
-    for (kind, ends) in all_kinds() {
+fn every_error_of_the_work_ends_a_loop_that_ends_on_failures() {
+    for (kind, _) in all_kinds() {
         let error = || Error::new(kind, "an error of the store");
         let results = [
             ends_roles(error),
-            ends_roles(|| ServiceError::Transparent(error())),
-            ends_roles(|| ServiceError::Sourced(error())),
-            ends_roles(|| ServiceError::Other(error().into())),
-            ends_roles(|| anyhow::Error::from(ServiceError::Transparent(error())).context("step")),
-            ends_roles(|| Box::<dyn std::error::Error>::from(std::io::Error::other(error()))),
+            ends_roles(|| ServiceError::Store(error())),
+            ends_roles(|| anyhow::Error::from(error()).context("step")),
+            ends_roles(|| Box::<dyn std::error::Error>::from(error())),
         ];
-        assert_eq!(results, [ends; 6], "{kind:?}");
-        assert!(ends_roles(|| ServiceError::Own(error().to_string())), "{kind:?}");
+        assert_eq!(results, [true; 4], "{kind:?}");
     }
+    assert!(ends_roles(|| ServiceError::Own));
+}
+
+/// REC-93
+#[test]
+fn a_loop_reports_the_causes_of_an_error() {
+    let (node, store) = responding_node();
+    let fail = || anyhow::anyhow!("the disk is full").context("cannot export");
+    let mut lead = store.election("e").lead("", async |_| Err(fail()));
+    assert!(settle(&node, &mut lead).is_none());
+    assert_eq!(lead.handle().status().obstacle.unwrap(), "cannot export: the disk is full");
 }
 
 /// The ways in which work can fail.
@@ -293,19 +300,25 @@ fn no_failure_of_the_work_ends_a_leader_or_a_holder_that_retries() {
         check_retries(&node, &store, store.election("e").lead("", async |_| Err(fail())));
         let (node, store) = responding_node();
         let hold = store.lock("l").hold(async |_| Err::<(), _>(fail()));
-        check_retries(&node, &store, hold.retry_on_failure());
+        check_retries(&node, &store, hold.on_failure(OnFailure::Retry));
     }
 }
 
-/// REC-92
+/// REC-76, REC-92
 #[test]
-fn the_option_to_end_wins_in_any_order() {
+fn the_last_choice_of_the_caller_overrides_every_default() {
+    use OnFailure::{End, Retry};
+
     let (node, store) = responding_node();
     let hold = || store.lock("l").hold(async |_| Err::<(), _>(Error::invalid("broken")));
-    for mut hold in
-        [hold().end_on_failure().retry_on_failure(), hold().retry_on_failure().end_on_failure()]
-    {
-        assert!(settle(&node, &mut hold).unwrap().unwrap_err().is_invalid());
+    for (mut hold, ends) in [
+        (hold().retry_by_default(), false),
+        (hold().on_failure(End).retry_by_default(), true),
+        (hold().retry_by_default().on_failure(End), true),
+        (hold().on_failure(End).on_failure(Retry), false),
+        (hold().on_failure(Retry).on_failure(End), true),
+    ] {
+        assert_eq!(settle(&node, &mut hold).is_some(), ends);
     }
 }
 
@@ -375,7 +388,8 @@ fn unpolled_loops(node: &FakeNode) -> Vec<String> {
 fn of_two_leaders_in_one_task_the_alarm_names_the_one_that_cannot_run() {
     let (node, store) = responding_node();
     let previous = store.session(LONG_TTL).wait().unwrap();
-    let previous = Cell::new(Some(store.election("b").campaign(&previous, "").wait().unwrap()));
+    let previous =
+        Cell::new(Some(store.election("b").campaign("").session(&previous).wait().unwrap()));
     let second = store.election("b").lead("", async |_| pending::<Result<()>>().await);
     let handle = second.handle();
     let seen = Cell::new(None);

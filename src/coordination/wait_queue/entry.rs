@@ -14,7 +14,7 @@ use crate::api::{
 use crate::base::ids::Revision;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 
 /// A key in a wait queue, with what this process knows about it.
 ///
@@ -183,7 +183,12 @@ impl WaitQueueEntry {
         let Some(LeavingEntry { deletion, hold: _hold }) = self.start_leaving() else {
             return Err(self.lost_error());
         };
-        txn.run(deletion, context).await
+        let result = txn.run(deletion, context).await;
+        if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Lost) {
+            // The entry was lost before the release, so a `RoleLoop` must run its work again.
+            self.released_by_work.store(false, Ordering::SeqCst);
+        }
+        result
     }
 
     /// Returns the deletion for the caller to run, or `None` if one was already requested.

@@ -387,6 +387,7 @@ impl Driver {
             Request::Timer
             | Request::Pause
             | Request::ContactLoss
+            | Request::ContactCheck
             | Request::MembersChanged(_)
             | Request::AttributesChanged(_) => {
                 self.waiters.add(pending, self.core.machine(), mailbox, &mut self.responses);

@@ -191,6 +191,7 @@ impl Mailbox {
                 | Request::Leave
                 | Request::Pause
                 | Request::ContactLoss
+                | Request::ContactCheck
                 | Request::Values { is_limited: false, .. }
         );
         let has_reserve = || match &request {

@@ -28,6 +28,8 @@ pub(super) struct Waiters {
     /// How long a node may be disconnected before it has lost contact. It notices a missing Raft
     /// leader within two election timeouts, and an ordinary election ends soon after that.
     max_disconnection: Duration,
+    /// Whether the node had been disconnected for `max_disconnection` in the last iteration.
+    has_lost_contact: bool,
     /// Callers that wait for the member list to reach a version. The version takes the place of a
     /// timer's deadline.
     members: Timers<u64>,
@@ -47,6 +49,7 @@ impl Waiters {
             contact_loss: Timers::default(),
             connected_at: Instant::default(),
             max_disconnection: timeouts::DISCONNECTION.of(election_timeout),
+            has_lost_contact: false,
             members: Timers::default(),
             attributes: Timers::default(),
             turns: TurnWaiters::default(),
@@ -72,6 +75,10 @@ impl Waiters {
             Request::Lookup(_) => return self.add_lookup(pending, machine, responses),
             Request::Pause => return self.pauses.add_unlimited(deadline, pending.response),
             Request::ContactLoss => return self.contact_loss.add_unlimited((), pending.response),
+            Request::ContactCheck => {
+                let response = Response::of_contact_check(self.has_lost_contact);
+                return responses.end_wait(pending.response, response);
+            }
             Request::Timer => self.timers.add(deadline, pending.response, limit),
             Request::MembersChanged(after) => {
                 // Saturate, because the caller can pass `u64::MAX`. No member list ever reaches
@@ -150,7 +157,9 @@ impl Waiters {
         }
         if core.has_contact() {
             self.connected_at = now;
-        } else if now.since(self.connected_at) >= self.max_disconnection {
+        }
+        self.has_lost_contact = now.since(self.connected_at) >= self.max_disconnection;
+        if self.has_lost_contact {
             for watcher in self.contact_loss.take_all() {
                 responses.end_wait(watcher, Response::Done);
             }

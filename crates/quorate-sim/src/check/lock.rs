@@ -148,24 +148,6 @@ impl WaitQueues {
         Ok(())
     }
 
-    /// Checks a response in which a client resumed its leadership with its earlier `token`.
-    ///
-    /// The key must still have existed at `since`, the newest revision at the time of the request.
-    pub fn check_resumed(
-        model: &Model,
-        name: &QueueName,
-        key: &[u8],
-        token: Revision,
-        since: Revision,
-    ) -> CheckOutcome {
-        let mut own = entries(model, name).filter(|(created, _)| created.at.0 == token);
-        if own.any(|(_, deleted_at)| deleted_at.is_some_and(|deleted_at| deleted_at <= since)) {
-            return Err(format!("REC-24: {token} of {name:?} was deleted before it was resumed"));
-        }
-        let checked = check_could_hold(model, name, HoldMode::Exclusive, key, token);
-        checked.map_err(|message| format!("REC-24: {message}"))
-    }
-
     /// Records that a guard is about to write this value to the fenced key of its wait queue.
     pub fn begin_write(&mut self, name: &QueueName, mode: HoldMode, token: Revision, value: Bytes) {
         let name = name.clone();

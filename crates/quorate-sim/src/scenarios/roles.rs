@@ -8,12 +8,11 @@ use parking_lot::Mutex;
 
 use super::Scenario;
 use crate::rng::SimRng;
-use crate::selftest::workload::loops::TransparentError;
 use crate::{Builder, Cluster, Seed};
 use quorate::election::Observed;
 use quorate::internals::{repetitions, sample};
 use quorate::lock::LockGuard;
-use quorate::role::{RoleHandle, RoleLoop};
+use quorate::role::{OnFailure, RoleHandle, RoleLoop};
 use quorate::{Access, Config, Error, ErrorKind, Result, Store};
 
 const MS: Duration = Duration::from_millis(1);
@@ -226,20 +225,46 @@ fn the_shortest_session_always_has_time_for_an_election_before_its_warning() {
     }
 }
 
-/// REC-92
+/// REC-44: The session lasts, so only the guard reports the loss.
 #[test]
-fn a_holder_survives_an_error_of_the_store_in_a_transparent_wrapper() {
+fn the_work_of_a_leader_is_dropped_with_its_key() {
     let scenario = Scenario::of(builder(7));
-    let attempts = Arc::new(Mutex::new(0));
-    let hold = scenario.store(&scenario.leader).lock("l").hold(async move |_| {
-        let mut attempts = attempts.lock();
-        *attempts += 1;
-        match *attempts {
-            1 => Err(TransparentError(Error::new(ErrorKind::Unavailable, "no quorum"))),
-            later => Ok(later),
-        }
-    });
-    assert_eq!(scenario.wait(hold).unwrap(), Some(2));
+    let work = StubbornWork::new(&scenario);
+    let leading = work.clone();
+    let store = Host::Follower.store(&scenario);
+    let election = store.election("e");
+    scenario.start(election.lead("", async move |_| leading.run(pending::<()>()).await));
+    let leader = scenario.wait(election.leader()).unwrap().unwrap();
+    assert_eq!(work.times().dropped_at, None);
+    scenario.wait(store.delete(leader.key)).unwrap();
+    scenario.run(SECOND);
+    assert!(work.times().dropped_at.is_some());
+}
+
+/// REC-92: The session outlasts the outage, so the guard is not lost.
+#[test]
+fn an_error_ends_a_holder_only_while_it_has_contact() {
+    for host in HOSTS {
+        let scenario = Scenario::of(builder(7));
+        let cluster = scenario.cluster.clone();
+        let hold = host.store(&scenario).lock("l").hold(async move |_| {
+            cluster.clock().sleep(TTL).await;
+            Err::<(), _>(Error::new(ErrorKind::Timeout, "an error of the work"))
+        });
+        let handle = hold.handle();
+        let result = scenario.start(hold.ttl(TTL * 100));
+        scenario.run(SECOND);
+        host.cut_off(&scenario);
+        scenario.run(TTL);
+        let status = handle.status();
+        assert!(status.errors > 0 && !status.has_ended, "{host:?}: {status:?}");
+
+        scenario.cluster.heal();
+        scenario.run(TTL * 4);
+        let error = result.lock().take().expect("the loop has not ended").unwrap_err();
+        assert_eq!(error.to_string(), "an error of the work", "{host:?}");
+        assert_eq!(handle.status().gains, 2, "{host:?}");
+    }
 }
 
 /// REC-60
@@ -299,7 +324,8 @@ fn work_without_progress_loses_its_role_but_not_before_its_deadline() {
         ];
         let other = &scenario.others[1];
         let session = scenario.wait(scenario.store(other).session(TTL)).unwrap();
-        let successor = scenario.start(scenario.store(other).election("e").campaign(&session, ""));
+        let successor =
+            scenario.start(scenario.store(other).election("e").campaign("").session(&session));
 
         // The renewals stop after 32 s, and the last one was at most a third of the TTL earlier.
         scenario.run(SECOND * 38);
@@ -334,7 +360,7 @@ fn an_observer_that_is_cut_off_reports_that_the_leader_is_unknown() {
         let scenario = Scenario::of(builder(seed));
         let other = scenario.store(&scenario.others[1]);
         let session = scenario.wait(other.session(TTL * 100)).unwrap();
-        let leader = scenario.wait(other.election("e").campaign(&session, "old")).unwrap();
+        let leader = scenario.wait(other.election("e").campaign("old").session(&session)).unwrap();
         let seen = observe(&scenario, &host.store(&scenario));
         host.cut_off(&scenario);
         scenario.run(SECOND * 3);
@@ -444,7 +470,7 @@ async fn run_replica(cluster: Cluster, name: String, delay: Duration, work_time:
         clock.sleep(delay).await;
         cluster.begin_stop(&name).unwrap();
     };
-    lead.end_on_failure().until(signal).await.unwrap();
+    lead.on_failure(OnFailure::End).until(signal).await.unwrap();
     cluster.clone().close(&name, CLOSE_TIMEOUT).await.unwrap();
 }
 
@@ -523,7 +549,7 @@ fn a_process_is_the_leader_only_while_its_own_leadership_lasts() {
         let election = store.scoped("s/").election("e");
         let campaign = || {
             let session = scenario.wait(store.session(TTL)).unwrap();
-            scenario.wait(election.campaign(&session, "")).unwrap()
+            scenario.wait(election.campaign("").session(&session)).unwrap()
         };
         assert!(!election.is_leader());
         let deposed = campaign();

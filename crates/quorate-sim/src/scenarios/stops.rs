@@ -83,7 +83,7 @@ fn the_guards_of_a_stopping_node_have_one_grace_period_together() {
         let session = scenario.session(&scenario.leader);
         scenario.wait(store.queue("q").enqueue("")).unwrap();
         let guard = scenario.wait(store.lock("l").acquire()).unwrap();
-        let job = scenario.wait(store.queue("q").claim(&session)).unwrap();
+        let job = scenario.wait(store.queue("q").claim().session(&session)).unwrap();
         let waiter = scenario.start(store.lock("l").acquire());
         let notices = [guard.stopping(), job.stopping()].map(|notice| scenario.start(notice));
         assert!(!guard.is_stopping() && notices.iter().all(|notice| notice.lock().is_none()));
@@ -116,7 +116,6 @@ fn the_guards_of_a_stopping_node_have_one_grace_period_together() {
 enum Role {
     Lead,
     LeadWithSession,
-    Run,
     Hold,
     Job,
     Shard,
@@ -174,7 +173,6 @@ impl Work {
                     .until(stop)
                     .await
             }
-            Role::Run => election.campaign(&store.session(TTL).await?, "").await?.run(lead).await?,
             Role::Hold => {
                 let lock = store.lock("l");
                 let hold = lock
@@ -240,15 +238,11 @@ fn time_of_hand_over(host: Host, role: Role, end: End, asks: bool) -> Duration {
 /// REC-87
 #[test]
 fn dropped_work_keeps_its_role_until_the_deadline_that_it_was_given() {
-    let roles = [Role::Lead, Role::LeadWithSession, Role::Run, Role::Hold, Role::Job, Role::Shard];
+    let roles = [Role::Lead, Role::LeadWithSession, Role::Hold, Role::Job, Role::Shard];
     let hosts = [Host::Follower, Host::Client];
     let cases = hosts.into_iter().flat_map(|host| roles.map(|role| (host, role)));
-    for (host, role) in sample(5, cases) {
+    for (host, role) in sample(4, cases) {
         for end in [End::Grace, End::LoopDropped, End::Close, End::Return] {
-            // `run` has no stop of its own, and its leadership is the guard of a direct call.
-            if role == Role::Run && end != End::LoopDropped {
-                continue;
-            }
             for asks in [true, false] {
                 let time = time_of_hand_over(host, role, end, asks);
                 let allowed = match end {
@@ -297,19 +291,17 @@ fn only_the_shards_whose_work_has_asked_wait_for_their_deadline() {
 /// REC-87
 #[test]
 fn an_outranked_leader_keeps_its_role_until_the_deadline_of_its_dropped_work() {
-    for role in [Role::Lead, Role::Run] {
-        let scenario = Scenario::of(builder(7));
-        let first = Work::new(&scenario, true, false);
-        let store = scenario.store(&scenario.leader);
-        scenario.start(Box::pin(first.in_role(role, store, pending::<()>())));
-        let preferred = scenario.store(&scenario.others[0]).election("e").priority(1);
-        let session = scenario.session(&scenario.others[0]);
-        let elected = scenario.start(preferred.preempt_delay(MS).campaign(&session, ""));
-        scenario.run(TTL - SECOND);
-        assert!(elected.lock().is_none(), "{role:?}");
-        scenario.run(SECOND);
-        assert!(elected.lock().is_some(), "{role:?}");
-    }
+    let scenario = Scenario::of(builder(7));
+    let first = Work::new(&scenario, true, false);
+    let store = scenario.store(&scenario.leader);
+    scenario.start(Box::pin(first.in_role(Role::Lead, store, pending::<()>())));
+    let preferred = scenario.store(&scenario.others[0]).election("e").priority(1);
+    let session = scenario.session(&scenario.others[0]);
+    let elected = scenario.start(preferred.preempt_delay(MS).campaign("").session(&session));
+    scenario.run(TTL - SECOND);
+    assert!(elected.lock().is_none());
+    scenario.run(SECOND);
+    assert!(elected.lock().is_some());
 }
 
 /// REC-80, REC-87: A step on another thread has the session of a dropped leader, or a guard of it.

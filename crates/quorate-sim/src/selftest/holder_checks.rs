@@ -203,21 +203,6 @@ impl HolderChecks {
         self.add_guard(name, mode, holder, guard);
     }
 
-    /// Checks and records that a client resumed a leadership.
-    ///
-    /// `since` is the revision that was newest when the client made the call.
-    pub(crate) fn check_resumed(
-        &self,
-        name: &QueueName,
-        key: &[u8],
-        holder: LeaseHolder,
-        since: Revision,
-        guard: &Arc<dyn Guard>,
-    ) {
-        self.check(|_, model| WaitQueues::check_resumed(model, name, key, guard.token(), since));
-        self.add_guard(name, HoldMode::Exclusive, holder, guard);
-    }
-
     /// Checks and records that a client entered a double barrier for `count` participants.
     pub(crate) fn check_entered(
         &self,

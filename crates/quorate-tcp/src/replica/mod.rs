@@ -198,7 +198,7 @@ impl Replica {
     /// - The node halts.
     /// - A [`Task`] ends.
     /// - A loop [ends with an error](quorate::role#errors), because its arguments are wrong or it
-    ///   has the option [`end_on_failure`](quorate::role::RoleLoop::end_on_failure).
+    ///   has the option [`OnFailure::End`](quorate::role::OnFailure::End).
     ///
     /// A stop has these steps:
     ///

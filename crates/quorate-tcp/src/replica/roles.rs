@@ -63,7 +63,7 @@ where
     E: From<Error>,
 {
     async fn run_in(self, replica: &Replica) -> Result<(), E> {
-        run_loop(replica, self.handle(), self.retry_on_failure()).await
+        run_loop(replica, self.handle(), self.retry_by_default()).await
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use quorate::alarm::AlarmKind;
+use quorate::role::OnFailure;
 use quorate::{Config, LocalNetwork, Node};
 
 use super::environment::read_settings;
@@ -190,7 +191,7 @@ async fn a_replica_stops_when_the_application_asks_or_a_loop_has_wrong_arguments
             leader.stopping().await;
             leader.store().put("checkpoint", "").await.map(drop)
         });
-        let result = replica.run(lead.end_on_failure()).await;
+        let result = replica.run(lead.on_failure(OnFailure::End)).await;
         assert_eq!(
             result.map_err(|error| error.is_invalid()),
             if name.is_empty() { Err(true) } else { Ok(()) }
@@ -304,7 +305,8 @@ async fn a_spawned_task_runs_beside_blocking_work_and_its_end_stops_the_replica(
         response.recv_timeout(TIMEOUT).unwrap();
         Ok(())
     });
-    let error = replica.run::<quorate::Error>((lead.end_on_failure(), server)).await.unwrap_err();
+    let error =
+        replica.run::<quorate::Error>((lead.on_failure(OnFailure::End), server)).await.unwrap_err();
     assert_eq!(error.kind(), quorate::ErrorKind::Timeout);
 }
 

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 
 use super::*;
+use crate::coordination::role::{OnFailure, StopSignal};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The first pause between two campaigns.
@@ -52,13 +53,13 @@ fn a_leader_can_use_its_own_session() {
     jobs.enqueue("sweep").wait().unwrap();
     let work = |leadership: &Leadership| -> Result<LeaseId> {
         let session = leadership.session();
-        jobs.claim(session).wait()?.ack().wait()?;
+        jobs.claim().session(session).wait()?.ack().wait()?;
         leadership.resign().wait()?;
         assert!(!session.is_lost(), "resigning does not end the session");
         Ok(session.lease())
     };
     let session = open_session(&store);
-    let leadership = store.election("e").campaign(&session, "one").wait().unwrap();
+    let leadership = store.election("e").campaign("one").session(&session).wait().unwrap();
     assert_eq!(work(&leadership).unwrap(), session.lease());
     drop(leadership);
     assert!(!session.is_lost(), "dropping the leadership does not end the session");
@@ -101,7 +102,7 @@ fn an_error_that_cannot_pass_ends_the_candidate() {
     let failed = store
         .election("e")
         .lead("one", async |_| -> Result<()> { Err(Error::invalid("an error of the work")) });
-    assert!(failed.end_on_failure().wait().unwrap_err().is_invalid());
+    assert!(failed.on_failure(OnFailure::End).wait().unwrap_err().is_invalid());
     assert_eq!(count_candidates(&store), 0);
 }
 
@@ -110,12 +111,12 @@ fn an_error_that_cannot_pass_ends_the_candidate() {
 fn a_priority_displaces_others_only_after_its_delay() {
     let (node, store) = responding_node();
     let session = store.session(PAUSE * 1000).wait().unwrap();
-    let mut leader = store.election("e").campaign(&session, "first").wait().unwrap();
+    let mut leader = store.election("e").campaign("first").session(&session).wait().unwrap();
     // Work that has such a signal must be stopping as soon as it learns that it is outranked.
-    leader.guard.stop_signal();
-    let mut usual = store.election("e").campaign(&session, "usual");
+    leader.guard.set_stop(&StopSignal::default());
+    let mut usual = store.election("e").campaign("usual").session(&session);
     let preferred = store.election("e").priority(1).preempt_delay(PAUSE * 10);
-    let mut preferred = preferred.campaign(&session, "preferred");
+    let mut preferred = preferred.campaign("preferred").session(&session);
     let mut outranked = leader.outranked();
     for (span, is_outranked) in [(Duration::ZERO, false), (PAUSE * 9, false), (PAUSE, true)] {
         node.advance_clock(span);
@@ -129,38 +130,70 @@ fn a_priority_displaces_others_only_after_its_delay() {
     notify_and_poll(&node, &mut preferred).unwrap().unwrap().resign().wait().unwrap();
 }
 
-/// REC-17, REC-24
+/// REC-17
 #[test]
 fn a_candidate_that_leads_during_its_delay_keeps_its_priority() {
     let (_, store) = responding_node();
     let session = open_session(&store);
-    let leader = store.election("e").priority(5).campaign(&session, "one").wait().unwrap();
+    let leader = store.election("e").priority(5).campaign("one").session(&session).wait().unwrap();
     assert!(leader.key().ends_with(b"-w5"));
-    let resumed = store.election("e").resume(&session, leader.key().clone(), leader.token());
-    let resumed = resumed.wait().unwrap();
     let lower = store.election("e").priority(4).preempt_delay(Duration::ZERO);
-    let mut lower = lower.campaign(&session, "two");
+    let mut lower = lower.campaign("two").session(&session);
     assert!(poll_once(&mut lower).is_none());
-    for leadership in [&leader, &resumed] {
-        assert!(!leadership.outranked().wait_timeout(Duration::ZERO));
-    }
+    assert!(!leader.outranked().wait_timeout(Duration::ZERO));
 }
 
 /// REC-74
 #[test]
-fn the_work_of_a_single_leadership_is_asked_to_stop_before_its_session_expires() {
+fn the_work_of_a_leader_is_asked_to_stop_before_its_session_expires() {
     let (node, store) = responding_node();
-    let session = open_session(&store);
-    let leadership = store.election("e").campaign(&session, "one").wait().unwrap();
-    let mut run = pin!(leadership.run(async |leadership| {
+    let was_lost = Cell::new(None);
+    let mut lead = store.election("e").lead("one", async |leadership| -> Result<()> {
         leadership.stopping().await;
-        leadership.is_lost()
-    }));
-    assert!(poll_once(&mut run).is_none());
-    node.advance_clock(PAUSE * 87);
-    assert!(poll_once(&mut run).is_none());
+        was_lost.set(Some(leadership.is_lost()));
+        pending().await
+    });
+    for (span, expected) in [(Duration::ZERO, None), (PAUSE * 87, None), (PAUSE, Some(false))] {
+        node.advance_clock(span);
+        assert!(poll_once(&mut lead).is_none());
+        assert_eq!(was_lost.get(), expected);
+    }
+}
+
+/// REC-44: The cluster is unreachable, so the loop must not wait for its resignation.
+#[test]
+fn the_work_of_a_disconnected_leader_is_dropped_at_the_deadline() {
+    let (node, store) = responding_node();
+    let witness = Arc::new(());
+    let mut lead = store.election("e").lead("one", async |_| -> Result<()> {
+        let _witness = Arc::clone(&witness);
+        pending().await
+    });
+    assert!(poll_once(&mut lead).is_none());
+    assert_eq!(Arc::strong_count(&witness), 2);
+    node.set_mode(FakeMode::Hold);
+    node.advance_clock(secs(10));
+    assert!(notify_and_poll(&node, &mut lead).is_none());
+    assert_eq!(Arc::strong_count(&witness), 1);
+}
+
+/// REC-44: Another leader may have worked meanwhile, so the result of the work does not count.
+#[test]
+fn work_that_returns_after_a_loss_runs_again() {
+    let (node, store) = responding_node();
+    let terms = Cell::new(0);
+    let mut lead = store.election("e").lead("one", async |leadership| -> Result<()> {
+        terms.set(terms.get() + 1);
+        if terms.get() == 1 {
+            store.delete(leadership.key().clone()).await?;
+            assert!(leadership.store().put("k", "").await.is_err());
+        }
+        Ok(())
+    });
+    assert!(poll_once(&mut lead).is_none());
     node.advance_clock(PAUSE);
-    assert!(!poll_once(&mut run).unwrap().unwrap());
+    notify_and_poll(&node, &mut lead).unwrap().unwrap();
+    assert_eq!((terms.get(), lead.handle().status().errors), (2, 1));
 }
 
 /// REC-72
@@ -178,8 +211,12 @@ fn an_outranked_leader_is_asked_to_stop_and_has_its_grace_period() {
     assert!(poll_once(&mut lead).is_none());
 
     let session = open_session(&store);
-    let mut better =
-        store.election("e").priority(1).preempt_delay(Duration::ZERO).campaign(&session, "better");
+    let mut better = store
+        .election("e")
+        .priority(1)
+        .preempt_delay(Duration::ZERO)
+        .campaign("better")
+        .session(&session);
     assert!(poll_once(&mut better).is_none());
     assert!(notify_and_poll(&node, &mut lead).is_none());
     assert!(has_saved.get());

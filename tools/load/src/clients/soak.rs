@@ -10,6 +10,7 @@ use std::future::pending;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use quorate::role::OnFailure;
 use quorate::schedule::Schedule;
 use quorate::{KeyRange, Store};
 use serde_json::json;
@@ -185,7 +186,7 @@ async fn take_turns(store: &Store, name: &str, counts: &SoakCounts) -> quorate::
             sleep(HOLD_TIME).await;
             quorate::Result::<()>::Ok(())
         });
-        turn.ttl(TTL).end_on_crash().await?;
+        turn.ttl(TTL).end_on_crash().on_failure(OnFailure::Retry).await?;
         counts.locks.fetch_add(1, Ordering::Relaxed);
     }
 }

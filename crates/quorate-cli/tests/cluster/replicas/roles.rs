@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use quorate::lock::LockGuard;
+use quorate::role::OnFailure;
 use quorate_tcp::internals::{ProcessOutput, ProcessSignal};
 use quorate_tcp::{Replica, Task};
 
@@ -32,7 +33,7 @@ pub(super) async fn scheduler() -> anyhow::Result<()> {
     }
     let election = store.election("scheduler").priority(has_option("preferred").into());
     let lead = election.lead(replica.name(), async |leader| work("lead", &leader).await);
-    let lead = if has_option("ends") { lead.end_on_failure() } else { lead };
+    let lead = if has_option("ends") { lead.on_failure(OnFailure::End) } else { lead };
     let hold = store.lock("export").hold(async |guard| work("hold", &guard).await);
     let task = Task::new(async {
         if has_option("task-reads") {

@@ -89,13 +89,6 @@ impl HolderChecks {
         self.record(|records| records.promises.0.remove(&(grant.name.clone(), grant.token)));
     }
 
-    /// Records that the lease passes to another client, which does not know its deadlines.
-    pub(crate) fn forget_promises(&self, lease: LeaseId) {
-        self.record(|records| {
-            records.promises.0.retain(|_, promise| promise.grant.holder.lease != lease);
-        });
-    }
-
     /// Checks that the deadlines of conflicting grants do not overlap.
     pub(super) fn check_promises(&self) {
         let mut records = self.records.lock();

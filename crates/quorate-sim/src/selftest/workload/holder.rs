@@ -37,7 +37,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use self::election::AbandonedLeadership;
 pub(crate) use self::request::election_names;
 pub(crate) use self::shared::SHARED_TTL_ELECTIONS;
 use super::endpoints::{Endpoint, Endpoints};
@@ -173,11 +172,6 @@ impl HolderWorkload {
 struct SharedByHolders {
     /// Orphaned leases that other clients can adopt.
     orphaned_leases: Mutex<Vec<LeaseId>>,
-    /// Leaderships that other clients can resume.
-    abandoned: Mutex<Vec<AbandonedLeadership>>,
-    /// Keeps the guards of the abandoned leaderships alive, because dropping a guard would delete
-    /// its key.
-    abandoned_guards: Mutex<Vec<Arc<dyn Guard>>>,
     /// The number of clients that are still running and use sessions of their own.
     active_clients: AtomicUsize,
     /// The queues and barriers at which clients are waiting, with one element for each waiting
@@ -214,12 +208,6 @@ struct HeldSession {
     /// Otherwise, the adopting client could end up waiting for a key of its own lease, which the
     /// lease's previous holder has not deleted yet.
     has_waited: bool,
-    /// Whether the session has left a leadership for another client to resume.
-    ///
-    /// That client adopts the lease, so the lease must not be revoked.
-    is_abandoned: bool,
-    /// Whether the session has resumed a leadership, which the previous client may still release.
-    has_resumed: bool,
 }
 
 impl HeldSession {
@@ -230,8 +218,6 @@ impl HeldSession {
             view: SessionView::default(),
             has_leaked_key: false,
             has_waited: false,
-            is_abandoned: false,
-            has_resumed: false,
         }
     }
 
@@ -245,13 +231,6 @@ impl Holder {
         while self.cluster.clock().now() < self.workload.until && !self.cluster.has_failed() {
             self.pause(Duration::from_millis(200)).await;
             let Some(member) = self.draw_endpoint() else { continue };
-            let abandoned = self.shared.abandoned.lock().pop();
-            if let Some(abandoned) = abandoned {
-                let session = member.store.session(Duration::ZERO).lease(abandoned.lease);
-                self.run_session(member, session, Some(abandoned)).await;
-                continue;
-            }
-
             match self.rng.below(10) {
                 0 => self.open_and_cancel(&member).await,
                 1 | 2 => self.grant(&member).await,
@@ -259,12 +238,12 @@ impl Holder {
                     let left = self.shared.orphaned_leases.lock().pop();
                     let Some(lease) = left else { continue };
                     let session = member.store.session(Duration::ZERO).lease(lease);
-                    self.run_session(member, session, None).await;
+                    self.run_session(member, session).await;
                 }
                 kind => {
                     let session = member.store.session(self.ttl());
                     let session = if kind < 6 { session.end_on_crash() } else { session };
-                    self.run_session(member, session, None).await;
+                    self.run_session(member, session).await;
                 }
             }
         }
@@ -390,12 +369,7 @@ impl Holder {
     // ---- sessions
 
     /// Opens a session, uses it for a while and ends it.
-    async fn run_session(
-        &mut self,
-        member: Endpoint,
-        open: OpenSession,
-        abandoned: Option<AbandonedLeadership>,
-    ) {
+    async fn run_session(&mut self, member: Endpoint, open: OpenSession) {
         let Ok(session) = open.timeout(self.workload.timeout).await else { return };
         let lease = session.lease();
         let ttl = session.ttl();
@@ -407,14 +381,6 @@ impl Holder {
         self.note(|| format!("holds {lease} for {ttl:?} at {}", member.name));
 
         let mut held = HeldSession::new(session, member);
-        if let Some(abandoned) = abandoned {
-            held.has_resumed = true;
-            held.has_waited = true;
-            self.resume(&mut held, abandoned).await;
-            self.end_session(held).await;
-            return;
-        }
-
         let end = self.cluster.clock().now()
             + self.rng.duration(Duration::ZERO, self.workload.max_session_time);
         while !held.has_leaked_key && self.cluster.clock().now() < end && !self.cluster.has_failed()
@@ -536,7 +502,6 @@ impl Holder {
     async fn end_session(&mut self, mut held: HeldSession) {
         let lease = held.session.lease();
         match self.rng.below(6) {
-            _ if held.is_abandoned => self.orphan(held),
             0 => self.orphan(held),
             1 => {
                 let member = held.member.clone();

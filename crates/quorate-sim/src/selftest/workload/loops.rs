@@ -33,8 +33,6 @@ use parking_lot::Mutex;
 pub(crate) use self::duty::Duty;
 pub(crate) use self::instance::{LoopInstance, LoopKind};
 pub(crate) use self::plan::LoopPlan;
-#[cfg(test)]
-pub(crate) use self::roles::TransparentError;
 use super::endpoints::{Endpoint, Endpoints};
 use super::waker::when_woken;
 use crate::cluster::Cluster;

@@ -1,12 +1,12 @@
-//! Random use of elections: clients work as leaders, resume leaderships and observe elections.
+//! Random use of elections: clients work as leaders and observe elections.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::lock::HeldGuard;
 use super::request::draw_election;
 use super::{HeldSession, Holder, MAX_WAKE_DELAY};
 use crate::check::election::ObserverHistory;
@@ -14,25 +14,12 @@ use crate::check::lock::{HoldMode, QueueName};
 use crate::cluster::Cluster;
 use crate::coverage::RarePath;
 use crate::rng::SimRng;
-use crate::selftest::holder_checks::{Grant, Guard, HolderChecks, QueueGuard};
+use crate::selftest::holder_checks::{Grant, HolderChecks};
 use crate::selftest::workload::waker::with_timeout;
 use quorate::election::{Leadership, Observed, Observer};
-use quorate::{ErrorKind, LeaseId, Op, Revision, WriteOutcome};
+use quorate::{Op, WriteOutcome};
 
-/// A leadership that its client has stopped using, while the lease still exists.
-///
-/// A client that adopts the lease can resume the leadership.
-pub(super) struct AbandonedLeadership {
-    pub(super) name: QueueName,
-    pub(super) scope: &'static str,
-    pub(super) key: Bytes,
-    pub(super) token: Revision,
-    pub(super) lease: LeaseId,
-    /// Whether the client also dropped the guard, in which case resuming may fail.
-    is_released: bool,
-}
-
-/// The work of a leader. `Leadership::run` drops the work when the leadership is lost.
+/// The work of a leader.
 struct LeaderWork {
     cluster: Cluster,
     checks: HolderChecks,
@@ -41,14 +28,6 @@ struct LeaderWork {
     timeout: Duration,
     /// The values to write, in this order.
     values: Vec<Bytes>,
-    /// Set when the work is complete or dropped.
-    is_finished: Arc<AtomicBool>,
-}
-
-impl Drop for LeaderWork {
-    fn drop(&mut self) {
-        self.is_finished.store(true, Ordering::Relaxed);
-    }
 }
 
 impl LeaderWork {
@@ -75,7 +54,6 @@ impl LeaderWork {
             self.cluster.clock().sleep(duration).await;
         }
         self.check(leadership);
-        self.checks.end_work(&self.grant);
     }
 
     fn check(&self, leadership: &Leadership) {
@@ -87,7 +65,7 @@ impl LeaderWork {
 }
 
 impl Holder {
-    /// Works as a leader until the work ends or a random time limit expires.
+    /// Works as a leader until the work ends, the leader is outranked, or a time limit expires.
     pub(super) async fn run_work(
         &mut self,
         held: &mut HeldSession,
@@ -104,104 +82,36 @@ impl Holder {
             rng: self.rng.fork(),
             grant: Grant { name, mode: HoldMode::Exclusive, token, holder: held.holder() },
             timeout: self.workload.timeout,
-            is_finished: Arc::default(),
         };
 
-        let is_finished = Arc::clone(&work.is_finished);
+        let grant = work.grant.clone();
         let limit = self.rng.duration(Duration::ZERO, held.session.ttl() * 3);
-        let run = leadership.run(async move |leadership: &Leadership| work.run(leadership).await);
-        let mut run = Box::pin(run);
-        let process = held.member.process;
-        match with_timeout(&self.cluster.clock(), limit, run.as_mut()).await {
-            Some(Ok(())) => {}
-            // The leadership is lost. If the session still exists, the cause must be that a
-            // candidate with a higher priority has taken over.
-            Some(Err(error)) if error.kind() == ErrorKind::Lost => {
-                let is_alive = !self.check_session(held) && self.cluster.is_serving(process);
-                if is_alive && !self.checks.leases.lock().has_ended(held.session.lease()) {
-                    self.cluster.record_rare_path(RarePath::LeaderOutranked);
-                }
-            }
-            Some(Err(error)) if self.cluster.is_serving(process) => {
-                self.cluster.fail(format!("REC-25: work fails with {error}"));
-            }
-            Some(Err(_)) => {}
-            // Fail only if the work itself is still running. After the work has ended, `run` may
-            // still need time to delete the key.
-            None if !is_finished.load(Ordering::Relaxed) && self.is_wake_late(held) => {
+        let mut outranked = leadership.outranked();
+        let mut work = Box::pin(work.run(&leadership));
+        // After a freeze, the work can be woken first. So each poll begins with the notice.
+        let run = poll_fn(move |context| match Pin::new(&mut outranked).poll(context) {
+            Poll::Ready(()) => Poll::Ready(None),
+            Poll::Pending => work.as_mut().poll(context).map(Some),
+        });
+        let ended = with_timeout(&self.cluster.clock(), limit, run).await;
+        self.checks.end_work(&grant);
+        let Some(completed) = ended else {
+            if self.is_wake_late(held) {
                 let max_delay = MAX_WAKE_DELAY;
                 self.cluster.fail(format!(
                     "REC-2: leader {token} still works {max_delay:?} after its loss"
                 ));
             }
-            None => {}
+            return;
+        };
+        if leadership.is_lost() {
+            return;
         }
-    }
-
-    // ---- resuming a leadership
-
-    /// Leaves the leadership to a client that adopts the lease.
-    ///
-    /// The guard is normally kept alive, so that another client can resume the leadership. In 20%
-    /// of the cases the guard is dropped at once, so resuming may fail.
-    pub(super) fn abandon(
-        &mut self,
-        held: &mut HeldSession,
-        name: QueueName,
-        scope: &'static str,
-        guard: QueueGuard,
-    ) {
-        let lease = held.session.lease();
-        let key = guard.key().clone();
-        let token = guard.token();
-        self.note(|| format!("leaves the leadership {token} to another client"));
-
-        self.checks.forget_promises(lease);
-        let is_released = self.rng.chance(200_000);
-        self.shared.abandoned.lock().push(AbandonedLeadership {
-            name,
-            scope,
-            key,
-            token,
-            lease,
-            is_released,
-        });
-        if is_released {
-            drop(guard);
-        } else {
-            self.shared.abandoned_guards.lock().push(Arc::new(guard));
+        if completed.is_none() {
+            self.cluster.record_rare_path(RarePath::LeaderOutranked);
         }
-        held.has_leaked_key = true;
-        held.is_abandoned = true;
-    }
-
-    /// Resumes a leadership with a session that has adopted its lease (`REC-24`).
-    pub(super) async fn resume(&mut self, held: &mut HeldSession, abandoned: AbandonedLeadership) {
-        let AbandonedLeadership { name, scope, key, token, is_released, .. } = abandoned;
-        let store = held.member.store.clone();
-        let inner = name.0.slice(scope.len()..);
-        let election = store.scoped(scope).election(inner).etcd_layout();
-        let full_key = Bytes::from([scope.as_bytes(), &key[..]].concat());
-        let since = self.checks.newest();
-        let resume = election.resume(&held.session, key, token).timeout(self.workload.timeout);
-        let holder = held.holder();
-        match resume.await {
-            Ok(leadership) => {
-                self.note(|| format!("resumes {name:?} with token {token}"));
-                self.cluster.record_rare_path(RarePath::LeadershipResumed);
-                let guard = Arc::new(QueueGuard::Lead(leadership));
-                let shared_guard: Arc<dyn Guard> = Arc::<QueueGuard>::clone(&guard);
-                if is_released {
-                    // The deletion of the key may still be pending, and acts like a revocation.
-                    self.checks.leases.lock().record_revoke(holder.lease);
-                }
-                self.checks.check_resumed(&name, &full_key, holder, since, &shared_guard);
-                drop(shared_guard);
-                self.use_guard(held, HeldGuard::new(name, scope, HoldMode::Exclusive, guard)).await;
-            }
-            Err(_) if is_released => {}
-            Err(error) => self.check_error(held, &error),
-        }
+        // After an error, the leader resigns in the background.
+        let _ = leadership.resign().timeout(self.workload.timeout).await;
     }
 
     // ---- observing elections

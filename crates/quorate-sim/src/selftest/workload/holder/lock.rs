@@ -16,7 +16,7 @@ use quorate::lock::LockGuard;
 use quorate::{Error, ErrorKind, Op, Result, WriteOutcome};
 
 /// A guard that a client holds, and whether the guard was lost at the last check.
-pub(super) struct HeldGuard {
+struct HeldGuard {
     name: QueueName,
     scope: &'static str,
     mode: HoldMode,
@@ -25,12 +25,7 @@ pub(super) struct HeldGuard {
 }
 
 impl HeldGuard {
-    pub(super) fn new(
-        name: QueueName,
-        scope: &'static str,
-        mode: HoldMode,
-        guard: Arc<QueueGuard>,
-    ) -> Self {
+    fn new(name: QueueName, scope: &'static str, mode: HoldMode, guard: Arc<QueueGuard>) -> Self {
         Self { name, scope, mode, guard, was_lost: false }
     }
 }
@@ -94,7 +89,7 @@ impl Holder {
 
     // ---- using a guard
 
-    pub(super) async fn use_guard(&mut self, held: &mut HeldSession, mut guarded: HeldGuard) {
+    async fn use_guard(&mut self, held: &mut HeldSession, mut guarded: HeldGuard) {
         let ttl = held.session.ttl();
         for _ in 0..self.rng.below(6) {
             let is_lost = self.check_guard(held, &mut guarded);
@@ -235,9 +230,9 @@ impl Holder {
         is_late || !self.cluster.is_running(process)
     }
 
-    /// Releases, drops, abandons or leaks the guard, at random.
+    /// Releases, drops or leaks the guard, at random.
     async fn release_guard(&mut self, held: &mut HeldSession, guarded: HeldGuard) {
-        let HeldGuard { name, scope, mode, guard, was_lost } = guarded;
+        let HeldGuard { name, mode, guard, was_lost, .. } = guarded;
         self.note(|| format!("stops using {}", guard.token()));
         let choice = self.rng.below(6);
         if choice == 0 && (matches!(*guard, QueueGuard::Lock(_)) || self.rng.chance(300_000)) {
@@ -251,14 +246,12 @@ impl Holder {
             return;
         };
         match (choice, guard) {
-            (0, guard) => self.abandon(held, name, scope, guard),
-            (1 | 2, guard) => drop(guard),
+            (0..=2, guard) => drop(guard),
             (3, QueueGuard::Lock(guard)) => self.release_with_write(&name, mode, guard).await,
             (_, guard) => {
                 let released = guard.release(self.workload.timeout).await;
                 let may_end_early = self.checks.leases.lock().may_end_early(held.session.lease());
-                let is_own = !held.has_resumed;
-                let still_held = is_own && !may_end_early && !self.check_session(held) && !was_lost;
+                let still_held = !may_end_early && !self.check_session(held) && !was_lost;
                 if still_held && released.is_ok_and(|was_held| !was_held) {
                     self.cluster.fail("REC-12: the release of a held lock returned false");
                 }

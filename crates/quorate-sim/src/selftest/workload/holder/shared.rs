@@ -174,6 +174,9 @@ impl RoleWork {
         for _ in 0..=self.rng.below(3) {
             self.checks.check_work(&grant, guard.valid_until());
             self.cluster.clock().sleep(self.rng.duration(Duration::ZERO, self.longest_step)).await;
+            if guard.is_lost() {
+                self.cluster.fail(format!("REC-44: work continues without its role: {guard:?}"));
+            }
         }
         self.checks.end_work(&grant);
         Ok(())

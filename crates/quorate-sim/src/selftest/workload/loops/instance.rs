@@ -11,13 +11,12 @@ use std::task::{Poll, Waker};
 
 use parking_lot::Mutex;
 
-use super::roles::TransparentError;
 use super::{LoopWorkload, POLL_INTERVAL};
 use crate::check::lock::HOLDER_SCOPE;
 use crate::selftest::holder_checks::ProcessId;
 use crate::selftest::workload::Endpoint;
 use crate::selftest::workload::waker::unless;
-use quorate::{Error, Result, Revision, Store};
+use quorate::{Result, Revision, Store};
 
 /// A loop, which moves to another process whenever its process ends.
 pub(crate) struct LoopInstance {
@@ -171,16 +170,9 @@ pub(super) struct HostedLoop {
 
 impl HostedLoop {
     async fn run(self) -> Result<()> {
-        let hides_errors = self.workload().plan.hides_errors;
         match self.instance.kind {
-            LoopKind::Lead if hides_errors => {
-                self.lead().await.map_err(|TransparentError(error)| error)
-            }
-            LoopKind::Hold if hides_errors => {
-                self.hold().await.map_err(|TransparentError(error)| error)
-            }
-            LoopKind::Lead => self.lead::<Error>().await,
-            LoopKind::Hold => self.hold::<Error>().await,
+            LoopKind::Lead => self.lead().await,
+            LoopKind::Hold => self.hold().await,
             LoopKind::Work => self.work().await,
             LoopKind::RunSchedules => self.run_schedules().await,
             LoopKind::RunShards => self.run_shards().await,

@@ -35,8 +35,6 @@ pub(crate) struct LoopPlan {
     pub(super) preempt_delay: Duration,
     /// Whether the work of leaders and holders sometimes fails, panics or stalls.
     pub(super) has_broken_work: bool,
-    /// Whether the work wraps the errors of the store like `#[error(transparent)]`.
-    pub(super) hides_errors: bool,
     has_long_texts: bool,
     pub(super) has_overload: bool,
     pub(super) has_compactions: bool,
@@ -67,7 +65,7 @@ impl LoopPlan {
             ttl: rng.duration(Duration::from_secs(1), Duration::from_secs(3)),
             grace: rng.duration(Duration::from_millis(100), Duration::from_millis(500)),
             has_priorities: rng.chance(TROUBLE_RATE),
-            hides_errors: rng.chance(TROUBLE_RATE),
+            has_broken_work: rng.chance(500_000),
             has_long_texts: rng.chance(500_000),
             has_overload: rng.chance(TROUBLE_RATE),
             has_compactions: rng.chance(TROUBLE_RATE),
@@ -76,7 +74,6 @@ impl LoopPlan {
             filler: rng.chance(TROUBLE_RATE).then_some(filler),
             stays_full: rng.chance(600_000),
             preempt_delay: [0, 100, 1000].map(Duration::from_millis)[rng.position(3)],
-            has_broken_work: rng.chance(500_000),
         }
     }
 

@@ -1,7 +1,5 @@
 //! The loops that write: leaders, holders of a lock, workers, runners and members of a group.
 
-use std::error::Error as StdError;
-use std::fmt;
 use std::future::pending;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
@@ -12,12 +10,12 @@ use super::instance::HostedLoop;
 use super::traffic::{FAILING_JOB, FILLING_JOB, LONG_JOB};
 use super::witness::WorkGuard;
 use crate::check::shards::SHARDS_NAME;
+use quorate::Result;
 use quorate::lock::LockGuard;
 use quorate::queue::Job;
-use quorate::role::RoleHandle;
+use quorate::role::{OnFailure, RoleHandle};
 use quorate::schedule::Schedule;
 use quorate::shards::Shard;
-use quorate::{Error, Result};
 
 /// The longest pause between two writes of a leader or of the holder of the lock.
 const MAX_WRITE_PAUSE: Duration = Duration::from_millis(600);
@@ -43,39 +41,30 @@ const SCHEDULE_INTERVAL: Duration = Duration::from_secs(2);
 const START: Duration = Duration::from_secs(1_800_000_000);
 
 impl HostedLoop {
-    pub(super) async fn lead<E>(self) -> Result<(), E>
-    where
-        E: StdError + From<Error> + Send + Sync + 'static,
-    {
+    pub(super) async fn lead(self) -> Result<()> {
         let plan = self.workload().plan;
         let turns = TurnTaker { hosted: self.clone(), handle: Arc::default() };
         let handle = Arc::clone(&turns.handle);
         let election = self.store.election(NAME).priority(self.instance.is_preferred().into());
         let election = election.preempt_delay(plan.preempt_delay);
-        let lead = election.lead(self.instance.name(), async move |leadership| {
-            turns.take_turn(&leadership).await.map_err(E::from)
-        });
+        let lead = election
+            .lead(self.instance.name(), async move |leadership| turns.take_turn(&leadership).await);
         handle.get_or_init(|| lead.handle());
         let lead =
             if plan.has_broken_work { lead.progress_timeout(PROGRESS_TIMEOUT) } else { lead };
         lead.ttl(plan.ttl).grace(plan.grace).until(self.stopped()).await
     }
 
-    pub(super) async fn hold<E>(self) -> Result<(), E>
-    where
-        E: StdError + From<Error> + Send + Sync + 'static,
-    {
+    pub(super) async fn hold(self) -> Result<()> {
         let plan = self.workload().plan;
         let turns = TurnTaker { hosted: self.clone(), handle: Arc::default() };
         let handle = Arc::clone(&turns.handle);
         let lock = self.store.lock(NAME);
-        let hold = lock.hold(async move |guard| turns.take_turn(&guard).await.map_err(E::from));
+        let hold = lock.hold(async move |guard| turns.take_turn(&guard).await);
+        let hold = hold.on_failure(OnFailure::Retry);
         handle.get_or_init(|| hold.handle());
-        let hold = if plan.has_broken_work {
-            hold.retry_on_failure().progress_timeout(PROGRESS_TIMEOUT)
-        } else {
-            hold
-        };
+        let hold =
+            if plan.has_broken_work { hold.progress_timeout(PROGRESS_TIMEOUT) } else { hold };
         hold.ttl(plan.ttl).grace(plan.grace).until(self.stopped()).await?;
         Ok(())
     }
@@ -189,27 +178,5 @@ impl TurnTaker {
         }
         self.handle.get().expect("the handle is set before the loop runs").resign();
         pending().await
-    }
-}
-
-/// Wraps an error as `#[error(transparent)]` does: the wrapped error is not among the sources.
-#[derive(Debug)]
-pub(crate) struct TransparentError(pub(crate) Error);
-
-impl From<Error> for TransparentError {
-    fn from(error: Error) -> Self {
-        Self(error)
-    }
-}
-
-impl fmt::Display for TransparentError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
-    }
-}
-
-impl StdError for TransparentError {
-    fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        self.0.source()
     }
 }

@@ -64,14 +64,18 @@ const MAX_RESPONSE_DELAY: Duration = Duration::from_millis(25);
 /// - Later, a write that was submitted may still take effect, at most once. A call that waits for
 ///   other clients, for example for a lock, stops waiting and leaves nothing behind.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store, lease: quorate::LeaseId) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use std::time::Duration;
 ///
-/// store.keep_alive(lease).await?;
-/// store.revoke(lease).timeout(Duration::from_secs(1)).await?;
-/// # Ok(())
-/// # }
+/// let lease = store.grant(Duration::from_secs(60)).await?.id;
+/// let revoke = store.revoke(lease).timeout(Duration::from_secs(10));
+/// // The call has had no effect yet.
+/// assert_eq!(store.leases().await?.leases, [lease]);
+/// revoke.await?;
+/// assert!(store.leases().await?.leases.is_empty());
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[must_use = "calls do nothing unless you `.await` them or call `wait`"]
 pub struct Call<T> {
@@ -99,6 +103,7 @@ enum CallState<T> {
 type StepFuture<T> = Pin<Box<dyn Future<Output = Result<T>> + Send>>;
 
 /// The store handle and the settings that a [`Call`] uses for its requests.
+#[derive(Clone)]
 pub(crate) struct CallContext {
     pub(crate) store: Store,
     /// The timeout of each request. `None` for the `request_timeout` of the node.

@@ -1,4 +1,4 @@
-//! Holds, which keep a session open, and the sessions that a backend keeps for locks.
+//! Holds, which keep a session open, and the sessions that calls open for their callers.
 //!
 //! `requests/leases/holds.rs` counts the holds.
 
@@ -9,7 +9,6 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::select;
 
-use super::call::CallContext;
 use super::retry::pause;
 use super::{Session, SessionRef, Store};
 use crate::base::latch::Latch;
@@ -33,15 +32,15 @@ impl SessionHold {
         Self { session_ref, kind }
     }
 
-    /// Returns a hold on the shared session for the scope and the access of the call.
+    /// Returns a hold on the shared session for the scope and the access of `store`.
     ///
     /// Opens that session if there is none, with the errors of [`Store::session`].
     pub(crate) async fn shared(
-        context: &CallContext,
+        store: &Store,
         ttl: Duration,
         is_tied: bool,
+        timeout: Duration,
     ) -> Result<Self> {
-        let store = &context.store;
         let scope = store.scope();
         let key =
             SessionKey { scope: scope.lease_scope(), access: scope.encoded_access(), ttl, is_tied };
@@ -50,8 +49,7 @@ impl SessionHold {
             let open = || {
                 // Other callers wait for this request too, so a very long timeout does not apply.
                 let longest = store.limits().retry_timeout().max(store.backend().default_timeout());
-                let timeout = context.request_timeout().min(longest);
-                open_shared(store.unfenced(), key.clone(), timeout).boxed()
+                open_shared(store.unfenced(), key.clone(), timeout.min(longest)).boxed()
             };
             match sessions.get(store.now(), &key, open) {
                 SharedLease::Opening(opening) => opening.await?,
@@ -62,15 +60,42 @@ impl SessionHold {
             }
         }
     }
+
+    /// Opens a session, and returns its only hold. Fails like [`Store::session`].
+    pub(crate) async fn private(
+        store: &Store,
+        ttl: Duration,
+        is_tied: bool,
+        timeout: Duration,
+    ) -> Result<Self> {
+        let session = open_session(&store.unfenced(), ttl, is_tied, timeout).await?;
+        Ok(Self::from(&session))
+    }
 }
 
 async fn open_shared(store: Store, key: SessionKey, timeout: Duration) -> Result<()> {
-    let open = store.session(key.ttl).timeout(timeout);
-    let opened = if key.is_tied { open.end_on_crash() } else { open }.await;
+    let opened = open_session(&store, key.ttl, key.is_tied, timeout).await;
     let lease = opened.as_ref().ok().map(|session| &session.session_ref().managed_lease);
     store.backend().caller_state().sessions.insert(key, lease);
+    opened.map(drop)
+}
+
+async fn open_session(
+    store: &Store,
+    ttl: Duration,
+    is_tied: bool,
+    timeout: Duration,
+) -> Result<Session> {
+    let open = store.session(ttl).timeout(timeout);
+    let open = if is_tied { open.end_on_crash() } else { open };
     // A lease that is granted after the error has no key, and expires.
-    opened.map(drop).map_err(Error::without_effect)
+    open.await.map_err(Error::without_effect)
+}
+
+impl From<&Session> for SessionHold {
+    fn from(session: &Session) -> Self {
+        Self::of(session.session_ref().clone(), HoldKind::Handle)
+    }
 }
 
 impl Clone for SessionHold {

@@ -23,7 +23,7 @@
 //! | `leases/mod.rs` | the writes that the agent makes for leases |
 //! | `leases/managed.rs` | what the holder of a lease shares with the agent that renews it |
 //! | `leases/holds.rs` | what keeps a session open, and what a close must not release |
-//! | `leases/shared.rs` | the sessions that a backend keeps for locks |
+//! | `leases/shared.rs` | the sessions that a backend keeps for locks and claims |
 //! | `leases/leaving.rs` | the entries of wait queues whose deletion is on its way |
 //! | `leases/renewals.rs` | when the agent renews each lease |
 //! | `leases/pending_deletions.rs` | the abandoned keys that the agent deletes |

@@ -159,17 +159,17 @@ fn reads_and_writes(store: &Store, session: &Session) -> Attempts {
         store.queue("q").cancel("job"),
         store.queue("q").retry("job"),
         store.queue("q").clear(),
-        store.queue("q").claim(session),
-        store.queue("q").try_claim(session),
+        store.queue("q").claim().session(session),
+        store.queue("q").try_claim().session(session),
         store.lock("l").acquire().session(session),
         store.lock("l").try_acquire().session(session),
         store.lock("l").acquire_with_lease(session.lease()),
         store.rw_lock("l").read().session(session),
         store.rw_lock("l").try_write().session(session),
         store.semaphore("l", 2).acquire().session(session),
-        store.election("e").campaign(session, ""),
+        store.election("e").campaign("").session(session),
         store.election("e").campaign_with_lease(session.lease(), ""),
-        store.double_barrier("d", 1).enter(session),
+        store.double_barrier("d", 1).enter().session(session),
     ]
 }
 
@@ -193,7 +193,7 @@ fn every_call_outside_the_access_is_denied_and_has_no_effect(via: Via) {
     let (cluster, store) = open_restricted(via);
     let session = store.session(TTL).wait().unwrap();
     let guard = store.lock("granted").acquire().session(&session).wait().unwrap();
-    let claimed = store.scoped("rw/").queue("q").claim(&session).wait().unwrap();
+    let claimed = store.scoped("rw/").queue("q").claim().session(&session).wait().unwrap();
     let before = cluster.store_at(0).range(..).wait().unwrap();
     for scope in ["no/", "w/"] {
         assert_denied(reads(&store.scoped(scope), &session), scope);
@@ -230,9 +230,9 @@ fn calls_within_the_access_succeed(via: Via) {
         store.scoped("w/").queue("q").enqueue(""),
         store.txn().when(Compare::exists("r/k")).then(Op::delete("w/k")).or_else(Op::get("rw/k")),
         store.transact(async |tx| tx.get("r/k").await.and_then(|_| tx.put("rw/k", ""))),
-        store.scoped("rw/").queue("q").claim(&session),
+        store.scoped("rw/").queue("q").claim().session(&session),
         store.scoped("rw/").lock("l").acquire().session(&session),
-        store.scoped("rw/").election("e").campaign(&session, ""),
+        store.scoped("rw/").election("e").campaign("").session(&session),
         store.keep_alive(session.lease()),
         session.clone().close(),
     ];
@@ -333,8 +333,9 @@ fn a_client_that_has_lost_its_access_can_only_give_up_what_it_holds() {
         let before = count();
         let data = client.put("rw/data", "").lease(session.lease()).wait().unwrap().header;
         let guard = client.scoped("rw/").lock("l").acquire().session(&session).wait().unwrap();
-        let dropped = client.scoped("rw/").election("e").campaign(&session, "v").wait().unwrap();
-        let claim = client.scoped("rw/").queue("q").claim(&session).wait().unwrap();
+        let dropped =
+            client.scoped("rw/").election("e").campaign("v").session(&session).wait().unwrap();
+        let claim = client.scoped("rw/").queue("q").claim().session(&session).wait().unwrap();
         let permit =
             client.scoped("rw/").semaphore("s", 2).acquire().session(&session).wait().unwrap();
         let reader = client.scoped("rw/").rw_lock("r").read().session(&session).wait().unwrap();

@@ -174,13 +174,14 @@ fn the_overview_and_the_lists_name_members_and_clients() -> Result<()> {
     let client = connect(connector(&node, "worker", Access::all())).wait()?;
     let sessions = [client.session(TIMEOUT * 9).wait()?, store.session(TIMEOUT * 9).wait()?];
     let _guard = client.lock("report").acquire().session(&sessions[0]).wait()?;
-    let _leader = store.scoped("eu/").election("cron").campaign(&sessions[1], "value").wait()?;
+    let _leader =
+        store.scoped("eu/").election("cron").campaign("value").session(&sessions[1]).wait()?;
     let jobs = client.queue("mail");
     for id in ["1", "2", "3"] {
         jobs.enqueue("").id(id).wait()?;
     }
-    jobs.claim(&sessions[0]).wait()?.reject("failed").wait()?;
-    let _claimed = jobs.claim(&sessions[0]).wait()?;
+    jobs.claim().session(&sessions[0]).wait()?.reject("failed").wait()?;
+    let _claimed = jobs.claim().session(&sessions[0]).wait()?;
     store
         .schedules()
         .declare(Schedule::every(
@@ -247,7 +248,8 @@ fn neither_backlogs_nor_the_values_of_candidates_hide_the_rest_of_the_overview()
     let (_dir, node) = bootstrapped_node();
     let store = node.store();
     let session = node.store().session(TIMEOUT * 9).wait()?;
-    let campaign = |at| store.election(format!("{at}")).campaign(&session, vec![0; 900_000]).wait();
+    let campaign =
+        |at| store.election(format!("{at}")).campaign(vec![0; 900_000]).session(&session).wait();
     let _leaders = (0..10).map(campaign).collect::<Result<Vec<_>>>()?;
     for queue in (0..300).map(|at| store.queue(format!("{at}"))) {
         store.txn().then(Vec::from_iter((0..3).map(|_| queue.enqueue("")))).wait()?;

@@ -370,7 +370,7 @@ fn dead_jobs_are_an_alarm_until_the_last_one_is_gone() -> Result<()> {
     let queue = store.scoped("eu/").queue("mail");
     for id in ["1", "2"] {
         queue.enqueue("").id(id).wait()?;
-        queue.claim(&session).wait()?.reject("failed").wait()?;
+        queue.claim().session(&session).wait()?.reject("failed").wait()?;
     }
     let found = problems(&cluster, 0, AlarmKind::DeadJobs);
     assert_eq!(found, ["the queue \"eu/mail\" has dead jobs: 2"]);
@@ -391,7 +391,7 @@ fn each_tenant_sees_its_own_alarms_and_no_others() -> Result<()> {
     for store in scopes.map(|scope| cluster.store_at(0).scoped(scope)) {
         let queue = store.queue("q");
         queue.enqueue("").wait()?;
-        queue.claim(&session).wait()?.reject("failed").wait()?;
+        queue.claim().session(&session).wait()?.reject("failed").wait()?;
         let schedules = store.schedules().with_clock(|| SystemTime::now() + DAY);
         schedules.declare(Schedule::every("s", DAY, queue.enqueue(""))).wait()?;
     }

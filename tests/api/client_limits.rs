@@ -34,7 +34,7 @@ fn the_job_of_a_dropped_claim_returns_after_its_response_is_lost() {
     let store = cluster.store_at(0);
     let queue = store.scoped("jobs/").queue("q");
     let (sender, woken) = channel();
-    let mut claim = Box::pin(worker.scoped("jobs/").queue("q").claim(&session));
+    let mut claim = Box::pin(worker.scoped("jobs/").queue("q").claim().session(&session));
     let waker = Waker::from(Arc::new(WakeSender(sender)));
     let mut poll = || claim.as_mut().poll(&mut Context::from_waker(&waker));
     assert!(poll().is_pending());

@@ -80,7 +80,7 @@ fn a_refused_client_fails_its_waiting_calls_and_works_again_later() {
         let cache = client.cache("k").wait().unwrap();
         let mut watcher = client.watch("k").start().unwrap();
         let session = client.session(TIMEOUT * 10).wait().unwrap();
-        let claim = begin(client.queue("jobs").claim(&session));
+        let claim = begin(client.queue("jobs").claim().session(&session));
         switch(refuse);
         cluster.wait_until("the outage", || cache.stale_since().is_some());
         let put = begin(client.put("lost", "").timeout(TIMEOUT * 10));

@@ -65,11 +65,11 @@ fn a_write_is_applied_once_and_has_its_response_after_a_failover() {
     let queue = client.queue("q");
     let session = client.session(TTL).wait().unwrap();
     let added = lose_response(&cluster, &connector, queue.enqueue("a")).unwrap();
-    let job = queue.claim(&session).wait().unwrap();
+    let job = queue.claim().session(&session).wait().unwrap();
     assert_eq!((job.id(), job.value()), (&*added.id, &b"a"[..]));
     assert!(lose_response(&cluster, &connector, job.ack()).unwrap().succeeded());
     // The consumer learns of the job before the link fails, and requests it afterwards.
-    let mut claim = queue.claim(&session);
+    let mut claim = queue.claim().session(&session);
     let mut is_woken = false;
     block_on(std::future::poll_fn(|context| {
         if std::mem::replace(&mut is_woken, true) {
@@ -91,7 +91,7 @@ fn a_client_keeps_its_lock_and_its_waiting_calls_when_its_member_ends() {
     let (client, _) = moving_client(&cluster);
     let session = client.session(TTL).wait().unwrap();
     let guard = client.lock("l").acquire().session(&session).wait().unwrap();
-    let claim = begin(client.queue("q").claim(&session));
+    let claim = begin(client.queue("q").claim().session(&session));
     let before = client.put("k", "v").wait().unwrap().header;
     let member = (0..3).find(|member| cluster.id(*member) == before.member).unwrap();
     cluster.crash(member).wait().unwrap();
@@ -159,7 +159,7 @@ fn disconnecting_ends_the_sessions_and_all_calls() {
     let session = client.session(TTL).end_on_crash().wait().unwrap();
     let guard = client.lock("l").acquire().session(&session).wait().unwrap();
     let mut watcher = client.watch("k").start().unwrap();
-    let claim = begin(client.queue("q").claim(&session));
+    let claim = begin(client.queue("q").claim().session(&session));
     let put = Started::new(client.put("last", "v"));
     client.disconnect().wait().unwrap();
     put.finish().unwrap();
@@ -202,7 +202,7 @@ fn a_client_cleans_up_and_ends_with_its_last_handle() {
     let session = client.session(TTL).wait().unwrap();
     let guard = client.lock("l").acquire().session(&session).wait().unwrap();
     let cache = client.cache(..).wait().unwrap();
-    let claim = begin(client.queue("q").claim(&session));
+    let claim = begin(client.queue("q").claim().session(&session));
     drop(client);
     guard.store().txn().then(Op::put("k", "v")).wait().unwrap();
     drop((guard, session, cache, claim));
@@ -364,7 +364,7 @@ async fn serve_waiting_clients(cluster: &LocalCluster) -> u64 {
         let client = cluster.connect(&[number % members], "w", Access::all());
         let sender = sender.clone();
         let session = client.session(TTL).await.unwrap();
-        let claim = client.queue("q").claim(&session);
+        let claim = client.queue("q").claim().session(&session);
         tokio::spawn(async move { sender.send((claim.await.unwrap(), session)).unwrap() });
         tokio::task::yield_now().await;
         client.get("none").await.unwrap();

@@ -67,7 +67,7 @@ async fn holders_and_waiters_are_listed_with_their_members(via: Via) -> anyhow::
 
     for (store, session) in [(&b, &at_b), (&a, &at_a), (&c, &at_c)] {
         enter(&cluster, store.semaphore("s", 2).acquire().session(session)).await;
-        enter(&cluster, store.election("e").campaign(session, "value")).await;
+        enter(&cluster, store.election("e").campaign("value").session(session)).await;
     }
     assert_names(via, &c.semaphore("s", 2).contenders().await?, ["m1 m0", "m2"]);
     assert_names(via, &c.election("e").contenders().await?, ["m1", "m0 m2"]);
@@ -82,7 +82,7 @@ async fn a_timeout_names_the_holder(via: Via) -> anyhow::Result<()> {
     let at_a = a.session(TTL).await?;
     let at_b = b.session(TTL).await?;
     let _lock = b.lock("l").acquire().session(&at_b).await?;
-    let _leader = b.election("l").campaign(&at_b, "").await?;
+    let _leader = b.election("l").campaign("").session(&at_b).await?;
     let _writer = b.rw_lock("rw").write().session(&at_b).await?;
     let _permit = b.semaphore("s", 1).acquire().session(&at_b).await?;
     cluster.catch_up(0);
@@ -90,7 +90,7 @@ async fn a_timeout_names_the_holder(via: Via) -> anyhow::Result<()> {
     let errors = [
         a.lock("l").acquire().session(&at_a).timeout(short).await.unwrap_err(),
         a.lock("l").acquire_with_lease(at_a.lease()).timeout(short).await.unwrap_err(),
-        a.election("l").campaign(&at_a, "").timeout(short).await.unwrap_err(),
+        a.election("l").campaign("").session(&at_a).timeout(short).await.unwrap_err(),
         a.rw_lock("rw").read().session(&at_a).timeout(short).await.unwrap_err(),
         a.semaphore("s", 1).acquire().session(&at_a).timeout(short).wait().unwrap_err(),
     ];

@@ -57,7 +57,7 @@ async fn claims_that_are_dropped_in_select_lose_no_job_and_cost_no_attempt(via: 
                 };
                 patience = tokio::select! {
                     biased;
-                    job = store.queue("q").claim(&session) => {
+                    job = store.queue("q").claim().session(&session) => {
                         let job = job.unwrap();
                         assert_eq!(job.attempt(), 1);
                         received.push(job.value_str().unwrap().to_owned());
@@ -85,7 +85,7 @@ async fn an_undelivered_job_returns_to_its_position_for_other_members(via: Via) 
     let values = fill(&here, 3).await;
     let session = here.session(TTL).await.unwrap();
     let mut changes = there.watch(..).list().await.unwrap().watcher;
-    let mut dropped = here.queue("q").claim(&session);
+    let mut dropped = here.queue("q").claim().session(&session);
     let mut job = poll_once(&mut dropped).await;
     // A claim first waits for a job, which its member reports before this response.
     here.get("any").await.unwrap();
@@ -105,7 +105,7 @@ async fn an_undelivered_job_returns_to_its_position_for_other_members(via: Via) 
     }
     let session = there.session(TTL).await.unwrap();
     for value in values {
-        let job = there.queue("q").claim(&session).await.unwrap();
+        let job = there.queue("q").claim().session(&session).await.unwrap();
         assert_eq!((job.value(), job.attempt()), (value.as_bytes(), 1));
         job.ack().await.unwrap();
     }
@@ -118,7 +118,7 @@ async fn a_node_that_closes_returns_its_undelivered_jobs(via: Via) {
         let (cluster, store) = via.open_single();
         fill(&store, 2).await;
         let session = store.session(TTL).await.unwrap();
-        let mut claim = store.queue("q").claim(&session);
+        let mut claim = store.queue("q").claim().session(&session);
         let mut job = poll_once(&mut claim).await;
         store.get("any").await.unwrap();
         if job.is_none() {

@@ -111,12 +111,12 @@ fn use_queue(store: &Store) {
     let added = queue.enqueue("").id("first").keep_outcome(TTL).wait().unwrap();
     assert_eq!(queue.counts().wait().unwrap().ready, 1);
     assert!(queue.info("first").wait().unwrap().is_some());
-    queue.claim(&session).wait().unwrap().ack_with("result").wait().unwrap();
+    queue.claim().session(&session).wait().unwrap().ack_with("result").wait().unwrap();
     queue.outcome(&added).timeout(TIMEOUT).wait().unwrap();
     queue.clear_outcomes().wait().unwrap();
     for _ in 0..DEAD_JOBS {
         queue.enqueue("").wait().unwrap();
-        queue.claim(&session).wait().unwrap().reject("x".repeat(2000)).wait().unwrap();
+        queue.claim().session(&session).wait().unwrap().reject("x".repeat(2000)).wait().unwrap();
     }
     assert_eq!(queue.list(JobState::Dead).wait().unwrap().len(), DEAD_JOBS);
 }
@@ -136,7 +136,7 @@ fn use_wait_queues(store: &Store) {
     assert_eq!(store.rw_lock("rw").contenders().wait().unwrap().holders.len(), 1);
     guard.release().then(Op::put("released", "")).wait().unwrap();
     store.lock("l").acquire_with_lease(session.lease()).wait().unwrap();
-    let leadership = store.election("e").campaign(&session, "old").wait().unwrap();
+    let leadership = store.election("e").campaign("old").session(&session).wait().unwrap();
     leadership.proclaim("new").wait().unwrap();
-    store.double_barrier("d", 1).enter(&session).wait().unwrap().leave().wait().unwrap();
+    store.double_barrier("d", 1).enter().session(&session).wait().unwrap().leave().wait().unwrap();
 }

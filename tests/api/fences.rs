@@ -24,7 +24,8 @@ async fn only_the_handle_of_the_current_leadership_writes(via: Via) -> Result<()
     let session = store.session(TTL).await?;
     let mut queues = Vec::new();
     for term in 0..3 {
-        let leadership = store.election("e").campaign(&session, "a").timeout(TIMEOUT).await?;
+        let leadership =
+            store.election("e").campaign("a").session(&session).timeout(TIMEOUT).await?;
         queues.push(leadership.store().typed::<usize>().queue("jobs"));
         for (owner, queue) in queues.iter().enumerate() {
             let result = tokio::spawn(queue.enqueue(term)).await?;
@@ -68,8 +69,8 @@ async fn a_waiting_caller_fails_when_its_fence_is_lost(via: Via) -> Result<()> {
     let session = store.session(TTL).await?;
     let outer = store.lock("outer").acquire().session(&session).await?;
     let _holder = store.lock("l").acquire().session(&session).await?;
-    let _leader = store.election("e").campaign(&session, "a").await?;
-    let claim = tokio::spawn(outer.store().queue("q").claim(&session).timeout(TIMEOUT));
+    let _leader = store.election("e").campaign("a").session(&session).await?;
+    let claim = tokio::spawn(outer.store().queue("q").claim().session(&session).timeout(TIMEOUT));
     let leased = outer.store().lock("l").acquire_with_lease(session.lease());
     let leased = tokio::spawn(leased.timeout(TIMEOUT));
     let acquire =

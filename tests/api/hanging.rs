@@ -66,7 +66,9 @@ fn a_call_returns_by_its_timeout_while_the_disk_hangs() {
             assert_times_out(|| {
                 store.lock("l").acquire().session(&session).timeout(SHORT_TIMEOUT).wait()
             });
-            assert_times_out(|| store.queue("q").claim(&session).timeout(SHORT_TIMEOUT).wait());
+            assert_times_out(|| {
+                store.queue("q").claim().session(&session).timeout(SHORT_TIMEOUT).wait()
+            });
             assert_eq!(cluster.at(0).status().halted, None);
             assert_times_out(|| cluster.at(0).close(SHORT_TIMEOUT).wait());
         },

@@ -221,8 +221,8 @@ async fn locks_lists_the_holders_and_waiters_of_each_kind() -> anyhow::Result<()
         let session = store.session(TTL).await?;
         enter(&cluster, store.lock("lock").acquire().session(&session)).await;
         enter(&cluster, store.semaphore("pool", 2).acquire().session(&session)).await;
-        enter(&cluster, store.election("boss").campaign(&session, "host")).await;
-        enter(&cluster, store.scoped("lo").election("ck").campaign(&session, "")).await;
+        enter(&cluster, store.election("boss").campaign("host").session(&session)).await;
+        enter(&cluster, store.scoped("lo").election("ck").campaign("").session(&session)).await;
         enter(&cluster, store.lock("a/%2F").acquire().session(&session)).await;
         if turn < 2 {
             enter(&cluster, store.rw_lock("table").read().session(&session)).await;

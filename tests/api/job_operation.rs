@@ -21,10 +21,10 @@ fn the_leader_logs_a_death_without_a_worker_and_not_again_after_a_restart() -> R
             Vec::from_iter(events.filter(|event| event.contains("a job is dead")))
         };
         queue.enqueue("").id("slow").wait()?;
-        let _job = queue.claim(&session).time_limit(SOON).max_attempts(1).wait()?;
+        let _job = queue.claim().session(&session).time_limit(SOON).max_attempts(1).wait()?;
         cluster.wait_until("the event", || !deaths().is_empty());
         queue.enqueue("").id("hidden").wait()?;
-        queue.claim(&session).wait()?.reject("never").wait()?;
+        queue.claim().session(&session).wait()?.reject("never").wait()?;
 
         cluster.crash(0).wait()?;
         cluster.start(0).wait()?;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use quorate::client::{ClientServer, LocalConnector, connect};
-use quorate::queue::{Job, JobCounts, JobState, Outcome, Queue};
+use quorate::queue::{EnqueueStatus, Job, JobCounts, JobState, Outcome, Queue};
 use quorate::{Access, ErrorKind, KeyRange, LocalCluster, Op, Store};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -48,7 +48,7 @@ const BRIEF: Duration = Duration::from_millis(1);
 /// Claims and acknowledges the next job, and returns its value.
 pub(crate) async fn take(queue: &Queue) -> quorate::Result<Vec<u8>> {
     let session = queue.store().session(TTL).await?;
-    let job = queue.claim(&session).timeout(TIMEOUT).await?;
+    let job = queue.claim().session(&session).timeout(TIMEOUT).await?;
     job.ack().await?;
     session.close().await?;
     Ok(job.value().to_vec())
@@ -155,7 +155,7 @@ async fn data_and_other_queues_can_have_the_name_of_a_queue(via: Via) -> Result<
 async fn the_task_of_a_deposed_leader_enqueues_nothing(via: Via) -> Result<()> {
     let (_cluster, stores) = via.open(3);
     let session = stores[0].session(TTL).await?;
-    let leadership = stores[0].election("e").campaign(&session, "a").await?;
+    let leadership = stores[0].election("e").campaign("a").session(&session).await?;
     let jobs = leadership.store().queue("jobs");
     let task = tokio::spawn(async move {
         let mut added = 0;
@@ -265,7 +265,7 @@ async fn a_cancellation_drops_the_running_work(via: Via) -> Result<()> {
     });
     let cancel = async {
         for _ in 0..2 {
-            assert!(!jobs.enqueue("").id("1").await.unwrap().is_duplicate());
+            assert_eq!(jobs.enqueue("").id("1").await.unwrap().status, EnqueueStatus::Added);
             let (fenced, dropped) = timeout(TIMEOUT, starts.recv()).await.unwrap().unwrap();
             assert!(jobs.cancel("1").await.unwrap());
             timeout(TIMEOUT, dropped).await.unwrap().unwrap_err();
@@ -324,7 +324,7 @@ fn mortal_store(cluster: &LocalCluster, via: Via) -> (Store, Box<dyn FnOnce() + 
 }
 
 async fn the_neighbors_of_a_job_that_kills_its_worker_finish(via: Via) -> Result<()> {
-    const ATTEMPTS: u16 = 4;
+    const ATTEMPTS: u32 = 4;
     let cluster = open(3);
     let jobs = cluster.store_at(0).queue("jobs");
     jobs.store().txn().then(["killer", "a", "b", "c"].map(|id| jobs.enqueue("").id(id))).await?;
@@ -406,12 +406,12 @@ async fn a_store_that_retains_all_refuses_no_claim_failure_or_ack(via: Via) -> R
     let jobs = store.queue("jobs");
     while jobs.enqueue("").await.is_ok() {}
     for _ in 0..jobs.counts().await?.ready {
-        let job = jobs.claim(&session).await?;
+        let job = jobs.claim().session(&session).await?;
         let id = job.id().to_owned();
         job.reject("x".repeat(128)).await?;
         jobs.retry(&id).await?;
     }
-    while let Some(job) = jobs.try_claim(&session).await? {
+    while let Some(job) = jobs.try_claim().session(&session).await? {
         job.ack().await?;
     }
     assert_eq!(jobs.counts().await?, JobCounts::default());
@@ -498,7 +498,7 @@ async fn a_full_store_pauses_resumes_and_records_outcomes(via: Via) -> Result<()
     while jobs.enqueue("").keep_outcome(TTL).await.is_ok() {}
     assert!(jobs.pause().await?);
     let session = stores[0].session(TTL).await?;
-    let mut claim = jobs.claim(&session).timeout(TIMEOUT);
+    let mut claim = jobs.claim().session(&session).timeout(TIMEOUT);
     timeout(BRIEF * 50, &mut claim).await.unwrap_err();
     assert!(jobs.resume().await?);
 

@@ -161,7 +161,7 @@ fn only_the_listing_of_a_lock_in_etcds_layout_reads_the_keys_below_its_name() {
         assert!(error.to_string().contains("65536"), "{error}");
         let election = store.election("jobs").etcd_layout();
         assert_eq!(election.leader().wait().unwrap_err().kind(), ErrorKind::TooLarge);
-        drop(election.campaign(&session, "a").wait().unwrap());
+        drop(election.campaign("a").session(&session).wait().unwrap());
         drop(lock.acquire().session(&session).wait().unwrap());
     }
 }

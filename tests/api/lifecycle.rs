@@ -76,9 +76,9 @@ fn closing_a_node_passes_on_what_its_sessions_hold() {
         // A close leaves any other session with a guard to expire (REC-81).
         let session = store.session(LONG_TTL).end_on_crash().wait().unwrap();
         let guard = store.lock("l").acquire().session(&session).wait().unwrap();
-        let leadership = store.election("e").campaign(&session, "old").wait().unwrap();
+        let leadership = store.election("e").campaign("old").session(&session).wait().unwrap();
         store.queue("q").enqueue("job").wait().unwrap();
-        let claimed = store.queue("q").claim(&session).wait().unwrap();
+        let claimed = store.queue("q").claim().session(&session).wait().unwrap();
         let orphan = store.session(LONG_TTL).wait().unwrap();
         let orphaned_lease = orphan.lease();
         orphan.orphan();
@@ -88,8 +88,16 @@ fn closing_a_node_passes_on_what_its_sessions_hold() {
         assert!(claimed.is_lost());
         let heir = next.session(LONG_TTL).wait().unwrap();
         drop(next.lock("l").acquire().session(&heir).timeout(TIMEOUT).wait().unwrap());
-        drop(next.election("e").campaign(&heir, "new").timeout(TIMEOUT).wait().unwrap());
-        next.queue("q").claim(&heir).timeout(TIMEOUT).wait().unwrap().ack().wait().unwrap();
+        drop(next.election("e").campaign("new").session(&heir).timeout(TIMEOUT).wait().unwrap());
+        next.queue("q")
+            .claim()
+            .session(&heir)
+            .timeout(TIMEOUT)
+            .wait()
+            .unwrap()
+            .ack()
+            .wait()
+            .unwrap();
         assert!(next.time_to_live(plain.lease()).wait().unwrap().granted.is_none());
         let left = next.time_to_live(orphaned_lease).wait().unwrap();
         assert!(left.granted.is_some(), "the orphaned lease was revoked");

@@ -40,34 +40,30 @@ type GrantByName = fn(Access, &'static str) -> Access;
 /// Acquires a name, and returns its guard.
 type KeepByName = fn(&Store, &Session, &'static str) -> Result<Box<dyn Send>>;
 
-fn keep<T: Send + 'static>(call: quorate::Call<T>) -> Result<Box<dyn Send>> {
-    Ok(Box::new(call.timeout(TIMEOUT).wait()?))
-}
-
-fn keep_lock(request: quorate::lock::Acquire) -> Result<Box<dyn Send>> {
+fn keep<T: Send + 'static>(request: quorate::lock::Acquire<T>) -> Result<Box<dyn Send>> {
     Ok(Box::new(request.timeout(TIMEOUT).wait()?))
 }
 
 const KINDS: [(&str, GrantByName, KeepByName); 7] = [
     ("queue", Access::queue, |store, _, name| Ok(Box::new(store.queue(name).enqueue("").wait()?))),
     ("lock", Access::lock, |store, session, name| {
-        keep_lock(store.lock(name).acquire().session(session))
+        keep(store.lock(name).acquire().session(session))
     }),
     ("rw-lock", Access::rw_lock, |store, session, name| {
-        keep_lock(store.rw_lock(name).write().session(session))
+        keep(store.rw_lock(name).write().session(session))
     }),
     ("semaphore", Access::semaphore, |store, session, name| {
-        keep_lock(store.semaphore(name, 1).acquire().session(session))
+        keep(store.semaphore(name, 1).acquire().session(session))
     }),
     ("election", Access::election, |store, session, name| {
-        keep(store.election(name).campaign(session, ""))
+        keep(store.election(name).campaign("").session(session))
     }),
     ("barrier", Access::barrier, |store, _, name| {
         assert!(store.barrier(name).set().wait()?, "the barrier was free");
         Ok(Box::new(()))
     }),
     ("double-barrier", Access::double_barrier, |store, session, name| {
-        keep(store.double_barrier(name, 1).enter(session))
+        keep(store.double_barrier(name, 1).enter().session(session))
     }),
 ];
 
@@ -107,7 +103,7 @@ fn an_observer_cannot_campaign(via: Via) -> Result<()> {
     let (_cluster, store) = via.open_single();
     let election = store.restricted(Access::none().election("e").read_only()).election("e");
     assert_eq!(election.leader().wait()?, None);
-    let refused = election.campaign(&store.session(TTL).wait()?, "").wait();
+    let refused = election.campaign("").session(&store.session(TTL).wait()?).wait();
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::PermissionDenied);
     Ok(())
 }

@@ -88,7 +88,7 @@ async fn an_ack_takes_conditions_and_several_operations(via: Via) -> anyhow::Res
     let session = store.session(MINUTE).await?;
     let jobs = store.queue("jobs");
     jobs.enqueue("paint").await?;
-    let job = jobs.claim(&session).await?;
+    let job = jobs.claim().session(&session).await?;
     let results = || store.range(KeyRange::prefix("results/")).count_only();
     for (condition, holds) in [(Compare::exists("open"), false), (Compare::absent("open"), true)] {
         let ack = job.ack().when(condition).then(Op::put("results/1", "done"));
@@ -337,7 +337,7 @@ async fn an_ack_keeps_the_claim_of_a_job_whose_value_was_taken(via: Via) -> anyh
     let session = store.session(MINUTE).await?;
     let jobs = store.typed::<String>().queue("jobs");
     jobs.enqueue("paint".to_owned()).await?;
-    let job = jobs.claim(&session).await?;
+    let job = jobs.claim().session(&session).await?;
     let ack = job.ack();
     assert_eq!(job.into_value(), "paint");
     ack.await?;
@@ -396,7 +396,7 @@ async fn states_are_json_with_readable_keys(via: Via) -> anyhow::Result<()> {
     assert_eq!([&listed[0]["state"], &listed[0]["ordering_key"]], ["ready", "tenant"]);
 
     let session = store.session(MINUTE).await?;
-    jobs.claim(&session).await?.ack_with("sent").await?;
+    jobs.claim().session(&session).await?.ack_with("sent").await?;
     let receipt: Receipt = serde_json::from_value(to_value(Receipt::from(&job))?)?;
     assert_eq!(to_value(jobs.outcome(receipt).await?)?, json!({ "done": { "result": "sent" } }));
     Ok(())

@@ -145,12 +145,12 @@ async fn a_leader_is_observed_outranked_and_resigns(via: Via) -> anyhow::Result<
             return leader.value;
         }
     };
-    let first = a.election("e").campaign(&at_a, "a").await?;
+    let first = a.election("e").campaign("a").session(&at_a).await?;
     assert_eq!(next_value().await, "a");
     first.proclaim("a2").await?;
     assert_eq!(next_value().await, "a2");
     let second = tokio::spawn(
-        b.election("e").priority(1).preempt_delay(Duration::ZERO).campaign(&at_b, "b"),
+        b.election("e").priority(1).preempt_delay(Duration::ZERO).campaign("b").session(&at_b),
     );
     tokio::time::timeout(TIMEOUT, first.outranked()).await?;
     assert!(first.resign().await?);
@@ -176,9 +176,9 @@ async fn barriers_block_until_they_are_released_or_full(via: Via) -> anyhow::Res
     assert!(a.barrier("b").release().await?);
     passed.await??;
 
-    let first = enter(&a, a.double_barrier("d", 2).enter(&at_a)).await;
+    let first = enter(&a, a.double_barrier("d", 2).enter().session(&at_a)).await;
     assert!(!first.is_finished());
-    let second = b.double_barrier("d", 2).enter(&at_b).timeout(TIMEOUT).await?;
+    let second = b.double_barrier("d", 2).enter().session(&at_b).timeout(TIMEOUT).await?;
     let first = first.await??;
     tokio::try_join!(first.leave().timeout(TIMEOUT), second.leave().timeout(TIMEOUT))?;
     assert_eq!(a.range(KeyRange::prefix(b"\xffquorate/double-barrier/".to_vec())).await?.count, 0);
@@ -192,12 +192,12 @@ async fn jobs_are_claimed_released_and_acknowledged(via: Via) -> anyhow::Result<
     let queue = store.queue("q");
     queue.enqueue("later").priority(5).await?;
     queue.enqueue("urgent").priority(1).await?;
-    let claimed = queue.claim(&session).await?;
+    let claimed = queue.claim().session(&session).await?;
     assert_eq!((claimed.value_str()?, claimed.priority()), ("urgent", 1));
     assert_eq!(take(&queue).await?, b"later");
-    assert!(queue.try_claim(&session).await?.is_none());
+    assert!(queue.try_claim().session(&session).await?.is_none());
     claimed.release().await?;
-    let claimed = queue.try_claim(&session).await?.unwrap();
+    let claimed = queue.try_claim().session(&session).await?.unwrap();
     claimed.ack().then(Op::put("done", "urgent")).await?;
     assert!(queue.counts().await?.is_empty() && value(&store, "done").is_some());
     Ok(())
@@ -208,16 +208,16 @@ async fn a_waiting_consumer_receives_the_job_of_an_ended_session(via: Via) -> an
     let a = stores[0].clone();
     let b = stores[1].clone();
     let session = a.session(TTL).await?;
-    let claim = tokio::spawn(a.queue("q").claim(&session).timeout(TIMEOUT));
+    let claim = tokio::spawn(a.queue("q").claim().session(&session).timeout(TIMEOUT));
     b.queue("q").enqueue("job").await?;
     let claimed = claim.await??;
     let other = b.session(TTL).await?;
     let short = Duration::from_millis(20);
     assert_eq!(
-        b.queue("q").claim(&other).timeout(short).await.unwrap_err().kind(),
+        b.queue("q").claim().session(&other).timeout(short).await.unwrap_err().kind(),
         ErrorKind::Timeout
     );
-    let waiting = tokio::spawn(b.queue("q").claim(&other).timeout(TIMEOUT));
+    let waiting = tokio::spawn(b.queue("q").claim().session(&other).timeout(TIMEOUT));
     b.revoke(session.lease()).await?;
     assert_eq!(waiting.await??.value(), b"job");
     assert_eq!(claimed.ack().await.unwrap_err().kind(), ErrorKind::Lost);

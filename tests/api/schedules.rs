@@ -29,7 +29,7 @@ const INTERVAL: Duration = Duration::from_millis(50);
 
 async fn next_job(store: &Store, queue: &str) -> Result<SystemTime> {
     let session = store.session(TTL).await?;
-    let job = store.queue(queue).claim(&session).timeout(TIMEOUT).await?;
+    let job = store.queue(queue).claim().session(&session).timeout(TIMEOUT).await?;
     job.ack().await?;
     Ok(job.due_time().unwrap())
 }
@@ -71,7 +71,7 @@ async fn only_an_unfinished_job_holds_back_the_next_one(via: Via) -> Result<()> 
     let trigger_and_claim = async || -> Result<Job> {
         let id = schedules.trigger("a@1+2").await?.unwrap();
         assert_eq!(schedules.trigger("a@1+2").await?, None, "the job is ready");
-        let job = jobs.claim(&session).await?;
+        let job = jobs.claim().session(&session).await?;
         assert_eq!((job.id(), job.priority(), job.due_time()), (&*id, 3, Some(now)));
         assert_eq!(schedules.trigger("a@1+2").await?, None, "the job is claimed");
         Ok(job)
@@ -87,7 +87,7 @@ async fn only_an_unfinished_job_holds_back_the_next_one(via: Via) -> Result<()> 
     trigger_and_claim().await?.ack().await?;
 
     jobs.enqueue("by hand").id("a@1").await?;
-    assert_eq!(jobs.claim(&session).await?.due_time(), None);
+    assert_eq!(jobs.claim().session(&session).await?.due_time(), None);
     Ok(())
 }
 
@@ -140,7 +140,7 @@ fn a_blocking_runner_ends_with_its_store(via: Via) {
     let runner = std::thread::spawn(move || schedules.run([]).wait());
     *time.lock() += step;
     let session = store.session(TTL).wait().unwrap();
-    let job = store.queue("q").claim(&session).timeout(TIMEOUT).wait().unwrap();
+    let job = store.queue("q").claim().session(&session).timeout(TIMEOUT).wait().unwrap();
     assert_eq!(job.due_time(), Some(SystemTime::UNIX_EPOCH + day));
     via.stop(&cluster, &store);
     assert_eq!(runner.join().unwrap().unwrap_err().kind(), ErrorKind::Closed);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_executor::block_on;
 use quorate::backup::BackupReader;
-use quorate::queue::{Job, JobState, Queue};
+use quorate::queue::{EnqueueStatus, Job, JobState, Queue};
 use quorate::{Backup, Session};
 
 use super::cluster::{ClusterChecks, TIMEOUT, open_restored};
@@ -26,7 +26,7 @@ pub(crate) fn add_job_in_each_state(queue: &Queue, session: &Session) -> Job {
     let enqueue = |id: &str| queue.enqueue(id).id(id).id_window(2 * HOUR);
     let claim = |id| {
         enqueue(id).wait().unwrap();
-        queue.claim(session).time_limit(3 * HOUR).wait().unwrap()
+        queue.claim().session(session).time_limit(3 * HOUR).wait().unwrap()
     };
     claim("done").ack().wait().unwrap();
     claim("dead").reject("the reason").wait().unwrap();
@@ -82,7 +82,10 @@ fn a_restore_keeps_the_jobs_in_all_states_with_their_delays(via: Via) {
         let remaining = soon.info("second").wait().unwrap().unwrap().remaining;
         assert!(remaining <= Some(Duration::from_secs(1)), "{remaining:?} in {file:?}");
         assert_job_in_each_state(&jobs);
-        assert!(jobs.enqueue("again").id("done").wait().unwrap().is_duplicate());
+        assert!(matches!(
+            jobs.enqueue("again").id("done").wait().unwrap().status,
+            EnqueueStatus::Duplicate(_)
+        ));
         assert_eq!(block_on(take(&soon)).unwrap(), b"second");
 
         store.revoke(session.lease()).timeout(TIMEOUT).wait().unwrap();
@@ -107,7 +110,7 @@ fn a_large_value_on_disk_is_claimed(via: Via) {
     for store in &stores {
         evict(&cluster, &[0, 1, 2]);
         let session = store.session(HOUR).wait().unwrap();
-        let job = store.queue("jobs").claim(&session).timeout(TIMEOUT).wait().unwrap();
+        let job = store.queue("jobs").claim().session(&session).timeout(TIMEOUT).wait().unwrap();
         assert!(job.value() == large);
         job.release().wait().unwrap();
     }
@@ -122,7 +125,8 @@ fn long_ordering_keys_errors_and_results_survive_evictions_and_restarts(via: Via
     let long = "x".repeat(256);
     let request = |value: &str| jobs.enqueue(value.repeat(99)).ordering_key(long.clone());
     let session = stores[0].session(HOUR).wait().unwrap();
-    let claim = || jobs.claim(&session).backoff(HOUR, HOUR).timeout(TIMEOUT).wait().unwrap();
+    let claim =
+        || jobs.claim().session(&session).backoff(HOUR, HOUR).timeout(TIMEOUT).wait().unwrap();
     let kept = request("a").keep_outcome(HOUR).wait().unwrap();
     request("b").coalesce().wait().unwrap();
     claim().ack_with(long.clone()).wait().unwrap();

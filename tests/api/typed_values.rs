@@ -31,16 +31,17 @@ async fn a_typed_queue_delivers_values(via: Via) -> anyhow::Result<()> {
     let session = store.session(Duration::from_secs(60)).await?;
     let jobs = store.typed::<Resize>().queue("jobs");
     let done = store.typed::<u32>();
-    jobs.enqueue(Resize { width: 2 }).priority(5).await?;
+    let id = jobs.enqueue(Resize { width: 2 }).priority(5).await?.id;
+    let Some(Resize { width: 2 }) = jobs.value(id).await? else { panic!("another value") };
     store.txn().then(jobs.enqueue(Resize { width: 1 }).priority(1)).await?;
     assert_eq!(jobs.counts().await?.len(), 2);
-    let first = tokio::spawn(jobs.claim(&session)).await??;
+    let first = tokio::spawn(jobs.claim().session(&session)).await??;
     assert_eq!(first.value().width, 1);
-    let job = jobs.claim(&session).await?;
+    let job = jobs.claim().session(&session).await?;
     let record = done.put("done", job.value().width);
     job.ack().then(record).await?;
     assert_eq!(done.get("done").await?.unwrap().value, 2);
-    assert!(jobs.try_claim(&session).await?.is_none());
+    assert!(jobs.try_claim().session(&session).await?.is_none());
     Ok(())
 }
 
@@ -50,8 +51,8 @@ async fn a_job_that_cannot_be_decoded_is_not_lost(via: Via) -> anyhow::Result<()
     let session = store.session(Duration::from_secs(60)).await?;
     let jobs = store.typed::<Resize>().queue("jobs");
     jobs.untyped().enqueue("crop").await?;
-    assert!(jobs.try_claim(&session).await?.is_none());
-    let job = jobs.untyped().claim(&session).timeout(TIMEOUT).await?;
+    assert!(jobs.try_claim().session(&session).await?.is_none());
+    let job = jobs.untyped().claim().session(&session).timeout(TIMEOUT).await?;
     assert_eq!((job.value_str()?, job.attempt()), ("crop", 2));
     assert_eq!(jobs.value(job.id()).await.unwrap_err().kind(), ErrorKind::Undecodable);
     Ok(())

@@ -563,7 +563,7 @@ fn a_job_whose_value_is_lost_fails_and_does_not_block_its_queue() {
         }
         corrupt_value(&cluster.dir(0), 0);
         assert_eq!(
-            queue.claim(&session).max_attempts(1).wait().unwrap_err().outcome(),
+            queue.claim().session(&session).max_attempts(1).wait().unwrap_err().outcome(),
             WriteOutcome::Unknown
         );
         assert_eq!(block_on(take(&queue)).unwrap(), value_of(1));
@@ -630,7 +630,7 @@ fn a_lost_reason_hides_no_job_of_a_list() {
     let reason = |number| String::from_utf8(value_of(number)).unwrap();
     for number in 0..2 {
         queue.enqueue("").wait().unwrap();
-        queue.claim(&session).wait().unwrap().reject(reason(number)).wait().unwrap();
+        queue.claim().session(&session).wait().unwrap().reject(reason(number)).wait().unwrap();
         evict(&cluster, &[0]);
     }
     corrupt_value(&cluster.dir(0), 0);

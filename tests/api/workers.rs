@@ -103,7 +103,7 @@ async fn wait_until(store: &Store, is_reached: impl AsyncFn() -> bool) {
     }
 }
 
-async fn wait_for_job(jobs: &Queue, id: &str, state: JobState, failures: u16) {
+async fn wait_for_job(jobs: &Queue, id: &str, state: JobState, failures: u32) {
     let is_reached = async || {
         let job = jobs.info(id).await.unwrap().unwrap();
         (job.state, job.failures) == (state, failures)
@@ -394,7 +394,7 @@ async fn a_late_worker_receives_the_newest_run(via: Via) -> Result<()> {
     run_hour(&store, 1).await?;
     run_hour(&store, 2).await?;
     let session = store.session(HOUR).await?;
-    let job = jobs.claim(&session).await?;
+    let job = jobs.claim().session(&session).await?;
     assert_eq!(job.due_time(), Some(SystemTime::UNIX_EPOCH + HOUR * 2));
     assert_eq!((job.value_str()?, &*job.metadata()["team"]), ("v", "sales"));
 
@@ -414,15 +414,15 @@ async fn a_retried_run_overlaps_no_other_run(via: Via) -> Result<()> {
         let hourly = Schedule::every("s", HOUR, jobs.enqueue("")).missed_runs(policy);
         at_hour(&store, 0).declare(hourly).await?;
         run_hour(&store, 1).await?;
-        let older = jobs.claim(&session).await?;
+        let older = jobs.claim().session(&session).await?;
         older.reject("dead").await?;
         run_hour(&store, 2).await?;
-        let newer = jobs.claim(&session).await?;
+        let newer = jobs.claim().session(&session).await?;
 
         assert_eq!(jobs.retry(older.id()).await?, can_retry);
-        assert!(jobs.try_claim(&session).await?.is_none());
+        assert!(jobs.try_claim().session(&session).await?.is_none());
         newer.ack().await?;
-        let retried = jobs.try_claim(&session).await?;
+        let retried = jobs.try_claim().session(&session).await?;
         assert_eq!(retried.is_some(), can_retry);
         assert_eq!(store.schedules().trigger("s").await?.is_none(), can_retry);
     }

@@ -282,7 +282,7 @@ fn jobs_are_handled_in_every_state(cluster: &Deployment) {
     let store = cluster.worker();
     let session = store.session(MINUTE * 9).wait().unwrap();
     let jobs = store.queue("sync");
-    let claim = || jobs.claim(&session).backoff(MINUTE * 9, MINUTE * 9).wait().unwrap();
+    let claim = || jobs.claim().session(&session).backoff(MINUTE * 9, MINUTE * 9).wait().unwrap();
     jobs.enqueue("").ordering_key("user/7").coalesce().wait().unwrap();
     claim().reject("stale").wait().unwrap();
     for id in ["failing", "blocked"] {
@@ -323,9 +323,10 @@ fn locks_and_jobs_are_found_and_freed(cluster: &Deployment) {
     for id in ["1", "2", "3"] {
         jobs.enqueue("text").id(id).wait().unwrap();
     }
-    (0..2)
-        .for_each(|_| jobs.claim(&session).wait().unwrap().reject("no such user").wait().unwrap());
-    let _claimed = jobs.claim(&session).wait().unwrap();
+    (0..2).for_each(|_| {
+        jobs.claim().session(&session).wait().unwrap().reject("no such user").wait().unwrap();
+    });
+    let _claimed = jobs.claim().session(&session).wait().unwrap();
     cluster.check("queues --json", 0, r#""claimed":1,"dead":2"#);
     cluster.check("status", 1, "\"eu/mail\" has dead jobs: 2");
     cluster.check("queues retry mial --all", 1, "nothing was found");

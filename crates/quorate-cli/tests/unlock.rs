@@ -232,7 +232,8 @@ fn several_holders_with_one_name_need_a_token() {
 fn a_double_barrier_keeps_its_participant() {
     let member = Member::start();
     let session = member.store.session(MINUTE * 9).wait().unwrap();
-    let _participant = member.store.double_barrier("step", 1).enter(&session).wait().unwrap();
+    let _participant =
+        member.store.double_barrier("step", 1).enter().session(&session).wait().unwrap();
     member.check("unlock step --yes", 1, "is a double barrier");
 }
 

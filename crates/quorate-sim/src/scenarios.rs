@@ -22,6 +22,7 @@ mod loops;
 mod members;
 mod message_sizes;
 mod nested_guards;
+mod opened_sessions;
 mod outages;
 mod recovery;
 mod roles;
@@ -179,10 +180,11 @@ fn a_failed_resignation_can_be_retried() {
     let [one, other] = &scenario.others;
     let own_session = scenario.session(one);
     let other_session = scenario.session(other);
-    let lead =
-        scenario.wait(scenario.store(one).election("e").campaign(&own_session, "one")).unwrap();
-    let elected =
-        scenario.start(scenario.store(other).election("e").campaign(&other_session, "other"));
+    let lead = scenario
+        .wait(scenario.store(one).election("e").campaign("one").session(&own_session))
+        .unwrap();
+    let elected = scenario
+        .start(scenario.store(other).election("e").campaign("other").session(&other_session));
 
     scenario.cluster.isolate(one).unwrap();
     let failed = scenario.wait(lead.resign().timeout(Duration::from_millis(500)));

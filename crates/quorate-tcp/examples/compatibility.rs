@@ -76,7 +76,7 @@ async fn run_client(address: &str) -> Result<()> {
     let queue = guard.store().queue("jobs");
     queue.enqueue("new").ordering_key("key").await?;
     for expected in ["stored", "new"] {
-        let job = queue.claim(&session).await?;
+        let job = queue.claim().session(&session).await?;
         ensure!(job.value_str()? == expected, "the job {expected:?} is lost");
         job.ack().then(store.put("done", expected)).await?;
         let batch = watcher.next().await.context("the watcher has ended")??;

@@ -68,10 +68,10 @@ async fn work(store: Store, name: &str) -> quorate::Result<()> {
     for number in 1..=7 {
         jobs.enqueue("").id(format!("order-{number}")).await?;
     }
-    let _claimed = jobs.claim(&session).await?;
-    jobs.claim(&session).await?.postpone(HOUR).await?;
+    let _claimed = jobs.claim().session(&session).await?;
+    jobs.claim().session(&session).await?.postpone(HOUR).await?;
     if name == "reports" {
-        jobs.claim(&session).await?.reject("no such order").await?;
+        jobs.claim().session(&session).await?.reject("no such order").await?;
     }
     let schedule = store.schedules().run([Schedule::every(name, HOUR, jobs.enqueue(""))]);
     let lead = store.election("cron").lead(name, async |_| pending::<quorate::Result<()>>().await);

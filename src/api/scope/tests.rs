@@ -407,7 +407,7 @@ impl HandleTester {
                 if let Some(leader) = election.leader().wait()? {
                     return Ok(format!("{:?} leads", leader.value));
                 }
-                let lead = election.campaign(&self.session, "me").wait()?;
+                let lead = election.campaign("me").session(&self.session).wait()?;
                 let token = self.relative_revision(lead.token());
                 self.leaderships.borrow_mut().push(lead);
                 token.to_string()

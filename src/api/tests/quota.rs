@@ -154,7 +154,7 @@ fn a_full_store_accepts_a_write_that_frees_space() {
         store.queue("q").enqueue(vec![0; 100]).id(id.to_string()).wait().unwrap();
     }
     node.set_quota(node.live_bytes());
-    let job = store.queue("q").claim(&session).wait().unwrap();
+    let job = store.queue("q").claim().session(&session).wait().unwrap();
     job.ack().then(Op::put("done", "ok")).wait().unwrap();
     let exchange = |old, bytes| store.txn().then((Op::delete(old), Op::put("b0", vec![0; bytes])));
     node.set_quota(node.live_bytes());
@@ -170,11 +170,11 @@ fn a_full_store_accepts_a_write_that_frees_space() {
     node.set_quota(node.live_bytes() / 17 * 16);
     assert_no_space(&[store.put("a2", "").wait().err()]);
     node.set_quota(1);
-    let job = store.queue("q").claim(&session).wait().unwrap();
+    let job = store.queue("q").claim().session(&session).wait().unwrap();
     job.fail("x".repeat(129)).wait().unwrap();
     let failed = store.queue("q").info(job.id()).wait().unwrap().unwrap();
     assert_eq!(failed.last_error, Some("x".repeat(128)));
-    store.queue("q").claim(&session).wait().unwrap().ack().wait().unwrap();
+    store.queue("q").claim().session(&session).wait().unwrap().ack().wait().unwrap();
 }
 
 /// REC-86: Otherwise each lock and its release could add a key to a full store.

@@ -7,10 +7,12 @@ use bytes::Bytes;
 
 use super::wait_for_event;
 use crate::api::call::{Call, CallContext};
-use crate::api::{Compare, KeyValue, Op, ReservedKind, Session, SessionHold, SessionRef, Store};
+use crate::api::{Compare, KeyValue, Op, ReservedKind, SessionRef, Store};
 use crate::base::ids::Revision;
+use crate::coordination::acquire::Acquire;
 use crate::coordination::guard::LockGuard;
 use crate::coordination::name::ObjectName;
+use crate::coordination::session_source::{SessionKind, SessionSource};
 use crate::coordination::wait_queue::{
     EnterOptions, ReadMode, Selection, WaitQueue, WaitQueueChanged, WaitQueueEntry, entry_suffix,
     is_entry_of_any_wait_queue, key_range,
@@ -33,9 +35,9 @@ use crate::error::{Error, ErrorKind, Result};
 /// may continue.
 ///
 /// ```no_run
-/// # async fn example(store: quorate::Store, session: quorate::Session) -> quorate::Result<()> {
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
 /// let computation = store.double_barrier("computation", 3);
-/// let entered = computation.enter(&session).await?;
+/// let entered = computation.enter().await?;
 /// // All three participants have entered.
 /// entered.leave().await?;
 /// // All three participants have left.
@@ -60,6 +62,11 @@ impl DoubleBarrier {
 
     /// Enters the barrier, and waits until enough others have entered.
     ///
+    /// The call opens a private session, which ends when the participant leaves. If that session is
+    /// lost during the wait, the participant enters again with a new one. If the barrier has opened
+    /// in the meantime, the participant is late: it is rejected, or waits for the next round. With
+    /// a [session of your own](Acquire::session), the call fails instead.
+    ///
     /// If the call is dropped or times out, the participant leaves again. The entry of a rejected
     /// participant remains for a short time. Other participants that enter during this time may be
     /// rejected too.
@@ -72,18 +79,23 @@ impl DoubleBarrier {
     ///   barrier have specified a different count.
     /// - [`TooLarge`](ErrorKind::TooLarge) if the count is above `max_txn_ops`, because
     ///   one transaction checks that all participants are there.
-    /// - [`Lost`](ErrorKind::Lost) if the session ends.
-    /// - [`Timeout`](ErrorKind::Timeout) after a [`timeout`](Call::timeout).
-    /// - The errors of [`Txn`](crate::txn::Txn).
-    pub fn enter(&self, session: &Session) -> Call<BarrierGuard> {
-        let prepared =
-            self.keys().and_then(|keys| Ok((SessionHold::new(&self.store, session)?, keys)));
-        let enter = async move |context| {
-            let (session, keys) = prepared?;
-            let entered = session.run(keys.enter(&session, &context)).await?;
-            Ok(BarrierGuard { guard: entered.guard.for_caller().await?, ..entered })
-        };
-        Call::new(&self.store, enter).waits_until("all participants had entered")
+    /// - The errors of [`Acquire`] and of [`Txn`](crate::txn::Txn).
+    pub fn enter(&self) -> Acquire<BarrierGuard> {
+        let store = self.store.clone();
+        let keys = self.keys();
+        Acquire::new(move |options| {
+            let enter = async move |context: CallContext| {
+                let keys = &keys?;
+                let context = &context;
+                let sessions = SessionSource::new(&context.store, SessionKind::Private, options)?;
+                let attempt = |session_ref: SessionRef| async move {
+                    let entered = keys.clone().enter(&session_ref, context).await?;
+                    Ok(BarrierGuard { guard: entered.guard.for_caller().await?, ..entered })
+                };
+                sessions.wait(context, attempt).await
+            };
+            Call::new(&store, enter).waits_until("all participants had entered")
+        })
     }
 
     fn keys(&self) -> Result<DoubleBarrierKeys> {
@@ -104,7 +116,7 @@ impl DoubleBarrier {
 /// The keys of a double barrier, and the steps to enter and leave it.
 ///
 /// The ready key is created when the barrier opens, and deleted after all participants have left.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct DoubleBarrierKeys {
     queue: WaitQueue,
     ready_key: Bytes,

@@ -3,13 +3,12 @@ mod other_keys;
 use futures_executor::block_on;
 use std::time::Duration;
 
-use crate::api::Call;
 use crate::api::Session;
 use crate::api::tests::fake::stepping::{
     all_keys, notify_and_poll, open_session, reserved, responding_node,
 };
 use crate::api::tests::fake::{FakeMode, FakeNode, FakeResponse, fake_node};
-use crate::coordination::{BarrierGuard, DoubleBarrier};
+use crate::coordination::{Acquire, BarrierGuard, DoubleBarrier};
 use crate::error::{ErrorKind, WriteOutcome};
 
 /// REC-37
@@ -84,7 +83,7 @@ fn setting_a_barrier_checks_its_session() {
     let (_other, elsewhere) = fake_node(FakeMode::RespondAtOnce);
     let foreign = open_session(&elsewhere);
     assert!(block_on(barrier.set_with(&foreign)).unwrap_err().is_invalid());
-    assert!(block_on(store.queue("q").claim(&foreign)).unwrap_err().is_invalid());
+    assert!(block_on(store.queue("q").claim().session(&foreign)).unwrap_err().is_invalid());
     block_on(barrier.release()).unwrap();
 
     // Requests with a lost session fail: the cluster rejects the lease of `revoked`, and this
@@ -114,12 +113,12 @@ fn all_enter_together_and_leave_together() {
     let barrier = store.scoped("s/").double_barrier("d", 3);
     let session = open_session(&store);
     for _ in 0..2 {
-        let mut entering = [(); 3].map(|()| barrier.enter(&session));
+        let mut entering = [(); 3].map(|()| barrier.enter().session(&session));
         assert!(notify_and_poll(&node, &mut entering[0]).is_none());
         assert!(notify_and_poll(&node, &mut entering[1]).is_none());
         let third = notify_and_poll(&node, &mut entering[2]).unwrap().unwrap();
         // A fourth participant is rejected, and leaves no key.
-        let full = block_on(barrier.enter(&session)).unwrap_err();
+        let full = block_on(barrier.enter().session(&session)).unwrap_err();
         assert_eq!(full.kind(), ErrorKind::Conflict, "REC-43: {full}");
         let first = notify_and_poll(&node, &mut entering[0]).unwrap().unwrap();
         let second = notify_and_poll(&node, &mut entering[1]).unwrap().unwrap();
@@ -127,7 +126,10 @@ fn all_enter_together_and_leave_together() {
         let mut leaving = [second, first].map(BarrierGuard::leave);
         assert!(leaving.iter_mut().all(|call| notify_and_poll(&node, call).is_none()));
         // No participant enters while another one is still in the barrier.
-        assert_eq!(block_on(barrier.enter(&session)).unwrap_err().kind(), ErrorKind::Conflict);
+        assert_eq!(
+            block_on(barrier.enter().session(&session)).unwrap_err().kind(),
+            ErrorKind::Conflict
+        );
         assert_eq!(all_keys(&store).len(), 2);
         assert!(block_on(third.leave()).unwrap());
         for call in &mut leaving {
@@ -143,14 +145,14 @@ fn a_surplus_participant_is_rejected_before_the_barrier_opens() {
     let (node, store) = responding_node();
     let barrier = store.double_barrier("d", 2);
     let session = open_session(&store);
-    let mut first = barrier.enter(&session);
+    let mut first = barrier.enter().session(&session);
     assert!(notify_and_poll(&node, &mut first).is_none());
     // The second participant has entered, but has not opened the barrier yet.
     node.set_mode(FakeMode::Hold);
-    let mut second = barrier.enter(&session);
+    let mut second = barrier.enter().session(&session);
     assert!(notify_and_poll(&node, &mut second).is_none());
     node.respond();
-    let mut third = barrier.enter(&session);
+    let mut third = barrier.enter().session(&session);
     assert!(notify_and_poll(&node, &mut third).is_none());
     node.respond();
     node.set_mode(FakeMode::RespondAtOnce);
@@ -172,12 +174,12 @@ fn enter_three(
     node: &FakeNode,
     barrier: &DoubleBarrier,
     session: &Session,
-) -> [Call<BarrierGuard>; 3] {
-    let mut first = barrier.enter(session);
+) -> [Acquire<BarrierGuard>; 3] {
+    let mut first = barrier.enter().session(session);
     assert!(notify_and_poll(node, &mut first).is_none());
     node.set_mode(FakeMode::Hold);
-    let mut second = barrier.enter(session);
-    let mut third = barrier.enter(session);
+    let mut second = barrier.enter().session(session);
+    let mut third = barrier.enter().session(session);
     assert!(
         notify_and_poll(node, &mut second).is_none() && notify_and_poll(node, &mut third).is_none()
     );
@@ -207,10 +209,10 @@ fn no_participant_continues_alone() {
     let (node, store) = responding_node();
     let barrier = store.double_barrier("d", 2);
     let session = open_session(&store);
-    let mut first = barrier.enter(&session);
+    let mut first = barrier.enter().session(&session);
     assert!(notify_and_poll(&node, &mut first).is_none());
     node.set_mode(FakeMode::Hold);
-    let mut second = barrier.enter(&session);
+    let mut second = barrier.enter().session(&session);
     assert!(notify_and_poll(&node, &mut second).is_none());
     node.respond();
     assert!(notify_and_poll(&node, &mut second).is_none());
@@ -222,7 +224,7 @@ fn no_participant_continues_alone() {
     node.respond();
     assert!(notify_and_poll(&node, &mut second).is_none(), "it would be the only participant");
     assert_eq!(all_keys(&store).len(), 1);
-    let third = block_on(barrier.enter(&session)).unwrap();
+    let third = block_on(barrier.enter().session(&session)).unwrap();
     drop((third, notify_and_poll(&node, &mut second).unwrap().unwrap()));
 }
 
@@ -238,12 +240,12 @@ fn waiting_participants_detect_changes_despite_compactions() {
         block_on(store.compact(node.revision())).unwrap();
         node.collect_garbage(0);
     };
-    let mut first = barrier.enter(&session);
+    let mut first = barrier.enter().session(&session);
     assert!(notify_and_poll(&node, &mut first).is_none());
     compact();
     // Nothing has changed, so the participant continues to wait.
     assert!(notify_and_poll(&node, &mut first).is_none());
-    let second = block_on(barrier.enter(&session)).unwrap();
+    let second = block_on(barrier.enter().session(&session)).unwrap();
     compact();
     let first = notify_and_poll(&node, &mut first).unwrap().unwrap();
     let mut leaving = first.leave();
@@ -284,13 +286,13 @@ fn a_rejected_participant_does_not_count() {
     let session = open_session(&store);
     let [first, second, mut third] = enter_three(&node, &barrier, &session);
     drop((first, second));
-    let mut fourth = barrier.enter(&session);
+    let mut fourth = barrier.enter().session(&session);
     assert!(notify_and_poll(&node, &mut fourth).is_none(), "the third does not count");
     assert_eq!(
         notify_and_poll(&node, &mut third).unwrap().unwrap_err().kind(),
         ErrorKind::Conflict
     );
-    let fifth = block_on(barrier.enter(&session)).unwrap();
+    let fifth = block_on(barrier.enter().session(&session)).unwrap();
     drop((fifth, notify_and_poll(&node, &mut fourth).unwrap().unwrap()));
     assert_eq!(all_keys(&store), ["#double-barrier/d/ready"]);
 }
@@ -300,17 +302,18 @@ fn a_rejected_participant_does_not_count() {
 fn a_different_count_is_rejected() {
     let (node, store) = responding_node();
     let session = open_session(&store);
-    let mut first = store.double_barrier("d", 2).enter(&session);
+    let mut first = store.double_barrier("d", 2).enter().session(&session);
     assert!(notify_and_poll(&node, &mut first).is_none());
-    let large = block_on(store.double_barrier("d", 7).enter(&session)).unwrap_err();
+    let large = block_on(store.double_barrier("d", 7).enter().session(&session)).unwrap_err();
     assert_eq!(large.kind(), ErrorKind::TooLarge, "{large}");
     for count in [0, 1, 3] {
-        let error = block_on(store.double_barrier("d", count).enter(&session)).unwrap_err();
+        let error =
+            block_on(store.double_barrier("d", count).enter().session(&session)).unwrap_err();
         assert!(error.is_invalid(), "{error}");
     }
     drop(first);
     assert!(all_keys(&store).is_empty());
-    drop(block_on(store.double_barrier("d", 1).enter(&session)).unwrap());
+    drop(block_on(store.double_barrier("d", 1).enter().session(&session)).unwrap());
 }
 
 /// REC-39
@@ -321,16 +324,16 @@ fn participants_do_not_wait_for_a_dead_one() {
     let mine = open_session(&store);
     let other = open_session(&store);
     // A participant that dies before the barrier opens does not count.
-    let mut dead = barrier.enter(&other);
+    let mut dead = barrier.enter().session(&other);
     assert!(notify_and_poll(&node, &mut dead).is_none());
     block_on(other.close()).unwrap();
     assert_eq!(notify_and_poll(&node, &mut dead).unwrap().unwrap_err().kind(), ErrorKind::Lost);
-    let mut first = barrier.enter(&mine);
+    let mut first = barrier.enter().session(&mine);
     assert!(notify_and_poll(&node, &mut first).is_none());
 
     // If a participant dies after the barrier has opened, the others do not wait for it to leave.
     let other = open_session(&store);
-    let second = block_on(barrier.enter(&other)).unwrap();
+    let second = block_on(barrier.enter().session(&other)).unwrap();
     let mut leaving = notify_and_poll(&node, &mut first).unwrap().unwrap().leave();
     assert!(notify_and_poll(&node, &mut leaving).is_none());
     block_on(other.close()).unwrap();
@@ -340,15 +343,15 @@ fn participants_do_not_wait_for_a_dead_one() {
     // If all participants die, the remaining ready key does not prevent others from entering.
     let one = open_session(&store);
     let two = open_session(&store);
-    let mut first = barrier.enter(&one);
+    let mut first = barrier.enter().session(&one);
     assert!(notify_and_poll(&node, &mut first).is_none());
-    let second = block_on(barrier.enter(&two)).unwrap();
+    let second = block_on(barrier.enter().session(&two)).unwrap();
     let first = notify_and_poll(&node, &mut first).unwrap().unwrap();
     block_on(one.close()).unwrap();
     block_on(two.close()).unwrap();
     drop((first, second));
     assert_eq!(all_keys(&store), ["#double-barrier/d/ready"]);
-    let mut again = barrier.enter(&mine);
+    let mut again = barrier.enter().session(&mine);
     assert!(notify_and_poll(&node, &mut again).is_none());
     assert_eq!(all_keys(&store).len(), 1);
 }

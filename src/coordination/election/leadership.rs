@@ -21,14 +21,16 @@ use crate::error::{Error, ErrorKind};
 /// [`store`](LockGuard::store) and the [`token`](LockGuard::token) protect data from two leaders.
 /// Dropping it resigns in the background.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store, session: quorate::Session) -> quorate::Result<()> {
-/// let leadership = store.election("cron").campaign(&session, "node 3").await?;
-/// while !leadership.is_lost() {
-///     leadership.store().put("last-job", "backup").await?;
-/// }
-/// # Ok(())
-/// # }
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// let leadership = store.election("cron").campaign("node 3").await?;
+/// leadership.store().put("last-job", "backup").await?;
+///
+/// leadership.resign().await?;
+/// let error = leadership.store().put("last-job", "report").await.unwrap_err();
+/// assert_eq!(error.kind(), quorate::ErrorKind::Lost);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Debug)]
 #[must_use = "if unused, the leadership is resigned immediately"]
@@ -51,18 +53,19 @@ impl Leadership {
     /// Returns the session of this candidate.
     ///
     /// Use it for locks, claims and keys that the leader needs. They are lost together with the
-    /// leadership when the session ends. Resigning does not end the session, and a clone of this
-    /// handle does not keep it open. A guard or a job does, even after the work has ended.
+    /// leadership when the session ends. A clone of this handle does not keep the session open.
+    /// A guard or a job does, even after the leadership has ended.
     ///
-    /// ```no_run
-    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-    /// let lead = store.election("cron").lead("node 3", async |leadership| {
-    ///     let guard = store.lock("report").acquire().session(leadership.session()).await?;
-    ///     guard.release().await.map(drop)
-    /// });
-    /// lead.await?;
-    /// # Ok(())
-    /// # }
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+    /// let leadership = store.election("cron").campaign("node 3").await?;
+    /// let guard = store.lock("report").acquire().session(leadership.session()).await?;
+    ///
+    /// // The lock ends together with the session of the leader.
+    /// leadership.session().clone().close().await?;
+    /// assert!(guard.is_lost());
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     pub fn session(&self) -> &Session {
         &self.session

@@ -7,62 +7,93 @@ use super::job::Job;
 use super::listing::is_paused;
 use super::{Queue, short_millis, ttl_millis};
 use crate::api::call::{Call, CallContext, LazyCall, impl_call};
-use crate::api::{KeyRange, RangeRead, Session, SessionHold, SessionRef, run_fenced};
+use crate::api::{KeyRange, RangeRead, Session, SessionRef, run_fenced};
+use crate::coordination::session_source::{SessionKind, SessionOptions, SessionSource};
 use crate::error::{Error, Result};
 use crate::state_machine::queue::{JobPart, JobState, RetryPolicy};
 
 impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     /// Waits until a job is ready, and then claims the first ready job. See [`Claim`].
     ///
-    /// Most programs use [`work`](Self::work) instead, which also keeps a session open.
-    pub fn claim(&self, session: &Session) -> Claim<Job<T>> {
-        self.claim_call(session, "a job was ready", async |queue, consumer| {
-            // Look at the local state only once. A paused queue's ready jobs cannot be claimed.
-            if !queue.has_local_job()? {
-                consumer.wait_for_job().await?;
-            }
-            loop {
-                match queue.claim_first(&consumer).await? {
-                    Some(job) => return Ok(job),
-                    None => consumer.wait_for_job().await?,
-                }
-            }
+    /// Most programs use [`work`](Self::work) instead.
+    pub fn claim(&self) -> Claim<Job<T>> {
+        self.claim_call("a job was ready", async |queue, context, sessions, options| {
+            let attempt = |session_ref| {
+                let claim = queue.claim_next(&context, session_ref, options);
+                run_fenced(&queue.store, claim)
+            };
+            sessions.wait(&context, attempt).await
         })
     }
 
     /// Claims the first ready job, or returns `None` if there is none: see [`Claim`].
     ///
     /// The result is linearizable. The call writes nothing if no job is ready.
-    pub fn try_claim(&self, session: &Session) -> Claim<Option<Job<T>>> {
-        self.claim_call(session, "the attempt completed", async |queue, consumer| {
-            let context = &consumer.context;
-            let has_job = context.run(queue.count_ready()?).await?.count > 0
-                && !is_paused(context, &queue.scoped_directory()?).await?;
-            if has_job { queue.claim_first(&consumer).await } else { Ok(None) }
+    pub fn try_claim(&self) -> Claim<Option<Job<T>>> {
+        self.claim_call("the attempt completed", async |queue, context, sessions, options| {
+            let queue = &queue;
+            let context = &context;
+            let has_job = || run_fenced(&queue.store, queue.has_job(context));
+            let attempt = |session_ref| async move {
+                let consumer = queue.consumer(context, session_ref, options)?;
+                run_fenced(&queue.store, queue.claim_first(&consumer)).await
+            };
+            sessions.try_now(context, has_job, attempt).await
         })
     }
 
     fn claim_call<R: 'static, F: Future<Output = Result<R>> + Send + 'static>(
         &self,
-        session: &Session,
         goal: &'static str,
-        claim: impl FnOnce(Self, Consumer) -> F + Send + 'static,
+        claim: impl FnOnce(Self, CallContext, SessionSource, ClaimOptions) -> F + Send + 'static,
     ) -> Claim<R> {
         let queue = self.clone();
-        let session = SessionHold::new(&self.store, session);
-        let call = LazyCall::new(ClaimOptions::default(), move |options| {
+        let call = LazyCall::new(ClaimRequest::default(), move |request| {
+            let ClaimRequest { options, session } = request;
             let store = queue.store.clone();
             let steps = async move |context: CallContext| {
-                let session = session?;
-                let session_ref = SessionRef::clone(&session);
-                let store = context.store.clone();
-                let consumer =
-                    Consumer::new(context, queue.directory()?, session_ref, options, None)?;
-                session.run(run_fenced(&store, claim(queue, consumer))).await
+                let sessions = SessionSource::new(&queue.store, SessionKind::Shared, session)?;
+                Consumer::check(&queue.store, queue.directory()?, options)?;
+                claim(queue, context, sessions, options).await
             };
             Call::new(&store, steps).waits_until(goal)
         });
         Claim { call }
+    }
+
+    fn consumer(
+        &self,
+        context: &CallContext,
+        session_ref: SessionRef,
+        options: ClaimOptions,
+    ) -> Result<Consumer> {
+        Consumer::new(context.clone(), self.directory()?, session_ref, options, None)
+    }
+
+    /// Waits until a job is ready, and claims it.
+    async fn claim_next(
+        &self,
+        context: &CallContext,
+        session_ref: SessionRef,
+        options: ClaimOptions,
+    ) -> Result<Job<T>> {
+        let consumer = self.consumer(context, session_ref, options)?;
+        // Look at the local state only once. A paused queue's ready jobs cannot be claimed.
+        if !self.has_local_job()? {
+            consumer.wait_for_job().await?;
+        }
+        loop {
+            match self.claim_first(&consumer).await? {
+                Some(job) => return Ok(job),
+                None => consumer.wait_for_job().await?,
+            }
+        }
+    }
+
+    /// Returns whether a job can be claimed. The result is linearizable.
+    async fn has_job(&self, context: &CallContext) -> Result<bool> {
+        Ok(context.run(self.count_ready()?).await?.count > 0
+            && !is_paused(context, &self.scoped_directory()?).await?)
     }
 
     fn count_ready(&self) -> Result<RangeRead> {
@@ -94,8 +125,11 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
 
 /// A request that claims a job, created by [`Queue::claim`] and [`Queue::try_claim`].
 ///
-/// The claim lasts until the [`Job`] ends it, at the latest with the session. The options become
+/// The claim lasts until the [`Job`] ends it, at the latest with its session. The options become
 /// part of the claim, so the cluster applies them even if this process dies.
+///
+/// Claims use the [shared session](crate::lock::Acquire#the-session) of locks. If it is lost, its
+/// jobs stay lost, and a request that waits continues with a new session.
 ///
 /// The request can be dropped at any time. A job that was being claimed is then released, which
 /// costs no attempt. So a loop that always drops the request sooner than a write commits receives
@@ -103,18 +137,19 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
 ///
 /// # Errors
 ///
-/// - [`Lost`](crate::ErrorKind::Lost) if the session ends
+/// - [`Lost`](crate::ErrorKind::Lost) if the handle loses a fence, or if a
+///   [session of your own](Self::session) ends
 /// - [`Timeout`](crate::ErrorKind::Timeout) after a [`timeout`](Self::timeout), which applies to
 ///   the whole wait
-/// - [`is_invalid`](Error::is_invalid) if an option is out of range, or if the session belongs to
-///   another node or scope
-/// - the errors of [`Delete`](crate::kv::Delete)
+/// - [`is_invalid`](Error::is_invalid) if an option is out of range, or if the options do not fit
+///   together
+/// - the errors of [`OpenSession`](crate::lease::OpenSession) and of [`Delete`](crate::kv::Delete)
 ///
 /// No job stays claimed after an error.
 ///
 /// ```no_run
-/// # async fn example(store: quorate::Store, session: quorate::Session) -> quorate::Result<()> {
-/// let job = store.queue("jobs").claim(&session).max_attempts(3).await?;
+/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// let job = store.queue("jobs").claim().max_attempts(3).await?;
 /// println!("attempt {} of {}", job.attempt(), job.value_str()?);
 /// job.ack().await?;
 /// # Ok(())
@@ -123,18 +158,24 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
 pub struct Claim<R> {
-    call: LazyCall<ClaimOptions, R>,
+    call: LazyCall<ClaimRequest, R>,
 }
 
 impl_call!(Claim<R> -> R);
+
+#[derive(Debug, Default)]
+struct ClaimRequest {
+    options: ClaimOptions,
+    session: SessionOptions,
+}
 
 /// Defines the options of claims, for a type with the method `change_claims`.
 macro_rules! claim_options {
     () => {
         /// Sets the number of failed attempts after which a job is dead. The default is 20.
         ///
-        /// It must be at least 1.
-        pub fn max_attempts(self, attempts: u16) -> Self {
+        /// It must be from 1 to 65,535.
+        pub fn max_attempts(self, attempts: u32) -> Self {
             self.change_claims(|options| options.max_attempts = attempts)
         }
 
@@ -174,15 +215,39 @@ pub(super) use claim_options;
 impl<R> Claim<R> {
     claim_options!();
 
+    /// Sets the TTL of the session: how long a job stays claimed after this process has died.
+    ///
+    /// The default is 10 s: see [`Acquire::ttl`](crate::lock::Acquire::ttl).
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.call.change_options(|request| request.session.ttl = Some(ttl));
+        self
+    }
+
+    /// Ends the claim as soon as the cluster sees that this process is gone, even before the TTL.
+    ///
+    /// See [`Acquire::end_on_crash`](crate::lock::Acquire::end_on_crash).
+    pub fn end_on_crash(mut self) -> Self {
+        self.call.change_options(|request| request.session.ends_on_crash = true);
+        self
+    }
+
+    /// Uses a session of your own, so that the claim ends with the other keys of its lease.
+    ///
+    /// See [`Acquire::session`](crate::lock::Acquire::session).
+    pub fn session(mut self, session: &Session) -> Self {
+        self.call.change_options(|request| request.session.own = Some(session.into()));
+        self
+    }
+
     fn change_claims(mut self, change: impl FnOnce(&mut ClaimOptions)) -> Self {
-        self.call.change_options(change);
+        self.call.change_options(|request| change(&mut request.options));
         self
     }
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClaimOptions {
-    pub(super) max_attempts: u16,
+    pub(super) max_attempts: u32,
     pub(super) first_backoff: Duration,
     pub(super) max_backoff: Duration,
     pub(super) time_limit: Option<Duration>,
@@ -193,7 +258,7 @@ impl Default for ClaimOptions {
     fn default() -> Self {
         let RetryPolicy { max_attempts, first_backoff, max_backoff, .. } = RetryPolicy::default();
         Self {
-            max_attempts,
+            max_attempts: max_attempts.into(),
             first_backoff: Duration::from_millis(first_backoff.into()),
             max_backoff: Duration::from_millis(max_backoff.into()),
             time_limit: None,
@@ -208,6 +273,10 @@ impl ClaimOptions {
         if max_attempts == 0 {
             return Err(Error::invalid("max_attempts is 0 (minimum 1)"));
         }
+        // A job record stores the attempts in 16 bits.
+        let max_attempts = u16::try_from(max_attempts).map_err(|_| {
+            Error::invalid(format!("max_attempts is {max_attempts} (limit {})", u16::MAX))
+        })?;
         if first > max {
             let text = format!("the first backoff is {first:?}, above its maximum of {max:?}");
             return Err(Error::invalid(text));

@@ -18,6 +18,7 @@ use crate::api::call::{
 };
 use crate::api::kv::{encode_command, write_error};
 use crate::api::{SessionRef, Store, map_missing_lease};
+use crate::base::ids::LeaseId;
 use crate::base::sync::Mutex;
 use crate::coordination::role::{StopSignal, panic_failure};
 use crate::error::{Result, WriteOutcome};
@@ -60,15 +61,7 @@ impl Consumer {
         options: ClaimOptions,
         failure_log: Option<Arc<FailureLog>>,
     ) -> Result<Self> {
-        let template = ClaimCommand {
-            queue: directory,
-            lease: session_ref.lease(),
-            time_limit: options.time_limit.map_or(0, millis),
-            policy: options.policy()?,
-            ..ClaimCommand::default()
-        };
-        template.check()?;
-        context.store.scope().check_command(&Command::Claim(template.clone()))?;
+        let template = Self::template(&context.store, directory, session_ref.lease(), options)?;
         let batch_limit = Mutex::new(BatchLimit::new(options.time_limit));
         let worker = failure_log.map(|failure_log| {
             let store = &context.store;
@@ -76,6 +69,30 @@ impl Consumer {
             Arc::new(ClaimOwner { failure_log, watch })
         });
         Ok(Self { context, session_ref, template, batch_limit, worker })
+    }
+
+    /// Fails like [`new`](Self::new), for a caller that has no session yet.
+    pub(super) fn check(store: &Store, directory: Bytes, options: ClaimOptions) -> Result<()> {
+        // A claim needs a lease, but no check depends on its id.
+        Self::template(store, directory, LeaseId::new(1), options).map(drop)
+    }
+
+    fn template(
+        store: &Store,
+        directory: Bytes,
+        lease: LeaseId,
+        options: ClaimOptions,
+    ) -> Result<ClaimCommand> {
+        let template = ClaimCommand {
+            queue: directory,
+            lease,
+            time_limit: options.time_limit.map_or(0, millis),
+            policy: options.policy()?,
+            ..ClaimCommand::default()
+        };
+        template.check()?;
+        store.scope().check_command(&Command::Claim(template.clone()))?;
+        Ok(template)
     }
 
     /// Waits until it is this consumer's turn to claim a ready job.

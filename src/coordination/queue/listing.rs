@@ -82,7 +82,7 @@ pub struct JobInfo {
     /// later job. It cannot be retried, because its stale value would run last.
     pub is_superseded: bool,
     /// The number of failed attempts.
-    pub failures: u16,
+    pub failures: u32,
     /// The reason for the last failure. `None` if there was none, or if the job is done.
     pub last_error: Option<String>,
     /// How long the job has been in its current state. For a claimed job, this is the age of the
@@ -97,6 +97,28 @@ pub struct JobInfo {
     /// The name of the [client](crate::client) that has claimed the job. `None` if no client has
     /// claimed it, for example because a member has.
     pub client: Option<String>,
+}
+
+impl Queue {
+    /// Returns the bytes of a job that is not done. The read is linearizable.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Get`](crate::kv::Get).
+    pub fn value(&self, id: impl Into<String>) -> Call<Option<Vec<u8>>> {
+        self.read_value(id.into(), <[u8]>::into_vec)
+    }
+}
+
+impl<T: 'static> Queue<T> {
+    /// Returns the typed value of a job that is not done. The read is linearizable.
+    ///
+    /// # Errors
+    ///
+    /// [`Undecodable`](crate::ErrorKind::Undecodable), and the errors of [`Get`](crate::kv::Get).
+    pub fn value(&self, id: impl Into<String>) -> Call<Option<T>> {
+        self.read_value(id.into(), |value| *value)
+    }
 }
 
 impl<T: ?Sized> Queue<T> {
@@ -153,20 +175,15 @@ impl<T: ?Sized> Queue<T> {
         self.read(async move |reader| repeat_if_compacted(|| reader.info(&id)).await)
     }
 
-    /// Returns the value of a job that is not done. The read is linearizable.
-    ///
-    /// # Errors
-    ///
-    /// [`Undecodable`](crate::ErrorKind::Undecodable), and the errors of [`Get`](crate::kv::Get).
-    pub fn value(&self, id: impl Into<String>) -> Call<Option<Box<T>>>
+    /// Reads and decodes the value of a job. `unbox` converts it for the caller.
+    fn read_value<V: 'static>(&self, id: String, unbox: fn(Box<T>) -> V) -> Call<Option<V>>
     where
         T: 'static,
     {
-        let id = id.into();
         let decode = self.decode;
         self.read(async move |reader| {
             let value = repeat_if_compacted(|| reader.value(&id)).await?;
-            value.map(|value| decode(&value)).transpose()
+            value.map(|value| decode(&value).map(unbox)).transpose()
         })
     }
 
@@ -374,7 +391,7 @@ impl QueueReader {
             priority: record.order.priority,
             ordering_key: record.ordering_key().map(|key| Bytes::copy_from_slice(key)),
             is_superseded: record.is_superseded(),
-            failures: record.attempts,
+            failures: record.attempts.into(),
             last_error,
             lease: Some(kv.lease()).filter(|lease| lease.get() != 0),
             client: None,

@@ -24,14 +24,14 @@ fn open_queue() -> (Arc<FakeNode>, Queue, Session) {
 }
 
 fn enqueue(queue: &Queue, id: &str) {
-    assert!(!queue.enqueue(id).id(id).wait().unwrap().is_duplicate());
+    assert_eq!(queue.enqueue(id).id(id).wait().unwrap().status, EnqueueStatus::Added);
 }
 
 fn info(queue: &Queue, id: &str) -> JobInfo {
     queue.info(id).wait().unwrap().unwrap()
 }
 
-fn state(queue: &Queue, id: &str) -> (JobState, u16) {
+fn state(queue: &Queue, id: &str) -> (JobState, u32) {
     let info = info(queue, id);
     (info.state, info.failures)
 }
@@ -39,13 +39,13 @@ fn state(queue: &Queue, id: &str) -> (JobState, u16) {
 /// Claims the next job, which must be ready.
 #[track_caller]
 fn claim(queue: &Queue, session: &Session) -> Job {
-    queue.try_claim(session).wait().unwrap().expect("no job is ready")
+    queue.try_claim().session(session).wait().unwrap().expect("no job is ready")
 }
 
 /// Claims and acknowledges jobs while one is ready, and returns their values, with spaces between.
 fn drain(queue: &Queue, session: &Session) -> String {
     let mut values = Vec::new();
-    while let Some(job) = queue.try_claim(session).wait().unwrap() {
+    while let Some(job) = queue.try_claim().session(session).wait().unwrap() {
         job.ack().wait().unwrap();
         values.push(job.value_str().unwrap().to_owned());
     }
@@ -63,8 +63,8 @@ fn jobs_are_claimed_by_priority_and_age_and_return_to_their_position() {
     queue.enqueue("d").priority(1).wait().unwrap();
     let both = queue.store.txn().then([queue.enqueue("a"), queue.enqueue("b")]).wait().unwrap();
     queue.enqueue("c").wait().unwrap();
-    queue.claim(&session).wait().unwrap().release().wait().unwrap();
-    let jobs = [(); 4].map(|()| queue.claim(&session).wait().unwrap());
+    queue.claim().session(&session).wait().unwrap().release().wait().unwrap();
+    let jobs = [(); 4].map(|()| queue.claim().session(&session).wait().unwrap());
     assert_eq!(jobs.each_ref().map(|job| job.value_str().unwrap()), ["a", "b", "c", "d"]);
     assert_eq!([0, 1].map(|at| &*both.enqueue(at).unwrap().id), [jobs[0].id(), jobs[1].id()]);
     assert_eq!((jobs[0].attempt(), jobs[3].priority()), (1, 1));
@@ -86,7 +86,7 @@ fn queues_and_data_with_similar_names_are_apart() {
         enqueue(other, "a");
     }
     assert!(queue.counts().wait().unwrap().is_empty());
-    assert!(queue.try_claim(&session).wait().unwrap().is_none());
+    assert!(queue.try_claim().session(&session).wait().unwrap().is_none());
     assert_eq!(store.delete(..).wait().unwrap().deleted, 2);
     assert!(others.iter().all(|other| other.counts().wait().unwrap().ready == 1));
 }
@@ -95,12 +95,12 @@ fn queues_and_data_with_similar_names_are_apart() {
 fn bad_input_is_refused_before_a_write() {
     let (node, queue, session) = open_queue();
     let store = &queue.store;
-    let claim = || queue.claim(&session);
+    let claim = || queue.claim().session(&session);
     node.take_log();
     let errors = [
         store.queue("").enqueue("").wait().err(),
         store.queue("").counts().wait().err(),
-        store.queue("n".repeat(5000)).claim(&session).wait().err(),
+        store.queue("n".repeat(5000)).claim().session(&session).wait().err(),
         store.scoped(&b"\xffquorate/"[..]).queue("q").enqueue("").wait().err(),
         queue.enqueue("").id("").wait().err(),
         queue.enqueue("").id("~1").wait().err(),
@@ -108,6 +108,9 @@ fn bad_input_is_refused_before_a_write() {
         queue.enqueue("").delay(Duration::MAX).wait().err(),
         queue.enqueue("").id_window(Duration::MAX).wait().err(),
         claim().max_attempts(0).wait().err(),
+        claim().max_attempts(u32::from(u16::MAX) + 2).wait().err(),
+        claim().ttl(SECOND).wait().err(),
+        claim().end_on_crash().wait().err(),
         claim().backoff(2 * SECOND, SECOND).wait().err(),
         claim().backoff(SECOND, Duration::MAX).wait().err(),
         claim().time_limit(Duration::ZERO).wait().err(),
@@ -128,10 +131,10 @@ fn a_consumer_writes_only_if_a_job_is_ready() {
     let (node, queue, session) = open_queue();
     queue.enqueue("later").delay(SECOND).wait().unwrap();
     node.take_log();
-    let mut waiting = queue.claim(&session);
-    let mut limited = queue.claim(&session).timeout(SECOND);
+    let mut waiting = queue.claim().session(&session);
+    let mut limited = queue.claim().session(&session).timeout(SECOND);
     assert!(poll_once(&mut waiting).is_none() && poll_once(&mut limited).is_none());
-    assert!(queue.try_claim(&session).wait().unwrap().is_none());
+    assert!(queue.try_claim().session(&session).wait().unwrap().is_none());
     node.tick(SECOND);
     let error = poll_once(&mut limited).unwrap().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
@@ -146,7 +149,7 @@ fn a_consumer_writes_only_if_a_job_is_ready() {
 fn an_older_claim_of_the_same_session_changes_nothing() {
     let (node, queue, session) = open_queue();
     enqueue(&queue, "a");
-    let old = queue.claim(&session).time_limit(SECOND).wait().unwrap();
+    let old = queue.claim().session(&session).time_limit(SECOND).wait().unwrap();
     node.set_mode(FakeMode::Hold);
     let mut ack = old.ack().then(Op::put("result", "old"));
     let mut others = [old.fail("old"), old.reject("old"), old.extend(SECOND), old.release()];
@@ -158,7 +161,7 @@ fn an_older_claim_of_the_same_session_changes_nothing() {
     for _ in 0..2 {
         node.tick(2 * SECOND);
     }
-    let new = queue.claim(&session).wait().unwrap();
+    let new = queue.claim().session(&session).wait().unwrap();
     node.hold(late);
     node.respond();
     assert_eq!(poll_once(&mut ack).unwrap().unwrap_err().kind(), ErrorKind::Lost);
@@ -177,7 +180,7 @@ fn an_older_claim_of_the_same_session_changes_nothing() {
 fn an_ack_has_conditions_and_operations() {
     let (_, queue, session) = open_queue();
     enqueue(&queue, "a");
-    let job = queue.claim(&session).wait().unwrap();
+    let job = queue.claim().session(&session).wait().unwrap();
     let ack =
         || job.ack().when(Compare::exists("open")).then(Op::put("r", "1")).then(queue.enqueue("b"));
     assert!(!ack().wait().unwrap().succeeded() && !job.is_lost());
@@ -192,7 +195,7 @@ fn an_ack_has_conditions_and_operations() {
 #[test]
 fn only_failures_count_and_a_job_that_waits_holds_up_no_other() {
     let (node, queue, session) = open_queue();
-    let claim = || queue.try_claim(&session).max_attempts(3).wait().unwrap().unwrap();
+    let claim = || queue.try_claim().session(&session).max_attempts(3).wait().unwrap().unwrap();
     enqueue(&queue, "a");
     drop(claim());
     assert_eq!(state(&queue, "a"), (JobState::Delayed, 1));
@@ -221,18 +224,22 @@ fn only_failures_count_and_a_job_that_waits_holds_up_no_other() {
 #[test]
 fn an_id_is_in_use_until_its_window_ends() {
     let (node, queue, session) = open_queue();
-    let is_duplicate =
-        || queue.enqueue("").id("a").id_window(SECOND).wait().unwrap().is_duplicate();
+    let is_duplicate = || {
+        matches!(
+            queue.enqueue("").id("a").id_window(SECOND).wait().unwrap().status,
+            EnqueueStatus::Duplicate(_)
+        )
+    };
     assert!(!is_duplicate() && is_duplicate());
-    queue.claim(&session).wait().unwrap().reject("no").wait().unwrap();
+    queue.claim().session(&session).wait().unwrap().reject("no").wait().unwrap();
     assert!(is_duplicate() && queue.retry("a").wait().unwrap());
     assert_eq!(info(&queue, "a").last_error, None);
-    queue.claim(&session).wait().unwrap().ack().wait().unwrap();
+    queue.claim().session(&session).wait().unwrap().ack().wait().unwrap();
     node.tick(SECOND);
     assert!(is_duplicate() && !queue.cancel("a").wait().unwrap());
     node.tick(SECOND);
     assert!(!is_duplicate());
-    let job = queue.claim(&session).wait().unwrap();
+    let job = queue.claim().session(&session).wait().unwrap();
     let mut lost = job.lost();
     assert!(poll_once(&mut lost).is_none() && queue.cancel("a").wait().unwrap());
     assert!(notify_and_poll(&node, &mut lost).is_some() && !is_duplicate());
@@ -244,7 +251,7 @@ fn a_full_queue_refuses_the_producer_until_a_job_ends() {
     let (_, queue, session) = open_queue();
     let add = || queue.enqueue("").max_len(1).wait();
     add().unwrap();
-    let job = queue.claim(&session).wait().unwrap();
+    let job = queue.claim().session(&session).wait().unwrap();
     let error = add().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Overloaded, "{error}");
     assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error}");
@@ -260,7 +267,7 @@ fn clearing_a_queue_takes_several_writes_and_leaves_nothing() {
     for number in 0..600 {
         enqueue(&queue, &number.to_string());
     }
-    let jobs = [(); 3].map(|()| queue.claim(&session).wait().unwrap());
+    let jobs = [(); 3].map(|()| queue.claim().session(&session).wait().unwrap());
     jobs[0].ack().wait().unwrap();
     jobs[1].fail("no").wait().unwrap();
     node.take_log();
@@ -276,16 +283,16 @@ fn a_claim_with_an_unknown_outcome_is_released_and_no_other() {
     for id in ["a", "b", "c"] {
         enqueue(&queue, id);
     }
-    let before = queue.claim(&session).wait().unwrap();
+    let before = queue.claim().session(&session).wait().unwrap();
     node.set_mode(FakeMode::Hold);
-    let mut claim = queue.claim(&session);
+    let mut claim = queue.claim().session(&session);
     assert!(poll_once(&mut claim).is_none());
     node.set_response(FakeResponse::UnknownOutcome);
     node.respond();
     assert!(poll_once(&mut claim).unwrap().is_err());
     node.set_response(FakeResponse::Normal);
     node.set_mode(FakeMode::RespondAtOnce);
-    let after = queue.claim(&session).wait().unwrap();
+    let after = queue.claim().session(&session).wait().unwrap();
     let deletions = node.take_keys_to_delete();
     assert!(!deletions[0].key_exists, "the release must wait for a delayed claim");
     node.apply_write(&deletions[0].command);
@@ -298,7 +305,7 @@ fn a_claim_with_an_unknown_outcome_is_released_and_no_other() {
 fn the_backend_repeats_the_failure_of_a_dropped_job() {
     let (node, queue, session) = open_queue();
     enqueue(&queue, "a");
-    let job = queue.claim(&session).wait().unwrap();
+    let job = queue.claim().session(&session).wait().unwrap();
     node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
     assert!(job.ack().wait().unwrap_err().kind() == ErrorKind::Overloaded && !job.is_lost());
     drop(job);
@@ -316,7 +323,7 @@ fn too_many_pending_deletions_reject_new_claims() {
         let change = JobChange::Unclaim { lease: session.lease(), tag };
         queue.store.write_after_pending(Command::Job(JobCommand { queue: Bytes::new(), change }));
     }
-    assert_eq!(queue.claim(&session).wait().unwrap_err().kind(), ErrorKind::Overloaded);
+    assert_eq!(queue.claim().session(&session).wait().unwrap_err().kind(), ErrorKind::Overloaded);
 }
 
 #[test]
@@ -366,7 +373,7 @@ fn a_paused_queue_accepts_jobs_and_acks_but_no_claims() {
     node.take_log();
     assert_eq!(drain(&queue, &session), "");
     assert_eq!(writes(&node), 0);
-    let mut waiting = queue.claim(&session);
+    let mut waiting = queue.claim().session(&session);
     for _ in 0..10 {
         assert!(notify_and_poll(&node, &mut waiting).is_none());
     }
@@ -381,7 +388,7 @@ fn a_dead_letter_expires_only_if_its_claim_has_given_it_a_lifetime() {
     let (node, queue, session) = open_queue();
     enqueue(&queue, "a");
     enqueue(&queue, "b");
-    let job = queue.claim(&session).dead_letter_ttl(SECOND).wait().unwrap();
+    let job = queue.claim().session(&session).dead_letter_ttl(SECOND).wait().unwrap();
     job.reject("no").wait().unwrap();
     claim(&queue, &session).reject("no").wait().unwrap();
     node.tick(SECOND);

@@ -256,7 +256,8 @@ fn an_overlapping_run_is_skipped_or_waits() {
         let mut runner = bench.start([bench.hourly("a").missed_runs(policy)]);
         bench.run_at(11 * HOUR, &mut runner);
         let session = bench.store.session(Duration::from_millis(24 * HOUR)).wait().unwrap();
-        let _running = bench.store.queue("q").try_claim(&session).wait().unwrap().unwrap();
+        let _running =
+            bench.store.queue("q").try_claim().session(&session).wait().unwrap().unwrap();
         for hour in 12..=14 {
             bench.run_at(hour * HOUR, &mut runner);
         }

@@ -204,7 +204,7 @@ fn the_response_of_the_member_wakes_all_tasks_that_wait_for_a_loss() {
     for response in [Ok(Response::Done), Err(Error::new(ErrorKind::Overloaded, "injected"))] {
         let (client, store, _) = connect();
         let session = open_session(&store);
-        let leadership = store.election("e").campaign(&session, "").wait().unwrap();
+        let leadership = store.election("e").campaign("").session(&session).wait().unwrap();
         let mut waits =
             [leadership.lost(), leadership.outranked()].map(|notice| (WakeSignal::new(), notice));
         assert!(waits.iter_mut().all(|(signal, notice)| signal.poll(notice).is_none()));
@@ -229,7 +229,7 @@ fn a_key_whose_loss_cannot_be_detected_is_deleted() {
         ErrorKind::Overloaded
     );
     assert_eq!(
-        store.queue("q").try_claim(&session).wait().unwrap_err().kind(),
+        store.queue("q").try_claim().session(&session).wait().unwrap_err().kind(),
         ErrorKind::Overloaded
     );
     assert_eq!(all_keys(&member), job_keys, "the job is ready again, and has no error");

@@ -21,17 +21,15 @@ const MAX_NAMED_HOLDERS: usize = 3;
 /// Returned by [`Lock::contenders`](crate::lock::Lock::contenders), and by the methods with the
 /// same name of read-write locks, semaphores and elections.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// let guard = store.lock("stock").acquire().await?;
+///
 /// let contenders = store.lock("stock").contenders().await?;
-/// for holder in &contenders.holders {
-///     println!("held by {holder}");
-/// }
-/// for waiter in &contenders.waiters {
-///     println!("{:?} waits since revision {}", waiter.member_name, waiter.token);
-/// }
-/// # Ok(())
-/// # }
+/// assert_eq!(contenders.holders[0].token, guard.token());
+/// assert!(contenders.waiters.is_empty());
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
@@ -89,9 +87,13 @@ impl ContenderQuery {
     }
 
     /// Adds the current holders to the timeout error of `call`. `lease` is the waiting caller's
-    /// lease.
-    pub(in crate::coordination) fn explain<T>(self, call: Call<T>, lease: LeaseId) -> Call<T> {
-        call.explain_timeout(move |token| self.describe(Some(lease), token))
+    /// lease, if it has chosen one.
+    pub(in crate::coordination) fn explain<T>(
+        self,
+        call: Call<T>,
+        lease: Option<LeaseId>,
+    ) -> Call<T> {
+        call.explain_timeout(move |token| self.describe(lease, token))
     }
 
     pub(in crate::coordination) fn store(&self) -> &Store {

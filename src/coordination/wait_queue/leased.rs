@@ -38,16 +38,20 @@ const MAX_OLDEST_KEYS: usize = 1024;
 /// [`Election::campaign_with_lease`](crate::election::Election::campaign_with_lease) return it. It
 /// is not a guard: the lock is held until the key is deleted or the lease ends.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store, lease: quorate::LeaseId) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use quorate::{Compare, Op};
 ///
+/// let lease = store.grant(std::time::Duration::from_secs(60)).await?.id;
 /// let held = store.lock("stock").acquire_with_lease(lease).await?;
 /// let is_held = Compare::create_revision(held.key.clone()).equals(held.create_revision);
-/// store.txn().when(is_held).then(Op::put("shoes", "41")).await?;
+/// let write = || store.txn().when(is_held.clone()).then(Op::put("shoes", "41"));
+/// assert!(write().await?.succeeded());
+///
 /// store.delete(held.key).await?;
-/// # Ok(())
-/// # }
+/// assert!(!write().await?.succeeded());
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
@@ -91,7 +95,7 @@ pub(in crate::coordination) fn wait_with_lease(
         let entry = LeasedEntry::enter(queue?, lease, value, &context).await?;
         run_fenced(&context.store, entry.wait_turn(&context)).await
     });
-    ContenderQuery::new(store, name, Sharing::Permits(1)).explain(call, lease)
+    ContenderQuery::new(store, name, Sharing::Permits(1)).explain(call, Some(lease))
 }
 
 impl LeasedEntry {

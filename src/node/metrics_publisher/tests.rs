@@ -141,7 +141,7 @@ fn a_queue_has_metrics_of_its_jobs_and_attempts() -> crate::Result<()> {
     for _ in 0..6 {
         queue.enqueue("").wait()?;
     }
-    let claim = || queue.claim(&session).backoff(HOUR, HOUR).wait();
+    let claim = || queue.claim().session(&session).backoff(HOUR, HOUR).wait();
     claim()?.ack().wait()?;
     claim()?.fail("later").wait()?;
     claim()?.reject("never").wait()?;
@@ -204,12 +204,12 @@ fn ready_jobs_are_an_alarm_after_a_minute_without_a_claim_or_a_pause() -> crate:
         queue.enqueue("").wait()?;
     }
     assert_eq!([30, 60].map(is_raised_after), [false, true]);
-    let long_job = queue.claim(&session).wait()?;
+    let long_job = queue.claim().session(&session).wait()?;
     assert!(!is_raised_after(3600));
     long_job.ack().wait()?;
     assert_eq!([30, 60].map(is_raised_after), [false, true]);
     // The search never sees the claim of a short job.
-    queue.claim(&session).wait()?.ack().wait()?;
+    queue.claim().session(&session).wait()?.ack().wait()?;
     assert_eq!([30, 60].map(is_raised_after), [false, true]);
     queue.pause().wait()?;
     assert!(!is_raised_after(3600));
@@ -237,7 +237,7 @@ fn ready_jobs_are_an_alarm_after_five_minutes_in_which_the_only_claim_hangs() ->
     for _ in 0..2 {
         queue.enqueue("").wait()?;
     }
-    let hanging = queue.claim(&session).wait()?;
+    let hanging = queue.claim().session(&session).wait()?;
     assert_eq!([200, 300].map(is_raised_after), [false, true]);
     hanging.ack().wait()?;
     assert!(!is_raised_after(3600));

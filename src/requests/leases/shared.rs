@@ -1,4 +1,4 @@
-//! The sessions that a node or a client keeps for the locks of its callers.
+//! The sessions that a node or a client keeps for the locks and the claims of its callers.
 //!
 //! The table refers to no handle and owns no lease. So it keeps no backend alive, and the agent
 //! alone decides when a session is idle (`holds.rs`).

@@ -4,8 +4,8 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use quorate::Store;
 use quorate::election::Leadership;
-use quorate::{Session, Store};
 
 use crate::BoxResult;
 use crate::args::LoadOptions;
@@ -23,16 +23,14 @@ const LEADER_KEY: &str = "work";
 /// The pause before and after each failover.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Opens a session with the minimum TTL that ends on a crash, and waits until it is elected.
-fn campaign(store: &Store) -> quorate::Result<(Session, Leadership)> {
-    let session = store.session(Duration::ZERO).end_on_crash().wait()?;
-    let leadership = store.election(ELECTION).campaign(&session, "").wait()?;
-    Ok((session, leadership))
+/// Waits until it is elected, with a session that has the minimum TTL and ends on a crash.
+fn campaign(store: &Store) -> quorate::Result<Leadership> {
+    store.election(ELECTION).campaign("").ttl(Duration::ZERO).end_on_crash().wait()
 }
 
 /// Wins the election, writes a key as its leader, and returns the time when the write completed.
 fn lead_and_write(store: &Store) -> quorate::Result<Instant> {
-    let (_session, leadership) = campaign(store)?;
+    let leadership = campaign(store)?;
     leadership.store().put(LEADER_KEY, "x").wait()?;
     Ok(Instant::now())
 }
@@ -101,7 +99,7 @@ impl Bench {
         })?;
         self.fail_over("failover-election", |bench, leader| {
             let survivors = bench.cluster.stores_except(leader);
-            let (_session, leadership) = campaign(&bench.cluster.store(leader)?)?;
+            let leadership = campaign(&bench.cluster.store(leader)?)?;
             let written = start_candidates(survivors)?;
             leadership.store().put(LEADER_KEY, "x").wait()?;
             let begun = bench.cluster.fail(leader, bench.options.silent)?;

@@ -95,7 +95,7 @@ impl Bench {
         let value = self.create_callers(1)?.remove(0).value;
         let claim = || {
             let added = queue.enqueue(value.clone());
-            let claimed = queue.claim(&session);
+            let claimed = queue.claim().session(&session);
             async {
                 added.await?;
                 claimed.await

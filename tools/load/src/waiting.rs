@@ -357,7 +357,7 @@ async fn take_turns(
                 store.semaphore("s", PERMITS).acquire().session(&session).await?.release().await?
             }
             Contended::Election => {
-                store.election("e").campaign(&session, "").await?.resign().await?
+                store.election("e").campaign("").session(&session).await?.resign().await?
             }
         };
         turns.fetch_add(1, Ordering::Relaxed);

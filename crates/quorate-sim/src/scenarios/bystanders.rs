@@ -295,7 +295,7 @@ fn nearly_full_disks_recover_after_a_deletion() {
         let entries = store.txn().then((0..99).map(entry).collect::<Vec<_>>()).wait();
         assert_eq!(entries.unwrap_err().kind(), ErrorKind::NoSpace, "seed {seed}");
 
-        let job = store.queue("jobs").claim(&session).wait().unwrap();
+        let job = store.queue("jobs").claim().session(&session).wait().unwrap();
         job.ack().then(Op::put("result", "ok")).wait().unwrap();
         let guard = store.lock("cleanup").acquire().session(&session).wait().unwrap();
         guard.store().txn().then(Op::delete(KeyRange::prefix("data/0/"))).wait().unwrap();

@@ -103,7 +103,8 @@ fn another_member_returns_the_whole_response_to_a_write() {
     scenario.wait(store.queue("jobs").enqueue("first")).unwrap();
     scenario.wait(store.queue("jobs").enqueue("second")).unwrap();
     let session = scenario.wait(store.session(TTL * 10)).unwrap();
-    let job = scenario.lose_response("worker", store.queue("jobs").claim(&session), || ());
+    let job =
+        scenario.lose_response("worker", store.queue("jobs").claim().session(&session), || ());
     assert_eq!(job.unwrap().value(), b"first");
 }
 
@@ -317,7 +318,7 @@ fn a_dead_client_loses_its_locks_and_claims() {
     let session = scenario.wait(store.session(TTL)).unwrap();
     let guard = scenario.wait(store.lock("l").acquire().session(&session)).unwrap();
     scenario.wait(store.queue("jobs").enqueue("job").id("job")).unwrap();
-    let _claim = scenario.wait(store.queue("jobs").claim(&session)).unwrap();
+    let _claim = scenario.wait(store.queue("jobs").claim().session(&session)).unwrap();
     scenario.cluster.crash_client("worker").unwrap();
     scenario.run(session.ttl() - SECOND);
     assert!(guard.is_lost() && scenario.count(LOCK_KEYS) == 1, "a broken link revokes nothing");
@@ -334,7 +335,7 @@ fn a_job_causes_one_claim_however_many_clients_wait() {
     let clients = (0..8).map(|number| scenario.client(&format!("worker{number}"), "a"));
     let waiting = clients.map(|client| {
         let session = scenario.wait(client.session(TTL * 10)).unwrap();
-        (scenario.start(client.queue("jobs").claim(&session)), session)
+        (scenario.start(client.queue("jobs").claim().session(&session)), session)
     });
     let waiting: Vec<_> = waiting.collect();
     for jobs in 1..=3 {
@@ -359,7 +360,7 @@ fn a_client_that_never_reads_does_not_keep_a_job_from_others() {
     let non_reader = scenario.start(async move { stop_reading(&cluster, "a", &QUEUES[..1]).await });
     let store = scenario.client("worker", "a");
     let session = scenario.wait(store.session(TTL)).unwrap();
-    let job = scenario.start(QUEUES[0].open(&store).claim(&session));
+    let job = scenario.start(QUEUES[0].open(&store).claim().session(&session));
     scenario.wait(QUEUES[0].open(&scenario.store("b")).enqueue("job")).unwrap();
     scenario.run(SECOND);
     assert!(job.lock().take().unwrap().is_ok() && non_reader.lock().is_none());

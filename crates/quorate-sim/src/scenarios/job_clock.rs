@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::Scenario;
 use crate::{Builder, Cluster, Seed};
-use quorate::queue::{JobInfo, JobState};
+use quorate::queue::{EnqueueStatus, JobInfo, JobState};
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -103,8 +103,8 @@ fn id_windows_and_outcomes_that_end_in_turn_share_entries() {
     let session = store.session(HOUR).wait().unwrap();
     let run = |id: String, window| {
         let enqueue = queue.enqueue("").id(id).id_window(window).keep_outcome(window + SECOND);
-        assert!(!enqueue.wait().unwrap().is_duplicate());
-        queue.claim(&session).wait().unwrap().ack().wait().unwrap();
+        assert_eq!(enqueue.wait().unwrap().status, EnqueueStatus::Added);
+        queue.claim().session(&session).wait().unwrap().ack().wait().unwrap();
     };
     let applied =
         || cluster.with_machine(&leader, |node| node.core().unwrap().machine().applied().0.get());

@@ -28,7 +28,10 @@ impl Scenario {
         let queue = self.store(&self.others[1]).queue("q");
         let session = self.session(&self.others[1]);
         for value in VALUES {
-            let job = self.wait(queue.try_claim(&session)).unwrap().expect("a job is not ready");
+            let job = self
+                .wait(queue.try_claim().session(&session))
+                .unwrap()
+                .expect("a job is not ready");
             assert_eq!((job.value(), job.attempt()), (value.as_bytes(), 1), "{context}");
             self.wait(job.ack()).unwrap();
         }
@@ -41,7 +44,7 @@ fn the_job_of_a_dropped_claim_returns_to_its_position() {
     for dropped_after in [Duration::ZERO, CLEANUP] {
         let (scenario, queue, session) = Scenario::with_jobs();
         let before = queue.store().header().unwrap().revision;
-        let mut claim = queue.claim(&session);
+        let mut claim = queue.claim().session(&session);
         assert!(poll_once(&mut claim).is_pending());
         scenario.run(dropped_after);
         drop(claim);
@@ -57,7 +60,7 @@ fn the_job_of_a_dropped_claim_returns_to_its_position() {
 fn a_loop_that_drops_each_pending_claim_loses_no_job() {
     let (scenario, queue, session) = Scenario::with_jobs();
     for _ in 0..200 {
-        let mut claim = queue.claim(&session);
+        let mut claim = queue.claim().session(&session);
         assert!(poll_once(&mut claim).is_pending());
         scenario.run(Duration::from_millis(1));
     }
@@ -92,7 +95,7 @@ fn a_claim_returns_an_urgent_job_enqueued_concurrently() {
         for _ in 0..steps {
             assert!(scenario.cluster.shared.step());
         }
-        let job = scenario.wait(queue.try_claim(&session)).unwrap().unwrap();
+        let job = scenario.wait(queue.try_claim().session(&session)).unwrap().unwrap();
         assert_eq!(job.value(), b"urgent", "after {steps} steps");
     }
 }

@@ -56,7 +56,7 @@ pub(super) fn for_each_case(check: impl Fn(&Scenario, Host, Kind, Store, Store))
 }
 
 impl Scenario {
-    fn leases(&self) -> usize {
+    pub(super) fn leases(&self) -> usize {
         self.run(MS * 100);
         self.wait(self.store(&self.others[1]).leases()).unwrap().leases.len()
     }
@@ -206,11 +206,17 @@ fn what_a_direct_call_returns_keeps_its_session_open() {
         let calls: [&dyn Fn() -> Kept; 4] = [
             &|| Box::new(scenario.wait(store.lock("l").acquire().session(&{ session() })).unwrap()),
             &|| {
-                let campaign = store.election("e").campaign(&session(), "");
+                let campaign = store.election("e").campaign("").session(&session());
                 Box::new(scenario.wait(campaign).unwrap())
             },
-            &|| Box::new(scenario.wait(store.double_barrier("d", 1).enter(&session())).unwrap()),
-            &|| Box::new(scenario.wait(store.queue("q").claim(&session())).unwrap()),
+            &|| {
+                Box::new(
+                    scenario
+                        .wait(store.double_barrier("d", 1).enter().session(&session()))
+                        .unwrap(),
+                )
+            },
+            &|| Box::new(scenario.wait(store.queue("q").claim().session(&session())).unwrap()),
         ];
         for (number, call) in calls.into_iter().enumerate() {
             let kept = call();

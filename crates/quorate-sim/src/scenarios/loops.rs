@@ -51,7 +51,7 @@ fn a_client_does_not_repeat_a_cleanup_that_the_cluster_has_rejected() {
     let queue = client.queue("q");
     let session = scenario.wait(client.session(Duration::ZERO)).unwrap();
     scenario.wait(queue.enqueue("")).unwrap();
-    let job = scenario.wait(queue.claim(&session)).unwrap();
+    let job = scenario.wait(queue.claim().session(&session)).unwrap();
 
     scenario.cluster.pause_client("worker", SECOND * 17).unwrap();
     drop(job);

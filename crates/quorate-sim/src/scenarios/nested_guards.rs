@@ -39,7 +39,7 @@ fn the_successor_of_a_hanging_leader_acquires_its_lock() {
         assert_eq!(scenario.entries().len(), 3, "{host:?} {kind:?}");
 
         let session = scenario.wait(other.session(TTL)).unwrap();
-        let successor = scenario.wait(other.election("e").campaign(&session, "")).unwrap();
+        let successor = scenario.wait(other.election("e").campaign("").session(&session)).unwrap();
         drop(scenario.wait(kind.acquire(successor.store(), "l").timeout(TTL)).unwrap());
         assert!(!bystander.is_lost(), "{host:?} {kind:?}");
     });
@@ -81,12 +81,12 @@ impl Holding {
             }),
             Self::Campaign => Box::pin(async move {
                 let session = store.session(TTL).await?;
-                let _leadership = store.election("e").campaign(&session, "").await?;
+                let _leadership = store.election("e").campaign("").session(&session).await?;
                 keep().await
             }),
             Self::Claim => Box::pin(async move {
                 let session = store.session(TTL).await?;
-                let _job = store.queue("q").claim(&session).await?;
+                let _job = store.queue("q").claim().session(&session).await?;
                 keep().await
             }),
             Self::Hold => Box::pin(async move {

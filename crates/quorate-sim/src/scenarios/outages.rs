@@ -216,7 +216,8 @@ fn a_registration_has_a_grace_but_locks_elections_and_shards_have_none() {
         let store = scenario.client("holder", "a");
         let session = scenario.wait(store.session(TTL)).unwrap();
         let _guard = scenario.wait(store.lock("l").acquire().session(&session)).unwrap();
-        let _leadership = scenario.wait(store.election("e").campaign(&session, "v")).unwrap();
+        let _leadership =
+            scenario.wait(store.election("e").campaign("v").session(&session)).unwrap();
         scenario.start(store.shards("s", 2).run("holder", async |_| Ok::<_, String>(())));
         if has_group {
             scenario.start(store.group("g").join("holder", ""));

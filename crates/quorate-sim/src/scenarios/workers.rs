@@ -67,7 +67,7 @@ impl Scenario {
         });
     }
 
-    fn job_state(&self, id: &str) -> (JobState, u16) {
+    fn job_state(&self, id: &str) -> (JobState, u32) {
         let job = self.wait(self.store(&self.leader).queue("q").info(id)).unwrap().unwrap();
         (job.state, job.failures)
     }
@@ -280,8 +280,9 @@ fn only_a_worker_that_responds_receives_a_large_job_or_a_last_attempt() {
         let queue = scenario.store("a").queue("q");
         let session = scenario.session("a");
         scenario.wait(queue.enqueue(vec![7; bytes]).id("a")).unwrap();
-        let job =
-            scenario.wait(queue.claim(&session).backoff(Duration::ZERO, Duration::ZERO)).unwrap();
+        let job = scenario
+            .wait(queue.claim().session(&session).backoff(Duration::ZERO, Duration::ZERO))
+            .unwrap();
         let worker = scenario.client("worker", "a").queue("q").work(|_| pending::<Result<()>>());
         scenario.start(worker.max_attempts(attempts).ttl(HOUR));
         scenario.cluster.pause_client("worker", SECOND).unwrap();
@@ -381,7 +382,7 @@ fn a_list_of_jobs_stays_within_the_pending_requests() {
     let session = scenario.wait(store.session(HOUR)).unwrap();
     for _ in 0..40 {
         scenario.wait(queue.enqueue("")).unwrap();
-        let job = scenario.wait(queue.claim(&session)).unwrap();
+        let job = scenario.wait(queue.claim().session(&session)).unwrap();
         scenario.wait(job.reject("x".repeat(1000))).unwrap();
     }
     scenario.run(SECOND);

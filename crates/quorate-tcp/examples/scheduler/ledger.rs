@@ -116,7 +116,7 @@ pub(crate) struct FinalData {
     pub(crate) changes: Vec<StoredWrite>,
     pub(crate) syncs: Vec<StoredWrite>,
     /// The failed attempts of each dead letter, by its id.
-    pub(crate) dead: BTreeMap<String, u16>,
+    pub(crate) dead: BTreeMap<String, u32>,
     /// The id of the last job that the schedule has enqueued.
     pub(crate) last_tick: String,
 }

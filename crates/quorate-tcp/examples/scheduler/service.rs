@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use crate::ledger::{report, unique_number};
 
 pub(crate) const SHARDS: usize = 24;
-pub(crate) const ATTEMPTS: u16 = 4;
+pub(crate) const ATTEMPTS: u32 = 4;
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -53,7 +53,7 @@ pub(crate) async fn run_worker(store: Store, name: &str, shutdown: impl Future) 
     let worker = jobs(&store).work(run_job).concurrency(10).time_limit(2 * SECOND);
     let worker = worker.max_attempts(ATTEMPTS).backoff(SECOND / 2, 10 * SECOND);
     let syncer = syncs(&store).work(run_sync).concurrency(4);
-    let syncer = syncer.max_attempts(u16::MAX).backoff(SECOND / 10, SECOND);
+    let syncer = syncer.max_attempts(u16::MAX.into()).backoff(SECOND / 10, SECOND);
     // A spawned task outlives the loss of its shard, but it cannot write after that.
     let owner = store.shards("users", SHARDS).run(name, async |shard| -> Result<()> {
         tokio::spawn(run_shard(shard, name.to_owned())).await?

@@ -104,9 +104,9 @@ fn the_overview_has_no_values_and_only_its_own_port_serves_it() {
     let store = node.store();
     let jobs = node.store().queue("mail");
     let session = store.session(TIMEOUT).wait().unwrap();
-    let _leader = store.election("cron").campaign(&session, "SECRET").wait().unwrap();
+    let _leader = store.election("cron").campaign("SECRET").session(&session).wait().unwrap();
     jobs.enqueue("SECRET").wait().unwrap();
-    jobs.claim(&session).wait().unwrap().fail("SECRET").wait().unwrap();
+    jobs.claim().session(&session).wait().unwrap().fail("SECRET").wait().unwrap();
     let json = check(http.dashboard_addr(), "/overview.json", 200);
     assert!(json.contains("cron") && json.contains("mail") && !json.contains("SECRET"), "{json}");
     assert!(check(http.dashboard_addr(), "/overview", 200).contains("default-src 'none'"));

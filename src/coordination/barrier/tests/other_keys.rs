@@ -11,9 +11,9 @@ fn other_keys_in_the_directory_are_no_participants() {
     let session = open_session(&store);
     let barrier = store.double_barrier("d", 2);
     let other = store.double_barrier("d/waiters", 1);
-    drop(block_on(other.enter(&session)).unwrap());
+    drop(block_on(other.enter().session(&session)).unwrap());
     for _ in 0..2 {
-        let mut first = barrier.enter(&session);
+        let mut first = barrier.enter().session(&session);
         assert!(notify_and_poll(&node, &mut first).is_none(), "one participant of two");
         // Add other keys, with and without a lease.
         store.put(reserved("#double-barrier/d/waiters/note"), "").wait().unwrap();
@@ -22,7 +22,7 @@ fn other_keys_in_the_directory_are_no_participants() {
             .lease(session.lease())
             .wait()
             .unwrap();
-        let second = block_on(barrier.enter(&session)).unwrap();
+        let second = block_on(barrier.enter().session(&session)).unwrap();
         let first = notify_and_poll(&node, &mut first).unwrap().unwrap();
         let mut leaving = [first, second].map(BarrierGuard::leave);
         assert!(notify_and_poll(&node, &mut leaving[0]).is_none());
@@ -43,7 +43,7 @@ fn a_late_deletion_keeps_the_ready_key_of_the_next_round() {
     let (node, store) = responding_node();
     let barrier = store.double_barrier("d", 1);
     let session = open_session(&store);
-    let first = block_on(barrier.enter(&session)).unwrap();
+    let first = block_on(barrier.enter().session(&session)).unwrap();
     let mut leaving = first.leave();
     node.set_mode(FakeMode::Hold);
     assert!(notify_and_poll(&node, &mut leaving).is_none());
@@ -52,7 +52,7 @@ fn a_late_deletion_keeps_the_ready_key_of_the_next_round() {
     assert!(notify_and_poll(&node, &mut leaving).is_none());
     let late = node.take_held();
     node.set_mode(FakeMode::RespondAtOnce);
-    let second = block_on(barrier.enter(&session)).unwrap();
+    let second = block_on(barrier.enter().session(&session)).unwrap();
     node.hold(late);
     node.respond();
     assert!(notify_and_poll(&node, &mut leaving).unwrap().unwrap());

@@ -23,7 +23,7 @@ const WRITES: [FencedWrite; 13] = [
     |store, _| boxed(store.transact(async |tx| tx.put("k", "2"))),
     |store, _| boxed(store.queue("q").enqueue("job")),
     |store, _| boxed(store.queue("q").clear()),
-    |store, session| boxed(store.queue("q").claim(session)),
+    |store, session| boxed(store.queue("q").claim().session(session)),
     |store, session| boxed(store.lock("m").acquire().session(session)),
     |store, session| boxed(store.barrier("b").set_with(session)),
     |store, session| boxed(store.revoke(session.lease())),

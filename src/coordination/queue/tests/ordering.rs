@@ -31,7 +31,10 @@ fn a_job_that_returns_goes_to_the_end_of_the_queue() {
         let (node, queue, session) = open_queue();
         enqueue(&queue, "a");
         enqueue(&queue, "b");
-        end_claim(&queue, queue.claim(&session).backoff(backoff, backoff).wait().unwrap());
+        end_claim(
+            &queue,
+            queue.claim().session(&session).backoff(backoff, backoff).wait().unwrap(),
+        );
         node.tick(SECOND * 2);
         enqueue(&queue, "c");
         assert_eq!(drain(&queue, &session), "b a c");
@@ -156,7 +159,7 @@ fn a_replacement_shortens_a_delay_but_no_backoff() {
 #[test]
 fn a_coalescing_job_inherits_the_attempts_of_the_one_that_it_replaces() {
     let (node, queue, session) = open_queue();
-    let next = || queue.try_claim(&session).max_attempts(3).wait().unwrap().unwrap();
+    let next = || queue.try_claim().session(&session).max_attempts(3).wait().unwrap().unwrap();
     sync(&queue, "0");
     let job = next();
     sync(&queue, "1");

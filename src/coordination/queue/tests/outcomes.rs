@@ -77,7 +77,7 @@ fn a_cancellation_starts_no_job_and_ends_no_later_one() {
     let delayed = request(&queue).delay(SECOND).wait().unwrap();
     assert!(queue.cancel("a").wait().unwrap() && !queue.cancel("a").wait().unwrap());
     node.tick(SECOND * 2);
-    assert!(queue.try_claim(&session).wait().unwrap().is_none());
+    assert!(queue.try_claim().session(&session).wait().unwrap().is_none());
     let next = request(&queue).wait().unwrap();
     claim(&queue, &session).ack().wait().unwrap();
     assert_eq!(outcome(&queue, &delayed), Some(Outcome::Cancelled));

@@ -15,7 +15,7 @@ use super::*;
 fn a_resignation_wakes_the_tasks_that_wait_for_the_loss() {
     let (node, store) = responding_node();
     let session = open_session(&store);
-    let leadership = store.election("e").campaign(&session, "me").wait().unwrap();
+    let leadership = store.election("e").campaign("me").session(&session).wait().unwrap();
     let signals = [(); 3].map(|()| WakeSignal::new());
     let mut outranked = leadership.outranked();
     assert!(signals[2].poll(&mut outranked).is_none());
@@ -70,7 +70,7 @@ fn a_proclamation_with_a_lease_that_is_due_fails() {
         store.grant(Duration::from_secs(9)).wait().unwrap();
     }
     let session = open_session(&store);
-    let leadership = store.election("e").campaign(&session, "me").wait().unwrap();
+    let leadership = store.election("e").campaign("me").session(&session).wait().unwrap();
     // The TTL of new leases starts at the first tick of a term.
     node.apply_write(&Command::Tick { advance: 0 });
     node.apply_write(&Command::Tick { advance: 10_001 });
@@ -85,14 +85,15 @@ fn a_proclamation_with_a_lease_that_is_due_fails() {
 fn a_candidate_enters_again_after_an_unknown_outcome() {
     let (node, store) = responding_node();
     let sessions = [(); 3].map(|()| open_session(&store));
-    let first = store.election("e").campaign(&sessions[0], "one").wait().unwrap();
-    let mut second = store.election("e").campaign(&sessions[1], "two");
+    let first = store.election("e").campaign("one").session(&sessions[0]).wait().unwrap();
+    let mut second = store.election("e").campaign("two").session(&sessions[1]);
     assert!(notify_and_poll(&node, &mut second).is_none());
     let mut third = store
         .election("e")
         .priority(5)
         .preempt_delay(Duration::ZERO)
-        .campaign(&sessions[2], "three");
+        .campaign("three")
+        .session(&sessions[2]);
     assert!(notify_and_poll(&node, &mut third).is_none());
     node.set_mode(FakeMode::Hold);
     assert!(notify_and_poll(&node, &mut second).is_none(), "it moves to the end of the queue");

@@ -121,19 +121,19 @@ async fn use_leases(store: Store, kind: u8, key: Bytes) -> Result<()> {
     match kind {
         9 => drop(store.lock(&key).acquire().session(&session).await?),
         10 => {
-            let leadership = store.election(&key).campaign(&session, "value").await?;
+            let leadership = store.election(&key).campaign("value").session(&session).await?;
             black_box(format!("{:?}", store.election(&key).leader().await?));
             leadership.resign().await?;
         }
         11 => {
             store.queue(&key).enqueue("item").await?;
-            let job = store.queue(&key).claim(&session).await?;
+            let job = store.queue(&key).claim().session(&session).await?;
             job.fail("reason").await?;
             black_box(format!("{job:?} {:?}", store.queue(&key).info(job.id()).await?));
         }
         _ => {
             store.queue(&key).enqueue("item").await?;
-            store.queue(&key).claim(&session).await?.ack().await?;
+            store.queue(&key).claim().session(&session).await?.ack().await?;
         }
     }
     session.close().await

@@ -155,7 +155,7 @@ impl ClaimSettings {
 macro_rules! with_settings {
     ($call:expr, $settings:expr) => {{
         let settings = $settings;
-        let call = $call.max_attempts(settings.max_attempts);
+        let call = $call.max_attempts(settings.max_attempts.into());
         let call = call.backoff(settings.first_backoff, settings.max_backoff);
         let call = match settings.dead_letter_ttl {
             Some(ttl) => call.dead_letter_ttl(ttl),

@@ -216,7 +216,7 @@ pub(super) fn check_waiting_consumers(
     const NAME: &str = "probe";
     let finished = ConcurrentCalls::new(cluster);
     for Participant { store, session } in participants {
-        let claim = store.queue(NAME).claim(session);
+        let claim = store.queue(NAME).claim().session(session);
         finished.start(async move { claim.await?.ack().await.map(drop) });
     }
     finished.expect_returned(settings, 0, "job invariant 3: claiming from an empty queue")?;
@@ -243,14 +243,14 @@ pub(super) fn check_dropped_claims(
 
     for _ in 0..8 {
         let limit = rng.duration(Duration::ZERO, Duration::from_millis(3));
-        let claim = with_timeout(&cluster.clock(), limit, queue.claim(session));
+        let claim = with_timeout(&cluster.clock(), limit, queue.claim().session(session));
         if let Some(Ok(job)) = cluster.block_on(claim)? {
             let _ = cluster.block_on(job.release())?;
         }
     }
 
     let bound = settings.election * RECOVERY_ELECTIONS;
-    match cluster.block_on(queue.claim(session).timeout(bound))? {
+    match cluster.block_on(queue.claim().session(session).timeout(bound))? {
         Ok(job) if job.attempt() == 1 => {
             let _ = cluster.block_on(job.ack())?;
         }

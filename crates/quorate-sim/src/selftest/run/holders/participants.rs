@@ -117,7 +117,7 @@ pub(super) fn check_double_barrier(
     let count = participants.len();
     let entered = ConcurrentCalls::new(cluster);
     for Participant { store, session } in others {
-        entered.start(store.double_barrier(NAME, count).enter(session));
+        entered.start(store.double_barrier(NAME, count).enter().session(session));
     }
     entered.expect_returned(
         settings,
@@ -125,7 +125,7 @@ pub(super) fn check_double_barrier(
         "REC-38: entering a double barrier without the last participant",
     )?;
 
-    entered.start(last.double_barrier(NAME, count).enter(session));
+    entered.start(last.double_barrier(NAME, count).enter().session(session));
     entered.expect_returned(
         settings,
         count,
@@ -161,16 +161,17 @@ pub(super) fn check_priority(
 ) -> Result<(), Failure> {
     const NAME: &str = "probe";
     let elected = ConcurrentCalls::new(cluster);
-    elected.start(one.store.election(NAME).campaign(&one.session, "first"));
+    elected.start(one.store.election(NAME).campaign("first").session(&one.session));
     elected.expect_returned(settings, 1, "REC-16: campaigning as the only candidate")?;
-    elected.start(other.store.election(NAME).campaign(&other.session, "usual"));
+    elected.start(other.store.election(NAME).campaign("usual").session(&other.session));
     elected.expect_returned(settings, 1, "REC-16: campaigning while another candidate leads")?;
     elected.start(
         one.store
             .election(NAME)
             .priority(5)
             .preempt_delay(Duration::ZERO)
-            .campaign(&one.session, "preferred"),
+            .campaign("preferred")
+            .session(&one.session),
     );
     elected.expect_returned(
         settings,
@@ -209,7 +210,7 @@ pub(super) fn check_observers(
     let Participant { store, session } = participant;
     for name in election_names() {
         let election = store.scoped(HOLDER_SCOPE).election(name.clone());
-        match cluster.block_on(election.campaign(session, "probe"))? {
+        match cluster.block_on(election.campaign("probe").session(session))? {
             Ok(leadership) => {
                 check_observed(cluster, settings, checks, &name, &election)?;
                 resign(cluster, leadership)?;

@@ -98,7 +98,7 @@ impl Holder {
         let name = QueueName::reserved("double-barrier", &number.to_string()).0;
         let limit = self.rng.duration(Duration::ZERO, held.session.ttl() * 2);
         let store = held.member.store.scoped(HOLDER_SCOPE);
-        let enter = store.double_barrier(number.to_string(), count).enter(&held.session);
+        let enter = store.double_barrier(number.to_string(), count).enter().session(&held.session);
         let entered = match with_timeout(&self.cluster.clock(), limit, enter).await {
             Some(Ok(entered)) => Arc::new(entered),
             Some(Err(error)) => {

@@ -18,7 +18,7 @@ use crate::selftest::workload::jobs::{
     enqueue_outcome, into_job, with_settings,
 };
 use crate::selftest::workload::waker::with_timeout;
-use quorate::queue::{EnqueueResponse, Job, JobState};
+use quorate::queue::{EnqueueResponse, EnqueueStatus, Job, JobState};
 use quorate::{Error, ErrorKind, KeyRange, Op, Result};
 
 type ClaimCall = Pin<Box<dyn Future<Output = Result<Option<Job>>> + Send>>;
@@ -92,7 +92,7 @@ impl Holder {
         );
         let result = call.timeout(self.workload.timeout).await;
         let outcome = enqueue_outcome(&result, |response| {
-            if response.is_duplicate() {
+            if matches!(response.status, EnqueueStatus::Duplicate(_)) {
                 self.cluster.record_rare_path(RarePath::JobDuplicate);
                 return EnqueueOutcome::NotAdded;
             }
@@ -211,11 +211,12 @@ impl Holder {
         let queue = handler.queue.open(&member.store);
         let settings = handler.settings;
         let call: ClaimCall = if self.rng.chance(700_000) {
-            let claim = with_settings!(queue.claim(&held.session), settings);
+            let claim = with_settings!(queue.claim().session(&held.session), settings);
             Box::pin(async move { claim.await.map(Some) })
         } else {
             Box::pin(
-                with_settings!(queue.try_claim(&held.session), settings).timeout(handler.timeout),
+                with_settings!(queue.try_claim().session(&held.session), settings)
+                    .timeout(handler.timeout),
             )
         };
 

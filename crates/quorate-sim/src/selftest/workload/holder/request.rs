@@ -146,7 +146,7 @@ impl GuardRequest {
             let RequestSession::Own(session) = session else {
                 unreachable!("a campaign has its own session")
             };
-            into_guard_call(election.campaign(session, value), |leadership| {
+            into_guard_call(election.campaign(value).session(session), |leadership| {
                 Some(QueueGuard::Lead(leadership))
             })
         };

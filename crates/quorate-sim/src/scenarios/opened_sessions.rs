@@ -1,0 +1,204 @@
+//! Campaigns, double barriers and claims whose callers pass no session.
+
+use std::time::Duration;
+
+use super::Scenario;
+use super::dropped_calls::poll_once;
+use super::locks::TTL;
+use super::roles::{HOSTS, Host, builder};
+use quorate::internals::sample;
+use quorate::{ErrorKind, LeaseId};
+
+const MS: Duration = Duration::from_millis(1);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// REC-79, REC-102
+#[test]
+fn after_an_outage_candidates_participants_and_claims_continue() {
+    for host in sample(2, HOSTS) {
+        let scenario = Scenario::of(builder(7));
+        let store = host.store(&scenario);
+        scenario.wait(store.queue("taken").enqueue("")).unwrap();
+        let job = scenario.wait(store.queue("taken").claim()).unwrap();
+        let leadership = scenario.wait(store.election("e").campaign("old")).unwrap();
+        let candidate = scenario.start(store.election("e").campaign("new"));
+        let participant = scenario.start(store.double_barrier("d", 2).enter());
+        let claim = scenario.start(store.queue("empty").claim());
+        scenario.run(SECOND);
+
+        host.cut_off(&scenario);
+        scenario.run(TTL + SECOND);
+        let during = scenario.start(store.election("during").campaign(""));
+        scenario.run(TTL * 2);
+        assert!(leadership.is_lost() && job.is_lost(), "{host:?}");
+        scenario.cluster.heal();
+        scenario.run(TTL * 2);
+
+        for slot in [candidate, during] {
+            assert!(!slot.lock().take().unwrap().unwrap().is_lost(), "{host:?}");
+        }
+        assert!(participant.lock().is_none() && claim.lock().is_none(), "{host:?}");
+        let _last = scenario.wait(store.double_barrier("d", 2).enter()).unwrap();
+        scenario.wait(store.queue("empty").enqueue("")).unwrap();
+        scenario.run(SECOND);
+        assert!(!participant.lock().take().unwrap().unwrap().is_lost(), "{host:?}");
+        assert!(!claim.lock().take().unwrap().unwrap().is_lost(), "{host:?}");
+        let again = scenario.wait(store.queue("taken").claim()).unwrap();
+        assert!(again.token() > job.token() && !again.is_lost(), "{host:?}");
+        assert!(leadership.is_lost() && job.is_lost(), "{host:?}");
+    }
+}
+
+/// REC-102: No member has a quorum, so the old lease outlasts the outage.
+#[test]
+fn a_participant_revokes_its_lost_session_before_it_enters_again() {
+    let scenario = Scenario::of(builder(7));
+    let store = Host::Client.store(&scenario);
+    let participant = scenario.start(store.double_barrier("d", 2).enter());
+    scenario.run(SECOND);
+    let lost = scenario.entries()[0];
+    Host::Client.cut_off(&scenario);
+    scenario.run(TTL + SECOND);
+    scenario.cluster.heal();
+    scenario.cluster.wait_for_leader().unwrap();
+
+    let has_entered = (0..200).any(|_| {
+        scenario.run(MS * 100);
+        scenario.entries().iter().any(|lease| *lease != lost)
+    });
+    assert!(has_entered && participant.lock().is_none());
+    assert_eq!(scenario.leases(), 1);
+}
+
+/// REC-79, REC-102
+#[test]
+fn waiters_continue_after_the_revocation_of_their_sessions() {
+    for host in sample(2, HOSTS) {
+        let scenario = Scenario::of(builder(7));
+        let store = host.store(&scenario);
+        let other = scenario.store(&scenario.others[1]);
+        let leadership = scenario.wait(other.election("e").campaign("")).unwrap();
+        let candidate = scenario.start(store.election("e").campaign(""));
+        let participant = scenario.start(store.double_barrier("d", 2).enter());
+        let claim = scenario.start(store.queue("q").claim());
+        scenario.run(SECOND);
+
+        let mut revoked = scenario.lease_ids();
+        revoked.retain(|lease| *lease != leadership.session().lease());
+        assert_eq!(revoked.len(), 3, "{host:?}");
+        for lease in revoked {
+            scenario.wait(other.revoke(lease)).unwrap();
+        }
+        scenario.run(SECOND);
+
+        drop(leadership);
+        let _last = scenario.wait(other.double_barrier("d", 2).enter()).unwrap();
+        scenario.wait(other.queue("q").enqueue("")).unwrap();
+        scenario.run(SECOND);
+        assert!(!candidate.lock().take().unwrap().unwrap().is_lost(), "{host:?}");
+        assert!(!participant.lock().take().unwrap().unwrap().is_lost(), "{host:?}");
+        assert_eq!(claim.lock().take().unwrap().unwrap().attempt(), 1, "{host:?}");
+    }
+}
+
+/// REC-102
+#[test]
+fn a_private_session_has_the_options_of_its_request_and_ends_with_its_guard() {
+    for host in sample(2, HOSTS) {
+        let scenario = Scenario::of(builder(7));
+        let store = host.store(&scenario);
+        let resigned = scenario.wait(store.election("a").campaign("").ttl(TTL * 2)).unwrap();
+        let dropped = scenario.wait(store.election("b").campaign("").end_on_crash()).unwrap();
+        let [left, deleted] =
+            ["c", "d"].map(|name| scenario.wait(store.double_barrier(name, 1).enter()).unwrap());
+        scenario.run(TTL * 2);
+        assert_eq!(scenario.leases(), 4, "{host:?}");
+        assert_eq!(resigned.session().ttl(), TTL * 2, "{host:?}");
+        assert!(!dropped.is_lost() && dropped.session().remaining().is_zero(), "{host:?}");
+
+        assert!(scenario.wait(resigned.resign()).unwrap());
+        assert_eq!(scenario.leases(), 3, "{host:?}");
+        drop(dropped);
+        assert_eq!(scenario.leases(), 2, "{host:?}");
+        assert!(scenario.wait(left.leave()).unwrap());
+        assert_eq!(scenario.leases(), 1, "{host:?}");
+        scenario.wait(store.delete(deleted.key().clone())).unwrap();
+        scenario.wait(deleted.lost());
+        assert_eq!(scenario.leases(), 0, "{host:?}");
+    }
+}
+
+/// REC-18, REC-102
+#[test]
+fn a_request_that_fails_or_is_dropped_leaves_no_private_session_and_no_key() {
+    for host in sample(2, HOSTS) {
+        let scenario = Scenario::of(builder(7));
+        let store = host.store(&scenario);
+        let election = store.election("e");
+        let barrier = store.double_barrier("d", 2);
+        let leadership = scenario.wait(election.campaign("")).unwrap();
+        let only_leader = [leadership.session().lease()];
+        let assert_clean = || {
+            scenario.run(TTL / 2);
+            assert_eq!(scenario.lease_ids(), only_leader, "{host:?}");
+            assert_eq!(scenario.entries(), only_leader, "{host:?}");
+        };
+
+        for polls in 1..5 {
+            let mut campaign = election.campaign("");
+            let mut enter = barrier.enter();
+            for _ in 0..polls {
+                scenario.run(MS * 100);
+                assert!(poll_once(&mut campaign).is_pending());
+                assert!(poll_once(&mut enter).is_pending());
+            }
+            drop((campaign, enter));
+            assert_clean();
+        }
+
+        assert!(scenario.wait(election.campaign("").timeout(SECOND)).unwrap_err().is_contended());
+        let first = scenario.start(barrier.enter().timeout(SECOND * 2));
+        scenario.run(SECOND);
+        assert!(scenario.wait(store.double_barrier("d", 3).enter()).unwrap_err().is_invalid());
+        assert_clean();
+        assert_eq!(first.lock().take().unwrap().unwrap_err().kind(), ErrorKind::Timeout);
+    }
+}
+
+/// REC-78
+#[test]
+fn claims_share_a_session_that_closes_when_it_is_idle() {
+    for host in sample(2, HOSTS) {
+        let scenario = Scenario::of(builder(7));
+        let store = host.store(&scenario);
+        let queue = store.queue("q");
+        assert!(scenario.wait(queue.try_claim()).unwrap().is_none());
+        assert!(scenario.wait(queue.claim().max_attempts(0)).unwrap_err().is_invalid());
+        assert_eq!(scenario.leases(), 0, "{host:?}");
+
+        for _ in 0..4 {
+            scenario.wait(queue.enqueue("")).unwrap();
+        }
+        let mut jobs = vec![scenario.wait(queue.claim()).unwrap()];
+        jobs.push(scenario.wait(queue.try_claim()).unwrap().unwrap());
+        assert_eq!(scenario.leases(), 1, "{host:?}");
+        jobs.push(scenario.wait(queue.claim().ttl(TTL / 10 * 9)).unwrap());
+        jobs.push(scenario.wait(queue.claim().end_on_crash()).unwrap());
+        scenario.run(TTL * 2);
+        assert_eq!(scenario.leases(), 3, "{host:?}");
+
+        for job in jobs {
+            scenario.wait(job.ack()).unwrap();
+        }
+        let error = scenario.wait(queue.claim().timeout(SECOND)).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Timeout, "{host:?}");
+        scenario.run(TTL);
+        assert_eq!(scenario.leases(), 0, "{host:?}");
+    }
+}
+
+impl Scenario {
+    fn lease_ids(&self) -> Vec<LeaseId> {
+        self.wait(self.store(&self.others[1]).leases()).unwrap().leases
+    }
+}

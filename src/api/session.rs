@@ -352,13 +352,16 @@ impl Session {
     pub fn close(self) -> Call<()> {
         let store = self.session_ref.store.clone();
         Call::new(&store, async move |context| {
-            if !self.session_ref.end() {
+            // The call must own the hold too. Dropping it earlier would close the session in the
+            // background, and the call would not wait for the revocation.
+            let session = self;
+            if !session.session_ref.end() {
                 return Ok(());
             }
-            let result = self.session_ref.revoke(&context).await;
+            let result = session.session_ref.revoke(&context).await;
             if result.is_err() {
                 // Leave the revocation to the backend, as for a dropped session.
-                self.session_ref.managed_lease.revoke_later();
+                session.session_ref.managed_lease.revoke_later();
             }
             result
         })

@@ -23,15 +23,19 @@ use crate::state_machine::{Command, CommandResponse};
 ///
 /// - [`is_compacted`](crate::Error::is_compacted) if the store is already compacted up to the
 ///   revision.
-/// - [`is_future_revision`](crate::Error::is_future_revision) if the revision does not exist yet.
+/// - [`FutureRevision`](crate::ErrorKind::FutureRevision) if the revision does not exist yet.
 /// - The errors of [`Put`](crate::kv::Put) that do not concern keys.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// let now = store.get("color").await?.header.revision;
-/// store.compact(now).await?;
-/// # Ok(())
-/// # }
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// let old = store.put("color", "green").await?.header.revision;
+/// let new = store.put("color", "blue").await?.header.revision;
+///
+/// store.compact(new).await?;
+/// let error = store.get("color").at(old).await.unwrap_err();
+/// assert_eq!(error.kind(), quorate::ErrorKind::Compacted(new));
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
@@ -113,21 +117,22 @@ impl Method for CompactMethod {
 /// # Errors
 ///
 /// - [`is_compacted`](crate::Error::is_compacted) or
-///   [`is_future_revision`](crate::Error::is_future_revision) if *this member* has compacted the
+///   [`FutureRevision`](crate::ErrorKind::FutureRevision) if *this member* has compacted the
 ///   revision that was set with [`at`](HashRead::at), or has not reached it yet.
 /// - [`Overloaded`](crate::ErrorKind::Overloaded), [`Closed`](crate::ErrorKind::Closed) or
 ///   [`Halted`](crate::ErrorKind::Halted) if the node cannot complete the request.
 ///
-/// ```no_run
-/// # async fn example(here: quorate::Store, there: quorate::Store) -> quorate::Result<()> {
-/// let revision = here.get("color").await?.header.revision;
-/// let one = here.hash().at(revision).await?;
-/// let other = there.hash().at(revision).await?;
-/// if one.compacted == other.compacted {
-///     assert_eq!(one.hash, other.hash);
-/// }
-/// # Ok(())
-/// # }
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// let revision = store.put("color", "green").await?.header.revision;
+/// let hash = store.hash().await?.hash;
+///
+/// // A later write changes the current hash, but not the hash of that revision.
+/// store.put("color", "blue").await?;
+/// assert_ne!(store.hash().await?.hash, hash);
+/// assert_eq!(store.hash().at(revision).await?.hash, hash);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]

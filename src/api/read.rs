@@ -30,7 +30,7 @@ use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCom
 ///
 /// - [`is_invalid`](crate::Error::is_invalid) for an empty key.
 /// - [`is_compacted`](crate::Error::is_compacted) or
-///   [`is_future_revision`](crate::Error::is_future_revision) if the requested revision cannot be
+///   [`FutureRevision`](crate::ErrorKind::FutureRevision) if the requested revision cannot be
 ///   read.
 /// - [`Overloaded`](crate::ErrorKind::Overloaded) if too many requests are pending, or
 ///   [`Timeout`](crate::ErrorKind::Timeout) if the Raft leader does not respond in time. Reads that
@@ -41,13 +41,14 @@ use crate::state_machine::txn::{OpCommand, OpCommandResponse, TxnCommand, TxnCom
 /// - [`Closed`](crate::ErrorKind::Closed) or [`Halted`](crate::ErrorKind::Halted) if the node
 ///   has shut down.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// if let Some(kv) = store.get("color").await?.kv {
-///     println!("{:?}, written {} times", kv.value(), kv.version());
-/// }
-/// # Ok(())
-/// # }
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// store.put("color", "green").await?;
+///
+/// assert_eq!(store.get("color").await?.kv.unwrap().value(), b"green");
+/// assert_eq!(store.get("size").await?.kv, None);
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]
@@ -74,7 +75,7 @@ impl Get {
     /// Reads the state at `revision`. Revision 0 means the newest state.
     ///
     /// The read fails with [`is_compacted`](crate::Error::is_compacted) if the revision has been
-    /// compacted, and with [`is_future_revision`](crate::Error::is_future_revision) if it does not
+    /// compacted, and with [`FutureRevision`](crate::ErrorKind::FutureRevision) if it does not
     /// exist yet.
     pub fn at(mut self, revision: Revision) -> Self {
         self.call.method_mut().query.at = Some(revision).filter(|revision| revision.get() > 0);
@@ -98,19 +99,20 @@ impl Get {
     /// Use this to read at least the data that another process has written or seen. If this member
     /// has reached the revision, the read sends no request to the Raft leader. Otherwise it waits
     /// like a linearizable read. It fails with
-    /// [`is_future_revision`](crate::Error::is_future_revision) if no member has reached the
+    /// [`FutureRevision`](crate::ErrorKind::FutureRevision) if no member has reached the
     /// revision yet. 0 means no bound.
     ///
     /// If [`max_staleness`](Self::max_staleness) is set too, both conditions must hold.
     /// [`serializable`](Self::serializable) has no effect if one of the two is set.
     ///
-    /// ```no_run
-    /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+    /// ```
+    /// # futures_executor::block_on(async {
+    /// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
     /// // The read sees this write, whichever member has executed it.
     /// let written = store.put("color", "green").await?.header.revision;
     /// let read = store.get("color").at_least(written).await?;
-    /// # Ok(())
-    /// # }
+    /// assert_eq!(read.kv.unwrap().value(), b"green");
+    /// # Ok::<(), quorate::Error>(()) }).unwrap();
     /// ```
     pub fn at_least(mut self, revision: Revision) -> Self {
         self.call.method_mut().freshness.at_least = revision;
@@ -207,37 +209,44 @@ impl From<Get> for Op {
 /// The errors of [`Get`], and [`TooLarge`](crate::ErrorKind::TooLarge) if the response needs
 /// more than 1 GiB of values from the disk.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
-/// use quorate::KeyRange;
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
+/// for key in ["jobs/1", "jobs/2", "jobs/3"] {
+///     store.put(key, "sweep").await?;
+/// }
 ///
-/// let jobs = store.range(KeyRange::prefix("jobs/")).limit(100).await?;
-/// println!("{} of {}", jobs.kvs.len(), jobs.count);
+/// let jobs = store.range(quorate::KeyRange::prefix("jobs/")).limit(2).await?;
+/// assert_eq!(jobs.kvs.len(), 2);
+/// assert_eq!(jobs.count, 3);
 ///
 /// // Read the next page of the same snapshot.
-/// let Some(last) = jobs.kvs.last() else { return Ok(()) };
-/// let after = [last.key(), b"\0"].concat();
-/// let next = store.range(after..b"jobs0".to_vec()).limit(100).at(jobs.header.revision).await?;
-/// # Ok(())
-/// # }
+/// let after = [jobs.kvs[1].key(), b"\0"].concat();
+/// let next = store.range(after..b"jobs0".to_vec()).limit(2).at(jobs.header.revision).await?;
+/// assert_eq!(next.kvs[0].key(), b"jobs/3");
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 ///
 /// With several options:
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store, seen: quorate::Revision) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use quorate::{Order, SortBy};
 ///
-/// let newest = store.range(..).sort_by(SortBy::CreateRevision).order(Order::Descending).limit(1);
-/// let newest = newest.keys_only().await?;
-/// let count = store.range("jobs/".."jobs0").count_only().await?.count;
+/// let seen = store.put("size", "41").await?.header.revision;
+/// store.put("color", "green").await?;
 ///
-/// // The keys that were created after the revision `seen`, and those that were overwritten.
+/// let newest = store.range(..).sort_by(SortBy::CreateRevision).order(Order::Descending).limit(1);
+/// assert_eq!(newest.keys_only().await?.kvs[0].key(), b"color");
+/// assert_eq!(store.range(..).count_only().await?.count, 2);
+///
+/// // The keys that were created after the revision `seen`, and those that have not changed since.
 /// let new = store.range(..).min_create_revision(seen.next()).await?;
-/// let changed = store.range(..).max_create_revision(seen).min_mod_revision(seen.next()).await?;
+/// assert_eq!(new.kvs[0].key(), b"color");
 /// let unchanged = store.range(..).max_mod_revision(seen).await?;
-/// # Ok(())
-/// # }
+/// assert_eq!(unchanged.kvs[0].key(), b"size");
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]

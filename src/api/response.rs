@@ -196,11 +196,6 @@ impl EnqueueResponse {
         Self { header: Header::new(store, revision), id, status, kept_since }
     }
 
-    /// Returns whether the id was in use, so that nothing has changed.
-    pub fn is_duplicate(&self) -> bool {
-        matches!(self.status, EnqueueStatus::Duplicate(_))
-    }
-
     /// Returns the name of the outcome of the job that was added, or that has the id.
     pub(crate) fn outcome_name(&self) -> String {
         receipt(self.id.as_bytes(), self.kept_since)

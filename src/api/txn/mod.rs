@@ -64,29 +64,27 @@ use crate::state_machine::txn::TxnCommand;
 /// [`LeaseNotFound`](crate::ErrorKind::LeaseNotFound),
 /// [`KeyNotFound`](crate::ErrorKind::KeyNotFound),
 /// [`is_compacted`](crate::Error::is_compacted) and
-/// [`is_future_revision`](crate::Error::is_future_revision).
+/// [`FutureRevision`](crate::ErrorKind::FutureRevision).
 ///
 /// Otherwise the errors of [`Put`](crate::kv::Put), or the errors of [`Get`](crate::kv::Get) for a
 /// read. [`Error::outcome`](crate::Error::outcome) returns whether the transaction may have taken
 /// effect.
 ///
-/// ```no_run
-/// # async fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use quorate::{Compare, Op};
 ///
-/// let done = store
-///     .txn()
-///     .when(Compare::absent("lock"))
-///     .then(Op::put("lock", "me"))
-///     .or_else(Op::get("lock"))
-///     .await?;
-/// if done.succeeded() {
-///     println!("locked at revision {}", done.header.revision);
-/// } else {
-///     println!("already locked: {:?}", done.get(0)?.kv);
-/// }
-/// # Ok(())
-/// # }
+/// let take = |name| {
+///     let if_free = store.txn().when(Compare::absent("owner"));
+///     if_free.then(Op::put("owner", name)).or_else(Op::get("owner"))
+/// };
+/// assert!(take("ada").await?.succeeded());
+///
+/// let second = take("bob").await?;
+/// assert!(!second.succeeded());
+/// assert_eq!(second.get(0)?.kv.as_ref().unwrap().value(), b"ada");
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[derive(Debug)]
 #[must_use = "futures do nothing unless you `.await` them or call `wait`"]

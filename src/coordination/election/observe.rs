@@ -48,20 +48,18 @@ pub enum Observed {
 /// behind other members. A leader may therefore already have been replaced when the observer
 /// returns it.
 ///
-/// ```no_run
-/// # fn example(store: quorate::Store) -> quorate::Result<()> {
+/// ```
+/// # futures_executor::block_on(async {
+/// # let cluster = quorate::LocalCluster::open(1).await?; let store = cluster.store(0)?;
 /// use quorate::election::Observed;
 ///
-/// for observed in store.election("cron").observe().wait()? {
-///     match observed? {
-///         Observed::Vacant => println!("no leader"),
-///         Observed::Elected(leader) => println!("{:?} leads", leader.value),
-///         Observed::Unknown => println!("the leader is unknown"),
-///         _ => {}
-///     }
-/// }
-/// # Ok(())
-/// # }
+/// let mut observer = store.election("cron").observe().await?;
+/// assert_eq!(observer.next().await.unwrap()?, Observed::Vacant);
+///
+/// let _leadership = store.election("cron").campaign("node 3").await?;
+/// let observed = observer.next().await.unwrap()?;
+/// assert!(matches!(observed, Observed::Elected(leader) if leader.value == "node 3"));
+/// # Ok::<(), quorate::Error>(()) }).unwrap();
 /// ```
 #[must_use = "an observer ends when it is dropped"]
 pub struct Observer {

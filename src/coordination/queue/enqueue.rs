@@ -118,7 +118,7 @@ impl Enqueue {
     /// Sets the id of the job, which makes the request idempotent.
     ///
     /// If the queue has a job with this id, or had one within its [`id_window`](Self::id_window),
-    /// the request changes nothing and reports a [duplicate](EnqueueResponse::is_duplicate).
+    /// the request changes nothing and reports a [duplicate](crate::queue::EnqueueStatus).
     ///
     /// An id stands for one piece of work. To run work again after each change of an object, use
     /// [`coalesce`](Self::coalesce): with an id, the later changes would be dropped as duplicates.

@@ -90,6 +90,25 @@ impl AppendWindows {
         }
     }
 
+    /// Handles what the crate ignores in the response to an append. Call this before its `step`.
+    pub(super) fn before_step(&mut self, raft: &mut Raft<LogView>, message: &Message) {
+        if message.msg_type != MessageType::MsgAppendResponse || message.term != raft.term {
+            return;
+        }
+        let Some((window, _)) = self.window(raft, message.from) else { return };
+        let peer = raft.mut_prs().get_mut(message.from).expect("a window has a follower");
+        if message.reject {
+            // The follower has also ignored the commit index of that append.
+            window.commit_sent = 0;
+        } else if peer.state == ProgressState::Probe
+            && peer.matched == message.index
+            && peer.next_idx == message.index + 1
+        {
+            // The follower has accepted an empty probe. The crate waits for new entries instead.
+            peer.become_replicate();
+        }
+    }
+
     /// Records the new appends of the crate. Empties or drops those that may not be sent.
     ///
     /// Call this after each received message, so that the next one cannot continue an append that
@@ -195,9 +214,9 @@ impl AppendWindow {
             self.filter_entries(append, peer, limits);
         }
         let commit = append.commit.min(append.index + append.entries.len() as u64);
-        if append.entries.is_empty() && !self.must_announce(commit) {
+        let is_searching = peer.state == ProgressState::Probe;
+        if append.entries.is_empty() && (is_searching || !self.must_announce(commit)) {
             // While the leader searches for the end of the common log, each new position counts.
-            let is_searching = peer.state == ProgressState::Probe;
             if self.probed_at.is_some_and(|index| !is_searching || index == append.index) {
                 return false;
             }
@@ -258,23 +277,6 @@ impl AppendWindow {
         };
         let may_repeat = peer.state == ProgressState::Replicate && has_earned_repeat;
         (is_new || may_repeat) && self.appends.len() < limits.appends && self.bytes < limits.bytes
-    }
-}
-
-/// Ends the probing of a follower if `response` accepts an empty append at its known position.
-///
-/// The crate ends it only when the follower acknowledges new entries.
-pub(super) fn confirm_position(raft: &mut Raft<LogView>, response: &Message) {
-    let is_accepted = response.msg_type == MessageType::MsgAppendResponse
-        && !response.reject
-        && response.term == raft.term;
-    let is_confirmed = follower(raft, response.from).is_some_and(|peer| {
-        peer.state == ProgressState::Probe
-            && peer.matched == response.index
-            && peer.next_idx == response.index + 1
-    });
-    if is_accepted && is_confirmed {
-        raft.mut_prs().get_mut(response.from).expect("it is a follower").become_replicate();
     }
 }
 

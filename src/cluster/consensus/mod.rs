@@ -338,7 +338,7 @@ impl Consensus {
         };
         checks.check(&message)?;
         if !checks.is_outdated(&message) && !checks.is_forked_candidate(&message) {
-            append_windows::confirm_position(&mut self.raw_node.raft, &message);
+            self.append_windows.before_step(&mut self.raw_node.raft, &message);
             let stepped = self.raw_node.step(message);
             self.append_windows.filter(&mut self.raw_node.raft);
             // The `raft` crate rejects local message kinds and responses from unknown members.

@@ -75,3 +75,21 @@ fn a_follower_learns_a_commit_that_happened_while_its_window_was_full() {
     let last = cluster.packets(MessageType::MsgAppend, 2).pop().unwrap();
     assert_eq!(Message::decode(last.bytes).unwrap().0.commit, cluster.status(1).last_index.get());
 }
+
+#[test]
+fn a_commit_is_announced_again_if_the_announcement_has_overtaken_its_entries() {
+    for is_rejection_late in [false, true] {
+        let mut cluster = ConsensusCluster::new(5, &conf_of(&[1], &[2]), &[]);
+        cluster.elect(1);
+        cluster.propose(1, &["a"]).unwrap();
+        cluster.sync(1, usize::MAX);
+        cluster.deliver(1, true);
+        cluster.deliver(0, true);
+        cluster.sync(2, usize::MAX);
+        if is_rejection_late {
+            cluster.network.reverse();
+        }
+        cluster.settle();
+        assert_eq!(cluster.nodes[&2].applied, cluster.nodes[&1].applied);
+    }
+}

@@ -62,7 +62,7 @@ guides! {
     groups_and_shards "guides/" "groups-and-shards";
     guarantees "reference/" "guarantees" "corrupt-values" "divergence" "bootstrap" "full-disks"
         "lost-disks-and-old-copies";
-    http_service "guides/" "http-service" "when-a-caller-hangs-up";
+    http_service "guides/" "http-service" "fencing-a-database" "when-a-caller-hangs-up";
     job_rules "reference/" "job-rules" "access" "clock-jumps" "overlapping-runs"
         "runners-of-schedules" "time-zones";
     jobs "guides/" "jobs" "order";
@@ -91,6 +91,6 @@ guides! {
     testing_your_service "guides/" "testing-your-service";
     tutorial "" "tutorial" "write-the-replica" "write-the-worker";
     upgrades "guides/" "upgrades" "roll-back";
-    your_own_transport "guides/" "your-own-transport";
+    your_own_transport "guides/" "your-own-transport" "fail-over-faster";
     watch "guides/" "watch";
 }

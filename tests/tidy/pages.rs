@@ -54,6 +54,7 @@ const OMITTED_RULES: &[(&str, &str)] = &[
         "HLP-7",
         "there is no client that retries: a member repeats its proposals, which are applied once",
     ),
+    ("REC-24", "a leadership is not resumed: a candidate that restarts campaigns again"),
     ("REC-40", "the rules JOB-1 to JOB-13 describe the queue"),
     ("REC-41", "every job has a priority (JOB-2)"),
     ("REC-42", "a job does not end with the session of its producer"),

@@ -470,6 +470,9 @@ fn a_worker_that_outlives_an_outage_spends_no_attempt() {
             }
             if !survives {
                 scenario.cluster.crash_client("worker").unwrap();
+            } else if client.is_some() {
+                // A release that waits for the quorum could commit before the first tick.
+                scenario.cluster.pause_client("worker", SECOND * 19).unwrap();
             }
             scenario.run(SECOND * 15);
             for member in ["b", "c"] {
@@ -489,7 +492,8 @@ fn the_acks_of_a_fenced_worker_are_repeated_under_its_fence() {
         let builder =
             Builder::new(Seed::new(7)).config(|config| config.request_timeout(SECOND * 2));
         let scenario = Scenario::of(builder);
-        let store = scenario.endpoint("a", client);
+        // In the log of an isolated Raft leader, the first acks could still commit.
+        let store = scenario.endpoint(&scenario.others[0], client);
         let session = scenario.wait(store.session(HOUR)).unwrap();
         let guard = scenario.wait(store.lock("l").acquire().session(&session)).unwrap();
         scenario.add_jobs("a", 50);
@@ -506,9 +510,11 @@ fn the_acks_of_a_fenced_worker_are_repeated_under_its_fence() {
         });
         scenario.start(worker.concurrency(50).ttl(HOUR));
         scenario.run(SECOND);
-        scenario.cluster.isolate("a").unwrap();
-        scenario.cluster.isolate("b").unwrap();
-        scenario.run(SECOND * 8);
+        for member in &scenario.others {
+            scenario.cluster.isolate(member).unwrap();
+        }
+        // A worker waits longer than its request timeout for an ack.
+        scenario.run(SECOND * 25);
         scenario.cluster.heal();
         scenario.run(SECOND * 20);
         assert!(scenario.wait(store.queue("q").counts()).unwrap().is_empty());

@@ -79,6 +79,8 @@ impl DoubleBarrier {
     ///   barrier have specified a different count.
     /// - [`TooLarge`](ErrorKind::TooLarge) if the count is above `max_txn_ops`, because
     ///   one transaction checks that all participants are there.
+    /// - [`Timeout`](ErrorKind::Timeout) if the cluster loses its quorum while the call writes its
+    ///   entry or opens the barrier. The barrier may then have opened for the others.
     /// - The errors of [`Acquire`] and of [`Txn`](crate::txn::Txn).
     pub fn enter(&self) -> Acquire<BarrierGuard> {
         let store = self.store.clone();

@@ -140,7 +140,7 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
 /// - [`Lost`](crate::ErrorKind::Lost) if the handle loses a fence, or if a
 ///   [session of your own](Self::session) ends
 /// - [`Timeout`](crate::ErrorKind::Timeout) after a [`timeout`](Self::timeout), which applies to
-///   the whole wait
+///   the whole wait, and if the cluster loses its quorum while a job is being claimed
 /// - [`is_invalid`](Error::is_invalid) if an option is out of range, or if the options do not fit
 ///   together
 /// - the errors of [`OpenSession`](crate::lease::OpenSession) and of [`Delete`](crate::kv::Delete)

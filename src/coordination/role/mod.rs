@@ -196,9 +196,9 @@ pub enum OnFailure {
     Retry,
     /// The loop returns the error, whatever its kind is, or continues the panic.
     ///
-    /// An outage still does not end the loop. The work runs again if its guard was lost, other than
-    /// by its own release. It also runs again after an error while the node or the client has lost
-    /// contact with a quorum, which they notice within three election timeouts.
+    /// The work still runs again if its guard was lost, other than by its own release. It also runs
+    /// again after an error while the node or the client has lost contact with a quorum, which they
+    /// notice within three election timeouts. So a timeout during a short failover ends the loop.
     End,
 }
 

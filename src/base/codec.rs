@@ -250,7 +250,8 @@ pub fn decode_all<T: Encode>(mut reader: ByteReader, what: &'static str) -> Resu
 
 /// Implements [`Encode`] from the fields of a struct, or the variants of an enum and their tags.
 ///
-/// The order of the fields and the tags define the format. Fields after `skip` are not encoded.
+/// The order of the fields and the tags define the format. Fields after `skip` are not encoded. A
+/// variant with `if check` is decoded only if that function accepts the input after the tag.
 macro_rules! impl_encode {
     (struct $name:ident { $($field:ident),+ $(; skip $($skipped:ident),+)? }) => {
         impl $crate::base::codec::Encode for $name {
@@ -271,7 +272,10 @@ macro_rules! impl_encode {
         }
     };
     (enum $name:ident {
-        $($tag:literal: $variant:ident $(($($item:ident),+))? $({ $($field:ident),+ })?),+ $(,)?
+        $(
+            $tag:literal: $variant:ident $(($($item:ident),+))? $({ $($field:ident),+ })?
+            $(if $check:ident)?
+        ),+ $(,)?
     }) => {
         impl $crate::base::codec::Encode for $name {
             fn encode_to(&self, out: &mut impl $crate::base::codec::ByteWriter) {
@@ -289,7 +293,7 @@ macro_rules! impl_encode {
                 what: &'static str,
             ) -> ::std::result::Result<Self, $crate::base::codec::Malformed> {
                 match reader.u8(what)? {
-                    $($tag => {
+                    $($tag $(if $check(reader))? => {
                         $($(let $item = $crate::base::codec::Encode::decode_from(
                             reader,
                             concat!(stringify!($name), "::", stringify!($variant)),

@@ -112,21 +112,7 @@ pub(super) struct RecordedGrant {
     granted_at: Index,
 }
 
-impl Encode for RecordedGrant {
-    fn encode_to(&self, out: &mut impl ByteWriter) {
-        self.lease.encode_to(out);
-        self.ttl.encode_to(out);
-        self.granted_at.encode_to(out);
-    }
-
-    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-        Ok(Self {
-            lease: LeaseId::decode_from(reader, what)?,
-            ttl: u64::decode_from(reader, what)?,
-            granted_at: Index::decode_from(reader, what)?,
-        })
-    }
-}
+impl_encode!(struct RecordedGrant { lease, ttl, granted_at });
 
 impl RecordedResponse {
     /// Returns the part of `response` to record, or `None` if a repeat needs no recorded response.
@@ -375,15 +361,7 @@ pub(super) struct DedupWindows {
     by_node: VecMap<NodeId, DedupWindow>,
 }
 
-impl Encode for DedupWindows {
-    fn encode_to(&self, out: &mut impl ByteWriter) {
-        self.by_node.encode_to(out);
-    }
-
-    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-        Ok(Self { by_node: Encode::decode_from(reader, what)? })
-    }
-}
+impl_encode!(struct DedupWindows { by_node });
 
 impl DedupWindows {
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (NodeId, &DedupWindow)> {

@@ -4,7 +4,9 @@ use bytes::{BufMut, BytesMut};
 
 use super::command_response::{CommandResponse, Rejection};
 use super::txn::{OpCommandResponse, TxnCommandResponse};
-use crate::base::codec::{ByteReader, ByteWriter, Encode, FixedWidthWriter, Malformed};
+use crate::base::codec::{
+    ByteReader, ByteWriter, Encode, FixedWidthWriter, Malformed, impl_encode,
+};
 use crate::mvcc::KeyValue;
 
 /// An upper bound for the tag, the numbers and the lengths of one response.
@@ -90,93 +92,34 @@ fn field<T: Encode>(reader: &mut ByteReader) -> Result<T, Malformed> {
     T::decode_from(reader, "field of a response")
 }
 
-/// The reader must allow `MAX_DEPTH + 1` levels for the response to a transaction.
-impl Encode for CommandResponse {
-    fn encode_to(&self, out: &mut impl ByteWriter) {
-        match self {
-            Self::Empty => put_variant!(out, 1),
-            Self::Put { revision, prev } => put_variant!(out, 2, revision, prev),
-            Self::Deleted { revision, count, prev } => put_variant!(out, 3, revision, count, prev),
-            Self::Txn(txn) => put_variant!(out, 4, txn),
-            Self::Claimed(claimed) => put_variant!(out, 5, claimed),
-            Self::Compacted { revision } => put_variant!(out, 6, revision),
-            Self::Announced => put_variant!(out, 7),
-            Self::AttributeSet { existed } => put_variant!(out, 8, existed),
-            Self::MemberChanged(id) => put_variant!(out, 9, id),
-            Self::Granted { lease, ttl, granted_at } => {
-                put_variant!(out, 10, lease, ttl, granted_at);
-            }
-            Self::Revoked { lease, revision } => put_variant!(out, 11, lease, revision),
-            Self::Renewed(leases) => put_variant!(out, 12, leases),
-            Self::Ticked { expired } => put_variant!(out, 13, expired),
-            Self::Rejected(rejection) => put_variant!(out, 14, rejection),
-            Self::Unfinished => put_variant!(out, 15),
-            Self::Postponed => put_variant!(out, 16),
-            Self::Superseded => put_variant!(out, 17),
-            Self::Repeated(recorded) => put_variant!(out, REPEATED_TAG, recorded),
-            Self::OriginOpened(origin) => put_variant!(out, 19, origin),
-            Self::ExtendedPut { revision, prev, written, granted } => {
-                put_variant!(out, 20, revision, prev, written, granted);
-            }
-            Self::Job(outcome) => put_variant!(out, 21, outcome),
-        }
-    }
+// The reader must allow `MAX_DEPTH + 1` levels for the response to a transaction.
+impl_encode!(enum CommandResponse {
+    1: Empty,
+    2: Put { revision, prev },
+    3: Deleted { revision, count, prev },
+    4: Txn(txn),
+    5: Claimed(claimed),
+    6: Compacted { revision },
+    7: Announced,
+    8: AttributeSet { existed },
+    9: MemberChanged(id),
+    10: Granted { lease, ttl, granted_at },
+    11: Revoked { lease, revision },
+    12: Renewed(leases),
+    13: Ticked { expired },
+    14: Rejected(rejection),
+    15: Unfinished,
+    16: Postponed,
+    17: Superseded,
+    18: Repeated(recorded) if is_not_repeated,
+    19: OriginOpened(origin),
+    20: ExtendedPut { revision, prev, written, granted },
+    21: Job(outcome),
+});
 
-    fn decode_from(reader: &mut ByteReader, what: &'static str) -> Result<Self, Malformed> {
-        match reader.u8(what)? {
-            // `Repeated` cannot be nested in `Repeated`, so malicious input cannot exhaust the
-            // stack.
-            REPEATED_TAG => {
-                let recorded = decode_variant(reader.u8(what)?, reader, what)?;
-                Ok(Self::Repeated(Box::new(recorded)))
-            }
-            tag => decode_variant(tag, reader, what),
-        }
-    }
-}
-
-/// Decodes the fields of any response except a repeat.
-fn decode_variant(
-    tag: u8,
-    from: &mut ByteReader,
-    what: &'static str,
-) -> Result<CommandResponse, Malformed> {
-    Ok(match tag {
-        1 => CommandResponse::Empty,
-        2 => CommandResponse::Put { revision: field(from)?, prev: field(from)? },
-        3 => CommandResponse::Deleted {
-            revision: field(from)?,
-            count: field(from)?,
-            prev: field(from)?,
-        },
-        4 => CommandResponse::Txn(field(from)?),
-        5 => CommandResponse::Claimed(field(from)?),
-        6 => CommandResponse::Compacted { revision: field(from)? },
-        7 => CommandResponse::Announced,
-        8 => CommandResponse::AttributeSet { existed: field(from)? },
-        9 => CommandResponse::MemberChanged(field(from)?),
-        10 => CommandResponse::Granted {
-            lease: field(from)?,
-            ttl: field(from)?,
-            granted_at: field(from)?,
-        },
-        11 => CommandResponse::Revoked { lease: field(from)?, revision: field(from)? },
-        12 => CommandResponse::Renewed(field(from)?),
-        13 => CommandResponse::Ticked { expired: field(from)? },
-        14 => CommandResponse::Rejected(field(from)?),
-        15 => CommandResponse::Unfinished,
-        16 => CommandResponse::Postponed,
-        17 => CommandResponse::Superseded,
-        19 => CommandResponse::OriginOpened(field(from)?),
-        20 => CommandResponse::ExtendedPut {
-            revision: field(from)?,
-            prev: field(from)?,
-            written: field(from)?,
-            granted: field(from)?,
-        },
-        21 => CommandResponse::Job(field(from)?),
-        _ => return Err(Malformed { what }),
-    })
+/// Keeps `Repeated` from being nested in `Repeated`, so malicious input cannot exhaust the stack.
+fn is_not_repeated(reader: &ByteReader) -> bool {
+    reader.clone().u8("tag of a response") != Ok(REPEATED_TAG)
 }
 
 impl Encode for TxnCommandResponse {

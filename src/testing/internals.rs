@@ -11,16 +11,16 @@
 // Items that are `pub` in a private module are simply re-exported here. A `pub(crate)` method or
 // field of a public type cannot be re-exported, so this module wraps it in a function or a trait.
 
-pub use crate::base::codec::{ByteReader, Encode, byte_strings, checksum, put_bytes};
+pub use crate::base::codec::{Encode, byte_strings, checksum, put_bytes};
 pub use crate::base::entry::{
-    ConfState, ConfStep, Entry, EntryKind, HardState, LogPosition, Section, SnapshotMetadata,
+    ConfState, Entry, EntryKind, HardState, LogPosition, Section, SnapshotMetadata,
 };
 pub use crate::base::format::trial::{NEXT_RELEASE, RELEASE_AFTER_NEXT, TRIAL_FORMAT};
 pub use crate::base::ids::{BootId, Incarnation};
 pub use crate::base::members::{ClusterView, ViewMember};
 pub use crate::base::role_records::RoleRecords;
 pub use crate::base::time::{Instant, nanos};
-pub use crate::client::backend::{Client, ClientHost, ClientTick};
+pub use crate::client::backend::{Client, ClientHost};
 pub use crate::client::frame::{
     ClientFrame, LinkIdentity, MemberFrame, MemberMessage, RelayedWrite,
 };
@@ -30,19 +30,16 @@ pub use crate::cluster::envelope::{
     Envelope, EnvelopeAddress, EnvelopeBody, HEADER_BYTES, TransferStage, decode_if_entries,
     decode_if_rare, is_about_members,
 };
-pub use crate::cluster::io::{
-    DiskInput, Input, LogWrite, Output, ReplicaInput, RequestId, SnapshotFile, SnapshotInput,
-};
+pub use crate::cluster::io::{DiskInput, Input, LogWrite, Output, ReplicaInput, SnapshotInput};
 pub use crate::cluster::lifecycle::Core;
 pub use crate::cluster::members::{
     AcknowledgedEntry, Answer, Contact, Hello, HelloReply, JoinRequest, MemberInput, MemberPlan,
     NodeReport, OldData, OldFiles, Probe, SearchInput, SearchMessage, SecretSeed, Verdict,
 };
-pub use crate::cluster::replication::RetentionPolicy;
 pub use crate::cluster::replication::inspect::{
-    BoundedSize, CoreInspector, RepairCounts, ReplicaView, RetainedLog,
+    BoundedSize, RepairCounts, ReplicaView, RetainedLog,
 };
-pub use crate::cluster::replication::{CoreCounters, MemberIdentity, ReplicationSettings};
+pub use crate::cluster::replication::{CoreCounters, MemberIdentity};
 pub use crate::config::{MAX_REQUEST_BYTES, MIN_MESSAGE_BYTES, TICKS_PER_HEARTBEAT};
 pub use crate::error::ErrorKind;
 pub use crate::mvcc::watch::{
@@ -60,30 +57,30 @@ pub use crate::requests::{
     Backend, BackendInfo, ChunkQuery, Freshness, Limits, LocalData, Lookup, Request, Response,
     Scheduler, Submission, SubmitMode,
 };
-pub use crate::requests::{CallerState, ManagedLease, ManagedLeaseId, PendingDeletion, deadline};
-pub use crate::state_machine::lease::{Lease, LeaseFilter, LeaseTerms, MAX_TTL_MS};
+pub use crate::requests::{CallerState, ManagedLease, PendingDeletion, deadline};
+pub use crate::state_machine::lease::{Lease, LeaseFilter, MAX_TTL_MS};
 pub use crate::state_machine::queue::{
     ClaimCommand, ClaimRef, ClaimResponse, ClaimedJob, JobAck, JobChange, JobCommand, JobEffect,
-    JobEnding, JobKey, JobPart, JobRecord, JobResponse, KeyCondition, KeyTerms, NewJob,
-    OutcomeRecord, RetryPolicy, VALUE_LOST, WorkerRecord, generated_id,
+    JobEnding, JobRecord, JobResponse, KeyCondition, KeyTerms, NewJob, OutcomeRecord, RetryPolicy,
+    VALUE_LOST, WorkerRecord,
 };
 pub use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, ExtendedPutCommand, OpCommand,
     OpCommandResponse, PutCommand, TxnCommand, TxnCommandResponse,
 };
 pub use crate::state_machine::{
-    Announcement, Candidacy, Command, CommandResponse, Genesis, InviteCommand, MAX_CHANGES, Member,
-    MemberChange, MemberRejection, Membership, Origin, PendingChange, StateMachine, StateSnapshot,
-    StopStage, decode_command, encoded_format, encoded_raise, set_header, set_origin,
+    Announcement, Command, CommandResponse, Genesis, InviteCommand, MAX_CHANGES, Member,
+    MemberChange, MemberRejection, Membership, Origin, StateMachine, StateSnapshot, decode_command,
+    encoded_format, encoded_raise, set_origin,
 };
 pub use crate::state_machine::{
-    CLIENT_WINDOW, COMMAND_HEADER_BYTES, ClientStamp, KeyIdentity, MAX_ORIGINS, MachineLimits,
-    Rejection, Restriction, decode_proposal, decode_request, decode_sections,
+    COMMAND_HEADER_BYTES, ClientStamp, KeyIdentity, MAX_ORIGINS, MachineLimits, Rejection,
+    Restriction, decode_proposal, decode_request, decode_sections,
 };
 pub use crate::state_machine::{EntryRole, QueueSummary, TurnQuery};
 pub use crate::storage::{
     DirLock, InitialContents, InitialSnapshot, LogRoom, OpenedStorage, SnapshotFileId,
-    SnapshotHeader, SnapshotInfo, StorageOptions, WalStats, open_with_entries as open_storage,
+    SnapshotHeader, StorageOptions, WalStats, open_with_entries as open_storage,
 };
 pub use crate::testing::effort::{is_full_effort, repetitions, sample};
 pub use crate::testing::reload::{empty_history, reload, save_records};
@@ -93,41 +90,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use crate::queue::{Enqueue, Queue};
-use crate::{
-    Backup, Call, Config, Error, KeyRange, KeyValue, NodeId, Result, Revision, Session, Store, Vfs,
-};
+use crate::{Backup, Call, Config, Error, KeyValue, NodeId, Result, Session, Store, Vfs};
 
 /// Private methods of public types. Import the traits to call them.
 pub trait ErrorInternals {
-    fn invalid(message: impl Into<String>) -> Error {
-        Error::invalid(message)
-    }
-
-    fn config(message: impl Into<String>) -> Error {
-        Error::config(message)
-    }
-
-    fn corrupt(message: impl Into<String>) -> Error {
-        Error::corrupt(message)
-    }
-
     fn io(message: impl Into<String>, cause: std::io::Error) -> Error {
         Error::io(message, cause)
     }
 
     fn halted(cause: &Arc<Error>) -> Error {
         Error::halted(cause)
-    }
-
-    fn compacted(asked: Revision, compacted: Revision) -> Error {
-        Error::compacted(asked, compacted)
-    }
-
-    fn future_revision(asked: Revision, current: Revision) -> Error {
-        Error::future_revision(asked, current)
     }
 }
 
@@ -144,20 +117,6 @@ pub fn save_backup(
     snapshot: &StateSnapshot,
 ) -> Result<Backup> {
     Backup::save(vfs, path, incarnation, snapshot, || {})
-}
-
-pub trait KeyRangeInternals {
-    fn from_wire(key: Bytes, range_end: Bytes) -> KeyRange {
-        KeyRange::from_wire(key, range_end)
-    }
-
-    fn to_wire(&self) -> (Bytes, Bytes);
-}
-
-impl KeyRangeInternals for KeyRange {
-    fn to_wire(&self) -> (Bytes, Bytes) {
-        Self::to_wire(self)
-    }
 }
 
 pub trait StoreInternals {
@@ -334,15 +293,6 @@ impl Settings {
 }
 
 /// Opens a member without threads.
-pub fn open(
-    config: &Config,
-    now: Instant,
-    max_changes: usize,
-    seed: SecretSeed,
-) -> Result<OpenedMember> {
-    open_with_limits(config, now, MachineLimits::with_max_changes(max_changes), seed)
-}
-
 pub fn open_with_limits(
     config: &Config,
     now: Instant,

@@ -200,7 +200,7 @@ impl Backend for SimBackend {
             return Err(self.end_error());
         };
         if mode == SubmitMode::Blocking && runtime.is_running() {
-            return Err(Error::invalid(TASK_BLOCKS));
+            return Err(Error::new(ErrorKind::Invalid, TASK_BLOCKS));
         }
         let received_at = self.local_now(&*runtime);
         self.mailbox.push_request(submission, received_at)?;

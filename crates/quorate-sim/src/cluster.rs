@@ -22,9 +22,7 @@ use crate::rng::Seed;
 use crate::simulation::Simulation;
 #[cfg(feature = "selftest")]
 use quorate::internals::Instant;
-use quorate::internals::{
-    Backend, ErrorInternals, ErrorKind, StoreInternals, nanos, transfer_leader,
-};
+use quorate::internals::{Backend, ErrorKind, StoreInternals, nanos, transfer_leader};
 use quorate::{Call, Error, NodeId, Result, Store};
 
 /// A simulated cluster. Clones are cheap, so a task can own a clone and inject faults.
@@ -182,7 +180,10 @@ impl Cluster {
         let found = world.machines.iter().position(|node| node.name == member);
         found.ok_or_else(|| {
             let names: Vec<&str> = world.machines.iter().map(|node| &*node.name).collect();
-            Error::invalid(format!("no member {member:?}: the members are {}", names.join(", ")))
+            Error::new(
+                ErrorKind::Invalid,
+                format!("no member {member:?}: the members are {}", names.join(", ")),
+            )
         })
     }
 

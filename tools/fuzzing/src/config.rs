@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use super::input::CaseReader;
 use quorate::internals::{
-    Instant, MAX_CHANGES, SecretSeed, Settings, TICKS_PER_HEARTBEAT, open, with_data_dir, with_name,
+    Instant, MachineLimits, SecretSeed, Settings, TICKS_PER_HEARTBEAT, open_with_limits,
+    with_data_dir, with_name,
 };
 use quorate::{Config, ErrorKind};
 use quorate_sim::MemoryDisk;
@@ -163,7 +164,9 @@ fn check_opens(config: &Config) {
     // The files of a simulated disk cannot be mapped.
     let config = config.clone().map_history_files(false).vfs(Arc::new(disk.clone()));
     let [first, second] = [1, 2].map(|seed| {
-        open(&config, Instant::default(), MAX_CHANGES, SecretSeed(seed)).unwrap().address
+        open_with_limits(&config, Instant::default(), MachineLimits::default(), SecretSeed(seed))
+            .unwrap()
+            .address
     });
     let own = settings.address.as_ref().unwrap_or(&settings.name);
     let is_alone = settings.voters == 1 && settings.seeds.iter().all(|seed| seed == own);

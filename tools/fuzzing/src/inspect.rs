@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quorate::inspect::{InspectOptions, StateQuery};
-use quorate::internals::{Instant, MAX_CHANGES, SecretSeed, open};
+use quorate::internals::{Instant, MachineLimits, SecretSeed, open_with_limits};
 use quorate::{Config, KeyRange};
 use quorate_sim::MemoryDisk;
 
@@ -48,7 +48,9 @@ pub(super) fn inspect_all(original: &MemoryDisk) {
     if is_verified {
         let config =
             Config::new(disk::NAME, root.join("data")).segment_bytes(64 << 10).vfs(Arc::new(copy));
-        if let Err(error) = open(&config, Instant::default(), MAX_CHANGES, SecretSeed(1)) {
+        if let Err(error) =
+            open_with_limits(&config, Instant::default(), MachineLimits::default(), SecretSeed(1))
+        {
             assert!(!error.is_corrupt(), "verify has missed that {error}");
         }
     }

@@ -14,7 +14,7 @@ use quorate::internals::{
     ConfState, ErrorInternals, Genesis, MachineLimits, Member, MemberIdentity, MemberPlan,
     OldFiles, SecretSeed, SnapshotMetadata,
 };
-use quorate::{ClusterId, Config, Error, Format, Index, Result, Term};
+use quorate::{ClusterId, Config, Error, ErrorKind, Format, Index, Result, Term};
 
 /// The default number of members.
 const DEFAULT_MEMBERS: usize = 3;
@@ -149,7 +149,7 @@ impl Builder {
         let Self { seed, members, faults, replay, config, limits, is_founded, backup } = self;
         if !(1..=MAX_MEMBERS).contains(&members) {
             let text = format!("invalid number of members: {members} (1 to {MAX_MEMBERS})");
-            return Err(Error::config(text));
+            return Err(Error::new(ErrorKind::Config, text));
         }
 
         let configure = Box::new(move |base: Config| config(base.voters(members)));

@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::Cluster;
 use crate::transport::spawn_host;
 use crate::world::World;
-use quorate::internals::{Client, ErrorInternals};
-use quorate::{Access, Call, Error, Result, Store};
+use quorate::internals::Client;
+use quorate::{Access, Call, Error, ErrorKind, Result, Store};
 
 /// These methods concern [clients](quorate::client), which use the cluster without being members.
 ///
@@ -96,7 +96,10 @@ impl Cluster {
         let mut world = self.shared.world.lock();
         let positions = clients_named(&world, name);
         if positions.is_empty() {
-            return Err(Error::invalid(format!("no running client has the name {name:?}")));
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                format!("no running client has the name {name:?}"),
+            ));
         }
         for position in positions {
             inject(&mut world, position);

@@ -14,11 +14,10 @@ use crate::checker::{has_final_role, is_open};
 use crate::node::{RunningProcess, SEED_NAME, SimNode};
 use quorate::client::ClientServer;
 use quorate::internals::{
-    Backend, BootId, ConsensusRole, Core, EnvelopeAddress, ErrorInternals, Incarnation,
-    client_server,
+    Backend, BootId, ConsensusRole, Core, EnvelopeAddress, Incarnation, client_server,
 };
 use quorate::members::MemberState;
-use quorate::{ClusterId, Config, Error, Format, NodeId, RaftRole, Result};
+use quorate::{ClusterId, Config, Error, ErrorKind, Format, NodeId, RaftRole, Result};
 
 /// The maximum number of machines, including those whose members have left.
 pub(crate) const MAX_MACHINES: usize = 32;
@@ -70,7 +69,7 @@ impl Machines {
         let position = self.nodes.len();
         if position == MAX_MACHINES {
             let text = format!("too many machines: {} (limit {MAX_MACHINES})", position + 1);
-            return Err(Error::invalid(text));
+            return Err(Error::new(ErrorKind::Invalid, text));
         }
 
         let derived = (position as u64).wrapping_mul(FIRST_IDS[0]);

@@ -25,9 +25,9 @@ use super::disk;
 use super::input::CaseReader;
 use super::members::{CLUSTER, VOTERS, genesis, incarnation};
 use quorate::internals::{
-    Answer, ClusterView, Contact, Core, DiskInput, ErrorKind, Genesis, Input, Instant, MAX_CHANGES,
-    MemberIdentity, MemberInput, MemberPlan, OldFiles, OpenedMember, Output, Probe, SearchInput,
-    SearchMessage, SecretSeed, checksum, create, open,
+    Answer, ClusterView, Contact, Core, DiskInput, ErrorKind, Genesis, Input, Instant,
+    MachineLimits, MemberIdentity, MemberInput, MemberPlan, OldFiles, OpenedMember, Output, Probe,
+    SearchInput, SearchMessage, SecretSeed, checksum, create, open_with_limits,
 };
 use quorate::members::MemberState;
 use quorate::{Config, Index, Term};
@@ -170,7 +170,8 @@ impl LoneNode {
             }
         }
         let mut node = Self {
-            member: open(&config, now, MAX_CHANGES, SecretSeed(1)).unwrap(),
+            member: open_with_limits(&config, now, MachineLimits::default(), SecretSeed(1))
+                .unwrap(),
             config,
             disk,
             first_stage,
@@ -288,7 +289,9 @@ impl LoneNode {
             let aside = format!("data/identity.aside-{CLUSTER}");
             assert!(!disk::read(&disk, aside.as_ref()).is_empty(), "the old files are lost");
         }
-        let reopened = open(&config, now, MAX_CHANGES, SecretSeed(2)).unwrap().address;
+        let reopened = open_with_limits(&config, now, MachineLimits::default(), SecretSeed(2))
+            .unwrap()
+            .address;
         assert_eq!(reopened.cluster, address.cluster);
         assert!(!is_member || reopened.incarnation == address.incarnation);
     }

@@ -16,7 +16,7 @@ use crate::cluster::Cluster;
 use crate::coverage::RarePath;
 use crate::rng::SimRng;
 use crate::selftest::holder_checks::{Guard, HolderChecks, ProcessId};
-use quorate::internals::{ErrorInternals, KeyCondition, KeyTerms, with_decoder, with_key_terms};
+use quorate::internals::{KeyCondition, KeyTerms, with_decoder, with_key_terms};
 use quorate::queue::{Enqueue, Job, Queue};
 use quorate::{Compare, Error, ErrorKind, Op, Result, Revision, Store, WriteOutcome};
 
@@ -50,7 +50,7 @@ impl SimQueue {
         let store = if self.scope.is_empty() { store.clone() } else { store.scoped(self.scope) };
         with_decoder(&store.queue(self.name), |value| {
             if value.starts_with(UNDECODABLE.as_bytes()) {
-                return Err(<Error as ErrorInternals>::invalid("the value is garbage"));
+                return Err(Error::new(ErrorKind::Invalid, "the value is garbage"));
             }
             Ok(value.into())
         })

@@ -78,7 +78,7 @@ enum HistoryStep {
     },
     Publish,
     Compact {
-        behind: u64,
+        retained: u64,
     },
     CollectGarbage {
         work: usize,
@@ -94,7 +94,7 @@ impl HistoryStep {
             2 => proptest::collection::vec(0..4_usize, 1..40).prop_map(Self::Put),
             3 => (0..KEYS, 1..KEYS).prop_map(|(first, count)| Self::Delete { first, count }),
             5 => Just(Self::Publish),
-            2 => (0..8_u64).prop_map(|behind| Self::Compact { behind }),
+            2 => (0..8_u64).prop_map(|retained| Self::Compact { retained }),
             3 => (1..400_usize).prop_map(|work| Self::CollectGarbage { work }),
             1 => Just(Self::Evict),
             1 => Just(Self::InstallSnapshot),
@@ -113,8 +113,8 @@ impl HistoryStep {
                 mvcc.begin().delete(&key_range(first, count));
             }
             Self::Publish => mvcc.publish(),
-            Self::Compact { behind } => {
-                let at = Revision::new(mvcc.revision().get().saturating_sub(behind));
+            Self::Compact { retained } => {
+                let at = Revision::new(mvcc.revision().get().saturating_sub(retained));
                 if mvcc.compacted() < Some(at) {
                     mvcc.compact(at).unwrap();
                 }
@@ -304,7 +304,7 @@ fn a_merge_beside_the_writer_misses_no_change() {
         for round in 1..=repetitions(2_000) {
             HistoryStep::Delete { first: 0, count: KEYS }.apply(&mut mvcc);
             mvcc.publish();
-            HistoryStep::Compact { behind: u64::from(round % 2 == 0) }.apply(&mut mvcc);
+            HistoryStep::Compact { retained: u64::from(round % 2 == 0) }.apply(&mut mvcc);
             HistoryStep::CollectGarbage { work: KEYS * 10 }.apply(&mut mvcc);
             HistoryStep::Put((0..KEYS).rev().collect()).apply(&mut mvcc);
             mvcc.publish();

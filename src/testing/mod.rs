@@ -17,6 +17,8 @@ pub mod rng;
 pub mod simulated_disk;
 #[cfg(feature = "test-util")]
 mod transport_check;
+#[cfg(test)]
+pub(crate) mod values;
 
 #[cfg(feature = "test-util")]
 pub use self::local_cluster::LocalCluster;

@@ -13,11 +13,8 @@ use crate::api::tests::fake::{FakeMode, FakeNode, fake_node, filled_node};
 use crate::base::sync::wake_signal::WakeSignal;
 use crate::mvcc::KeyRange;
 use crate::requests::LocalData;
-use crate::{ErrorKind, KeyValue, Revision};
-
-fn rev(revision: u64) -> Revision {
-    Revision::new(revision)
-}
+use crate::testing::values::rev;
+use crate::{ErrorKind, KeyValue};
 
 fn put(store: &Store, key: &'static str, value: &'static str) {
     store.put(key, value).wait().unwrap();

@@ -11,15 +11,12 @@ use crate::api::tests::fake::{
     FakeMode, FakeNode, FakeResponse, MAX_REQUEST_BYTES, MEMBER, fake_node,
 };
 use crate::api::{Header, Store, transfer_leader};
-use crate::base::ids::{ClusterId, LeaseId, NodeId, Revision, Term};
+use crate::base::ids::{ClusterId, LeaseId, NodeId, Term};
 use crate::base::sync::wake_signal::WakeSignal;
 use crate::error::{Error, ErrorKind, WriteOutcome};
 use crate::mvcc::KeyRange;
 use crate::state_machine::{COMMAND_HEADER_BYTES, CommandResponse, Rejection};
-
-fn rev(revision: u64) -> Revision {
-    Revision::new(revision)
-}
+use crate::testing::values::rev;
 
 fn poll<T>(future: &mut (impl Future<Output = T> + Unpin)) -> Poll<T> {
     Pin::new(future).poll(&mut Context::from_waker(Waker::noop()))

@@ -10,10 +10,7 @@ use crate::error::{ErrorKind, WriteOutcome};
 use crate::mvcc::KeyRange;
 use crate::state_machine::lease::MAX_TTL_MS;
 use crate::state_machine::{Command, CommandResponse};
-
-fn secs(seconds: u64) -> Duration {
-    Duration::from_secs(seconds)
-}
+use crate::testing::values::secs;
 
 fn id(id: u64) -> LeaseId {
     LeaseId::new(id)

@@ -5,13 +5,9 @@ use std::time::Duration;
 
 use crate::api::tests::fake::{FakeMode, fake_node};
 use crate::api::{RangeRead, RangeResponse, Store};
-use crate::base::ids::Revision;
 use crate::error::ErrorKind;
 use crate::mvcc::{Order, SortBy};
-
-fn rev(revision: u64) -> Revision {
-    Revision::new(revision)
-}
+use crate::testing::values::rev;
 
 /// Creates a store whose keys have a different order for each property that a read can sort by.
 fn filled() -> Store {

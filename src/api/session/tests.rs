@@ -12,10 +12,7 @@ use crate::base::ids::LeaseId;
 use crate::base::sync::wake_signal::WakeSignal;
 use crate::error::{ErrorKind, WriteOutcome};
 use crate::requests::Scheduler;
-
-fn secs(seconds: u64) -> Duration {
-    Duration::from_secs(seconds)
-}
+use crate::testing::values::secs;
 
 fn id(id: u64) -> LeaseId {
     LeaseId::new(id)

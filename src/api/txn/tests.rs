@@ -2,15 +2,12 @@ use std::time::Duration;
 
 use super::*;
 use crate::api::tests::fake::{FakeMode, FakeResponse, MAX_TXN_OPS, fake_node, filled_node};
-use crate::base::ids::{LeaseId, Revision};
+use crate::base::ids::LeaseId;
 use crate::error::{ErrorKind, WriteOutcome};
 use crate::mvcc::KeyRange;
 use crate::state_machine::txn::TxnCommandResponse;
 use crate::state_machine::{CommandResponse, Rejection};
-
-fn rev(revision: u64) -> Revision {
-    Revision::new(revision)
-}
+use crate::testing::values::rev;
 
 /// Returns the value that the get at `index` has read.
 fn value(done: &TxnResponse, index: usize) -> &[u8] {

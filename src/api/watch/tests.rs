@@ -14,12 +14,9 @@ use crate::api::tests::fake::{FakeMode, FakeNode, fake_node, filled_node};
 use crate::base::sync::wake_signal::WakeSignal;
 use crate::base::time::Instant;
 use crate::mvcc::KeyRange;
+use crate::testing::values::rev;
 use crate::watch::{WatchBatch, WatchEnd, Watcher};
-use crate::{ErrorKind, EventKind, Revision, WatchId};
-
-fn rev(revision: u64) -> Revision {
-    Revision::new(revision)
-}
+use crate::{ErrorKind, EventKind, WatchId};
 
 /// Returns all batches that are available now, one line for each.
 fn drain(watcher: &mut Watcher) -> Vec<String> {

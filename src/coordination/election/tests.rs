@@ -21,12 +21,9 @@ use crate::mvcc::KeyRange;
 use crate::requests::Scheduler;
 use crate::state_machine::Command;
 use crate::state_machine::txn::DeleteCommand;
+use crate::testing::values::secs;
 
 mod run;
-
-fn secs(seconds: u64) -> Duration {
-    Duration::from_secs(seconds)
-}
 
 fn elect(store: &Store, session: &Session, value: &'static str) -> Leadership {
     store.election("e").campaign(value).session(session).wait().unwrap()

@@ -15,13 +15,10 @@ use crate::coordination::{Leadership, LockGuard};
 use crate::error::{ErrorKind, WriteOutcome};
 use crate::mvcc::KeyRange;
 use crate::requests::Scheduler;
+use crate::testing::values::secs;
 
 mod cancelled;
 mod fenced;
-
-fn secs(seconds: u64) -> Duration {
-    Duration::from_secs(seconds)
-}
 
 fn acquired(store: &Store, session: &Session) -> LockGuard {
     store.lock("l").acquire().session(session).wait().unwrap()

@@ -39,6 +39,15 @@ impl ThreadlessNode {
         Self { shared, _dir: dir }
     }
 
+    fn has_job_alarm_after(&self, kind: AlarmKind, seconds: u64) -> bool {
+        let mut driver = self.shared.driver.lock();
+        let now = driver.core.estimate_clock();
+        driver.core.jobs_mut().find_unclaimed(now);
+        driver.core.jobs_mut().find_unclaimed(now + seconds * 1000);
+        drop(driver);
+        self.shared.alarms().iter().any(|alarm| alarm.kind == kind)
+    }
+
     fn store(&self) -> Store {
         Store::new(Arc::clone(&self.shared) as Arc<dyn Backend>)
     }
@@ -192,14 +201,7 @@ fn ready_jobs_are_an_alarm_after_a_minute_without_a_claim_or_a_pause() -> crate:
     let node = ThreadlessNode::lead();
     let session = node.store().session(HOUR).wait()?;
     let queue = node.store().queue("q");
-    let is_raised_after = |seconds: u64| {
-        let mut driver = node.shared.driver.lock();
-        let now = driver.core.estimate_clock();
-        driver.core.jobs_mut().find_unclaimed(now);
-        driver.core.jobs_mut().find_unclaimed(now + seconds * 1000);
-        drop(driver);
-        node.shared.alarms().iter().any(|alarm| alarm.kind == AlarmKind::UnclaimedJobs)
-    };
+    let is_raised_after = |seconds| node.has_job_alarm_after(AlarmKind::UnclaimedJobs, seconds);
     for _ in 0..3 {
         queue.enqueue("").wait()?;
     }
@@ -226,14 +228,7 @@ fn ready_jobs_are_an_alarm_after_five_minutes_in_which_the_only_claim_hangs() ->
     let node = ThreadlessNode::lead();
     let session = node.store().session(HOUR).wait()?;
     let queue = node.store().queue("q");
-    let is_raised_after = |seconds: u64| {
-        let mut driver = node.shared.driver.lock();
-        let now = driver.core.estimate_clock();
-        driver.core.jobs_mut().find_unclaimed(now);
-        driver.core.jobs_mut().find_unclaimed(now + seconds * 1000);
-        drop(driver);
-        node.shared.alarms().iter().any(|alarm| alarm.kind == AlarmKind::StuckJobs)
-    };
+    let is_raised_after = |seconds| node.has_job_alarm_after(AlarmKind::StuckJobs, seconds);
     for _ in 0..2 {
         queue.enqueue("").wait()?;
     }

@@ -15,10 +15,7 @@ use crate::requests::{MAX_PENDING_DELETIONS, ManagedLeaseId};
 use crate::state_machine::txn::{
     CompareCondition, CompareOperator, CompareTarget, DeleteCommand, OpCommand, TxnCommand,
 };
-
-fn at(ms: u64) -> Instant {
-    Instant::from_nanos(ms * 1_000_000)
-}
+use crate::testing::values::at;
 
 fn new_leases() -> LeaseAgent {
     LeaseAgent::new(Duration::from_millis(100))

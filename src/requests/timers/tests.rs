@@ -3,10 +3,7 @@ use std::time::Duration;
 use super::*;
 use crate::base::sync::oneshot;
 use crate::requests::{Request, Response, Submission};
-
-fn at(ms: u64) -> Instant {
-    Instant::from_nanos(ms * 1_000_000)
-}
+use crate::testing::values::at;
 
 #[test]
 fn timers_expire_in_order_and_not_early() {

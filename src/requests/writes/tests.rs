@@ -3,10 +3,7 @@ use crate::base::ids::{NodeId, Revision};
 use crate::error::{ErrorKind, WriteOutcome};
 use crate::requests::tests::{AgentTestContext, context};
 use crate::state_machine::decode_command;
-
-fn at(ms: u64) -> Instant {
-    Instant::from_nanos(ms * 1_000_000)
-}
+use crate::testing::values::at;
 
 fn payload() -> BytesMut {
     Command::Compact { revision: Revision::new(1) }.encode()

@@ -45,8 +45,7 @@ fn leader(autopilot: bool, seeds: Vec<String>) -> Core {
     core
 }
 
-/// Asks the leader for a place, and returns the refusal as the node receives it.
-fn refusal(leader: &Core, from: &Contact) -> String {
+fn join_request(leader: &Core) -> Probe {
     let NodeReport { token, cluster, .. } = leader.view().own_report();
     let join = Some(JoinRequest {
         formats: FormatRange::SUPPORTED,
@@ -57,7 +56,12 @@ fn refusal(leader: &Core, from: &Contact) -> String {
         old_data: OldData::None,
     });
     let sender = NodeReport { token, is_empty: true, ..NodeReport::default() };
-    let (answer, _) = answer(&leader.view(), from, &Probe { sender, join, ..Probe::default() });
+    Probe { sender, join, ..Probe::default() }
+}
+
+/// Asks the leader for a place, and returns the refusal as the node receives it.
+fn refusal(leader: &Core, from: &Contact) -> String {
+    let (answer, _) = answer(&leader.view(), from, &join_request(leader));
     assert_eq!(answer.view, None);
     let sent = SearchMessage::Answer(answer.clone());
     assert_eq!(SearchMessage::open(&escaped_contact(), &sent.seal()).unwrap(), sent);
@@ -93,20 +97,10 @@ fn a_refusal_that_lists_many_invitations_fits_into_an_answer() {
 fn a_node_takes_an_invitation_only_after_it_has_answered_at_the_address() {
     let mut leader = leader(false, vec!["invited".to_owned()]);
     let from = Contact { name: "b".to_owned(), address: "invited".to_owned() };
-    let NodeReport { token, cluster, .. } = leader.view().own_report();
-    let join = Some(JoinRequest {
-        formats: FormatRange::SUPPORTED,
-        cluster,
-        id: NodeId::new(5),
-        incarnation: Incarnation::new(6),
-        is_displaced: false,
-        old_data: OldData::None,
-    });
-    let sender = NodeReport { token, is_empty: true, ..NodeReport::default() };
-    let request = Probe { sender: sender.clone(), join, ..Probe::default() };
+    let request = join_request(&leader);
     let answer_with = |leader: &mut Core, nonce| {
         let target = from.address.clone();
-        let sender = sender.clone();
+        let sender = request.sender.clone();
         let answer = SearchMessage::Answer(Answer { nonce, target, sender, ..Answer::default() });
         let mut handler = SearchHandler::new(leader);
         let mut deliver =

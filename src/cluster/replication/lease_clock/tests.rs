@@ -4,10 +4,7 @@ use std::ops::RangeInclusive;
 
 use super::*;
 use crate::state_machine::LeaseClock;
-
-fn at(ms: u64) -> Instant {
-    Instant::from_nanos(ms * 1_000_000)
-}
+use crate::testing::values::at;
 
 fn term() -> Term {
     Term::new(4)

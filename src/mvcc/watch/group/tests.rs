@@ -1,10 +1,7 @@
 //! Unit tests of `group.rs`.
 
 use super::*;
-
-fn rev(revision: u64) -> Revision {
-    Revision::new(revision)
-}
+use crate::testing::values::rev;
 
 /// Returns a group with `count` idle watchers that have read up to revision 1.
 fn idle_group(count: u64) -> (WatchGroup, Vec<Arc<WatcherSlot>>) {

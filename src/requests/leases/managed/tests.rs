@@ -1,6 +1,7 @@
 use super::*;
 use crate::base::sync::wake_signal::WakeSignal;
 use crate::base::waker_set::WakerSlot;
+use crate::testing::values::at;
 
 fn managed_lease() -> (ManagedLease, Arc<CallerState>) {
     let caller_state = Arc::default();
@@ -9,10 +10,6 @@ fn managed_lease() -> (ManagedLease, Arc<CallerState>) {
         ManagedLease::new(id, Bytes::new(), Duration::from_secs(1), at(1000), &caller_state),
         caller_state,
     )
-}
-
-fn at(ms: u64) -> Instant {
-    Instant::from_nanos(ms * 1_000_000)
 }
 
 /// LSE-11

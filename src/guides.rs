@@ -81,9 +81,10 @@ guides! {
     schedules "guides/" "schedules" "missed-and-overlapping-runs" "wrong-clocks";
     semantics "reference/" "semantics" "barriers-and-shared-locks" "compaction" "configuration"
         "delete" "durability" "errors" "events-and-order" "groups-and-shards" "jobs"
-        "keys-and-calls" "leases" "locks-and-elections" "progress" "put" "range-and-get" "schedules"
-        "sessions" "shared-sessions-timeouts-and-stops" "slow-consumers-raft-leader-loss-restarts"
-        "start-end-and-compaction" "status-and-quota" "transactions" "typed-values" "watch";
+        "keys-and-calls" "leases" "locks-and-elections" "members" "progress" "put" "range-and-get"
+        "schedules" "sessions" "shared-sessions-timeouts-and-stops"
+        "slow-consumers-raft-leader-loss-restarts" "start-end-and-compaction" "status-and-quota"
+        "transactions" "typed-values" "watch";
     settings "reference/" "settings" "credential-files" "dev-mode" "memory"
         "other-certificates" "stopping";
     store_rules "reference/" "store-rules" "history-for-slow-watchers" "limits-of-watchers"

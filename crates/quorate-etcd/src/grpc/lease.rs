@@ -96,7 +96,7 @@ impl Lease for Services {
 }
 
 impl Services {
-    /// Grants a lease for `ttl` seconds. With id 0, the store chooses the id.
+    /// Grants a lease for `ttl` seconds. With id 0, the lease gets a random id.
     pub(super) async fn grant(
         &self,
         caller: &mut RpcCaller,
@@ -110,6 +110,7 @@ impl Services {
         // so that the response states the exact TTL of the lease.
         let min_ttl = (self.settings.election_timeout.as_millis() * 3).div_ceil(2000);
         let ttl = u64::try_from(ttl).unwrap_or(0).max(u64::try_from(min_ttl).unwrap_or(u64::MAX));
+        let id = if id == LeaseId::default() { random_id() } else { id };
         let grant = caller.write(|rights| async move {
             self.check_no_alarm().await?;
             match rights.store.grant(Duration::from_secs(ttl)).id(id).await {
@@ -119,6 +120,16 @@ impl Services {
         });
         grant.await
     }
+}
+
+/// Returns an id from 2^62 to below 2^63. With 62 random bits, conflicts are negligible.
+///
+/// The store derives its ids from the log index, so a wiped cluster repeats them. A client of the
+/// old cluster could then renew or revoke the lease of another client.
+fn random_id() -> LeaseId {
+    let mut bytes = [0; 8];
+    aws_lc_rs::rand::fill(&mut bytes).expect("the system provides random numbers");
+    LeaseId::new((1 << 62) | (u64::from_le_bytes(bytes) >> 2))
 }
 
 /// Renews a lease. The response for an unknown lease has no TTL, and the stream continues.

@@ -55,6 +55,22 @@ async fn a_lock_without_a_lease_gets_one_of_a_minute() {
     assert_eq!(lease.granted_ttl, 60);
 }
 
+/// LSE-2: A client can outlive a cluster that is wiped and bootstrapped again.
+#[tokio::test]
+async fn two_clusters_with_the_same_history_choose_different_lease_ids() {
+    let mut ids = std::collections::BTreeSet::new();
+    for _ in 0..2 {
+        let member = TestMember::single().await;
+        member.lock().lock(LockRequest { name: bytes("job"), lease: 0 }).await.unwrap();
+        ids.insert(member.range(range("job/", "job0")).await.kvs[0].lease);
+        for _ in 0..9 {
+            ids.insert(member.grant(0, 600).await.unwrap().id);
+        }
+    }
+    assert_eq!(ids.len(), 20);
+    assert!(ids.iter().all(|id| *id >= 1 << 62), "{ids:?}");
+}
+
 /// REC-16, REC-17, REC-20 to REC-23.
 #[tokio::test]
 async fn an_observer_sees_each_leader_and_each_value() {

@@ -152,7 +152,7 @@ impl LockGuard {
             running.0 = None;
             output
         };
-        let is_released = || self.entry.is_released_by_work();
+        let is_released = || self.entry.is_released();
         let lost = async {
             self.lost().await;
             if is_released() {
@@ -163,11 +163,6 @@ impl LockGuard {
             Ok(output) if is_released() || !self.is_lost() => Ok(output),
             _ => Err(self.entry.lost_error()),
         }
-    }
-
-    /// Returns whether this guard was created by [`for_work`](Self::for_work), for a `RoleLoop`.
-    pub(super) fn is_owned_by_loop(&self) -> bool {
-        self.is_owned_by_loop
     }
 
     pub(super) fn entry(&self) -> &Arc<WaitQueueEntry> {
@@ -299,7 +294,7 @@ impl LockGuard {
 
     /// See [`release`](Self::release).
     pub(super) async fn leave(mut self, context: &CallContext) -> Result<bool> {
-        self.before_leaving();
+        self.count_end();
         let leave = self.entry.leave(context);
         let _cleanup = self.cleanup.take();
         // Drop the guard now. After a failed request, dropping it would start a second deletion.
@@ -313,15 +308,8 @@ impl LockGuard {
         ops: Vec<Op>,
         context: &CallContext,
     ) -> Result<TxnResponse> {
-        self.before_leaving();
-        self.entry.leave_with(&self.store, ops, context).await
-    }
-
-    fn before_leaving(&mut self) {
         self.count_end();
-        if self.is_owned_by_loop {
-            self.entry.mark_released_by_work();
-        }
+        self.entry.leave_with(&self.store, ops, context).await
     }
 }
 

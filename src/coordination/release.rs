@@ -7,8 +7,8 @@ use crate::api::{IntoOps, Op, TxnResponse};
 /// A request that releases a lock, created by [`LockGuard::release`].
 ///
 /// It returns whether the lock was still held. `false` means that the key was already gone, so
-/// another client may have held the lock meanwhile. That is not an error. To make the last writes
-/// of the holder in the same log entry, add them with [`then`](Self::then).
+/// another client may have held the lock meanwhile. A loop then repeats its work. To make the
+/// holder's last writes in the same log entry, add them with [`then`](Self::then).
 ///
 /// If the request is dropped or fails, the lock is released in the background.
 ///

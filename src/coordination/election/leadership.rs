@@ -105,13 +105,7 @@ impl Leadership {
     /// pending call is dropped, the candidate resigns in the background.
     pub fn resign(&self) -> Call<bool> {
         let entry = Arc::clone(self.guard.entry());
-        let is_owned_by_loop = self.guard.is_owned_by_loop();
-        Call::new(&self.queue.store, async move |context| {
-            if is_owned_by_loop {
-                entry.mark_released_by_work();
-            }
-            entry.leave(&context).await
-        })
+        Call::new(&self.queue.store, async move |context| entry.leave(&context).await)
     }
 
     /// Waits until the next candidate has a higher priority, or the leadership is lost.

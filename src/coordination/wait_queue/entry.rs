@@ -25,9 +25,9 @@ pub(in crate::coordination) struct WaitQueueEntry {
     fence: Arc<Fence>,
     /// Whether the deletion of the key was requested. Reset if the request fails.
     deletion_requested: AtomicBool,
-    /// Whether the user's work in a `RoleLoop` has released the guard itself. The loop then does
-    /// not treat the entry as lost.
-    released_by_work: AtomicBool,
+    /// Whether the holder has released the entry while it was held. A `RoleLoop` then does not
+    /// treat the entry as lost.
+    is_released: AtomicBool,
     /// Registers the key for deletion if the backend closes. `None` after the turn of the entry has
     /// come.
     waiter_key: Mutex<Option<WaiterKey>>,
@@ -70,7 +70,7 @@ impl WaitQueueEntry {
         Self {
             fence: Arc::new(fence),
             deletion_requested: AtomicBool::new(false),
-            released_by_work: AtomicBool::new(false),
+            is_released: AtomicBool::new(false),
             waiter_key: Mutex::default(),
             is_promised: AtomicBool::new(false),
         }
@@ -108,16 +108,13 @@ impl WaitQueueEntry {
         self.deletion_requested.store(true, Ordering::SeqCst);
     }
 
-    /// Records that the work in a `RoleLoop` is releasing this entry, unless the entry is already
-    /// lost.
-    pub(in crate::coordination) fn mark_released_by_work(&self) {
-        if !self.is_lost() {
-            self.released_by_work.store(true, Ordering::SeqCst);
-        }
+    /// Records that the holder is releasing this entry. Returns `false` if it is already lost.
+    fn mark_released(&self) -> bool {
+        !self.is_lost() && !self.is_released.swap(true, Ordering::SeqCst)
     }
 
-    pub(in crate::coordination) fn is_released_by_work(&self) -> bool {
-        self.released_by_work.load(Ordering::SeqCst)
+    pub(in crate::coordination) fn is_released(&self) -> bool {
+        self.is_released.load(Ordering::SeqCst)
     }
 
     /// Marks the entry as lost, because its work is dropped.
@@ -160,12 +157,19 @@ impl WaitQueueEntry {
         self: &Arc<Self>,
         context: &'a CallContext,
     ) -> impl Future<Output = Result<bool>> + use<'a> {
+        let seemed_held = self.mark_released();
         let leaving = self.start_leaving();
         let entry = Arc::clone(self);
-        let on_failure = move || entry.deletion_requested.store(false, Ordering::SeqCst);
+        let failed = Arc::clone(self);
+        let on_failure = move || failed.deletion_requested.store(false, Ordering::SeqCst);
         async move {
             let Some(LeavingEntry { deletion, hold: _hold }) = leaving else { return Ok(false) };
-            deletion.run(context, on_failure).await
+            let was_held = deletion.run(context, on_failure).await?;
+            // A repeated release finds no key either, but that is no loss.
+            if seemed_held && !was_held {
+                entry.is_released.store(false, Ordering::SeqCst);
+            }
+            Ok(was_held)
         }
     }
 
@@ -178,6 +182,7 @@ impl WaitQueueEntry {
         ops: Vec<Op>,
         context: &CallContext,
     ) -> Result<TxnResponse> {
+        self.mark_released();
         let txn = ReleaseTxn::new(store, ops, self.key.clone());
         let txn = txn.inspect_err(|_| self.leave_in_background())?;
         let Some(LeavingEntry { deletion, hold: _hold }) = self.start_leaving() else {
@@ -186,7 +191,7 @@ impl WaitQueueEntry {
         let result = txn.run(deletion, context).await;
         if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Lost) {
             // The entry was lost before the release, so a `RoleLoop` must run its work again.
-            self.released_by_work.store(false, Ordering::SeqCst);
+            self.is_released.store(false, Ordering::SeqCst);
         }
         result
     }

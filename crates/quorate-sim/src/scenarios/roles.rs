@@ -7,6 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::Scenario;
+use super::dropped_calls::poll_once;
 use crate::rng::SimRng;
 use crate::{Builder, Cluster, Seed};
 use quorate::election::Observed;
@@ -239,6 +240,28 @@ fn the_work_of_a_leader_is_dropped_with_its_key() {
     scenario.wait(store.delete(leader.key)).unwrap();
     scenario.run(SECOND);
     assert!(work.times().dropped_at.is_some());
+}
+
+/// REC-92: The key is deleted just before the release, so only the response shows the loss.
+#[test]
+fn a_release_that_finds_no_key_counts_as_a_loss() {
+    for host in HOSTS {
+        let scenario = Scenario::of(builder(7));
+        let store = host.store(&scenario);
+        let releases = Arc::new(Mutex::new(Vec::new()));
+        let recorded = Arc::clone(&releases);
+        let hold = store.lock("l").hold(async move |guard| {
+            let mut delete = store.delete(guard.key().clone());
+            if recorded.lock().is_empty() {
+                assert!(poll_once(&mut delete).is_pending());
+            }
+            let was_held = guard.release().await?;
+            recorded.lock().push(was_held);
+            Err::<(), _>(Error::new(ErrorKind::Conflict, "an error of the work"))
+        });
+        assert_eq!(scenario.wait(hold).unwrap_err().kind(), ErrorKind::Conflict, "{host:?}");
+        assert_eq!(*releases.lock(), [false, true], "{host:?}");
+    }
 }
 
 /// REC-92: The session outlasts the outage, so the guard is not lost.

@@ -168,9 +168,9 @@ impl<T> Call<T> {
     ///   the write may have taken effect.
     /// - A call that waits for other clients has no timeout, but each of its requests has one. A
     ///   request that times out is repeated if that is safe. If it is not, for example in `try_`
-    ///   methods, barriers and queues, the call fails with `Timeout` too. With a timeout, no
-    ///   request gives up before the deadline of the call. The call then stops waiting even if it
-    ///   is not polled, and returns `Timeout`.
+    ///   methods, the call fails with `Timeout` too. With a timeout, no request gives up before the
+    ///   deadline of the call. The call then stops waiting even if it is not polled, and returns
+    ///   `Timeout`.
     ///
     /// A blocking call with a timeout returns at most 50 ms after the timeout, even if the disk
     /// hangs. A blocking call without a timeout may write the log on the caller's thread, and then

@@ -8,6 +8,7 @@ use super::Store;
 use super::call::{CallContext, FromResponse, MethodCall, PlainMethod, on_response};
 use super::kv::encode_command;
 use super::lag::record_round_trip;
+use super::retry::{MIN_PAUSE, pause};
 use super::txn::{Op, Txn, TxnConverter, TxnResponse, txn_response};
 use crate::base::ids::LeaseId;
 use crate::base::time::Instant;
@@ -159,6 +160,18 @@ impl Store {
     pub(crate) fn write_after_pending(&self, command: Command) {
         let pending = PendingDeletion::new(command, false);
         self.backend().caller_state().delete_later(pending);
+    }
+
+    /// Waits until the keys below `directory` that this backend has abandoned are deleted.
+    pub(crate) async fn wait_for_deletions(&self, directory: &Bytes) -> Result<()> {
+        let directory = self.scope().add_prefix(directory.clone());
+        let leaving = &self.backend().caller_state().leaving;
+        leaving.wait_for(&directory).await;
+        // The agent finishes a retry while it holds a lock, so it cannot wake this task.
+        while leaving.has_retries(&directory) {
+            pause(self, MIN_PAUSE).await?;
+        }
+        Ok(())
     }
 
     /// Fails if the backend has too many deletions to retry.

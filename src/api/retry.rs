@@ -24,7 +24,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::requests::Request;
 
 /// The first pause after a failure, so that immediate errors cause no busy loop.
-const MIN_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const MIN_PAUSE: Duration = Duration::from_millis(100);
 
 /// The longest pause after a failure. If an attempt has run for at least this long, the next pause
 /// is `MIN_PAUSE` again.

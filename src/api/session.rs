@@ -464,7 +464,7 @@ impl SessionRef {
     }
 
     /// Revokes the lease of a session that has ended. Succeeds also if the lease is already gone.
-    pub(crate) async fn revoke(&self, context: &CallContext) -> Result<()> {
+    async fn revoke(&self, context: &CallContext) -> Result<()> {
         match context.write(&self.managed_lease.id().revocation()).await? {
             CommandResponse::Revoked { .. }
             | CommandResponse::Rejected(Rejection::LeaseNotFound(_)) => Ok(()),

@@ -1,21 +1,16 @@
 //! The session of a direct call: where it comes from, and how the call continues after its loss.
 //!
 //! Locks and claims use a shared session. A campaign and a participant of a double barrier open a
-//! private one: a leader hands its session to the application, and a participant must be able to
-//! remove all its keys before it enters again.
+//! private one, which ends with their guard.
 
 use std::fmt;
 use std::time::Duration;
 
 use super::role::DEFAULT_TTL;
 use crate::api::call::CallContext;
-use crate::api::retry::{is_fatal, pause};
 use crate::api::{SessionHold, SessionRef, Store, check_guards_allowed, run_fenced};
 use crate::base::ids::LeaseId;
 use crate::error::{Error, ErrorKind, Result};
-
-/// The pause after the revocation of a lost session has failed.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Where a call gets its session.
 pub(super) enum SessionSource {
@@ -57,10 +52,7 @@ impl SessionSource {
         loop {
             // The grant is repeated after a timeout, so it needs the time of a repeated request.
             let timeout = context.request_timeout().max(store.limits().retry_timeout());
-            let session = match self.next(store, timeout).await {
-                Err(error) if error.kind() == ErrorKind::Timeout => continue,
-                session => session?,
-            };
+            let session = repeat_after_timeout(|| self.next(store, timeout)).await?;
             match session.run(attempt(SessionRef::clone(&session))).await {
                 Ok(acquired) => return Ok(acquired),
                 Err(error) => self.recover(store, &session, error).await?,
@@ -133,25 +125,20 @@ impl SessionSource {
             return checked.and(Err(error));
         }
         if *kind == SessionKind::Private {
-            Box::pin(run_fenced(store, revoke_lost(store, session_ref))).await?;
+            session_ref.revoke_if_lost();
         }
         Ok(())
     }
 }
 
-/// Waits until the lease of a lost private session is gone.
-///
-/// The cluster can keep the lease for a TTL after an outage. A double barrier would count the old
-/// key and the new key of the caller as two participants.
-async fn revoke_lost(store: &Store, session_ref: &SessionRef) -> Result<()> {
-    // The backend completes the revocation even if the call is dropped.
-    session_ref.revoke_if_lost();
-    let context = CallContext::new(store.unfenced()).for_retries();
+/// Repeats `step` while its requests time out, so that a call waits through an outage.
+pub(super) async fn repeat_after_timeout<T, F: Future<Output = Result<T>>>(
+    step: impl Fn() -> F,
+) -> Result<T> {
     loop {
-        match session_ref.revoke(&context).await {
-            Ok(()) => return Ok(()),
-            Err(error) if is_fatal(error.kind()) => return Err(error.without_effect()),
-            Err(_) => pause(&context.store, RETRY_PAUSE).await?,
+        match step().await {
+            Err(error) if error.kind() == ErrorKind::Timeout => {}
+            result => return result,
         }
     }
 }

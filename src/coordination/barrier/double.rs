@@ -7,12 +7,12 @@ use bytes::Bytes;
 
 use super::wait_for_event;
 use crate::api::call::{Call, CallContext};
-use crate::api::{Compare, KeyValue, Op, ReservedKind, SessionRef, Store};
+use crate::api::{Compare, KeyValue, Op, ReservedKind, SessionRef, Store, run_fenced};
 use crate::base::ids::Revision;
 use crate::coordination::acquire::Acquire;
 use crate::coordination::guard::LockGuard;
 use crate::coordination::name::ObjectName;
-use crate::coordination::session_source::{SessionKind, SessionSource};
+use crate::coordination::session_source::{SessionKind, SessionSource, repeat_after_timeout};
 use crate::coordination::wait_queue::{
     EnterOptions, ReadMode, Selection, WaitQueue, WaitQueueChanged, WaitQueueEntry, entry_suffix,
     is_entry_of_any_wait_queue, key_range,
@@ -67,9 +67,9 @@ impl DoubleBarrier {
     /// in the meantime, the participant is late: it is rejected, or waits for the next round. With
     /// a [session of your own](Acquire::session), the call fails instead.
     ///
-    /// If the call is dropped or times out, the participant leaves again. The entry of a rejected
-    /// participant remains for a short time. Other participants that enter during this time may be
-    /// rejected too.
+    /// If the call fails or is dropped, the participant leaves again, but the barrier may have
+    /// opened for the others. The entry of a rejected participant remains for a short time. Other
+    /// participants that enter during this time may be rejected too.
     ///
     /// # Errors
     ///
@@ -79,8 +79,6 @@ impl DoubleBarrier {
     ///   barrier have specified a different count.
     /// - [`TooLarge`](ErrorKind::TooLarge) if the count is above `max_txn_ops`, because
     ///   one transaction checks that all participants are there.
-    /// - [`Timeout`](ErrorKind::Timeout) if the cluster loses its quorum while the call writes its
-    ///   entry or opens the barrier. The barrier may then have opened for the others.
     /// - The errors of [`Acquire`] and of [`Txn`](crate::txn::Txn).
     pub fn enter(&self) -> Acquire<BarrierGuard> {
         let store = self.store.clone();
@@ -91,10 +89,11 @@ impl DoubleBarrier {
                 let context = &context;
                 let sessions = SessionSource::new(&context.store, SessionKind::Private, options)?;
                 let attempt = |session_ref: SessionRef| async move {
-                    let entered = keys.clone().enter(&session_ref, context).await?;
+                    let enter = repeat_after_timeout(|| keys.clone().enter(&session_ref, context));
+                    let entered = run_fenced(&context.store, enter).await?;
                     Ok(BarrierGuard { guard: entered.guard.for_caller().await?, ..entered })
                 };
-                sessions.wait(context, attempt).await
+                sessions.wait(context, attempt).await.map_err(Error::without_effect)
             };
             Call::new(&store, enter).waits_until("all participants had entered")
         })
@@ -128,6 +127,11 @@ struct DoubleBarrierKeys {
 
 impl DoubleBarrierKeys {
     async fn enter(self, session_ref: &SessionRef, context: &CallContext) -> Result<BarrierGuard> {
+        // An entry that an earlier attempt has abandoned would count as another participant.
+        self.queue.store.wait_for_deletions(&self.queue.directory).await?;
+        // A write that has timed out can still let the others continue without this participant.
+        // So the writes that enter and open the barrier wait as long as possible.
+        let unlimited = CallContext::without_timeout(context.store.clone());
         // Put `count` into the entry's key, so that later participants can check that they use the
         // same count.
         let options = EnterOptions {
@@ -136,7 +140,7 @@ impl DoubleBarrierKeys {
             ..EnterOptions::default()
         };
         let guard = loop {
-            match self.queue.enter(session_ref, &options, context).await {
+            match self.queue.enter(session_ref, &options, &unlimited).await {
                 // The ready key exists. Delete it if it is left over from an earlier round.
                 Err(error) if error.kind() == ErrorKind::Conflict => {
                     if !self.delete_ready_key().await? {
@@ -247,7 +251,7 @@ impl DoubleBarrierKeys {
         for (key, create_revision) in others.chain([(guard.key().clone(), guard.token())]) {
             txn = txn.when(Compare::create_revision(key).equals(create_revision));
         }
-        let done = txn.then(Op::put(self.ready_key.clone(), "")).await?;
+        let done = txn.then(Op::put(self.ready_key.clone(), "")).timeout(Duration::MAX).await?;
         Ok(done.succeeded().then_some(done.header.revision))
     }
 

@@ -316,6 +316,38 @@ fn a_different_count_is_rejected() {
     drop(block_on(store.double_barrier("d", 1).enter().session(&session)).unwrap());
 }
 
+/// REC-38: The deletion of the first entry is rejected, and the node has not retried it yet.
+#[test]
+fn a_participant_does_not_count_its_abandoned_entry() {
+    let (node, store) = responding_node();
+    let session = open_session(&store);
+    let enter =
+        |name, count| store.scoped("s/").double_barrier(name, count).enter().session(&session);
+    let mut first = enter("d", 2);
+    assert!(notify_and_poll(&node, &mut first).is_none());
+    node.set_mode(FakeMode::Reject(ErrorKind::Overloaded));
+    drop(first);
+    node.set_mode(FakeMode::RespondAtOnce);
+    assert!(notify_and_poll(&node, &mut enter("d", 2)).is_none(), "it has continued alone");
+    assert!(notify_and_poll(&node, &mut enter("other", 1)).unwrap().is_ok());
+}
+
+/// REC-10
+#[test]
+fn a_failure_to_open_the_barrier_has_a_known_outcome() {
+    let (node, store) = responding_node();
+    let session = open_session(&store);
+    node.set_mode(FakeMode::Hold);
+    let mut enter = store.double_barrier("d", 1).enter().session(&session);
+    assert!(notify_and_poll(&node, &mut enter).is_none());
+    node.respond();
+    assert!(notify_and_poll(&node, &mut enter).is_none());
+    node.set_response(FakeResponse::UnknownOutcome);
+    node.respond();
+    let error = notify_and_poll(&node, &mut enter).unwrap().unwrap_err();
+    assert_eq!(error.outcome(), WriteOutcome::NotApplied, "{error}");
+}
+
 /// REC-39
 #[test]
 fn participants_do_not_wait_for_a_dead_one() {

@@ -8,7 +8,9 @@ use super::listing::is_paused;
 use super::{Queue, short_millis, ttl_millis};
 use crate::api::call::{Call, CallContext, LazyCall, impl_call};
 use crate::api::{KeyRange, RangeRead, Session, SessionRef, run_fenced};
-use crate::coordination::session_source::{SessionKind, SessionOptions, SessionSource};
+use crate::coordination::session_source::{
+    SessionKind, SessionOptions, SessionSource, repeat_after_timeout,
+};
 use crate::error::{Error, Result};
 use crate::state_machine::queue::{JobPart, JobState, RetryPolicy};
 
@@ -18,6 +20,7 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
     /// Most programs use [`work`](Self::work) instead.
     pub fn claim(&self) -> Claim<Job<T>> {
         self.claim_call("a job was ready", async |queue, context, sessions, options| {
+            let context = context.for_retries();
             let attempt = |session_ref| {
                 let claim = queue.claim_next(&context, session_ref, options);
                 run_fenced(&queue.store, claim)
@@ -83,7 +86,7 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
             consumer.wait_for_job().await?;
         }
         loop {
-            match self.claim_first(&consumer).await? {
+            match repeat_after_timeout(|| self.claim_first(&consumer)).await? {
                 Some(job) => return Ok(job),
                 None => consumer.wait_for_job().await?,
             }
@@ -140,7 +143,7 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
 /// - [`Lost`](crate::ErrorKind::Lost) if the handle loses a fence, or if a
 ///   [session of your own](Self::session) ends
 /// - [`Timeout`](crate::ErrorKind::Timeout) after a [`timeout`](Self::timeout), which applies to
-///   the whole wait, and if the cluster loses its quorum while a job is being claimed
+///   the whole wait, or if `try_claim` finds no quorum
 /// - [`is_invalid`](Error::is_invalid) if an option is out of range, or if the options do not fit
 ///   together
 /// - the errors of [`OpenSession`](crate::lease::OpenSession) and of [`Delete`](crate::kv::Delete)

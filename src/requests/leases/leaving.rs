@@ -1,7 +1,8 @@
 //! The keys whose deletion this process has begun without waiting for it.
 //!
 //! A caller that has dropped its guard expects the lock to be free. So an attempt to acquire a lock
-//! without waiting must first let these deletions commit.
+//! without waiting must first let these deletions commit. A double barrier counts its keys, so a
+//! participant also waits for the deletions that the agent retries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use bytes::Bytes;
 use super::managed::CallerState;
 use crate::base::sync::Mutex;
 use crate::base::waker_set::WakerSet;
+use crate::state_machine::Command;
 
 #[derive(Debug, Default)]
 pub struct LeavingKeys {
@@ -23,6 +25,8 @@ pub struct LeavingKeys {
 struct LeavingState {
     keys: BTreeMap<Bytes, Departure>,
     last_number: u64,
+    /// The key of each pending deletion, by its encoded command.
+    retried: BTreeMap<Bytes, Vec<u8>>,
 }
 
 #[derive(Debug)]
@@ -52,6 +56,24 @@ impl LeavingKeys {
         if !have_left() {
             self.wakers.wait_until(have_left).await;
         }
+    }
+
+    /// Returns whether a key below `directory` has a pending deletion.
+    pub fn has_retries(&self, directory: &Bytes) -> bool {
+        self.state.lock().retried.values().any(|key| key.starts_with(directory))
+    }
+
+    /// Records a pending deletion. A transaction compares the key that it deletes.
+    pub(super) fn begin_retries(&self, encoded: &Bytes, command: &Command) {
+        if let Command::Txn(txn) = command
+            && let Some(compare) = txn.compares.first()
+        {
+            self.state.lock().retried.insert(encoded.clone(), compare.range.start().to_vec());
+        }
+    }
+
+    pub(super) fn end_retries(&self, encoded: &Bytes) {
+        self.state.lock().retried.remove(encoded);
     }
 }
 

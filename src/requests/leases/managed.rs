@@ -260,6 +260,7 @@ impl CallerState {
     pub fn delete_later(&self, pending: PendingDeletion) {
         let encoded = pending.encode().freeze();
         let bytes = encoded.len();
+        self.leaving.begin_retries(&encoded, &pending.command);
         let mut deletions = self.deletions.lock();
         if deletions.insert(encoded, pending).is_none() {
             self.pending_count.fetch_add(1, Ordering::SeqCst);

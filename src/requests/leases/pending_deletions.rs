@@ -116,6 +116,7 @@ impl PendingDeletions {
         if applied {
             let was_known = self.known.remove(&deletion);
             assert!(was_known, "a deletion is applied once");
+            self.caller_state.leaving.end_retries(&deletion);
             self.caller_state.finish_deletion(deletion.len());
         } else {
             // The sequence is 0, because the writes that the deletion had to wait for have ended.

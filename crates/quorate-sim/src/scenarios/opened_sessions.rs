@@ -7,7 +7,7 @@ use super::dropped_calls::poll_once;
 use super::locks::TTL;
 use super::roles::{HOSTS, Host, builder};
 use quorate::internals::sample;
-use quorate::{ErrorKind, LeaseId};
+use quorate::{ErrorKind, KeyRange, LeaseId, Result, Store};
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -49,9 +49,93 @@ fn after_an_outage_candidates_participants_and_claims_continue() {
     }
 }
 
+/// A TTL with which a session outlasts the outages of these tests.
+const LONG_TTL: Duration = Duration::from_secs(100);
+
+/// Begins an outage before each step of a call in turn, and checks the result after the outage.
+fn interrupt_each_step<T: Send + 'static, F>(
+    call: impl Fn(&Scenario, Store) -> F,
+    check: impl Fn(T),
+) where
+    F: Future<Output = Result<T>> + Unpin + Send + 'static,
+{
+    'hosts: for host in HOSTS {
+        for steps in 1..30 {
+            let scenario = Scenario::of(builder(7));
+            let store = host.store(&scenario);
+            let mut call = call(&scenario, store.clone());
+            for _ in 0..steps {
+                if poll_once(&mut call).is_ready() {
+                    assert!(steps > 2, "{host:?}: the call has ended before its write");
+                    continue 'hosts;
+                }
+                scenario.run(MS * 100);
+            }
+            host.cut_off(&scenario);
+            let slot = scenario.start(call);
+            scenario.run(SECOND * 12);
+            scenario.cluster.heal();
+            let has_ended = scenario.cluster.run_until(TTL * 3, |_| slot.lock().is_some());
+            assert!(has_ended.unwrap(), "{host:?}, {steps} steps");
+            let result = slot.lock().take().unwrap();
+            check(result.unwrap_or_else(|error| panic!("{host:?}, {steps} steps: {error}")));
+        }
+        panic!("{host:?}: the call does not end without an outage");
+    }
+}
+
+/// REC-79
+#[test]
+fn a_participant_waits_through_an_outage_at_any_step() {
+    for timeout in [None, Some(LONG_TTL)] {
+        let enter = |_: &Scenario, store: Store| {
+            let enter = store.double_barrier("d", 1).enter().ttl(LONG_TTL);
+            if let Some(timeout) = timeout { enter.timeout(timeout) } else { enter }
+        };
+        interrupt_each_step(enter, |guard| assert!(!guard.is_lost()));
+    }
+}
+
+/// REC-79, JOB-7
+#[test]
+fn a_claim_waits_through_an_outage_at_any_step() {
+    let claim = |scenario: &Scenario, store: Store| {
+        scenario.wait(store.queue("q").enqueue("")).unwrap();
+        store.queue("q").claim().ttl(LONG_TTL)
+    };
+    interrupt_each_step(claim, |job| assert!(job.attempt() == 1 && !job.is_lost()));
+}
+
+/// REC-38: The first deletion times out after 7 s, so its retry follows the second call.
+#[test]
+fn a_participant_that_enters_again_never_has_two_entries() {
+    for host in HOSTS {
+        let scenario = Scenario::of(builder(7));
+        let store = host.store(&scenario);
+        let session = scenario.wait(store.session(LONG_TTL)).unwrap();
+        let enter = || store.double_barrier("d", 2).enter().session(&session);
+        let first = scenario.start(enter().timeout(SECOND));
+        scenario.run(MS * 500);
+        host.cut_off(&scenario);
+        scenario.run(SECOND * 6);
+        assert_eq!(first.lock().take().unwrap().unwrap_err().kind(), ErrorKind::Timeout);
+        let second = scenario.start(enter().timeout(LONG_TTL));
+        scenario.run(SECOND * 3);
+        scenario.cluster.heal();
+        scenario.run(TTL * 2);
+        assert!(second.lock().is_none(), "{host:?}");
+
+        let _last = scenario.wait(enter()).unwrap();
+        scenario.run(SECOND);
+        let entered_at = second.lock().take().unwrap().unwrap().token();
+        let entries = store.range(KeyRange::prefix(b"\xffquorate/".to_vec())).at(entered_at);
+        assert_eq!(scenario.wait(entries).unwrap().count, 1, "{host:?}");
+    }
+}
+
 /// REC-102: No member has a quorum, so the old lease outlasts the outage.
 #[test]
-fn a_participant_revokes_its_lost_session_before_it_enters_again() {
+fn a_participant_revokes_its_lost_session() {
     let scenario = Scenario::of(builder(7));
     let store = Host::Client.store(&scenario);
     let participant = scenario.start(store.double_barrier("d", 2).enter());
@@ -67,7 +151,8 @@ fn a_participant_revokes_its_lost_session_before_it_enters_again() {
         scenario.entries().iter().any(|lease| *lease != lost)
     });
     assert!(has_entered && participant.lock().is_none());
-    assert_eq!(scenario.leases(), 1);
+    scenario.run(MS * 100);
+    assert!(!scenario.lease_ids().contains(&lost));
 }
 
 /// REC-79, REC-102

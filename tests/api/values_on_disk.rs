@@ -563,7 +563,7 @@ fn a_job_whose_value_is_lost_fails_and_does_not_block_its_queue() {
         }
         corrupt_value(&cluster.dir(0), 0);
         assert_eq!(
-            queue.claim().session(&session).max_attempts(1).wait().unwrap_err().outcome(),
+            queue.try_claim().session(&session).max_attempts(1).wait().unwrap_err().outcome(),
             WriteOutcome::Unknown
         );
         assert_eq!(block_on(take(&queue)).unwrap(), value_of(1));

@@ -11,6 +11,7 @@ use crate::api::{KeyRange, RangeRead, Session, SessionRef, run_fenced};
 use crate::coordination::session_source::{
     SessionKind, SessionOptions, SessionSource, repeat_after_timeout,
 };
+use crate::coordination::wait_queue::may_have_lost_reads;
 use crate::error::{Error, Result};
 use crate::state_machine::queue::{JobPart, JobState, RetryPolicy};
 
@@ -85,10 +86,15 @@ impl<T: ?Sized + Send + Sync + 'static> Queue<T> {
         if !self.has_local_job()? {
             consumer.wait_for_job().await?;
         }
+        let mut may_repeat = true;
         loop {
-            match repeat_after_timeout(|| self.claim_first(&consumer)).await? {
-                Some(job) => return Ok(job),
-                None => consumer.wait_for_job().await?,
+            match repeat_after_timeout(|| self.claim_first(&consumer)).await {
+                Ok(Some(job)) => return Ok(job),
+                Ok(None) => consumer.wait_for_job().await?,
+                // An outage can lose the response, and the backend then releases the job. Repeat
+                // only once, because a job that cannot be delivered causes the same error.
+                Err(error) if may_repeat && may_have_lost_reads(&error) => may_repeat = false,
+                Err(error) => return Err(error),
             }
         }
     }

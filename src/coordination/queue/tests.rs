@@ -289,15 +289,32 @@ fn a_claim_with_an_unknown_outcome_is_released_and_no_other() {
     assert!(poll_once(&mut claim).is_none());
     node.set_response(FakeResponse::UnknownOutcome);
     node.respond();
-    assert!(poll_once(&mut claim).unwrap().is_err());
     node.set_response(FakeResponse::Normal);
     node.set_mode(FakeMode::RespondAtOnce);
-    let after = queue.claim().session(&session).wait().unwrap();
+    let after = poll_once(&mut claim).expect("the claim is repeated immediately").unwrap();
     let deletions = node.take_keys_to_delete();
     assert!(!deletions[0].key_exists, "the release must wait for a delayed claim");
     node.apply_write(&deletions[0].command);
     assert_eq!(state(&queue, "b"), (JobState::Ready, 0));
     assert!(!before.is_lost() && !after.is_lost());
+}
+
+/// JOB-7
+#[test]
+fn a_claim_fails_after_its_second_lost_response() {
+    let (node, queue, session) = open_queue();
+    for id in ["a", "b", "c"] {
+        enqueue(&queue, id);
+    }
+    node.set_mode(FakeMode::Hold);
+    node.set_response(FakeResponse::UnknownOutcome);
+    let mut claim = queue.claim().session(&session);
+    for _ in 0..2 {
+        assert!(poll_once(&mut claim).is_none());
+        node.respond();
+    }
+    assert_eq!(poll_once(&mut claim).unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!(node.take_keys_to_delete().len(), 2);
 }
 
 /// JOB-7

@@ -133,6 +133,6 @@ impl WaitQueue {
 ///
 /// That happens if a member installs a snapshot in place of the entry, or if a client repeats the
 /// write on a member that no longer has its response.
-fn may_have_lost_reads(error: &Error) -> bool {
+pub(in crate::coordination) fn may_have_lost_reads(error: &Error) -> bool {
     error.kind() == ErrorKind::Unavailable && error.outcome() == WriteOutcome::Unknown
 }

@@ -108,7 +108,7 @@ impl WaitQueueEntry {
         self.deletion_requested.store(true, Ordering::SeqCst);
     }
 
-    /// Records that the holder is releasing this entry. Returns `false` if it is already lost.
+    /// Records that the holder releases this entry. Returns `false` if it was lost or released.
     fn mark_released(&self) -> bool {
         !self.is_lost() && !self.is_released.swap(true, Ordering::SeqCst)
     }

@@ -57,7 +57,7 @@ use bytes::Bytes;
 pub(super) use self::changes::WaitQueueChanged;
 pub(super) use self::contenders::ContenderQuery;
 pub use self::contenders::{Contender, Contenders};
-pub(super) use self::enter::EnterOptions;
+pub(super) use self::enter::{EnterOptions, may_have_lost_reads};
 pub(super) use self::entry::WaitQueueEntry;
 pub use self::leased::LeasedKey;
 pub(super) use self::leased::{set_barrier_key, wait_with_lease};

@@ -311,7 +311,15 @@ macro_rules! impl_encode {
     };
 }
 
-pub(crate) use impl_encode;
+/// Writes a tag and the fields of its variant, for an enum that [`impl_encode`] does not fit.
+macro_rules! put_variant {
+    ($out:ident, $tag:expr $(, $field:ident)*) => {{
+        $out.put_byte($tag);
+        $($field.encode_to($out);)*
+    }};
+}
+
+pub(crate) use {impl_encode, put_variant};
 
 impl Encode for u64 {
     #[inline]
@@ -408,7 +416,7 @@ impl Encode for bool {
 }
 
 /// Writes the length of a byte string or of a list.
-fn encode_len(len: usize, out: &mut impl ByteWriter) {
+pub fn encode_len(len: usize, out: &mut impl ByteWriter) {
     match out.format() {
         IntegerFormat::Compact => len.encode_to(out),
         IntegerFormat::FixedWidth => put_len(out.buffer(), len),

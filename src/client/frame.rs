@@ -5,9 +5,11 @@
 
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 
-use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, decode_all, impl_encode};
+use crate::base::codec::{
+    ByteReader, ByteWriter, Encode, Malformed, decode_all, impl_encode, put_variant,
+};
 use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{ClusterId, Index, NodeId, Revision, Term};
 use crate::config::MAX_REQUEST_BYTES;
@@ -207,28 +209,22 @@ impl_encode!(enum MemberMessage {
 
 impl Encode for Response {
     fn encode_to(&self, out: &mut impl ByteWriter) {
-        fn put(tag: u8, value: &impl Encode, out: &mut impl ByteWriter) {
-            out.buffer().put_u8(tag);
-            value.encode_to(out);
-        }
         match self {
-            Self::Done => out.buffer().put_u8(1),
-            Self::Failed(error) => put(2, error, out),
-            Self::Applied(response) => put(3, response, out),
+            Self::Done => put_variant!(out, 1),
+            Self::Failed(error) => put_variant!(out, 2, error),
+            Self::Applied(response) => put_variant!(out, 3, response),
             Self::Lease(LeaseState { revision, info, keys: LeaseKeys::Listed(keys) }) => {
-                put(4, revision, out);
-                info.encode_to(out);
-                keys.encode_to(out);
+                put_variant!(out, 4, revision, info, keys);
             }
-            Self::Leases(page) => put(5, page, out),
-            Self::Attributes(attributes) => put(6, attributes, out),
-            Self::Keys(response) => put(7, response, out),
-            Self::Chunk(page) => put(8, page, out),
-            Self::Hash(hash) => put(9, hash, out),
-            Self::MemberNames(names) => put(10, names, out),
-            Self::Clock(now) => put(11, now, out),
-            Self::ClientNames(names) => put(12, names, out),
-            Self::Turn(turn) => put(13, turn, out),
+            Self::Leases(page) => put_variant!(out, 5, page),
+            Self::Attributes(attributes) => put_variant!(out, 6, attributes),
+            Self::Keys(response) => put_variant!(out, 7, response),
+            Self::Chunk(page) => put_variant!(out, 8, page),
+            Self::Hash(hash) => put_variant!(out, 9, hash),
+            Self::MemberNames(names) => put_variant!(out, 10, names),
+            Self::Clock(now) => put_variant!(out, 11, now),
+            Self::ClientNames(names) => put_variant!(out, 12, names),
+            Self::Turn(turn) => put_variant!(out, 13, turn),
             Self::Lease(_)
             | Self::Opened(_)
             | Self::Pinned(_)

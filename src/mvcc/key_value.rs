@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::{BufMut, Bytes};
 
 use super::record::{Position, Record, fmt_version};
-use crate::base::codec::{ByteReader, ByteWriter, Encode, IntegerFormat, Malformed, put_len};
+use crate::base::codec::{ByteReader, ByteWriter, Encode, Malformed, encode_len};
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -244,11 +244,7 @@ impl Encode for KeyValue {
             header = self.record.header_for_key(self.key().len());
             [&header, self.key(), self.value()]
         };
-        let len: usize = parts.iter().map(|part| part.len()).sum();
-        match out.format() {
-            IntegerFormat::Compact => len.encode_to(out),
-            IntegerFormat::FixedWidth => put_len(out.buffer(), len),
-        }
+        encode_len(parts.iter().map(|part| part.len()).sum(), out);
         parts.iter().for_each(|part| out.buffer().put_slice(part));
     }
 

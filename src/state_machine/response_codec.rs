@@ -1,11 +1,11 @@
 //! The encoding of responses, which a member keeps for its clients and sends to them.
 
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 
 use super::command_response::{CommandResponse, Rejection};
 use super::txn::{OpCommandResponse, TxnCommandResponse};
 use crate::base::codec::{
-    ByteReader, ByteWriter, Encode, FixedWidthWriter, Malformed, impl_encode,
+    ByteReader, ByteWriter, Encode, FixedWidthWriter, Malformed, impl_encode, put_variant,
 };
 use crate::mvcc::KeyValue;
 
@@ -16,14 +16,6 @@ const FIXED_BYTES: usize = 48;
 const NUMBER_BYTES: usize = 10;
 
 const REPEATED_TAG: u8 = 18;
-
-/// Writes a tag and the fields of its variant.
-macro_rules! put_variant {
-    ($out:ident, $tag:expr $(, $field:ident)*) => {{
-        $out.buffer().put_u8($tag);
-        $($field.encode_to($out);)*
-    }};
-}
 
 impl CommandResponse {
     /// Returns an upper bound for the encoded size, or `usize::MAX` if a read is deferred.

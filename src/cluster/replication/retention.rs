@@ -106,7 +106,7 @@ struct HistoryStats {
 }
 
 /// The samples and the state of automatic compaction. See the module documentation.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Retention {
     policy: RetentionPolicy,
     /// When to next check the history against `policy.revisions` and `policy.time`.
@@ -151,18 +151,7 @@ struct WatcherScan {
 
 impl Retention {
     pub fn new(policy: RetentionPolicy) -> Self {
-        Self {
-            policy,
-            next_check: Instant::default(),
-            time_samples: VecDeque::new(),
-            proposed: None,
-            halved_at: Instant::default(),
-            disk_warnings: LogLimit::default(),
-            watcher_scan: None,
-            seen_compaction: None,
-            compaction_seen_at: Instant::default(),
-            is_nearly_full: false,
-        }
+        Self { policy, ..Self::default() }
     }
 
     /// Records a sample. Returns the revision to compact at, if a compaction is due.

@@ -37,6 +37,7 @@ const WAITER_BYTES: usize = 256;
 const MAX_YIELDS: usize = 64;
 
 /// The waiting consumers of all queues. See the module documentation.
+#[derive(Default)]
 pub(super) struct JobWaiters {
     queues: BTreeMap<Bytes, WaitedQueue>,
     /// The size of the waiters in `queues`.
@@ -95,15 +96,7 @@ struct WokenWaiters {
 
 impl JobWaiters {
     pub(super) fn new(election_timeout: Duration) -> Self {
-        Self {
-            queues: BTreeMap::new(),
-            bytes: 0,
-            woken: WokenWaiters::default(),
-            claims_in_flight: BTreeMap::new(),
-            enqueued: BTreeMap::new(),
-            check_interval: timeouts::JOB_CHECK.of(election_timeout),
-            next_check: Instant::default(),
-        }
+        Self { check_interval: timeouts::JOB_CHECK.of(election_timeout), ..Self::default() }
     }
 
     pub(super) fn add(&mut self, queue: &[u8], waiter: JobWaiter) {

@@ -17,6 +17,7 @@ use crate::requests::{Lookup, Request, Response, ResponseSender, Timers, TurnWai
 use crate::state_machine::{StateMachine, decode_standing_claim};
 
 /// The waiting callers of a node, by what they wait for.
+#[derive(Default)]
 pub(super) struct Waiters {
     timers: Timers<Instant>,
     /// The timers of loops, which do not count toward the limit of `timers`.
@@ -44,17 +45,9 @@ pub(super) struct Waiters {
 impl Waiters {
     pub(super) fn new(election_timeout: Duration) -> Self {
         Self {
-            timers: Timers::default(),
-            pauses: Timers::default(),
-            contact_loss: Timers::default(),
-            connected_at: Instant::default(),
             max_disconnection: timeouts::DISCONNECTION.of(election_timeout),
-            has_lost_contact: false,
-            members: Timers::default(),
-            attributes: Timers::default(),
-            turns: TurnWaiters::default(),
-            claims: ClaimWaiters::default(),
             jobs: JobWaiters::new(election_timeout),
+            ..Self::default()
         }
     }
 

@@ -69,7 +69,7 @@ const MAX_UNSAVED_BYTES: u64 = 256 << 20;
 const WINDOW_CHUNKS: u64 = 4;
 
 /// The snapshots of this member and their transfers. See the module documentation.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Snapshots {
     /// The newest durable snapshot.
     pub saved: Option<SnapshotFile>,
@@ -148,28 +148,9 @@ impl Snapshots {
     /// Creates the state without a snapshot. `boot` makes transfer ids unique across restarts.
     pub fn new(boot: BootId) -> Self {
         Self {
-            saved: None,
-            writing: None,
-            saved_value_bytes: 0,
-            started_at: Instant::default(),
-            collected: None,
-            is_repair_unsaved: false,
-            is_cleanup_due: false,
-            is_requested: false,
-            log_bytes: 0,
-            retry_at: Instant::default(),
-            has_receiving_failed: false,
-            has_ignored_offer: false,
-            retry_delay: Duration::ZERO,
-            free_bytes: 0,
-            failure: None,
             last_transfer: u64::from(boot.count) << 40,
             last_request: u64::from(boot.count) << 31,
-            reading: VecSet::new(),
-            outgoing: VecMap::new(),
-            catch_ups: CatchUps::default(),
-            incoming: None,
-            results: Vec::new(),
+            ..Self::default()
         }
     }
 

@@ -41,7 +41,7 @@ use crate::state_machine::{Command, StateMachine};
 const KEPT_HASHES: usize = 16;
 
 /// The state checks of this member. See the module documentation.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct StateChecks {
     /// When this member proposes the next check, if it leads.
     next_at: Instant,
@@ -79,18 +79,7 @@ struct RunningCheck {
 
 impl StateChecks {
     pub fn new(first_at: Instant) -> Self {
-        Self {
-            next_at: first_at,
-            proposed: Index::default(),
-            own: VecDeque::new(),
-            running: None,
-            confirmed: Index::default(),
-            waiting: VecMap::new(),
-            logged_differing: Vec::new(),
-            logged_missing: Vec::new(),
-            has_alarm: false,
-            passed: Index::default(),
-        }
+        Self { next_at: first_at, ..Self::default() }
     }
 
     /// Cancels the running check, because a snapshot has replaced the state.

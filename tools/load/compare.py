@@ -15,7 +15,8 @@ import json
 import statistics
 import sys
 
-KEY_FIELDS = ("members", "via", "workload", "concurrency", "watchers", "offered_puts_per_s")
+KEY_FIELDS = ("members", "network", "tls", "via", "workload", "concurrency", "watchers",
+              "offered_puts_per_s")
 TITLES = {
     "p50_us": "p50 µs",
     "p99_us": "p99 µs",

@@ -1,8 +1,8 @@
 #!/usr/bin/env -S python3 -B
-"""Compares clients of quorate with the crate etcd-client on etcd 3.5, and prints a table.
+"""Compares clients of quorate with the crate etcd-client on etcd, and prints a table.
 
 Both stores have three members, each in its own process, and the same certificates for mutual TLS.
-Needs cargo, protoc (Debian's protobuf-compiler), and apt with a Debian mirror, which has etcd.
+Needs cargo, Debian's protobuf-compiler and libprotobuf-dev, and a Debian mirror, which has etcd.
 Further options, such as --seconds 5, are passed to the load program.
 """
 
@@ -17,7 +17,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 sys.path.append(str(ROOT / "crates/quorate-etcd/interop"))
-from packages import etcd_3_5, run
+from packages import debian, run
 
 RATES = {"put": "puts", "get-lin": "linearizable gets", "mutex": "hand-overs of one lock"}
 
@@ -73,6 +73,12 @@ def print_table(lines):
         print_row(f"that {member} is killed: lost sessions", both, "lost_sessions", combine=max)
 
 
+def print_failovers(lines):
+    print("\n| crash | store | median, ms | maximum, ms |\n|---|---|--:|--:|")
+    for line in lines:
+        print("| {workload} | {peer} | {median_ms} | {max_ms} |".format(**line))
+
+
 def compare_local(programs, options, rounds):
     """Runs puts and gets in the process of the members, with two builds in turn."""
     sides = [[], []]
@@ -88,19 +94,24 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--dir", required=True, help="a directory on the disk to measure")
     parser.add_argument("--rounds", type=int, default=3, help="each figure is their median")
+    parser.add_argument("--failovers", type=int, help="also measures N crashes of each kind")
     parser.add_argument("--before", help="the load program of an earlier build, with which this "
                         "also compares local puts and gets")
     parser.add_argument("--profile", default="release", help="the profile of cargo")
     arguments, further = parser.parse_known_args()
     target = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
     load, etcd_client = build(target, arguments.profile)
-    etcd = etcd_3_5(target / "interop", "etcd")
+    etcd = debian(target / "interop/etcd-sid", "sid", ["etcd-server"]) / "usr/bin/etcd"
+    print(run(etcd, "--version"))
     options = ["--members", "3", "--dir", Path(arguments.dir).resolve(), *further]
+    both = ["--via", "clients", "--etcd", etcd, "--etcd-client", etcd_client]
     lines = []
     for _ in range(arguments.rounds):
-        lines += measure(load, "put,get-lin,mutex,idle-clients", "--via", "clients", "--etcd", etcd,
-                         "--etcd-client", etcd_client, *options)
+        lines += measure(load, "put,get-lin,mutex,idle-clients", *both, *options)
     print_table(lines)
+    if arguments.failovers:
+        crashes = measure(load, "failover", "--failovers", arguments.failovers, *both, *options)
+        print_failovers(crashes)
     if arguments.before:
         compare_local([load, arguments.before], options, arguments.rounds)
 

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """build.py FOLDER: builds the Go program in FOLDER, and prints its path.
 
-The compiler and etcd 3.5 come from the packages of Debian 13, which are unpacked into FOLDER. The
-machine needs apt with a Debian mirror, but may run another version of Debian.
+The compiler and etcd come from the packages of Debian unstable, which are unpacked into FOLDER once.
+The machine needs apt with a Debian mirror, but may run another version of Debian.
 """
 
 import os
@@ -16,21 +16,21 @@ sys.dont_write_bytecode = True
 sys.path.append(str(HERE.parents[2] / "crates/quorate-etcd/interop"))
 from packages import apt_of, debian, run
 
-GO = "1.24"
+GO = "1.26"
 PACKAGES = [f"golang-{GO}-go", "golang-etcd-server-dev",
             "golang-github-hdrhistogram-hdrhistogram-go-dev"]
 
 
 def go_packages(folder):
     """Yields the Go packages that apt would install on an empty system."""
-    plan = apt_of(folder, "trixie", "deb")("apt-get", "-oDir::State::status=/dev/null", "--simulate",
-                                           "--no-install-recommends", "install", *PACKAGES)
+    plan = apt_of(folder, "sid", "deb")("apt-get", "-oDir::State::status=/dev/null", "--simulate",
+                                       "--no-install-recommends", "install", *PACKAGES)
     yield from re.findall(r"^Inst (golang-\S+)", plan, re.MULTILINE)
 
 
 folder = Path(sys.argv[1]).resolve()
 # The generator runs only if the packages are not unpacked yet.
-tree = debian(folder, "trixie", go_packages(folder))
+tree = debian(folder, "sid", go_packages(folder))
 source, go = folder / "src/etcd-load", tree / f"usr/lib/go-{GO}"
 shutil.rmtree(source, ignore_errors=True)
 shutil.copytree(HERE, source)

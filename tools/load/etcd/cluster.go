@@ -25,7 +25,8 @@ type cluster struct {
 	dir     string
 	members []*member
 	// The client of the first leader, which the callers use.
-	client *clientv3.Client
+	client   *clientv3.Client
+	isFilled bool
 }
 
 // startCluster starts members with etcd's default settings and a larger quota.
@@ -83,6 +84,21 @@ func (c *cluster) leader() *member {
 	panic("no leader")
 }
 
+// chosenClients returns the clients of the members that --via selects.
+func (c *cluster) chosenClients() (clients []*clientv3.Client) {
+	switch *via {
+	case "leader":
+		clients = append(clients, c.client)
+	case "all":
+		for _, m := range c.members {
+			clients = append(clients, m.client)
+		}
+	default:
+		panic("unknown value of --via: " + *via)
+	}
+	return clients
+}
+
 // newClient returns a client of the leader with a watch stream of its own.
 func (c *cluster) newClient() *clientv3.Client {
 	return v3client.New(c.leader().etcd.Server)
@@ -97,6 +113,14 @@ func newValue() string {
 	value := make([]byte, *valueBytes)
 	must(rand.Read(value))
 	return string(value)
+}
+
+// fillOnce writes the keys that the workloads read and overwrite, unless they exist already.
+func (c *cluster) fillOnce() {
+	if !c.isFilled {
+		c.fill(*keys, key)
+		c.isFilled = true
+	}
 }
 
 // fill writes count keys, in transactions of 100 puts.

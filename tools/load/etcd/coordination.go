@@ -1,12 +1,8 @@
 package main
 
 import (
-	"context"
 	"fmt"
-	"math/rand"
-	"slices"
 	"sync"
-	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
@@ -33,8 +29,8 @@ func (c *cluster) leaseCalls() {
 		}, nil)
 	}
 	meter := startMeter()
-	latencies := forEach(len(ids), 64, func(number int) { must(c.client.Revoke(ctx, ids[number])) })
-	meter.print("lease-revoke", 64, latencies, time.Since(meter.begun), nil)
+	latencies, elapsed := forEach(len(ids), 64, func(number int) { must(c.client.Revoke(ctx, ids[number])) })
+	meter.print("lease-revoke", 64, latencies, elapsed, nil)
 }
 
 func (c *cluster) locks() {
@@ -55,51 +51,4 @@ func (c *cluster) locks() {
 	run("mutex-uncontended", 1, 1)
 	run("mutex-uncontended", 16, 16)
 	run("mutex-contended", 16, 1)
-}
-
-// failover stops the leader, and measures the time until another member acknowledges a put.
-func (c *cluster) failover() {
-	if *members < 3 {
-		panic("failover requires --members 3 or more")
-	}
-	meter, latencies := startMeter(), newHistogram()
-	var times []int64
-	for range *failovers {
-		leader := c.leader()
-		must(leader.client.Put(ctx, "probe", "x"))
-		time.Sleep(time.Duration(500+rand.Intn(1000)) * time.Millisecond)
-		begun := time.Now()
-		leader.etcd.Server.HardStop()
-		c.putAtOthers(leader)
-		latencies.add(time.Since(begun))
-		times = append(times, time.Since(begun).Milliseconds())
-		leader.etcd.Close()
-		time.Sleep(100 * time.Millisecond)
-		leader.start()
-	}
-	slices.Sort(times)
-	meter.print("failover-kill", 1, latencies, time.Since(meter.begun), fields{
-		"median_ms": times[len(times)/2], "min_ms": times[0], "max_ms": times[len(times)-1],
-	})
-}
-
-// putAtOthers starts a put at each other member every 5 ms, until one of them succeeds.
-func (c *cluster) putAtOthers(stopped *member) {
-	probing, succeed := context.WithCancel(ctx)
-	defer succeed()
-	for probing.Err() == nil {
-		for _, m := range c.members {
-			if client := m.client; m != stopped {
-				go func() {
-					if _, err := client.Put(probing, "probe", "x"); err == nil {
-						succeed()
-					}
-				}()
-			}
-		}
-		select {
-		case <-probing.Done():
-		case <-time.After(5 * time.Millisecond):
-		}
-	}
 }

@@ -23,14 +23,14 @@ func (c *cluster) get(kind string) func(*caller) error {
 }
 
 func (c *cluster) puts() {
-	c.fill(*keys, key)
+	c.fillOnce()
 	for _, callers := range numbers(*callerCounts) {
 		measure("put", callers, c.put, nil)
 	}
 }
 
 func (c *cluster) gets(kind string) {
-	c.fill(*keys, key)
+	c.fillOnce()
 	c.flushBackends()
 	for _, callers := range numbers(*callerCounts) {
 		measure("get-"+kind, callers, c.get(kind), nil)
@@ -45,7 +45,7 @@ func (c *cluster) range1000(own *caller, options ...clientv3.OpOption) (*clientv
 }
 
 func (c *cluster) ranges() {
-	c.fill(*keys, key)
+	c.fillOnce()
 	c.flushBackends()
 	for _, callers := range []int{1, 16} {
 		for _, kind := range []string{"ser", "lin"} {
@@ -67,7 +67,7 @@ func (c *cluster) compareAndSet(key string, revision int64, value string) (*clie
 }
 
 func (c *cluster) comparesAndSets() {
-	c.fill(*keys, key)
+	c.fillOnce()
 	for _, callers := range numbers(*callerCounts) {
 		revisions := make([]int64, callers)
 		for number := range revisions {

@@ -1,7 +1,8 @@
 // This program runs workloads of the load benchmark against etcd, embedded in this process.
 //
-// A call of the client is a function call, as with quorate. Each measurement prints a line of JSON
-// with the same fields as the load benchmark. ../compare.sh runs both programs in turn.
+// A call of the client is a function call, as with quorate. The members talk over TCP without TLS.
+// Each measurement prints a line of JSON with the same fields as the load benchmark. ../compare.sh
+// runs both programs in turn.
 package main
 
 import (
@@ -12,10 +13,12 @@ import (
 	"os"
 	"strconv"
 	"strings"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 var (
-	workload     = flag.String("workload", "put", "the workload, with the name that the load benchmark uses")
+	workload     = flag.String("workload", "put", "the workloads, with the names that the load benchmark uses")
 	dir          = flag.String("dir", os.TempDir(), "the data is in DIR/etcd-load, deleted before and after the run")
 	members      = flag.Int("members", 1, "the number of members")
 	callerCounts = flag.String("concurrency", "1,64", "the numbers of concurrent callers")
@@ -23,7 +26,7 @@ var (
 	warm         = flag.Float64("warm", 1, "the length of the warm-up in seconds")
 	keys         = flag.Int("keys", 100_000, "the number of keys that exist before a measurement starts")
 	valueBytes   = flag.Int("value-bytes", 256, "the size of a value")
-	failovers    = flag.Int("failovers", 10, "the number of failures of a leader")
+	via          = flag.String("via", "leader", "what the cycles of locks use: leader, all, or clients")
 	heartbeatMs  = flag.Uint("heartbeat-ms", 100, "the heartbeat interval")
 	electionMs   = flag.Uint("election-ms", 1000, "the election timeout")
 )
@@ -31,28 +34,47 @@ var (
 var ctx = context.Background()
 
 var workloads = map[string]func(*cluster){
-	"put":      (*cluster).puts,
-	"get-lin":  func(c *cluster) { c.gets("lin") },
-	"get-ser":  func(c *cluster) { c.gets("ser") },
-	"range":    (*cluster).ranges,
-	"txn-cas":  (*cluster).comparesAndSets,
-	"delete":   (*cluster).deletes,
-	"lease":    (*cluster).leaseCalls,
-	"mutex":    (*cluster).locks,
-	"failover": (*cluster).failover,
+	"put":     (*cluster).puts,
+	"get-lin": func(c *cluster) { c.gets("lin") },
+	"get-ser": func(c *cluster) { c.gets("ser") },
+	"range":   (*cluster).ranges,
+	"txn-cas": (*cluster).comparesAndSets,
+	"delete":  (*cluster).deletes,
+	"lease":   (*cluster).leaseCalls,
+	"mutex":   (*cluster).locks,
+	"serve":   (*cluster).serve,
 }
 
 func main() {
 	flag.Parse()
-	run, ok := workloads[*workload]
-	if !ok || flag.NArg() > 0 {
+	if flag.NArg() > 0 {
 		flag.Usage()
 		os.Exit(2)
 	}
-	c := startCluster()
-	run(c)
-	// The members are not closed: the in-process client can block their shutdown.
-	check(os.RemoveAll(c.dir))
+	var c *cluster
+	var clients []*clientv3.Client
+	if *via == "clients" {
+		client, stop := startServer()
+		defer stop()
+		clients = append(clients, client)
+	} else {
+		c = startCluster()
+		// The members are not closed: the in-process client can block their shutdown.
+		defer os.RemoveAll(c.dir)
+		clients = c.chosenClients()
+	}
+	for _, name := range strings.Split(*workload, ",") {
+		switch {
+		case cycles[name] != nil:
+			for _, callers := range numbers(*callerCounts) {
+				measureCycle(name, clients, callers)
+			}
+		case workloads[name] != nil && *via == "leader":
+			workloads[name](c)
+		default:
+			log.Panicf("--via %s has no workload %s", *via, name)
+		}
+	}
 }
 
 func check(err error) {

@@ -49,22 +49,24 @@ func inParallel(count int, run func(number int)) {
 	group.Wait()
 }
 
-// collect is like inParallel, and returns all durations that the goroutines have added.
-func collect(count int, run func(number int, latencies histogram)) histogram {
+// collect is like inParallel, and returns the added durations and the elapsed time.
+func collect(count int, run func(number int, latencies histogram)) (histogram, time.Duration) {
+	var parts []histogram
+	for range count {
+		parts = append(parts, newHistogram())
+	}
+	begun := time.Now()
+	inParallel(count, func(number int) { run(number, parts[number]) })
+	elapsed := time.Since(begun)
 	all := newHistogram()
-	var lock sync.Mutex
-	inParallel(count, func(number int) {
-		own := newHistogram()
-		run(number, own)
-		lock.Lock()
-		defer lock.Unlock()
-		all.Merge(own.Histogram)
-	})
-	return all
+	for _, part := range parts {
+		all.Merge(part.Histogram)
+	}
+	return all, elapsed
 }
 
-// forEach runs a function for each number below count, and returns the durations of the calls.
-func forEach(count, callers int, run func(number int)) histogram {
+// forEach runs a function for each number below count, and returns the same as collect.
+func forEach(count, callers int, run func(number int)) (histogram, time.Duration) {
 	var next atomic.Int64
 	return collect(callers, func(_ int, latencies histogram) {
 		for number := int(next.Add(1)) - 1; number < count; number = int(next.Add(1)) - 1 {
@@ -86,35 +88,39 @@ var errExhausted = errors.New("no operations are left")
 
 // measure runs callers in a closed loop, and prints the result with the fields that more returns.
 func measure(name string, callers int, operation func(*caller) error, more func() fields) {
-	start := time.Now().Add(seconds(*warm))
-	end := start.Add(seconds(*span))
-	meters := make(chan meter, 1)
-	time.AfterFunc(time.Until(start), func() { meters <- startMeter() })
+	var all []*caller
+	for number := range callers {
+		all = append(all, &caller{number, rand.New(rand.NewSource(rand.Int63())), newValue()})
+	}
 	var failures atomic.Int64
 	var firstError string
-	latencies := collect(callers, func(number int, latencies histogram) {
-		own := &caller{number, rand.New(rand.NewSource(rand.Int63())), newValue()}
-		for begun := time.Now(); begun.Before(end); begun = time.Now() {
-			switch err := operation(own); {
-			case errors.Is(err, errExhausted):
-				return
-			case err != nil:
-				if failures.Add(1) == 1 {
+	run := func(length float64) (histogram, time.Duration) {
+		end := time.Now().Add(seconds(length))
+		return collect(callers, func(number int, latencies histogram) {
+			for begun := time.Now(); begun.Before(end); begun = time.Now() {
+				switch err := operation(all[number]); {
+				case err == nil:
+					latencies.add(time.Since(begun))
+				case errors.Is(err, errExhausted):
+					return
+				case failures.Add(1) == 1:
 					firstError = err.Error()
 				}
-			case begun.After(start):
-				latencies.add(time.Since(begun))
 			}
-		}
-	})
-	elapsed, extra := time.Since(start), fields{}
+		})
+	}
+	// The warm-up ends first, so that no operation waits for an operation that does not count.
+	run(*warm)
+	meter := startMeter()
+	latencies, elapsed := run(*span)
+	extra := fields{}
 	if more != nil {
 		extra = more()
 	}
 	if failures.Load() > 0 {
 		extra["errors"], extra["first_error"] = failures.Load(), firstError
 	}
-	(<-meters).print(name, callers, latencies, elapsed, extra)
+	meter.print(name, callers, latencies, elapsed, extra)
 }
 
 func seconds(count float64) time.Duration {
@@ -131,6 +137,11 @@ func startMeter() meter {
 	var usage syscall.Rusage
 	check(syscall.Getrusage(syscall.RUSAGE_SELF, &usage))
 	own := time.Duration(usage.Utime.Nano() + usage.Stime.Nano()).Seconds()
+	if server != nil {
+		// utime and stime, in hundredths of a second
+		ticks := numbersIn("/proc/"+strconv.Itoa(server.Process.Pid)+"/stat", 13, 2)
+		own += (ticks[0] + ticks[1]) / 100
+	}
 	// user, nice, system, idle, iowait, irq, softirq and steal, in hundredths of a second
 	ticks := numbersIn("/proc/stat", 1, 8)
 	busy := ticks[0] + ticks[1] + ticks[2] + ticks[5] + ticks[6] + ticks[7]
@@ -143,10 +154,13 @@ func (m meter) print(name string, callers int, latencies histogram, elapsed time
 	total, own := now.begun.Sub(m.begun).Seconds(), now.own-m.own
 	line := fields{
 		"peer": "etcd-embed-" + version.Version, "members": *members, "workload": name,
-		"concurrency": callers, "value_bytes": *valueBytes,
+		"concurrency": callers, "value_bytes": *valueBytes, "network": "tcp", "tls": false,
 		"rss_mb":  numbersIn("/proc/self/statm", 1, 1)[0] * float64(os.Getpagesize()) / (1 << 20),
 		"own_cpu": own / total, "others_cpu": (now.busy - m.busy - own) / total,
 		"steal_cpu": (now.steal - m.steal) / total,
+	}
+	if *via != "leader" {
+		line["via"] = *via
 	}
 	if count := latencies.TotalCount(); count > 0 {
 		perSecond := float64(count) / elapsed.Seconds()

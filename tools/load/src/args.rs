@@ -163,7 +163,7 @@ pub(crate) struct LoadOptions {
     /// The program that was built from tools/load/etcd-client
     #[arg(long, requires = "etcd")]
     pub(crate) etcd_client: Option<PathBuf>,
-    /// Uses no TLS on any port. Only for `jobs` and the cycles of locks, with --via clients
+    /// Uses no TLS on any port. With --via clients, only for `jobs` and the cycles of locks
     #[arg(long)]
     pub(crate) without_tls: bool,
     /// The number of log entries between two snapshots [default: the library's default]
@@ -236,7 +236,7 @@ pub(crate) enum MemberChoice {
 pub(crate) enum NetworkKind {
     /// Calls in this process
     Local,
-    /// Sockets with TLS. Requires the feature tcp
+    /// Sockets, with TLS by default. Requires the feature tcp
     Tcp,
     /// Like tcp, but each follower has its own process
     Processes,
@@ -309,7 +309,7 @@ impl LoadOptions {
         }
         let needs_tls = |name: &String| name != "jobs" && CycleLoad::named(name).is_none();
         if has_clients && self.without_tls && self.workloads.iter().any(needs_tls) {
-            return Err("--without-tls supports only the workload jobs and the cycles of locks");
+            return Err("--via clients --without-tls supports only jobs and the cycles of locks");
         }
         if has_clients && [self.claimed, self.delayed, self.dead, self.blocked] != [0; 4] {
             return Err("--via clients supports none of --claimed, --delayed, --dead, --blocked");

@@ -123,12 +123,12 @@ impl LoadCluster {
     /// processes.
     #[cfg(feature = "tcp")]
     fn use_sockets(&mut self, names: &[String]) -> BoxResult<Vec<(String, String)>> {
-        let network = crate::tcp::TlsNetwork::new();
+        let network = crate::tcp::SocketNetwork::new(&self.options);
         let initial_members: Vec<_> =
             names.iter().cloned().zip(network.addresses(names)?).collect();
         if self.options.network == NetworkKind::Processes {
             let start = |name: &String| {
-                MemberProcess::start(&self.options, name, &initial_members, network.dir())
+                MemberProcess::start(&self.options, name, &initial_members, network.tls_dir())
             };
             self.processes = names.iter().skip(1).map(start).collect::<BoxResult<_>>()?;
         }

@@ -15,7 +15,7 @@ pub(crate) const WORKLOAD: &str = "member-process";
 
 /// The input of a process: the name of its member, the initial members, and the directory of
 /// certificates.
-type MemberInput = (String, Vec<(String, String)>, PathBuf);
+type MemberInput = (String, Vec<(String, String)>, Option<PathBuf>);
 
 /// The process of a member. Dropping it kills the process.
 pub(crate) struct MemberProcess(Child);
@@ -26,7 +26,7 @@ impl MemberProcess {
         options: &LoadOptions,
         name: &str,
         initial_members: &[(String, String)],
-        tls_dir: &Path,
+        tls_dir: Option<&Path>,
     ) -> BoxResult<Self> {
         let mut command = own_command(options, WORKLOAD)?;
         let mut process = Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
@@ -96,7 +96,7 @@ pub(crate) fn run(options: &LoadOptions) -> BoxResult<()> {
     let (_, address) = own.ok_or("the member is not an initial member")?;
     let config = crate::cluster::member_config(options, &name).address(address);
     let config = crate::cluster::with_initial_members(config, &initial_members);
-    let node = crate::tcp::open(config, &name, address, &tls_dir)?;
+    let node = crate::tcp::open(config, &name, address, tls_dir.as_deref())?;
     println!("open");
     for line in lines {
         // The transfer fails on a follower. Ignore the error: the parent process repeats the

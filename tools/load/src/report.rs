@@ -32,6 +32,19 @@ impl ResultRecord {
         self.set(name, span.as_secs_f64());
     }
 
+    /// Adds how the members are connected, and whether they use TLS.
+    pub(crate) fn set_network(&mut self, options: &LoadOptions) {
+        let network =
+            if options.via == MemberChoice::Clients { NetworkKind::Tcp } else { options.network };
+        let name = match network {
+            NetworkKind::Local => "local",
+            NetworkKind::Tcp => "tcp",
+            NetworkKind::Processes => "processes",
+        };
+        self.set("network", name);
+        self.set("tls", network != NetworkKind::Local && !options.without_tls);
+    }
+
     pub(crate) fn print(self) {
         println!("{}", Value::Object(self.0));
     }
@@ -117,11 +130,7 @@ impl Meter {
         if !options.rest.is_zero() {
             record.set("rest_ms", options.rest.as_secs_f64() * 1e3);
         }
-        match options.network {
-            NetworkKind::Local => {}
-            NetworkKind::Tcp => record.set("network", "tcp"),
-            NetworkKind::Processes => record.set("network", "processes"),
-        }
+        record.set_network(options);
         match options.via {
             MemberChoice::Leader => {}
             MemberChoice::Follower => record.set("via", "follower"),

@@ -209,6 +209,7 @@ impl ClientBench<'_> {
         record.set("peer", if self.etcd.is_some() { "etcd" } else { "quorate" });
         record.set("via", "clients");
         record.set("members", self.options.members);
+        record.set_network(self.options);
         record.set("workload", workload);
         record.set("concurrency", callers);
         record.set("connections", connections);

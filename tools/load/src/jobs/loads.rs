@@ -233,6 +233,7 @@ impl JobBench<'_> {
         let mut record = ResultRecord::new();
         record.set("peer", "quorate");
         record.set("members", self.options.members);
+        record.set_network(self.options);
         record.set("via", format!("{:?}", self.options.via).to_lowercase());
         record.set("workload", name);
         record.set("concurrency", in_flight);

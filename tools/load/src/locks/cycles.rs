@@ -69,7 +69,11 @@ impl CycleBench<'_> {
         let mut record = ResultRecord::new();
         record.set("peer", "quorate");
         record.set("members", self.options.members);
+        record.set_network(self.options);
         record.set("concurrency", callers);
+        if self.options.via == MemberChoice::All {
+            record.set("via", "all");
+        }
         if self.options.via == MemberChoice::Clients {
             record.set("via", "clients");
             record.set("connections", self.stores.len());

@@ -72,7 +72,7 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - uses: Swatinem/rust-cache@v2
-      - run: cargo test --locked --no-fail-fast -p quorate -p quorate-sim -p quorate-tests
+      - run: cargo test --locked --no-fail-fast -p quorate -p quorate-sim -p quorate-tests -p quorate-unit-tests
       # The tests of these packages use signals and files of Linux.
       - run: cargo build --locked -p quorate-tcp -p quorate-cli
       # This program needs Unix.

@@ -30,6 +30,7 @@ use goldenscript::{ArgumentConsumer, Command, Context};
 use crate::base::ids::{LeaseId, Revision};
 use crate::error::Error;
 use crate::mvcc::KeyRange;
+use crate::mvcc::tests::fixtures::repository_path;
 use crate::mvcc::{
     GcLimits, KeyValue, Mvcc, MvccReader, Order, Query, RangePage, Record, RecordPages,
     RevisionBounds, RevisionPin, SortBy, WriteTxn,
@@ -347,11 +348,11 @@ fn revision(args: &mut ArgumentConsumer<'_>) -> MvccScriptResult<Option<Revision
 #[test]
 #[expect(clippy::disallowed_methods, reason = "the test reads files of the repository")]
 fn scripts() {
-    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts/mvcc");
+    let directory = repository_path("tests/scripts/mvcc");
     let mut count = 0;
-    for file in std::fs::read_dir(directory).unwrap() {
+    for file in std::fs::read_dir(&directory).unwrap() {
         goldenscript::run(&mut MvccScriptRunner::new(), file.unwrap().path()).unwrap();
         count += 1;
     }
-    assert!(count >= 8, "only {count} scripts in {directory}");
+    assert!(count >= 8, "only {count} scripts in {directory:?}");
 }

@@ -44,6 +44,7 @@ use super::{CursorOutput, EventCursor, Notifier, NotifyBudget, WatchHub, WatchSp
 use crate::base::ids::{LeaseId, Revision};
 use crate::base::sync::Mutex;
 use crate::base::time::Instant;
+use crate::mvcc::tests::fixtures::repository_path;
 use crate::mvcc::tests::script::{key_range, number};
 use crate::mvcc::{EventFilter, GcLimits, Mvcc, Record, RecordPages};
 
@@ -361,11 +362,11 @@ fn write_output(
 #[test]
 #[expect(clippy::disallowed_methods, reason = "reads the repository's own files")]
 fn scripts() {
-    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts/watch");
+    let directory = repository_path("tests/scripts/watch");
     let mut count = 0;
-    for file in std::fs::read_dir(directory).unwrap() {
+    for file in std::fs::read_dir(&directory).unwrap() {
         goldenscript::run(&mut WatchScriptRunner::new(), file.unwrap().path()).unwrap();
         count += 1;
     }
-    assert!(count >= 6, "only {count} scripts in {directory}");
+    assert!(count >= 6, "only {count} scripts in {directory:?}");
 }

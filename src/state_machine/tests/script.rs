@@ -52,6 +52,7 @@ use goldenscript::{ArgumentConsumer, Context};
 use super::{genesis, member_ids, restriction_parser};
 use crate::base::format::FormatRange;
 use crate::base::ids::{BootId, Incarnation, Index, LeaseId, Revision};
+use crate::mvcc::tests::fixtures::repository_path;
 use crate::mvcc::tests::script::number;
 use crate::mvcc::{KeyRange, KeyValue, MvccReader, Query};
 use crate::state_machine::MemberChange;
@@ -524,11 +525,11 @@ fn format_txn(response: &TxnCommandResponse) -> String {
 #[test]
 #[expect(clippy::disallowed_methods, reason = "reads the repository's own files")]
 fn scripts() {
-    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts/state_machine");
+    let directory = repository_path("tests/scripts/state_machine");
     let mut count = 0;
-    for file in std::fs::read_dir(directory).unwrap() {
+    for file in std::fs::read_dir(&directory).unwrap() {
         goldenscript::run(&mut MachineScriptRunner::new(), file.unwrap().path()).unwrap();
         count += 1;
     }
-    assert!(count >= 6, "only {count} scripts in {directory}");
+    assert!(count >= 6, "only {count} scripts in {directory:?}");
 }

@@ -26,6 +26,7 @@ use goldenscript::{ArgumentConsumer, Command, Context};
 
 use super::{entry, open_in, options, sections, test_header, test_initial_contents, test_metadata};
 use crate::base::ids::Term;
+use crate::mvcc::tests::fixtures::repository_path;
 use crate::storage::open_with_entries as open;
 use crate::storage::*;
 use crate::testing::rng::{Seed, SimRng};
@@ -51,7 +52,7 @@ fn run(path: &Path) {
 }
 
 fn run_all(dir_name: &str) {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts").join(dir_name);
+    let dir = repository_path("tests/scripts").join(dir_name);
     let mut paths: Vec<_> =
         std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();

@@ -17,7 +17,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 sys.path.append(str(ROOT / "crates/quorate-etcd/interop"))
-from packages import debian, run
+from packages import newest_etcd, run
 
 RATES = {"put": "puts", "get-lin": "linearizable gets", "mutex": "hand-overs of one lock"}
 
@@ -101,7 +101,7 @@ def main():
     arguments, further = parser.parse_known_args()
     target = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
     load, etcd_client = build(target, arguments.profile)
-    etcd = debian(target / "interop/etcd-sid", "sid", ["etcd-server"]) / "usr/bin/etcd"
+    etcd = newest_etcd(target / "interop")
     print(run(etcd, "--version"))
     options = ["--members", "3", "--dir", Path(arguments.dir).resolve(), *further]
     both = ["--via", "clients", "--etcd", etcd, "--etcd-client", etcd_client]

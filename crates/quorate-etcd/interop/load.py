@@ -1,5 +1,5 @@
 #!/usr/bin/env -S python3 -B
-"""Loads three members of etcd 3.5 and of quorate-etcd in turn with load.go, and prints a table.
+"""Loads three members of etcd and of quorate-etcd in turn with load.go, and prints a table.
 
 Run it on a quiet machine with a release build that has the feature `jemalloc`:
 load.py --server target/release/quorate-etcd
@@ -89,7 +89,7 @@ def cell(values, digits=1):
 
 parser = argument_parser(__doc__)
 others = parser.add_mutually_exclusive_group()
-others.add_argument("--etcd", type=os.path.abspath, help="default: etcd-server of Debian 13")
+others.add_argument("--etcd", type=os.path.abspath, help="default: etcd-server of Debian unstable")
 others.add_argument("--baseline", type=os.path.abspath, help="another build of quorate-etcd")
 parser.add_argument("--rounds", type=int, default=3, help="the table has their median (default: 3)")
 parser.add_argument("--seconds", type=float, default=4, help="of a measurement (default: 4)")
@@ -97,7 +97,7 @@ parser.add_argument("--connections", type=int, default=10_000, help="default: 10
 parser.add_argument("--hashed-keys", type=int, help="measures only the effect of a hash")
 arguments = parser.parse_args()
 client = packages.go_program_with_etcd(arguments.cache, "load")
-other = arguments.baseline or arguments.etcd or packages.etcd_3_5(arguments.cache, "etcd")
+other = arguments.baseline or arguments.etcd or packages.newest_etcd(arguments.cache)
 _, open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
 resource.setrlimit(resource.RLIMIT_NOFILE, (open_files, open_files))
 

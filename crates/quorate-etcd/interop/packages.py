@@ -103,6 +103,11 @@ def etcd_3_5(cache, program):
     return tree / "usr/bin" / program
 
 
+def newest_etcd(cache):
+    """Returns the path of the `etcd` of Debian unstable, which the benchmarks measure."""
+    return debian(cache / "etcd-sid", "sid", ["etcd-server"]) / "usr/bin/etcd"
+
+
 def conda_forge(folder, *packages):
     """Installs packages of conda-forge, and returns the folder with their programs."""
 

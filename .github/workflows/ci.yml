@@ -26,7 +26,10 @@ jobs:
     name: Linux
     runs-on: ubuntu-24.04
     # The checks with real clients unpack packages of Debian 12.
-    container: rust:1.95.0-bookworm
+    container:
+      image: rust:1.95.0-bookworm
+      # By default, Docker denies the user namespaces and the mounts that `.ci/full` needs.
+      options: --privileged
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4

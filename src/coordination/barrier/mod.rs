@@ -1,7 +1,7 @@
 //! Barriers: several clients wait for the same event.
 //!
 //! ```text
-//!   Barrier          held                     exists: held    deleted: all waiting callers pass
+//!   Barrier          held                     exists: set     deleted: all waiting callers pass
 //!   DoubleBarrier    waiters/..               an entry for each participant (`wait_queue/`)
 //!                    ready                    exists: enough participants have entered
 //! ```
@@ -37,8 +37,8 @@ use crate::error::Result;
 ///
 /// Created by [`Store::barrier`](crate::Store::barrier). A `Barrier` is cheap to clone.
 ///
-/// A barrier is a single key. It is held while the key exists, whichever client has created it. All
-/// waiting callers continue when the barrier is released. If it is not held, callers do not wait.
+/// A barrier is a single key. It is set while the key exists, whichever client has created it. All
+/// waiting callers continue when the barrier is released. If it is not set, callers do not wait.
 ///
 /// ```no_run
 /// # async fn example(store: quorate::Store) -> quorate::Result<()> {
@@ -79,16 +79,16 @@ impl Barrier {
 
     /// Sets the barrier, so that callers of [`pass`](Self::pass) wait.
     ///
-    /// Returns `false` if the barrier was already held. That is not an error. The barrier is held
+    /// Returns `false` if the barrier was already set. That is not an error. The barrier stays set
     /// until a client releases it, even if this process ends: see [`set_with`](Self::set_with).
     ///
     /// If the call is dropped, its effect is undone in the background. However, the barrier stays
-    /// held if another call has found it held meanwhile, because that caller relies on it.
+    /// set if another call has found it set meanwhile, because that caller relies on it.
     ///
     /// # Errors
     ///
-    /// The errors of [`Put`](crate::kv::Put). After an error that
-    /// [`Unknown`](crate::WriteOutcome::Unknown), the barrier may be held. Another call then
+    /// The errors of [`Put`](crate::kv::Put). After an error with the outcome
+    /// [`Unknown`](crate::WriteOutcome::Unknown), the barrier may be set. Another call then
     /// returns `false`, even if this caller has set the barrier.
     pub fn set(&self) -> Call<bool> {
         self.set_with_lease(Ok(LeaseId::default()))
@@ -116,7 +116,7 @@ impl Barrier {
 
     /// Releases the barrier, so that all waiting callers continue.
     ///
-    /// Returns whether the barrier was held. Any client can release it. If the call is dropped
+    /// Returns whether the barrier was set. Any client can release it. If the call is dropped
     /// after it was polled, the barrier may still be released.
     ///
     /// # Errors
@@ -127,7 +127,7 @@ impl Barrier {
         Call::new(&self.store, async move |context| Ok(context.run(deletion?).await?.deleted > 0))
     }
 
-    /// Waits until the barrier is not held.
+    /// Waits until the barrier is not set.
     ///
     /// The first check is linearizable. If the barrier is released and set again while the call
     /// waits, the call completes. The call writes nothing, so dropping it has no effect.
@@ -148,8 +148,8 @@ async fn pass(store: Store, key: Bytes) -> Result<()> {
     // Remember the create revision: if it changes, the barrier was released and set again. The
     // first read is linearizable, so the reads below see the same state or a newer one.
     let mut got = store.get(key.clone()).await?;
-    let Some(held_at) = got.kv.as_ref().map(KeyValue::create_revision) else { return Ok(()) };
-    while got.kv.is_some_and(|kv| kv.create_revision() == held_at) {
+    let Some(set_at) = got.kv.as_ref().map(KeyValue::create_revision) else { return Ok(()) };
+    while got.kv.is_some_and(|kv| kv.create_revision() == set_at) {
         wait_for_event(store.watch(key.clone()).no_puts(), got.header.revision, |_| true).await?;
         got = store.get(key.clone()).serializable().timeout(Duration::MAX).await?;
     }

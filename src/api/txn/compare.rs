@@ -16,17 +16,18 @@ use crate::state_machine::txn::{self, CompareOperator, CompareTarget};
 /// [`not_equals`](Operand::not_equals).
 ///
 /// ```
-/// use quorate::{Compare, KeyRange, Revision};
+/// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;
+/// use quorate::{Compare, KeyRange};
 ///
-/// let seen = Revision::new(7);
-/// let unchanged = Compare::mod_revision("color").equals(seen);
-/// let green = Compare::value("color").equals("green");
-/// let not_blue = Compare::value("color").not_equals("blue");
-/// let rewritten = Compare::version("color").greater_than(1);
-/// let mine = Compare::create_revision("lock").equals(seen);
-/// let free = Compare::absent("lock");
-/// let taken = Compare::exists("lock");
-/// let no_changes = Compare::mod_revision(KeyRange::prefix("jobs/")).less_than(seen.next());
+/// let seen = store.put("color", "green").wait()?.header.revision;
+/// let holds = |condition| store.txn().when(condition).wait().map(|done| done.succeeded());
+/// assert!(holds(Compare::mod_revision("color").equals(seen))?);
+/// assert!(holds(Compare::value("color").not_equals("blue"))?);
+/// assert!(!holds(Compare::version("color").greater_than(1))?);
+/// assert!(holds(Compare::absent("shape"))?);
+/// assert!(!holds(Compare::value("shape").not_equals("round"))?);
+/// assert!(holds(Compare::mod_revision(KeyRange::prefix("c")).less_than(seen.next()))?);
+/// # Ok::<(), quorate::Error>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "a condition does nothing unless it is part of a transaction"]

@@ -22,11 +22,6 @@ pub(crate) struct SessionHold {
 }
 
 impl SessionHold {
-    /// Returns a hold for a call of `store`. Fails like [`SessionRef::new`].
-    pub(crate) fn new(store: &Store, session: &Session) -> Result<Self> {
-        Ok(Self::of(SessionRef::new(store, session)?, HoldKind::Handle))
-    }
-
     pub(super) fn of(session_ref: SessionRef, kind: HoldKind) -> Self {
         session_ref.managed_lease.add_hold(kind);
         Self { session_ref, kind }

@@ -50,8 +50,8 @@ use crate::api::call::{Call, CallContext};
 use crate::api::retry::{LoopMonitor, pause};
 use crate::api::watch::Reflector;
 use crate::api::{
-    EntryRole, IntoBytes, KeyValue, PRIORITY_MARKER, ReservedKind, Session, SessionHold,
-    SessionRef, Store, Turn, decode_text, is_leader, wait_while_lagging,
+    EntryRole, IntoBytes, KeyValue, PRIORITY_MARKER, ReservedKind, SessionRef, Store, Turn,
+    decode_text, is_leader, wait_while_lagging,
 };
 use crate::base::ids::{LeaseId, Revision};
 use crate::coordination::name::ObjectName;
@@ -302,11 +302,6 @@ impl Election {
 
     fn contender_query(&self) -> ContenderQuery {
         ContenderQuery::new(&self.store, &self.name, Sharing::Permits(1))
-    }
-
-    fn prepare(&self, session: &Session) -> Result<(WaitQueue, SessionHold)> {
-        let queue = WaitQueue::new(&self.store, &self.name)?;
-        Ok((queue, SessionHold::new(&self.store, session)?))
     }
 
     /// Runs the steps of [`campaign`](Self::campaign).

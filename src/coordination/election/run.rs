@@ -84,8 +84,8 @@ impl Election {
         tenure: Tenure,
         work: impl AsyncFnOnce(Leadership) -> Result<(), E>,
     ) -> Result<(), TenureError<E>> {
-        let (queue, session) = self.prepare(&tenure.session)?;
-        let mut guard = self.win_tenure(&queue, &session, value).await?;
+        let queue = WaitQueue::new(&self.store, &self.name)?;
+        let mut guard = self.win_tenure(&queue, tenure.session.session_ref(), value).await?;
         guard.set_stop(&tenure.stop);
         let leadership = Leadership::new(guard, queue.clone(), self.priority);
         // This check asks the work to stop. It runs in the background, because the work may block

@@ -36,9 +36,9 @@ use crate::error::{Error, ErrorKind};
 #[must_use = "if unused, the leadership is resigned immediately"]
 pub struct Leadership {
     pub(super) guard: LockGuard,
-    pub(super) session: Session,
-    pub(super) queue: WaitQueue,
-    pub(super) priority: u32,
+    session: Session,
+    queue: WaitQueue,
+    priority: u32,
     _registration: RegisteredLeadership,
 }
 
@@ -97,7 +97,9 @@ impl Leadership {
     /// Gives up the leadership, and returns whether the candidate was still the leader.
     ///
     /// The leadership is lost as soon as the call starts, even if it fails. After a successful
-    /// call, further ones have no effect and return `false`.
+    /// call, further ones have no effect and return `false`. If the work of
+    /// [`lead`](super::Election::lead) then returns `Ok`, its loop ends. To campaign again, use
+    /// [`RoleHandle::resign`](crate::role::RoleHandle::resign) instead.
     ///
     /// # Errors
     ///

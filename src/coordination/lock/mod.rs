@@ -92,8 +92,8 @@ impl Lock {
     /// The loop returns `Some` with the value of `work`, even if `work` returns within the grace
     /// period of a [stop](RoleLoop::until). The loop returns `None` if it stops while it waits for
     /// the lock, or before `work` returns a value. After a
-    /// [resignation](crate::role::RoleHandle::resign), or after `work` was asked to stop because
-    /// its session was about to expire, the value is discarded, and `work` runs again.
+    /// [resignation](crate::role::RoleHandle::resign), or after `work` has seen that it must stop
+    /// because its session was about to expire, the value is discarded, and `work` runs again.
     ///
     /// ```
     /// # futures_executor::block_on(async {
@@ -125,8 +125,7 @@ impl Lock {
         tenure: Tenure,
         work: impl AsyncFnOnce(LockGuard) -> Result<T, E>,
     ) -> Result<Option<T>, TenureError<E>> {
-        let session_ref = SessionRef::new(&self.store, &tenure.session)?;
-        let guard = self.acquire_tenure(&session_ref).await?;
+        let guard = self.acquire_tenure(tenure.session.session_ref()).await?;
         tenure.run_work(&guard, |guard| work(guard)).await.map(Some)
     }
 

@@ -10,11 +10,12 @@ use std::time::Duration;
 use super::{RoleLog, RoleOptions, StopCause, StopSignal};
 use crate::api::call::{Notice, PollMonitor};
 use crate::api::retry::{LoopErrors, LoopMonitor};
-use crate::api::{Fence, Session, Store};
+use crate::api::{Session, Store};
 use crate::base::ids::Revision;
 use crate::base::sync::Mutex;
 use crate::base::time::Instant;
 use crate::base::waker_set::WakerSlot;
+use crate::coordination::wait_queue::WaitQueueEntry;
 use crate::error::Error;
 
 /// Observes and controls a [`RoleLoop`](super::RoleLoop) from other tasks or threads.
@@ -118,7 +119,7 @@ impl RoleHandle {
     /// it first. The call returns immediately, and has no effect if the role is not held.
     pub fn resign(&self) {
         let state = self.control.state.lock();
-        if state.held.is_none() {
+        if state.held.as_ref().is_none_or(HeldRole::is_released) {
             return;
         }
         let stop = state.tenure_stop.clone();
@@ -171,22 +172,26 @@ pub(super) struct HeldRole {
     pub(super) session: Session,
     /// The key that represents the role. `None` if the role has no key and lasts as long as the
     /// session.
-    pub(super) fence: Option<Arc<Fence>>,
+    pub(super) entry: Option<Arc<WaitQueueEntry>>,
     pub(super) since: Instant,
     pub(super) log: RoleLog,
 }
 
 impl HeldRole {
     fn token(&self) -> Option<Revision> {
-        self.fence.as_ref().map(|fence| fence.token())
+        self.entry.as_ref().map(|entry| entry.token())
+    }
+
+    fn is_released(&self) -> bool {
+        self.entry.as_ref().is_some_and(|entry| entry.is_released())
     }
 
     fn is_lost(&self) -> bool {
-        self.fence.as_ref().map_or_else(|| self.session.is_lost(), |fence| fence.is_lost())
+        self.entry.as_ref().map_or_else(|| self.session.is_lost(), |entry| entry.is_lost())
     }
 
     fn lost(&self) -> Notice {
-        self.fence.as_ref().map_or_else(|| self.session.lost(), Fence::lost)
+        self.entry.as_ref().map_or_else(|| self.session.lost(), |entry| entry.lost())
     }
 }
 
@@ -258,6 +263,11 @@ impl RoleControl {
 
     pub(super) fn has_gained(&self) -> bool {
         self.state.lock().held.is_some()
+    }
+
+    /// Returns whether the work has released the role, and so no longer needs its session.
+    pub(super) fn has_work_released(&self) -> bool {
+        self.state.lock().held.as_ref().is_some_and(HeldRole::is_released)
     }
 
     /// Returns the status, and the role if it is held.

@@ -122,7 +122,7 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 ///
 /// The work owns the guard that it receives, and can pass it to other tasks. That guard does not
 /// keep the role, and dropping it does not release the role. Work that releases it, or resigns,
-/// continues without the role, and its result counts as usual.
+/// continues without the role, even if the session is lost. Its result counts as usual.
 ///
 /// # Work that blocks
 ///
@@ -196,9 +196,9 @@ pub enum OnFailure {
     Retry,
     /// The loop returns the error, whatever its kind is, or continues the panic.
     ///
-    /// The work still runs again if its guard was lost, other than by its own release. It also runs
-    /// again after an error while the node or the client has lost contact with a quorum, which they
-    /// notice within three election timeouts. So a timeout during a short failover ends the loop.
+    /// Unless the work has released its guard, it still runs again if that guard was lost, or after
+    /// an error while the node or the client has lost contact with a quorum. That takes up to three
+    /// election timeouts to notice, so a timeout during a short failover ends the loop.
     End,
 }
 
@@ -238,9 +238,9 @@ impl Default for RoleOptions {
 /// Creates a loop that calls `serve` for each new session, and runs the returned future.
 ///
 /// The future acquires the role, calls [`Tenure::begin`], and works. It is dropped when the session
-/// is lost. A stop request also drops it: at once if it has not called `begin`, and otherwise after
-/// the grace period. `kind` and `name` describe the role in the log. A loop that is stopped before
-/// the future has completed returns the default of `T`.
+/// is lost. A stop request also drops it: immediately if it has not called `begin`, and otherwise
+/// after the grace period. `kind` and `name` describe the role in the log. A loop that is stopped
+/// before the future has completed returns the default of `T`.
 ///
 /// Pass a plain closure that calls an `async fn` with owned arguments, and call a clone of the
 /// user's work through the bound `AsyncFnOnce`. With a borrowing call, the compiler cannot prove
@@ -365,7 +365,7 @@ where
     ///
     /// # Errors
     ///
-    /// The errors that are listed in the documentation of this type.
+    /// The errors that [end a loop](crate::role#errors).
     ///
     /// ```
     /// # let cluster = quorate::LocalCluster::open(1).wait()?; let store = cluster.store(0)?;

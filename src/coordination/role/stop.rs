@@ -12,6 +12,7 @@ use crate::api::retry::pause;
 use crate::api::{SessionRef, Store, guards_stopping};
 use crate::base::latch::Latch;
 use crate::base::sync::Mutex;
+use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::error::Error;
 
 /// Asks work to stop. All clones share the signal, and it is never reset.
@@ -23,6 +24,8 @@ struct StopState {
     /// The first cause for which the work was asked to stop.
     cause: Mutex<Option<StopCause>>,
     asked: Latch,
+    /// Whether the work has found out that it was asked to stop.
+    is_noticed: AtomicBool,
     grace_started: Latch,
 }
 
@@ -68,11 +71,13 @@ impl StopSignal {
     /// Asks the work to stop shortly before the session expires, so that it can clean up.
     ///
     /// The grace period does not start then, because a short one would drop the work while it may
-    /// still run. It starts at the deadline, in case a late renewal has saved the session.
+    /// still run. It starts at the deadline, in case a late renewal has saved the session. Nothing
+    /// happens unless the work still `needs_session` at the time of the warning.
     pub(in crate::coordination) fn before_expiry(
         &self,
         store: &Store,
         session_ref: &SessionRef,
+        needs_session: impl Fn() -> bool + Send + 'static,
     ) -> BackgroundTask {
         let signal = self.clone();
         let session_ref = session_ref.clone();
@@ -82,7 +87,7 @@ impl StopSignal {
                 pause(&timers, session_ref.until_warning()).await?;
             }
             let until_deadline = session_ref.remaining();
-            if !session_ref.is_lost() {
+            if !session_ref.is_lost() && needs_session() {
                 signal.ask(StopCause::Expiry);
                 pause(&timers, until_deadline).await?;
                 signal.raise(StopCause::Expiry);
@@ -94,7 +99,17 @@ impl StopSignal {
     }
 
     pub(in crate::coordination) fn is_raised(&self) -> bool {
-        self.0.asked.is_set()
+        let is_raised = self.0.asked.is_set();
+        if is_raised {
+            self.0.is_noticed.store(true, Ordering::SeqCst);
+        }
+        is_raised
+    }
+
+    /// Returns whether [`is_raised`](Self::is_raised) or [`raised`](Self::raised) has reported the
+    /// signal.
+    pub(super) fn is_noticed(&self) -> bool {
+        self.0.is_noticed.load(Ordering::SeqCst)
     }
 
     pub(in crate::coordination) fn cause(&self) -> Option<StopCause> {
@@ -104,6 +119,7 @@ impl StopSignal {
     /// Waits until the work is asked to stop.
     pub(in crate::coordination) async fn raised(&self) {
         self.0.asked.wait().await;
+        self.0.is_noticed.store(true, Ordering::SeqCst);
     }
 
     /// Waits until the grace period of the work starts.

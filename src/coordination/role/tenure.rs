@@ -1,5 +1,6 @@
 //! The tenures of a role (the passes of its loop), and the pauses between them.
 
+use std::convert::Infallible;
 use std::fmt::Display;
 use std::future::{Future, pending};
 use std::ops::ControlFlow;
@@ -19,7 +20,7 @@ use super::{
 };
 use crate::api::call::{BackgroundTask, CallContext};
 use crate::api::retry::{LoopMonitor, Retry, contact_lost, has_lost_contact, is_fatal, pause};
-use crate::api::{Session, Store};
+use crate::api::{Session, SessionRef, Store};
 use crate::base::time::timeouts;
 use crate::coordination::guard::LockGuard;
 use crate::error::{Error, ErrorKind, Result};
@@ -57,10 +58,10 @@ impl Tenure {
     /// Records that the role is now held. Without a `guard`, it is held as long as the session
     /// lasts.
     pub(in crate::coordination) fn begin(&self, guard: Option<&LockGuard>) {
-        let fence = guard.map(|guard| Arc::clone(&**guard.entry()));
+        let entry = guard.map(|guard| Arc::clone(guard.entry()));
         let session = self.session.clone();
         let since = self.control.store.now();
-        self.control.begin_role(HeldRole { session, fence, since, log: self.log.clone() });
+        self.control.begin_role(HeldRole { session, entry, since, log: self.log.clone() });
     }
 
     /// Begins the role of `guard`, and runs `work` with a guard of its own while the role is held.
@@ -81,7 +82,9 @@ impl Tenure {
 
     /// Asks the work to stop if the session is about to expire, until the result is dropped.
     pub(in crate::coordination) fn stop_before_expiry(&self) -> BackgroundTask {
-        self.stop.before_expiry(&self.control.store, self.session.session_ref())
+        let control = Arc::clone(&self.control);
+        let needs_session = move || !control.has_work_released();
+        self.stop.before_expiry(&self.control.store, self.session.session_ref(), needs_session)
     }
 
     /// Returns the promise for one run of the work, if the loop has a timeout for progress.
@@ -173,12 +176,15 @@ where
         };
         let has_session = opened.as_ref().is_ok_and(|session| !session.is_lost());
         let has_lost_role = control.has_gained() && matches!(end, TenureEnd::Failed(_));
+        let has_released = control.has_work_released();
         let held_for = control.end_role(&end.reason());
 
         let mut on_failure = options.on_failure.unwrap_or(options.default_on_failure);
         let has_error = matches!(end, TenureEnd::Failed(TenureError::Work(WorkFailure::Error(_))));
-        // The requests of the work fail during an outage, which must not end all loops.
-        if has_error && on_failure == OnFailure::End && has_lost_contact(&store).await {
+        // The requests of the work fail during an outage, which must not end all loops. But a
+        // release may have committed writes, which another run would repeat.
+        let may_repeat = has_error && !has_released;
+        if may_repeat && on_failure == OnFailure::End && has_lost_contact(&store).await {
             on_failure = OnFailure::Retry;
         }
         // Decide first, so that the status shows an error while the session is still closing.
@@ -247,17 +253,35 @@ where
     // Read `stop` when the work ends, before the session closes. Otherwise a resignation during the
     // close would turn `Finished` into `Stopped`, and the loop would run the finished work again.
     let served = run_unless(cutoff, serve(tenure));
-    let served = Box::pin(served.map(|served| TenureEnd::of_work(served.ok(), stop.cause())));
+    let served = Box::pin(served.map(|served| TenureEnd::of_work(served.ok(), &stop)));
     let watched = run_unless(report_polls(store, &watchdog, options.stall_timeout), served);
-    session_ref.run(watched).await.unwrap_or_else(|error| TenureEnd::Failed(error.into()))
+    let end = run_unless(session_lost(&control, &session_ref), watched).await;
+    end.flatten().unwrap_or_else(|error| TenureEnd::Failed(error.into()))
+}
+
+/// Waits until the session is lost. If the work has released its role by then, waits until the
+/// backend ends instead, because dropping that work would repeat what it has committed.
+fn session_lost<'a>(control: &'a RoleControl, session_ref: &'a SessionRef) -> BoxFuture<'a, Error> {
+    // The box keeps the code out of the host's crate.
+    Box::pin(async move {
+        let Err(lost) = session_ref.run(pending::<Result<Infallible>>()).await;
+        if lost.kind() == ErrorKind::Lost && control.has_work_released() {
+            return pause(&control.store, Duration::MAX).await.err().unwrap_or(lost);
+        }
+        lost
+    })
 }
 
 impl<T, E> TenureEnd<T, E> {
     /// Classifies how the work has ended. `result` is `None` if the work was dropped after a stop.
-    fn of_work(result: Option<Result<T, TenureError<E>>>, stop: Option<StopCause>) -> Self {
-        match (result, stop) {
+    fn of_work(result: Option<Result<T, TenureError<E>>>, stop: &StopSignal) -> Self {
+        match (result, stop.cause()) {
             (Some(Err(error)), _) => Self::Failed(error),
             (Some(Ok(value)), None) => Self::Finished(value),
+            // A late renewal has saved the session, and the warning has not cut the work short.
+            (Some(Ok(value)), Some(StopCause::Expiry)) if !stop.is_noticed() => {
+                Self::Finished(value)
+            }
             (Some(Ok(value)), Some(cause)) => Self::Stopped(cause, Some(value)),
             (None, cause) => Self::Stopped(cause.expect("only a stop drops the work"), None),
         }

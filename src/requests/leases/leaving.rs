@@ -63,7 +63,7 @@ impl LeavingKeys {
         self.state.lock().retried.values().any(|key| key.starts_with(directory))
     }
 
-    /// Records a pending deletion. A transaction compares the key that it deletes.
+    /// Records a pending deletion. The first comparison of its transaction names the deleted key.
     pub(super) fn begin_retries(&self, encoded: &Bytes, command: &Command) {
         if let Command::Txn(txn) = command
             && let Some(compare) = txn.compares.first()

@@ -242,6 +242,111 @@ fn the_work_of_a_leader_is_dropped_with_its_key() {
     assert!(work.times().dropped_at.is_some());
 }
 
+/// REC-44: Work can commit with its release, and a second run would repeat that write.
+#[test]
+fn work_that_has_released_its_role_outlasts_its_session() {
+    for host in HOSTS {
+        let scenario = Scenario::of(builder(7));
+        let store = host.store(&scenario);
+        let cluster = scenario.cluster.clone();
+        let hold = store.lock("l").hold(async move |guard| {
+            guard.release().await?;
+            cluster.clock().sleep(TTL * 3).await;
+            Ok::<_, Error>(())
+        });
+        let cluster = scenario.cluster.clone();
+        let lead = store.election("e").lead("", async move |leadership| {
+            leadership.resign().await?;
+            cluster.clock().sleep(TTL * 3).await;
+            Ok::<_, Error>(())
+        });
+        let handles = [hold.handle(), lead.handle()];
+        let held = scenario.start(hold);
+        let led = scenario.start(lead);
+        scenario.run(SECOND);
+        handles.iter().for_each(RoleHandle::resign);
+        host.cut_off(&scenario);
+        scenario.run(TTL * 2);
+        scenario.cluster.heal();
+        scenario.run(TTL * 6);
+
+        assert_eq!(handles.map(|handle| handle.status().gains), [1, 1], "{host:?}");
+        assert!(matches!(*held.lock(), Some(Ok(Some(())))), "{host:?}");
+        assert!(matches!(*led.lock(), Some(Ok(()))), "{host:?}");
+    }
+}
+
+/// REC-92: The outage begins just before the release, or just after it.
+#[test]
+fn work_that_has_released_its_role_returns_the_error_of_an_outage() {
+    for host in HOSTS {
+        for (before, after) in [(SECOND * 2, Duration::ZERO), (Duration::ZERO, SECOND * 2)] {
+            let scenario = Scenario::of(builder(7));
+            let cluster = scenario.cluster.clone();
+            let store = host.store(&scenario);
+            let hold = store.lock("l").hold(async move |guard| {
+                cluster.clock().sleep(before).await;
+                guard.release().then(store.put("result", "")).await?;
+                cluster.clock().sleep(after).await;
+                store.put("note", "").await.map(drop)
+            });
+            let result = scenario.start(hold);
+            scenario.run(SECOND);
+            host.cut_off(&scenario);
+            scenario.run(TTL * 3);
+            let error = result.lock().take().expect("the loop has not ended").unwrap_err();
+            assert!(error.is_transient(), "{host:?}, {before:?}: {error}");
+        }
+    }
+}
+
+/// REC-74
+#[test]
+fn after_a_late_renewal_only_work_that_has_seen_the_warning_runs_again() {
+    for checks_stop in [false, true] {
+        let scenario = Scenario::of(builder(7));
+        let cluster = scenario.cluster.clone();
+        let ttl = TTL * 10;
+        let hold = Host::Follower.store(&scenario).lock("l").hold(async move |guard| {
+            cluster.clock().sleep(ttl).await;
+            Ok::<_, Error>(checks_stop && guard.is_stopping())
+        });
+        let handle = hold.handle();
+        let result = scenario.start(hold.ttl(ttl));
+        scenario.run(SECOND);
+        Host::Follower.cut_off(&scenario);
+        scenario.run(ttl - ttl / 8);
+        scenario.cluster.heal();
+        scenario.run(ttl * 2);
+
+        assert!(matches!(*result.lock(), Some(Ok(Some(false)))), "{checks_stop}");
+        let status = handle.status();
+        assert_eq!((status.gains, status.errors), (if checks_stop { 2 } else { 1 }, 0));
+    }
+}
+
+/// REC-70
+#[test]
+fn work_that_has_released_its_role_ends_with_its_node() {
+    for outage in [Duration::ZERO, TTL * 2] {
+        let scenario = Scenario::of(builder(7));
+        let hold = Host::Follower.store(&scenario).lock("l").hold(async |guard| {
+            guard.release().await?;
+            pending::<Result<()>>().await
+        });
+        let result = scenario.start(hold);
+        scenario.run(SECOND);
+        Host::Follower.cut_off(&scenario);
+        scenario.run(outage);
+        scenario.cluster.heal();
+        let name = scenario.others[0].clone();
+        scenario.wait(scenario.cluster.clone().close(name, CLOSE_TIMEOUT)).unwrap();
+        scenario.run(SECOND);
+        let error = result.lock().take().expect("the loop has not ended").unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Closed, "{outage:?}");
+    }
+}
+
 /// REC-92: The key is deleted just before the release, so only the response shows the loss.
 #[test]
 fn a_release_that_finds_no_key_counts_as_a_loss() {

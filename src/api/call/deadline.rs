@@ -17,7 +17,8 @@ use crate::base::ids::Revision;
 use crate::base::sync::Mutex;
 use crate::base::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
-use crate::requests::{ConnectionState, Request, Submission, SubmitMode};
+use crate::requests::ConnectionState::{Reconnecting, Refused};
+use crate::requests::{Request, Submission, SubmitMode};
 
 /// Describes the callers that a call has waited for.
 pub(super) type Obstacle = Box<dyn Fn(Option<Revision>) -> String + Send + Sync>;
@@ -36,20 +37,19 @@ pub(super) struct CallTimeout {
 impl CallTimeout {
     pub(super) fn error(&self) -> Error {
         let text = format!("the deadline passed before {}", self.goal);
+        let state = self.store.connection_state();
+        if let Reconnecting { reason, .. } | Refused { reason, .. } = state {
+            let text = format!("{text}: there is no contact with a quorum: {reason}");
+            return Error::new(ErrorKind::Timeout, text);
+        }
         let Some(obstacle) = &self.obstacle else { return Error::new(ErrorKind::Timeout, text) };
         let token = *self.queued_token.lock();
         let obstacle = obstacle(token);
-        let cause = match self.store.connection_state() {
-            ConnectionState::Connected if token.is_some() => {
-                return Error::contended(format!("{text}: {obstacle}"));
-            }
-            ConnectionState::Connected => describe_lag(&self.store, Duration::ZERO)
-                .unwrap_or_else(|| format!("the cluster has not responded in time; {obstacle}")),
-            ConnectionState::Reconnecting { reason, .. }
-            | ConnectionState::Refused { reason, .. } => {
-                format!("there is no contact with a quorum: {reason}")
-            }
-        };
+        if token.is_some() {
+            return Error::contended(format!("{text}: {obstacle}"));
+        }
+        let cause = describe_lag(&self.store, Duration::ZERO)
+            .unwrap_or_else(|| format!("the cluster has not responded in time; {obstacle}"));
         Error::new(ErrorKind::Timeout, format!("{text}: {cause}"))
     }
 }

@@ -16,8 +16,8 @@ use crate::error::{ErrorKind, Result};
 use crate::mvcc::MvccReader;
 use crate::mvcc::watch::WatchSource;
 use crate::requests::{
-    Backend, BackendInfo, CallerState, ConnectionState, Limits, LocalData, MAX_NAMED_LEASES,
-    Scheduler, Submission, SubmitMode,
+    Backend, BackendInfo, CallerState, Limits, LocalData, MAX_NAMED_LEASES, Scheduler, Submission,
+    SubmitMode,
 };
 use crate::state_machine::QueueSummary;
 
@@ -86,16 +86,6 @@ impl Backend for NodeShared {
 
     fn check_open(&self) -> Result<()> {
         if self.has_ended() { Err(self.shutdown_error()) } else { Ok(()) }
-    }
-
-    fn connection_state(&self) -> ConnectionState {
-        // Check the flag first, so that a connected node does not take the driver lock.
-        if !self.is_connected.load(Ordering::Acquire)
-            && let Some((since, reason)) = self.with_core(Core::outage)
-        {
-            return ConnectionState::Reconnecting { since: self.clock.system_time(since), reason };
-        }
-        ConnectionState::Connected
     }
 }
 
@@ -188,6 +178,11 @@ impl LocalData for NodeShared {
         // older, never newer.
         let as_of = self.current_as_of.load(Ordering::Acquire);
         as_of > 0 && self.clock.now().since(Instant::from_nanos(as_of)) <= age
+    }
+
+    fn outage(&self) -> Option<(Instant, String)> {
+        // Check the flag first, so that a connected node does not take the driver lock.
+        if self.is_connected.load(Ordering::Acquire) { None } else { self.with_core(Core::outage) }
     }
 
     fn is_in_full_minority(&self) -> bool {

@@ -86,7 +86,10 @@ pub trait Backend: Scheduler {
 
     /// Returns whether the backend is in contact with its cluster, and so sees new writes.
     fn connection_state(&self) -> ConnectionState {
-        ConnectionState::Connected
+        let Some((since, reason)) = self.local().and_then(LocalData::outage) else {
+            return ConnectionState::Connected;
+        };
+        ConnectionState::Reconnecting { since: self.system_time(since), reason }
     }
 }
 
@@ -192,6 +195,9 @@ pub trait LocalData {
     /// This includes writes that other members acknowledged, because a quorum has confirmed how
     /// recent the state is. `age` is measured with this node's clock.
     fn is_current_within(&self, age: Duration) -> bool;
+
+    /// Returns when this member stopped receiving new writes, and why. `None` if it receives them.
+    fn outage(&self) -> Option<(Instant, String)>;
 
     /// Returns whether this member refuses data for which the disks of a quorum have room.
     fn is_in_full_minority(&self) -> bool;

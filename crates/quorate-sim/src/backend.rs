@@ -40,6 +40,9 @@ pub(super) trait Runtime: Send + Sync {
         max_holders: usize,
     ) -> Option<QueueSummary>;
 
+    /// Returns the outage of a member. Returns `None` if the member is down or the world is locked.
+    fn outage(&self, position: usize) -> Option<(Instant, String)>;
+
     /// Returns whether the simulation is running, which means that the caller is a simulated task.
     fn is_running(&self) -> bool;
 
@@ -295,6 +298,10 @@ impl LocalData for SimBackend {
         let as_of = self.current_as_of.load(Ordering::Relaxed);
         let now = self.local_now(&*runtime);
         as_of > 0 && now.since(Instant::from_nanos(as_of)) <= age
+    }
+
+    fn outage(&self) -> Option<(Instant, String)> {
+        self.runtime.upgrade()?.outage(self.position)
     }
 
     fn is_in_full_minority(&self) -> bool {

@@ -128,6 +128,10 @@ impl Runtime for Simulation {
         Some(core.machine().queue_summary(directory, max_holders))
     }
 
+    fn outage(&self, position: usize) -> Option<(Instant, String)> {
+        self.world.try_lock()?.machines[position].core()?.outage()
+    }
+
     fn is_running(&self) -> bool {
         self.running.load(Ordering::Relaxed)
     }

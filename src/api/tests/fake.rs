@@ -684,6 +684,10 @@ impl LocalData for FakeNode {
         self.state.lock().staleness.is_some_and(|known| known <= age)
     }
 
+    fn outage(&self) -> Option<(Instant, String)> {
+        None
+    }
+
     fn is_in_full_minority(&self) -> bool {
         false
     }

@@ -264,10 +264,7 @@ fn a_timeout_says_whether_the_lock_was_busy() {
             assert!(!time_out(name, SECOND * 2).is_contended(), "{host:?} {kind:?} {name}");
         }
         let error = queued.lock().take().unwrap().unwrap_err();
-        // A simulated member has no `connection_state`, so `tests/api/locks.rs` covers members.
-        if matches!(host, Host::Client) {
-            assert!(!error.is_contended() && error.to_string().contains("quorum"), "{error}");
-        }
+        assert!(!error.is_contended() && error.to_string().contains("quorum"), "{error}");
     });
 }
 

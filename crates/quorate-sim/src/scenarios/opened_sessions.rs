@@ -49,24 +49,25 @@ fn after_an_outage_candidates_participants_and_claims_continue() {
     }
 }
 
-/// The host is a client, because a simulated member has no `connection_state`.
 #[test]
 fn the_timeout_of_a_wait_says_whether_there_is_a_quorum() {
-    let scenario = Scenario::of(builder(7));
-    let store = Host::Client.store(&scenario);
-    for is_cut_off in [false, true] {
-        let claim = scenario.start(store.queue("empty").claim().timeout(TTL));
-        let participant = scenario.start(store.double_barrier("d", 2).enter().timeout(TTL));
-        scenario.run(SECOND);
-        if is_cut_off {
-            Host::Client.cut_off(&scenario);
-        }
-        scenario.run(TTL);
-        let claim_error = claim.lock().take().unwrap().unwrap_err();
-        let participant_error = participant.lock().take().unwrap().unwrap_err();
-        for error in [claim_error, participant_error] {
-            let names_outage = error.to_string().contains("no contact with a quorum");
-            assert_eq!(names_outage, is_cut_off, "{error}");
+    for host in HOSTS {
+        let scenario = Scenario::of(builder(7));
+        let store = host.store(&scenario);
+        for is_cut_off in [false, true] {
+            let claim = scenario.start(store.queue("empty").claim().timeout(TTL));
+            let participant = scenario.start(store.double_barrier("d", 2).enter().timeout(TTL));
+            scenario.run(SECOND);
+            if is_cut_off {
+                host.cut_off(&scenario);
+            }
+            scenario.run(TTL);
+            let claim_error = claim.lock().take().unwrap().unwrap_err();
+            let participant_error = participant.lock().take().unwrap().unwrap_err();
+            for error in [claim_error, participant_error] {
+                let names_outage = error.to_string().contains("no contact with a quorum");
+                assert_eq!(names_outage, is_cut_off, "{host:?}: {error}");
+            }
         }
     }
 }

@@ -116,7 +116,8 @@ impl RoleHandle {
     ///
     /// The work is stopped in the same way as by [`until`](super::RoleLoop::until). If the work
     /// then returns `Ok`, the loop continues. Processes that are already waiting for the role get
-    /// it first. The call returns immediately, and has no effect if the role is not held.
+    /// it first. The call returns immediately, and has no effect if the role is not held, for
+    /// example because the work has released it.
     pub fn resign(&self) {
         let state = self.control.state.lock();
         if state.held.as_ref().is_none_or(HeldRole::is_released) {

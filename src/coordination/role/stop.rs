@@ -21,7 +21,8 @@ pub(in crate::coordination) struct StopSignal(Arc<StopState>);
 
 #[derive(Debug, Default)]
 struct StopState {
-    /// The first cause for which the work was asked to stop.
+    /// The first cause for which the work was asked to stop. Any other cause replaces an expiry,
+    /// because a late renewal can still prevent that.
     cause: Mutex<Option<StopCause>>,
     asked: Latch,
     /// Whether the work has found out that it was asked to stop.
@@ -64,15 +65,19 @@ impl StopSignal {
     }
 
     fn ask(&self, cause: StopCause) {
-        self.0.cause.lock().get_or_insert(cause);
+        let mut recorded = self.0.cause.lock();
+        if matches!(*recorded, None | Some(StopCause::Expiry)) {
+            *recorded = Some(cause);
+        }
+        drop(recorded);
         self.0.asked.set();
     }
 
     /// Asks the work to stop shortly before the session expires, so that it can clean up.
     ///
     /// The grace period does not start then, because a short one would drop the work while it may
-    /// still run. It starts at the deadline, in case a late renewal has saved the session. Nothing
-    /// happens unless the work still `needs_session` at the time of the warning.
+    /// still run. It starts at the deadline, in case a late renewal has saved the session. Each of
+    /// the two steps happens only if the work still `needs_session`.
     pub(in crate::coordination) fn before_expiry(
         &self,
         store: &Store,
@@ -90,7 +95,9 @@ impl StopSignal {
             if !session_ref.is_lost() && needs_session() {
                 signal.ask(StopCause::Expiry);
                 pause(&timers, until_deadline).await?;
-                signal.raise(StopCause::Expiry);
+                if needs_session() {
+                    signal.raise(StopCause::Expiry);
+                }
             }
             Ok::<_, Error>(())
         };

@@ -29,6 +29,9 @@ use crate::error::{Error, ErrorKind, Result};
 /// scheduling delays would count as stalls.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// How often a loop without a session checks whether the release by its work has failed.
+const RELEASE_CHECK_PAUSE: Duration = Duration::from_secs(1);
+
 /// One pass of the loop: a session with which a role is acquired and held.
 pub(in crate::coordination) struct Tenure {
     /// A handle that does not keep the session open.
@@ -259,14 +262,17 @@ where
     end.flatten().unwrap_or_else(|error| TenureEnd::Failed(error.into()))
 }
 
-/// Waits until the session is lost. If the work has released its role by then, waits until the
-/// backend ends instead, because dropping that work would repeat what it has committed.
+/// Waits until the session is lost. For work that has released its role, waits until the backend
+/// ends instead, because dropping that work would repeat what it has committed.
 fn session_lost<'a>(control: &'a RoleControl, session_ref: &'a SessionRef) -> BoxFuture<'a, Error> {
     // The box keeps the code out of the host's crate.
     Box::pin(async move {
         let Err(lost) = session_ref.run(pending::<Result<Infallible>>()).await;
-        if lost.kind() == ErrorKind::Lost && control.has_work_released() {
-            return pause(&control.store, Duration::MAX).await.err().unwrap_or(lost);
+        // Check repeatedly, because a pending release can still find that the role was lost.
+        while lost.kind() == ErrorKind::Lost && control.has_work_released() {
+            if let Err(ended) = pause(&control.store, RELEASE_CHECK_PAUSE).await {
+                return ended;
+            }
         }
         lost
     })

@@ -258,6 +258,8 @@ fn work_that_has_released_its_role_outlasts_its_session() {
         let lead = store.election("e").lead("", async move |leadership| {
             leadership.resign().await?;
             cluster.clock().sleep(TTL * 3).await;
+            // This check would see a request to stop, which would discard the result.
+            assert!(leadership.is_stopping());
             Ok::<_, Error>(())
         });
         let handles = [hold.handle(), lead.handle()];
@@ -300,16 +302,32 @@ fn work_that_has_released_its_role_returns_the_error_of_an_outage() {
     }
 }
 
-/// REC-74
+/// What happens between a late renewal and the end of the work.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum LateStep {
+    Nothing,
+    Release,
+    CheckStop,
+    Resign,
+}
+
+/// REC-61, REC-74
 #[test]
-fn after_a_late_renewal_only_work_that_has_seen_the_warning_runs_again() {
-    for checks_stop in [false, true] {
+fn after_a_late_renewal_only_work_that_was_stopped_runs_again() {
+    use LateStep::{CheckStop, Nothing, Release, Resign};
+
+    for (step, runs) in [(Nothing, 1), (Release, 1), (CheckStop, 2), (Resign, 2)] {
         let scenario = Scenario::of(builder(7));
         let cluster = scenario.cluster.clone();
         let ttl = TTL * 10;
         let hold = Host::Follower.store(&scenario).lock("l").hold(async move |guard| {
-            cluster.clock().sleep(ttl).await;
-            Ok::<_, Error>(checks_stop && guard.is_stopping())
+            cluster.clock().sleep(ttl - SECOND * 5).await;
+            let has_seen_stop = step == CheckStop && guard.is_stopping();
+            if step == Release {
+                guard.release().await?;
+                cluster.clock().sleep(ttl / 2).await;
+            }
+            Ok::<_, Error>(has_seen_stop)
         });
         let handle = hold.handle();
         let result = scenario.start(hold.ttl(ttl));
@@ -317,12 +335,37 @@ fn after_a_late_renewal_only_work_that_has_seen_the_warning_runs_again() {
         Host::Follower.cut_off(&scenario);
         scenario.run(ttl - ttl / 8);
         scenario.cluster.heal();
+        scenario.run(SECOND * 4);
+        if step == Resign {
+            handle.resign();
+        }
         scenario.run(ttl * 2);
 
-        assert!(matches!(*result.lock(), Some(Ok(Some(false)))), "{checks_stop}");
+        assert!(matches!(*result.lock(), Some(Ok(Some(false)))), "{step:?}");
         let status = handle.status();
-        assert_eq!((status.gains, status.errors), (if checks_stop { 2 } else { 1 }, 0));
+        assert_eq!((status.gains, status.errors), (runs, 0), "{step:?}");
     }
+}
+
+/// REC-44: The session expires while the release is pending, and the work ignores the result.
+#[test]
+fn work_is_dropped_after_a_release_that_was_too_late() {
+    let scenario = Scenario::of(builder(7));
+    let cluster = scenario.cluster.clone();
+    let hold = Host::Follower.store(&scenario).lock("l").hold(async move |guard| {
+        cluster.clock().sleep(SECOND * 2).await;
+        guard.release().timeout(TTL * 10).await?;
+        pending::<Result<()>>().await
+    });
+    let handle = hold.handle();
+    scenario.start(hold);
+    scenario.run(SECOND);
+    Host::Follower.cut_off(&scenario);
+    scenario.run(TTL * 2);
+    assert_eq!(handle.status().errors, 0);
+    scenario.cluster.heal();
+    scenario.run(TTL * 2);
+    assert_eq!(handle.status().gains, 2);
 }
 
 /// REC-70

@@ -98,8 +98,8 @@ impl Leadership {
     ///
     /// The leadership is lost as soon as the call starts, even if it fails. After a successful
     /// call, further ones have no effect and return `false`. If the work of
-    /// [`lead`](super::Election::lead) then returns `Ok`, its loop ends. To campaign again, use
-    /// [`RoleHandle::resign`](crate::role::RoleHandle::resign) instead.
+    /// [`lead`](super::Election::lead) then returns `Ok`, its loop ends, unless the work was asked
+    /// to stop. To campaign again, use [`RoleHandle::resign`](crate::role::RoleHandle::resign).
     ///
     /// # Errors
     ///

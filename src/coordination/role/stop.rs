@@ -105,6 +105,7 @@ impl StopSignal {
         BackgroundTask::spawn(store, warn.map(drop))
     }
 
+    /// Returns whether the work is asked to stop. If so, the signal counts as noticed.
     pub(in crate::coordination) fn is_raised(&self) -> bool {
         let is_raised = self.0.asked.is_set();
         if is_raised {
@@ -123,7 +124,7 @@ impl StopSignal {
         *self.0.cause.lock()
     }
 
-    /// Waits until the work is asked to stop.
+    /// Waits until the work is asked to stop. The signal then counts as noticed.
     pub(in crate::coordination) async fn raised(&self) {
         self.0.asked.wait().await;
         self.0.is_noticed.store(true, Ordering::SeqCst);

@@ -11,7 +11,6 @@ use crate::api::{
     CreatedEntry, Fence, KeyAge, KeyDeletion, Op, ReleaseTxn, SessionHold, SessionRef, Store,
     TxnResponse, WaiterKey,
 };
-use crate::base::ids::Revision;
 use crate::base::sync::Mutex;
 use crate::base::sync::atomic::{AtomicBool, Ordering};
 use crate::error::{ErrorKind, Result};
@@ -42,16 +41,6 @@ struct LeavingEntry {
 }
 
 impl WaitQueueEntry {
-    /// Creates the entry for an existing key. If this fails, the key is not deleted.
-    pub(in crate::coordination) fn new(
-        store: &Store,
-        session_ref: SessionRef,
-        key: Bytes,
-        create_revision: Revision,
-    ) -> Result<Self> {
-        Fence::new(store, session_ref, key, create_revision).map(Self::from_fence)
-    }
-
     /// Creates the entry for a key that the caller has just created. A failure deletes the key.
     pub(super) fn created(
         store: &Store,
@@ -60,10 +49,11 @@ impl WaitQueueEntry {
         CreatedEntry { token, is_alone, waiter_key }: CreatedEntry,
     ) -> Result<Self> {
         let lease = session_ref.lease();
-        let entry = Self::new(store, session_ref, key.clone(), token).inspect_err(|_| {
+        let fence = Fence::new(store, session_ref, key.clone(), token).inspect_err(|_| {
             KeyDeletion::new(store, key, lease, KeyAge::CreatedAt(token)).run_in_background();
         })?;
-        Ok(Self { waiter_key: Mutex::new((!is_alone).then_some(waiter_key)), ..entry })
+        let waiter_key = Mutex::new((!is_alone).then_some(waiter_key));
+        Ok(Self { waiter_key, ..Self::from_fence(fence) })
     }
 
     pub(in crate::coordination) fn from_fence(fence: Fence) -> Self {

@@ -316,12 +316,7 @@ impl Session {
     /// The session ends when its deadline passes, when the node learns that the lease is gone, or
     /// when the node ends. A client learns of a revocation by others at its next renewal.
     pub fn lost(&self) -> Notice {
-        let session_ref = self.session_ref.clone();
-        Notice::new(&self.session_ref.store, async move {
-            // `pending` never completes, so `run` returns only when the session ends. Its error is
-            // expected.
-            let _ = session_ref.run(pending::<Result<()>>()).await;
-        })
+        self.session_ref.lost()
     }
 
     /// Stops the renewals and leaves the lease to expire.
@@ -373,14 +368,9 @@ impl Session {
         &self.session_ref.managed_lease
     }
 
-    /// Returns a second handle to a session. Dropping this handle does not end the session.
-    pub(crate) fn without_hold(session_ref: &SessionRef) -> Self {
-        Self { session_ref: session_ref.clone(), _hold: None, fence: None }
-    }
-
-    /// Returns a handle [without a hold](Self::without_hold) to the session of a leader's key.
+    /// Returns a handle to the session of a leader's key. Dropping it does not end the session.
     pub(crate) fn of_fence(fence: &Arc<Fence>) -> Self {
-        Self { fence: Some(Arc::clone(fence)), ..Self::without_hold(&fence.session_ref) }
+        Self { session_ref: fence.session_ref.clone(), _hold: None, fence: Some(Arc::clone(fence)) }
     }
 
     pub(crate) fn session_ref(&self) -> &SessionRef {
@@ -406,12 +396,6 @@ pub(crate) struct SessionRef {
 }
 
 impl SessionRef {
-    /// Returns a reference to `session`, if it is [usable](Self::check_usable_by) by `store`.
-    pub(crate) fn new(store: &Store, session: &Session) -> Result<Self> {
-        session.session_ref.check_usable_by(store)?;
-        Ok(session.session_ref.clone())
-    }
-
     /// Fails if `store` cannot attach keys to the lease, because it has another backend or scope.
     pub(crate) fn check_usable_by(&self, store: &Store) -> Result<()> {
         if !store.shares_backend_with(&self.store) {
@@ -511,6 +495,15 @@ impl SessionRef {
         self.managed_lease.has_ended(self.store.now())
     }
 
+    pub(crate) fn lost(&self) -> Notice {
+        let session_ref = self.clone();
+        Notice::new(&self.store, async move {
+            // `pending` never completes, so `run` returns only when the session ends. Its error is
+            // expected.
+            let _ = session_ref.run(pending::<Result<()>>()).await;
+        })
+    }
+
     /// Returns how long the session still lasts if it is not renewed.
     pub(crate) fn remaining(&self) -> Duration {
         let lease = &self.managed_lease;
@@ -564,11 +557,11 @@ impl SessionRef {
 
 /// Returns the lease of a session. Fails if the session has ended or cannot be used with `store`.
 pub(crate) fn session_lease(store: &Store, session: &Session) -> Result<LeaseId> {
-    let session_ref = SessionRef::new(store, session)?;
-    if session_ref.is_lost() {
+    session.session_ref.check_usable_by(store)?;
+    if session.is_lost() {
         return Err(ended_session_error());
     }
-    Ok(session_ref.managed_lease.lease())
+    Ok(session.lease())
 }
 
 /// Converts a "lease not found" error into a "session has ended" error.

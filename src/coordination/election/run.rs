@@ -85,7 +85,7 @@ impl Election {
         work: impl AsyncFnOnce(Leadership) -> Result<(), E>,
     ) -> Result<(), TenureError<E>> {
         let queue = WaitQueue::new(&self.store, &self.name)?;
-        let mut guard = self.win_tenure(&queue, tenure.session.session_ref(), value).await?;
+        let mut guard = self.win_tenure(&queue, &tenure.session_ref, value).await?;
         guard.set_stop(&tenure.stop);
         let leadership = Leadership::new(guard, queue.clone(), self.priority);
         // This check asks the work to stop. It runs in the background, because the work may block

@@ -83,7 +83,7 @@ impl JoinLoop {
         let value = self.value.latest();
         let options = EnterOptions { value: value.clone(), ..EnterOptions::default() };
         let directory = self.group.name.directory()?;
-        let call = register(&self.group.store, &tenure.session, &directory, &self.name, options)?;
+        let call = register(&self.group.store, &tenure, &directory, &self.name, options)?;
         let guard = Arc::new(call.await?);
         self.replace_registration(Some(Arc::clone(&guard)));
         tenure.begin(Some(&*guard));

@@ -21,7 +21,7 @@ pub use self::list::{GroupMembers, GroupMembersIter};
 use super::guard::LockGuard;
 use super::mirror::{Directory, DirectoryMirror, DirectoryView};
 use super::name::ObjectName;
-use super::role::{RoleLoop, TenureError, keep_role};
+use super::role::{RoleLoop, Tenure, TenureError, keep_role};
 use super::wait_queue::{EnterOptions, WaitQueue, is_entry_of_any_wait_queue, is_wait_queue_entry};
 use crate::api::call::Call;
 use crate::api::retry::LoopMonitor;
@@ -29,8 +29,7 @@ use crate::api::watch::{
     Next, Pull, PullResult, RangeContents, WatchEnd, WatchEndState, WatchIter, impl_stream,
 };
 use crate::api::{
-    KeyRange, KeyValue, ReservedKind, Session, SessionRef, Store, decode_text, escape_name,
-    unescape_name,
+    KeyRange, KeyValue, ReservedKind, Store, decode_text, escape_name, unescape_name,
 };
 use crate::base::ids::Revision;
 use crate::error::{Error, Result};
@@ -147,10 +146,10 @@ impl Group {
     }
 }
 
-/// Creates a call that registers `name` in a directory.
+/// Creates a call that registers `name` in a directory, with the session of `tenure`.
 pub(super) fn register(
     store: &Store,
-    session: &Session,
+    tenure: &Tenure,
     directory: &[u8],
     name: &str,
     options: EnterOptions,
@@ -160,7 +159,7 @@ pub(super) fn register(
     }
     let directory = subdirectory(directory, name);
     let queue = WaitQueue { store: store.clone(), directory };
-    let session_ref = SessionRef::new(store, session)?;
+    let session_ref = tenure.session_ref.clone();
     Ok(Call::new(store, async move |context| {
         queue.enter(&session_ref, &options, &context.for_retries()).await
     }))

@@ -125,7 +125,7 @@ impl Lock {
         tenure: Tenure,
         work: impl AsyncFnOnce(LockGuard) -> Result<T, E>,
     ) -> Result<Option<T>, TenureError<E>> {
-        let guard = self.acquire_tenure(tenure.session.session_ref()).await?;
+        let guard = self.acquire_tenure(&tenure.session_ref).await?;
         tenure.run_work(&guard, |guard| work(guard)).await.map(Some)
     }
 

@@ -21,7 +21,7 @@ use super::job::{HeldClaim, Job};
 use super::registration::register;
 use super::supply::{JobSupply, PendingAck};
 use crate::api::call::CallContext;
-use crate::api::{ReservedKind, SessionRef, run_fenced};
+use crate::api::{ReservedKind, run_fenced};
 use crate::base::sync::Mutex;
 use crate::base::waker_set::WakerSlot;
 use crate::coordination::name::ObjectName;
@@ -198,14 +198,14 @@ impl<T: ?Sized> Worker<T> {
             return Err(Error::invalid(text));
         }
         let context = CallContext::new(queue.store.clone()).for_retries();
-        let session_ref = SessionRef::new(&queue.store, &tenure.session)?;
+        let session_ref = tenure.session_ref.clone();
         let log = Some(Arc::clone(failure_log));
         let consumer = Consumer::new(context, queue.directory()?, session_ref, claims, log)?;
 
         tenure.begin(None);
         let _warning = tenure.stop_before_expiry();
         let upkeep = async {
-            let registration = register(queue.untyped(), tenure.session.lease(), concurrency);
+            let registration = register(queue.untyped(), tenure.session_ref.lease(), concurrency);
             let summaries = failure_log.summarize(&queue.store);
             // The worker meets every lasting error of these in its own calls too.
             let _ = future::join3(registration, summaries, self.start_threads()).await;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::{RoleLog, RoleOptions, StopCause, StopSignal};
 use crate::api::call::{Notice, PollMonitor};
 use crate::api::retry::{LoopErrors, LoopMonitor};
-use crate::api::{Session, Store};
+use crate::api::{SessionRef, Store};
 use crate::base::ids::Revision;
 use crate::base::sync::Mutex;
 use crate::base::time::Instant;
@@ -170,7 +170,7 @@ struct RoleState {
 /// A role that the loop has gained, and has not released yet. It may be lost already.
 #[derive(Clone)]
 pub(super) struct HeldRole {
-    pub(super) session: Session,
+    pub(super) session_ref: SessionRef,
     /// The key that represents the role. `None` if the role has no key and lasts as long as the
     /// session.
     pub(super) entry: Option<Arc<WaitQueueEntry>>,
@@ -188,11 +188,11 @@ impl HeldRole {
     }
 
     fn is_lost(&self) -> bool {
-        self.entry.as_ref().map_or_else(|| self.session.is_lost(), |entry| entry.is_lost())
+        self.entry.as_ref().map_or_else(|| self.session_ref.is_lost(), |entry| entry.is_lost())
     }
 
     fn lost(&self) -> Notice {
-        self.entry.as_ref().map_or_else(|| self.session.lost(), |entry| entry.lost())
+        self.entry.as_ref().map_or_else(|| self.session_ref.lost(), |entry| entry.lost())
     }
 }
 

@@ -34,8 +34,7 @@ const RELEASE_CHECK_PAUSE: Duration = Duration::from_secs(1);
 
 /// One pass of the loop: a session with which a role is acquired and held.
 pub(in crate::coordination) struct Tenure {
-    /// A handle that does not keep the session open.
-    pub(in crate::coordination) session: Session,
+    pub(in crate::coordination) session_ref: SessionRef,
     /// Raised when the work must finish.
     pub(in crate::coordination) stop: StopSignal,
     pub(in crate::coordination) grace: Duration,
@@ -62,9 +61,9 @@ impl Tenure {
     /// lasts.
     pub(in crate::coordination) fn begin(&self, guard: Option<&LockGuard>) {
         let entry = guard.map(|guard| Arc::clone(guard.entry()));
-        let session = self.session.clone();
+        let session_ref = self.session_ref.clone();
         let since = self.control.store.now();
-        self.control.begin_role(HeldRole { session, entry, since, log: self.log.clone() });
+        self.control.begin_role(HeldRole { session_ref, entry, since, log: self.log.clone() });
     }
 
     /// Begins the role of `guard`, and runs `work` with a guard of its own while the role is held.
@@ -87,7 +86,7 @@ impl Tenure {
     pub(in crate::coordination) fn stop_before_expiry(&self) -> BackgroundTask {
         let control = Arc::clone(&self.control);
         let needs_session = move || !control.has_work_released();
-        self.stop.before_expiry(&self.control.store, self.session.session_ref(), needs_session)
+        self.stop.before_expiry(&self.control.store, &self.session_ref, needs_session)
     }
 
     /// Returns the promise for one run of the work, if the loop has a timeout for progress.
@@ -167,7 +166,7 @@ where
             Ok(session) => {
                 retry.clear_obstacle();
                 let tenure = Tenure {
-                    session: Session::without_hold(session.session_ref()),
+                    session_ref: session.session_ref().clone(),
                     stop,
                     grace: options.grace,
                     log: log.clone(),
@@ -233,7 +232,7 @@ where
     F: Future<Output = Result<T, TenureError<E>>>,
 {
     let control = Arc::clone(&tenure.control);
-    let session_ref = tenure.session.session_ref().clone();
+    let session_ref = tenure.session_ref.clone();
     let watchdog = Arc::clone(&tenure.watchdog);
     let stop = tenure.stop.clone();
     let log = tenure.log.clone();

@@ -172,8 +172,7 @@ impl ShardWorker {
         // worker is registered.
         let options =
             EnterOptions { suffix: format!("-{}", keys.count), ..EnterOptions::default() };
-        let registration =
-            register(&store, &tenure.session, &keys.workers, &name, options)?.await?;
+        let registration = register(&store, tenure, &keys.workers, &name, options)?.await?;
 
         let monitor = Arc::clone(tenure.monitor());
         let context = CallContext::new(store.clone()).for_retries();
@@ -191,7 +190,7 @@ impl ShardWorker {
         }
 
         Ok(Self {
-            session_ref: SessionRef::new(&store, &tenure.session)?,
+            session_ref: tenure.session_ref.clone(),
             slots: (0..keys.count).map(|_| None).collect(),
             store,
             keys,

@@ -196,12 +196,14 @@ fn the_time_between_outages_counts() {
     for (scenario, plan) in cases(2, &[8]).filter(|(_, plan)| keeps_running(plan)) {
         scenario.lease_with_key(TTL, "k", "");
         scenario.run_outage(plan);
+        // The first 2.5 seconds of an outage can count, so the lease must have more than that left.
+        let pause = Duration::from_millis(1500);
         for _ in 0..2 {
-            scenario.run(SECOND * 2);
+            scenario.run(pause);
             scenario.run_outage(plan);
         }
         let left = scenario.time_until_leases_end();
-        assert!((SECOND..SECOND * 3).contains(&left), "{plan:?}: {left:?}");
+        assert!(left.abs_diff(GRACE - pause * 2) < MARGIN, "{plan:?}: {left:?}");
     }
 }
 

@@ -51,14 +51,22 @@ fn a_member_without_a_budget_joins_under_writes() {
 }
 
 /// Lets a follower return with an empty disk. Returns the highest memory of any member in MiB.
+///
+/// A member catches up only if it is twice as fast as the writes (CFG-60). So a slow machine gets
+/// less than `mb_per_second`: half the rate at which it has filled the store.
 fn join_under_load(budget: Option<u64>, data_mb: u64, mb_per_second: u64, megabits: u64) -> u64 {
     let mut cluster = ShapedCluster::bootstrap(budget);
     let [leader, joiner, _] = cluster.leader_first();
+    let fill_start = Instant::now();
     cluster.ask(leader, &format!("fill {}", data_mb * 1_000_000));
+    let fill_rate = data_mb * 1_000_000 / fill_start.elapsed().as_secs().max(1);
+    let write_rate = (mb_per_second * 1_000_000).min(fill_rate / 2);
+    println!("{data_mb} MB: filled at {fill_rate} bytes/s, writing {write_rate} bytes/s");
+
     cluster.processes.kill(joiner);
     cluster.processes.wipe(joiner);
     cluster.ports[joiner].link.limit(megabits);
-    cluster.ask(leader, &format!("write {}", mb_per_second * 1_000_000));
+    cluster.ask(leader, &format!("write {write_rate}"));
 
     let start = Instant::now();
     cluster.processes.restart(joiner);

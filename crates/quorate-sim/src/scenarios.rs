@@ -30,6 +30,7 @@ mod schedules;
 mod shards;
 mod slow_locks;
 mod stops;
+mod transfers;
 mod workers;
 
 use std::pin::Pin;

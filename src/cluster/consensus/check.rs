@@ -304,7 +304,7 @@ pub fn is_valid_offer(term: Term, metadata: &SnapshotMetadata) -> bool {
     numbers.iter().all(|number| *number < COUNTER_LIMIT) && conf::validate(&metadata.conf).is_ok()
 }
 
-fn is_response(kind: MessageType) -> bool {
+pub(super) fn is_response(kind: MessageType) -> bool {
     matches!(
         kind,
         MessageType::MsgAppendResponse

@@ -83,7 +83,7 @@ use raft::eraftpb::{self, MessageType};
 use raft::{ProgressState, RawNode, SnapshotStatus, StateRole};
 
 use self::append_windows::AppendWindows;
-use self::check::MessageChecker;
+use self::check::{MessageChecker, is_response};
 pub use self::check::{StepError, is_valid_offer};
 use self::election_timeout::{CampaignCounter, election_timeout};
 pub use self::log::EntryBlocks;
@@ -99,6 +99,7 @@ use super::io::LogWrite;
 use crate::base::entry::{ConfState, Entry, HardState, SnapshotMetadata};
 use crate::base::ids::{Index, NodeId, Term};
 use crate::base::time::timeouts;
+use crate::base::vec_map::VecMap;
 use crate::error::{Error, ErrorKind};
 
 /// The maximum number of entries by which the target of a leadership transfer may lag behind. The
@@ -225,6 +226,10 @@ pub struct Consensus {
     is_disk_overdue: bool,
     /// The remaining ticks for which this member leaves an election to the other voters.
     give_way_ticks: usize,
+    /// The remaining ticks for which each member counts as reachable after its last response.
+    ///
+    /// The `raft` crate has a flag for this, but clears it at each election and quorum check.
+    reachable_ticks: VecMap<u64, usize>,
     /// The content of the last [`ConsensusEffect::RoleChanged`].
     reported_role: RoleInfo,
     effects: VecDeque<ConsensusEffect>,
@@ -256,6 +261,7 @@ impl Consensus {
             delivered: base_index,
             is_disk_overdue: false,
             give_way_ticks: 0,
+            reachable_ticks: VecMap::new(),
             reported_role: RoleInfo {
                 role: ConsensusRole::Follower,
                 term: hard_state.term,
@@ -268,6 +274,11 @@ impl Consensus {
 
     /// Advances time by one tick.
     pub fn tick(&mut self) {
+        self.reachable_ticks.retain(|_, ticks| {
+            *ticks -= 1;
+            *ticks > 0
+        });
+
         let raft = &self.raw_node.raft;
         let term = raft.term;
         let leads = raft.state == StateRole::Leader;
@@ -338,6 +349,9 @@ impl Consensus {
         };
         checks.check(&message)?;
         if !checks.is_outdated(&message) && !checks.is_forked_candidate(&message) {
+            if is_response(message.msg_type) {
+                self.reachable_ticks.insert(message.from, self.election_ticks);
+            }
             self.append_windows.before_step(&mut self.raw_node.raft, &message);
             let stepped = self.raw_node.step(message);
             self.append_windows.filter(&mut self.raw_node.raft);
@@ -423,19 +437,16 @@ impl Consensus {
                 format!("cannot transfer the Raft leadership to member {to}: {why}"),
             ))
         };
-        if raft.state != StateRole::Leader {
-            return refuse("this member is not the Raft leader");
-        }
-        if !raft.prs().conf().voters().contains(to.get()) {
-            return refuse("it is not a voter");
-        }
-        let last = raft.raft_log.last_index();
+        // A new leader has no acknowledgements yet, and assumes that a voter has its whole log.
+        let needs_after = self.needs_entries_after(to).unwrap_or_default();
+        let lag = raft.raft_log.last_index().saturating_sub(needs_after.get());
         match raft.prs().get(to.get()) {
+            _ if raft.state != StateRole::Leader => refuse("this member is not the Raft leader"),
+            _ if !raft.prs().conf().voters().contains(to.get()) => refuse("it is not a voter"),
             _ if to.get() == self.id => Ok(()),
-            Some(peer) if !peer.recent_active => refuse("it is unreachable"),
+            _ if !self.reachable_ticks.contains_key(&to.get()) => refuse("it is unreachable"),
             Some(peer) if peer.state == ProgressState::Snapshot => refuse("it needs a snapshot"),
-            Some(peer) if last > peer.matched + MAX_TRANSFER_LAG => {
-                let lag = last - peer.matched;
+            _ if lag > MAX_TRANSFER_LAG => {
                 refuse(&format!("its log is {lag} entries behind (limit {MAX_TRANSFER_LAG})"))
             }
             _ => {

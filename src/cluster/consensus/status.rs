@@ -40,6 +40,9 @@ pub struct PeerProgress {
     pub matched: Index,
     /// Whether the member has responded since the last quorum check.
     pub is_active: bool,
+    /// The remaining ticks for which the member counts as reachable. Each response sets this to an
+    /// election timeout.
+    pub reachable_ticks: usize,
     /// Whether the member gets no entries until it has a snapshot.
     pub needs_snapshot: bool,
 }
@@ -157,6 +160,7 @@ impl Consensus {
                 id: NodeId::new(*id),
                 matched: Index::new(peer.matched),
                 is_active: peer.recent_active,
+                reachable_ticks: self.reachable_ticks.get(id).copied().unwrap_or(0),
                 needs_snapshot: peer.state == ProgressState::Snapshot
                     || peer.next_idx < raft.raft_log.first_index(),
             })

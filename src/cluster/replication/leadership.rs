@@ -173,10 +173,10 @@ pub fn resign(cx: &Context, machine: &StateMachine, consensus: &mut Consensus) {
     }
 }
 
-/// Returns the best next leader among the active voters that are not stopping.
+/// Returns the best next leader among the reachable voters that are not stopping.
 ///
-/// Prefers more room on the disk, and then the more up-to-date log. Returns `None` if this member
-/// does not lead.
+/// Prefers more room on the disk, then the more up-to-date log, and then the more recent response.
+/// Returns `None` if this member does not lead.
 pub fn successor(cx: &Context, machine: &StateMachine, consensus: &Consensus) -> Option<NodeId> {
     let stays = |id| {
         let member = machine.members().get(id);
@@ -184,7 +184,8 @@ pub fn successor(cx: &Context, machine: &StateMachine, consensus: &Consensus) ->
     };
     let peers = consensus.status().peers.into_iter();
     peers
-        .filter(|peer| peer.is_active && machine.conf().voters.contains(&peer.id) && stays(peer.id))
-        .max_by_key(|peer| (peer_room(cx, peer.id), peer.matched))
+        .filter(|peer| machine.conf().voters.contains(&peer.id))
+        .filter(|peer| peer.reachable_ticks > 0 && stays(peer.id))
+        .max_by_key(|peer| (peer_room(cx, peer.id), peer.matched, peer.reachable_ticks))
         .map(|peer| peer.id)
 }

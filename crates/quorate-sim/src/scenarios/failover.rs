@@ -68,15 +68,7 @@ impl OpenSessions {
             LeaderLoss::PowerLoss => cluster.cut_power(&leader).unwrap(),
             LeaderLoss::Transfer => {
                 let to = cluster.names().into_iter().find(|name| *name != leader).unwrap();
-                let transfer =
-                    || cluster.block_on(cluster.transfer_leader(&leader, &to).unwrap()).unwrap();
-                // Retry once. After each quorum check, a leader treats every member as unreachable
-                // until it hears from that member again.
-                if let Err(error) = transfer() {
-                    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-                    cluster.run_for(*ttl / 20).unwrap();
-                    transfer().unwrap();
-                }
+                cluster.block_on(cluster.transfer_leader(&leader, &to).unwrap()).unwrap().unwrap();
             }
             LeaderLoss::Isolation => cluster.isolate(&leader).unwrap(),
             LeaderLoss::Pause => cluster.pause(&leader, *ttl).unwrap(),

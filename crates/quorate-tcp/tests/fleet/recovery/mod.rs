@@ -27,6 +27,10 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 const LIMIT_MIB: u64 = 128;
 const BUDGET: Option<u64> = Some((LIMIT_MIB << 20) / 3);
 
+/// The lowest write rate of a cluster in bytes per second. Without it, slower writes would only
+/// lighten the load of a join. A core of 2 GHz reaches about twice this rate.
+const MIN_FILL_RATE: u64 = 6_000_000;
+
 /// Each test holds this lock, because its load would disturb the others.
 static EXCLUSIVE: Mutex<()> = Mutex::new(());
 
@@ -59,7 +63,8 @@ fn join_under_load(budget: Option<u64>, data_mb: u64, mb_per_second: u64, megabi
     let [leader, joiner, _] = cluster.leader_first();
     let fill_start = Instant::now();
     cluster.ask(leader, &format!("fill {}", data_mb * 1_000_000));
-    let fill_rate = data_mb * 1_000_000 / fill_start.elapsed().as_secs().max(1);
+    let fill_rate = (data_mb as f64 * 1e6 / fill_start.elapsed().as_secs_f64()) as u64;
+    assert!(fill_rate >= MIN_FILL_RATE, "the cluster has written only {fill_rate} bytes/s");
     let write_rate = (mb_per_second * 1_000_000).min(fill_rate / 2);
     println!("{data_mb} MB: filled at {fill_rate} bytes/s, writing {write_rate} bytes/s");
 

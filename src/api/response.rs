@@ -274,6 +274,8 @@ pub struct TimeToLiveResponse {
     pub granted: Option<Duration>,
     /// The remaining time. Zero if the lease has expired but is not deleted yet. `None` if the
     /// lease does not exist.
+    ///
+    /// For a moment after an outage, this can be too low, because it ignores the lease's grace.
     pub remaining: Option<Duration>,
     /// The attached keys in ascending order. Empty unless
     /// [`TimeToLive::keys`](crate::lease::TimeToLive::keys) was set.

@@ -190,6 +190,8 @@ impl Cluster {
     // ---- running the simulation
 
     /// Starts a task. It runs while the cluster runs, in an order that depends only on the seed.
+    ///
+    /// A task that holds a clone of the cluster and never ends keeps the cluster in memory.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.shared.tasks.spawn(task);
     }

@@ -63,7 +63,8 @@ fn join_under_load(budget: Option<u64>, data_mb: u64, mb_per_second: u64, megabi
     let [leader, joiner, _] = cluster.leader_first();
     let fill_start = Instant::now();
     cluster.ask(leader, &format!("fill {}", data_mb * 1_000_000));
-    let fill_rate = (data_mb as f64 * 1e6 / fill_start.elapsed().as_secs_f64()) as u64;
+    let fill_ms = u64::try_from(fill_start.elapsed().as_millis()).unwrap();
+    let fill_rate = data_mb * 1_000_000 * 1000 / fill_ms;
     assert!(fill_rate >= MIN_FILL_RATE, "the cluster has written only {fill_rate} bytes/s");
     let write_rate = (mb_per_second * 1_000_000).min(fill_rate / 2);
     println!("{data_mb} MB: filled at {fill_rate} bytes/s, writing {write_rate} bytes/s");

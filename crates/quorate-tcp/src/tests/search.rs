@@ -199,38 +199,48 @@ fn a_seed_that_is_down_is_no_rejection() {
     rejection(&sender, "no-port");
 }
 
+/// Opens a search connection, and sends only its hello.
+fn begin_search(member: &TestMember) -> Stranger {
+    let mut connection = Stranger::connect(member);
+    connection.send_frame(&SearchHello { name: "m3".into(), address: CLOSED_PORT.into() }.encode());
+    connection
+}
+
+/// Sends the message of a search connection, and waits for the confirmation.
+fn complete_search(connection: &mut Stranger) {
+    connection.send_frame(b"probe");
+    assert_eq!(connection.read_frame(), b"");
+}
+
 #[test]
-fn idle_connections_of_the_search_and_of_members_do_not_displace_each_other() {
+fn idle_searches_do_not_displace_a_member() {
     let member = TestMember::start(1, None);
     member.set_peers(&[(2, CLOSED_PORT)]);
-    let connect = |hello: &[u8]| {
-        let mut connection = Stranger::connect(&member);
-        connection.send_frame(hello);
-        connection
-    };
-    let to = NodeId::new(1);
-    let lane = Lane::Bulk;
-    let hello = |from| Hello { cluster: CLUSTER, from: NodeId::new(from), to, lane }.encode();
-    let search = SearchHello { name: "m3".into(), address: CLOSED_PORT.into() }.encode();
-    // This returns after the member has accepted all earlier connections.
-    let complete_search = |mut connection: Stranger| {
-        connection.send_frame(b"probe");
-        assert_eq!(connection.read_frame(), b"");
-    };
     let mut slow_member = Stranger::connect(&member);
     let mut idle = Vec::new();
     for _ in 0..10 {
-        idle.extend((0..15).map(|_| connect(&search)));
-        complete_search(connect(&search));
+        idle.extend((0..15).map(|_| begin_search(&member)));
+        // This returns after the member has accepted all earlier connections.
+        complete_search(&mut begin_search(&member));
     }
     member.wait_for_event(&["WARN rejected a connection", "of nodes that search"]);
-    slow_member.send_frame(&hello(2));
-    assert_eq!(slow_member.read_frame(), b"");
 
-    idle.clear();
-    let slow_search = connect(&search);
-    complete_search(connect(&search));
-    idle.extend((0..140).map(|_| Stranger::connect(&member)));
+    let [from, to] = [2, 1].map(NodeId::new);
+    slow_member.send_frame(&Hello { cluster: CLUSTER, from, to, lane: Lane::Bulk }.encode());
+    assert_eq!(slow_member.read_frame(), b"");
+}
+
+#[test]
+fn idle_connections_do_not_displace_a_search() {
+    let member = TestMember::start(1, None);
+    // A connection counts as a search only after the member has read its hello, and no response
+    // shows that. So exceed the limit of 64 by one: the rejection proves that all 65 have counted.
+    let mut searches = Vec::from_iter((0..65).map(|_| begin_search(&member)));
+    let rejection = member.wait_for_event(&["WARN rejected a connection", "of nodes that search"]);
+    searches.retain(|search| !rejection.contains(&format!("={} ", search.0.local_addr().unwrap())));
+    assert_eq!(searches.len(), 64, "{rejection}");
+
+    let _idle = Vec::from_iter((0..140).map(|_| Stranger::connect(&member)));
     member.wait_for_event(&["WARN rejected a connection", "too many connections without"]);
-    complete_search(slow_search);
+    complete_search(&mut searches[0]);
 }

@@ -28,7 +28,7 @@ const LIMIT_MIB: u64 = 128;
 const BUDGET: Option<u64> = Some((LIMIT_MIB << 20) / 3);
 
 /// The lowest write rate of a cluster in bytes per second. Without it, slower writes would only
-/// lighten the load of a join. A core of 2 GHz reaches about twice this rate.
+/// lighten the load of a join. A core of 2 GHz reaches 15 to 27 MB/s.
 const MIN_FILL_RATE: u64 = 6_000_000;
 
 /// Each test holds this lock, because its load would disturb the others.

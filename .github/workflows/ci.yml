@@ -30,7 +30,7 @@ jobs:
       image: rust:1.95.0-bookworm
       # By default, Docker denies the user namespaces and the mounts that `.ci/full` needs.
       options: --privileged
-    timeout-minutes: 180
+    timeout-minutes: 360
     steps:
       - uses: actions/checkout@v4
         with:

@@ -237,10 +237,11 @@ impl Node {
     /// # Errors
     ///
     /// - [`Unavailable`](ErrorKind::Unavailable) if this member is not the Raft leader, if another
-    ///   transfer is in progress, or if the other member is unreachable or far behind.
+    ///   transfer is in progress, or if the other member has not responded for an election timeout,
+    ///   needs a snapshot, or is more than 1,024 entries behind.
     /// - [`is_invalid`](Error::is_invalid) if the other member is not a voter.
     /// - [`Timeout`](ErrorKind::Timeout) if the other member has not become the Raft leader in
-    ///   time. This member then usually remains the leader.
+    ///   time. This member then remains the leader, unless an election has started meanwhile.
     #[doc(alias("MoveLeader", "move-leader"))]
     pub fn transfer_leader(&self, to: NodeId) -> Call<()> {
         transfer_leader(&self.store(), to)
@@ -550,8 +551,9 @@ impl Node {
     /// A node that is not [ready](Self::wait_ready) may still have a former member in the cluster.
     /// The call does not remove the former member.
     ///
-    /// Allow at least ten election timeouts. The removal gets half of `timeout`, and a member that
-    /// misses the commit of its removal can need about five election timeouts to learn of it.
+    /// Allow at least ten election timeouts. The removal gets at least a third of `timeout`, and
+    /// half of it if no guard delays the call. A member that misses the commit of its removal can
+    /// need about five election timeouts to learn of it.
     ///
     /// ```no_run
     /// # async fn example(node: quorate::Node) -> quorate::Result<()> {

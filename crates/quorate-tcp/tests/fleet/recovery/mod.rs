@@ -65,7 +65,7 @@ fn join_under_load(budget: Option<u64>, data_mb: u64, mb_per_second: u64, megabi
     cluster.ask(leader, &format!("fill {}", data_mb * 1_000_000));
     let fill_ms = u64::try_from(fill_start.elapsed().as_millis()).unwrap();
     let fill_rate = data_mb * 1_000_000 * 1000 / fill_ms;
-    assert!(fill_rate >= MIN_FILL_RATE, "the cluster has written only {fill_rate} bytes/s");
+    assert!(fill_rate >= MIN_FILL_RATE, "filled at {fill_rate} bytes/s, below {MIN_FILL_RATE}");
     let write_rate = (mb_per_second * 1_000_000).min(fill_rate / 2);
     println!("{data_mb} MB: filled at {fill_rate} bytes/s, writing {write_rate} bytes/s");
 

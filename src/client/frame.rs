@@ -15,8 +15,7 @@ use crate::base::ids::{ClusterId, Index, NodeId, Revision, Term};
 use crate::config::MAX_REQUEST_BYTES;
 use crate::error::Error;
 use crate::mvcc::{Event, EventFilter, KeyRange, Position};
-use crate::requests::LeaseState;
-use crate::requests::{Limits, Response};
+use crate::requests::{LeaseState, Limits, Response};
 use crate::state_machine::LeaseKeys;
 use crate::state_machine::txn::MAX_DEPTH;
 

@@ -1,7 +1,6 @@
 use super::*;
 use crate::base::entry::{ConfState, SnapshotMetadata};
-use crate::base::format::Format;
-use crate::base::format::FormatRange;
+use crate::base::format::{Format, FormatRange};
 use crate::base::ids::{BootId, Revision};
 use crate::base::members::{ClusterView, ViewMember};
 use crate::cluster::members::{HelloReply, Verdict};

@@ -8,8 +8,7 @@ use crate::base::members::{MemberState, PromotionDelay};
 use crate::base::time::{Instant, timeouts};
 use crate::base::vec_map::VecSet;
 use crate::cluster::members::{Contact, NodeReport, ReportedMembers};
-use crate::cluster::replication::Context;
-use crate::cluster::replication::RaftReplica;
+use crate::cluster::replication::{Context, RaftReplica};
 
 /// A node cannot tell a lost directory from one that an operator has moved away after a fork.
 const LOST_QUORUM_REMEDY: &str = "start the missing members with their data, or put their \

@@ -7,8 +7,7 @@ use super::search::{Search, SearchOutcome};
 use super::view::LifecycleView;
 use crate::base::members::MemberState;
 use crate::cluster::members::{CreatedMember, OldFiles, ReplicaEnd};
-use crate::cluster::replication::RaftReplica;
-use crate::cluster::replication::ServingState;
+use crate::cluster::replication::{RaftReplica, ServingState};
 use crate::error::{Error, ErrorKind, Result};
 use crate::state_machine::Command;
 

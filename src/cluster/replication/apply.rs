@@ -30,8 +30,7 @@ use crate::base::time::Instant;
 use crate::cluster::io::{Output, Response};
 use crate::error::Result;
 use crate::mvcc::{KeyValues, Mvcc, PREFETCH_KEYS};
-use crate::requests::ManagedLease;
-use crate::requests::{LeaseAgent, PendingWrites, WriteOwner};
+use crate::requests::{LeaseAgent, ManagedLease, PendingWrites, WriteOwner};
 use crate::requests::{check_response_size, response_lost};
 use crate::state_machine::{
     AppliedEntry, ClientWrite, Command, CommandResponse, KEYS_PER_CHANGE, StateMachine,

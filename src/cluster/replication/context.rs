@@ -20,8 +20,7 @@ use crate::cluster::consensus::{ConsensusRole, RoleInfo};
 use crate::cluster::envelope::{EnvelopeAddress, EnvelopeBody};
 use crate::cluster::io::{Output, RequestId, Response};
 use crate::error::{Error, ErrorKind};
-use crate::requests::ManagedLease;
-use crate::requests::{AgentContext, AgentEvent, AgentSettings, Deadlines};
+use crate::requests::{AgentContext, AgentEvent, AgentSettings, Deadlines, ManagedLease};
 use crate::state_machine::{Command, Membership, Origin, StateMachine, StopStage, set_header};
 
 /// The identity that this node adds to each of its writes.

@@ -8,8 +8,7 @@ use super::disk_io::{
 };
 use super::restore::read_snapshot;
 use crate::base::ids::NodeId;
-use crate::cluster::envelope::FetchedRecords;
-use crate::cluster::envelope::MAX_FETCHED_RECORDS;
+use crate::cluster::envelope::{FetchedRecords, MAX_FETCHED_RECORDS};
 use crate::cluster::io::{Input, Output, RecordsRead, ReplicaInput, SnapshotFile, SnapshotInput};
 use crate::cluster::members::{MemberInput, MemberPlan, OldFiles};
 use crate::config::Config;

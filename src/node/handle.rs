@@ -236,9 +236,11 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// - [`Unavailable`](ErrorKind::Unavailable) if this member is not the Raft leader, if another
-    ///   transfer is in progress, or if the other member has not responded for an election timeout,
-    ///   needs a snapshot, or is more than 1,024 entries behind.
+    /// - [`Unavailable`](ErrorKind::Unavailable) in these cases:
+    ///   - This member is not the Raft leader.
+    ///   - Another transfer is in progress.
+    ///   - The other member has not responded for an election timeout.
+    ///   - The other member needs a snapshot, or lacks more than 1,024 entries of the leader's log.
     /// - [`is_invalid`](Error::is_invalid) if the other member is not a voter.
     /// - [`Timeout`](ErrorKind::Timeout) if the other member has not become the Raft leader in
     ///   time. This member then remains the leader, unless an election has started meanwhile.
@@ -551,9 +553,9 @@ impl Node {
     /// A node that is not [ready](Self::wait_ready) may still have a former member in the cluster.
     /// The call does not remove the former member.
     ///
-    /// Allow at least ten election timeouts. The removal gets at least a third of `timeout`, and
-    /// half of it if no guard delays the call. A member that misses the commit of its removal can
-    /// need about five election timeouts to learn of it.
+    /// Allow at least ten election timeouts, or fifteen if a guard can delay the call. The removal
+    /// gets half of `timeout`, and at least a third after such a delay. A member that misses the
+    /// commit of its removal can need about five election timeouts to learn of it.
     ///
     /// ```no_run
     /// # async fn example(node: quorate::Node) -> quorate::Result<()> {

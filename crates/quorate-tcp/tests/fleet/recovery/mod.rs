@@ -38,14 +38,16 @@ static EXCLUSIVE: Mutex<()> = Mutex::new(());
 #[test]
 #[ignore = "it is long, and needs a release build"]
 fn a_join_over_a_slow_link_stays_within_the_limit() {
-    assert!(join_under_load(BUDGET, 200, 3, 100) < 91);
+    let peak = join_under_load(BUDGET, 200, 3, 100);
+    assert!(peak < 91, "a member took {peak} MiB (limit 91)");
 }
 
 /// CFG-60
 #[test]
 #[ignore = "it is long, and needs a release build"]
 fn a_join_under_heavy_writes_stays_within_the_limit() {
-    assert!(join_under_load(BUDGET, 600, 13, 10_000) < LIMIT_MIB);
+    let peak = join_under_load(BUDGET, 600, 13, 10_000);
+    assert!(peak < LIMIT_MIB, "a member took {peak} MiB (limit {LIMIT_MIB})");
 }
 
 #[test]

@@ -52,18 +52,17 @@ use crate::base::time::Instant;
 use crate::cluster::envelope::EnvelopeAddress;
 use crate::cluster::io::{Input, Output};
 use crate::cluster::members::{CloseDelay, HelloHandler, MemberInput, ReportedMembers, SecretSeed};
-use crate::cluster::replication::LaggingSnapshot;
+use crate::cluster::replication::disk::DiskRoom;
 #[cfg(any(test, feature = "internals"))]
 use crate::cluster::replication::inspect::{BoundedSize, CoreInspector, ReplicaView};
 use crate::cluster::replication::{
-    Context, DueWork, MemberIdentity, Peers, ReplicationSettings, ServingState,
+    Context, DueWork, GarbageCollector, LaggingSnapshot, MemberIdentity, Peers, RaftReplica,
+    ReplicationSettings, ServingState, StoredLog, successor,
 };
-use crate::cluster::replication::{GarbageCollector, RaftReplica, StoredLog, successor};
 use crate::error::{Error, ErrorKind, Result};
 use crate::mvcc::MvccReader;
 use crate::mvcc::watch::WatchHub;
-use crate::requests::WaitStage;
-use crate::requests::{CallerState, LeaseInfo, ManagedLease};
+use crate::requests::{CallerState, LeaseInfo, ManagedLease, WaitStage};
 use crate::state_machine::lease::LeaseFilter;
 use crate::state_machine::queue::JobIndex;
 use crate::state_machine::{EntryChange, MachineLimits, StateMachine};
@@ -534,7 +533,7 @@ impl Core {
 
     /// Returns whether writes wait for room on the disks.
     pub fn awaits_disk_room(&self) -> bool {
-        self.serving.disk.has_recent_shortage()
+        self.serving.disk.room_without_wait() < DiskRoom::Data
     }
 
     pub fn lagging_snapshot(&self) -> Option<LaggingSnapshot> {

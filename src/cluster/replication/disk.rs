@@ -366,10 +366,6 @@ impl DiskState {
         has_wait_ended
     }
 
-    pub fn has_recent_shortage(&self) -> bool {
-        self.room_without_wait() < DiskRoom::Data
-    }
-
     /// Returns which writes of callers do not wait for room.
     pub fn room_without_wait(&self) -> DiskRoom {
         self.room_left_by(DiskShortage::is_recent)

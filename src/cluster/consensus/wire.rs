@@ -135,9 +135,14 @@ impl Message {
         self.0.msg_type == MessageType::MsgAppendResponse
     }
 
-    /// Returns whether an append begins with an entry that a quorum already has.
-    pub fn has_committed_entries(&self) -> bool {
-        self.first_index().is_some_and(|index| index <= self.0.commit)
+    /// Estimates the size of the committed entries in and after this append.
+    ///
+    /// The estimate uses the average size of the entries in this append, so it is too high if the
+    /// later entries are smaller. It is zero unless a quorum already has the first entry.
+    pub fn backlog_bytes(&self) -> u64 {
+        let later_entries = self.first_index().and_then(|first| self.0.commit.checked_sub(first));
+        let average = || (self.size_hint() / self.0.entries.len()) as u64;
+        later_entries.map_or(0, |count| count.saturating_add(1).saturating_mul(average()))
     }
 
     /// Returns the index of the first entry of an append.

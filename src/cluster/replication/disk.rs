@@ -409,7 +409,7 @@ impl DiskState {
         // take a quarter more space. Together that is 9/4 of their size.
         let needed = bytes as u64 * 9 / 4;
         let is_affordable =
-            self.spare_bytes.is_none_or(|spare| needed <= spare) || !append.has_committed_entries();
+            self.spare_bytes.is_none_or(|spare| needed <= spare) || append.backlog_bytes() == 0;
         let fits = bytes <= MAX_RESERVE_APPEND_BYTES
             || (self.own_room() > DiskRoom::Renewals && is_affordable);
         let is_accepted = fits && !self.rejects_entries(cx);

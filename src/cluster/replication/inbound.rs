@@ -119,8 +119,8 @@ impl<'a> EnvelopeHandler<'a> {
             EnvelopeBody::Raft(message) if message.is_append() && disk.is_overdue() => {}
             EnvelopeBody::Raft(mut message) => {
                 if message.is_append() {
-                    let has_room = disk.reserve(cx, &message);
-                    if !has_room {
+                    let pauses = snapshots.pauses_catch_up(cx, self.machine.mvcc(), &message);
+                    if pauses || !disk.reserve(cx, &message) {
                         message.remove_entries();
                     }
                 } else if message.is_append_response() {

@@ -178,6 +178,95 @@ fn the_leader_names_a_member_that_is_too_slow_to_catch_up() {
     assert_eq!(stuck(), [""; 0]);
 }
 
+/// Returns a cluster whose members may hold 256 KiB of unsaved values, and keep 4 MiB of entries.
+fn with_early_snapshots(seed: u64) -> Scenario {
+    ordered(seed, |config| {
+        let config = least_budget(config).max_message_bytes(64 << 10);
+        config.snapshot_log_bytes(128 << 10).value_memory_bytes(256 << 10)
+    })
+}
+
+impl Scenario {
+    /// Blocks or unblocks the snapshot worker of a member. The worker must be idle.
+    fn block_snapshots(&self, name: &str, is_blocked: bool) {
+        let set = |node: &mut SimNode| node.running_mut().unwrap().is_job_running = is_blocked;
+        self.cluster.with_machine(name, set).unwrap();
+    }
+
+    fn held_bytes(&self, name: &str) -> u64 {
+        self.with_core(name, |core| core.machine().mvcc().value_bytes()).unwrap()
+    }
+
+    /// Makes the first follower miss 3.6 MB of entries, and blocks its snapshots. Returns when the
+    /// unsaved values of the follower exceed their limit.
+    fn start_backlog(&self, value_bytes: usize) {
+        let follower = &self.others[0];
+        self.block_snapshots(follower, true);
+        self.limit(follower, 200_000);
+        let store = self.store(&self.leader);
+        for number in 0..3_600_000 / value_bytes {
+            store.put(format!("key {number}"), vec![7; value_bytes]).wait().unwrap();
+        }
+        self.cluster.heal();
+        for _ in 0..500 {
+            if self.held_bytes(follower) > 256 << 10 {
+                return;
+            }
+            self.run(SECOND / 100);
+        }
+        panic!("the follower has only {} bytes of values", self.held_bytes(follower));
+    }
+}
+
+/// CFG-65
+#[test]
+fn a_large_backlog_waits_for_a_snapshot_that_lags() {
+    for (seed, value_bytes) in (0..).zip([30_000, 60_000, 200_000]) {
+        let scenario = with_early_snapshots(seed);
+        let follower = &scenario.others[0];
+        scenario.start_backlog(value_bytes);
+        scenario.run(SECOND / 2);
+        let held = scenario.held_bytes(follower);
+        assert!(held < 1_500_000, "seed {seed}: {held} bytes of values are in memory");
+
+        scenario.block_snapshots(follower, false);
+        let installed = |core: &Core| core.inspector().counters().installed_snapshots;
+        let installed_before = scenario.with_core(follower, installed);
+        scenario.store(follower).get("any").timeout(SECOND * 2).wait().unwrap();
+        assert_eq!(scenario.with_core(follower, installed), installed_before, "seed {seed}");
+    }
+}
+
+/// CFG-65: The snapshot never ends, and the quorum needs the member.
+#[test]
+fn a_catch_up_pauses_for_at_most_an_election_timeout() {
+    let scenario = with_early_snapshots(7);
+    scenario.start_backlog(60_000);
+    scenario.cluster.crash(&scenario.others[1]).unwrap();
+    scenario.store(&scenario.leader).put("key", "value").timeout(SECOND * 2).wait().unwrap();
+}
+
+/// CFG-59, CFG-65: The follower misses one entry, and its snapshot never ends.
+#[test]
+fn a_small_backlog_does_not_wait_for_a_snapshot() {
+    let scenario = with_early_snapshots(7);
+    let follower = &scenario.others[0];
+    scenario.block_snapshots(follower, true);
+    let store = scenario.store(&scenario.leader);
+    let put = |number: u32| store.put(format!("key {number}"), vec![7; 60_000]).wait().unwrap();
+    let read = || scenario.store(follower).get("any").timeout(SECOND / 2).wait().unwrap();
+    for number in 0..5 {
+        put(number);
+    }
+    read();
+    assert!(scenario.held_bytes(follower) > 256 << 10);
+
+    scenario.cluster.isolate(follower).unwrap();
+    put(5);
+    scenario.cluster.heal();
+    read();
+}
+
 /// CFG-62: Each read sends a heartbeat, after which the `raft` crate would send a further append.
 #[test]
 fn a_backlog_is_not_copied_into_the_queue_of_a_slow_link() {

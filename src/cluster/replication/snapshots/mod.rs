@@ -50,7 +50,7 @@ use super::disk::{DiskSpace, DiskState};
 use crate::base::ids::{BootId, Index, NodeId, Revision};
 use crate::base::time::{Instant, timeouts};
 use crate::base::vec_map::{VecMap, VecSet};
-use crate::cluster::consensus::Consensus;
+use crate::cluster::consensus::{Consensus, Message};
 use crate::cluster::io::{Output, SnapshotFile};
 use crate::cluster::replication::context::Context;
 use crate::mvcc::{Mvcc, ValueFiles};
@@ -283,6 +283,22 @@ impl Snapshots {
         }
     }
 
+    /// Returns whether a snapshot runs, and the unsaved values exceed their limit.
+    fn is_memory_full(&self, cx: &Context, mvcc: &Mvcc) -> bool {
+        self.writing.is_some() && self.unsaved_value_bytes(mvcc) > cx.settings.throttle_bytes
+    }
+
+    /// Returns whether the entries in `append` must wait for the running snapshot.
+    ///
+    /// The leader sends a backlog at the speed of the link, which can be much faster than the disk.
+    /// A small backlog does not wait, because the renewals of this member would wait with it. The
+    /// pause is limited, because the quorum may need this member.
+    pub fn pauses_catch_up(&self, cx: &Context, mvcc: &Mvcc, append: &Message) -> bool {
+        let is_recent = cx.now.since(self.started_at) < cx.settings.election;
+        let is_large = || append.backlog_bytes() > cx.settings.throttle_bytes;
+        self.is_memory_full(cx, mvcc) && is_recent && is_large()
+    }
+
     /// Returns whether a snapshot has yet to replace the files that were repaired.
     pub fn is_saving_repair(&self) -> bool {
         self.is_repair_unsaved || self.writing.is_some_and(|writing| writing.saves_repair)
@@ -305,7 +321,7 @@ impl Snapshots {
         let throttle_bytes = cx.settings.throttle_bytes;
         let reserve_bytes = if self.would_fill_disk(cx, disk) {
             (cx.settings.disk_margin_bytes / 32).min(throttle_bytes / 4)
-        } else if self.writing.is_some() && self.unsaved_value_bytes(mvcc) > throttle_bytes {
+        } else if self.is_memory_full(cx, mvcc) {
             throttle_bytes / 4
         } else {
             return None;
